@@ -1,4 +1,4 @@
-"""Benchmarks that are stopped clear away what they began, and say in a sentence why there are no figures."""
+"""Tests that an interrupted benchmark cleans up and explains why it has no results."""
 
 import signal
 import subprocess

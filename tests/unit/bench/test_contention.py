@@ -1,4 +1,4 @@
-"""The contention workloads: what they send, how they judge what comes back, and the page that they draw."""
+"""Tests the contention benchmark's workloads, result validation and generated report."""
 
 import argparse
 import asyncio

@@ -1,4 +1,4 @@
-"""What a benchmark says of the machine that it ran on."""
+"""Tests the description of the machine that a benchmark includes in its results."""
 
 import platform
 import sys

@@ -1,4 +1,4 @@
-"""Options of the benchmarks: named as they are run, with their defaults, and refused before anything starts."""
+"""Tests the help text and defaults of benchmark options, and that invalid options are rejected before a run starts."""
 
 import pytest
 

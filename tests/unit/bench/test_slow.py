@@ -1,4 +1,4 @@
-"""A slow post is put down to what took its time."""
+"""Tests that the benchmark attributes each slow post to its cause."""
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""What breaks a cluster does it in one place at a time, mends what it broke, and says what it could not do."""
+"""Tests that the fault injector breaks one replica per group at a time, repairs it and reports its own failures."""
 
 import asyncio
 import errno

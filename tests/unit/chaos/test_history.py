@@ -1,4 +1,4 @@
-"""A history holds each call from before it is sent, survives the death of who writes it, and takes testers' notes."""
+"""Tests that a chaos history records each call before it is sent, survives a crash and accepts testers' notes."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The judge on histories of a few calls: what is no caller's to know is not called broken, and what cannot be, is."""
+"""Tests that the history validator accepts short histories that are ambiguous and rejects those that are impossible."""
 
 from collections.abc import Sequence
 

@@ -1,5 +1,7 @@
-"""The judge finds each planted fault by what callers were told, names the promise that it breaks, and raises no alarm
-over an honest ledger, however many answers that loses."""
+"""Tests that the history validator detects each planted fault and names the violated guarantee.
+
+A correct ledger must pass, however many responses are lost.
+"""
 
 import asyncio
 import json

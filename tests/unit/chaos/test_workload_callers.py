@@ -1,4 +1,4 @@
-"""Whoever once had no answer asks until there is one, whatever a later call is told of itself."""
+"""Tests that a workload caller retries a call with an unknown outcome until it gets a definite outcome."""
 
 import random
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What the command line writes is on the disk before it has its name: a power cut leaves no empty file."""
+"""Tests that the command line syncs each file before renaming it, so that a power failure leaves no empty file."""
 
 import os
 from collections.abc import Callable

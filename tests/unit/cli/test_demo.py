@@ -1,4 +1,4 @@
-"""When the demonstration kills a leader: in the middle of its import, however long it takes to find out who leads."""
+"""Tests that the demo kills a leader in the middle of its import, however long finding the leader takes."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Every command explains itself, and every mistake ends in one sentence."""
+"""Tests that every command and option has help text, and that usage errors produce a one-sentence message."""
 
 import json
 from collections.abc import Iterator

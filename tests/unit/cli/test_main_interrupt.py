@@ -1,4 +1,4 @@
-"""Ctrl-C ends a command by one word, also while its modules load."""
+"""Tests that Ctrl-C ends a command with a short message, even while its modules are loading."""
 
 import math
 import os

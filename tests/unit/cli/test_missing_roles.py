@@ -1,4 +1,4 @@
-"""Who lacks a role for what only adds to an answer gets the rest, and is told what is left out."""
+"""Tests that a command omits optional data that the caller's roles do not allow, and reports the omission."""
 
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,4 +1,4 @@
-"""What is not found while a group is away may be there: nobody may be told that it never arrived."""
+"""Tests that commands never report an item as nonexistent while a group that may hold the item is unavailable."""
 
 import pytest
 from google.rpc.status_pb2 import Status

@@ -1,4 +1,4 @@
-"""What a refused command says: what happened, why, and what to do."""
+"""Tests that a refusal message states what happened, why it happened and what to do next."""
 
 import pytest
 from click.testing import CliRunner

@@ -1,4 +1,4 @@
-"""Every command that a sentence names can be given as it stands there: its words, options and arguments exist."""
+"""Tests that every command suggested in a message uses subcommands, options and arguments that exist."""
 
 import ast
 import re

@@ -1,4 +1,4 @@
-"""What the commands print of a cluster of which a part does not answer: never a zero that nobody said."""
+"""Tests that commands name unavailable groups instead of printing zeros for their data."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Amounts: exact at the ledger's scale, or refused before anything is sent."""
+"""Tests that amounts convert exactly at the ledger's scale or are rejected before anything is sent."""
 
 from decimal import Decimal
 

@@ -1,4 +1,6 @@
-"""One way to be told no: whatever can never succeed raises the same class, whoever finds out."""
+"""Tests that a permanently invalid request raises the same exception class whether the client or the server
+detects it.
+"""
 
 import pickle
 import socket

@@ -1,4 +1,4 @@
-"""Ids: what may be given, and the order of new ones."""
+"""Tests the accepted forms of ids and the ordering of newly generated ids."""
 
 import os
 import pickle

@@ -1,4 +1,4 @@
-"""The client is light: what upstream services install pulls in none of the engine's libraries."""
+"""Tests that importing the client does not import the engine's heavy dependencies."""
 
 import subprocess
 import sys

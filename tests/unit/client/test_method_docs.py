@@ -1,4 +1,4 @@
-"""What `help` tells of methods whose filters are no arguments of their own."""
+"""Tests that `help` lists every filter of the client methods that take filters as keyword arguments."""
 
 from collections.abc import Callable
 from typing import Any

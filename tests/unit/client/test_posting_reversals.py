@@ -1,4 +1,4 @@
-"""Reversing by id alone: the accounts are looked up, and an id that was used twice is not guessed at."""
+"""Tests that a reversal by id looks up the accounts and refuses an id that belongs to two transfers."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""The client without asyncio: any number of threads, one background loop."""
+"""Tests the synchronous client, which serves any number of threads from one background event loop."""
 
 import asyncio
 import threading

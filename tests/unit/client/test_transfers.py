@@ -1,4 +1,6 @@
-"""The client's records are the engine's, field by field; what does not fit is refused by name."""
+"""Tests that the client's records match the engine's layout, and that a value that does not fit is rejected by field
+name.
+"""
 
 import time
 from datetime import UTC, datetime

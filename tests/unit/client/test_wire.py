@@ -1,4 +1,4 @@
-"""What the client reads by hand is what the generated classes read."""
+"""Tests that the client's hand-written response parser agrees with the generated protobuf classes."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""Users' text stays text wherever it is written: in JSON, in logs, and in a spreadsheet."""
+"""Tests that user-supplied text is escaped safely in JSON, logs and spreadsheets."""
 
 import json
 import logging

@@ -1,4 +1,4 @@
-"""A process that gives way does so with all its threads, and is like all others again afterwards."""
+"""Tests that a process can lower the scheduling priority of all its threads and restore it afterwards."""
 
 import os
 import threading

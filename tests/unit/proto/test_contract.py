@@ -1,4 +1,4 @@
-"""The contract mirrors the engine's own numbers, documents itself, and cannot be broken unnoticed."""
+"""Tests that the protobuf API matches the engine's constants, is documented and is checked for breaking changes."""
 
 import importlib.util
 import re

@@ -1,4 +1,4 @@
-"""What operators are told of groups that are dead, slow, or without a leader, and how long that takes."""
+"""Tests that cluster status promptly reports groups that are down, slow or without a leader."""
 
 import asyncio
 from collections.abc import Callable, Coroutine

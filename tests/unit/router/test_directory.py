@@ -1,4 +1,4 @@
-"""What a router learns of the placement from replicas of which some are gone, behind, or without settings yet."""
+"""Tests how the router learns the placement when some replicas are down, lagging or not yet configured."""
 
 import asyncio
 from collections.abc import Callable

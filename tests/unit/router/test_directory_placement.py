@@ -1,4 +1,4 @@
-"""Which group an account belongs to."""
+"""Tests that the router maps each account to the group that owns its slot."""
 
 import os
 

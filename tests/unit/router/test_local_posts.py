@@ -1,4 +1,4 @@
-"""What a router does with an answer whose items have no outcome yet."""
+"""Tests how the router handles a response in which some items have no outcome yet."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""How a router joins what the replicas say of themselves, and names what is missing."""
+"""Tests how the router merges the replicas' status responses and reports missing replicas."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""Posting through the router: items in order, faults of their own, and a placement that has grown old."""
+"""Tests posting through the router, including response order, per-item faults and a stale placement."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""What the router tells of what several groups have on record."""
+"""Tests how the router combines the records of several groups into one consistent read."""
 
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,4 +1,4 @@
-"""What one replica knows of a group without a majority may lack what was answered: lists say so."""
+"""Tests that lists are marked as possibly incomplete when they come from a group without a majority."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Whose decision a transfer between groups waits for, by the parts of its life that the groups tell."""
+"""Tests how the router determines which group's decision a cross-group transfer is waiting for."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Beancount transactions as chains of transfers."""
+"""Tests the conversion of Beancount transactions into chains of transfers."""
 
 from collections import defaultdict
 from datetime import date

@@ -1,4 +1,4 @@
-"""An import ends once its own transfers have arrived in both groups, also where others go on paying."""
+"""Tests that an import waits for its own transfers to settle in both groups, but not for other callers' transfers."""
 
 from types import SimpleNamespace
 from typing import Any

@@ -1,4 +1,4 @@
-"""Ids, dates and scales of an import, from the content of the file alone."""
+"""Tests that an import derives its ids, dates and scales only from the content of the file."""
 
 from datetime import date
 from decimal import Decimal

@@ -1,4 +1,4 @@
-"""Posting an import: batches of whole chains, and unknown outcomes asked again with the same ids."""
+"""Tests that an import posts batches of complete chains and retries unknown outcomes with the same ids."""
 
 import asyncio
 from collections.abc import AsyncIterator

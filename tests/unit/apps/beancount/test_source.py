@@ -1,4 +1,4 @@
-"""What Beancount reads, `import` reads: plug-ins, included files, any locale."""
+"""Tests that `import` supports Beancount's plug-ins and included files, in any locale."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""What became of callers' transfers of late, over several looks at the routers."""
+"""Tests the counting of recent transfer results over successive polls of the routers."""
 
 from apps.cluster_watch.history import ENDS_S, History
 from apps.cluster_watch.metrics import Figures

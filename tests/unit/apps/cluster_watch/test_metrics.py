@@ -1,4 +1,4 @@
-"""What two readings of a process's metrics say; None, never 0, where one of them lacks."""
+"""Tests the rates computed from two samples of a process's metrics. A missing sample yields None, not 0."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""A new cluster.yml."""
+"""Tests the generation of a new cluster.yml, including its port assignments."""
 
 import re
 import socket

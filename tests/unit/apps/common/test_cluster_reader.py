@@ -1,4 +1,4 @@
-"""What is open in several groups, as one list."""
+"""Tests merging the open reservations and in-flight transfers of several groups into one list."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What commands say of groups that did not answer whole."""
+"""Tests the warnings that commands print when a group's response is stale or incomplete."""
 
 import pytest
 

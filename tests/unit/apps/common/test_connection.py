@@ -1,4 +1,4 @@
-"""What a command says of a server that lacks the call."""
+"""Tests that a command asks for an upgrade when the server does not implement an RPC."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Events of several groups become one list, by time, that can be gone on with behind any of them."""
+"""Tests merging the events of several groups into one time-ordered stream that can resume after any event."""
 
 import random
 from collections.abc import Iterator

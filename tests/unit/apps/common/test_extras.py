@@ -1,4 +1,4 @@
-"""What an extra brings is installed by the command that works where the engine runs."""
+"""Tests that the suggested command for installing an optional extra suits the way the engine was installed."""
 
 import subprocess
 import sys

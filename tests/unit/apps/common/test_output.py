@@ -1,4 +1,4 @@
-"""What commands print is text: nothing in a name is obeyed by the terminal, or by what lays out the table."""
+"""Tests that commands print names literally, without the terminal or the table layout interpreting them."""
 
 import io
 import json

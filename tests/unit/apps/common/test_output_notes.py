@@ -1,4 +1,4 @@
-"""Notes are for whoever can do something about them, and are told once."""
+"""Tests that commands print each advisory note once, and only where the user can act on it."""
 
 import pytest
 from click.testing import CliRunner

@@ -1,4 +1,4 @@
-"""Where nobody watches, the log tells now and then how far a command is."""
+"""Tests that a command logs its progress periodically when it is not attached to a terminal."""
 
 import pytest
 

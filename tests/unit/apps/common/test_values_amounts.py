@@ -1,4 +1,4 @@
-"""Amounts between decimal units and minor units, without rounding."""
+"""Tests the exact conversion of amounts between decimal units and minor units."""
 
 from decimal import Decimal
 

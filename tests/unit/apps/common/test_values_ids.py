@@ -1,4 +1,4 @@
-"""Ids as people write them on the command line."""
+"""Tests the parsing and formatting of ids on the command line."""
 
 import uuid
 

@@ -1,4 +1,4 @@
-"""What the console reads: a statement's newest lines of servers that list the oldest first, and accounts by name."""
+"""Tests the console's queries for the newest lines of a statement and for accounts by name."""
 
 from collections.abc import Callable
 from contextlib import closing

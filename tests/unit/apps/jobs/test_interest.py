@@ -1,4 +1,4 @@
-"""Interest is exact: days by each convention, weights of dates, and whole cents of what nobody rounded before."""
+"""Tests that interest is calculated exactly, including day-count conventions, date weights and rounding to cents."""
 
 from collections import defaultdict
 from datetime import date, timedelta

@@ -1,4 +1,4 @@
-"""A payroll is read as spreadsheets save it, or refused whole with the line and the reason."""
+"""Tests that a payroll file is parsed as spreadsheets save it, or rejected entirely with a line number and a reason."""
 
 from datetime import date
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Balances that files state are held against each other, and the lines that lack between them are told."""
+"""Tests that the balances in bank files are compared with each other to detect missing statement lines."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""Each line of a bank is taken once, however files overlap; equal ones stay as many as they are."""
+"""Tests that overlapping bank files import each line once, while lines that are really identical are all kept."""
 
 from collections.abc import Sequence
 from datetime import date

@@ -1,4 +1,4 @@
-"""References decide what belongs together, and an amount alone only suggests."""
+"""Tests that statement lines match ledger entries by reference, and that an equal amount only yields a suggestion."""
 
 import random
 from collections import Counter

@@ -1,4 +1,4 @@
-"""Files are taken in the bank's order: days first, then balances, then numbers."""
+"""Tests that bank files are imported in order of day, then balance continuity, then statement number."""
 
 import random
 from datetime import date

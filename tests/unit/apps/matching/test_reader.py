@@ -1,4 +1,4 @@
-"""Files of banks and providers are read to the cent, or refused whole with the line and the reason."""
+"""Tests that bank and provider files are parsed exactly, or rejected entirely with a line number and a reason."""
 
 import os
 import pickle

@@ -1,4 +1,4 @@
-"""A statement whose lines add up to nothing is missed by no balance, but by the numbers that the bank gives."""
+"""Tests that gaps in statement numbers reveal a missing statement whose lines sum to zero."""
 
 from datetime import date, timedelta
 from pathlib import Path

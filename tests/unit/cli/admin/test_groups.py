@@ -1,4 +1,4 @@
-"""One more group in a cluster.yml."""
+"""Tests adding a group to cluster.yml, including the choice of its ports."""
 
 import re
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What operators are told of who decides in a group."""
+"""Tests how the replica commands report and refuse changes to a group's voters and leader."""
 
 import pytest
 from click.testing import CliRunner

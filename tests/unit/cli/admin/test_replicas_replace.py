@@ -1,4 +1,4 @@
-"""What is not to be replaced is refused at once, with what to do instead; of two operators one hears of the other."""
+"""Tests that unsafe or concurrent replica replacements are refused immediately, with advice on what to do."""
 
 import socket
 from contextlib import ExitStack, nullcontext

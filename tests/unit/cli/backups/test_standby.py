@@ -1,4 +1,4 @@
-"""A standby becomes a cluster with all that its archive has: whatever befell the archive, and an earlier try."""
+"""Tests that promoting a standby recovers everything in its archive, even after archive faults or a failed attempt."""
 
 import asyncio
 import errno

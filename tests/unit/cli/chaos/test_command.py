@@ -1,4 +1,4 @@
-"""`posting-engine chaos judge` ends with a code of its own for each verdict, and writes a report."""
+"""Tests that `posting-engine chaos judge` writes a report and has a distinct exit code for each result."""
 
 import json
 from pathlib import Path

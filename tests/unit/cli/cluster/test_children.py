@@ -1,4 +1,4 @@
-"""Supervised processes: which are started again, and how they stop."""
+"""Tests how the supervisor restarts and stops its child processes."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Processes made by the fork server: whole ones, with an end that is told, and none that outlives it."""
+"""Tests that the fork server's children run their commands, report their exit status and exit with the server."""
 
 import asyncio
 import os

@@ -1,4 +1,4 @@
-"""Compiling at the first start: shown, once, and with no more processes than the container has processors."""
+"""Tests that kernels compile once at first start, with progress output and at most one process per available CPU."""
 
 import os
 import re

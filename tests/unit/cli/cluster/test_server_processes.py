@@ -1,4 +1,4 @@
-"""Only the nodes and routers below one `up` are found, by the names that people know them by."""
+"""Tests finding, by name, only the node and router processes that belong to one `up` process."""
 
 import json
 import subprocess

@@ -1,4 +1,4 @@
-"""Before anything is restarted, `upgrade` says what stands in the way."""
+"""Tests that `upgrade` reports every obstacle before it restarts any process."""
 
 import json
 import os

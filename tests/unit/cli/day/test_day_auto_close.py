@@ -1,4 +1,4 @@
-"""`day close --auto` goes on until it is stopped: only what needs an operator ends it."""
+"""Tests that `day close --auto` retries transient errors and exits only on errors that need an operator."""
 
 from contextlib import nullcontext
 from typing import Any

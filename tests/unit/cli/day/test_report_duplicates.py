@@ -1,4 +1,4 @@
-"""Duplicates are counted as leaders told them; of days that an older version led, it is known that nobody did."""
+"""Tests the count of duplicate requests in a day's report, which is unknown for days led by an older version."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""Interest is computed from the entries of all groups, also of one that is added while it is."""
+"""Tests that the interest job reads the entries of all groups, including a group that is added during the run."""
 
 from collections.abc import Callable
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""`posting-engine audit`: when it calls the books unbalanced, and when not."""
+"""Tests the conditions under which `posting-engine audit` reports the ledger as unbalanced."""
 
 import json
 

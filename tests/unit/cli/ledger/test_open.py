@@ -1,4 +1,4 @@
-"""What `posting-engine open` says of a reservation whose time is up while a group still holds the money."""
+"""Tests that `posting-engine open` marks an expired reservation whose money a group still holds."""
 
 from types import SimpleNamespace
 from typing import Any

@@ -1,4 +1,4 @@
-"""Transit balances are explained by the chains that are open between the groups; ids that were used twice are named."""
+"""Tests that `reconcile` explains transit balances by open cross-group transactions and reports reused ids."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""What is said of a transfer that waits for somebody."""
+"""Tests how the `transfer` command describes a pending transfer or an id that was used twice."""
 
 import time
 

@@ -1,4 +1,4 @@
-"""A search for transfers by a stale read, which also asks what is on its way."""
+"""Tests that a stale search for transfers also reports the transfers that are still in flight."""
 
 from types import SimpleNamespace
 from typing import Any, cast

@@ -1,4 +1,4 @@
-"""A folder is watched: each file is taken once it is whole, and each item is told when it opens and when it settles."""
+"""Tests that the folder watcher imports each file once it is complete, and reports items as they open and settle."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Files are taken into the ledger of statements, matched, repaired, decided and followed."""
+"""Tests importing, matching, repairing and accepting bank statement lines in a matching session."""
 
 import json
 import random

@@ -1,4 +1,4 @@
-"""A statement of another account at the bank is refused, also where its balance fits."""
+"""Tests that a statement for a different bank account is rejected even if its balance fits."""
 
 from pathlib import Path
 

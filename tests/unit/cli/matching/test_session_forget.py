@@ -1,4 +1,4 @@
-"""Whatever is taken and forgotten, what remains is as if only that had been taken."""
+"""Tests that forgetting a bank file leaves the same state as if the file had never been imported."""
 
 import random
 from collections import Counter

@@ -1,4 +1,4 @@
-"""`posting-engine certs` makes what a whole cluster needs, and nodes say what is wrong with what they are given."""
+"""Tests that `posting-engine certs` creates, renews and revokes certificates, and that nodes explain invalid ones."""
 
 import contextlib
 import datetime

@@ -1,4 +1,4 @@
-"""A caller's own batch: one call, one answer per item, only what failed is repeated."""
+"""Tests that a caller's batch is sent in one call, gets one result per item and retries only the failed items."""
 
 import asyncio
 from collections import deque

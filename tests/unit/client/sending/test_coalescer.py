@@ -1,4 +1,4 @@
-"""Single posts go together in packed calls, within bounds, and each gets its own answer."""
+"""Tests that single posts are combined into bounded packed calls, and that each post gets its own result."""
 
 import asyncio
 from collections import deque

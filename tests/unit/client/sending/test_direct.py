@@ -1,4 +1,4 @@
-"""A lone blocking post: its own thread talks to the server, and whatever goes wrong goes on as it always did."""
+"""Tests that a single blocking post is sent on the caller's thread, and falls back to the normal path on failure."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Lone posts that go to a leader itself: while it leads and answers, and through a router at once where it does not."""
+"""Tests that single posts go directly to a responsive leader and otherwise fall back to a router."""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Connections as they are in the world: gone silent without a word, and a web proxy in the environment."""
+"""Tests the client's handling of unresponsive connections and of proxy settings in the environment."""
 
 import asyncio
 from urllib.parse import urlunsplit

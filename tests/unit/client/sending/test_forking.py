@@ -1,4 +1,4 @@
-"""Clients made before a fork, as gunicorn --preload and Celery have them, and event loops that follow one another."""
+"""Tests that a client works after a fork, as with gunicorn --preload or Celery, and across successive event loops."""
 
 import asyncio
 import sys

@@ -1,4 +1,4 @@
-"""Programs whose threads are greenlets, as `gunicorn -k gevent` and `celery -P eventlet` make them."""
+"""Tests the client in programs that use greenlets, such as `gunicorn -k gevent` and `celery -P eventlet`."""
 
 import asyncio
 import sys

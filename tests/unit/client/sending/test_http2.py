@@ -1,4 +1,4 @@
-"""The call that a lone post goes by, against a server that writes its frames by hand (RFC 9113)."""
+"""Tests the HTTP/2 client for single posts against a server that writes its frames by hand (RFC 9113)."""
 
 import socket
 import struct

@@ -1,4 +1,4 @@
-"""A router's port for lone posts: taken where it is offered and answers, and never missed where it does not."""
+"""Tests that the client uses a router's binary transport when it is available, and otherwise falls back to gRPC."""
 
 import asyncio
 import socket

@@ -1,4 +1,6 @@
-"""What fails is asked again with the same ids until the deadline; then the fault says if the outcome is unknown."""
+"""Tests that failed calls are retried with the same ids until the deadline, and that the fault then states whether the
+outcome is unknown.
+"""
 
 import asyncio
 import time

@@ -1,4 +1,4 @@
-"""Single posts go by one open stream where the server has one; whatever is wrong with it, by calls, as before."""
+"""Tests that single posts use one open stream if the server supports it, and fall back to unary calls on failure."""
 
 import asyncio
 from collections import deque

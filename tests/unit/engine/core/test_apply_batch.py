@@ -1,4 +1,4 @@
-"""The rules of the ledger as stories, each told to the plain model and to the kernel."""
+"""Tests the ledger's posting rules with scenarios that run on both the model and the kernel."""
 
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event

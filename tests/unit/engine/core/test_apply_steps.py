@@ -1,4 +1,4 @@
-"""What steps of cross-group transactions do to one group, told to model and kernel at once."""
+"""Tests the effect of cross-group transaction steps on one group, in both the model and the kernel."""
 
 import numpy as np
 import pytest

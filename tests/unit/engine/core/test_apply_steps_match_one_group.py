@@ -1,5 +1,6 @@
-"""What two groups make of a transfer is what one group would: how much a balancing transfer, or a reversal of all that
-is left, moves, and why a follower is refused."""
+"""Tests that balancing transfers, full reversals and refused dependent transfers give the same results across two
+groups as within one group.
+"""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""What the engine counts for itself never fills up: money may go to and fro between groups for ever."""
+"""Tests that transit account counters never reach a limit, however much money moves between groups."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""How the kernel is compiled: no floats, cached by its sources, ready when it is imported."""
+"""Tests that the kernel compiles on import, rejects floating-point code and is cached by its sources."""
 
 import subprocess
 import sys

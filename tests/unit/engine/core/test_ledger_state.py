@@ -1,4 +1,4 @@
-"""The book: its tables grow, are saved and built anew, and roll forward over journal rows."""
+"""Tests that the ledger state's tables grow, are saved and restored, and roll forward over journal rows."""
 
 from random import Random
 from typing import Any

@@ -1,4 +1,4 @@
-"""Counters that turn over: their differences, and sums over a book whose transit accounts have turned over."""
+"""Tests that differences and ledger totals stay correct after transit account counters wrap around."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Where machine code is looked for and kept: whoever installed, whoever starts, whatever can be written."""
+"""Tests where compiled machine code is looked up and cached, for different installations and permissions."""
 
 import os
 from collections.abc import Iterator

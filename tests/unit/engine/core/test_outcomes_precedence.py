@@ -1,4 +1,4 @@
-"""One order of reasons, pinned by golden tables, in the plain model and in the kernel."""
+"""Tests that the model and the kernel choose among refusal reasons in the order that the golden tables pin."""
 
 from typing import Any, NamedTuple
 

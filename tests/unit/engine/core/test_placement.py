@@ -1,4 +1,4 @@
-"""Where accounts are placed: both hashes for ever as they are, and the newer one blind to how ids look."""
+"""Tests that both account placement hashes never change, and that the newer hash is insensitive to patterns in ids."""
 
 import struct
 from collections.abc import Callable

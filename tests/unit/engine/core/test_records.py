@@ -1,4 +1,4 @@
-"""The fields of a row's last word are where the record's format has them."""
+"""Tests that the fields in a row's last word are at the offsets that the record format defines."""
 
 import numpy as np
 

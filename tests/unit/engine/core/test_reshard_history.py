@@ -1,4 +1,4 @@
-"""Whose rows a group's journal has, and where things lie, once a group was split."""
+"""Tests which groups' rows a journal contains, and which group owns each slot, after resharding."""
 
 import msgspec
 import numpy as np

@@ -1,4 +1,4 @@
-"""Faults that can be seen from a request alone: each has a name and a field, and spares its neighbours."""
+"""Tests that stateless request validation names each fault and its field without affecting unrelated items."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""A stopped replica's log, judged offline: sound, damaged, or not what the store needs; never changed."""
+"""Tests that offline inspection classifies a log as intact, damaged or incomplete without modifying the log."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""The log of a new group hands nothing over before its replica has copied another group's journal."""
+"""Tests that a new group's log delivers no records until the replica has copied the source group's journal."""
 
 from typing import Any
 

@@ -1,5 +1,4 @@
-"""The log of one replica: records are committed once they are on the disk, in order, and nothing acknowledged is
-lost."""
+"""Tests that a single-replica log commits records in order once they are durable, and loses none of them."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""The log's thread: jobs in order, their ends told on the loop, failures as values."""
+"""Tests that the log's worker thread runs jobs in order and reports results and failures on the event loop."""
 
 import asyncio
 import threading

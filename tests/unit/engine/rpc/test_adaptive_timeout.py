@@ -1,4 +1,4 @@
-"""No patience on the way to a group is fixed: one that is late is heard by whoever waits, in virtual time."""
+"""Tests that timeouts adapt to a slow group so that patient callers get a response. The tests use virtual time."""
 
 import asyncio
 import math

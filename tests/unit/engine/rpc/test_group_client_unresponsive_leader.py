@@ -1,4 +1,4 @@
-"""A leader that is silent: stopped, or on a machine that is gone. Nothing resets the connections to it."""
+"""Tests that the group client fails over from a leader that stops responding without closing its connections."""
 
 import asyncio
 import time

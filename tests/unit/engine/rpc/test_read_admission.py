@@ -1,4 +1,4 @@
-"""Reads wait for their turn, and whoever waits too long is told why."""
+"""Tests that reads are queued in order under a concurrency limit, and that a timed-out read gets an explanation."""
 
 import asyncio
 from typing import Any

@@ -1,4 +1,4 @@
-"""gRPC's options, by what they do: on slow lines, and where one end is gone without a word."""
+"""Tests the effect of the gRPC server and channel options on slow networks and unresponsive peers."""
 
 import asyncio
 from pathlib import Path

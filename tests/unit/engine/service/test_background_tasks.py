@@ -1,4 +1,4 @@
-"""What several wait for fails in silence once nobody waits any more: the log would tell an operator of no fault."""
+"""Tests that the failure of a shared task is not logged as an error if no caller still waits for the task."""
 
 import asyncio
 import gc

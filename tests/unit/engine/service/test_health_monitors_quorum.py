@@ -1,4 +1,4 @@
-"""A replica that cannot work alone says for whom it waits."""
+"""Tests that a replica without a quorum logs which peers it is waiting for."""
 
 import logging
 from typing import Any

@@ -1,4 +1,4 @@
-"""Health checks learn whether a replica has what its group has, without which it is not ready, and whether it leads."""
+"""Tests that health checks report whether a replica has caught up and whether it is the leader."""
 
 import asyncio
 from types import SimpleNamespace

@@ -1,5 +1,4 @@
-"""What a replica does again and again beside its log goes on while a snapshot takes its store's place, or the process
-ends."""
+"""Tests a replica's periodic maintenance during snapshot installation, low disk space and shutdown."""
 
 import asyncio
 import threading

@@ -1,4 +1,4 @@
-"""Where a group's replicas serve: by cluster.yml, then by their own word."""
+"""Tests that replica addresses come first from cluster.yml and then from the replicas' own announcements."""
 
 from typing import Any
 

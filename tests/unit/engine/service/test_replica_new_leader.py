@@ -1,5 +1,7 @@
-"""A new leader admits nothing before it knows which accounts are its own: what it refused for that would be refused for
-ever, and posted by the group that has them."""
+"""Tests that a new leader admits no request until it knows which accounts it owns.
+
+Otherwise it could permanently refuse a transfer that the owning group posts.
+"""
 
 from types import SimpleNamespace
 from typing import Any

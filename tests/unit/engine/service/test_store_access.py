@@ -1,4 +1,4 @@
-"""Readers keep a store in its place, and find it closed once it is to be replaced."""
+"""Tests that closing a store for replacement waits for current readers and blocks new readers."""
 
 import threading
 from concurrent.futures import ThreadPoolExecutor

@@ -1,4 +1,4 @@
-"""Business days end by the clocks of their zone, and are closed one after another, in every group alike."""
+"""Tests that business days end according to their time zone and are closed in order, identically in every group."""
 
 import asyncio
 import contextlib

@@ -1,5 +1,7 @@
-"""Several operators change ledgers at once, in groups that fall silent at any step: no order lets a group make accounts
-in a ledger that another one does not know, and whoever repeats a command ends where all others do."""
+"""Tests that concurrent ledger changes stay consistent when groups stop responding at any step.
+
+No group may create accounts in a ledger that another group does not know, and retried commands must converge.
+"""
 
 import asyncio
 import contextlib

@@ -1,4 +1,4 @@
-"""Names of accounts: there once applied, after a kill, and wherever the journal is; the newest one holds."""
+"""Tests that account names are visible once applied and as durable as the journal, and that the newest name wins."""
 
 import random
 from pathlib import Path

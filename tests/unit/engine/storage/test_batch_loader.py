@@ -1,4 +1,4 @@
-"""Records that name nothing but open holds are judged by the book, and come out as by the journal."""
+"""Tests that records that refer only to open reservations get the same results without a journal lookup."""
 
 from pathlib import Path
 

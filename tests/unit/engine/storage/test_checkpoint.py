@@ -1,4 +1,4 @@
-"""A checkpoint's copy, made while records are applied, is the book of one moment."""
+"""Tests that a checkpoint copied while records are being applied captures the ledger state at one point in time."""
 
 from collections.abc import Callable
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A damaged page of the store: whatever LMDB makes of it, the replica says that its data is damaged."""
+"""Tests that a replica reports a damaged store page as data corruption, however LMDB reacts to the page."""
 
 import subprocess
 import sys

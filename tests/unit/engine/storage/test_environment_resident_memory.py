@@ -1,4 +1,4 @@
-"""What was read of a data file counts as the process's memory only up to a bound."""
+"""Tests that the resident memory used by pages read from a data file is bounded."""
 
 from pathlib import Path
 

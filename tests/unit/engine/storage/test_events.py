@@ -1,4 +1,4 @@
-"""Events out of the journal: who asked for them, and answers that are cut anywhere."""
+"""Tests reading events from the journal, including caller names, ledger filters and responses that end early."""
 
 from itertools import count
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Whose a data folder is, who may open it, and what an error of the disk means."""
+"""Tests data folder ownership, exclusive locking and the handling of disk errors."""
 
 import os
 import subprocess

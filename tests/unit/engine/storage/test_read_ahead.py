@@ -1,4 +1,4 @@
-"""What is read whole is asked of the disk at once, before LMDB's binding touches it page by page."""
+"""Tests that large values are prefetched from disk before the LMDB binding reads them page by page."""
 
 from pathlib import Path
 from typing import cast

@@ -1,4 +1,4 @@
-"""What is made of the journal and damaged on the disk is made of it again, and no id is posted twice meanwhile."""
+"""Tests that damaged derived data is rebuilt from the journal, and that no id is posted twice in the meantime."""
 
 import logging
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""What was asked for again is found by the row that answered it, through restarts, full files and a full disk."""
+"""Tests that the retry log finds retries by their journal row, across restarts, full files and a full disk."""
 
 from pathlib import Path
 

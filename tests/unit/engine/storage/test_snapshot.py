@@ -1,4 +1,4 @@
-"""A snapshot is the store of one moment, checked, and installed whole or not at all."""
+"""Tests that a snapshot captures one point in time, is checked for damage and is installed atomically."""
 
 import threading
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Apply, save, recover: what is saved when, what a start finds, and what ends the process."""
+"""Tests how the state machine applies records, saves, recovers at startup and stops on fatal errors."""
 
 import threading
 from collections.abc import Callable, Iterator

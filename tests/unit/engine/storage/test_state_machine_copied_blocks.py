@@ -1,4 +1,4 @@
-"""A store that takes over blocks which another one made is the same store, and goes on alike."""
+"""Tests that a store built from another store's journal blocks is identical and behaves identically afterwards."""
 
 from pathlib import Path
 

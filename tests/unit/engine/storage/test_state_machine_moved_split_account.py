@@ -1,5 +1,4 @@
-"""An account that went to a new group and was split there has a bucket where it was before: what runs on it runs there,
-as all groups agree."""
+"""Tests transactions on an account that moved to a new group and was then split, with a bucket in its old group."""
 
 from collections.abc import Iterator
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""Who watches a state machine sees what it stores, and changes nothing."""
+"""Tests that an observer of the state machine sees every stored row and does not affect the state."""
 
 from pathlib import Path
 

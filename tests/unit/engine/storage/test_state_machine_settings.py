@@ -1,4 +1,4 @@
-"""A ledger is added to a running group by the log: every replica has it, and knows how it came."""
+"""Tests that settings changes, such as a new ledger, are applied from the log and recorded with their history."""
 
 from pathlib import Path
 

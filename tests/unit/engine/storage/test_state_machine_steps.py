@@ -1,4 +1,4 @@
-"""Steps of a cross-group transaction that come to the store in records of their own, as they do between groups."""
+"""Tests that the store applies the steps of a cross-group transaction when they arrive in separate records."""
 
 import shutil
 from collections.abc import Sequence

@@ -1,4 +1,4 @@
-"""Limits over time: how they are written, when days end, and that what counts is there wherever the journal is."""
+"""Tests the row format and period boundaries of velocity limits, and that usage is recovered from the journal."""
 
 from collections.abc import Iterable
 from contextlib import ExitStack

@@ -1,4 +1,4 @@
-"""Of a batch that several callers share, nobody waits long for the group that another one's transfer needs."""
+"""Tests that callers who share a batch are not delayed for long by a group that only another caller needs."""
 
 import asyncio
 from collections.abc import Coroutine

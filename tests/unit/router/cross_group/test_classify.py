@@ -1,4 +1,4 @@
-"""How a batch is sorted into chains of one group, batched ones, and individual ones."""
+"""Tests how the router sorts a batch into single-group, batched cross-group and individually driven transactions."""
 
 import numpy as np
 import pytest

@@ -1,5 +1,4 @@
-"""The router drives cross-group transactions that lose, delay and repeat messages; nothing is lost, doubled or left
-open."""
+"""Tests that the router completes each cross-group transaction once despite lost, delayed and duplicated messages."""
 
 import asyncio
 import random

@@ -1,5 +1,6 @@
-"""A router says "not logged" only of what no group has on record, and places anew what none has, however often that was
-in doubt."""
+"""Tests that the router reports "not logged", or routes a transfer again, only if no group has recorded the
+transfer.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine

@@ -1,4 +1,6 @@
-"""An id that went to quite other groups before is asked for there, and refused if it is another transfer's."""
+"""Tests that the router checks an id that it sent to other groups earlier, and refuses reuse for a different
+transfer.
+"""
 
 import asyncio
 

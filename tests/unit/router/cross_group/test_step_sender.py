@@ -1,4 +1,4 @@
-"""The sender of steps to a group: what waits together goes together, within bounds and deadlines."""
+"""Tests that the step sender batches the waiting steps for a group, within size limits and deadlines."""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""Callers whom a bucket was short for share collections and pulls; a refusal needs a proof."""
+"""Tests that callers of an underfunded bucket share bucket reads and funding moves, and that a refusal needs a
+proof.
+"""
 
 import asyncio
 from collections.abc import Coroutine, Sequence

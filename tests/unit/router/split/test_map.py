@@ -1,4 +1,4 @@
-"""Where a batch runs that names accounts which were split."""
+"""Tests how the split map routes a batch that involves split accounts."""
 
 import asyncio
 import random

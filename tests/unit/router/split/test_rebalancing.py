@@ -1,4 +1,4 @@
-"""The rebalancer's rounds: few moves, never back and forth, once however many routers look."""
+"""Tests that the rebalancer makes few moves, does not oscillate and does not duplicate moves across routers."""
 
 from collections.abc import Sequence
 from types import SimpleNamespace

@@ -1,4 +1,4 @@
-"""A retry of an id meets its first try, whatever was split in between and whatever map each router has."""
+"""Tests that a retry finds its first attempt, despite intervening splits and routers with different split maps."""
 
 import asyncio
 from itertools import product

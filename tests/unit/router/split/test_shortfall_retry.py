@@ -1,4 +1,4 @@
-"""Transfers proven to find no money are refused together, and only they; what each needs is read from whole batches."""
+"""Tests that only transfers with proven insufficient funds are refused, and how their required amounts are computed."""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""What groups cannot judge yet costs them little; a chain that follows what nobody knows is refused all the same."""
+"""Tests that the router backs off on transfers in doubt, and still refuses a chain whose original transfer is
+unknown.
+"""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Batches of batched chains do what the driver does with each of them."""
+"""Tests that batched cross-group transactions take the same steps as the driver takes for each one."""
 
 import numpy as np
 import pytest

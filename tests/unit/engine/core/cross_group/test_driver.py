@@ -1,4 +1,4 @@
-"""The driver of cross-group chains: from what is known to what is sent and what is told."""
+"""Tests that the cross-group transaction driver chooses the right steps and outcome for each known state."""
 
 from engine.core.cross_group.driver import ROUTER, Facts, answer, next_steps, outcomes
 from engine.core.cross_group.plan import Chain

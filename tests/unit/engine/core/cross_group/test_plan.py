@@ -1,4 +1,4 @@
-"""A chain laid out over groups: its coordinator, its bounds, its digest and its bytes."""
+"""Tests the coordinator, bounds, digest and encoding of a cross-group transaction plan."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""How a transfer ended, by what two groups say of it: the whole table, and that it never contradicts the driver."""
+"""Tests how two groups' records resolve to one outcome, and that this outcome never contradicts the driver."""
 
 from itertools import product
 from typing import Any

@@ -1,4 +1,4 @@
-"""The states that a group logs: what each step does to each, and what it ignores."""
+"""Tests which steps change each logged state of a cross-group transaction, and which steps are ignored."""
 
 from itertools import product
 

@@ -1,4 +1,4 @@
-"""The formats of steps and their answers: pinned bytes, and there and back."""
+"""Tests the pinned byte formats of steps and their responses, and their round trip through encoding and decoding."""
 
 import struct
 

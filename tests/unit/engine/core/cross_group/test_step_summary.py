@@ -1,4 +1,4 @@
-"""What is told of batched steps from their runs alone, and when the journal may keep a payload as it is."""
+"""Tests summarizing batched steps from their runs, and when the journal may store a payload unchanged."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""What a bucket of a split account does in one group, told to model and kernel at once."""
+"""Tests the behavior of a split account's bucket within one group, in both the model and the kernel."""
 
 import hashlib
 from random import Random

@@ -1,4 +1,4 @@
-"""Limits that hold or fail by what other groups give back are neither met nor refused until that is known."""
+"""Tests that a limit check that depends on another group's pending decision stays in doubt until that decision."""
 
 from random import Random
 

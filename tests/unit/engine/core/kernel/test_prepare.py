@@ -1,4 +1,4 @@
-"""What a chain of several legs keeps reserved until another group has decided it."""
+"""Tests how much money a multi-leg transaction reserves until the coordinator decides it."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Where a transfer with split accounts runs."""
+"""Tests which group runs a transfer that involves split accounts."""
 
 from itertools import permutations
 

@@ -1,4 +1,4 @@
-"""What the buckets of a split account hold together, which pulls follow, and what proves that it is not enough."""
+"""Tests the combined funds of a split account's buckets, the funding of buckets and proofs of insufficient funds."""
 
 from hypothesis import given
 from hypothesis import strategies as st

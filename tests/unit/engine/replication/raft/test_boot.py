@@ -1,4 +1,4 @@
-"""The log of a replica that was alone becomes one with peers, wherever its machine dies meanwhile."""
+"""Tests that a single-replica log converts to a Raft log safely, even if the machine crashes during the conversion."""
 
 from pathlib import Path
 from typing import Any

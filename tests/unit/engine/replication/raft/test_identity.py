@@ -1,4 +1,4 @@
-"""Whose folder it is, who may be a peer, and why a wiped replica does not vote."""
+"""Tests the checks of folder ownership and peer identity, and that a wiped replica does not vote."""
 
 import msgspec
 import pytest

@@ -1,4 +1,4 @@
-"""Following: appends that continue the log are taken without the library, and mean what they mean to it."""
+"""Tests that a follower's fast path for in-order appends behaves like the Raft library's own handling."""
 
 import pytest
 from crc32c import crc32c

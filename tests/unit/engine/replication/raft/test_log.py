@@ -1,4 +1,4 @@
-"""Leading, following, handing over: proposals, barriers, elections, snapshots and state hashes on one real replica."""
+"""Tests proposals, barriers, elections, leadership transfer, snapshots and state hashes on one real replica."""
 
 import asyncio
 from types import SimpleNamespace

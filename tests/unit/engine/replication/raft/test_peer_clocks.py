@@ -1,4 +1,4 @@
-"""Replicas ask each other what their clocks show: those that know the question, when they meet and once a second."""
+"""Tests that replicas query each other's clocks on connection and once per second, skipping older releases."""
 
 from functools import partial
 

@@ -1,4 +1,4 @@
-"""One test for each flaw of PySyncObj 0.3.17 that we know, under the number of its row in our list of them."""
+"""Tests the workaround for each known flaw of PySyncObj 0.3.17. Each test name includes the flaw's number."""
 
 import asyncio
 import contextlib

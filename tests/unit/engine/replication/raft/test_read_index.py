@@ -1,4 +1,4 @@
-"""A linearizable read costs no record where a majority says that the leader still leads."""
+"""Tests that a linearizable read needs no log record if a majority confirms the leader."""
 
 from functools import partial
 

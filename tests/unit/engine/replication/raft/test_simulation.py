@@ -1,4 +1,4 @@
-"""The simulation finds nothing in the code as it is, and finds each fault that is planted."""
+"""Tests that the Raft simulation passes on the current code and detects each planted fault."""
 
 import logging
 import subprocess

@@ -1,4 +1,4 @@
-"""Snapshots between replicas: what becomes of one that has arrived, and where there is no room for any."""
+"""Tests snapshot transfer between replicas, including rejected snapshots and insufficient disk space."""
 
 import asyncio
 from itertools import pairwise

@@ -1,4 +1,4 @@
-"""Who decides in a group: changed one replica at a time, by one operator, and never so that the group would stop."""
+"""Tests that a group's voters change one at a time, and never in a way that would make the group unavailable."""
 
 import msgspec
 import pysyncobj.syncobj as library

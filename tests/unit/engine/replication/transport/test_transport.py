@@ -1,4 +1,4 @@
-"""The peer port: who is let in, what is refused, and that records arrive as they left. Real sockets on the loopback."""
+"""Tests the peer transport's handshake checks and record delivery, over real loopback sockets."""
 
 import asyncio
 import socket

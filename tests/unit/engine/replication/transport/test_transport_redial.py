@@ -1,4 +1,4 @@
-"""A peer is dialled until there is one connection, and then no more: whatever a slow loop makes of a dial."""
+"""Tests that a replica dials a peer until exactly one connection exists, even if the event loop is slow."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The real disk: what its calls do, and which named exit code each of their failures has."""
+"""Tests the log's real disk operations and the exit code for each kind of disk failure."""
 
 import errno
 import os

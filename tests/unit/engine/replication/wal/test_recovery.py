@@ -1,5 +1,4 @@
-"""A log read back: a torn tail is dropped and told, damage to what was durable is refused, and nothing is
-overwritten."""
+"""Tests that log recovery drops and reports a torn tail, refuses damaged durable data and overwrites nothing."""
 
 from pathlib import Path
 

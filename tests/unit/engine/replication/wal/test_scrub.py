@@ -1,4 +1,4 @@
-"""The log's finished segments are read again while it goes on, and a byte that changed is named."""
+"""Tests that scrubbing rereads the finished segments of a running log and reports corruption."""
 
 import errno
 import os

@@ -1,4 +1,4 @@
-"""The bytes of a log segment, format version 1: for ever readable."""
+"""Tests that version 1 of the log segment format stays readable and byte-for-byte unchanged."""
 
 from pathlib import Path
 from typing import Final

@@ -1,4 +1,4 @@
-"""The journal of the log while it runs: what it holds, what counts as durable, what it lets go."""
+"""Tests how a running segmented log stores records, tracks their durability and discards them."""
 
 from collections.abc import Callable
 

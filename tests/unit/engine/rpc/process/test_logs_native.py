@@ -1,4 +1,4 @@
-"""What libraries write to a server's log: gRPC's refusals become sentences, few however many; the rest stays whole."""
+"""Tests that gRPC's native refusal logs become rate-limited, readable messages and that other output is preserved."""
 
 import json
 import signal

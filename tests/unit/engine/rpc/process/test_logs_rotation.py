@@ -1,4 +1,4 @@
-"""The logs of processes that `up` runs: bounded in size and number, and no line is lost between two files."""
+"""Tests that log rotation under `up` bounds the size and number of files without losing lines between files."""
 
 import asyncio
 import logging

@@ -1,4 +1,4 @@
-"""What roles mean for a caller, how a group takes them over, and what is said of those who lack one."""
+"""Tests the permissions of each role, how a group adopts role changes and the errors for missing roles."""
 
 import logging
 

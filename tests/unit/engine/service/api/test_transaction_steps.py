@@ -1,4 +1,4 @@
-"""Steps that are on record are answered from there, the rest is logged, and the answers come in the steps' order."""
+"""Tests that recorded steps are answered without logging, new steps are logged and responses keep their order."""
 
 import asyncio
 from types import SimpleNamespace

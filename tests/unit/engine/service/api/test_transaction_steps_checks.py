@@ -1,4 +1,4 @@
-"""What a group finds wrong with steps before it logs any of them."""
+"""Tests the validation that a group performs on steps before it logs any of them."""
 
 from collections.abc import Callable
 

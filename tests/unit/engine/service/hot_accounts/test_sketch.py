@@ -1,4 +1,4 @@
-"""The sketch of heavy hitters: bounded, right about what is frequent, and the same for the same rows."""
+"""Tests that the heavy-hitter sketch is bounded, deterministic and accurate for frequently used accounts."""
 
 from collections import Counter
 

@@ -1,4 +1,4 @@
-"""Windows of hot-account statistics, and what is advised about the accounts in them."""
+"""Tests the time windows of hot-account statistics and the split advice that is derived from them."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""What a replica counts of what it applies."""
+"""Tests that a replica counts the rows, results and replays that it applies."""
 
 import numpy as np
 

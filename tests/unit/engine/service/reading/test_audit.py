@@ -1,4 +1,4 @@
-"""What an audit says is on its way is what the model's groups have reserved, and what they move once it is posted."""
+"""Tests that an audit's in-flight amounts equal the amounts that the model's groups reserve and later move."""
 
 import random
 from typing import Any

@@ -1,4 +1,4 @@
-"""What the compiled loop writes of stored transfers is what protobuf's own messages say, field by field."""
+"""Tests that the compiled encoder of stored transfers agrees with protobuf in every field."""
 
 from typing import Any
 

@@ -1,4 +1,4 @@
-"""Accounts are listed by the book, while others are made: the apply thread changes it before the journal."""
+"""Tests listing accounts while the apply thread adds accounts that are not yet in the journal."""
 
 from pathlib import Path
 from types import SimpleNamespace

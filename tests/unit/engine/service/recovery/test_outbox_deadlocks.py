@@ -1,4 +1,4 @@
-"""Transactions that wait for each other's money: who of a circle hears its own digest."""
+"""Tests deadlock detection between cross-group transactions, and the choice of the transaction to end."""
 
 from engine.service.recovery.outbox import CLOSED_FOR_NS, HEARD_FOR_NS, HEARD_MAX, HOPS_MAX, Ahead, Circles
 

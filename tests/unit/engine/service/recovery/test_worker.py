@@ -1,4 +1,4 @@
-"""Each leader's recovery worker drives what its group has open, whatever died, over the model's groups."""
+"""Tests that a leader's recovery worker completes its group's open transactions after crashes, using model groups."""
 
 import asyncio
 import contextlib

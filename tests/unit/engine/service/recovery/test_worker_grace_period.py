@@ -1,4 +1,4 @@
-"""How long a recovery worker leaves chains to the routers that drive them."""
+"""Tests how long the recovery worker leaves an open transaction to the router that drives it."""
 
 import numpy as np
 

@@ -1,4 +1,4 @@
-"""What a recovery worker scans while a group is away that a hundred thousand transfers wait for."""
+"""Tests that the recovery worker's scan stays cheap while 100,000 transfers wait for an unavailable group."""
 
 from collections.abc import Callable
 from types import SimpleNamespace

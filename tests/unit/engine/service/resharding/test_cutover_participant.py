@@ -1,4 +1,4 @@
-"""A cut is made though whoever asked for it has no time left; only the source says that it was not."""
+"""Tests that a cutover continues after its caller times out, and that only the source group can declare it failed."""
 
 import asyncio
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""The feed of those who follow lets go of the store while another one takes its place."""
+"""Tests that the event feed stops reading the store while a snapshot replaces the store."""
 
 import asyncio
 from pathlib import Path

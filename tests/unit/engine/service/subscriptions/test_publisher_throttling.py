@@ -1,4 +1,4 @@
-"""Events are told in full while processors are idle, and more slowly while posting takes them all."""
+"""Tests that event publishing runs at full speed while CPUs are idle and slows down while posting saturates them."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Where and when records are applied, and what the apply thread has behind it, as `describe` tells it."""
+"""Tests on which thread and when records are applied, and the apply lag that `describe` reports."""
 
 import asyncio
 import itertools

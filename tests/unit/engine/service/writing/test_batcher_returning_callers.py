@@ -1,4 +1,4 @@
-"""Callers who send again as soon as they have their answers share records, instead of taking turns."""
+"""Tests that the batcher waits briefly for callers that resend immediately, so that they share log records."""
 
 import asyncio
 from collections.abc import AsyncIterator

@@ -1,4 +1,4 @@
-"""Texts go into the log ahead of the rows that refer to them, once, and with them or not at all."""
+"""Tests that texts are logged once, before the rows that refer to them, and that rows are never logged without them."""
 
 from unittest.mock import AsyncMock, Mock
 

@@ -1,4 +1,4 @@
-"""Waiting until chains between groups have ended."""
+"""Tests waiting for open cross-group transactions to finish, including backoff and timeouts."""
 
 import asyncio
 import time

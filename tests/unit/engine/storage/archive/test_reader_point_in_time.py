@@ -1,5 +1,7 @@
-"""A moment of an archive is whole over all groups: what one has obeyed another has decided, whatever their clocks say;
-what is still open there can be finished."""
+"""Tests that a point in time in an archive is consistent across groups, despite clock skew.
+
+Every applied decision must exist at its coordinator, and open transactions must be able to finish.
+"""
 
 import copy
 from collections.abc import Iterator, Mapping

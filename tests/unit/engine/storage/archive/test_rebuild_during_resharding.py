@@ -1,4 +1,4 @@
-"""What is restored of a cluster that lost a majority as a new group was to get accounts has each of them once."""
+"""Tests that a restore contains each account once if the cluster lost a majority during resharding."""
 
 from pathlib import Path
 

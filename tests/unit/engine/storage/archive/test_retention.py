@@ -1,4 +1,4 @@
-"""Archives that are kept by age: each is whole, the newest one stays, and what is no archive is left alone."""
+"""Tests that retention by age keeps archives complete, keeps the newest archive and ignores unrelated files."""
 
 from pathlib import Path
 

@@ -1,5 +1,7 @@
-"""An archive is a copy of the journals that proves itself, and a new cluster is made of it; what is wrong with one is
-said in a sentence, and leaves nothing half done."""
+"""Tests that an archive is a verifiable copy of the journals from which a new cluster can be restored.
+
+A damaged archive must produce a clear error and no partial result.
+"""
 
 import os
 import re

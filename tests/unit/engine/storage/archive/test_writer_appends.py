@@ -1,4 +1,4 @@
-"""A file of an archive has every byte that was written, in whatever pieces, and nothing behind them."""
+"""Tests that an archive file contains exactly the bytes that were appended, regardless of the size of each write."""
 
 import errno
 import os

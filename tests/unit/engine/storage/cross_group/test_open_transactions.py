@@ -1,4 +1,4 @@
-"""What is told of open chains."""
+"""Tests the ages, paged listing and per-account lookup of open cross-group transactions."""
 
 import numpy as np
 import pytest

@@ -1,4 +1,4 @@
-"""The idempotency index: through runs, merges and restarts all that is known is found, and nothing else."""
+"""Tests that the idempotency index finds every stored id, and no other id, across merges and restarts."""
 
 import mmap
 import resource

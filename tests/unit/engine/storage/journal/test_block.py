@@ -1,4 +1,4 @@
-"""The block format: what goes in comes out, and no altered byte passes."""
+"""Tests that journal blocks survive a round trip and that any altered byte is detected."""
 
 from pathlib import Path
 

@@ -1,4 +1,4 @@
-"""Blocks are found by position and by log index, rows by position, from LMDB and from memory alike."""
+"""Tests looking up blocks by position or log index, and rows by position, both in LMDB and in memory."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Texts of references: kept once, found by 16 bytes, and there wherever the journal is."""
+"""Tests that reference texts are stored once, found by their 16-byte key and as durable as the journal."""
 
 import time
 from pathlib import Path

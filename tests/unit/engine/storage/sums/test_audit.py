@@ -1,4 +1,4 @@
-"""The sums of an audit are those of the book's rows, added up one by one."""
+"""Tests that an audit's totals equal the row-by-row sums of the ledger state."""
 
 from collections import defaultdict
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""Files that only spare work: whatever the disk does, the answer is given, and no room is taken for nothing."""
+"""Tests that a failure to write a sum cache file neither fails the query nor wastes disk space."""
 
 import os
 import resource

@@ -1,4 +1,4 @@
-"""`verify` passes what is whole, and refuses all damage and every difference in one sentence that names the place."""
+"""Tests that `verify` accepts an intact folder and reports any damage or mismatch with its location."""
 
 import shutil
 import time

@@ -1,5 +1,4 @@
-"""`verify` passes a folder with chains in all states, and refuses whatever was changed of them; a snapshot of it goes
-on."""
+"""Tests that `verify` accepts cross-group transactions in every state and detects any change to their records."""
 
 import shutil
 import struct

@@ -1,4 +1,4 @@
-"""What reservations held at any moment of the past is what the book had then."""
+"""Tests that the reserved amounts reported for a past time equal those in the ledger state at that time."""
 
 from contextlib import ExitStack
 from pathlib import Path

@@ -1,5 +1,4 @@
-"""Transfers are found by account and by reference just as a look at every row of the journal finds them, through runs,
-pages, restarts and folders of older engines."""
+"""Tests that searches by account and reference match a full journal scan, across pages, restarts and older folders."""
 
 import time
 from collections import Counter

@@ -1,4 +1,6 @@
-"""Statements and as-of balances equal what adding up the whole journal gives, through runs, restarts and pages."""
+"""Tests that statements and as-of balances match the sums of the whole journal, across index runs, restarts and
+pages.
+"""
 
 import shutil
 import threading

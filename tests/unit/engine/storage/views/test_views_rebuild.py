@@ -1,4 +1,4 @@
-"""The views fail by themselves, and come back by themselves: whatever they lost is in the journal."""
+"""Tests that views fail in isolation and rebuild themselves automatically from the journal."""
 
 import resource
 import signal

@@ -1,5 +1,7 @@
-"""Of cross-group transactions, statements and sums have exactly what moved in this group; transit accounts carry the
-rest."""
+"""Tests that statements and sums include only this group's side of a cross-group transaction.
+
+Transit accounts carry the other side.
+"""
 
 import time
 from collections.abc import Iterator
