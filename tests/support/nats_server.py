@@ -18,10 +18,10 @@ START_S_MAX: Final = 30.0
 
 
 class NatsServer:
-    """One server with JetStream, and what is in its streams."""
+    """A NATS server process with JetStream, and helpers to configure and read its streams."""
 
     def __init__(self, folder: Path) -> None:
-        """Skip the test where the program is missing."""
+        """Prepare the server, or skip the test if nats-server is not installed."""
         program = shutil.which("nats-server")
         if program is None:
             pytest.skip("nats-server is not installed: Debian's package has its name")
@@ -40,13 +40,13 @@ class NatsServer:
             self._process = None
 
     def crash(self) -> None:
-        """End it as a power cut of the process would; `start` goes on with what it has."""
+        """Kill the server with SIGKILL. A later `start` resumes from its stored data."""
         assert self._process is not None
         self._process.kill()
         self._process.wait(START_S_MAX)
 
     def add(self, name: str, **settings: Any) -> None:
-        """Add a stream, of the subject of its name unless `subjects` names others, or change it."""
+        """Create or update a stream. Its subjects default to those under the stream's name."""
 
         async def ask() -> None:
             connection = await self._connected()
@@ -58,7 +58,7 @@ class NatsServer:
         asyncio.run(ask())
 
     def told(self, name: str) -> list[tuple[str, dict[str, Any]]]:
-        """Return the subject and event of each message."""
+        """Return the subject and the decoded event of each message in a stream."""
 
         async def ask() -> list[tuple[str, dict[str, Any]]]:
             connection = await self._connected()

@@ -1,4 +1,4 @@
-"""A collector of traces for tests: takes OTLP over gRPC, and puts the spans of each trace together."""
+"""A trace collector for tests that receives OTLP over gRPC and groups spans by trace."""
 
 import threading
 import time
@@ -22,10 +22,10 @@ WAIT_S_MAX = 30.0
 
 
 class Received(NamedTuple):
-    """One span."""
+    """A span that the collector received."""
 
     process: str
-    """As `service.instance.id` has it."""
+    """The `service.instance.id` of the process that sent the span."""
     name: str
     trace: str
     id: str
@@ -35,7 +35,7 @@ class Received(NamedTuple):
 
 
 class Receiver:
-    """What was received so far."""
+    """An OTLP trace service that keeps every span it receives."""
 
     def __init__(self) -> None:
         self.spans: list[Received] = []
@@ -62,11 +62,11 @@ class Receiver:
         return ExportTraceServiceResponse()
 
     def of_trace(self, trace: str) -> list[Received]:
-        """Its spans."""
+        """Return the spans received so far for a trace."""
         return [one for one in self.spans if one.trace == trace]
 
     def wait_for(self, trace: str, *names: str) -> list[Received]:
-        """The spans of a trace, once there is one of each name."""
+        """Wait until a trace has a span with each of the given names, and return its spans."""
         until_s = time.monotonic() + WAIT_S_MAX
         with self._news:
             while not set(names) <= {one.name for one in self.of_trace(trace)}:
@@ -76,7 +76,7 @@ class Receiver:
 
 @contextmanager
 def receiving(monkeypatch: pytest.MonkeyPatch) -> Iterator[Receiver]:
-    """Collect what processes send that begin within the block."""
+    """Collect the spans of processes that start inside the block."""
     receiver, address = Receiver(), free_address()
     server = grpc.server(ThreadPoolExecutor(2))
     add_TraceServiceServicer_to_server(receiver, server)  # type: ignore[no-untyped-call]

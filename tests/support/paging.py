@@ -22,12 +22,12 @@ from tests.equality.play import (
 )
 
 TWO = Layout(2, (("h", 0), ("stays", 0), ("a", 0), ("b", 1)), grows=(0,))
-"""When the group comes, "h" goes there."""
+"""A two-group layout in which account "h" moves to a group that is added later."""
 ACCOUNTS = "account h\naccount stays\naccount a\naccount b\n"
 
 
 class Caller(Player):
-    """Says lines through one router, and asks the other one, which has not heard of them."""
+    """Runs scripted operations through one router and reads through the other, which has not seen them."""
 
     async def say(self, text: str) -> list[str]:
         return await self.play_on(read_lines(text))
@@ -36,7 +36,10 @@ class Caller(Player):
         return await self.cluster.call(type(request).__name__.removesuffix("Request"), request, kind, CALL_S, router)
 
     async def pages(self, request: Any, kind: Any, then: str) -> list[Any]:
-        """All pages of one entry, unless more are asked for; behind the first one more is said."""
+        """Read all pages of a request, running the operations in `then` after the first page.
+
+        Pages default to one entry.
+        """
         request.page_size = request.page_size or 1
         found = [await self.ask(request, kind, ROUTER)]
         await self.say(then)
@@ -46,7 +49,7 @@ class Caller(Player):
         return found
 
     def overtake(self, rpc: str, lines: str, router: str = OTHER_ROUTER) -> None:
-        """Say something while a router's next such call is on its way."""
+        """Run operations just before the router's next call of this RPC is delivered."""
         call = self.cluster.wire.call
 
         async def overtaken(sender: str, address: str, method: str, *rest: Any) -> bytes:
@@ -58,7 +61,9 @@ class Caller(Player):
         self.cluster.wire.call = overtaken  # type: ignore[assignment]
 
     def overtake_at(self, group: int, rpc: str, *lines: str, router: str = OTHER_ROUTER) -> None:
-        """Say something before each of a router's next such calls to one group, once the others have answered."""
+        """Delay each of the router's next calls of this RPC to one group, and run one of `lines` before
+        delivering it.
+        """
         call, left, at = self.cluster.wire.call, [*lines], self.cluster.nodes[group].address
 
         async def overtaken(sender: str, address: str, method: str, *rest: Any) -> bytes:
@@ -70,7 +75,7 @@ class Caller(Player):
         self.cluster.wire.call = overtaken  # type: ignore[assignment]
 
     def interrupt(self, patches: pytest.MonkeyPatch, owner: object, name: str, lines: str) -> None:
-        """Say something before the next call of a function within a node."""
+        """Run operations just before the next call of a function inside a node."""
         function, outside = getattr(owner, name), copy_context()
 
         async def interrupted(*asked: Any) -> Any:

@@ -1,4 +1,4 @@
-"""Both ends of a peer connection: what one replica lets in and hears, over real sockets on the loopback."""
+"""Both ends of a replica-to-replica connection over real loopback sockets."""
 
 import asyncio
 
@@ -14,7 +14,7 @@ def free_peer() -> Address:
 
 
 class Side:
-    """One replica's receiver and handshake: lets everyone in, or refuses everyone for a reason."""
+    """One replica's receiver and handshake, which accepts every peer or refuses every peer with a fixed reason."""
 
     def __init__(self, name: str, reason: str | None = None) -> None:
         self.name, self.reason = name, reason
@@ -29,7 +29,7 @@ class Side:
         self.peers.remove(peer)
 
     def drained(self, peer):
-        """Nothing waits for it."""
+        """Do nothing, because these tests do not wait for the send buffer to drain."""
 
     def received(self, peer, message, payload):
         if isinstance(message, Append):
@@ -47,7 +47,7 @@ class Side:
 
 
 class Pair:
-    """`b` dials `a`."""
+    """Two connected transports, of which `b` dials `a`."""
 
     def __init__(self, one: Side, other: Side, security: dict[str, PeerSecurity] | None = None) -> None:
         addresses = {name: free_peer() for name in "ab"}
@@ -68,7 +68,7 @@ class Pair:
 
 
 async def until(condition, seconds: float = 60.0) -> None:
-    """Wait for a condition; TimeoutError if it does not come about."""
+    """Wait for a condition. Raises TimeoutError if it does not hold in time."""
     async with asyncio.timeout(seconds):
         while not condition():
             await asyncio.sleep(0.005)

@@ -32,14 +32,14 @@ EPOCH = 1
 
 
 def two_groups(folder: Path, **limits: int) -> ClusterConfig:
-    """Two groups with one replica each."""
+    """Return the configuration of two groups with one replica each."""
     one = cluster(folder, **limits)
     other = ReplicaConfig(id="a", peer=free_address(), grpc=free_address(), folder=str(folder / "other"))
     return msgspec.structs.replace(one, groups=(one.groups[0], GroupConfig(group=1, replicas=(other,))))
 
 
 def accounts_of(config: ClusterConfig, group: int, count: int) -> list[bytes]:
-    """Ids of accounts whose home is that group."""
+    """Return account ids whose home is the given group."""
     settings = initial_settings(config)
     owners, hashed = group_of_slots(settings), (settings.hash_seed, settings.placement_hash)
     found = (identity(number) for number in range(1, 10_000))
@@ -48,7 +48,7 @@ def accounts_of(config: ClusterConfig, group: int, count: int) -> list[bytes]:
 
 
 class Groups:
-    """The two nodes, and what is sent to them."""
+    """Two running nodes, with helpers that send them cross-group transaction steps."""
 
     def __init__(self, config: ClusterConfig, nodes: list[Node]) -> None:
         self.config, self.nodes = config, nodes
@@ -96,7 +96,7 @@ class Groups:
         return [(await node.admin.Audit(AuditRequest(), timeout=WAIT_S_MAX)).groups[0] for node in self.nodes]
 
     async def transits(self) -> list[dict[tuple[int, int], tuple[int, int]]]:
-        """By group: for each other group and ledger the balance, and what is pending."""
+        """Return each group's transit balance and pending amount, keyed by (peer group, ledger)."""
         return [
             {(one.peer_group, one.ledger): (signed(one.balance), signed(one.pending)) for one in audit.transit_balances}
             for audit in await self.audits()

@@ -1,7 +1,7 @@
-"""A ledger in one dictionary, with the methods of `postingengine.AsyncClient` that `chaos` uses.
+"""An in-memory ledger with the `postingengine.AsyncClient` methods that `chaos` uses.
 
-It is honest, slow now and then, and loses answers, as a cluster does that somebody breaks. Or it has one fault of
-`Lie`, which the judge has to find by what callers are told.
+By default the ledger is correct, but it is sometimes slow and loses responses, like a cluster under fault injection. It
+can also have one deliberate bug from `Lie`, which the checker must detect from the responses alone.
 """
 
 import asyncio
@@ -44,7 +44,7 @@ ENDS = {
 
 
 class Lie(StrEnum):
-    """What may be wrong with a ledger."""
+    """The deliberate bugs that the fake ledger can have."""
 
     NONE = "honest"
     NO_SYNC = "forgets what it has just answered"
@@ -83,7 +83,7 @@ class Lie(StrEnum):
 
 
 class Line(NamedTuple):
-    """One side of a transfer."""
+    """The debit or credit entry of a transfer on one account."""
 
     id: bytes
     side: Side
@@ -94,7 +94,7 @@ class Line(NamedTuple):
 
 @dataclass
 class Hold:
-    """What is reserved."""
+    """A reservation with its deadline, remaining amount and state."""
 
     transfer: Transfer
     until_ns: int
@@ -104,7 +104,7 @@ class Hold:
 
 @dataclass
 class Book:
-    """One account."""
+    """The entries and balances of one account."""
 
     is_limited: bool
     lines: list[Line] = field(default_factory=list)
@@ -115,7 +115,7 @@ class Book:
 
 
 class PlainLedger:
-    """Its groups are two, by the last bit of the credit account's id."""
+    """A fake ledger with two groups. The last bit of the credit account's id selects a transfer's group."""
 
     def __init__(self, lie: Lie = Lie.NONE, *, seed: int = 1, lost_answers: float = 0.02) -> None:
         self.lie, self.rng, self.lost = lie, random.Random(seed), lost_answers
@@ -125,10 +125,10 @@ class PlainLedger:
         self.open: list[Hold] = []
         self.bodies: dict[bytes, tuple[tuple[Transfer, ...], list[Result]]] = {}
         self.journals: list[list[Any]] = [[], []]
-        """By group; events stand at their numbers."""
+        """The journal of each group, indexed by position."""
         self.lies = 0
 
-    # -- what the client has
+    # -- client methods
 
     async def create_accounts(self, accounts: Iterable[Account], *, timeout_s: float | None = None) -> Any:
         for one in accounts:
@@ -202,7 +202,7 @@ class PlainLedger:
             while self.is_away:
                 await asyncio.sleep(0.1)
 
-    # -- how it works
+    # -- implementation
 
     def retold(self, event: Any) -> Any:
         moved_ns = self.lies_now(Lie.EVENT_MOVED, 0.01)
@@ -215,7 +215,7 @@ class PlainLedger:
         return Answering(self, timeout_s or 10.0, ids)
 
     def lies_now(self, lie: Lie, share: float = 0.1) -> bool:
-        """Whether this is the time for its fault."""
+        """Return whether to trigger this bug now. If it is the ledger's bug, it triggers with probability `share`."""
         lied = self.lie is lie and self.rng.random() < share
         self.lies += lied
         return lied
@@ -258,7 +258,7 @@ class PlainLedger:
         self.open.remove(hold)
 
     def post(self, legs: tuple[Transfer, ...]) -> list[Result]:
-        """Judge a chain, or tell what it was told before."""
+        """Validate and post a chain, or replay its earlier results if its ids are known."""
         self.expire()
         known = [self.bodies.get(_bytes(one.id)) for one in legs]
         if all(found is not None and found[0] == legs for found in known):
@@ -328,7 +328,9 @@ class PlainLedger:
         return Outcome.AMOUNT_EXCEEDS_RESERVATION if one.amount != AMOUNT_ALL and one.amount > hold.left else None
 
     def hold_up(self, leg: Transfer) -> None:
-        """What a refused payment had reserved comes back a little later: nobody may be refused for that."""
+        """Inject the bug in which a refused payment blocks the account's funds for a while and causes false
+        refusals.
+        """
         book = self.books[_bytes(leg.debit)]
         if self.lie is Lie.MONEY_ON_ITS_WAY:
             self.lies += 1
@@ -398,7 +400,7 @@ class PlainLedger:
 
 
 class Batch(list[Any]):
-    """As `postingengine.EventBatch`."""
+    """A stand-in for `postingengine.EventBatch`."""
 
     def __init__(self, events: list[Any], places: dict[int, Place]) -> None:
         super().__init__(events)
@@ -406,7 +408,7 @@ class Batch(list[Any]):
 
 
 class Answering:
-    """A call on its way: there, and back; the answer may be lost."""
+    """Simulates the network delay of a request and of its response, either of which may be lost."""
 
     def __init__(self, ledger: PlainLedger, timeout_s: float, ids: Sequence[bytes]) -> None:
         self.ledger, self.left_s, self.ids = ledger, timeout_s, ids
@@ -430,7 +432,7 @@ class Answering:
 
 
 class _Balance(tuple[Any, ...]):
-    """As `postingengine.Balance`."""
+    """A stand-in for `postingengine.Balance`."""
 
     def __new__(cls, values: tuple[Any, ...], names: dict[str, Any]) -> "_Balance":
         made = super().__new__(cls, values)

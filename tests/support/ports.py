@@ -1,8 +1,7 @@
-"""Ports for what listens within a test.
+"""Allocates ports for servers that tests start.
 
-Each process that runs tests has a block of ports of its own, below the range that kernels draw outgoing ports from. So
-nobody takes one between the moment in which it is given out here and that in which something listens there, or while
-what listened there has been killed: no connection's own end, no test beside this one.
+Each test process owns a block of ports below the kernel's ephemeral range. Neither an outgoing connection nor a
+parallel test can therefore take a port before its server starts listening, or while that server is down.
 """
 
 import atexit
@@ -17,12 +16,12 @@ from apps.common.cluster_file import LOOPBACK, is_free
 
 PORT_FIRST: Final = 10_000
 PORT_LAST: Final = 20_000
-"""Above it `posting-engine init` draws its own."""
+"""End of the range for tests. `posting-engine init` chooses its ports above it."""
 BLOCK_PORTS: Final = 250
 
 
 def free_port() -> int:
-    """A port of this process's own that nobody listens on; it comes again after all others of the block."""
+    """Return a free port from this process's block. A port is reused only after all others in the block."""
     for port in itertools.islice(_ports(), BLOCK_PORTS):
         if is_free(port):
             return port
@@ -35,7 +34,7 @@ def free_address() -> str:
 
 @cache
 def _ports() -> Iterator[int]:
-    """The ports of a block that no other process has: its first one is listened on as long as this process runs."""
+    """Claim a block of ports and cycle through it. Listening on the block's first port marks it as taken."""
     blocks = list(range(PORT_FIRST, PORT_LAST, BLOCK_PORTS))
     random.SystemRandom().shuffle(blocks)
     for first in blocks:

@@ -1,4 +1,4 @@
-"""A PostgreSQL server for tests, of the machine's own package, in a temporary folder."""
+"""Runs the locally installed PostgreSQL in a temporary folder for tests."""
 
 import signal
 import subprocess
@@ -21,7 +21,7 @@ ENCODED = PASSWORD.replace(" ", "%20")
 
 
 class PostgresServer:
-    """One server, which can be killed and started again; its superuser is `books`, its database `postgres`."""
+    """A PostgreSQL server that can be crashed and restarted, with superuser `books` and database `postgres`."""
 
     def __init__(self, programs: Path, folder: Path) -> None:
         self.folder, self._programs = folder, programs
@@ -41,7 +41,7 @@ class PostgresServer:
         assert made.returncode == 0, made.stderr.decode()
 
     def start(self) -> None:
-        """Start, and wait until it serves."""
+        """Start the server and wait until it accepts connections."""
         settings = {"port": self.port, "listen_addresses": "127.0.0.1", "fsync": "off", "shared_buffers": "16MB"}
         options = [f"--{name}={value}" for name, value in settings.items()]
         with (self.folder / "log.txt").open("ab") as log:
@@ -60,7 +60,7 @@ class PostgresServer:
                 time.sleep(0.05)
 
     def crash(self) -> None:
-        """End it as a power cut would: nothing is written any more; the next start recovers."""
+        """Stop the server immediately, without a checkpoint, so that the next start runs crash recovery."""
         process, self._process = self._process, None
         if process is not None:
             process.send_signal(signal.SIGQUIT)
@@ -76,7 +76,7 @@ class PostgresServer:
 
 @contextmanager
 def postgres_server() -> Iterator[PostgresServer]:
-    """Run a server until the block ends; skips the test where the machine has none."""
+    """Run a server until the block exits. Skips the test if PostgreSQL is not installed."""
     found = programs()
     if found is None:
         pytest.skip(NOT_INSTALLED)

@@ -1,4 +1,4 @@
-"""Packed records for the protocol's tests."""
+"""Builds packed transfer records for tests of the cross-group protocol."""
 
 import struct
 
@@ -21,7 +21,7 @@ def row(
     kind: Kind = Kind.POST,
     flags: Flag = Flag.NONE,
 ) -> bytes:
-    """One record of 128 bytes as a caller sends it."""
+    """Return one 128-byte record as a caller would send it."""
     ids = [text.encode().ljust(16, b"\0") for text in (name, debit, credit, followed, reference)]
     money = amount.to_bytes(16, "little")
     tail = struct.pack("<QQIIHBBHH", effective_at, 0, ledger, timeout_s, code, kind, flags, 0, 0)
@@ -29,13 +29,13 @@ def row(
 
 
 def linked(*rows: bytes) -> bytes:
-    """A chain: all rows but the last carry LINKED."""
+    """Join rows into a chain by setting LINKED on all but the last."""
     first = [each[:123] + bytes([each[123] | Flag.LINKED]) + each[124:] for each in rows[:-1]]
     return b"".join((*first, rows[-1]))
 
 
 def laid_out(*rows: bytes, sides: tuple[tuple[int, int], ...], decider: int | None = None) -> Chain:
-    """A chain under a plan; the coordinator is the last credit's group unless given."""
+    """Build a cross-group transaction. The coordinator defaults to the group of the last credit account."""
     return chain_of(
         linked(*rows), Plan(tuple(Side(*side) for side in sides), sides[-1][1] if decider is None else decider)
     )

@@ -1,4 +1,4 @@
-"""One real `RaftLog` on a bench: virtual time, a disk in memory, and peers that are played by the test."""
+"""A test harness for one real `RaftLog`, with virtual time, an in-memory disk and peers scripted by the test."""
 
 import asyncio
 import random
@@ -42,7 +42,7 @@ FOLDER = Path("/bench")
 
 
 class RecordingTransport:
-    """Remembers what the replica says; the test speaks for its peers."""
+    """A transport that records the replica's outgoing messages. The test supplies the peers' messages."""
 
     def __init__(self) -> None:
         self.sent: list[tuple[str, AnyMessage, tuple[Buffer, ...]]] = []
@@ -68,7 +68,7 @@ class RecordingTransport:
         self.connected.remove(peer)
 
     def flush(self) -> None:
-        """Sent at once."""
+        """Do nothing, because messages are recorded immediately."""
 
     async def stop(self) -> None:
         self.connected.clear()
@@ -79,7 +79,7 @@ async def _at_once(work):
 
 
 OLD: Final = bytes(16)
-"""The end of a greeting of the first engines."""
+"""The feature field of a handshake from the earliest engine versions, which announces no features."""
 NEW: Final = TELLS_APPLIED + TELLS_ADDRESSES + CHANGES_VOTERS + COMPARES_CLOCKS
 
 
@@ -92,7 +92,7 @@ def hello(
     boot: bytes = NEW,
     **other,
 ) -> Hello:
-    """A peer's greeting."""
+    """Build a peer's handshake message."""
     fields = {"protocol": 1, "cluster": CLUSTER, "group": GROUP, "made_at_ns": 1, **other}
     return Hello(
         replica=replica,
@@ -105,7 +105,10 @@ def hello(
 
 
 class Bench:
-    """`voter`: the peers greeted it as blank, so that it was born with them."""
+    """Runs one replica under the test's control.
+
+    If `voter` is set, the peers introduce themselves as blank, so the replica bootstraps with them as a voter.
+    """
 
     def __init__(
         self,
@@ -132,7 +135,7 @@ class Bench:
         self.boot()
 
     def boot(self, applied_index: int = 0) -> None:
-        """Start the replica; also after `power_cut`."""
+        """Start the replica, or restart it after `power_cut`."""
         self.transport = RecordingTransport()
         self.worker = SimulatedWorker(self.loop, self.disk, self.rng)
         machine = Machine(
@@ -161,30 +164,30 @@ class Bench:
         self.applied.append((log_index, term, bytes(record)))
 
     def run(self, seconds: float = 0.01) -> None:
-        """Let virtual time pass."""
+        """Advance virtual time and run the event loop."""
         self.loop.run_until_complete(asyncio.sleep(seconds))
 
     def power_cut(self) -> None:
-        """The machine loses power; `boot` starts it again."""
+        """Simulate a power failure. Call `boot` to restart the replica."""
         abandon(self.log)
         self.worker.crash()
         self.disk.fall(power=True)
 
     def close(self) -> None:
-        """End of the test."""
+        """Abandon the replica and close the event loop."""
         abandon(self.log)
         self.run(0.1)
         self.loop.close()
 
-    # The peers, played.
+    # Simulated peers.
 
     def receive(self, peer: str, message: AnyMessage, payload: bytes = b"") -> None:
-        """A message arrives."""
+        """Deliver a peer's message to the replica."""
         self.loop.call_soon(self.log._reception.received, peer, message, memoryview(payload))
         self.run(0.0)
 
     def append(self, term: int, previous: tuple[int, int], records: list[tuple[int, bytes]], commit: int = 0, peer="b"):
-        """A leader's append: `previous` is (index, term), each record (term, bytes)."""
+        """Deliver a leader's Append. `previous` is (index, term), and each record is (term, bytes)."""
         message = Append(
             term,
             commit,
@@ -196,11 +199,11 @@ class Bench:
         self.receive(peer, message, b"".join(data for _, data in records))
 
     def told(self, kind: type, peer: str | None = None) -> list:
-        """What the replica said of one kind, to one peer or to all."""
+        """Return the messages of one type that the replica sent to the given peer, or to any peer."""
         return [message for to, message, _ in self.transport.sent if type(message) is kind and peer in {None, to}]
 
     def elect(self) -> int:
-        """Let the replica campaign, grant it everything, return its term."""
+        """Let the replica campaign, grant it the pre-vote and the vote, and return its term."""
         while not self.told(PreVoteRequest):
             self.run(0.05)
         request = self.told(PreVoteRequest)[-1]
@@ -212,6 +215,6 @@ class Bench:
         return term
 
     def acknowledge(self, peer: str, log_index: int, *, term: int | None = None, learner: bool = False) -> None:
-        """A follower holds all up to `log_index`."""
+        """Deliver a follower's acknowledgment of all records up to `log_index`."""
         ack = Ack(term or self.log.status().term, log_index + 1, False, True, learner)
         self.receive(peer, ack)

@@ -13,8 +13,8 @@ import click
 
 
 def seen_of_client(package: Any, testing: Any) -> dict[str, Any]:
-    """Return each public name of the client with what can be seen of it."""
-    names = set(package.__all__) - {"IdBytes"}  # newer; Python shows no signature of it
+    """Return each public name of the client with its signature, members or type."""
+    names = set(package.__all__) - {"IdBytes"}  # IdBytes is newer, and Python cannot show its signature.
     values = {name: getattr(package, name) for name in names} | {"testing.Engine": testing.Engine}
     return dict(part for name, value in sorted(values.items()) for part in _seen(name, value))
 
@@ -37,7 +37,7 @@ def _seen(name: str, value: Any) -> Iterator[tuple[str, Any]]:
 
 
 def _parameters(function: Any) -> list[str]:
-    """Return each parameter: NAME, NAME=DEFAULT, and a star before those that are given by name only."""
+    """Return each parameter as NAME or NAME=DEFAULT, prefixed with a star if it is keyword-only."""
     return [
         "*" * (one.kind is one.KEYWORD_ONLY)
         + one.name
@@ -53,7 +53,7 @@ def _default(value: Any) -> str:
 
 
 def seen_of_commands(command: click.Command, name: str = "posting-engine") -> dict[str, Any]:
-    """Return the options and arguments of a command, and of all below it, each with its default and its choices."""
+    """Return the options and arguments of a command and its subcommands, with their defaults and choices."""
     seen = {name: dict(_parameter(number, one) for number, one in enumerate(command.params))}
     if isinstance(command, click.Group):
         context = click.Context(command)

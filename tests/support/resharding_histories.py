@@ -1,4 +1,4 @@
-"""Random histories of several groups, one of which is split while they live (`engine.core.reshard_history`)."""
+"""Random histories of several groups, one of which is resharded partway through."""
 
 from collections.abc import Sequence
 from typing import Final
@@ -20,22 +20,22 @@ NEW: Final = GROUPS
 
 
 class SplitWorld(World):
-    """A world that has one more group in the end."""
+    """A multi-group history that gains a new group through a cutover."""
 
     def __init__(self, machines: Sequence[StateMachine], seed: int, *, splits: bool = False) -> None:
-        """As of `World`."""
+        """Open the accounts as `World` does, and start tracking slot ownership."""
         self.owners = np.array(group_of_slots(SETTINGS))
         super().__init__(list(machines), seed, splits=splits)
 
     def group_of(self, account: bytes) -> int:
-        """The group that has an account now."""
+        """Return the group that currently owns an account."""
         return int(self.owners[slot_of(account, SETTINGS.hash_seed)])
 
     def cut(self, machine: StateMachine) -> None:
-        """Let a new group, empty so far, take two of the first one's accounts. Nothing is open between groups."""
+        """Move two accounts from the first group to a new, empty group. No cross-group transaction may be open."""
         self.machines = [*self.machines, machine]
         self.logs.append([])
-        for logged in list(self.logs[SOURCE]):  # it begins as a copy
+        for logged in list(self.logs[SOURCE]):  # The new group starts as a copy of the source group.
             assert plain_answer(self.log(NEW, logged.record)) == logged.answer
             assert machine.state_hash == logged.state_hash
         staying = [account for account in self.accounts[SOURCE] if account in self.split]
@@ -50,7 +50,7 @@ class SplitWorld(World):
         self._lay_out_anew()
 
     def _lay_out_anew(self) -> None:
-        """Let all who drive know old chains as the groups read them now."""
+        """Update the plans of earlier transactions to match how the groups read them after the cutover."""
         chains = [self._behind(chain) for chain in self.chains]
         self.chains = [chain for chain in chains if chain.crosses]
         self.legs = [
@@ -74,7 +74,7 @@ class SplitWorld(World):
         )
 
     def let_expire(self) -> None:
-        """End every reservation that has a deadline, and tell the other groups."""
+        """Expire every reservation that has a deadline, and propagate the expiries to the other groups."""
         self.time_ns += 100_000_000_000
         for group in range(len(self.machines)):
             self.log(group, record_of(np.zeros(0, RECORD), self._tick()))

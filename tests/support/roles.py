@@ -6,11 +6,11 @@ from grpc_reflection.v1alpha.proto_reflection_descriptor_database import ProtoRe
 
 NODES_ONLY = {"AdminService/MarkTime", "AdminService/ReadJournal", "AdminService/NoteBackup"}
 FOR_TOOLS = ("/grpc.health.v1.", "/grpc.reflection.")
-"""Health and the contract itself: for whoever is let in."""
+"""Path prefixes of the health and reflection services, which any authenticated caller may use."""
 
 
 def served_at(address: str, credentials: grpc.ChannelCredentials) -> set[str]:
-    """The paths of all calls that a server has, by its own word."""
+    """Return the paths of all RPCs that a server lists through gRPC reflection."""
     with grpc.secure_channel(address, credentials) as channel:
         names = ProtoReflectionDescriptorDatabase(channel).get_services()
     services = [descriptor_pool.Default().FindServiceByName(name) for name in names]

@@ -1,4 +1,4 @@
-"""A whole cluster in this process for tests: two groups of one replica each, and a router, over real sockets."""
+"""An in-process test cluster with two single-replica groups and a router, connected over real sockets."""
 
 import asyncio
 import time
@@ -28,7 +28,7 @@ CALL_S = 60.0
 
 
 class Running:
-    """The cluster, asked through its router."""
+    """A running test cluster, accessed through its router."""
 
     def __init__(self, config: ClusterConfig, router: Router, node: Node) -> None:
         self.config, self.router, self.node = config, router, node
@@ -37,18 +37,18 @@ class Running:
         self._numbers = iter(range(1_000_000, 1 << 60))
 
     def accounts(self, group: int, count: int = 1) -> list[bytes]:
-        """Ids of accounts whose home is that group."""
+        """Return account ids whose home is the given group."""
         settings = initial_settings(self.config)
         owners, hashed = group_of_slots(settings), (settings.hash_seed, settings.placement_hash)
         here = (one for one in map(identity, range(1, 10_000)) if owners[slot_of(one, *hashed)] == group)
         return [next(here) for _ in range(count)]
 
     def pay(self, debit: bytes, credit: bytes, amount: int = 1, **fields: Any) -> Transfer:
-        """A transfer under a new id."""
+        """Build a transfer with a new id."""
         return transfer(next(self._numbers), debit, credit, amount, **fields)
 
     async def post(self, *transfers: Transfer) -> list[int]:
-        """Post a batch; the outcomes."""
+        """Post a batch and return its outcomes."""
         return [result.outcome for result in await self.node.post(*transfers, timeout=CALL_S)]
 
     async def split(self, account: bytes) -> None:
@@ -66,17 +66,17 @@ class Running:
         return int(balances.credits_posted.low - balances.debits_posted.low)
 
     async def log_records(self) -> int:
-        """The last log indexes of all groups, added up."""
+        """Return the sum of all groups' last log indexes."""
         answer = await self.node.admin.DescribeCluster(DescribeClusterRequest(), timeout=CALL_S)
         return sum(group.replicas[0].last_log_index for group in answer.groups)
 
     async def journal_rows(self) -> list[int]:
-        """How many each group has: empty records, which move its time on, leave none."""
+        """Return each group's number of journal rows. Empty records, which only advance time, add no rows."""
         told = await self.node.admin.DescribeCluster(DescribeClusterRequest(), timeout=CALL_S)
         return [group.replicas[0].next_position for group in told.groups]
 
     async def command(self, *arguments: str) -> str:
-        """Run `posting-engine`; it must end well."""
+        """Run a `posting-engine` command against the cluster, assert that it succeeds, and return its output."""
         asked = [*arguments, "--server", self.node.address]
         done = await asyncio.to_thread(CliRunner().invoke, posting_engine, asked)
         assert done.exit_code == 0, (done.output, done.exception)
@@ -84,7 +84,7 @@ class Running:
 
 
 def two_groups(folder: Path, **limits: int) -> ClusterConfig:
-    """Two groups, a router, and metrics of all three."""
+    """Return the configuration of two groups and a router, each with a metrics endpoint."""
     one = cluster(folder, **limits)
     first = msgspec.structs.replace(one.groups[0].replicas[0], metrics=free_address())
     other = ReplicaConfig(
@@ -102,7 +102,7 @@ def two_groups(folder: Path, **limits: int) -> ClusterConfig:
 
 @asynccontextmanager
 async def running(config: ClusterConfig, credentials: grpc.ChannelCredentials | None = None) -> AsyncIterator[Running]:
-    """Serve until the block ends."""
+    """Run both groups and a router until the block exits."""
     async with AsyncExitStack() as stack:
         for group in range(GROUPS):
             await stack.enter_async_context(running_node(config, group=group, credentials=credentials))
@@ -111,7 +111,7 @@ async def running(config: ClusterConfig, credentials: grpc.ChannelCredentials | 
 
 @asynccontextmanager
 async def routing(config: ClusterConfig, credentials: grpc.ChannelCredentials | None = None) -> AsyncIterator[Running]:
-    """Serve the nodes that run already through a router, the first of the file, until the block ends."""
+    """Run the first configured router in front of already running nodes until the block exits."""
     router = Router(config, config.routers[0])
     await router.start()
     try:
@@ -123,7 +123,7 @@ async def routing(config: ClusterConfig, credentials: grpc.ChannelCredentials | 
 
 
 async def until(holds: Callable[[], bool], what: str, within_s: float = CALL_S) -> None:
-    """Wait for something to come about."""
+    """Poll until a condition holds, or fail the test after `within_s` seconds."""
     for _ in range(int(within_s / 0.02)):
         if holds():
             return

@@ -1,4 +1,4 @@
-"""A node in this process for tests: real log, real store, real gRPC, on a free port."""
+"""An in-process test node with a real log, store and gRPC server on a free port."""
 
 import asyncio
 import os
@@ -38,22 +38,22 @@ class Node:
         self.admin: Any = AdminServiceStub(channel)
 
     def raw(self, method: str) -> Callable[..., Any]:
-        """A method of PostingService over bytes."""
+        """Return a PostingService method that takes and returns raw bytes."""
         return self.channel.unary_unary(f"/postingengine.v1.PostingService/{method}")
 
     async def answer(self) -> None:
-        """Ask for the settings, and for a linearizable read."""
+        """Probe the node by reading its settings and making a linearizable read."""
         for service, method in (("PostingService", "ListLedgers"), ("AdminService", "Audit")):
             ask: Any = self.channel.unary_unary(f"/postingengine.v1.{service}/{method}")
             await ask(b"", timeout=1)
 
     async def post(self, *transfers: Transfer, timeout: float = WAIT_S_MAX) -> list[Any]:
-        """Post a typed batch; its results."""
+        """Post a batch of typed transfers and return the results."""
         response = await self.posting.PostTransfers(PostTransfersRequest(transfers=transfers), timeout=timeout)
         return list(response.results)
 
     async def make_accounts(self, *ids: bytes, **fields: Any) -> list[Any]:
-        """Create accounts of ledger 1; their results."""
+        """Create accounts, by default in ledger 1, and return the results."""
         accounts = [Account(id=one, **{"ledger": 1, **fields}) for one in ids]
         return list(
             (await self.posting.CreateAccounts(CreateAccountsRequest(accounts=accounts), timeout=WAIT_S_MAX)).results
@@ -61,12 +61,12 @@ class Node:
 
 
 def identity(number: int) -> bytes:
-    """An id of 16 bytes."""
+    """Return the 16-byte id for a number."""
     return number.to_bytes(16, "big")
 
 
 def transfer(number: int, debit: bytes, credit: bytes, amount: int = 1, **fields: Any) -> Transfer:
-    """A POST in ledger 1."""
+    """Build a transfer, by default a POST in ledger 1."""
     return Transfer(
         **{
             "id": identity(number),
@@ -81,7 +81,7 @@ def transfer(number: int, debit: bytes, credit: bytes, amount: int = 1, **fields
 
 
 def cluster(folder: Path, **limits: int) -> ClusterConfig:
-    """One group with one replica, on free ports."""
+    """Return the configuration of one group with one replica on free ports."""
     replica = ReplicaConfig(
         id="a", peer=free_address(), grpc=free_address(), link=free_address(), folder=str(folder / "data")
     )
@@ -102,7 +102,7 @@ def write_cluster(config: ClusterConfig, folder: Path) -> Path:
 
 
 def channel_to(address: str, credentials: grpc.ChannelCredentials | None = None) -> grpc.aio.Channel:
-    """A channel; by TLS given credentials."""
+    """Open a gRPC channel, which uses TLS if credentials are given."""
     if credentials is None:
         return grpc.aio.insecure_channel(address, options=CHANNEL_OPTIONS)
     return grpc.aio.secure_channel(address, credentials, options=CHANNEL_OPTIONS)
@@ -117,7 +117,7 @@ async def running_node(
     caller_figures: CallerFigures | None = None,
     **options: Any,
 ) -> AsyncIterator[Node]:
-    """Serve a group until the block ends, then stop clean."""
+    """Run a group's node until the block exits, then shut it down cleanly."""
     figures = caller_figures or NotCounted()
     place = Place(config, group, config.groups[group].replicas[0], caller_figures=figures)
     lifetime = Lifetime()
@@ -146,5 +146,5 @@ async def _until_ready(channel: grpc.aio.Channel, serving: "asyncio.Task[None]")
 
 
 def random_id() -> bytes:
-    """An id of 16 random bytes."""
+    """Return a random 16-byte id."""
     return os.urandom(16)

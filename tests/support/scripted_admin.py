@@ -1,4 +1,4 @@
-"""A server whose AdminService gives the answers it is told to: what a command makes of them."""
+"""A fake AdminService with canned responses, for testing how commands present them."""
 
 from collections.abc import Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
@@ -25,7 +25,7 @@ SERVICE = "postingengine.v1.AdminService"
 
 
 def leader(group: int, **fields: object) -> GroupDescription:
-    """A group of one replica, which leads it."""
+    """Describe a group whose only replica is its leader."""
     own = ReplicaDescription(
         replica="a", address=f"h{group}:1", role=ReplicaRole.REPLICA_ROLE_LEADER, term=3, applied_index=15, version="1"
     )
@@ -33,13 +33,13 @@ def leader(group: int, **fields: object) -> GroupDescription:
 
 
 def described(*groups: GroupDescription, missing: tuple[UnreachableGroup, ...] = ()) -> DescribeClusterResponse:
-    """A cluster with one ledger, EUR."""
+    """Describe a cluster with the given groups and one ledger, EUR."""
     ledgers = [Ledger(ledger=1, code="EUR", scale=2)]
     return DescribeClusterResponse(cluster_id="c", groups=groups, ledgers=ledgers, unreachable=missing)
 
 
 def run(command: str, answers: Mapping[str, Message], *options: str) -> tuple[str, ExitCode]:
-    """Run a command against a server that gives these answers, by rpc: what it prints, and its exit code."""
+    """Run a command against canned responses, keyed by RPC name, and return its output and exit code."""
     with serving(answers) as address:
         done = CliRunner().invoke(posting_engine, [command, "--server", address, *options], standalone_mode=False)
     if isinstance(done.exception, EngineStopped):
@@ -51,7 +51,7 @@ def run(command: str, answers: Mapping[str, Message], *options: str) -> tuple[st
 
 @contextmanager
 def serving(answers: Mapping[str, Message]) -> Iterator[str]:
-    """Yield the address of a server that knows these rpcs of AdminService, and no others."""
+    """Yield the address of a server that implements only the given AdminService RPCs."""
 
     def handler(answer: Message) -> "grpc.RpcMethodHandler[bytes, bytes]":
         return grpc.unary_unary_rpc_method_handler(lambda _, __: answer.SerializeToString())

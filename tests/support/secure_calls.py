@@ -13,7 +13,7 @@ SCRAPE = b"GET /metrics HTTP/1.1\r\n\r\n"
 
 
 def heard(address: str, says: bytes, tls: ssl.SSLContext | None) -> bytes:
-    """What a port answers to somebody; nothing where it does not speak to them."""
+    """Send bytes to a port and return the start of its response, or nothing if it rejects the connection."""
     host, port = split_address(address)
     try:
         with socket.create_connection((host, port), WAIT_S) as raw:
@@ -29,7 +29,7 @@ def heard(address: str, says: bytes, tls: ssl.SSLContext | None) -> bytes:
 
 
 def ports_of(config: ClusterConfig) -> dict[str, tuple[str, bytes, str]]:
-    """By name: each port of the first node and of the router, what to say there, and whose certificate opens it."""
+    """Return (address, request bytes, accepted certificate name) for each port of the first node and router."""
     node, router = config.groups[0].replicas[0], config.routers[0]
     scraped = [address for one in (node, router) if (address := metrics_address(one)) is not None]
     return {

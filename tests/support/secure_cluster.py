@@ -1,4 +1,4 @@
-"""A secure cluster in this process for tests, and callers that its ports must turn away."""
+"""Builds a TLS configuration for in-process test clusters, and credentials that the cluster must reject."""
 
 import ssl
 from pathlib import Path
@@ -17,7 +17,7 @@ OTHER_CLUSTER = "f" * 32
 
 
 class Shown(NamedTuple):
-    """What a caller shows, and whom it trusts."""
+    """A caller's trusted certificate authority, and its optional client certificate and key."""
 
     ca: Path
     cert: Path | None = None
@@ -25,7 +25,7 @@ class Shown(NamedTuple):
 
     @property
     def credentials(self) -> grpc.ChannelCredentials:
-        """For gRPC, unchecked."""
+        """The gRPC channel credentials for these files, which are not validated."""
         cert, key = (None if path is None else path.read_bytes() for path in (self.cert, self.key))
         made = credentials_of(self.ca.read_bytes(), cert, key)
         assert made is not None
@@ -33,7 +33,7 @@ class Shown(NamedTuple):
 
     @property
     def context(self) -> ssl.SSLContext:
-        """For a socket."""
+        """An SSL context for raw sockets that uses these files."""
         context = ssl.create_default_context(cafile=str(self.ca))
         if self.cert is not None:
             context.load_cert_chain(self.cert, self.key)
@@ -41,7 +41,7 @@ class Shown(NamedTuple):
 
 
 def secured(config: ClusterConfig, folder: Path) -> ClusterConfig:
-    """The cluster with certificates for its processes, and one for a caller named `shop`."""
+    """Create certificates for the cluster's processes and the caller `shop`, and return the TLS configuration."""
     certificates = folder / "certificates"
     other_replica = Wanted(node_name(0, "b"), ("127.0.0.1",))
     make(certificates, config.cluster_id, [*processes_of(config), other_replica, *callers(["shop"])], DAYS)
@@ -49,19 +49,19 @@ def secured(config: ClusterConfig, folder: Path) -> ClusterConfig:
 
 
 def shown_by(config: ClusterConfig, name: str) -> Shown:
-    """What the cluster's authority gave to a name."""
+    """Return the credentials that the cluster's certificate authority issued to a name."""
     assert isinstance(config.security, SecurityConfig)
     folder = Path(config.security.folder)
     return Shown(folder / AUTHORITY_FILE, *files_of(folder, name))
 
 
 def shop(config: ClusterConfig) -> Shown:
-    """The caller whom the cluster knows."""
+    """Return the credentials of the valid caller `shop`."""
     return shown_by(config, client_name("shop"))
 
 
 def of_another_cluster(config: ClusterConfig, folder: Path, wanted: Wanted) -> Shown:
-    """What a process of another cluster shows: one authority may sign for several."""
+    """Return credentials for another cluster signed by the same authority, which may serve several clusters."""
     elsewhere = folder / "elsewhere"
     elsewhere.mkdir()
     for file in (AUTHORITY_FILE, AUTHORITY_KEY):
@@ -71,7 +71,7 @@ def of_another_cluster(config: ClusterConfig, folder: Path, wanted: Wanted) -> S
 
 
 def strangers(config: ClusterConfig, folder: Path) -> dict[str, Shown]:
-    """Callers whom it must not let in; all trust the cluster's authority."""
+    """Return credentials that the cluster must reject, keyed by description. All trust the cluster's authority."""
     ca = shop(config).ca
     other, own, expired = folder / "other", folder / "own", folder / "expired"
     make(other, config.cluster_id, callers(["shop"]), DAYS)

@@ -1,4 +1,4 @@
-"""Random histories by their seeds: few each time, and many at length."""
+"""Runs seeded random histories: a few seeds in regular test runs, and many in long runs."""
 
 from collections.abc import Callable, Iterable
 from random import Random
@@ -8,17 +8,17 @@ import pytest
 
 AT_LENGTH: Final = range(1_000)
 Play = Callable[[Random], Iterable[Any]]
-"""Plays one history, and tells what happened; raises AssertionError at the first difference."""
+"""A function that runs one history and returns the situations it covered, or raises AssertionError."""
 
 
 def seeds(few: int, many: int, first: int = 0) -> list[Any]:
-    """Parameters of a test: `many` seeds, of which `make test` runs the first few."""
+    """Return `many` seeds as test parameters. All but the first `few` are marked `long`."""
     at_length = (pytest.param(seed, marks=pytest.mark.long) for seed in range(first + few, first + many))
     return [*range(first, first + few), *at_length]
 
 
 def play(numbers: Iterable[int], history: Play) -> dict[int, set[Any]]:
-    """Play the histories of some seeds; tell what each came upon. A failure names its seed."""
+    """Run a history for each seed and return the situations that each covered. A failure names its seed."""
     found = {}
     for seed in numbers:
         try:
@@ -30,13 +30,13 @@ def play(numbers: Iterable[int], history: Play) -> dict[int, set[Any]]:
 
 
 def require_all(wanted: Iterable[Any], found: dict[int, set[Any]]) -> None:
-    """Assert that everything was come upon, by any seed."""
+    """Assert that every wanted situation was covered by at least one seed."""
     missing = set(wanted).difference(*found.values())
     assert not missing, f"{sorted(map(str, missing))}: nobody came upon it. The long test beside this one names seeds"
 
 
 def few_of(wanted: Iterable[Any], found: dict[int, set[Any]]) -> list[int]:
-    """Choose few seeds that together come upon everything: each the one that adds most."""
+    """Greedily choose a small set of seeds that together cover every wanted situation."""
     left, chosen = set(wanted), list[int]()
     while left:
         chosen.append(max(found, key=lambda seed: len(found[seed] & left)))
@@ -46,7 +46,7 @@ def few_of(wanted: Iterable[Any], found: dict[int, set[Any]]) -> list[int]:
 
 
 def at_length(wanted: Iterable[Any], history: Play, chosen: Iterable[int]) -> None:
-    """Play many histories; where the chosen ones miss something, fail with others that do not."""
+    """Run many seeds. If the chosen seeds miss a wanted situation, fail and suggest seeds that cover all of them."""
     wanted, found = set(wanted), play(AT_LENGTH, history)
     few = few_of(wanted, found)
     missing = wanted.difference(*play(chosen, history).values())

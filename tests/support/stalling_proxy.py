@@ -1,4 +1,4 @@
-"""A TCP proxy on loopback that begins slowly, answers late, or falls silent: it is open, but nothing passes."""
+"""A loopback TCP proxy that can delay new connections, delay responses, or stall connections without closing them."""
 
 import asyncio
 import contextlib
@@ -10,20 +10,20 @@ CHUNK_BYTES = 1 << 16
 
 
 class SilentProxy:
-    """Forwards connections to one address; `async with` starts it and ends all of them."""
+    """Forwards connections to one address. `async with` starts the proxy and closes all connections on exit."""
 
     def __init__(self, target: str, slow_s: float = 0) -> None:
-        """`slow_s`: how long it takes until anything passes on a new connection."""
+        """Create the proxy. `slow_s` is the delay before a new connection forwards any data."""
         self._host, port = target.rsplit(":", 1)
         self._port = int(port)
         self.address = free_address()
         self._slow_s = slow_s
         self.late_s = 0.0
-        """How long everything takes that comes back."""
+        """The delay added to all data from the server."""
         self.connections = 0
-        """How many were made so far."""
+        """The number of connections accepted so far."""
         self._passing: set[asyncio.Event] = set()
-        """One for each connection, set while bytes pass."""
+        """One event per connection, which is set while the connection forwards data."""
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def __aenter__(self) -> "SilentProxy":
@@ -38,7 +38,7 @@ class SilentProxy:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     def hush(self) -> None:
-        """Let nothing pass any more on the connections that there are; new ones work."""
+        """Stall all existing connections. New connections still work."""
         for passing in self._passing:
             passing.clear()
 
@@ -54,22 +54,22 @@ class SilentProxy:
 
 
 class _Late:
-    """Writes later, in order."""
+    """A stream writer that delays each write and preserves the order of writes."""
 
     def __init__(self, writer: asyncio.StreamWriter, late_s: Callable[[], float]) -> None:
         self._writer, self._late_s, self._last_s = writer, late_s, 0.0
 
     def write(self, data: bytes) -> None:
-        """Write in a while."""
+        """Schedule a write after the current delay."""
         loop = asyncio.get_running_loop()
         self._last_s = max(self._last_s, loop.time() + self._late_s())
         loop.call_at(self._last_s, self._writer.write, data)
 
     async def drain(self) -> None:
-        """Nothing piles up that matters."""
+        """Do nothing, because these tests need no backpressure."""
 
     def close(self) -> None:
-        """End behind what was written."""
+        """Close the connection after the last scheduled write."""
         asyncio.get_running_loop().call_at(self._last_s, self._writer.close)
 
 

@@ -1,4 +1,4 @@
-"""A client whose engine is a list: enough of one to match statements against."""
+"""An in-memory fake client with just enough behavior to test bank statement matching."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from types import SimpleNamespace
@@ -34,9 +34,9 @@ UNKNOWN = id_of_name("unknown").bytes
 
 
 class ListedClient:
-    """Keeps transfers by id: the same again changes nothing, another one under an id is refused.
+    """A fake client that stores transfers by id, ignores identical retries and refuses conflicting reuse of an id.
 
-    Each account lives in a group of its own, but for those made to live near another one.
+    Each account is in a group of its own, unless its id came from `ids_near`.
     """
 
     def __init__(self) -> None:
@@ -46,7 +46,7 @@ class ListedClient:
         self._near: dict[bytes, bytes] = {}
         self.reserved: list[SimpleNamespace] = []
         self.asked: list[int] = []
-        """From which time on entries were read."""
+        """The start time of each request for entries."""
 
     def accounts(self, ids: Iterable[Id]) -> list[Account | None]:
         return [self.made.get(as_id(one)) for one in ids]
@@ -66,7 +66,10 @@ class ListedClient:
         return Outcome.CREDIT_ACCOUNT_UNKNOWN if as_id(transfer.id) in self.refused else Outcome.POSTED
 
     def post_batch(self, batch: Sequence[Transfer]) -> SimpleNamespace:
-        """Book a batch in its order within a group; between groups there is none, and here it is turned round."""
+        """Post a batch in order within a group.
+
+        Cross-group transfers have no guaranteed order, so they are reversed.
+        """
 
         def results() -> list[Result]:
             across = [one for one in batch if self._group(one.debit) != self._group(one.credit)]
@@ -108,7 +111,7 @@ class ListedClient:
             yield entry
 
     def list_entries(self, request: ListEntriesRequest) -> ListEntriesResponse:
-        """Answer as a router does for a split account: with a message for each entry."""
+        """Return one message per entry, as a router does for a split account."""
         self.asked.append(request.from_time)
         found = [message_of(one) for one in self.statement(request.account, from_time=request.from_time)]
         return ListEntriesResponse(entries=found)

@@ -1,4 +1,4 @@
-"""Small files in the formats that banks and payment providers send; all in EUR with two decimals."""
+"""Small sample statements in the formats of banks and payment providers, all in EUR with two decimals."""
 
 from pathlib import Path
 from typing import Final
@@ -49,7 +49,7 @@ ADYEN: Final = f"""{ADYEN_TITLES}
 
 
 def camt(entries: str, *, opening: str = "100.00", closing: str = "108.00", version: str = "08", head: str = "") -> str:
-    """Return a statement of camt.053 with these entries."""
+    """Return a camt.053 statement with the given entries."""
 
     def balance(code: str, amount: str) -> str:
         kind = f"<Tp><CdOrPrtry><Cd>{code}</Cd></CdOrPrtry></Tp>"
@@ -64,14 +64,14 @@ def camt(entries: str, *, opening: str = "100.00", closing: str = "108.00", vers
 
 
 def entry(amount: str, details: str = "", *, status: str = "<Cd>BOOK</Cd>", currency: str = "EUR") -> str:
-    """Return an entry of such a statement; a negative amount went out."""
+    """Return a camt.053 entry. A negative amount is an outgoing payment."""
     side = "DBIT" if amount.startswith("-") else "CRDT"
     return f"""<Ntry><Amt Ccy="{currency}">{amount.lstrip("-")}</Amt><CdtDbtInd>{side}</CdtDbtInd><Sts>{status}</Sts>
 <BookgDt><DtTm>2027-01-02T13:15:00+01:00</DtTm></BookgDt><NtryDtls>{details}</NtryDtls></Ntry>"""
 
 
 def payment(reference: str, amount: str = "", text: str = "") -> str:
-    """Return one payment within an entry; without an amount where that is left out."""
+    """Return the camt.053 details of one payment within an entry. The amount is optional."""
     told = f'<Amt Ccy="EUR">{amount}</Amt>' if amount else ""
     words = f"<RmtInf><Ustrd>{text}</Ustrd></RmtInf>" if text else ""
     return f"<TxDtls><Refs><EndToEndId>{reference}</EndToEndId></Refs>{told}{words}</TxDtls>"
@@ -81,7 +81,7 @@ CAMT: Final = camt(entry("12.500", payment("INVOICE-17", text="rent for January"
 
 
 def read(folder: Path, content: str | bytes, name: str = "file.txt", told: Told | None = None) -> list[Statement]:
-    """Read a file of this content, in UTF-8 where it is text."""
+    """Write the content to a file, as UTF-8 if it is text, and parse the file as statements."""
     path = folder / name
     path.write_bytes(content.encode() if isinstance(content, str) else content)
     return read_file(path, EURO, told or Told())

@@ -1,7 +1,8 @@
-"""Random histories of several groups, whose cross-group transactions are driven as routers and recovery workers do.
+"""Random histories of several groups, with cross-group transactions driven as by routers and recovery workers.
 
-Every group is a store of its own that is never restarted; its log is kept, so that others can apply it again. Steps are
-late, repeated and out of order, drivers know old words, and chains follow what other chains did.
+Each group is a separate store that is never restarted. Its log is kept, so that tests can replay it on another store.
+Steps arrive late, repeated and out of order, drivers act on stale states, and transactions depend on earlier
+transactions.
 """
 
 from collections.abc import Iterator, Sequence
@@ -43,7 +44,7 @@ Row: TypeAlias = Any
 
 
 class Logged(NamedTuple):
-    """One record of a group's log, what it answered, and where the running hash then stood."""
+    """One record of a group's log, with its result and the state hash after it."""
 
     record: bytes
     answer: Any
@@ -51,36 +52,36 @@ class Logged(NamedTuple):
 
 
 def plain_answer(answer: Any) -> Any:
-    """Return results or answers as what compares by value."""
+    """Convert a record's results to plain values that can be compared with `==`."""
     if isinstance(answer, StepAnswers):
         return (answer.answers.tobytes(), answer.amounts.tobytes(), answer.holds.tobytes(), answer.chains)
     return answer.tolist()
 
 
 def group_of(account: bytes) -> int:
-    """The group that has an account, unless groups were split."""
+    """Return the group that owns an account before any resharding."""
     slot = slot_of(account, SETTINGS.hash_seed)
     return next(one.group for one in SETTINGS.slots if one.first <= slot <= one.last)
 
 
 def limiting(account: bytes, ledger: int = 1) -> Event:
-    """Return an account's first update, with limits over time that histories come upon."""
+    """Return an account's first update, with velocity limits low enough for random histories to reach."""
     update = Event(b"u" + account[1:], Kind.UPDATE_ACCOUNT, account, amount=50, ledger=ledger, timeout_or_version=1)
     return with_limits(update, (50, 150, 900, None, 200, None))
 
 
 class Sent(NamedTuple):
-    """A leg that others may follow."""
+    """A leg that was sent, and that later transfers may name as their original."""
 
     row: Row
     original: Original
 
 
 class World:
-    """Groups, drivers' knowledge and the logs so far."""
+    """The state of a multi-group history: the groups, their logs and the states that drivers have seen."""
 
     def __init__(self, machines: Sequence[StateMachine], seed: int, *, splits: bool = False) -> None:
-        """Open accounts; `splits`: with buckets of some of them in every group."""
+        """Create the accounts. If `splits` is set, two of them get a bucket in every group."""
         self.rng = np.random.default_rng(seed)
         self.machines = machines
         self.logs: list[list[Logged]] = [[] for _ in machines]
@@ -93,13 +94,13 @@ class World:
         self.accounts: dict[int, list[bytes]] = {group: [] for group in range(len(machines))}
         self.split: list[bytes] = []
         self.shares: list[list[bytes]] = []
-        """By split account: its share account in each group."""
+        """For each split account, its share account in each group."""
         self._open()
         if splits:
             self._split([self.accounts[0][2], self.accounts[1][0]])
 
     def run(self, records: int) -> None:
-        """Log so many records, here and there."""
+        """Run `records` random rounds, each of which logs local transfers or cross-group steps."""
         for _ in range(records):
             if self.rng.random() < 0.25:
                 self._local()
@@ -107,13 +108,13 @@ class World:
                 self._drive()
 
     def limit(self) -> None:
-        """Give all accounts limits over time; those that are split refuse them."""
+        """Give every account velocity limits. Split accounts refuse the update."""
         for group, accounts in self.accounts.items():
             rows = b"".join(map(pack, map(limiting, accounts)))
             self.log(group, record_of(np.frombuffer(rows, RECORD), self._tick()))
 
     def group_of(self, account: bytes) -> int:
-        """The group that has an account now."""
+        """Return the group that currently owns an account."""
         return group_of(account)
 
     # -- logs
@@ -141,7 +142,7 @@ class World:
             self.log(group, record_of(rows, self._tick()))
 
     def _split(self, accounts: list[bytes]) -> None:
-        """Make buckets of accounts in every group, at home first, and again somewhere."""
+        """Create the accounts' buckets in every group, home group first, and then repeat the request at home."""
         self.split = accounts
         for account in accounts:
             (state,) = states_of(
@@ -159,7 +160,7 @@ class World:
         self.shares = [[by_group[number].tobytes() for by_group in found] for number in range(len(self.split))]
 
     def _move(self) -> Chain:
-        """Move money of a split account from a group to another."""
+        """Build a transaction that moves a split account's money from one group's bucket to another's."""
         shares = self._some(self.shares)
         giver, taker = (int(one) for one in self.rng.choice(len(shares), 2, replace=False))
         row = np.zeros(1, RECORD)
@@ -211,11 +212,11 @@ class World:
             row["effective_at"] = GENESIS_NS + int(self.rng.integers(0, 40)) * 1_000_000_000
 
     def _some(self, things: Sequence[Any]) -> Any:
-        """Mostly a recent one."""
+        """Pick a random item, favoring recent ones."""
         recent = things[-6:] if self.rng.random() < 0.7 else things
         return recent[int(self.rng.integers(len(recent)))]
 
-    # -- chains
+    # -- cross-group transactions
 
     def _new_chain(self) -> Chain | None:
         if self.shares and self.rng.random() < 0.3:
@@ -264,7 +265,7 @@ class World:
             row["amount_low"], row["amount_high"] = AMOUNT_ALL & (1 << 64) - 1, AMOUNT_ALL >> 64
 
     def _drive(self) -> None:
-        """Move some chains by a step, all that goes to one group in one record."""
+        """Advance a few transactions by one step, batching the steps for each group into one record."""
         orders: dict[int, list[Order]] = {}
         for _ in range(int(self.rng.integers(1, 5))):
             chain = self._some(self.chains) if self.chains and self.rng.random() < 0.6 else self._new_chain()
@@ -282,7 +283,9 @@ class World:
             self._send(group, of_group)
 
     def _known(self, chain: Chain) -> dict[int, ChainState]:
-        """What some driver knows: perhaps not the latest."""
+        """Return the transaction's known states with some randomly omitted, as a driver with stale knowledge
+        sees them.
+        """
         states = self.states.get(chain.chain_id, {})
         return {group: logged for group, logged in states.items() if self.rng.random() < 0.9}
 
@@ -293,12 +296,12 @@ class World:
         return Facts()
 
     def recover(self, group: int, logged: ChainState) -> None:
-        """Drive a chain as the recovery worker of a group that has it open does, from nothing else than its state."""
+        """Drive a transaction as a group's recovery worker would, starting only from that group's recorded state."""
         states, short = {group: logged}, False
         for _ in range(20):
             for order in next_steps(logged.chain, states, Facts(group, overdue=True, short=short)):
                 answered = self._send(order.group, [order])[0]
-                short |= answered is None  # a bucket is, and nobody brings money
+                short |= answered is None  # A bucket is underfunded, and nothing funds it here.
                 if answered is not None:
                     states[order.group] = answered
 
@@ -336,14 +339,16 @@ class World:
 
 
 def identity_of(group: int) -> Identity:
-    """Whose folder a group's is."""
+    """Return the identity recorded in a group's data folder."""
     return Identity("0" * 32, group, f"g{group}r0")
 
 
 @contextmanager
 def opened_group(path: Path, group: int, limits: StoreLimits, source: int | None = None) -> Iterator[StateMachine]:
-    """A group's state machine; at the end it is dropped as by SIGKILL, unless the test closed it. source: the group
-    that it splits, if it does."""
+    """Open a group's state machine. On exit it is dropped as if by SIGKILL, unless the test closed it.
+
+    `source` is the source group if this group is created by resharding.
+    """
     with open_folder(path, identity_of(group)) as folder:
         machine, _ = open_state_machine(folder, group, limits, source)
         try:
@@ -354,7 +359,7 @@ def opened_group(path: Path, group: int, limits: StoreLimits, source: int | None
 
 @contextmanager
 def world(path: Path, seed: int, records: int, *, splits: bool = False) -> Iterator[World]:
-    """Several groups after so many records; `splits`: with buckets."""
+    """Yield several groups after `records` random rounds. If `splits` is set, some accounts are split."""
     with ExitStack() as stack:
         machines = [stack.enter_context(opened_group(path / f"w{group}", group, ROOMY)) for group in range(GROUPS)]
         made = World(machines, seed, splits=splits)

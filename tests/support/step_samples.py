@@ -8,7 +8,7 @@ A, B, C = 0, 1, 2
 
 
 def runs_of_batched_steps() -> StepRecord:
-    """Three runs: other sides, then another step with a time and amounts of its own."""
+    """Return steps that encode as three runs, which differ in their groups or in their step, time and amounts."""
     chains = [laid_out(row(f"run{number}", amount=7), sides=((A, B if number < 2 else C),)) for number in range(5)]
     orders = [
         *(Order(Step.RESERVE, A, chain) for chain in chains[:4]),
@@ -18,7 +18,7 @@ def runs_of_batched_steps() -> StepRecord:
 
 
 def decided_one_after_another() -> StepRecord:
-    """Plain COMMITs: four decided one after another, one later, two at one time, another step."""
+    """Return COMMIT steps with consecutive, separate and equal decision times, followed by one RELEASE."""
     chains = [laid_out(row(f"run{number}", amount=7), sides=((A, B),)) for number in range(8)]
     orders = [*(Order(Step.COMMIT, A, chain) for chain in chains[:7]), Order(Step.RELEASE, A, chains[7])]
     return steps_of(orders, [50, 51, 52, 53, 60, 70, 70, 0])._replace(compact=True)

@@ -14,7 +14,7 @@ RUN_ROWS = 40
 
 @contextmanager
 def following(machine: StateMachine, folder: Path) -> Iterator[Views]:
-    """Views that cover all that is applied."""
+    """Run read models that have caught up with every applied record."""
     machine.save()
     views = Views(folder, machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
     views.start()
@@ -26,7 +26,7 @@ def following(machine: StateMachine, folder: Path) -> Iterator[Views]:
 
 
 def finish(lived: World) -> None:
-    """Let recovery workers drive everything to its end, from what the groups themselves say."""
+    """Run recovery on the transactions that the groups list as open, until none is left."""
     for _ in range(60):
         for group, machine in enumerate(lived.machines):
             for one in machine.open_chains(-1, 1000):

@@ -1,4 +1,4 @@
-"""A worker for the log that runs a job when the test says so."""
+"""A log worker that runs a job only when the test tells it to."""
 
 from collections import deque
 
@@ -6,29 +6,29 @@ from engine.replication.worker import Done, ImmediateWorker, Job
 
 
 class StepWorker(ImmediateWorker):
-    """Keeps what is submitted until `step`."""
+    """A worker that queues submitted jobs until `step` is called."""
 
     def __init__(self) -> None:
-        """Nothing is under way."""
+        """Start with an empty job queue."""
         super().__init__()
         self.jobs: deque[tuple[Job, Done]] = deque()
 
     def submit(self, job: Job, done: Done, *, brief: bool = False) -> None:
-        """See `Worker`."""
+        """Queue a job without running it."""
         self.jobs.append((job, done))
 
     def step(self) -> None:
-        """Run the oldest job, if there is one, and tell its end."""
+        """Run the oldest job, if any, and report its completion."""
         if self.jobs:
             super().submit(*self.jobs.popleft())
 
     def run_all(self) -> None:
-        """Run until nothing is left, neither jobs nor callbacks."""
+        """Run jobs and callbacks until none is left."""
         while self.jobs or self._soon:
             self.step()
             self.run_soon()
 
     def wait(self) -> None:
-        """See `Worker`."""
+        """Run all queued jobs."""
         while self.jobs:
             self.step()

@@ -1,6 +1,6 @@
-"""Random histories for the storage tests: log records dense in followers, retries, chains, expiries and small numbers.
+"""Random log records for storage tests, rich in dependent transfers, retries, chains, expiries and small amounts.
 
-They need not be likely, only valid (`engine.core.validation`), and every random choice comes from the seed.
+The records must pass validation but need not be realistic. Every random choice derives from the seed.
 """
 
 import tempfile
@@ -23,7 +23,7 @@ from engine.storage.state_machine import StateMachine
 
 T = TypeVar("T")
 Rows: TypeAlias = Any
-"""Structured records: NumPy types their fields too loosely to be of help."""
+"""An array of structured records, typed as Any because NumPy's field types are too loose to help."""
 
 IDENTITY: Final = Identity("0" * 32, 0, "g0r0")
 SETTINGS: Final = Settings(
@@ -38,13 +38,13 @@ TINY: Final = StoreLimits(
     recent_rows=256,
     ids=IdLimits(newest_entries=32, part_bytes=1024, filter_keys=64, unmerged_runs_max=3),
 )
-"""Everything happens every few records: runs, merges, checkpoints, rows that are no longer in memory."""
+"""Limits so small that index runs, merges, checkpoints and evictions from memory happen every few records."""
 ROOMY: Final = StoreLimits(map_bytes_max=1 << 28)
 GENESIS_NS: Final = 1_700_000_000_000_000_000
 
 
 class Reserved(NamedTuple):
-    """What a follower must repeat."""
+    """The fields of an original transfer that a dependent transfer needs."""
 
     id: bytes
     debit: bytes
@@ -54,12 +54,12 @@ class Reserved(NamedTuple):
 
 
 def number_id(number: int) -> bytes:
-    """An id that orders by its number."""
+    """Return a 16-byte id that sorts in numeric order."""
     return number.to_bytes(16, "big")
 
 
 def record_of(rows: Rows, timestamp_ns: int) -> bytes:
-    """Encode an EVENTS record of two callers."""
+    """Encode an EVENTS record whose rows are divided between two callers."""
     half = len(rows) // 2
     callers = [Caller(0, half, "cards", timestamp_ns), Caller(half, len(rows) - half, "payroll", timestamp_ns, 2)]
     return encode_log_record(RecordKind.EVENTS, rows.tobytes(), timestamp_ns=timestamp_ns, callers=callers)
@@ -72,7 +72,7 @@ def settings_record(settings: Settings = SETTINGS, timestamp_ns: int = GENESIS_N
 
 
 def change_record(change: Change, timestamp_ns: int = GENESIS_NS) -> bytes:
-    """Encode a CHANGE record, asked for by alice."""
+    """Encode a CHANGE record requested by the caller "alice"."""
     callers, extra = [Caller(0, 0, "alice", timestamp_ns)], encode_change(change)
     return encode_log_record(RecordKind.CHANGE, b"", timestamp_ns=timestamp_ns, callers=callers, extra=extra)
 
@@ -84,7 +84,7 @@ def texts_record(texts: Iterable[tuple[bytes, bytes]], timestamp_ns: int = GENES
 
 
 class History:
-    """Makes one log record after another."""
+    """Generates a sequence of random log records."""
 
     def __init__(self, seed: int, accounts: int = 12) -> None:
         self.rng = np.random.default_rng(seed)
@@ -98,7 +98,10 @@ class History:
         self.time_ns = GENESIS_NS
 
     def first_records(self) -> list[bytes]:
-        """Genesis, and all accounts; every third is limited."""
+        """Return the records that store the initial settings and create the accounts.
+
+        Every third account is limited.
+        """
         rows = np.zeros(len(self.accounts), RECORD)
         for number, (row, account) in enumerate(zip(rows, self.accounts, strict=True)):
             row["id"], row["ledger"], row["kind"], row["code"] = (
@@ -113,7 +116,7 @@ class History:
         return [settings_record(), record_of(rows, self._tick())]
 
     def record(self, rows_max: int = 20) -> bytes:
-        """One more record; now and then without rows, or from a clock that ran back."""
+        """Return the next record, which is sometimes empty or has a timestamp that goes backward."""
         rows = np.zeros(int(self.rng.integers(0, rows_max + 1)), RECORD)
         if self.chains and self.rng.random() < 0.3:
             return self._chain_again()
@@ -132,7 +135,7 @@ class History:
         return record_of(rows, self._tick())
 
     def _chain_again(self) -> bytes:
-        """A chain sent before: whole, cut short at either end, with one leg more, or meeting a known id."""
+        """Resend an earlier chain, either unchanged, shortened at one end, extended, or rebuilt around a known id."""
         chain = self._one_of(self.chains).copy()
         draw = self.rng.random()
         if draw < 0.2:
@@ -149,7 +152,7 @@ class History:
         return record_of(chain, self._tick())
 
     def _chain_that_meets(self, chain: Rows) -> Rows:
-        """New legs around one that was sent before: stored without it, and tried again like any chain."""
+        """Return a chain of new legs around one previously sent transfer, and remember the chain for later retries."""
         for row in chain:
             row["id"] = self._new_id()
         number, again = int(self.rng.integers(0, len(chain))), self._one_of(self.sent)
@@ -184,7 +187,7 @@ class History:
             self._fill_move(row, in_chain=in_chain)
 
     def _again(self) -> Rows:
-        """A retry, mostly of something recent, sometimes with another body."""
+        """Return a retry of an earlier row, often a recent one, and sometimes with a changed field."""
         late = self.rng.random() < 0.5
         row = self.sent[int(self.rng.integers(max(0, len(self.sent) - 40) if late else 0, len(self.sent)))].copy()
         row["flags"] &= ~np.uint8(Flag.LINKED)
@@ -237,7 +240,7 @@ class History:
         row["amount_low"] = int(self.rng.integers(0, 200))
 
     def _unique_in_chains(self, rows: Rows) -> None:
-        """A chain that names an id twice is a fault, which is never logged: give the second one another."""
+        """Replace ids that repeat within a chain, because such a chain is invalid and is never logged."""
         seen: set[bytes] = set()
         for number, row in enumerate(rows):
             if not (number and rows[number - 1]["flags"] & Flag.LINKED):
@@ -251,7 +254,7 @@ class History:
         return number_id(self.next_id - 1)
 
     def _one_of(self, things: list[T]) -> T:
-        """Mostly a recent one."""
+        """Pick a random item, favoring recent ones."""
         if self.rng.random() < 0.5:
             things = things[-8:]
         return things[int(self.rng.integers(0, len(things)))]
@@ -259,7 +262,7 @@ class History:
 
 @contextmanager
 def scratch_folder() -> Iterator[Path]:
-    """A folder for one example, in memory where there is such a place: nothing here outlives a power cut anyway."""
+    """Yield a temporary folder, in memory if possible, because these tests do not need real durability."""
     memory = Path("/dev/shm")
     with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as folder:
         yield Path(folder)
@@ -267,7 +270,7 @@ def scratch_folder() -> Iterator[Path]:
 
 @contextmanager
 def opened(path: Path, limits: StoreLimits = TINY) -> Iterator[StateMachine]:
-    """A data folder's state machine; at the end it is dropped as by SIGKILL, unless the test closed it."""
+    """Open a data folder's state machine. On exit it is dropped as if by SIGKILL, unless the test closed it."""
     with open_folder(path, IDENTITY) as folder:
         machine, _ = open_state_machine(folder, IDENTITY.group, limits)
         try:
@@ -277,18 +280,18 @@ def opened(path: Path, limits: StoreLimits = TINY) -> Iterator[StateMachine]:
 
 
 def kill(machine: StateMachine) -> None:
-    """Close without saving, as a killed process does. Again is harmless."""
+    """Close a state machine without saving, as if its process were killed. Calling this twice is harmless."""
     machine._failed = True
     machine.close()
 
 
 def apply_all(machine: StateMachine, records: list[bytes]) -> list[list[tuple[int, ...]]]:
-    """Apply records of EVENTS and SETTINGS at the next log indices; return their results."""
+    """Apply EVENTS and SETTINGS records at the next log indexes, and return their results."""
     results = (machine.apply(machine.applied_index + 1, 1, record) for record in records)
     return [one.tolist() for one in results if isinstance(one, np.ndarray)]
 
 
 def make_records(seed: int, records: int, rows_max: int = 20, accounts: int = 12) -> list[bytes]:
-    """Genesis, accounts, and so many records."""
+    """Return the initial settings and account records, followed by `records` random records."""
     history = History(seed, accounts)
     return [*history.first_records(), *(history.record(rows_max) for _ in range(records))]

@@ -19,7 +19,7 @@ AHEAD_SHARE = 0.5
 
 
 def apply_again(path: Path, group: int, log: list[Logged], rng: np.random.Generator, source: int | None = None) -> None:
-    """Apply a log with saves, restarts and clean stops anywhere, the last one clean; load some records ahead."""
+    """Replay a log with random saves, crashes, clean restarts and prefetching, ending with a clean stop."""
     while True:
         with opened_group(path, group, TINY, source) as machine:
             done = machine.applied_index
@@ -42,7 +42,7 @@ def apply_again(path: Path, group: int, log: list[Logged], rng: np.random.Genera
 
 
 def compare(lived: World, machine: StateMachine, group: int) -> None:
-    """Hold a restarted store against the one that never was."""
+    """Compare a restarted store with the reference store, which was never restarted."""
     reference = lived.machines[group]
     asks = [Order(Step.ASK, group, chain) for chain in lived.chains]
     asked = steps_of(asks)
@@ -53,7 +53,7 @@ def compare(lived: World, machine: StateMachine, group: int) -> None:
 
 
 def opened(machine: StateMachine) -> list[Any]:
-    """What is open, a page of two at a time."""
+    """Return the open and overdue transactions, reading the open ones in pages of two."""
     found, after = list[Any](), -1
     while page := machine.open_chains(after, 2):
         found += page
@@ -64,6 +64,6 @@ def opened(machine: StateMachine) -> list[Any]:
 
 
 def known_by_value(known: Known, batch: Words) -> list[Any]:
-    """What is known of each record of a batch."""
+    """Return the stored rows that were looked up for a batch, as plain values that can be compared."""
     stored = list(zip(*(field.tolist() for field in known[2:] if field is not None), strict=True))
     return [[stored[row] if row >= 0 else None for row in column.tolist()] for column in known[:2]]

@@ -1,4 +1,4 @@
-"""Changing what a store has on disk, as damage or somebody with a purpose would: for tests of `verify`."""
+"""Modifies a store on disk to simulate corruption or tampering, for tests of `verify`."""
 
 import shutil
 from collections.abc import Callable, Iterator
@@ -12,7 +12,7 @@ from engine.storage.journal.block import HASH_AT, HASH_BYTES, decode_header, has
 
 @contextmanager
 def database(folder: Path, name: bytes, environment: str = "store") -> Iterator[lmdb.Cursor]:
-    """A cursor that may change one database."""
+    """Yield a writable cursor on one LMDB database."""
     with (
         lmdb.open(str(folder / environment), max_dbs=16, map_size=1 << 30) as opened_environment,
         opened_environment.begin(write=True) as transaction,
@@ -21,7 +21,7 @@ def database(folder: Path, name: bytes, environment: str = "store") -> Iterator[
 
 
 def rewrite(folder: Path, change: Callable[[bytearray], None], blocks_from_end: int = 3) -> int:
-    """Alter one block and seal it and all behind it anew, as somebody would who wants it to go unnoticed."""
+    """Alter one journal block and recompute the hash chain from there on, as someone hiding a change would."""
     with database(folder, b"journal") as cursor:
         cursor.last()
         for _ in range(blocks_from_end):

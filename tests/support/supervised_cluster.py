@@ -11,10 +11,10 @@ WAIT_S_MAX = 120
 
 
 class Up:
-    """A running `up`."""
+    """A running `posting-engine up` process."""
 
     def __init__(self, folder: Path, *before: str, replicas: int = 1, groups: int = 1) -> None:
-        """`before`: of the command line."""
+        """Start the process. `before` is an optional wrapper command that runs it."""
         self.folder = folder
         self.ready = folder / "ready.json"
         self.output = folder / "up.txt"

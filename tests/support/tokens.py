@@ -16,7 +16,7 @@ OURS, THEIRS = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 
 
 def token(key: Any = OURS, kid: str | None = "one", **claims: Any) -> str:
-    """A token of `pay.example`, with other claims where given; None leaves one out."""
+    """Return a signed token for `pay.example`. `claims` overrides the defaults, and None omits a claim."""
     said = {"sub": "pay.example", "aud": CLUSTER_ID, "exp": time.time() + 3600} | claims
     headers = {} if kid is None else {"kid": kid}
     algorithm = "HS256" if isinstance(key, str) else "ES256"

@@ -11,7 +11,7 @@ from tests.support.running_node import running_node
 
 
 class Waiting:
-    """The context of a call whose caller waits a second, or longer."""
+    """A fake gRPC context with a fixed time remaining until its deadline."""
 
     def __init__(self, left_s: float = 1.0) -> None:
         self.left_s = left_s
@@ -32,7 +32,7 @@ INVOICE = b"invoice-00000042"
 
 @asynccontextmanager
 async def silent(config: ClusterConfig, group: int) -> AsyncIterator[None]:
-    """Listen in place of a group's node, and never answer."""
+    """Accept connections on a group's addresses in place of its node, and never respond."""
     ended = asyncio.Event()
 
     async def hang(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -52,7 +52,7 @@ async def silent(config: ClusterConfig, group: int) -> AsyncIterator[None]:
 
 @asynccontextmanager
 async def without(config: ClusterConfig, group: int) -> AsyncIterator[tuple[Running, bytes, bytes]]:
-    """A cluster one of whose groups fell silent; an account of the other one, and of that."""
+    """Yield a cluster with one unresponsive group, an account in the healthy group and one in the other."""
     async with running(config) as cluster:
         (here,), (there,) = cluster.accounts(1 - group), cluster.accounts(group)
         await cluster.node.make_accounts(here, there)

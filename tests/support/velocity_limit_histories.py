@@ -15,7 +15,7 @@ LEAPS = (DAY_NS // 3, DAY_NS, DAY_NS, 3 * DAY_NS, 20 * DAY_NS, 400 * DAY_NS)
 
 
 class Limited(StepHistory):
-    """Most accounts have limits over time, and days go by."""
+    """A history in which most accounts have velocity limits and time jumps across business days."""
 
     def next_time(self) -> int:
         if self.chance(8):
@@ -25,7 +25,7 @@ class Limited(StepHistory):
         return super().next_time()
 
     def in_one_ledger(self, event: Event) -> Event:
-        """Mostly among three accounts, whose days fill."""
+        """Choose the accounts mostly from the same three, so that their daily limits are reached."""
         debit, credit = self.random.sample(HERE[3:6], 2)
         return super().in_one_ledger(event) if self.chance(8) else event._replace(debit=debit, credit=credit, ledger=1)
 

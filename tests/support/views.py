@@ -14,7 +14,7 @@ from engine.storage.views.statements import Basis, Posted
 from engine.storage.views.views import Views
 
 RUN_ROWS = 100
-"""Journal rows of a run here: some hundred rows make several runs and a tail."""
+"""Journal rows per run, small enough that a few hundred rows produce several runs and a tail."""
 
 
 class Line(NamedTuple):
@@ -42,7 +42,7 @@ def covering(views: Views, machine: StateMachine) -> Views:
 
 
 def lines_of(machine: StateMachine, account: bytes, basis: Basis) -> list[Line]:
-    """All lines of one account, from every row of the journal."""
+    """Return all statement lines of an account, computed by scanning the whole journal."""
     lines = []
     rows = as_records(machine.store.journal.rows_at(np.arange(machine.head.next_position, dtype=np.uint64)))
     for position, row in enumerate(rows):

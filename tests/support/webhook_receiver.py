@@ -1,4 +1,4 @@
-"""A receiver of webhooks for tests: checks each signature, keeps what it took, and answers as it is told."""
+"""A webhook receiver for tests that verifies signatures, records events and returns scripted status codes."""
 
 import json
 import threading
@@ -15,7 +15,7 @@ from tests.support.ports import free_port
 
 
 class Receiver:
-    """Listens on one port, also after it was away."""
+    """An HTTP server for webhooks that keeps the same port across restarts."""
 
     def __init__(self, secret: Path) -> None:
         self.secret, self.port = secret, free_port()
@@ -63,7 +63,7 @@ class Receiver:
 
 @contextmanager
 def receiving(secret: Path) -> Iterator[Receiver]:
-    """Listen until the block ends."""
+    """Run a webhook receiver until the block exits."""
     receiver = Receiver(secret)
     receiver.start()
     try:

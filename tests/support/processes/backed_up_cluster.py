@@ -1,4 +1,4 @@
-"""Clusters that are backed up while callers pay, and new ones made of their archives."""
+"""Backs up clusters under payment load, and restores new clusters from the archives."""
 
 import json
 import threading
@@ -12,18 +12,18 @@ from postingengine import Client, Fault, new_id
 from tests.support.processes.cluster import START_S_MAX, Cluster, run
 
 ACCOUNTS = range(1, 21)
-"""Hashed over both groups."""
+"""Account ids that hash to both groups."""
 CALLERS = 4
 PAYMENTS = 150
-"""Before each backup, while it is made too."""
+"""The number of payments to post before each backup. Payments also continue during the backup."""
 DEADLINE_S = "60"
 
 
 class Paying:
-    """Callers that pay from account to account, until the block ends."""
+    """Threads that post payments between the test accounts until the block exits."""
 
     def __init__(self, client: Client, *, may_fall: bool = False) -> None:
-        """may_fall: the cluster may leave a payment without an answer."""
+        """Prepare the load. If `may_fall` is set, payments that end in a fault are tolerated."""
         self.client, self._may_fall = client, may_fall
         self.paid: list[tuple[bytes, int, int]] = []
         self._ended = threading.Event()
@@ -55,7 +55,7 @@ class Paying:
                     assert self.client.post(debit, credit, 1, ledger=1, id=payment).posted
                 except Fault:
                     if self._may_fall:
-                        continue  # on a busy machine the next one may be answered
+                        continue  # On a busy machine, the next payment may still succeed.
                     raise
                 self.paid.append((payment, debit, credit))
 
@@ -68,7 +68,7 @@ def back_up(cluster: Cluster, archive: Path) -> Manifest:
 
 @contextmanager
 def restored(archive: Path, folder: Path, *options: str) -> Iterator[Cluster]:
-    """A new cluster of one replica a group, at work."""
+    """Restore an archive into a new cluster with one replica per group, and run it until the block exits."""
     done = run("restore", str(archive), "--to", str(folder), "--replicas", "1", *options)
     assert done.returncode == 0, done.stderr
     cluster = Cluster.of(folder)

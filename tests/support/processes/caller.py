@@ -1,7 +1,7 @@
-"""A caller that keeps books of its own: what it asked for, what was acknowledged, what is unknown.
+"""A load generator that independently records which transfers were acknowledged and which are in doubt.
 
-It shares no code with the engine or its client: it speaks the contract through the generated stubs, one typed transfer
-after the other, and adds up balances in a dict. What it finds is evidence for that reason.
+It shares no code with the engine or the client, so its checks are independent evidence. It sends typed transfers
+through the generated gRPC stubs and computes the expected balances itself.
 """
 
 import asyncio
@@ -37,17 +37,17 @@ FOUND_A_CALL: Final = 500
 
 @dataclass
 class Books:
-    """What the caller knows. `acknowledged` maps an id to what was posted under it; `unknown` likewise, unanswered."""
+    """The caller's own record of its transfers, keyed by id and divided into acknowledged and unanswered ones."""
 
     acknowledged: dict[bytes, transfer_pb2.Transfer] = field(default_factory=dict)
     unknown: dict[bytes, transfer_pb2.Transfer] = field(default_factory=dict)
     acknowledged_ns: dict[bytes, int] = field(default_factory=dict)
-    """When each was acknowledged, on the monotonic clock that all processes of the machine share."""
+    """The time at which each transfer was acknowledged, on the machine-wide monotonic clock."""
     were_unknown: int = 0
-    """How many transfers were ever unanswered: a run without any has killed an idle process."""
+    """The number of transfers that were ever unanswered. Zero means that the test only killed idle processes."""
 
     def balances(self) -> dict[bytes, int]:
-        """Return credits less debits of every account, from the acknowledged transfers alone."""
+        """Return each account's credits minus debits, computed from the acknowledged transfers only."""
         total: dict[bytes, int] = {}
         for transfer in self.acknowledged.values():
             total[transfer.debit_account] = total.get(transfer.debit_account, 0) - transfer.amount.low
@@ -59,39 +59,39 @@ class Caller:
     """Posts random transfers between a few accounts, from several tasks, through one address."""
 
     def __init__(self, address: str, *, seed: int, accounts: int = 20) -> None:
-        """Draw everything from `seed`; no account exists yet."""
+        """Derive all random choices from `seed`. The accounts are not created yet."""
         self.address, self.random, self.books = address, random.Random(seed), Books()
         self.accounts = [self.random.randbytes(16) for _ in range(accounts)]
         self.calls_open = 0
-        """Calls sent and not yet answered."""
+        """The number of calls that are awaiting a response."""
         self.answered_begun_s = 0.0
-        """When the latest call began in which something was acknowledged, on the monotonic clock."""
+        """The monotonic start time of the latest call that had a transfer acknowledged."""
 
     def open(self) -> grpc.aio.Channel:
-        """Open a channel that reconnects at once."""
+        """Open a channel with a very short reconnect backoff."""
         return open_channel(self.address)
 
     async def create_accounts(self) -> None:
-        """Create the accounts, retrying until the cluster answers or `HEAL_S_MAX` is over."""
+        """Create the accounts, retrying for up to `HEAL_S_MAX`."""
         accounts = [account_pb2.Account(id=one, ledger=LEDGER, code=1) for one in self.accounts]
         async with asyncio.timeout(HEAL_S_MAX), self.open() as channel:
             await create_accounts(posting_service_pb2_grpc.PostingServiceStub(channel), accounts)
 
     async def post_until(self, stopped: asyncio.Event, *, tasks: int = 8, batch: int = 20) -> None:
-        """Post batches from `tasks` tasks until the event is set; unanswered ones go to `unknown`."""
+        """Post batches from `tasks` tasks until the event is set. Unanswered transfers are recorded in `unknown`."""
         async with self.open() as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
             await asyncio.gather(*(self._post_batches(stub, stopped, batch) for _ in range(tasks)))
 
     async def until_acknowledged(self, load: "asyncio.Task[None]", *, begun_s: float) -> None:
-        """Wait until something is acknowledged that was asked for after `begun_s`: an answer may have been on its way.
+        """Wait until a transfer sent after `begun_s` is acknowledged, ignoring responses that were already in flight.
 
-        load: what posts; its failure is raised here.
+        `load` is the posting task. If it fails, its exception is raised here.
         """
         await self._until(lambda: self.answered_begun_s >= begun_s, load)
 
     async def until_called(self, load: "asyncio.Task[None]") -> None:
-        """Wait until calls are under way, which pause after a fault: a kill that hits an idle cluster shows nothing."""
+        """Wait until a call is in flight, because killing an idle cluster tests nothing."""
         await self._until(lambda: self.calls_open > 0, load)
 
     async def _until(self, met: Callable[[], bool], load: "asyncio.Task[None]") -> None:
@@ -102,7 +102,7 @@ class Caller:
                 await asyncio.sleep(0.005)
 
     async def settle(self) -> None:
-        """Retry every unknown transfer under its id until it is answered; raises TimeoutError after `HEAL_S_MAX`."""
+        """Retry every unanswered transfer with its original id. Raises TimeoutError after `HEAL_S_MAX`."""
         async with asyncio.timeout(HEAL_S_MAX), self.open() as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
             while self.books.unknown:
@@ -111,9 +111,9 @@ class Caller:
                 await asyncio.sleep(0.02)
 
     async def differences(self, since: int = 0) -> list[str]:
-        """Compare the cluster with the books, linearizable: one sentence for each thing that differs.
+        """Compare the cluster with the caller's record using linearizable reads, and describe each difference.
 
-        Of the acknowledged transfers, the first `since` are not looked up again; all are in the balances.
+        The first `since` acknowledged transfers are not looked up again, but they still count toward the balances.
         """
         async with asyncio.timeout(HEAL_S_MAX), self.open() as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)

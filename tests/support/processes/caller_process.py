@@ -1,6 +1,6 @@
-"""A caller in a process of its own, for one that must be on another machine: `Caller`, driven line by line.
+"""Runs `Caller` in a separate process, for tests whose caller must be on another machine.
 
-It reads commands from its standard input, and answers each with a line of JSON.
+The process reads one command per line from standard input and responds to each with a line of JSON.
 """
 
 import asyncio
@@ -14,7 +14,7 @@ BATCH_TRANSFERS = 2
 
 
 class Driven:
-    """What each command does."""
+    """The commands that the process accepts, one method per command."""
 
     def __init__(self, address: str, seed: int) -> None:
         self._caller = Caller(address, seed=seed)
@@ -27,27 +27,27 @@ class Driven:
         return None
 
     async def load(self) -> object:
-        """Post without end, from several tasks."""
+        """Start posting continuously from several tasks."""
         self._resting.clear()
         self._load = asyncio.create_task(self._caller.post_until(self._resting, batch=BATCH_TRANSFERS))
         return None
 
     async def again(self) -> object:
-        """Wait until something is acknowledged that is asked for from now on: how long that took, seconds."""
+        """Wait until a transfer sent from now on is acknowledged, and return the wait in seconds."""
         assert self._load is not None
         begun_s = time.monotonic()
         await self._caller.until_acknowledged(self._load, begun_s=begun_s)
         return time.monotonic() - begun_s
 
     async def rest(self) -> object:
-        """Post no more; return how many transfers were acknowledged."""
+        """Stop posting and return the number of acknowledged transfers."""
         self._resting.set()
         if self._load is not None:
             await self._load
         return len(self._caller.books.acknowledged)
 
     async def differences(self) -> object:
-        """Learn every outcome; compare the cluster with the books."""
+        """Resolve every unanswered transfer, then compare the cluster with the caller's record."""
         await self._caller.settle()
         return await self._caller.differences()
 

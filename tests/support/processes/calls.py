@@ -1,4 +1,4 @@
-"""Calls of the contract as the callers of these tests make them: to a cluster whose processes come and go."""
+"""gRPC helpers for test callers that talk to a cluster whose processes are killed and restarted."""
 
 import asyncio
 from collections.abc import Sequence
@@ -12,9 +12,9 @@ LEDGER: Final = 1
 POSTED: Final = 1
 ACCOUNT_CREATED: Final = 2
 CALL_S: Final = 2.0
-"""Of a post under load: what is not answered in this time is unknown, and settled later."""
+"""Timeout for a post under load. A transfer that times out is in doubt and is retried later."""
 PATIENT_CALL_S: Final = 20.0
-"""Of everything else."""
+"""Timeout for all calls other than posts under load."""
 HEAL_S_MAX: Final = 180.0
 UNSURE: Final = frozenset(
     {
@@ -31,7 +31,7 @@ UNSURE: Final = frozenset(
 
 
 def open_channel(address: str) -> grpc.aio.Channel:
-    """Open a channel that reconnects at once."""
+    """Open a channel with a very short reconnect backoff."""
     options = [
         ("grpc.initial_reconnect_backoff_ms", 50),
         ("grpc.min_reconnect_backoff_ms", 50),
@@ -54,7 +54,7 @@ async def create_accounts(
 
 
 async def tried(call):  # type: ignore[no-untyped-def]
-    """Await one call: its answer, or None where the outcome is unknown."""
+    """Await a call and return its response, or None if its outcome is unknown."""
     try:
         return await call
     except grpc.aio.AioRpcError as error:
@@ -64,7 +64,7 @@ async def tried(call):  # type: ignore[no-untyped-def]
 
 
 async def until_answered(make_call):  # type: ignore[no-untyped-def]
-    """Make a call again and again until its outcome is known; return its answer."""
+    """Retry a call until its outcome is known, and return the response."""
     while (answer := await tried(make_call())) is None:
         await asyncio.sleep(0.1)
     return answer

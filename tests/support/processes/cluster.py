@@ -1,4 +1,4 @@
-"""Real processes of a real cluster, started and killed by the test itself."""
+"""Runs a cluster as real processes that the test starts and kills."""
 
 import json
 import os
@@ -25,25 +25,25 @@ LOOK_S: Final = 0.02
 ASK_EVERY_S: Final = 0.1
 VERIFY_S_MAX: Final = 300.0
 SERVES: Final = re.compile(r'"message":"(serving|router serves at )')
-"""What a node or a router says once it has started."""
+"""Matches the log message that a node or router writes after it has started."""
 HASH_SEED: Final = 77
-"""Accounts lie in the same groups in each run: whoever needs some in all of them need not hope."""
+"""Fixed hash seed, so that every run places the same accounts in the same groups."""
 LOADER: Final = "LD_PRELOAD"
-"""What stands in it has to be there when a program is loaded: a fork comes too late."""
+"""A process that sets this variable cannot be forked, because preloaded libraries apply only at program load."""
 COMMAND: Final = (sys.executable, "-m", "cli")
 
 
 def run(*arguments: str, timeout_s: float = STOP_S_MAX) -> "subprocess.CompletedProcess[str]":
-    """Run one command of `posting-engine` to its end."""
+    """Run a `posting-engine` command to completion."""
     return forked_servers.run(*arguments, timeout_s=timeout_s)
 
 
 def started(
     arguments: list[str], output: Path, environment: Mapping[str, str], before: Sequence[str] = ()
 ) -> "subprocess.Popen[bytes]":
-    """Start `posting-engine` as a program, with more in its environment, its output added to a file.
+    """Start `posting-engine` as a new program with extra environment variables, appending its output to a file.
 
-    before: words before the command, of a program that runs it.
+    `before` is an optional wrapper command that runs the program.
     """
     with output.open("ab") as text:
         command, merged = [*before, *COMMAND, *arguments], {**os.environ, **environment}
@@ -51,9 +51,10 @@ def started(
 
 
 class Cluster:
-    """A cluster.yml in a folder, and the processes of it that run now, by name.
+    """A cluster.yml in a folder, and the cluster's running processes by name.
 
-    Replicas of group 0 are ``a``, ``b`` and so on, those of group 1 ``1a``; routers are ``router``, ``router1``.
+    Replicas of group 0 are named ``a``, ``b`` and so on, and those of group 1 ``1a``, ``1b``. Routers are named
+    ``router``, ``router1``.
     """
 
     def __init__(
@@ -65,7 +66,7 @@ class Cluster:
         routers: int = 1,
         limits: Mapping[str, int] | None = None,
     ) -> None:
-        """Write a new cluster.yml with free ports; nothing runs yet."""
+        """Write a new cluster.yml with free ports, without starting any process."""
         sizes = {"--replicas": replicas, "--groups": groups, "--routers": routers}
         made = run("init", "--folder", str(folder), *(str(word) for pair in sizes.items() for word in pair))
         if made.returncode:
@@ -82,7 +83,7 @@ class Cluster:
 
     @classmethod
     def of(cls, folder: Path) -> "Cluster":
-        """Take the cluster.yml that is there."""
+        """Return the cluster that a folder's existing cluster.yml describes."""
         cluster = cls.__new__(cls)
         cluster.folder, cluster.path = folder, folder / "cluster.yml"
         cluster._begin()
@@ -91,11 +92,11 @@ class Cluster:
     def _begin(self) -> None:
         self.running: dict[str, subprocess.Popen[bytes] | Forked] = {}
         self._said_before: dict[str, int] = {}
-        """How long a process's output was when it was started."""
+        """The length of each process's output file when the process was last started."""
         self.read()
 
     def read(self) -> None:
-        """Go by cluster.yml as it is now."""
+        """Reload cluster.yml."""
         self.config = msgspec.yaml.decode(self.path.read_bytes())
         self._places = {
             f"{group['group'] or ''}{replica['id']}": (group["group"], replica)
@@ -124,7 +125,7 @@ class Cluster:
         return self.address_of("router")
 
     def address_of(self, name: str) -> str:
-        """Return host:port at which a process serves."""
+        """Return the host:port of a process's gRPC listener."""
         if name in self.routers:
             return str(self.config["routers"][self.routers.index(name)]["grpc"])
         return str(self._places[name][1]["grpc"])
@@ -135,7 +136,7 @@ class Cluster:
         return self.folder / folder
 
     def start(self, *names: str, environment: Mapping[str, str] | None = None) -> None:
-        """Start replicas or routers; what they print goes to a file beside the cluster.yml."""
+        """Start replicas or routers, each with an output file next to cluster.yml."""
         for name in names:
             place = ["router", "--number", str(self.routers.index(name))] if name in self.routers else self._node(name)
             arguments, output = [*place, "--config", str(self.path)], self.folder / f"{name}.txt"
@@ -143,7 +144,7 @@ class Cluster:
             self.running[name] = self.start_process(name, arguments, environment or {})
 
     def follow(self, router: str) -> int:
-        """Start a router in the place of the one that runs; return how that one ended."""
+        """Start a router that takes over from the running one, and return the old router's exit code."""
         place, before = ["router", "--number", str(self.routers.index(router))], self.running[router]
         output = self.folder / f"{router}.txt"
         self._said_before[router] = output.stat().st_size
@@ -153,19 +154,19 @@ class Cluster:
         return before.wait(STOP_S_MAX)
 
     def start_alone(self, name: str, *command: str, config: Path) -> None:
-        """Start a process of another cluster.yml; what it prints goes where the others' output is."""
+        """Start a process with a different cluster.yml, keeping its output in this cluster's folder."""
         self._said_before[name] = 0
         self.running[name] = self.start_process(name, [*command, "--config", str(config)], {})
 
     def start_process(
         self, name: str, arguments: list[str], environment: Mapping[str, str]
     ) -> "subprocess.Popen[bytes] | Forked":
-        """Start a command of `posting-engine` that is to be the process of this name."""
+        """Start a `posting-engine` command as the process with the given name."""
         start = started if LOADER in environment else Forked
         return start(arguments, self.folder / f"{name}.txt", environment)
 
     def ask(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
-        """Run a command of `posting-engine` where the cluster can be reached."""
+        """Run a `posting-engine` command from a place that can reach the cluster."""
         return run(*arguments)
 
     def _node(self, name: str) -> list[str]:
@@ -173,21 +174,21 @@ class Cluster:
         return ["node", "--group", str(group), "--replica", replica["id"]]
 
     def fallen(self) -> list[str]:
-        """Return the names of the processes that have ended by themselves, and take them out of `running`."""
+        """Remove the processes that exited on their own from `running`, and return their names."""
         ended = [name for name, process in self.running.items() if process.poll() is not None]
         for name in ended:
             del self.running[name]
         return ended
 
     def name_replicas(self, *replicas: str) -> None:
-        """Let cluster.yml name these replicas of group 0: those that it names already, and new ones."""
+        """Set the replicas of group 0 in cluster.yml, keeping existing entries and creating new ones as needed."""
         group, known = self.config["groups"][0], {one["id"]: one for one in self.config["groups"][0]["replicas"]}
         group["replicas"] = [known.get(one) or self._new_replica(one) for one in replicas]
         self.path.write_bytes(msgspec.yaml.encode(self.config))
         self._places |= {one["id"]: (0, one) for one in group["replicas"]}
 
     def name_group(self, replicas: int, splits: int) -> list[str]:
-        """Let cluster.yml name one more group, which is to have half of another one's accounts; its replicas' names."""
+        """Add a group to cluster.yml that takes half of group `splits`, and return the new replicas' names."""
         group = len(self.config["groups"])
         new = [self._new_replica(name, group) for name in ascii_lowercase[:replicas]]
         self.config["groups"].append({"group": group, "splits": splits, "replicas": new})
@@ -196,7 +197,7 @@ class Cluster:
         return self.replicas_of(group)
 
     def move(self, replica: str) -> None:
-        """Give a replica other addresses in cluster.yml."""
+        """Assign new addresses to a replica in cluster.yml."""
         self._places[replica][1].update(_new_addresses())
         self.path.write_bytes(msgspec.yaml.encode(self.config))
 
@@ -204,16 +205,16 @@ class Cluster:
         return {"id": name, "folder": f"group-{group}/{name}", **_new_addresses()}
 
     def kill(self, *names: str) -> None:
-        """End processes with SIGKILL, all before waiting for any."""
+        """Send SIGKILL to all named processes, then wait for them to exit."""
         for name in names:
             self.running[name].kill()
         for name in names:
             self.running.pop(name).wait()
 
     def stop(self, *names: str) -> list[int]:
-        """Ask processes to stop with SIGTERM, once they serve, and return their exit codes.
+        """Stop processes with SIGTERM and return their exit codes.
 
-        One that is just starting may have no handler of the signal yet, and would be ended by it.
+        Each process must be serving first, because a starting process may not have installed its signal handler yet.
         """
         for name in names:
             self.until_serving(name)
@@ -222,10 +223,10 @@ class Cluster:
         return [self.running.pop(name).wait(STOP_S_MAX) for name in names]
 
     def until_serving(self, name: str) -> None:
-        """Wait until a process serves, or has ended."""
+        """Wait until a process is serving or has exited."""
         deadline, output = time.monotonic() + START_S_MAX, self.folder / f"{name}.txt"
         while self.running[name].poll() is None:
-            if output.exists():  # a fork makes it
+            if output.exists():  # A forked process creates the file itself.
                 with output.open() as said:
                     said.seek(self._said_before[name])
                     if SERVES.search(said.read()):
@@ -235,17 +236,20 @@ class Cluster:
             time.sleep(LOOK_S)
 
     def close(self) -> None:
-        """Kill whatever still runs."""
+        """Kill all processes that are still running."""
         self.kill(*self.running)
 
     def described(self) -> dict[str, dict[str, Any]]:
-        """Return what `describe` says of each replica that answers, by name."""
+        """Return the `describe` output for each responsive replica, keyed by name."""
         groups: Any = self.describe()["groups"]
         named = ((f"{group['group'] or ''}{one['replica']}", one) for group in groups for one in group["replicas"])
         return {name: one for name, one in named if not one["fault"]}
 
     def leader(self) -> str:
-        """Ask until all replicas answer, so that a quorum outlives any one of them, and one says that it leads."""
+        """Wait until all replicas respond and exactly one leads, and return the leader's name.
+
+        Waiting for all replicas ensures that a quorum survives the loss of any one of them.
+        """
         deadline = time.monotonic() + START_S_MAX
         while time.monotonic() < deadline:
             described = self.described()
@@ -269,11 +273,14 @@ class Cluster:
             time.sleep(ASK_EVERY_S)
 
     def applied(self) -> dict[str, int]:
-        """Return the applied index of each replica that answers."""
+        """Return the applied index of each responsive replica."""
         return {name: one["applied_index"] for name, one in self.described().items()}
 
     def heads(self, *, outcomes: bool = True) -> set[tuple[int, str]]:
-        """Verify all stopped replicas, judging every outcome again or not; the log indexes and state hashes found."""
+        """Verify the stopped replicas of group 0, and return their distinct (log index, state hash) pairs.
+
+        If `outcomes` is set, `verify` also recomputes every outcome.
+        """
         heads, judge = set(), "--outcomes" if outcomes else "--no-outcomes"
         for replica in self.replicas:
             checked = run("verify", str(self.data_folder(replica)), judge, "--json", timeout_s=VERIFY_S_MAX)
@@ -284,12 +291,12 @@ class Cluster:
         return heads
 
     def output(self, name: str) -> str:
-        """Return all that a process printed; a fork makes its file itself."""
+        """Return a process's whole output, or an empty string if it has not created its output file yet."""
         output = self.folder / f"{name}.txt"
         return output.read_text() if output.exists() else ""
 
     def describe(self) -> dict[str, object]:
-        """Ask for the cluster's description by the command line; raises RuntimeError after `START_S_MAX`."""
+        """Return the output of `describe`, retrying on failure. Raises RuntimeError after `START_S_MAX`."""
         deadline = time.monotonic() + START_S_MAX
         while True:
             asked = self.ask("describe", "--server", self.router, "--json")
@@ -301,7 +308,7 @@ class Cluster:
             time.sleep(0.2)
 
     def verify(self, replicas: Sequence[str]) -> list[str]:
-        """Run `verify` on stopped replicas' data folders; return what each found wrong, if anything."""
+        """Run `verify` on stopped replicas' data folders, and return a message for each failure."""
         folders = [str(self.data_folder(replica)) for replica in replicas]
         with ThreadPoolExecutor(os.cpu_count()) as pool:
             checked = list(pool.map(lambda folder: run("verify", folder, timeout_s=VERIFY_S_MAX), folders))

@@ -1,4 +1,4 @@
-"""Nodes and routers forked from one process that has loaded everything, as `posting-engine up` starts them."""
+"""Forks nodes and routers from one preloaded process, as `posting-engine up` does."""
 
 import atexit
 import contextlib
@@ -20,12 +20,12 @@ atexit.register(_SERVER.close)
 
 
 class Forked:
-    """A forked process, with as much of `subprocess.Popen` as clusters need."""
+    """A forked process with the subset of the `subprocess.Popen` interface that test clusters need."""
 
     def __init__(
         self, arguments: Sequence[str], output: Path, environment: Mapping[str, str], errors: Path | None = None
     ) -> None:
-        """Start `posting-engine` with these arguments and more in its environment, its output added to files."""
+        """Start `posting-engine` with these arguments and extra environment variables, appending output to files."""
         paths = [str(one.absolute()) for one in (output, errors or output)]
         self._channel = _SERVER.ask(Request(list(arguments), *paths, dict(environment)))
         self._lines = b""
@@ -34,14 +34,14 @@ class Forked:
         self.pid = int(self._lines.split()[0])
 
     def poll(self) -> int | None:
-        """Return the exit status; None while it runs."""
+        """Return the exit status, or None if the process is still running."""
         try:
             return self.wait(0.0)
         except subprocess.TimeoutExpired:
             return None
 
     def wait(self, timeout: float | None = None) -> int:
-        """Return the exit status; raises `subprocess.TimeoutExpired`."""
+        """Wait for the process and return its exit status. Raises `subprocess.TimeoutExpired` on timeout."""
         if self.returncode is None:
             self._hear(2, None if timeout is None else time.monotonic() + timeout)
             self.returncode = int(self._lines.split()[1])
@@ -49,13 +49,14 @@ class Forked:
         return self.returncode
 
     def send_signal(self, number: int) -> None:
-        """Send a signal, unless it is known to have ended."""
+        """Send a signal, unless the process is known to have exited."""
         if self.poll() is None:
-            with contextlib.suppress(ProcessLookupError):  # it has ended, and that is only not told yet
+            # The process exited, but the fork server has not reported it yet.
+            with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
     def kill(self) -> None:
-        """End it at once."""
+        """Kill the process with SIGKILL."""
         self.send_signal(signal.SIGKILL)
 
     def _hear(self, lines: int, deadline: float | None) -> None:
@@ -73,7 +74,7 @@ class Forked:
 def run(
     *arguments: str, timeout_s: float, environment: Mapping[str, str] | None = None
 ) -> "subprocess.CompletedProcess[str]":
-    """Run one command of `posting-engine` to its end; raises `subprocess.TimeoutExpired`, having killed it."""
+    """Run a `posting-engine` command to completion. On timeout, kill it and raise `subprocess.TimeoutExpired`."""
     with tempfile.TemporaryDirectory(dir=_OUTPUT.name) as folder:
         output, errors = Path(folder) / "output", Path(folder) / "errors"
         process = Forked(arguments, output, environment or {}, errors)

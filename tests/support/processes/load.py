@@ -1,4 +1,4 @@
-"""Posts without a pause, while a test does to the cluster what operators do."""
+"""Posts continuously while a test performs operator actions on the cluster."""
 
 import asyncio
 
@@ -10,7 +10,7 @@ WAIT_S_MAX = 120
 
 
 class Load:
-    """Callers that post one unit each, over and over; whatever a call raises ends the test."""
+    """Concurrent callers that repeatedly post an amount of 1. Any exception from a call fails the test."""
 
     def __init__(self, client: AsyncClient) -> None:
         self.client, self.results = client, list[Result]()
@@ -26,7 +26,7 @@ class Load:
             self.results.append(await self.client.post(self.debit, self.credit, 1, ledger=1, timeout_s=WAIT_S_MAX))
 
     async def go_on(self) -> None:
-        """Return after some more posts."""
+        """Wait until another `POSTS_BETWEEN` transfers have completed."""
         wanted = len(self.results) + POSTS_BETWEEN
         async with asyncio.timeout(WAIT_S_MAX):
             while len(self.results) < wanted:

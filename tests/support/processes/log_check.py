@@ -1,4 +1,4 @@
-"""What must hold of the log and the store that `log_process` leaves behind, however it ended."""
+"""Checks the log and the store that `log_process` leaves behind after any kind of exit."""
 
 from collections.abc import Iterable
 from pathlib import Path
@@ -8,8 +8,7 @@ from tests.support.processes.log_process import OWNER, SEGMENT_BYTES, Answer, St
 
 
 def check(folder: Path, answers: Iterable[Answer]) -> None:
-    """Every answer's record is in the log under its index, or was applied from there; the store stands within the
-    log."""
+    """Check that every acknowledged record is in the log or the store, and that the store is within the log's range."""
     store = Store(folder / "store")
     log = SegmentedLog.open(folder / "log", OWNER, segment_bytes=SEGMENT_BYTES)
     try:
@@ -22,7 +21,7 @@ def check(folder: Path, answers: Iterable[Answer]) -> None:
 
 
 def checksums(log: SegmentedLog, store: Store, log_index: int) -> set[int]:
-    """All that log and store know of a record: they must agree."""
+    """Return the checksums that the log and the store hold for a record. More than one means that they disagree."""
     found = set()
     if log.base_index < log_index <= log.last_index:
         found.add(log.entry_at(log_index).crc)

@@ -1,4 +1,4 @@
-"""Start `log_process`, read its answers, kill it."""
+"""Starts `log_process`, reads its acknowledgments and kills it."""
 
 import os
 import subprocess
@@ -14,7 +14,7 @@ END_S_MAX: Final = 120.0
 
 
 class LogProcess:
-    """One run of it."""
+    """One run of `log_process` as a child process."""
 
     def __init__(self, folder: Path, seed: int, *fault: str, environment: dict[str, str] | None = None) -> None:
         command = [sys.executable, "-m", "tests.support.processes.log_process", str(folder), str(seed), *fault]
@@ -24,7 +24,7 @@ class LogProcess:
         self.process_id = self._process.pid
 
     def wait_for_answers(self, count: int) -> None:
-        """Return once it has given so many answers."""
+        """Wait until the process has acknowledged `count` records."""
         deadline = time.monotonic() + START_S_MAX
         while len(self.answers()) < count:
             assert self._process.poll() is None, f"the process ended with {self._process.returncode}"
@@ -32,17 +32,17 @@ class LogProcess:
             time.sleep(0.01)
 
     def kill(self) -> list[Answer]:
-        """SIGKILL; return every answer that it gave."""
+        """Kill the process with SIGKILL and return all of its acknowledgments."""
         self._process.kill()
         self._process.wait(END_S_MAX)
         return self.answers()
 
     def end(self) -> None:
-        """SIGTERM, and wait for the end."""
+        """Stop the process with SIGTERM and assert that it exits cleanly."""
         self._process.terminate()
         assert self._process.wait(END_S_MAX) == 0
 
     def answers(self) -> list[Answer]:
-        """The answers so far; a line that is cut off was not told."""
+        """Return the acknowledgments so far, ignoring an incomplete last line."""
         lines = self._output.read_text().split("\n")[:-1]
         return [Answer(*map(int, line.split())) for line in lines if not line.startswith("started")]

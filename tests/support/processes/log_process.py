@@ -1,8 +1,9 @@
-"""A process to kill: the one-replica log under load beside a small LMDB store, telling each answer as it gives it.
+"""A process for kill tests that runs the single-replica log under load, with a small LMDB store.
 
-    python -m tests.support.processes.log_process FOLDER SEED [FAULT]
+Usage: `python -m tests.support.processes.log_process FOLDER SEED [FAULT]`
 
-It prints `started APPLIED`, then one line per answer: log index, checksum of the record, monotonic nanoseconds.
+It prints `started APPLIED`, then one line per acknowledgment with the log index, the record's checksum and the
+monotonic time in nanoseconds.
 """
 
 import asyncio
@@ -28,12 +29,12 @@ SEGMENT_BYTES: Final = 64 << 10
 IN_FLIGHT: Final = 24
 SAVE_EVERY_S: Final = 0.004
 NO_SYNC: Final = "no-sync"
-"""The planted fault: answers without a sync of the log."""
+"""Name of the injected bug that acknowledges records without syncing the log."""
 _APPLIED: Final = b"applied"
 
 
 class Answer(NamedTuple):
-    """What the process told a caller, and when."""
+    """An acknowledgment that the process printed, with its time."""
 
     log_index: int
     checksum: int
@@ -41,12 +42,12 @@ class Answer(NamedTuple):
 
 
 class Store:
-    """What was applied: checksum by log index, and the last index, in one synced transaction."""
+    """Stores the checksum of each applied record and the last applied index, in one synced transaction per save."""
 
     def __init__(self, folder: Path) -> None:
         folder.mkdir(parents=True, exist_ok=True)
         self._environment = lmdb.open(str(folder), map_size=64 << 20)
-        # LMDB syncs what it commits: neither the first pages of its new file nor the file's name.
+        # LMDB syncs only commits. It syncs neither the first pages of a new file nor the file's name.
         with self._environment.begin(write=True) as transaction:
             transaction.put(_APPLIED, b"0", overwrite=False)
         Disk().sync_folder(folder)
@@ -66,7 +67,7 @@ class Store:
         self._unsaved.append((log_index, crc32c(record)))
 
     def save(self) -> int:
-        """Save what was applied; return the index that is durable now."""
+        """Save the applied records and return the highest durable log index."""
         if self._unsaved:
             with self._environment.begin(write=True) as transaction:
                 for log_index, checksum in self._unsaved:
@@ -80,14 +81,14 @@ class Store:
 
 
 class UnsyncedDisk(Disk):
-    """Forgets to sync the log."""
+    """A deliberately broken disk that never syncs files."""
 
     def sync(self, descriptor: int) -> None:
-        """Planted fault."""
+        """Skip the sync, which is the injected bug."""
 
 
 class Load:
-    """Keeps records in flight until the process is killed, or is asked to end by SIGTERM."""
+    """Keeps proposing records until the process is killed or receives SIGTERM."""
 
     def __init__(self, folder: Path, seed: int, disk: Disk) -> None:
         self.source = random.Random(seed)

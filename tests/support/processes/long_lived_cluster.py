@@ -1,7 +1,9 @@
-"""What befalls a cluster in years, within minutes: replicas are killed, get and lose votes, accounts move to a new
-group, backups are made and restored as of random moments, and callers pay all the while.
+"""A soak test that compresses years of cluster operation into minutes.
 
-    python -m tests.support.processes.long_lived_cluster --rounds 50 --seed 1
+Under continuous payments, replicas are killed, voters change, accounts move to a new group, and backups are restored to
+random points in time.
+
+Usage: `python -m tests.support.processes.long_lived_cluster --rounds 50 --seed 1`
 """
 
 import argparse
@@ -29,27 +31,27 @@ GROUPS = (0, 1)
 REPLICAS = "abcde"
 DECIDE_MIN = 3
 PAYMENTS = 60
-"""Between one blow and the next."""
+"""The number of payments between two disruptions."""
 AGAIN = 1000
-"""Payments that are sent again in one call."""
+"""Batch size for resending the acknowledged payments at the end."""
 MICROSECOND_NS = 1000
 
 
 class Wrong(Exception):
-    """A promise was broken."""
+    """Raised when the cluster violates a guarantee."""
 
 
 def require(condition: bool, sentence: str) -> None:
-    """Raise `Wrong` unless it holds."""
+    """Raise `Wrong` with the given message unless the condition holds."""
     if not condition:
         raise Wrong(sentence)
 
 
 class Years:
-    """One cluster of two groups, of which the first has some replicas more, so that not all of them decide."""
+    """A soak test of a two-group cluster. The first group has spare replicas, so that its voters can change."""
 
     def __init__(self, folder: Path, seed: int, replicas: str = REPLICAS) -> None:
-        """Start it."""
+        """Create and start the cluster."""
         self.folder, self.random, self.replicas = folder, random.Random(seed), replicas
         self.cluster = Cluster(folder / "cluster", replicas=DECIDE_MIN, groups=len(GROUPS))
         self.cluster.name_replicas(*replicas)
@@ -58,7 +60,7 @@ class Years:
         self.archive, self.restores = folder / "archive", 0
 
     def run(self, rounds: int) -> None:
-        """Let so many rounds pass, then judge what is left."""
+        """Run the given number of rounds, then verify the final state."""
         with Client(self.cluster.router, timeout_s=float(DEADLINE_S)) as client:
             client.create_accounts([Account(account, ledger=1) for account in ACCOUNTS]).results()
             with Paying(client) as paying:
@@ -92,7 +94,7 @@ class Years:
         self._restore(moment_ns, balances_at(client, moment_ns))
 
     def _grow(self) -> None:
-        """Add a group: half of another one's accounts begin to move there, and all else goes on meanwhile."""
+        """Add a group that starts taking over half of another group's accounts while the test continues."""
         before = self.cluster.nodes
         new = self.cluster.name_group(DECIDE_MIN, splits=self.random.choice(GROUPS))
         ended = [self.cluster.follow("router")]
@@ -114,7 +116,7 @@ class Years:
             time.sleep(LOOK_S)
 
     def _restore(self, moment_ns: int, was: list[int]) -> None:
-        """Compare a cluster restored as of a moment with what the living one says of it."""
+        """Restore the archive to a point in time, and compare its balances with the live cluster's at that time."""
         self.restores += 1
         place = self.folder / f"restored{self.restores}"
         with restored(self.archive, place, "--at", time_text(moment_ns)) as new, Client(new.router) as client:
@@ -133,7 +135,7 @@ class Years:
 
 
 def main() -> int:
-    """Run the rounds; say what broke."""
+    """Run the soak test from the command line and print any violation."""
     parser = argparse.ArgumentParser(prog="python -m tests.support.processes.long_lived_cluster", description=__doc__)
     parser.add_argument("--rounds", type=int, default=10)
     parser.add_argument("--seed", type=int, default=1)

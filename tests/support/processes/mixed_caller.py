@@ -1,8 +1,7 @@
-"""A caller of everything that may cross groups, with books of its own: posts, chains, holds and their ends, reversals.
+"""A load generator for cross-group posts, chains, reservations, commits, releases and reversals.
 
-Like `tests.support.processes.caller` it shares no code with the engine or its client. It knows what it asked for and
-what it was
-told; from that alone follow all balances, and what must be true of the whole cluster at rest.
+Like `tests.support.processes.caller`, it shares no code with the engine or the client. It derives the expected balances
+and the expected state of the idle cluster only from its own requests and their responses.
 """
 
 import asyncio
@@ -35,7 +34,7 @@ from tests.support.processes.calls import (
 )
 
 FUNDS: Final = 300
-"""Of a wallet, which may not go below zero: some of what is asked of it is refused."""
+"""The initial balance of a wallet. Wallets cannot overdraw, so some of their payments are refused."""
 HOLD_S_MAX: Final = 3
 ASKS_A_CALL: Final = 200
 
@@ -44,7 +43,7 @@ Transfer = transfer_pb2.Transfer
 
 @dataclass
 class Ask:
-    """One chain, mostly of one transfer, and what it was answered."""
+    """A transfer or chain that the caller sent, and the outcomes that it received."""
 
     legs: list[Transfer]
     outcomes: tuple[int, ...] = ()
@@ -56,17 +55,17 @@ class Ask:
 
 @dataclass
 class MixedBooks:
-    """What the caller knows."""
+    """The caller's own record of its answered and unanswered requests."""
 
     told: list[Ask] = field(default_factory=list)
     unknown: list[Ask] = field(default_factory=list)
     were_unknown: int = 0
-    """How many asks were ever unanswered."""
+    """The number of times that a request went unanswered."""
     differences: list[str] = field(default_factory=list)
-    """What was found wrong on the way."""
+    """Discrepancies found during the run."""
 
     def balances(self) -> dict[bytes, int]:
-        """Credits less debits of every account, from what took effect."""
+        """Return each account's credits minus debits, computed from the transfers that took effect."""
         total: dict[bytes, int] = {}
         for ask in self.told:
             for leg in ask.legs if ask.took_effect else ():
@@ -77,17 +76,17 @@ class MixedBooks:
 
 
 def moved_by(leg: Transfer) -> int:
-    """What a transfer that took effect moves from its debit to its credit account."""
+    """Return the amount that a successful transfer moves from its debit account to its credit account."""
     if leg.kind in (transfer_pb2.TRANSFER_KIND_POST, transfer_pb2.TRANSFER_KIND_COMMIT):
         return leg.amount.low
     return -leg.amount.low if leg.kind == transfer_pb2.TRANSFER_KIND_REVERSE else 0
 
 
 class MixedCaller:
-    """Asks at random, through any of some routers, from several tasks."""
+    """Sends random requests from several tasks through any of the given routers."""
 
     def __init__(self, addresses: Sequence[str], *, seed: int, banks: int = 9, wallets: int = 9) -> None:
-        """Draw everything from `seed`; no account exists yet."""
+        """Derive all random choices from `seed`. The accounts are not created yet."""
         self.random, self.books = random.Random(seed), MixedBooks()
         self.banks = [self.random.randbytes(16) for _ in range(banks)]
         self.wallets = [self.random.randbytes(16) for _ in range(wallets)]
@@ -107,7 +106,7 @@ class MixedCaller:
         await self.settle()
 
     async def ask_until(self, stopped: asyncio.Event, *, tasks: int = 6, batch: int = 6) -> None:
-        """Ask batches from `tasks` tasks until the event is set; what stays unanswered goes to `unknown`."""
+        """Send batches from `tasks` tasks until the event is set. Unanswered requests are recorded in `unknown`."""
 
         async def ask_batches(number: int) -> None:
             async with self._channel(number) as channel:
@@ -119,7 +118,7 @@ class MixedCaller:
         await asyncio.gather(*(ask_batches(number) for number in range(tasks)))
 
     async def settle(self) -> None:
-        """Retry every unknown ask under its ids until it is answered; raises TimeoutError after `HEAL_S_MAX`."""
+        """Retry every unanswered request with its original ids. Raises TimeoutError after `HEAL_S_MAX`."""
         async with asyncio.timeout(HEAL_S_MAX), self._channel() as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
             while self.books.unknown:
@@ -128,7 +127,7 @@ class MixedCaller:
                     await asyncio.sleep(0.05)
 
     async def check_answers(self, asks: Sequence[Ask]) -> list[str]:
-        """Ask everything again, by another router maybe: each id has one outcome, and of a chain all legs or none."""
+        """Resend the requests, and report any id whose outcome changed and any chain that took partial effect."""
         wrong = [
             f"chain {ask.legs[0].id.hex()} took effect in part: {ask.outcomes}"
             for ask in asks
@@ -141,7 +140,7 @@ class MixedCaller:
         return wrong
 
     async def check_balances(self) -> list[str]:
-        """Compare every account with the books, at rest: one sentence for each thing that differs."""
+        """Compare every account of the idle cluster with the caller's record, and describe each difference."""
         request = posting_service_pb2.GetAccountsRequest(ids=self.accounts)
         async with asyncio.timeout(HEAL_S_MAX), self._channel() as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
@@ -159,7 +158,10 @@ class MixedCaller:
         return wrong
 
     async def open_now(self) -> tuple[list[str], int]:
-        """List the chains, and count the reservations, that are open in all groups; TimeoutError after `HEAL_S_MAX`."""
+        """Return descriptions of all open cross-group transactions and the number of open reservations.
+
+        Raises TimeoutError after `HEAL_S_MAX`.
+        """
         async with asyncio.timeout(HEAL_S_MAX), self._channel() as channel:
             stub = admin_service_pb2_grpc.AdminServiceStub(channel)
             chains, reservations, token = list[str](), 0, ""
@@ -173,7 +175,7 @@ class MixedCaller:
                     return chains, reservations
 
     async def check_audits(self, groups: int) -> list[str]:
-        """Audit all groups at rest: books balance, and nothing is in transit."""
+        """Audit the idle cluster, and report any group that does not balance or has money in transit."""
         async with asyncio.timeout(HEAL_S_MAX), self._channel() as channel:
             stub = admin_service_pb2_grpc.AdminServiceStub(channel)
             audit = await until_answered(lambda: stub.Audit(admin_service_pb2.AuditRequest(), timeout=PATIENT_CALL_S))
@@ -196,7 +198,7 @@ class MixedCaller:
         ]
         return wrong
 
-    # ---- what is asked ----
+    # ---- generating requests ----
 
     def _new_ask(self) -> Ask:
         choice = self.random.random()
@@ -248,10 +250,10 @@ class MixedCaller:
             code=7,
         )
 
-    # ---- asking ----
+    # ---- sending requests ----
 
     def _channel(self, number: int | None = None) -> grpc.aio.Channel:
-        """Reach one of the routers: by number, or any."""
+        """Open a channel to the router with the given number, or to a random router."""
         at = self.random.randrange(len(self._addresses)) if number is None else number % len(self._addresses)
         return open_channel(self._addresses[at])
 
@@ -268,7 +270,7 @@ class MixedCaller:
         return True
 
     def _note(self, ask: Ask, outcomes: tuple[int, ...]) -> None:
-        if not all(outcomes):  # a fault: the outcome is not known
+        if not all(outcomes):  # A fault leaves the outcome unknown.
             self.books.were_unknown += 1
             self.books.unknown.append(ask)
             return
@@ -298,7 +300,7 @@ class MixedCaller:
 
 
 def described(chain: admin_service_pb2.OpenChain) -> str:
-    """Say of an open chain what tells why it is open."""
+    """Describe an open cross-group transaction, including the groups that it waits for."""
     legs = ", ".join(
         f"{transfer_pb2.TransferKind.Name(leg.kind)} {leg.debit_group}->{leg.credit_group}" for leg in chain.legs
     )
@@ -311,12 +313,12 @@ def _request(asks: Sequence[Ask]) -> posting_service_pb2.PostTransfersRequest:
 
 
 def _outcomes(asks: Sequence[Ask], answer: posting_service_pb2.PostTransfersResponse) -> list[tuple[int, ...]]:
-    """By ask, each leg's outcome; 0 where it has a fault."""
+    """Return the outcomes of each request's legs, with 0 for a leg that has a fault."""
     results = iter(answer.results)
     return [tuple(int(next(results).outcome) for _ in ask.legs) for ask in asks]
 
 
 def signed(number: types_pb2.Int128) -> int:
-    """Read two's complement of 128 bits."""
+    """Decode a 128-bit two's complement integer."""
     bits = number.low | number.high << 64
     return bits - (bits >> 127 << 128)

@@ -1,9 +1,9 @@
-"""A process with nothing but a replicated log, for the chaos test: it proposes numbered records while it leads.
+"""A process for the chaos test that runs only a replicated log and proposes numbered records while it leads.
 
-    python raft_node.py NAME '{"a": port, ...}' FOLDER
+Usage: `python raft_node.py NAME '{"a": port, ...}' FOLDER`
 
-Appends to FOLDER/acknowledged the number of each record that was acknowledged, and to FOLDER/applied what was applied,
-as the store of a real replica would: from the index that its own file says it has reached. `quit` on stdin stops it.
+It appends the number of each acknowledged record to FOLDER/acknowledged and each applied record to FOLDER/applied. Like
+a real replica, it resumes applying after the last index in its own file. `quit` on stdin stops it.
 """
 
 import asyncio
@@ -26,7 +26,7 @@ LINE_BYTES = 24
 
 
 class Applied:
-    """The store: fixed lines of (index, record number) in a file; a torn last line is cut off at the start."""
+    """A minimal store: a file of fixed-size (log index, record number) entries. Startup drops a torn last entry."""
 
     def __init__(self, path: Path) -> None:
         self.file = os.open(path, os.O_RDWR | os.O_CREAT)

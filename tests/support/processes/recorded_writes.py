@@ -1,15 +1,17 @@
-"""Record what a real process writes below a folder, and rebuild what the disk may hold if the power goes at a moment.
+"""Records a real process's writes under a folder, and rebuilds the disk as a power failure could leave it.
 
-`record_writes.c`, compiled here and loaded into the process by LD_PRELOAD, sees every write, sync and change of names
-that goes through libc: the log's and LMDB's (which writes through `pwrite`, its map is read-only). Times are
-CLOCK_MONOTONIC, the clock of `time.monotonic_ns()` in every process of the machine: what a caller was told before a
-cut must be in every image at that cut. Folders themselves are taken to be there; lock files are left out.
+`record_writes.c` is compiled here and loaded with LD_PRELOAD. It sees every write, sync and name change that goes
+through libc. This includes LMDB, which writes with `pwrite` because its map is read-only. Folders are assumed to exist,
+and lock files are ignored.
 
-    recorder = build_recorder(tmp_path)                      # skips the test where there is no C compiler
-    process = Popen(..., env=os.environ | recorder.environment(data_folder))
-    ...                                                      # work, note time.monotonic_ns() of each answer, end it
-    recording = recorder.read(process.pid, data_folder)
-    recording.rebuild(image_folder, cut_ns, seed)            # then start on it, and check
+Times come from CLOCK_MONOTONIC, which `time.monotonic_ns()` reads in every process on the machine. A write that was
+acknowledged before a crash time must therefore be in every image for that time.
+
+1. Call `build_recorder`, which skips the test if there is no C compiler.
+2. Start the process with `recorder.environment(data_folder)` added to its environment.
+3. Run the workload, note `time.monotonic_ns()` for each response, and stop the process.
+4. Load the recording with `recorder.read(process.pid, data_folder)`.
+5. Call `recording.rebuild(image_folder, cut_ns, seed)`, then start on the image and check it.
 """
 
 import shutil
@@ -26,7 +28,7 @@ from tests.support.crash_images import Chooser, Event, Name, Operation, Remove, 
 SOURCE: Final = Path(__file__).with_name("record_writes.c")
 COMPILE_S_MAX: Final = 60
 IGNORED: Final = frozenset(("lock.mdb", "lock"))
-"""Not data: made anew at each start, and written through a map."""
+"""Lock files, which hold no data. They are recreated at each start and written through a memory map."""
 
 _HEADER: Final = struct.Struct("<IIQQQQIIII")
 _MAGIC: Final = 0x52455743
@@ -34,7 +36,7 @@ _WRITE, _RESIZE, _SHRINK, _CREATE, _RENAME, _REMOVE, _SYNC, _SYNC_FOLDER, _UNSEE
 
 
 class RecordingUnreadableError(Exception):
-    """The process wrote in a way that cannot be recorded, or the recording is cut off."""
+    """Raised when the process wrote in a way that cannot be recorded, or the recording is damaged."""
 
 
 class _Call(NamedTuple):
@@ -50,40 +52,42 @@ class _Call(NamedTuple):
 
 
 class Recording:
-    """What one process did below one folder, in order."""
+    """The ordered file operations of one process under one folder."""
 
     def __init__(self, folder: Path, trace: Trace) -> None:
-        """`trace` has times in nanoseconds of the monotonic clock."""
+        """Wrap a trace whose times are nanoseconds on the monotonic clock."""
         self.folder, self.trace = folder, trace
 
     @property
     def began_ns(self) -> int:
-        """When the first call began."""
+        """The monotonic time at which the first recorded call began."""
         return self.trace.events[0].began
 
     @property
     def ended_ns(self) -> int:
-        """When the last call ended."""
+        """The monotonic time at which the last recorded call ended."""
         return max(event.ended or event.began for event in self.trace.events)
 
     def rebuild(self, folder: Path, cut_ns: int, seed: int) -> None:
-        """Put into `folder` what the disk may hold after a crash at `cut_ns`; what is lost, and torn, follows from the
-        seed."""
+        """Write a possible disk state after a crash at `cut_ns` into `folder`.
+
+        The seed selects lost and torn writes.
+        """
         self.trace.random_image(cut_ns, seed).write_below(folder, self.folder)
 
     def rebuild_choosing(self, folder: Path, cut_ns: int, choose: Chooser) -> None:
-        """The same, with exactly those open operations that `choose` keeps."""
+        """Write the disk state after a crash at `cut_ns` into `folder`, with the unsynced operations `choose` keeps."""
         self.trace.image(cut_ns, choose).write_below(folder, self.folder)
 
 
 class Recorder(NamedTuple):
-    """The compiled recorder, and where it records to."""
+    """The paths of the compiled recorder library and of its output."""
 
     library: Path
     output: Path
 
     def environment(self, folder: Path) -> dict[str, str]:
-        """What to add to the environment of a process to record what it writes below `folder`."""
+        """Return the environment variables that make a process record its writes under `folder`."""
         return {
             "LD_PRELOAD": str(self.library),
             "RECORD_FOLDER": str(folder.resolve()),
@@ -91,7 +95,7 @@ class Recorder(NamedTuple):
         }
 
     def read(self, process_id: int, folder: Path) -> Recording:
-        """Read what this process recorded. Call it once the process has ended."""
+        """Read the recording of a process. Call this only after the process has exited."""
         calls = _calls(self.output.with_name(f"{self.output.name}.{process_id}").read_bytes())
         trace = Trace()
         trace.events.extend(_events(sorted(calls, key=lambda call: call.began)))
@@ -99,7 +103,7 @@ class Recorder(NamedTuple):
 
 
 def build_recorder(folder: Path) -> Recorder:
-    """Compile the recorder into `folder`; skip the test, in a sentence, where that is not possible."""
+    """Compile the recorder into `folder`, or skip the test if it cannot be compiled."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
         pytest.skip("no C compiler is installed, and the recorder of a process's writes needs one")
@@ -120,13 +124,13 @@ def _calls(data: bytes) -> Iterator[_Call]:
         bytes_at = at + _HEADER.size
         path_at, other_at = bytes_at + size, bytes_at + size + path
         at = other_at + other
-        if at <= len(data):  # a kill may cut the last one off
+        if at <= len(data):  # A kill may truncate the last record.
             first, second = Path(data[path_at:other_at].decode()), Path(data[other_at:at].decode())
             yield _Call(kind, began, ended, inode, offset, bool(durable), data[bytes_at:path_at], first, second)
 
 
 def _events(calls: list[_Call]) -> Iterator[Event]:
-    """Give each file a number of its own: an inode serves again once its file was removed."""
+    """Convert calls to trace events, numbering each file because inodes are reused after a removal."""
     files: dict[int, int | None] = {}
     for number, call in enumerate(calls):
         ignored = call.path.name in IGNORED

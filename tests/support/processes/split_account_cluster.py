@@ -1,4 +1,4 @@
-"""A cluster of real processes with accounts, one of them split, and a caller who keeps books of what was answered."""
+"""A multi-process cluster with one split account, and a caller that records every acknowledged transfer."""
 
 import asyncio
 import uuid
@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 
 class Stage:
-    """A cluster with accounts, one of them split."""
+    """A running cluster with test accounts, one of which is split."""
 
     def __init__(self, cluster: Cluster, cast: Cast, groups: int) -> None:
         self.cluster, self.cast, self.groups = cluster, cast, groups
@@ -63,7 +63,7 @@ class Stage:
         return int(outcomes[0])
 
     async def leader(self, group: int) -> str:
-        """Ask until some replica says who leads a group; the name of its process."""
+        """Wait until a group has a leader, and return the name of the leader's process."""
         async with asyncio.timeout(START_S_MAX):
             while True:
                 described: Any = await asyncio.to_thread(self.cluster.describe)
@@ -85,7 +85,10 @@ class Stage:
 def on_stage(
     folder: Path, act: Callable[[Stage], Awaitable[T]], *, groups: int, replicas: int = 1, people: int = 0
 ) -> T:
-    """Start a cluster, create accounts, `people` of them limited ones beside the purse, split the purse, and act."""
+    """Start a cluster, create the accounts, split the purse account, and run `act`.
+
+    `people` is the number of limited accounts to create in addition to the purse.
+    """
     cluster = Cluster(folder, replicas=replicas, groups=groups)
 
     async def play() -> T:

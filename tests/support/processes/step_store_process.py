@@ -1,7 +1,7 @@
-"""A process that applies a group's log and saves it: `python -m tests.support.processes.step_store_process FOLDER
-GROUP LOG`.
+"""A process that applies a group's log and saves the store periodically.
 
-LOG is a pickle of records. After each save it prints how far that reaches, and when, in ns of the monotonic clock.
+Usage: `python -m tests.support.processes.step_store_process FOLDER GROUP LOG`, where LOG is a pickled list of records.
+After each save, it prints the saved log index and the monotonic time in nanoseconds.
 """
 
 import pickle
@@ -16,7 +16,7 @@ RECORDS_PER_SAVE = 2
 
 
 def run(folder: Path, group: int, records: list[bytes]) -> None:
-    """Apply and save everything."""
+    """Apply all records, saving after every `RECORDS_PER_SAVE` records."""
     with opened_group(folder, group, TINY) as machine:
         for log_index, record in enumerate(records, 1):
             machine.apply(log_index, 1, record)

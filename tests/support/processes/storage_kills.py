@@ -1,8 +1,9 @@
-"""Kills a process that applies and saves, again and again, at random moments: `python -m
-tests.support.processes.storage_kills`.
+"""Repeatedly kills a process at random moments while it applies and saves records.
 
-A process of its own, because it forks: each victim starts from imported code, so that most of its life is saving. The
-last line is JSON; the exit status is 0 if every start found what had been reported as saved.
+Run it as `python -m tests.support.processes.storage_kills`. It needs its own process because it forks. Each victim
+starts with its code already imported, so it spends most of its life saving.
+
+The last line of output is JSON. The exit status is 0 if every restart found all data that had been reported as saved.
 """
 
 import json
@@ -23,11 +24,11 @@ REPORTS_MAX = 8
 MOMENT_S_MAX = 0.01
 PAUSE_S_MAX = 300.0
 SPARE_REPORTS_MAX = 10
-"""So many more a victim makes and then waits: however late the kill, five lives are too short for all records."""
+"""Extra saves that a victim reports before it pauses, so that even with late kills five victims cannot finish."""
 
 
 def run(folder: Path, seed: int, kills: int) -> dict[str, int]:
-    """Kill so many victims, checking the folder after each; then let one finish, and verify."""
+    """Kill `kills` victims and check the folder after each, then apply the remaining records and verify the store."""
     rng, records = np.random.default_rng(seed), make_records(seed, RECORDS)
     expected_hash = _uninterrupted(folder / "expected", records)
     saved, lost, killed = 0, 0, 0
@@ -58,9 +59,9 @@ def _uninterrupted(folder: Path, records: list[bytes]) -> bytes:
 
 
 def _one_life(folder: Path, records: list[bytes], reports: int, moment_s: float) -> int:
-    """Fork a victim, kill it a moment after so many reports; return the last log index that it reported as saved.
+    """Fork a victim, kill it shortly after `reports` saves, and return the last log index it reported as saved.
 
-    The victim's life is counted in its own reports, not in seconds: a fast machine would be done before the kill.
+    The victim's lifetime is measured in saves instead of seconds, because a fast machine would finish before the kill.
     """
     reader, writer = os.pipe()
     victim = os.fork()
@@ -78,7 +79,7 @@ def _one_life(folder: Path, records: list[bytes], reports: int, moment_s: float)
 
 
 def _apply_and_save(folder: Path, records: list[bytes], writer: int, reports_max: int) -> None:
-    """The victim: saves after every few records, and says so. Never returns."""
+    """Run as the victim process, which saves every few records and reports each save. Never returns."""
     try:
         with opened(folder, TINY) as machine:
             for number, record in enumerate(records[machine.applied_index :]):
@@ -95,7 +96,7 @@ def _apply_and_save(folder: Path, records: list[bytes], writer: int, reports_max
 
 
 def main(folder: Path, seed: int, kills: int) -> None:
-    """Run, and say how it went."""
+    """Run the kill test and print the result as JSON."""
     result = run(folder, seed, kills)
     sys.stdout.write(json.dumps(result) + "\n")
     whole = result["lost"] == 0 and result["same"] == 1 and result["blocks"] == result["records"]
