@@ -1,1 +1,4 @@
-"""The relay: carries the engine's events into other systems. `running.py` reads them, and each sink has its file."""
+"""The relay, which delivers the engine's events to PostgreSQL, Kafka, NATS, Parquet files or a webhook.
+
+`runner.py` reads the events and retries after failures. Each destination is called a sink and has its own module.
+"""

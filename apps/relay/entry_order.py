@@ -1,9 +1,9 @@
-"""The order of an account's entries in PostgreSQL: that of booking, as in its statements.
+"""Keeps each account's entries in PostgreSQL in booking order, which is the order of its statements.
 
-Groups tell their events each in its own order, and one may be a little behind another one. So an entry may be booked
-before others that are there already: it is appended, and then put in its place, with the numbers and the running
-balances of those behind it, in the same transaction. Only where that takes much of the time, as while a relay catches
-up with years, it is done now and then, and at the end.
+Each group delivers its events in its own order, and one group may lag behind another. An entry can therefore arrive
+after entries that were booked later. The relay appends the late entry and then, in the same transaction, recomputes the
+numbers and running balances from that entry on. If reordering is slow, for example while the relay catches up on years
+of history, it runs only periodically and at the end.
 """
 
 from collections.abc import Iterator, Mapping
@@ -19,11 +19,11 @@ from postingengine import Client, EventKind, IdBytes
 from postingengine.events import places_of
 
 CHEAP_S: Final = 0.1
-"""What takes no longer is done at once."""
+"""If reordering takes at most this long, the next reordering is not postponed."""
 REST: Final = 9
-"""So much longer than the last time it waits otherwise."""
+"""After a slow reordering, the next one is postponed by this multiple of its duration."""
 FEW: Final = 1000
-"""Accounts, each of which is looked up by itself."""
+"""Up to this many accounts are reordered with index lookups instead of a table scan."""
 ADD_LATE: Final = """
     INSERT INTO late_entries (account, since_ns) SELECT * FROM unnest(%b::uuid[], %b::bigint[])
     ON CONFLICT (account) DO UPDATE SET since_ns = least(late_entries.since_ns, excluded.since_ns)
@@ -45,7 +45,10 @@ NUMBER: Final = """
     FROM booked WHERE entries.account = booked.account AND entries.number = booked.was
         AND (entries.number, entries.running_balance) IS DISTINCT FROM (booked.number, booked.balance)
 """
-"""Below zero: no two entries may have one number, not even for a moment."""
+"""Recomputes entry numbers and running balances.
+
+It writes the new numbers negated, because two entries must never share a number, even during the update.
+"""
 TURN: Final = """
     UPDATE entries SET number = -number FROM unnest(%b::uuid[]) AS late(account)
     WHERE entries.account = late.account AND number < 0
@@ -53,54 +56,59 @@ TURN: Final = """
 
 
 class EntryOrder:
-    """Keeps entries in order, over one connection."""
+    """Reorders late entries over one database connection, and postpones the work if it is slow."""
 
     def __init__(self, connection: "psycopg.Connection[Any]") -> None:
-        """A relay before may have left some to do."""
+        """Check whether an earlier run of the relay left entries to reorder."""
         self._connection = connection
         self._is_left = self._has_late()
         self._due_s = 0.0
 
     def keep(self, late: Mapping[bytes, int], *, at_once: bool = False) -> None:
-        """Put entries in order that were appended late: by account, when the first of them was booked. Within the
-        transaction that appended them; the connection ends with one that fails."""
+        """Reorder entries that were appended late, or record them in `late_entries` to be reordered later.
+
+        `late` maps each account to the booking time of its earliest late entry, in nanoseconds. Call this inside the
+        transaction that appended the entries. If that transaction fails, the connection must be closed.
+        """
         if not (late or self._is_left):
             return
-        connection, began_s = self._connection, monotonic()
-        if self._is_left or (began_s < self._due_s and not at_once):
+        connection, started_s = self._connection, monotonic()
+        if self._is_left or (started_s < self._due_s and not at_once):
             connection.execute(ADD_LATE, [*_columns(late)])
             self._is_left = True
-            if began_s < self._due_s and not at_once:
+            if started_s < self._due_s and not at_once:
                 return
             late = {id.bytes: since_ns for id, since_ns in connection.execute("DELETE FROM late_entries RETURNING *")}
         put_in_order(connection, late)
-        self._is_left, took_s = False, monotonic() - began_s
-        self._due_s = monotonic() + (REST * took_s if took_s > CHEAP_S else 0)
+        self._is_left, duration_s = False, monotonic() - started_s
+        self._due_s = monotonic() + (REST * duration_s if duration_s > CHEAP_S else 0)
 
     def _has_late(self) -> bool:
         return self._connection.execute("SELECT FROM late_entries LIMIT 1").fetchone() is not None
 
 
 def put_in_order(connection: "psycopg.Connection[Any]", late: Mapping[bytes, int]) -> None:
-    """Number the entries of accounts anew, from those on that were booked at a time, and add their balances up."""
+    """Recompute entry numbers and running balances for each account in `late`, from the given booking time on."""
     accounts, since_ns = _columns(late)
-    # The planner does not know how few rows it is about, and would read all of a large table.
+    # The query planner cannot tell how few rows are affected, and would scan the whole of a large table.
     connection.execute("SELECT set_config('enable_seqscan', %s, true)", ["off" if len(late) <= FEW else "on"])
     connection.execute(NUMBER, [accounts, since_ns])
     connection.execute(TURN, [accounts])
 
 
 def add_times(connection: "psycopg.Connection[Any]", client: Client) -> None:
-    """Put entries that an earlier version wrote, and numbered as they came, in order, if there are any: the engine
-    tells again when each was booked. Raises `Fault`."""
-    (until,) = connection.execute("SELECT untimed_until FROM relay").fetchone() or (None,)
-    if until is None:
+    """Add booking times to entries that an earlier version numbered in arrival order, and reorder those entries.
+
+    The times come from reading the engine's events again. Does nothing if there are no such entries. Raises `Fault`.
+    """
+    (untimed_until,) = connection.execute("SELECT untimed_until FROM relay").fetchone() or (None,)
+    if untimed_until is None:
         return
     with connection.transaction():
         connection.execute("CREATE TEMPORARY TABLE booked (id uuid, time_ns bigint) ON COMMIT DROP")
         with connection.cursor() as cursor, cursor.copy("COPY booked FROM STDIN (FORMAT BINARY)") as copy:
             copy.set_types(["uuid", "bigint"])
-            for row in _times_until(client, until):
+            for row in _times_until(client, untimed_until):
                 copy.write_row(row)
         connection.execute("UPDATE entries SET timestamp_ns = time_ns FROM booked WHERE transfer_id = id")
         connection.execute(
@@ -113,20 +121,23 @@ def add_times(connection: "psycopg.Connection[Any]", client: Client) -> None:
 
 
 def _times_until(client: Client, cursor: str) -> Iterator[tuple[IdBytes, int]]:
-    """Yield the transfers that moved money up to a place, and when they were booked."""
+    """Yield the id and booking time, in nanoseconds, of each transfer before `cursor` that moved money."""
     end, kinds = places_of(cursor), [EventKind.POST, EventKind.COMMIT, EventKind.REVERSE]
-    with closing(client.event_batches(cursor)) as known:
-        next(known)  # a place of another history is refused
+    with closing(client.event_batches(cursor)) as cursor_check:
+        next(cursor_check)  # The engine rejects a cursor from a different history here.
     with closing(client.event_batches(0, kinds=kinds)) as batches:
         for batch in batches:
             rows, positions = as_words(batch.packed), np.array(batch.positions, np.uint64)
             rows = rows[positions < end[batch.group].position] if batch.group in end else rows[:0]
             ids = np.ascontiguousarray(rows[:, ID : ID + 2]).tobytes()
-            for at, time_ns in enumerate(rows[:, TIMESTAMP].tolist()):
-                yield IdBytes(ids[at * 16 : at * 16 + 16]), time_ns
-            if all(group in batch.places and batch.places[group].position >= at.position for group, at in end.items()):
+            for index, time_ns in enumerate(rows[:, TIMESTAMP].tolist()):
+                yield IdBytes(ids[index * 16 : index * 16 + 16]), time_ns
+            if all(
+                group in batch.places and batch.places[group].position >= end_place.position
+                for group, end_place in end.items()
+            ):
                 return
 
 
 def _columns(late: Mapping[bytes, int]) -> tuple[list[IdBytes], list[int]]:
-    return [IdBytes(one) for one in late], list(late.values())
+    return [IdBytes(account) for account in late], list(late.values())

@@ -1,4 +1,4 @@
-"""An event as others take it: a CloudEvents envelope in JSON, with what the API says of it as `data`."""
+"""Encodes an event as a CloudEvents JSON envelope, with the event's API fields as `data`."""
 
 import json
 from typing import Any, Final
@@ -14,16 +14,19 @@ CLUSTER_CHARACTERS: Final = 12
 
 
 def name_of(event: Event, cluster: str) -> str:
-    """Return what names an event for ever: told again, it has the same.
+    """Return the event's permanent id, which stays the same if the event is redelivered.
 
-    A cluster that was restored has an id of its own, and other events at the positions of the old one's.
+    The id includes the cluster id, because a restored cluster has a new id and different events at the same positions.
     """
     return f"{cluster[:CLUSTER_CHARACTERS]}-{event.group}-{event.position}"
 
 
 def envelope(event: Event, cluster: str) -> bytes:
-    """Return the event in its envelope, the same bytes each time. `subject` is the transfer or account."""
-    made: dict[str, Any] = {
+    """Return the event's JSON envelope, which is the same bytes on every call.
+
+    Its `subject` is the transfer or account id.
+    """
+    fields: dict[str, Any] = {
         "specversion": "1.0",
         "id": name_of(event, cluster),
         "source": SOURCE + cluster,
@@ -34,33 +37,33 @@ def envelope(event: Event, cluster: str) -> bytes:
         "data": data_of(event),
     }
     if event.kind is EventKind.SETTINGS:
-        del made["subject"]
-    return json.dumps(made, ensure_ascii=False, separators=(",", ":")).encode()
+        del fields["subject"]
+    return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
 
 
 def named_in(body: bytes) -> tuple[str, str]:
-    """Return the kind of event that an envelope has, and its transfer or account; empty where it has none."""
-    read = json.loads(body)
-    return read["type"].rpartition(".")[2], read.get("subject", "")
+    """Return an envelope's event kind and subject. The subject is a transfer id, an account id or an empty string."""
+    fields = json.loads(body)
+    return fields["type"].rpartition(".")[2], fields.get("subject", "")
 
 
 def data_of(event: Event) -> dict[str, object]:
-    """Return the fields that an event of its kind has; amounts in minor units.
+    """Return the `data` fields for the event's kind, with amounts in minor units.
 
-    Numbers that may pass 2^53 are text, or JavaScript would round them. `requested` is null where all that was left was
-    asked for.
+    Numbers that can exceed 2^53 are strings, because JavaScript would round them. `requested` is null if the caller
+    requested the whole remaining amount.
     """
-    told: dict[str, object] = {"kind": event.kind.name}
+    fields: dict[str, object] = {"kind": event.kind.name}
     if event.kind is not EventKind.SETTINGS:
-        told |= {"ledger": event.ledger, "code": event.code, "outcome": event.outcome.name, "flags": event.flags}
-        told |= {"reference": _id(event.reference), "asked_by": event.asked_by}
-        told |= {"reference_text": event.reference.text or None, "description": event.description or None}
+        fields |= {"ledger": event.ledger, "code": event.code, "outcome": event.outcome.name, "flags": event.flags}
+        fields |= {"reference": _id(event.reference), "asked_by": event.asked_by}
+        fields |= {"reference_text": event.reference.text or None, "description": event.description or None}
         if event.kind in ACCOUNTS:
-            told |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
-            for side, named in limits_named(event).items():
-                told[side] = {name: None if most is None else str(most) for name, most in named.items()}
+            fields |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
+            for side, limits in limits_named(event).items():
+                fields[side] = {name: None if limit is None else str(limit) for name, limit in limits.items()}
         else:
-            told |= {
+            fields |= {
                 "id": id_text(event.id),
                 "debit_account": id_text(event.debit),
                 "credit_account": id_text(event.credit),
@@ -70,21 +73,23 @@ def data_of(event: Event) -> dict[str, object]:
                 "leg": event.leg,
                 "effective_at": time_text(event.effective_at),
             }
-            told |= {name: str(held) for name, held in balances_of(event).items()}
-    return told | {"timestamp": str(event.timestamp), "group": event.group, "position": str(event.position)}
+            fields |= {name: str(balance) for name, balance in balances_of(event).items()}
+    return fields | {"timestamp": str(event.timestamp), "group": event.group, "position": str(event.position)}
 
 
 def balances_of(event: Event) -> dict[str, int]:
-    """Return what its accounts held after it, where that was asked for."""
-    held = {"debit_balance": event.debit_balance, "credit_balance": event.credit_balance}
-    return {name: value for name, value in held.items() if value is not None}
+    """Return the balances of both accounts after the event, if the reader requested balances."""
+    balances = {"debit_balance": event.debit_balance, "credit_balance": event.credit_balance}
+    return {name: value for name, value in balances.items() if value is not None}
 
 
 def limits_named(event: Event) -> dict[str, dict[str, int | None]]:
-    """Return, by side, the limits over time that an account's event names; None for one that it takes off."""
+    """Return the velocity limits that an account event sets, by debit and credit side. None marks a removed limit."""
     sides = {"debit_limits": event.debit_limits, "credit_limits": event.credit_limits}
     return {
-        side: {name: None if most == NO_LIMIT else most for name, most in limits._asdict().items() if most is not None}
+        side: {
+            name: None if limit == NO_LIMIT else limit for name, limit in limits._asdict().items() if limit is not None
+        }
         for side, limits in sides.items()
         if limits is not None
     }

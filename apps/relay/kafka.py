@@ -1,4 +1,4 @@
-"""The Kafka sink: an idempotent producer, which keeps the order of each key; the engine keeps the place."""
+"""The Kafka sink, which uses an idempotent producer to keep events in order per key. The engine stores its cursor."""
 
 import logging
 import re
@@ -23,15 +23,21 @@ from postingengine.ids import NO_ID
 Value = TypeVar("Value")
 
 SILENT_S_MAX: Final = 20.0
-"""Once no event was acknowledged for so long, the batch comes again."""
+"""The batch is retried if Kafka acknowledges no event for this long."""
 REACHED_S_MAX: Final = 10.0
-"""For a broker to tell of the topic."""
+"""Timeout for a broker to respond to a metadata request or a read."""
 SLICE_S: Final = 0.5
-"""A call of the library lets no signal through, and a relay that is to stop waits for one at most."""
+"""Duration of one blocking librdkafka call.
+
+It is short because signals are not handled during a call, which delays shutdown.
+"""
 LOGGER: Final = logging.getLogger("posting-engine.kafka")
-"""Takes what the library says of each connection; the relay tells what matters."""
+"""Discards librdkafka's connection logs, because the relay reports the important errors itself."""
 TOPIC_MS_MAX: Final = 10_000
-"""A topic that brokers do not know for so long is none: that is said before `SILENT_S_MAX` is over."""
+"""A topic that the brokers do not know for this long is reported as missing.
+
+This is shorter than `ACK_TIMEOUT_S`, so that the operator sees the real cause.
+"""
 READING: Final = {
     "enable.auto.commit": False,
     "enable.partition.eof": True,
@@ -39,22 +45,29 @@ READING: Final = {
     "fetch.wait.max.ms": 50,
     "queued.min.messages": PAGE,
 }
-"""Of who looks at the last messages. It joins no group, though the library wants the name of one."""
+"""Settings of the consumer that scans the latest messages.
+
+It joins no consumer group, although librdkafka requires a group id.
+"""
 HEADERS: Final[list[tuple[str, str | bytes | None]]] = [("content-type", CONTENT_TYPE.encode())]
 
 
 class KafkaSink(Broker[int]):
-    """Sends events to one topic, by the key of their reference or of the account debited."""
+    """Publishes events to one Kafka topic, keyed by their reference or by the debited account."""
 
     def __init__(self, servers: str, topic: str, properties: Path | None, *, by_reference: bool) -> None:
-        """Nothing is connected yet. `properties`: a file of librdkafka's, with secrets, say. Raises `EngineStopped`."""
+        """Store the settings without connecting. Raises `EngineStopped` if they are invalid.
+
+        `properties` is a librdkafka configuration file, which may contain credentials.
+        """
         if redact_address(servers) != servers:
             advice = "give HOST:PORT, and put sasl.username and sasl.password in the --properties file"
             raise EngineStopped(
                 ExitCode.USAGE, f"Kafka does not take credentials in {redact_address(servers)}: {advice}"
             )
         self._settings: dict[str, Any] = {
-            "message.timeout.ms": 0,  # one that was given up by itself would be overtaken by those behind it
+            # Messages never time out, because later messages would overtake an expired one.
+            "message.timeout.ms": 0,
             "topic.metadata.propagation.max.ms": TOPIC_MS_MAX,
             **(read_properties(properties) if properties else {}),
             "bootstrap.servers": servers,
@@ -66,22 +79,22 @@ class KafkaSink(Broker[int]):
         self._consumer: Consumer | None = None
         self._failed: KafkaError | None = None
         self._trouble = ""
-        """What the library said last of a broker."""
+        """The latest broker error that librdkafka reported."""
         LOGGER.propagate = False
         LOGGER.addHandler(logging.NullHandler())
 
     def open(self) -> str | None:
-        """See `Sink`."""
+        """Create the producer and wait for the topic. Return None, because the engine stores the cursor."""
         self._failed, self._trouble, self._seen = None, "", None
         try:
             self._producer = Producer(self._settings, logger=LOGGER)
         except (KafkaException, ValueError) as error:
-            raise EngineStopped(ExitCode.USAGE, f"Kafka's library refuses the settings: {why(error)}") from error
+            raise EngineStopped(ExitCode.USAGE, f"invalid Kafka settings: {why(error)}") from error
         self._reach(self._producer)
         return None
 
     def write(self, batch: EventBatch) -> None:
-        """See `Sink`."""
+        """Publish the batch's unsent events, and wait until Kafka has acknowledged all of them."""
         producer = self._producer
         if producer is None:
             raise SinkAway("Kafka is not connected")
@@ -90,86 +103,91 @@ class KafkaSink(Broker[int]):
                 self._produce(producer, self._key(event), value)
             self._settle(producer)
         except KafkaException as error:
-            raise SinkAway(f"Kafka at {self._servers} takes nothing: {why(error)}") from error
+            raise SinkAway(f"cannot publish to Kafka at {self._servers}: {why(error)}") from error
         finally:
             consumer, self._consumer = self._consumer, None
             if consumer is not None:
                 consumer.close()
 
     def close(self) -> None:
-        """See `Sink`."""
+        """Discard any queued messages and release the producer."""
         producer, self._producer = self._producer, None
         if producer is not None:
             producer.purge()
             producer.flush(0)
 
     def _reach(self, producer: Producer) -> None:
-        """Return once a broker tells of the topic, or raise `SinkAway`: without events, nobody would hear that none
-        does."""
-        until_s = monotonic() + REACHED_S_MAX
+        """Wait until a broker returns the topic's metadata, or raise `SinkUnavailable`.
+
+        Without this check, an unreachable broker would go unnoticed until the first event.
+        """
+        deadline_s = monotonic() + REACHED_S_MAX
         while True:
             try:
                 topic = producer.list_topics(self._topic, timeout=SLICE_S).topics.get(self._topic)
                 if topic is None or topic.error is None:
                     return
-                said = f"topic {self._topic}: {topic.error.str()}"  # it may just be made
-            except KafkaException as failed:
-                said = why(failed)
-            producer.poll(SLICE_S)  # also for `_note`
-            if monotonic() >= until_s:
-                raise SinkAway(f"Kafka at {self._servers} takes nothing: {self._trouble or said}")
+                reason = f"topic {self._topic}: {topic.error.str()}"  # The topic may still be being created.
+            except KafkaException as error:
+                reason = why(error)
+            producer.poll(SLICE_S)  # Polling also runs the error callback.
+            if monotonic() >= deadline_s:
+                raise SinkAway(f"cannot publish to Kafka at {self._servers}: {self._trouble or reason}")
 
     def _logs(self) -> dict[int, range]:
-        """See `Broker`."""
+        """Return the range of offsets in each partition of the topic."""
         with self._looking() as consumer:
-            found = dict[int, range]()
-            for number in _asked(partial(consumer.list_topics, self._topic)).topics[self._topic].partitions:
-                found[number] = range(
-                    *_asked(partial(consumer.get_watermark_offsets, TopicPartition(self._topic, number)))
+            offset_ranges = dict[int, range]()
+            for partition in _asked(partial(consumer.list_topics, self._topic)).topics[self._topic].partitions:
+                offset_ranges[partition] = range(
+                    *_asked(partial(consumer.get_watermark_offsets, TopicPartition(self._topic, partition)))
                 )
-            return found
+            return offset_ranges
 
     def _read(self, wanted: Mapping[int, range]) -> dict[int, list[bytes]]:
-        """See `Broker`."""
-        found, left = {number: list[bytes]() for number in wanted}, set(wanted)
+        """Read the messages in the given offset ranges, by partition."""
+        bodies, unfinished = {partition: list[bytes]() for partition in wanted}, set(wanted)
         with self._looking() as consumer:
             consumer.incremental_assign(
-                [TopicPartition(self._topic, number, one.start) for number, one in wanted.items()]
+                [TopicPartition(self._topic, partition, offsets.start) for partition, offsets in wanted.items()]
             )
-            until_s = monotonic() + REACHED_S_MAX
-            while left:
-                if monotonic() >= until_s:
-                    raise KafkaException(f"partition {min(left)} is silent")
+            deadline_s = monotonic() + REACHED_S_MAX
+            while unfinished:
+                if monotonic() >= deadline_s:
+                    raise KafkaException(f"partition {min(unfinished)} is not responding")
                 message = consumer.poll(SLICE_S)
                 if message is None:
                     continue
-                number, error = message.partition(), message.error()
+                partition, error = message.partition(), message.error()
                 if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                     raise KafkaException(error)
-                if number in left and (error is None or error.code() == KafkaError._PARTITION_EOF):
-                    until_s = monotonic() + REACHED_S_MAX
-                    found[number] += [message.value() or b""] if error is None else []
-                    if error is not None or (message.offset() or 0) >= wanted[number][-1]:
-                        left.remove(number)
-                        consumer.incremental_unassign([TopicPartition(self._topic, number)])
-        return found
+                if partition in unfinished and (error is None or error.code() == KafkaError._PARTITION_EOF):
+                    deadline_s = monotonic() + REACHED_S_MAX
+                    bodies[partition] += [message.value() or b""] if error is None else []
+                    if error is not None or (message.offset() or 0) >= wanted[partition][-1]:
+                        unfinished.remove(partition)
+                        consumer.incremental_unassign([TopicPartition(self._topic, partition)])
+        return bodies
 
     @contextmanager
     def _looking(self) -> Iterator[Consumer]:
-        """Yield who reads the topic until the batch is written; raises `SinkAway`."""
+        """Yield the consumer, which stays open until the batch is written.
+
+        Converts Kafka errors to `SinkUnavailable`.
+        """
         try:
             if self._consumer is None:
                 self._consumer = Consumer({"group.id": self._topic, **self._settings, **READING}, logger=LOGGER)
             yield self._consumer
         except KafkaException as error:
-            raise SinkAway(f"Kafka at {self._servers} does not show the last messages: {why(error)}") from error
+            raise SinkAway(f"cannot read the latest messages from Kafka at {self._servers}: {why(error)}") from error
 
     def _produce(self, producer: Producer, key: bytes | None, value: bytes) -> None:
         while True:
             try:
                 producer.produce(self._topic, value, key, headers=HEADERS, on_delivery=self._delivered)
                 producer.poll(0)
-            except BufferError:  # full
+            except BufferError:  # The producer's queue is full.
                 self._settle(producer)
                 continue
             if self._failed is not None:
@@ -177,21 +195,23 @@ class KafkaSink(Broker[int]):
             return
 
     def _settle(self, producer: Producer) -> None:
-        """Return once all is acknowledged, however slowly; raises `SinkAway` where something is refused, or no more
-        comes."""
-        left, until_s = len(producer), monotonic() + SILENT_S_MAX
-        while self._failed is None and left:
-            before, left = left, producer.flush(SLICE_S)
-            if left < before:
-                until_s = monotonic() + SILENT_S_MAX
-            elif monotonic() >= until_s:
+        """Wait until Kafka has acknowledged every message, for as long as it makes progress.
+
+        Raises `SinkUnavailable` if a message is rejected or the acknowledgements stop.
+        """
+        pending, deadline_s = len(producer), monotonic() + SILENT_S_MAX
+        while self._failed is None and pending:
+            pending_before, pending = pending, producer.flush(SLICE_S)
+            if pending < pending_before:
+                deadline_s = monotonic() + SILENT_S_MAX
+            elif monotonic() >= deadline_s:
                 break
-        if self._failed is not None or left:
-            words = self._failed.str() if self._failed else f"{left} events were not acknowledged"
-            raise SinkAway(f"Kafka does not take all for topic {self._topic}: {self._trouble or words}")
+        if self._failed is not None or pending:
+            reason = self._failed.str() if self._failed else f"{pending} events were not acknowledged"
+            raise SinkAway(f"cannot publish all events to Kafka topic {self._topic}: {self._trouble or reason}")
 
     def _key(self, event: Event) -> bytes | None:
-        """Return what must stay in order: events of one key go to one partition."""
+        """Return the event's message key. Events with the same key go to one partition, and so stay in order."""
         if event.kind is EventKind.SETTINGS:
             return None
         if self._by_reference and event.reference != NO_ID:
@@ -203,25 +223,25 @@ class KafkaSink(Broker[int]):
             self._failed = error
 
     def _note(self, error: KafkaError) -> None:
-        if error.code() != KafkaError._ALL_BROKERS_DOWN:  # which says less than those before it
+        if error.code() != KafkaError._ALL_BROKERS_DOWN:  # This error says less than the errors that precede it.
             self._trouble = error.str().partition(" (after")[0]
 
 
 def _asked(ask: Callable[..., Value]) -> Value:
-    """Ask until a broker answers, each time for a little longer; raises `KafkaException`."""
-    until_s, timeout_s = monotonic() + REACHED_S_MAX, SLICE_S
+    """Retry a request with growing timeouts until a broker responds. Raises `KafkaException` at the deadline."""
+    deadline_s, timeout_s = monotonic() + REACHED_S_MAX, SLICE_S
     while True:
         try:
             return ask(timeout=timeout_s)
         except KafkaException:
-            if monotonic() >= until_s:
+            if monotonic() >= deadline_s:
                 raise
         sleep(SLICE_S)
         timeout_s += SLICE_S
 
 
 def read_properties(path: Path) -> dict[str, str]:
-    """Read lines of NAME=VALUE; raises `EngineStopped`."""
+    """Read a properties file with one NAME=VALUE per line. Raises `EngineStopped` if it is unreadable or malformed."""
     try:
         lines = [line.strip() for line in path.read_text().splitlines()]
     except (OSError, UnicodeDecodeError) as error:
@@ -238,6 +258,6 @@ def read_properties(path: Path) -> dict[str, str]:
 
 
 def why(error: Exception) -> str:
-    """Return what the library says."""
-    first = error.args[0] if error.args else error
-    return redact_urls(str(first.str()) if isinstance(first, KafkaError) else str(first))
+    """Return the message of a Kafka error, with any URLs redacted."""
+    cause = error.args[0] if error.args else error
+    return redact_urls(str(cause.str()) if isinstance(cause, KafkaError) else str(cause))

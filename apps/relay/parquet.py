@@ -1,8 +1,11 @@
-"""The Parquet sink: files by ledger and day, written whole, for DuckDB, Spark and pandas.
+"""The Parquet sink, which writes files partitioned by ledger and day for DuckDB, Spark and pandas.
 
-What is taken waits in memory until there is enough of it for files. These are written aside and synced; then the place
-behind them is, with their names; then they get these names. A relay that was killed in between finishes that first, so
-that each event is in one file.
+Events are buffered in memory and then written in three steps:
+1. Write the files to a staging folder and sync them.
+2. Atomically replace the state file, which holds the new cursor and the files' final names.
+3. Rename the files to their final names.
+
+A relay that was killed after step 2 completes step 3 when it restarts, so each event ends up in exactly one file.
 """
 
 import os
@@ -36,20 +39,23 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Ledger
 
 ROWS_MAX: Final = 500_000
-"""Taken before files are written, about 100 MB."""
+"""Files are written once this many rows are buffered, which is about 100 MB."""
 LOOSE_MAX: Final = 8192
-"""Rows that are no columns yet: those of a single event would take a hundred times as much memory as in bulk."""
+"""Number of rows buffered before conversion to columns.
+
+Converting each event separately would use a hundred times as much memory.
+"""
 NAMES_MAX: Final = 2000
-"""Asked for at a time."""
+"""Number of accounts in one name lookup."""
 PLACE: Final = ".place.json"
 NEW: Final = ".new"
-"""The folder of files that have no name yet."""
+"""The folder in which files are written before they get their final names."""
 AMOUNT: Final = pa.decimal128(38, 0)
 AMOUNT_MAX: Final = 10**38 - 1
-"""Readers know no longer ones. Those that the engine has all the same stand in a column of text beside."""
+"""The largest amount that Parquet readers support. A larger amount goes into a companion text column."""
 AS_TEXT: Final = "_text"
 IDS: Final = ("uuid", "text")
-"""How ids may be written: as Parquet's own type for them, which Spark does not read, or as it does."""
+"""The formats for id columns: Parquet's UUID type, which Spark cannot read, or text."""
 TYPES: Final = {
     **dict.fromkeys(("id", "account", "debit_account", "credit_account", "reference", "followed"), pa.uuid()),
     **dict.fromkeys(("amount", "requested", "overdraft_limit"), AMOUNT),
@@ -61,15 +67,15 @@ TYPES: Final = {
 }
 REQUESTED: Final = REFUSAL_COLUMNS.index("requested")
 LEDGER: Final = "ledger"
-"""No column of the files: their folder says it."""
+"""The ledger is not a column in the files, because it is part of the folder name."""
 
 Key: TypeAlias = tuple[str, int, str]
-"""Table, ledger and day."""
+"""Identifies a partition by table, ledger and day."""
 Rows: TypeAlias = dict[Key, list[tuple[Any, ...]]]
 
 
 class Table(NamedTuple):
-    """A folder of files with the same columns."""
+    """The columns of one Parquet table, and the function that converts an event to its row."""
 
     columns: tuple[str, ...]
     row: Callable[[Event], tuple[Any, ...]]
@@ -82,7 +88,10 @@ def _transfer(event: Event) -> tuple[Any, ...]:
 
 
 def _refusal(event: Event) -> tuple[Any, ...]:
-    """Return its row. What was asked for may be any number, and more than readers know is their greatest one."""
+    """Return the row for a refused transfer.
+
+    The requested amount is capped at `AMOUNT_MAX`, because a caller can request any amount.
+    """
     row = list(refusal_row(event))
     if row[REQUESTED] is not None:
         row[REQUESTED] = min(row[REQUESTED], AMOUNT_MAX)
@@ -112,28 +121,35 @@ TABLES: Final = {
 
 
 class Kept(msgspec.Struct):
-    """What the file of the place says."""
+    """The contents of the state file, which holds the cursor and the output folder's format options."""
 
     cursor: str | None = None
     files: dict[str, str] = {}
-    """Written last: the name aside, and the one to get."""
+    """Maps the staging name of each file in the latest flush to its final path."""
     number: int = 0
-    """Of the files written last."""
+    """Sequence number of the latest flush, used in file names."""
     ids: str = IDS[0]
-    """How they are written in this folder, for ever: readers take its files together."""
+    """The format of id columns. It never changes, because readers combine all files in the folder."""
     names_group_number: bool = False
-    """Whether its files have `group_number`, the name of `group` in PostgreSQL, beside that: all of them, or none."""
+    """Whether the files also have `group_number`, the PostgreSQL name of the `group` column.
+
+    All files in a folder agree.
+    """
     has_names: bool = False
-    """Likewise `ledger_code` and `scale`, and those of accounts `name`."""
+    """Whether the files have the `ledger_code` and `scale` columns, and account files have `name`."""
     has_limits: bool = False
-    """Likewise the limits over time of accounts."""
+    """Whether account files have the velocity limit columns."""
 
 
 class ParquetSink(Sink):
-    """Writes files below one folder, at the latest `every_s` after what is in them was taken."""
+    """Writes events to Parquet files under one folder, buffering them for at most `every_s` seconds."""
 
     def __init__(self, folder: Path, every_s: float, ids: str | None = None, client: Client | None = None) -> None:
-        """`ids`: one of `IDS`; None: as the folder has them. `client`: asks the engine for names."""
+        """Store the settings without opening the folder.
+
+        `ids` is one of `ID_FORMATS`, or None to use the folder's existing format. `client` looks up account and ledger
+        names.
+        """
         self._folder, self._every_s, self._ids, self._client = folder, every_s, ids, client
         self._lock: TextIO | None = None
         self._kept = Kept()
@@ -145,37 +161,41 @@ class ParquetSink(Sink):
         self._rows, self._loose_rows, self._since_s, self._cursor = 0, 0, monotonic(), self._kept.cursor
 
     def open(self) -> str | None:
-        """See `Sink`."""
-        place, is_asked = self._folder / PLACE, self._client is not None
+        """Lock the folder, complete any interrupted flush, and return the saved cursor."""
+        state_path, has_client = self._folder / PLACE, self._client is not None
         try:
             (self._folder / NEW).mkdir(parents=True, exist_ok=True)
             self._lock = locked(self._folder / ".lock", self._folder)
-            if not place.exists() and any(any(self._folder.glob(f"{table}/**/*.parquet")) for table in TABLES):
-                words = f"{self._folder} has files of a relay that would get each event again"
-                raise SinkAway(f"{words}: restore its place, {PLACE}, or name a new folder")
+            if not state_path.exists() and any(any(self._folder.glob(f"{table}/**/*.parquet")) for table in TABLES):
+                message = f"{self._folder} has Parquet files but no saved cursor, so every event would be written again"
+                raise SinkAway(f"{message}: restore {PLACE}, or use a new folder")
             self._kept = (
-                msgspec.json.decode(place.read_bytes(), type=Kept)
-                if place.exists()
-                else Kept(ids=self._ids or IDS[0], names_group_number=True, has_names=is_asked, has_limits=is_asked)
+                msgspec.json.decode(state_path.read_bytes(), type=Kept)
+                if state_path.exists()
+                else Kept(ids=self._ids or IDS[0], names_group_number=True, has_names=has_client, has_limits=has_client)
             )
             if self._ids not in (None, self._kept.ids):
-                words = f"{self._folder} has its ids as {self._kept.ids}, and readers take its files together"
-                raise EngineStopped(ExitCode.USAGE, f"{words}: name a new folder for --ids {self._ids}")
+                message = (
+                    f"{self._folder} stores ids as {self._kept.ids}, and all of its files must use the same format"
+                )
+                raise EngineStopped(ExitCode.USAGE, f"{message}: use a new folder for --ids {self._ids}")
             self._name_files()
-            for left in (self._folder / NEW).iterdir():
-                left.unlink()
+            for leftover in (self._folder / NEW).iterdir():
+                leftover.unlink()
         except OSError as error:
             raise SinkAway(f"{error.filename or self._folder} cannot be written: {error.strerror}") from error
         except msgspec.MsgspecError as error:
-            raise SinkAway(f"{place} is not what a relay wrote ({error}): restore it, or name a new folder") from error
+            raise SinkAway(
+                f"{state_path} is not a valid relay state file ({error}): restore it, or use a new folder"
+            ) from error
         self._begin_anew()
         return self._kept.cursor
 
     def write(self, batch: EventBatch) -> None:
-        """See `Sink`."""
-        for key, found in _rows_of(batch).items():
-            self._loose.setdefault(key, []).extend(found)
-            self._rows, self._loose_rows = self._rows + len(found), self._loose_rows + len(found)
+        """Buffer the batch, and write files if the buffer is full or old enough."""
+        for key, rows in _rows_of(batch).items():
+            self._loose.setdefault(key, []).extend(rows)
+            self._rows, self._loose_rows = self._rows + len(rows), self._loose_rows + len(rows)
         if self._loose_rows >= LOOSE_MAX:
             self._pack()
         self._cursor = batch.cursor
@@ -183,61 +203,65 @@ class ParquetSink(Sink):
             self.finish()
 
     def finish(self) -> None:
-        """See `Sink`."""
+        """Write all buffered rows to files and save the cursor."""
         number, files = self._kept.number + 1, dict[str, str]()
         self._pack()
         client = self._client if self._kept.has_names and self._taken else None
         ledgers = {} if client is None else client.ledgers()
         try:
-            for at, ((table, ledger, day), parts) in enumerate(self._taken.items()):
-                aside = f"{number}-{at}"
-                files[aside] = f"{table}/ledger={ledger}/day={day}/{number:08d}.parquet"
+            for index, ((table, ledger, day), parts) in enumerate(self._taken.items()):
+                staging_name = f"{number}-{index}"
+                files[staging_name] = f"{table}/ledger={ledger}/day={day}/{number:08d}.parquet"
                 rows = pa.concat_tables(parts)
                 if client is not None:
                     rows = _with_names(rows, ledgers.get(ledger), client, has_limits=self._kept.has_limits)
-                with (self._folder / NEW / aside).open("wb") as file:
+                with (self._folder / NEW / staging_name).open("wb") as file:
                     parquet.write_table(rows, file)
                     _sync(file)
             self._kept = msgspec.structs.replace(self._kept, cursor=self._cursor, files=files, number=number)
-            place = self._folder / NEW / "place"
-            with place.open("wb") as file:
+            state_path = self._folder / NEW / "place"
+            with state_path.open("wb") as file:
                 file.write(msgspec.json.encode(self._kept))
                 _sync(file)
-            _sync_folder(self._folder / NEW)  # or a power cut leaves the place without the files that it names
-            place.replace(self._folder / PLACE)
+            # Without this sync, a power failure could keep the state file but lose the files that it lists.
+            _sync_folder(self._folder / NEW)
+            state_path.replace(self._folder / PLACE)
             self._name_files()
         except OSError as error:
-            raise SinkAway(f"{self._folder} takes no files: {error.strerror or error}") from error
+            raise SinkAway(f"cannot write files to {self._folder}: {error.strerror or error}") from error
         self._begin_anew()
 
     def _pack(self) -> None:
-        """Make columns of the rows that are none yet."""
+        """Convert the buffered row tuples to Arrow tables."""
         for key, rows in self._loose.items():
             self._taken.setdefault(key, []).append(_table(TABLES[key[0]], rows, self._kept))
         self._loose, self._loose_rows = {}, 0
 
     def close(self) -> None:
-        """See `Sink`."""
+        """Release the lock on the folder."""
         lock, self._lock = self._lock, None
         if lock is not None:
             lock.close()
 
     def _name_files(self) -> None:
-        """Give the files that were written last their names, where they lack them: others may have been moved since."""
+        """Move the latest flush's files from the staging folder to their final paths.
+
+        Files that have left the staging folder are skipped, because the user may have moved them since.
+        """
         _sync_folder(self._folder)
-        changed = set[Path]()
-        for aside, name in self._kept.files.items():
-            written, path = self._folder / NEW / aside, self._folder / name
-            if written.exists():
+        changed_folders = set[Path]()
+        for staging_name, name in self._kept.files.items():
+            staged, path = self._folder / NEW / staging_name, self._folder / name
+            if staged.exists():
                 path.parent.mkdir(parents=True, exist_ok=True)
-                written.replace(path)
-                changed |= {one for one in path.parents if one.is_relative_to(self._folder)}
-        for folder in sorted(changed, reverse=True):  # each may be new, too
+                staged.replace(path)
+                changed_folders |= {parent for parent in path.parents if parent.is_relative_to(self._folder)}
+        for folder in sorted(changed_folders, reverse=True):  # Each parent folder may be new as well.
             _sync_folder(folder)
 
 
 def _rows_of(batch: EventBatch) -> Rows:
-    """Return the rows of a batch."""
+    """Convert a batch of events to rows, grouped by partition."""
     rows: Rows = {}
     for event in batch:
         is_transfer = event.kind in TRANSFER_KINDS or event.kind is EventKind.EXPIRE
@@ -251,36 +275,42 @@ def _rows_of(batch: EventBatch) -> Rows:
 
 def _table(table: Table, rows: list[tuple[Any, ...]], kept: Kept) -> pa.Table:
     columns: Mapping[str, Any] = dict(zip(table.columns, zip(*rows, strict=True), strict=True))
-    made: dict[str, pa.Array] = {}
+    arrays: dict[str, pa.Array] = {}
     for name, values in columns.items():
-        kind = TYPES[name]
-        if kind == pa.uuid() and kept.ids != IDS[0]:
-            made[name] = pa.array([None if one is None else str(one) for one in values], pa.string())
-        elif kind == AMOUNT:
-            is_long = [one is not None and one > AMOUNT_MAX for one in values]
-            made[name] = pa.array([None if long else one for one, long in zip(values, is_long, strict=True)], kind)
-            texts = [str(one) if long else None for one, long in zip(values, is_long, strict=True)]
-            made[name + AS_TEXT] = pa.array(texts, pa.string())
+        arrow_type = TYPES[name]
+        if arrow_type == pa.uuid() and kept.ids != IDS[0]:
+            arrays[name] = pa.array([None if id is None else str(id) for id in values], pa.string())
+        elif arrow_type == AMOUNT:
+            is_too_large = [amount is not None and amount > AMOUNT_MAX for amount in values]
+            arrays[name] = pa.array(
+                [None if too_large else amount for amount, too_large in zip(values, is_too_large, strict=True)],
+                arrow_type,
+            )
+            texts = [str(amount) if too_large else None for amount, too_large in zip(values, is_too_large, strict=True)]
+            arrays[name + AS_TEXT] = pa.array(texts, pa.string())
         else:
-            made[name] = pa.array(values, kind)
+            arrays[name] = pa.array(values, arrow_type)
             if name == "group" and kept.names_group_number:
-                made["group_number"] = made[name]
-    return pa.table(made)
+                arrays["group_number"] = arrays[name]
+    return pa.table(arrays)
 
 
 def _with_names(rows: pa.Table, ledger: Ledger | None, client: Client, *, has_limits: bool) -> pa.Table:
-    """Add what no event says, as it is now. ledger: None where a refusal names an unknown one. Raises `Fault`."""
+    """Add columns that events do not carry, with their current values: ledger code, scale, account name and limits.
+
+    `ledger` is None if a refused transfer named an unknown ledger. Raises `Fault`.
+    """
     rows = rows.append_column("ledger_code", pa.repeat(pa.scalar(ledger and ledger.code, pa.string()), len(rows)))
     rows = rows.append_column("scale", pa.repeat(pa.scalar(ledger and ledger.scale, pa.int32()), len(rows)))
     if "account" not in rows.column_names:
         return rows
-    ids, asked = [UUID(str(one)) for one in rows["account"].to_pylist()], list[tuple[Any, ...]]()
-    for first in range(0, len(ids), NAMES_MAX):
-        asked += map(asked_of, client.accounts(ids[first : first + NAMES_MAX]))
-    names, *limits = zip(*asked, strict=True)
-    rows = rows.append_column("name", pa.array([one or None for one in names], pa.string()))
+    ids, metadata = [UUID(str(id)) for id in rows["account"].to_pylist()], list[tuple[Any, ...]]()
+    for offset in range(0, len(ids), NAMES_MAX):
+        metadata += map(asked_of, client.accounts(ids[offset : offset + NAMES_MAX]))
+    names, *limits = zip(*metadata, strict=True)
+    rows = rows.append_column("name", pa.array([name or None for name in names], pa.string()))
     for column, values in zip(LIMIT_COLUMNS, limits, strict=True) if has_limits else ():
-        rows = rows.append_column(column, pa.array([one and min(one, AMOUNT_MAX) for one in values], AMOUNT))
+        rows = rows.append_column(column, pa.array([limit and min(limit, AMOUNT_MAX) for limit in values], AMOUNT))
     return rows
 
 

@@ -1,4 +1,6 @@
-"""The PostgreSQL sink: events become rows, in one transaction with the place behind them, so that each counts once."""
+"""The PostgreSQL sink, which commits rows and the cursor in one transaction, so that each event is applied exactly
+once.
+"""
 
 import math
 import re
@@ -43,8 +45,11 @@ MISPLACED_PASSWORD: Final = (
 )
 CONNECT_S_MAX: Final = 10
 SILENT_MS_MAX: Final = 25_000
-"""For a machine to acknowledge what was sent there. Keepalives are only sent while nothing else is: without this, one
-that is gone would be waited for a quarter of an hour."""
+"""Timeout for the remote machine to acknowledge sent data.
+
+TCP sends keepalives only on an idle connection, so without this timeout the relay would wait about 15 minutes for a
+dead machine.
+"""
 PATIENCE: Final = {
     "connect_timeout": CONNECT_S_MAX,
     "application_name": "posting-engine relay",
@@ -52,22 +57,27 @@ PATIENCE: Final = {
     "keepalives_interval": 5,
     "keepalives_count": 3,
     "tcp_user_timeout": SILENT_MS_MAX,
-    "client_encoding": "UTF8",  # by default that of the database: of SQL_ASCII, texts would come as bytes
+    # The default is the database's encoding, and with SQL_ASCII text would arrive as bytes.
+    "client_encoding": "UTF8",
 }
-"""Of a connection, where its URL says nothing else."""
+"""Connection settings that apply unless the URL overrides them."""
 SESSION: Final = f"""
     SET tcp_keepalives_idle = 10;
     SET tcp_keepalives_interval = 5;
     SET tcp_keepalives_count = 3;
     SELECT set_config(name, '{SILENT_MS_MAX}', false) FROM pg_settings WHERE name = 'tcp_user_timeout'
 """
-"""By these the server lets go of a relay whose machine is gone, and another one takes over."""
+"""Makes the server drop the session of a relay whose machine has died, so that a standby relay can take over."""
 LOCK_SESSION: Final = "SELECT pg_try_advisory_lock(hashtextextended(%s, 0))"
 BEGIN_WORK: Final = """
     SELECT set_config('lock_timeout', '10s', true), set_config('idle_in_transaction_session_timeout', '60s', true),
         set_config('search_path', quote_ident(%s) || ', pg_catalog', true), {}(hashtextextended(%s, 0))
 """
-"""The same lock. Behind a pool it is had for each transaction alone: there the cursor decides between relays."""
+"""Sets up a transaction and takes the relay's advisory lock.
+
+Behind a connection pooler the lock lasts only for the transaction, so the conditional cursor update decides which relay
+writes.
+"""
 ADD_DAYS: Final = "INSERT INTO closed_days SELECT * FROM unnest(%s::date[], %s::bigint[]) ON CONFLICT DO NOTHING"
 DAYS_AGAIN_S: Final = 60.0
 SET_REMAINING: Final = """
@@ -90,29 +100,29 @@ SET_ASKED: Final = sql.SQL(
 )
 FORGET_NAMES: Final = "UPDATE accounts SET name = NULL WHERE id = ANY(%b::uuid[])"
 NAMES_S_MAX: Final = 0.5
-"""At a time: with many accounts, events would wait."""
+"""Time spent on account name lookups per batch. It is limited because events wait during the lookups."""
 ASKED_S_MAX: Final = 15.0
-"""For the engine to tell names: a transaction is open meanwhile."""
+"""Timeout for one account lookup in the engine. A database transaction stays open during the lookup."""
 GROUP: Final = TRANSFER_COLUMNS.index("group")
 TIMES: Final = slice(TRANSFER_COLUMNS.index("timestamp"), TRANSFER_COLUMNS.index("effective_at") + 1)
 MARKS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
-"""What an update of an account replaces."""
+"""The flags that an account update replaces."""
 
 
 class IdDumper(Dumper):
-    """Writes the 16 bytes of an id as a `uuid`."""
+    """Sends a 16-byte id to PostgreSQL as a `uuid`."""
 
     format = Format.BINARY
     oid = psycopg.adapters.types["uuid"].oid
 
     def dump(self, obj: Any) -> bytes:
-        """Return them."""
+        """Return the id's 16 bytes."""
         return bytes(obj)
 
 
 @dataclass(slots=True)
 class Held:
-    """An account as its row has it."""
+    """One row of the `accounts` table, with amounts in minor units."""
 
     ledger: int
     code: int = 0
@@ -130,10 +140,10 @@ class Held:
     description: str | None = None
     last_entry_ns: int = 0
     asked: tuple[object, ...] = (None,)
-    """The values of `ASKED`, as they were read; the name is None until the engine is asked for them."""
+    """The stored values of `METADATA_COLUMNS`. The name is None until the relay has looked it up in the engine."""
 
     def row(self, id: bytes) -> tuple[Any, ...]:
-        """Return the values of `ACCOUNTS`, flags as one text."""
+        """Return the values for `ACCOUNT_COLUMNS`, with the flags as a comma-separated string."""
         flags = ",".join(names_of(self.flags))
         return (
             *(id, self.ledger, self.code, flags, self.overdraft_limit, self.reference, self.version, self.created_at),
@@ -143,7 +153,7 @@ class Held:
 
 
 class Reservation(NamedTuple):
-    """Names one: callers may have given one id to payments of two groups."""
+    """Identifies a reservation by id and group, because callers may have reused one id for payments in two groups."""
 
     id: bytes
     group: int
@@ -151,23 +161,23 @@ class Reservation(NamedTuple):
 
 @dataclass(slots=True)
 class Rows:
-    """What a batch changes."""
+    """The table changes that result from a batch of events."""
 
     accounts: dict[bytes, Held]
-    """All that it names."""
+    """Every account that the batch refers to, by id."""
     remaining: dict[Reservation, int]
-    """Of the reservations that it follows."""
+    """The remaining amount of each reservation that the batch refers to."""
     payers: dict[bytes, dict[int, bytes]] = field(default_factory=dict)
-    """By id and group, the account debited of each of these."""
+    """The debit account of each of those reservations, by reservation id and then by group."""
     expired: dict[Reservation, datetime] = field(default_factory=dict)
     transfers: list[list[Any]] = field(default_factory=list)
     entries: list[tuple[Any, ...]] = field(default_factory=list)
     refusals: list[tuple[Any, ...]] = field(default_factory=list)
     late: dict[bytes, int] = field(default_factory=dict)
-    """Accounts with entries that were booked before others, and when the first of these was."""
+    """Maps each account with out-of-order entries to the booking time of its earliest such entry, in nanoseconds."""
 
     def take(self, event: Event) -> None:
-        """Count one event."""
+        """Apply one event to the in-memory rows."""
         kind = event.kind
         if is_refusal(event):
             self.refusals += [refusal_row(event)] if kind in TRANSFER_KINDS else []
@@ -179,9 +189,9 @@ class Rows:
             account.overdraft_limit, account.version = event.amount, account.version + 1
             account.asked = (None,)
         elif kind is EventKind.EXPIRE:
-            ended = self._followed(event, event.id)
-            self._hold(event, ended, -self.remaining[ended])
-            self.expired[ended] = moment(event.timestamp)
+            reservation = self._followed(event, event.id)
+            self._hold(event, reservation, -self.remaining[reservation])
+            self.expired[reservation] = moment(event.timestamp)
         elif kind in TRANSFER_KINDS:
             self._transfer(event)
 
@@ -194,15 +204,15 @@ class Rows:
     def _transfer(self, event: Event) -> None:
         kind = event.kind
         if kind is EventKind.RESERVE:
-            made = Reservation(event.id, event.group)
-            self.remaining[made] = 0
+            reservation = Reservation(event.id, event.group)
+            self.remaining[reservation] = 0
             self.payers.setdefault(event.id, {})[event.group] = event.debit
-            self._hold(event, made, event.amount)
+            self._hold(event, reservation, event.amount)
         elif kind in (EventKind.RELEASE, EventKind.COMMIT):
-            followed = self._followed(event, event.followed)
-            left = self.remaining[followed]
-            keeps_rest = kind is EventKind.COMMIT and event.flags & Flag.KEEP_REST
-            self._hold(event, followed, -min(event.amount, left) if keeps_rest else -left)
+            original = self._followed(event, event.followed)
+            remaining = self.remaining[original]
+            keeps_remaining = kind is EventKind.COMMIT and event.flags & Flag.KEEP_REST
+            self._hold(event, original, -min(event.amount, remaining) if keeps_remaining else -remaining)
         row = transfer_row(event)
         if kind in MOVES:
             debited, credited = event.debit, event.credit
@@ -213,64 +223,82 @@ class Rows:
         self.transfers.append([*row, None])
 
     def know(self, more: "Rows") -> None:
-        """Add accounts and reservations that are not known yet."""
+        """Add the accounts and reservations from `loaded` that are not in memory yet."""
         self.accounts = more.accounts | self.accounts
         self.remaining = more.remaining | self.remaining
         for id, payers in more.payers.items():
             self.payers[id] = payers | self.payers.get(id, {})
 
     def _followed(self, event: Event, id: IdBytes) -> Reservation:
-        """Return the reservation of an id that an event follows: its own group told of it, or the one in which its
-        accounts were before another group was added."""
+        """Return the reservation that an event commits, releases or expires. Raises `SinkUnavailable` if its row is
+        missing.
+
+        The reservation normally comes from the event's own group. After resharding it may come from the accounts'
+        previous group, and is then matched by its debit account.
+        """
         payers = self.payers.get(id, {})
         if event.group in payers:
             return Reservation(id, event.group)
         for group, payer in payers.items():
             if payer == event.debit:
                 return Reservation(id, group)
-        words = f"table transfers lacks the reservation {id}, which somebody deleted"
-        raise SinkAway(f"{words}: put it back, or drop the schema to have all of it made anew")
+        message = f"reservation {id} is missing from table transfers"
+        raise SinkAway(f"{message}: restore the row, or drop the schema to rebuild all tables")
 
     def _hold(self, event: Event, reservation: Reservation, amount: int) -> None:
-        """Let a reservation hold more, or less."""
+        """Add `amount`, which may be negative, to a reservation and to the reserved totals of both accounts."""
         self.remaining[reservation] += amount
         self._account(event.debit, event.ledger).debits_reserved += amount
         self._account(event.credit, event.ledger).credits_reserved += amount
 
     def _enter(self, event: Event, account: bytes, other: bytes, side: str, times: tuple[Any, ...]) -> None:
-        held = self._account(account, event.ledger)
-        held.entries += 1
+        account_row = self._account(account, event.ledger)
+        account_row.entries += 1
         if side == "DEBIT":
-            held.debits_posted += event.amount
+            account_row.debits_posted += event.amount
         else:
-            held.credits_posted += event.amount
-        balance, time_ns = held.credits_posted - held.debits_posted, event.timestamp
-        self.entries.append((account, held.entries, event.id, side, event.amount, balance, other, *times, time_ns))
-        if time_ns <= held.last_entry_ns:
+            account_row.credits_posted += event.amount
+        balance, time_ns = account_row.credits_posted - account_row.debits_posted, event.timestamp
+        self.entries.append(
+            (account, account_row.entries, event.id, side, event.amount, balance, other, *times, time_ns)
+        )
+        if time_ns <= account_row.last_entry_ns:
             self.late[account] = min(time_ns, self.late.get(account, time_ns))
-        held.last_entry_ns = max(time_ns, held.last_entry_ns)
+        account_row.last_entry_ns = max(time_ns, account_row.last_entry_ns)
 
     def _account(self, id: bytes, ledger: int) -> Held:
-        """Return an account, also one whose own event is still to come, from another group."""
-        found = self.accounts.get(id)
-        if found is None:
-            found = self.accounts[id] = Held(ledger)
-        return found
+        """Return an account's row.
+
+        Create a placeholder if the account's creation event has not yet arrived from its group.
+        """
+        account = self.accounts.get(id)
+        if account is None:
+            account = self.accounts[id] = Held(ledger)
+        return account
 
 
 class Postgres(Sink):
-    """Keeps tables of accounts, transfers and entries in one schema. Of several relays one writes; the others wait."""
+    """Maintains tables of accounts, transfers and entries in one schema.
+
+    If several relays run, one writes and the others stand by.
+    """
 
     def __init__(
         self, url: str, schema: str, client: Client, closed_days: Callable[[], Sequence[BusinessDay]] = tuple
     ) -> None:
-        """Nothing is connected yet. Raises `EngineStopped` for what is no URL. `client`: asks the engine, and
-        so does `closed_days`, which raises `EngineStopped`."""
+        """Store the settings without connecting. Raises `EngineStopped` if `url` is malformed.
+
+        `client` looks up accounts and ledgers. `closed_days` fetches the closed business days, and may raise
+        `EngineStopped`.
+        """
         self._target = target_of(url)
         self._schema, self._client, self._closed_days = schema, client, closed_days
         self._lock, self._days_due_s = f"posting-engine relay {schema}", math.inf
         self._was_overtaken = False
-        """Whether another relay moved the cursor: this one stands by for as long as it moves."""
+        """Whether another relay has advanced the cursor.
+
+        This relay then stands by for as long as the cursor keeps advancing.
+        """
         self._connection: psycopg.Connection[Any] | None = None
         self._order: EntryOrder | None = None
         self._merger = Merger()
@@ -278,20 +306,23 @@ class Postgres(Sink):
         self._ledgers: Set[int] = frozenset()
 
     def open(self) -> str | None:
-        """See `Sink`."""
-        self._merger, known = Merger(), self._cursor
+        """Connect, take the lock, create or migrate the tables, and return the saved cursor."""
+        self._merger, previous_cursor = Merger(), self._cursor
         connection = self._connection = connect(self._target)
         try:
-            if connection.execute("SELECT pg_backend_pid()").fetchone() == (connection.info.backend_pid,):  # no pool
+            # There is no pooler.
+            if connection.execute("SELECT pg_backend_pid()").fetchone() == (connection.info.backend_pid,):
                 connection.execute(SESSION)
                 self._require_only(connection.execute(LOCK_SESSION, [self._lock]))
             with self._working("pg_try_advisory_xact_lock"):
                 prepare(connection, self._schema)
                 (self._cursor,) = connection.execute("SELECT cursor FROM relay").fetchone() or (None,)
-            if self._was_overtaken and self._cursor != known:
+            if self._was_overtaken and self._cursor != previous_cursor:
                 raise self._stands_by()
             self._was_overtaken, self._days_due_s = False, -math.inf
-            if self._cursor is None:  # else once the engine has known the cursor: it may be another cluster's
+            # With a saved cursor, settings are written only after the engine accepts it, because it may belong to
+            # another cluster.
+            if self._cursor is None:
                 self._write_settings()
             with self._working():
                 add_times(connection, self._client)
@@ -302,7 +333,10 @@ class Postgres(Sink):
 
     @contextmanager
     def _working(self, lock: str = "pg_advisory_xact_lock") -> Iterator["psycopg.Connection[Any]"]:
-        """Yield the connection within a transaction, which leaves nothing behind: a pool may lend it to others then."""
+        """Yield the connection inside a transaction that holds the relay's lock.
+
+        The transaction leaves no session state behind, because a pooler may pass the connection to another client.
+        """
         connection = self._connection
         if connection is None:
             raise SinkAway("PostgreSQL is not connected")
@@ -314,28 +348,32 @@ class Postgres(Sink):
             raise self._away(error) from error
 
     def write(self, batch: EventBatch) -> None:
-        """See `Sink`."""
-        self._write_names()  # of accounts in batches before: a name is logged a moment behind its account
+        """Buffer the batch, and write the events that are ready."""
+        # Names are looked up one batch later, because the engine logs a name just after its account.
+        self._write_names()
         if self._merger.add(batch):
             self._write_held(at_once=False)
         self.awaits_mark = bool(self._merger)
 
     def finish(self) -> None:
-        """See `Sink`."""
+        """Write all buffered events, reorder late entries and look up missing account names."""
         self._write_held(at_once=True)
         self._write_names()
 
     def _write_held(self, *, at_once: bool) -> None:
-        """Write what is due; at_once: all that is held, with all entries in order."""
+        """Write the events that are ready, with their cursor.
+
+        With `flush_all`, write every buffered event and reorder all late entries.
+        """
         if self._order is None:
             raise SinkAway("PostgreSQL is not connected")
         events, cursor = self._merger.take(all_of_them=at_once)
         cursor = cursor or self._cursor
         with self._working() as connection:
-            moved = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
-            if connection.execute(moved, [cursor, self._cursor]).rowcount != 1:
+            advance_cursor = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
+            if connection.execute(advance_cursor, [cursor, self._cursor]).rowcount != 1:
                 self._was_overtaken = True
-                raise SinkAway(f"somebody else wrote to table {self._schema}.relay")
+                raise SinkAway(f"another writer changed table {self._schema}.relay")
             self._order.keep(self._write(connection, events) if events else {}, at_once=at_once)
         self._cursor = cursor
         is_changed = any(event.kind is EventKind.SETTINGS for event in events) or time.monotonic() >= self._days_due_s
@@ -343,20 +381,22 @@ class Postgres(Sink):
             self._write_settings()
 
     def _write_names(self) -> None:
-        """Write the names and limits over time of accounts that are new, or changed. No event says a name: told again,
-        they would differ."""
-        until_s = time.monotonic() + NAMES_S_MAX
-        with suppress(Fault):  # they follow with the next events
-            while time.monotonic() < until_s:
+        """Look up and store the names and velocity limits of new and updated accounts.
+
+        Events do not carry names, because a name can change and a redelivered event must be identical.
+        """
+        deadline_s = time.monotonic() + NAMES_S_MAX
+        with suppress(Fault):  # The lookup is retried with the next batch.
+            while time.monotonic() < deadline_s:
                 with self._working() as connection:
                     ids = [id for (id,) in connection.execute(UNNAMED)]
                     if not ids:
                         return
-                    found = self._client.accounts(ids, timeout_s=ASKED_S_MAX)
-                    connection.execute(SET_ASKED, [ids, *map(list, zip(*map(asked_of, found), strict=True))])
+                    accounts = self._client.accounts(ids, timeout_s=ASKED_S_MAX)
+                    connection.execute(SET_ASKED, [ids, *map(list, zip(*map(asked_of, accounts), strict=True))])
 
     def close(self) -> None:
-        """See `Sink`."""
+        """Close the database connection."""
         connection, self._connection = self._connection, None
         if connection is not None:
             with suppress(psycopg.Error):
@@ -367,27 +407,33 @@ class Postgres(Sink):
             raise self._stands_by()
 
     def _stands_by(self) -> SinkAway:
-        return SinkAway(f"another relay writes to schema {self._schema}, and this one stands by")
+        return SinkAway(f"another relay is writing to schema {self._schema}, so this relay stands by")
 
     def _write_settings(self) -> None:
-        """Write the ledgers and closed days that the engine has. Whoever is asked may not have heard of the last change
-        yet, but has once something happens in a new ledger."""
+        """Copy the engine's ledgers and closed business days to their tables.
+
+        The server that responds may not have the latest change yet. It will have it by the first event in a new ledger,
+        which triggers another call.
+        """
         ledgers = self._client.ledgers()
         try:
             days, self._days_due_s = self._closed_days(), math.inf
-        except EngineStopped:  # no event waits for them
+        except EngineStopped:  # Events must not wait for the closed days, so retry later.
             days, self._days_due_s = [], time.monotonic() + DAYS_AGAIN_S
         with self._working() as connection, connection.cursor() as cursor:
             cursor.executemany(
                 "INSERT INTO ledgers (ledger, code, scale) VALUES (%s, %s, %s)"
                 " ON CONFLICT (ledger) DO UPDATE SET code = excluded.code, scale = excluded.scale",
-                [tuple(one) for one in ledgers.values()],
+                [tuple(ledger) for ledger in ledgers.values()],
             )
-            cursor.execute(ADD_DAYS, [[one.date for one in days], [one.cut for one in days]])
+            cursor.execute(ADD_DAYS, [[day.date for day in days], [day.cut for day in days]])
         self._ledgers = ledgers.keys() | {0}
 
     def _write(self, connection: "psycopg.Connection[Any]", events: list[Event]) -> Mapping[bytes, int]:
-        """Write rows; return the accounts whose entries are out of order now, and since when."""
+        """Write the rows for `events`.
+
+        Return the accounts with out-of-order entries, each with the earliest such booking time.
+        """
         rows = rows_named(connection, events)
         for event in events:
             rows.take(event)
@@ -410,30 +456,34 @@ class Postgres(Sink):
 
     def _away(self, error: psycopg.Error) -> SinkAway:
         if is_lost(error):
-            return SinkAway(f"PostgreSQL is away: {first_line(error)}")
+            return SinkAway(f"PostgreSQL is unavailable: {first_line(error)}")
         if isinstance(error, psycopg.errors.UntranslatableCharacter):
-            words = f"the database cannot keep each text, and the relay waits at one: {first_line(error)}"
-            return SinkAway(f"{words}: name a database made WITH ENCODING 'UTF8'")
-        return SinkAway(f"PostgreSQL refuses the relay's work in schema {self._schema}: {first_line(error)}")
+            message = f"the relay is blocked by text that the database's encoding cannot store: {first_line(error)}"
+            return SinkAway(f"{message}: use a database created WITH ENCODING 'UTF8'")
+        return SinkAway(f"PostgreSQL rejected a statement in schema {self._schema}: {first_line(error)}")
 
 
 def target_of(url: str) -> dict[str, Any]:
-    """Return what to connect with. Raises `EngineStopped` for what is no URL."""
+    """Return the connection parameters for a URL, including the relay's defaults.
+
+    Raises `EngineStopped` if the URL is malformed.
+    """
     try:
-        named = psycopg.conninfo.conninfo_to_dict(url)
+        parameters = psycopg.conninfo.conninfo_to_dict(url)
     except psycopg.ProgrammingError as error:
         reason = QUOTED_INPUT.sub(f'"{HIDDEN}"', first_line(error))
         raise EngineStopped(ExitCode.USAGE, f"{reason}: write postgresql://USER@HOST/DATABASE") from None
-    return {**PATIENCE, **{name: value for name, value in named.items() if value is not None}}
+    return {**PATIENCE, **{name: value for name, value in parameters.items() if value is not None}}
 
 
 def connect(target: Mapping[str, Any]) -> "psycopg.Connection[Any]":
-    """Connect; raises `SinkAway`."""
+    """Open an autocommit connection to PostgreSQL. Raises `SinkUnavailable`."""
     try:
-        connection = psycopg.connect(**target, autocommit=True, prepare_threshold=None)  # which a pool would keep
+        # Prepared statements are off, because they would remain on a pooled connection.
+        connection = psycopg.connect(**target, autocommit=True, prepare_threshold=None)
     except psycopg.Error as error:
         reason = MISPLACED_PASSWORD if _may_have_misplaced_password(target) else first_line(error)
-        raise SinkAway(f"PostgreSQL lets nobody in: {reason}") from None
+        raise SinkAway(f"cannot connect to PostgreSQL: {reason}") from None
     connection.adapters.register_dumper(IdBytes, IdDumper)
     return connection
 
@@ -444,27 +494,29 @@ def _may_have_misplaced_password(target: Mapping[str, Any]) -> bool:
 
 
 def is_lost(error: psycopg.Error) -> bool:
-    """Say whether nobody answers any more, or the server ends: not that it refused something."""
-    ended = (psycopg.errors.AdminShutdown, psycopg.errors.CrashShutdown, psycopg.errors.CannotConnectNow)
-    return isinstance(error, ended) or (isinstance(error, psycopg.OperationalError) and error.sqlstate is None)
+    """Return whether the error means a lost connection or a server shutdown, rather than a rejected statement."""
+    shutdown_errors = (psycopg.errors.AdminShutdown, psycopg.errors.CrashShutdown, psycopg.errors.CannotConnectNow)
+    return isinstance(error, shutdown_errors) or (
+        isinstance(error, psycopg.OperationalError) and error.sqlstate is None
+    )
 
 
 def rows_named(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> Rows:
-    """Return the accounts and reservations that events name, as their rows are."""
-    named: set[bytes] = set()
-    followed: set[bytes] = set()
+    """Load the stored rows of the accounts and reservations that `events` refer to."""
+    account_ids: set[bytes] = set()
+    reservation_ids: set[bytes] = set()
     for event in events:
         if event.kind is EventKind.CREATE_ACCOUNT:
-            named.add(event.id)
+            account_ids.add(event.id)
             continue
-        named.add(event.debit)
-        named.add(event.credit)
-        followed.add(event.id if event.kind is EventKind.EXPIRE else event.followed)
+        account_ids.add(event.debit)
+        account_ids.add(event.credit)
+        reservation_ids.add(event.id if event.kind is EventKind.EXPIRE else event.followed)
     with connection.cursor(binary=True) as cursor:
         columns = "id, group_number, debit_account, remaining"
-        reserved = f"SELECT {columns} FROM transfers WHERE id = ANY(%b) AND remaining IS NOT NULL"
-        cursor.execute(reserved, [as_ids(followed)])
-        rows = Rows(accounts_in(connection, named), {})
+        query = f"SELECT {columns} FROM transfers WHERE id = ANY(%b) AND remaining IS NOT NULL"
+        cursor.execute(query, [as_ids(reservation_ids)])
+        rows = Rows(accounts_in(connection, account_ids), {})
         for id, group, payer, remaining in cursor:
             rows.remaining[Reservation(id.bytes, group)] = int(remaining)
             rows.payers.setdefault(id.bytes, {})[group] = payer.bytes
@@ -472,7 +524,7 @@ def rows_named(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -
 
 
 def accounts_in(connection: "psycopg.Connection[Any]", ids: Iterable[bytes]) -> dict[bytes, Held]:
-    """Return the accounts of these ids that have rows."""
+    """Load the stored accounts with the given ids. Ids without a row are omitted."""
     with connection.cursor(binary=True) as cursor:
         columns = sql.SQL(", ").join(map(sql.Identifier, (*ACCOUNTS, *ASKED)))
         cursor.execute(sql.SQL("SELECT {} FROM accounts WHERE id = ANY(%b)").format(columns), [as_ids(ids)])
@@ -493,45 +545,51 @@ def _held(
     for name in flags:
         bits |= AccountFlag[name]
     reference = None if reference is None else IdBytes(reference.bytes)
-    more: tuple[Any, ...] = (*map(int, rest[:5]), *rest[5:8], rest[8:])
-    own = ledger, code, bits, int(overdraft_limit), reference, version, created_at
-    return Held(*own, *more)
+    other_fields: tuple[Any, ...] = (*map(int, rest[:5]), *rest[5:8], rest[8:])
+    leading_fields = ledger, code, bits, int(overdraft_limit), reference, version, created_at
+    return Held(*leading_fields, *other_fields)
 
 
 def _copy(connection: "psycopg.Connection[Any]", table: str, columns: Mapping[str, str], rows: Iterable[Any]) -> None:
-    named = sql.SQL(", ").join(map(sql.Identifier, columns))
-    words = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT BINARY)").format(sql.Identifier(table), named)
-    with connection.cursor() as cursor, cursor.copy(words) as copy:
+    column_list = sql.SQL(", ").join(map(sql.Identifier, columns))
+    statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT BINARY)").format(sql.Identifier(table), column_list)
+    with connection.cursor() as cursor, cursor.copy(statement) as copy:
         copy.set_types(list(columns.values()))
         for row in rows:
             copy.write_row(row)
 
 
 def _put_accounts(connection: "psycopg.Connection[Any]", accounts: Mapping[bytes, Held]) -> None:
-    """Write whole rows, new or not."""
+    """Insert or update the rows of the given accounts."""
     columns = list(ACCOUNTS)
-    values = [sql.SQL("string_to_array(flags, ',')") if one == "flags" else sql.Identifier(one) for one in columns]
-    arrays = [sql.SQL("%b::text[]" if one == "flags" else f"%b::{kind}[]") for one, kind in ACCOUNTS.items()]
-    named = list(map(sql.Identifier, columns))
-    changed = [sql.SQL("{0} = excluded.{0}").format(one) for one in named[1:]]
+    values = [
+        sql.SQL("string_to_array(flags, ',')") if column == "flags" else sql.Identifier(column) for column in columns
+    ]
+    arrays = [sql.SQL("%b::text[]" if column == "flags" else f"%b::{kind}[]") for column, kind in ACCOUNTS.items()]
+    identifiers = list(map(sql.Identifier, columns))
+    assignments = [sql.SQL("{0} = excluded.{0}").format(column) for column in identifiers[1:]]
     comma = sql.SQL(", ")
     statement = sql.SQL(
         "INSERT INTO accounts ({0}) SELECT {1} FROM unnest({2}) AS new({0}) ON CONFLICT (id) DO UPDATE SET {3}"
-    ).format(*[comma.join(one) for one in (named, values, arrays, changed)])
-    rows = [held.row(IdBytes(id)) for id, held in accounts.items()]
+    ).format(*[comma.join(parts) for parts in (identifiers, values, arrays, assignments)])
+    rows = [account.row(IdBytes(id)) for id, account in accounts.items()]
     connection.execute(statement, [list(column) for column in zip(*rows, strict=True)])
 
 
 def _columns(found: Mapping[Reservation, Any]) -> list[list[Any]]:
-    """Return ids, groups, and what each of these has."""
-    return [[IdBytes(one.id) for one in found], [one.group for one in found], list(found.values())]
+    """Return the ids, groups and values of the reservations as three parallel arrays for `unnest`."""
+    return [
+        [IdBytes(reservation.id) for reservation in found],
+        [reservation.group for reservation in found],
+        list(found.values()),
+    ]
 
 
 def as_ids(ids: Iterable[bytes]) -> list[IdBytes]:
-    """Return ids, but that of nothing, as a query takes them."""
-    return [IdBytes(one) for one in ids if one != NO_ID]
+    """Convert ids to query parameters, omitting the all-zero id."""
+    return [IdBytes(id) for id in ids if id != NO_ID]
 
 
 def first_line(error: Exception) -> str:
-    """Return what an error says first."""
+    """Return the first line of an error's message, without a final period."""
     return str(error).strip().split("\n", 1)[0].rstrip(".")

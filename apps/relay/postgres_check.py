@@ -1,10 +1,10 @@
-"""Does the copy in PostgreSQL equal the engine, as of the copy's own place?
+"""Verifies that the PostgreSQL copy matches the engine as of the copy's saved cursor.
 
-What happens is told in order, and the copy says how far it was told. So the events since then, counted as the relay
-counts them, lead from its rows to what the engine has. An account that the engine was asked about between two places,
-and that no event between them names, must be the same on both sides; one to which things happen is looked at again.
+The engine keeps changing during the check. The check therefore applies the events after the cursor to the copy's rows
+in memory, with the relay's own logic. If an account was read from the engine between two positions, and no event
+between them refers to it, both sides must agree. An account that did change is read again.
 
-Each transfer and each entry must be as it was told: `apps.relay.postgres_check`.
+Transfers and entries are verified row by row, in `compare_rows`.
 """
 
 import math
@@ -38,16 +38,17 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, IdBytes
 from postingengine.events import Place, places_of
 
-# Does each row of the copy in PostgreSQL equal what the engine tells?
-#
-# Each transfer is compared with its event, up to the copy's place. Entries follow from transfers, and their numbers and
-# running balances from the entries before: the database itself looks whether they do.
+# Each transfer row is compared with its event, up to the copy's cursor. Entries derive from transfers, and their
+# numbers and running balances derive from earlier entries, so SQL queries verify those inside the database.
 
 SHOWN_MAX: Final = 20
 MISSING: Final = "missing"
 THERE: Final = "there"
 COLUMNS: Final = tuple(name for name in TRANSFERS if name != "remaining")
-"""What a reservation still holds is compared in sum, by account."""
+"""The transfer columns that are compared row by row.
+
+The remaining amounts of reservations are compared as totals per account.
+"""
 FOR_EVER: Final = ("reference", "reference_text", "description", "created_at")
 GROUP, PAYER = COLUMNS.index("group_number"), COLUMNS.index("debit_account")
 ENTRIES_AMISS: Final = """
@@ -74,7 +75,7 @@ ENTRIES_AMISS: Final = """
     WHERE (own, other, due.amount, due."timestamp", due.effective_at) IS DISTINCT FROM
         (entered.account, counter_account, entered.amount, entered."timestamp", entered.effective_at)
 """
-"""Or have none, or another account, amount or time than their transfer."""
+"""Finds entries that are missing, have no transfer, or differ from their transfer in account, amount or time."""
 LINES_AMISS: Final = """
     WITH lines AS (
         SELECT account, number, running_balance, timestamp_ns,
@@ -94,7 +95,7 @@ LINES_AMISS: Final = """
     WHERE number <> before + 1 OR running_balance <> balance + amount OR timestamp_ns < before_ns
         OR timestamp_ns IS NULL
 """
-"""Whose number, running balance or order does not follow from the line before."""
+"""Finds entries whose number, running balance or time does not follow from the account's previous entry."""
 SUMS_AMISS: Final = """
     WITH counted AS (SELECT account, count(*) AS entries FROM entries GROUP BY account),
     held AS (
@@ -109,7 +110,7 @@ SUMS_AMISS: Final = """
     WHERE (accounts.entries, debits_reserved, credits_reserved) IS DISTINCT FROM
         (coalesce(counted.entries, 0), coalesce(debits, 0), coalesce(credits, 0))
 """
-"""Accounts that do not have as many entries, or so much reserved, as their row says."""
+"""Finds accounts whose entry count or reserved totals disagree with the `entries` and `transfers` tables."""
 
 
 COUNTS: Final = """
@@ -118,32 +119,32 @@ COUNTS: Final = """
 
 
 class RowAmiss(NamedTuple):
-    """A row that is not as the engine tells it."""
+    """A value in the PostgreSQL copy that differs from the value expected from the engine's events."""
 
     transfer: IdBytes
-    """Or the account, of a line and of a sum."""
+    """The transfer id, or the account id if the mismatch concerns an account, its entry sequence or its totals."""
     what: str
     copy: str
     engine: str
 
 
 class RowsCompared(NamedTuple):
-    """What a comparison of rows found."""
+    """The result of comparing the copy's rows with the engine's events."""
 
     transfers: int
-    """That the engine told."""
+    """Number of transfers that the engine reported."""
     amiss: int
     shown: list[RowAmiss]
-    """The first of them."""
+    """The first mismatches, at most `REPORTED_MISMATCHES_MAX`."""
 
 
 class IdLoader(Loader):
-    """Reads a `uuid` as the 16 bytes of an id."""
+    """Reads a PostgreSQL `uuid` as a 16-byte id."""
 
     format = Format.BINARY
 
     def load(self, data: Any) -> IdBytes:
-        """Return them."""
+        """Return the id as `IdBytes`."""
         return IdBytes(data)
 
 
@@ -154,89 +155,106 @@ def compare_rows(
     since_ns: int = 0,
     patience_s: float = math.inf,
 ) -> RowsCompared:
-    """Compare the rows that a transaction sees with what was told up to places; since_ns: transfers with what was
-    booked since then alone. Raises `EngineStopped` while the relay has entries to put in order, and where a group tells
-    nothing more for `patience_s`, and `Fault`."""
-    (late,) = connection.execute("SELECT count(*) FROM late_entries").fetchone() or (0,)
-    if late:
-        words = f"the entries of {late} accounts are yet to be put in order"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}: compare again once the relay has caught up")
-    told = amiss = expired = 0
-    shown = list[RowAmiss]()
+    """Compare the rows visible in the current transaction with the engine's events up to `places`.
+
+    Transfers booked before `since_ns` are not compared with their events. Raises `EngineStopped` if the relay still has
+    entries to reorder, or if a group sends nothing for `timeout_s`. Also raises `Fault`.
+    """
+    (late_accounts,) = connection.execute("SELECT count(*) FROM late_entries").fetchone() or (0,)
+    if late_accounts:
+        message = f"the entries of {late_accounts} accounts are still waiting to be reordered"
+        raise EngineStopped(ExitCode.REFUSED, f"{message}: compare again once the relay has caught up")
+    transfer_count = mismatch_count = expired_count = 0
+    reported = list[RowAmiss]()
     end = {group: place.position for group, place in places.items()}
     kinds = [*TRANSFER_KINDS, EventKind.EXPIRE, EventKind.CREATE_ACCOUNT]
     with closing(client.event_batches(since_ns, kinds=kinds, wait_s=patience_s)) as batches:
-        for batch in until(batches, end, patience_s, "not all was compared"):
-            carried = [event for event in batch if event.position < end.get(batch.group, 0)]
-            events = [event for event in carried if event.kind is not EventKind.CREATE_ACCOUNT]
-            created = [event for event in carried if event.kind is EventKind.CREATE_ACCOUNT]
+        for batch in until(batches, end, patience_s, "the comparison is incomplete"):
+            relayed = [event for event in batch if event.position < end.get(batch.group, 0)]
+            events = [event for event in relayed if event.kind is not EventKind.CREATE_ACCOUNT]
+            created = [event for event in relayed if event.kind is EventKind.CREATE_ACCOUNT]
             transfers = [event for event in events if event.kind is not EventKind.EXPIRE]
-            for one in (*_differing(connection, events), *_made_otherwise(connection, created)):
-                amiss += 1
-                shown += [one] if len(shown) < SHOWN_MAX else []
-            told, expired = told + len(transfers), expired + len(events) - len(transfers)
+            for mismatch in (*_differing(connection, events), *_made_otherwise(connection, created)):
+                mismatch_count += 1
+                reported += [mismatch] if len(reported) < SHOWN_MAX else []
+            transfer_count, expired_count = (
+                transfer_count + len(transfers),
+                expired_count + len(events) - len(transfers),
+            )
     (counts,) = connection.execute(COUNTS, [moment(since_ns or 1)] * 2).fetchall()
-    for what, count, due in zip(("transfers", "expired reservations"), counts, (told, expired), strict=True):
-        if count > due:
-            amiss += count - due
-            shown.append(RowAmiss(IdBytes(bytes(16)), what, str(count), str(due)))
+    for label, count, expected in zip(
+        ("transfers", "expired reservations"), counts, (transfer_count, expired_count), strict=True
+    ):
+        if count > expected:
+            mismatch_count += count - expected
+            reported.append(RowAmiss(IdBytes(bytes(16)), label, str(count), str(expected)))
     for query in (ENTRIES_AMISS, LINES_AMISS, SUMS_AMISS):
-        found = connection.execute(f"SELECT count(*) OVER (), * FROM ({query}) AS amiss LIMIT {SHOWN_MAX}").fetchall()
-        amiss += found[0][0] if found else 0
-        shown += [RowAmiss(IdBytes(id.bytes), *texts) for _, id, *texts in found]
-    return RowsCompared(told, amiss, shown[:SHOWN_MAX])
+        mismatches = connection.execute(
+            f"SELECT count(*) OVER (), * FROM ({query}) AS amiss LIMIT {SHOWN_MAX}"
+        ).fetchall()
+        mismatch_count += mismatches[0][0] if mismatches else 0
+        reported += [RowAmiss(IdBytes(id.bytes), *texts) for _, id, *texts in mismatches]
+    return RowsCompared(transfer_count, mismatch_count, reported[:SHOWN_MAX])
 
 
 def _differing(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> Iterable[RowAmiss]:
-    """Yield what is not the same of the transfers that events tell of, and of reservations that expired."""
-    named = {event.id for event in events}
+    """Yield the mismatches between transfer or expiry events and their rows in `transfers`."""
+    ids = {event.id for event in events}
     with connection.cursor(binary=True) as cursor:
         cursor.adapters.register_loader("uuid", IdLoader)
         columns = sql.SQL(", ").join(map(sql.Identifier, (*COLUMNS, "expired_at")))
-        cursor.execute(sql.SQL("SELECT {} FROM transfers WHERE id = ANY(%b)").format(columns), [as_ids(named)])
+        cursor.execute(sql.SQL("SELECT {} FROM transfers WHERE id = ANY(%b)").format(columns), [as_ids(ids)])
         rows: dict[bytes, list[tuple[Any, ...]]] = {}
         for row in cursor:
             rows.setdefault(row[0], []).append(row)
     for event in events:
         row = _row_of(event, rows.get(event.id, []))
-        due: tuple[Any, ...] = transfer_row(event)
+        expected: tuple[Any, ...] = transfer_row(event)
         if row is not None and event.kind is EventKind.EXPIRE:
-            row, due = row[-1:], (moment(event.timestamp),)
+            row, expected = row[-1:], (moment(event.timestamp),)
         if row is None:
             yield RowAmiss(event.id, "transfer", MISSING, THERE)
-        elif row[: len(due)] != due:
-            names = COLUMNS if len(due) > 1 else ("expired_at",)
-            at = next(at for at, (copied, told) in enumerate(zip(row, due, strict=False)) if copied != told)
-            yield RowAmiss(event.id, names[at].replace("_", " "), str(row[at]), str(due[at]))
+        elif row[: len(expected)] != expected:
+            names = COLUMNS if len(expected) > 1 else ("expired_at",)
+            index = next(
+                index for index, (copied, reported) in enumerate(zip(row, expected, strict=False)) if copied != reported
+            )
+            yield RowAmiss(event.id, names[index].replace("_", " "), str(row[index]), str(expected[index]))
 
 
 def _made_otherwise(connection: "psycopg.Connection[Any]", created: list[Event]) -> Iterable[RowAmiss]:
-    """Yield what is not the same of what accounts have for ever. One that is missing is found with the balances."""
-    copied, told = accounts_in(connection, (one.id for one in created)) if created else {}, Rows({}, {})
+    """Yield the mismatches in the immutable fields of accounts. The balance comparison reports missing accounts."""
+    copied, expected_rows = (
+        accounts_in(connection, (creation.id for creation in created)) if created else {},
+        Rows({}, {}),
+    )
     for event in created:
-        told.take(event)
+        expected_rows.take(event)
         for name in FOR_EVER if event.id in copied else ():
-            here, due = getattr(copied[event.id], name), getattr(told.accounts[event.id], name)
-            if here != due:
-                yield RowAmiss(event.id, name.replace("_", " "), str(here), str(due))
+            actual, expected = getattr(copied[event.id], name), getattr(expected_rows.accounts[event.id], name)
+            if actual != expected:
+                yield RowAmiss(event.id, name.replace("_", " "), str(actual), str(expected))
 
 
 def _row_of(event: Event, rows: Iterable[tuple[Any, ...]]) -> tuple[Any, ...] | None:
-    """Return the row of an event among those of its id: callers may have given that to payments of two groups, and of a
-    reservation another group may tell the end."""
+    """Return the row that best matches an event, among the rows with its id.
+
+    An id has several rows if callers reused it in two groups. The debit account is the fallback, because after
+    resharding a different group may report a reservation's expiry.
+    """
     return max(rows, key=lambda row: (row[GROUP] == event.group, row[PAYER] == event.debit), default=None)
 
 
 NOTHING: Final = "nothing was compared"
 PAGE_ACCOUNTS: Final = 8190
 SUSPECTS_MAX: Final = 100_000
-"""If more accounts differ at first, the copy is too far behind to be compared within reason."""
+"""If more accounts than this differ in the first pass, the copy is too far behind to compare in reasonable time."""
 OWN_FLAGS: Final = AccountFlag.TRANSIT | AccountFlag.BUCKET | AccountFlag.SHARE
-"""Those that the engine gives by itself, and tells nobody of."""
+"""Flags that the engine sets internally. They are not compared, because events do not report them."""
 
 
 class Shown(NamedTuple):
-    """What both sides know of an account; amounts in minor units."""
+    """The account fields that are compared between the copy and the engine, with amounts in minor units."""
 
     ledger: int
     code: int
@@ -247,64 +265,67 @@ class Shown(NamedTuple):
     debits_reserved: int
     credits_reserved: int
     name_and_limits: str | None
-    """None where the copy has yet to ask for them."""
+    """The name and velocity limits as text, or None if the relay has not looked them up yet."""
 
 
 def is_same(copy: Shown | None, engine: Shown | None) -> bool:
-    """Whether all that the copy has of an account is as the engine says."""
+    """Return whether an account matches on both sides, ignoring metadata that the relay has not looked up yet."""
     if copy is not None and engine is not None and copy.name_and_limits is None:
         return copy[:-1] == engine[:-1]
     return copy == engine
 
 
 class Difference(NamedTuple):
-    """An account that is not the same on both sides."""
+    """An account that differs between the PostgreSQL copy and the engine."""
 
     account: IdBytes
     copy: Shown | None
-    """None: it is missing there."""
+    """The account in the copy, or None if it is missing there."""
     engine: Shown | None
 
 
 class Compared(NamedTuple):
-    """What a comparison found."""
+    """The result of comparing the PostgreSQL copy with the engine."""
 
     accounts: int
-    """Of the engine."""
+    """Number of accounts in the engine."""
     as_of: int
-    """When the copy's last event was booked, nanoseconds UTC."""
+    """Booking time of the copy's last event, in nanoseconds since the Unix epoch."""
     differences: list[Difference]
     moving: list[IdBytes]
-    """Accounts to which something happened whenever they were looked at."""
+    """Accounts that could not be compared, because they changed during every attempt."""
     rows: RowsCompared
 
 
 def compare(client: Client, url: str, schema: str, patience_s: float, since_ns: int = 0) -> Compared:
-    """Compare all there is, but transfers since a time alone. Raises `EngineStopped`, and `Fault` where the engine does
-    not answer."""
+    """Compare the copy in `schema` with the engine: all accounts, and the transfers booked since `since_ns`.
+
+    Raises `EngineStopped` if the comparison cannot be completed, and `Fault` if the engine does not respond.
+    """
     try:
         with closing(connect(target_of(url))) as connection:
-            connection.prepare_threshold = None  # a pool may hand the connection on, with all that was prepared
+            # A pooler may pass the connection on, with its prepared statements.
+            connection.prepare_threshold = None
             connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY")
             connection.execute("SELECT set_config('search_path', quote_ident(%s), true)", [schema])
             (cursor,) = connection.execute("SELECT cursor FROM relay").fetchone() or (None,)
             if cursor is None:
                 raise EngineStopped(
-                    ExitCode.REFUSED, f"nothing was carried into schema {schema} yet: run the relay first"
+                    ExitCode.REFUSED, f"no events have been relayed to schema {schema} yet: run the relay first"
                 )
             return _Comparison(client, connection, cursor).run(patience_s, since_ns)
-    except SinkAway as away:
-        raise EngineStopped(ExitCode.UNREACHABLE, f"{NOTHING}: {away}") from away
+    except SinkAway as unavailable:
+        raise EngineStopped(ExitCode.UNREACHABLE, f"{NOTHING}: {unavailable}") from unavailable
     except psycopg.Error as error:
         if is_lost(error):
-            words = f"not all was compared: the connection to PostgreSQL was lost: {first_line(error)}"
-            raise EngineStopped(ExitCode.UNREACHABLE, words) from error
-        words = f"schema {schema} is no copy of this version's relay: {first_line(error)}"
-        raise EngineStopped(ExitCode.REFUSED, words) from error
+            message = f"the comparison is incomplete: the connection to PostgreSQL was lost: {first_line(error)}"
+            raise EngineStopped(ExitCode.UNREACHABLE, message) from error
+        message = f"schema {schema} does not have the tables that this version of the relay writes: {first_line(error)}"
+        raise EngineStopped(ExitCode.REFUSED, message) from error
 
 
 class _Comparison:
-    """One comparison: the copy's rows, and what they become by the events since."""
+    """One comparison run, which brings the copy's rows up to date in memory by applying the events after its cursor."""
 
     def __init__(self, client: Client, connection: "psycopg.Connection[Any]", cursor: str) -> None:
         self._client, self._connection, self._cursor = client, connection, cursor
@@ -313,7 +334,7 @@ class _Comparison:
 
     def run(self, patience_s: float, since_ns: int) -> Compared:
         require_same_history(self._client, self._cursor, patience_s, NOTHING)
-        until_s, differences = monotonic() + patience_s, list[Difference]()
+        deadline_s, differences = monotonic() + patience_s, list[Difference]()
         suspects = self._suspects()
         self._rows.accounts |= accounts_in(self._connection, suspects)
         with closing(self._client.event_batches(self._cursor, wait_s=patience_s)) as batches:
@@ -321,13 +342,17 @@ class _Comparison:
             while suspects:
                 touched = self._go_on(batches, positions, self._end(patience_s))
                 differences += [
-                    Difference(IdBytes(one), self._copied(one), engine)
-                    for one, engine in suspects.items()
-                    if one not in touched
+                    Difference(IdBytes(account), self._copied(account), engine)
+                    for account, engine in suspects.items()
+                    if account not in touched
                 ]
-                asked = self._asked(suspects.keys() & touched)
-                suspects = {one: engine for one, engine in asked.items() if not is_same(self._copied(one), engine)}
-                if monotonic() > until_s:
+                refreshed = self._asked(suspects.keys() & touched)
+                suspects = {
+                    account: engine
+                    for account, engine in refreshed.items()
+                    if not is_same(self._copied(account), engine)
+                }
+                if monotonic() > deadline_s:
                     break
         rows = compare_rows(self._client, self._connection, places_of(self._cursor), since_ns, patience_s)
         ledgers = [*self._ledgers_amiss()]
@@ -336,43 +361,52 @@ class _Comparison:
         return Compared(self._accounts, as_of, sorted(differences), sorted(map(IdBytes, suspects)), rows)
 
     def _ledgers_amiss(self) -> Iterator[RowAmiss]:
-        """Yield those that are not the engine's: by their scales the views make whole units."""
+        """Yield the ledgers that differ from the engine's.
+
+        They matter because the views use the scale to compute major units.
+        """
         ledgers = self._client.ledgers()
         for copied in self._connection.execute("SELECT ledger, code, scale FROM ledgers"):
-            if copied != (known := tuple(ledgers.get(copied[0], ()))):
-                yield RowAmiss(IdBytes(bytes(16)), "ledger", str(copied), str(known) if known else MISSING)
+            if copied != (expected := tuple(ledgers.get(copied[0], ()))):
+                yield RowAmiss(IdBytes(bytes(16)), "ledger", str(copied), str(expected) if expected else MISSING)
 
     def _suspects(self) -> dict[bytes, Shown | None]:
-        """Return what the engine says of the accounts that are not the same in the copy's rows."""
-        found, suspects, copied = self._client.find_accounts(with_kept=True), dict[bytes, Shown | None](), 0
-        while page := list(islice(found, PAGE_ACCOUNTS)):
-            rows = accounts_in(self._connection, (one.id for one in page))
-            self._accounts, copied = self._accounts + len(page), copied + len(rows)
-            told = {bytes(one.id): _of_engine(one) for one in page}
-            suspects |= {one: engine for one, engine in told.items() if not is_same(_of_row(rows.get(one)), engine)}
+        """Return the engine's state of each account that differs from its stored row, or None if only the copy has the
+        account.
+        """
+        accounts, suspects, copied_count = self._client.find_accounts(with_kept=True), dict[bytes, Shown | None](), 0
+        while page := list(islice(accounts, PAGE_ACCOUNTS)):
+            rows = accounts_in(self._connection, (state.id for state in page))
+            self._accounts, copied_count = self._accounts + len(page), copied_count + len(rows)
+            engine_accounts = {bytes(state.id): _of_engine(state) for state in page}
+            suspects |= {
+                account: engine
+                for account, engine in engine_accounts.items()
+                if not is_same(_of_row(rows.get(account)), engine)
+            }
             if len(suspects) > SUSPECTS_MAX:
-                words = f"more than {SUSPECTS_MAX} accounts have moved since the copy's place"
-                raise EngineStopped(ExitCode.REFUSED, f"{words}: compare them once the relay has caught up")
+                message = f"more than {SUSPECTS_MAX} accounts have changed since the copy's last event"
+                raise EngineStopped(ExitCode.REFUSED, f"{message}: compare them once the relay has caught up")
         (count,) = self._connection.execute("SELECT count(*) FROM accounts").fetchone() or (0,)
-        if count > copied:
-            ids = (IdBytes(one.bytes) for (one,) in self._connection.execute("SELECT id FROM accounts"))
-            while some := list(islice(ids, PAGE_ACCOUNTS)):
-                suspects |= {one: engine for one, engine in self._asked(some).items() if engine is None}
+        if count > copied_count:
+            ids = (IdBytes(id.bytes) for (id,) in self._connection.execute("SELECT id FROM accounts"))
+            while id_page := list(islice(ids, PAGE_ACCOUNTS)):
+                suspects |= {account: engine for account, engine in self._asked(id_page).items() if engine is None}
         return suspects
 
     def _end(self, patience_s: float) -> dict[int, int]:
-        """Return the position that each group has reached."""
+        """Return each group's current position. Raises `EngineStopped` if the copy's cursor is missing a group."""
         end = end_of(self._client, patience_s, NOTHING)
         added = end.keys() - places_of(self._cursor).keys()
         if added:
-            words = f"the copy knows nothing of group {min(added)}, which was added"
-            raise EngineStopped(ExitCode.REFUSED, f"{words}: run the relay, then compare again")
+            message = f"the copy has no events from the new group {min(added)}"
+            raise EngineStopped(ExitCode.REFUSED, f"{message}: run the relay, then compare again")
         return end
 
     def _go_on(self, batches: Iterator[EventBatch], positions: dict[int, int], end: Mapping[int, int]) -> set[bytes]:
-        """Count the events up to `end`; return the accounts that they name."""
+        """Apply the events up to `end` to the in-memory rows, and return the accounts that they refer to."""
         touched = set[bytes]()
-        while any(positions.get(group, -1) < at for group, at in end.items()):
+        while any(positions.get(group, -1) < end_position for group, end_position in end.items()):
             batch = next(batches)
             positions |= {group: place.position for group, place in batch.places.items()}
             events = list(batch)
@@ -386,14 +420,14 @@ class _Comparison:
         return touched
 
     def _asked(self, ids: Iterable[bytes]) -> dict[bytes, Shown | None]:
-        """Return what the engine says of accounts now."""
-        asked, found = iter(ids), dict[bytes, Shown | None]()
-        while page := list(islice(asked, PAGE_ACCOUNTS)):
+        """Fetch the current state of accounts from the engine, with None for an unknown account."""
+        remaining_ids, summaries = iter(ids), dict[bytes, Shown | None]()
+        while page := list(islice(remaining_ids, PAGE_ACCOUNTS)):
             states = self._client.accounts(page)
-            found |= {
-                one: None if state is None else _of_engine(state) for one, state in zip(page, states, strict=True)
+            summaries |= {
+                id: None if state is None else _of_engine(state) for id, state in zip(page, states, strict=True)
             }
-        return found
+        return summaries
 
     def _copied(self, account: bytes) -> Shown | None:
         return _of_row(self._rows.accounts.get(account))
@@ -406,16 +440,16 @@ def _named_in(event: Event) -> set[bytes]:
 
 
 def _of_engine(state: AccountState) -> Shown:
-    own = state.ledger, state.code, state.flags & ~OWN_FLAGS, state.overdraft_limit
-    return Shown(*own, *state.balance[:4], _said(asked_of(state)))
+    settings = state.ledger, state.code, state.flags & ~OWN_FLAGS, state.overdraft_limit
+    return Shown(*settings, *state.balance[:4], _said(asked_of(state)))
 
 
 def _of_row(held: Held | None) -> Shown | None:
     if held is None:
         return None
-    own = held.ledger, held.code, held.flags & ~OWN_FLAGS, held.overdraft_limit
+    settings = held.ledger, held.code, held.flags & ~OWN_FLAGS, held.overdraft_limit
     sums = held.debits_posted, held.credits_posted, held.debits_reserved, held.credits_reserved
-    return Shown(*own, *sums, None if held.asked[0] is None else _said(held.asked))
+    return Shown(*settings, *sums, None if held.asked[0] is None else _said(held.asked))
 
 
 def _said(asked: Iterable[object]) -> str:

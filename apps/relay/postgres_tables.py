@@ -1,4 +1,4 @@
-"""The tables that the relay keeps in PostgreSQL: how they are made, brought to a newer version, and known again."""
+"""Creates, migrates and validates the relay's tables in PostgreSQL."""
 
 from typing import Any, Final
 
@@ -226,7 +226,7 @@ MIGRATIONS: Final = (
     UPDATE accounts SET name = NULL WHERE name IS NOT NULL; -- accounts that were carried before may have some
     """,
 )
-"""Each brings the tables from the version of its index to the next. For ever: append."""
+"""The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 
 LEDGERS: Final = {"ledger": "bigint", "code": "text", "scale": "integer"}
 ACCOUNTS: Final = {
@@ -248,7 +248,7 @@ ACCOUNTS: Final = {
     "last_entry_ns": "bigint",
 }
 ASKED: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
-"""More columns of accounts, for which the engine is asked after each one's creation and updates."""
+"""Columns of `accounts` that the relay looks up in the engine after an account is created or updated."""
 TRANSFERS: Final = {
     "id": "uuid",
     "kind": "text",
@@ -298,20 +298,20 @@ WRITTEN: Final = {
     "closed_days": {"day": "date", "until_ns": "bigint"},
     "late_entries": {"account": "uuid", "since_ns": "bigint"},
 }
-"""The columns that the relay writes, with their types, by table. Other columns are their owners'."""
+"""The columns that the relay writes, with their types, by table. The relay ignores columns that users add."""
 
 
 def prepare(connection: "psycopg.Connection[Any]", schema: str) -> None:
-    """Make the tables, or bring them to this version, and look whether they are as they were made.
+    """Create the tables or migrate them to the current version, then validate their columns.
 
-    Within a transaction that has the schema first in its search path. Raises `SinkAway`.
+    Call this inside a transaction that has the schema first in its search path. Raises `SinkUnavailable`.
     """
     if connection.execute("SELECT to_regnamespace(quote_ident(%s))", [schema]).fetchone() == (None,):
         connection.execute(sql.SQL("CREATE SCHEMA {}").format(sql.Identifier(schema)))
     version = _version(connection, schema)
     if version > len(MIGRATIONS):
-        words = f"the tables of schema {schema} are of version {version}, made by a newer posting-engine"
-        raise SinkAway(f"{words}: upgrade this one")
+        message = f"the tables in schema {schema} have version {version}, from a newer posting-engine"
+        raise SinkAway(f"{message}: upgrade this relay")
     for migration in MIGRATIONS[version:]:
         connection.execute(migration)
     if version < len(MIGRATIONS):
@@ -320,32 +320,34 @@ def prepare(connection: "psycopg.Connection[Any]", schema: str) -> None:
 
 
 def _version(connection: "psycopg.Connection[Any]", schema: str) -> int:
-    found = _columns(connection, schema)
-    if "relay" not in found:
-        taken = sorted(found.keys() & WRITTEN.keys())
-        if taken:
-            raise SinkAway(f"schema {schema} has a table {taken[0]} that is not the relay's: name another --schema")
+    tables = _columns(connection, schema)
+    if "relay" not in tables:
+        conflicts = sorted(tables.keys() & WRITTEN.keys())
+        if conflicts:
+            raise SinkAway(
+                f"schema {schema} has a table {conflicts[0]} that the relay did not create: choose another --schema"
+            )
         return 0
     rows = connection.execute("SELECT version FROM relay").fetchall()
     if len(rows) != 1:
-        raise SinkAway(f"table {schema}.relay has {len(rows)} rows, not its one: restore it, or drop the schema")
+        raise SinkAway(f"table {schema}.relay must have one row but has {len(rows)}: restore it, or drop the schema")
     return int(rows[0][0])
 
 
 def _check(connection: "psycopg.Connection[Any]", schema: str) -> None:
-    """Raise `SinkAway` where somebody altered what the relay writes."""
-    found = _columns(connection, schema)
+    """Raise `SinkUnavailable` if a column that the relay writes is missing or has a different type."""
+    tables = _columns(connection, schema)
     for table, columns in WRITTEN.items():
-        for column, kind in columns.items():
-            has = found.get(table, {}).get(column)
-            if has != kind:
-                was = f"is {has}" if has else "is missing"
-                words = f"column {column} of table {schema}.{table} {was}, and was made as {kind}"
-                raise SinkAway(f"{words}: put it back, or drop the schema to have all of it made anew")
+        for column, expected_type in columns.items():
+            actual_type = tables.get(table, {}).get(column)
+            if actual_type != expected_type:
+                problem = f"is {actual_type}" if actual_type else "is missing"
+                message = f"column {column} of table {schema}.{table} {problem}, but was created as {expected_type}"
+                raise SinkAway(f"{message}: restore the column, or drop the schema to rebuild all tables")
 
 
 def _columns(connection: "psycopg.Connection[Any]", schema: str) -> dict[str, dict[str, str]]:
-    """Return the type of each column, by table."""
+    """Return the type of each column in the schema, by table and column name."""
     rows = connection.execute(
         """
         SELECT relname, attname, format_type(atttypid, atttypmod)
@@ -356,6 +358,6 @@ def _columns(connection: "psycopg.Connection[Any]", schema: str) -> dict[str, di
         [schema],
     )
     tables: dict[str, dict[str, str]] = {}
-    for table, column, kind in rows:
-        tables.setdefault(table, {})[column] = kind.replace("timestamp with time zone", "timestamptz")
+    for table, column, column_type in rows:
+        tables.setdefault(table, {})[column] = column_type.replace("timestamp with time zone", "timestamptz")
     return tables

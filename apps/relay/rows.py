@@ -1,4 +1,4 @@
-"""Events as rows of tables: the names and the order of the columns, and what stands in them."""
+"""Converts events to table rows, and defines the column names and order that PostgreSQL and Parquet share."""
 
 from datetime import datetime, timedelta
 from typing import Any, Final
@@ -15,13 +15,16 @@ TRANSFER_COLUMNS: Final = (
 )
 AMOUNT: Final = TRANSFER_COLUMNS.index("amount")
 REFUSAL_COLUMNS: Final = ("outcome", *TRANSFER_COLUMNS[:AMOUNT], *TRANSFER_COLUMNS[AMOUNT + 1 :])
-"""Of what took no effect, and moved nothing."""
+"""Columns of a refused transfer. They omit `amount`, because no money moved."""
 MOVES: Final = frozenset({EventKind.POST, EventKind.COMMIT, EventKind.REVERSE})
 TRANSFER_KINDS: Final = MOVES | {EventKind.RESERVE, EventKind.RELEASE}
 
 
 def transfer_row(event: Event) -> tuple[Any, ...]:
-    """Return the values of `TRANSFER_COLUMNS`. `requested` is None where all that was left was asked for."""
+    """Return the event's values for `TRANSFER_COLUMNS`.
+
+    `requested` is None if the whole remaining amount was requested.
+    """
     requested = None if event.requested == AMOUNT_ALL else event.requested
     return (
         *(event.id, event.kind.name, event.debit, event.credit, event.amount, requested, event.ledger),
@@ -32,33 +35,36 @@ def transfer_row(event: Event) -> tuple[Any, ...]:
 
 
 def is_refusal(event: Event) -> bool:
-    """Say whether it took no effect: such events come only where they were asked for."""
+    """Return whether the event reports a refused request.
+
+    The engine sends such events only to readers that request them.
+    """
     return event.outcome > TOOK_EFFECT_MAX
 
 
 def refusal_row(event: Event) -> tuple[Any, ...]:
-    """Return the values of `REFUSAL_COLUMNS`."""
+    """Return the event's values for `REFUSAL_COLUMNS`."""
     row = transfer_row(event)
     return event.outcome.name, *row[:AMOUNT], *row[AMOUNT + 1 :]
 
 
 def texts_of(event: Event) -> tuple[str | None, str | None]:
-    """Return the text of its reference, and its description."""
+    """Return the event's reference text and description, with None for an empty value."""
     return event.reference.text or None, event.description or None
 
 
 def names_of(flags: AccountFlag | Flag) -> list[str]:
-    """Return the names of flags."""
-    return [str(one.name) for one in flags] if flags else []
+    """Return the names of the flags that are set."""
+    return [str(flag.name) for flag in flags] if flags else []
 
 
 def or_none(id: IdBytes) -> IdBytes | None:
-    """Return an id, or None for that of nothing."""
+    """Return the id, or None if it is all zeros."""
     return None if id == NO_ID else id
 
 
 def moment(time_ns: int) -> datetime:
-    """Return a time, to the microsecond."""
+    """Convert an engine timestamp to a UTC datetime with microsecond precision."""
     if time_ns <= EARLY_DAYS:
         return datetime.fromordinal(time_ns).replace(tzinfo=EPOCH.tzinfo)
     return EPOCH + timedelta(microseconds=time_ns // NS_PER_US)
@@ -68,7 +74,9 @@ LIMIT_COLUMNS: Final = tuple(f"{side}_{span}" for side in ("debit", "credit") fo
 
 
 def asked_of(account: AccountState | None) -> tuple[object, ...]:
-    """Return what no event says of an account: its name, and the values of `LIMIT_COLUMNS`."""
+    """Return the account metadata that is looked up rather than read from events: the name, then the `LIMIT_COLUMNS`
+    values.
+    """
     if account is None:
         return "", *Limits(), *Limits()
     return account.name, *(account.debit_limits or Limits()), *(account.credit_limits or Limits())

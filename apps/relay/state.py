@@ -1,4 +1,4 @@
-"""A small file for sinks that cannot keep the place themselves: how far the relay is, and what a receiver refused."""
+"""A SQLite state file that holds a relay's cursor and dead letters, for sinks that cannot store a cursor themselves."""
 
 import fcntl
 import sqlite3
@@ -22,44 +22,48 @@ TABLES: Final = """
 
 
 class DeadLetter(NamedTuple):
-    """An event that the receiver refused time and again."""
+    """An event that the relay stopped retrying, because the receiver rejected it repeatedly."""
 
     number: int
     id: str
     body: bytes
     why: str
     at: int
-    """When it was given up, seconds since 1970."""
+    """When the relay stopped retrying, in seconds since the Unix epoch."""
 
 
 class State:
-    """The file of one relay; a second relay waits for it."""
+    """The state file of one relay. A lock makes any second relay wait."""
 
     def __init__(self, path: Path) -> None:
-        """Nothing is opened yet."""
+        """Store the path without opening the file."""
         self._path = path
         self._lock: TextIO | None = None
         self._database: sqlite3.Connection | None = None
         self._is_redacted = False
 
     def open(self) -> str | None:
-        """Take the file, made if missing; return the cursor in it. Raises `SinkAway` while another relay has it."""
+        """Lock and open the file, creating it if needed, and return the saved cursor.
+
+        Raises `SinkUnavailable` while another relay holds the lock.
+        """
         self._lock = locked(self._path.with_name(f"{self._path.name}.lock"), self._path)
         with _told(self._path):
             self._database = connect(self._path)
             if not self._is_redacted:
                 _redact_reasons(self._database)
                 self._is_redacted = True
-            found = self._database.execute("SELECT cursor FROM place").fetchone()
-        return found[0] if found else None
+            row = self._database.execute("SELECT cursor FROM place").fetchone()
+        return row[0] if row else None
 
     def keep(self, cursor: str, given_up: DeadLetter | None = None) -> None:
-        """Remember the place, and what was given up before it. Raises `SinkAway`."""
+        """Save the cursor and an optional dead letter in one transaction. Raises `SinkUnavailable`."""
         database = self._database
         if database is None:
             raise SinkAway(f"{self._path} is not open")
         with _told(self._path):
-            if given_up is not None:  # where the engine keeps the place, it does not come again
+            # Sync a dead letter to disk, because the engine will not redeliver the event if it stores the cursor.
+            if given_up is not None:
                 database.execute("PRAGMA synchronous = FULL")
             with database:
                 if given_up is not None:
@@ -70,7 +74,7 @@ class State:
                 database.execute("PRAGMA synchronous = NORMAL")
 
     def close(self) -> None:
-        """Let another relay have it."""
+        """Close the file and release the lock."""
         database, self._database = self._database, None
         if database is not None:
             with suppress(sqlite3.Error):
@@ -81,7 +85,7 @@ class State:
 
 
 def locked(lock: Path, what: Path) -> TextIO:
-    """Return a file that no other relay has as long as it is open. Raises `SinkAway`."""
+    """Take an exclusive lock that lasts until the returned file is closed. Raises `SinkUnavailable` if that fails."""
     try:
         file = lock.open("a")
     except OSError as error:
@@ -90,12 +94,15 @@ def locked(lock: Path, what: Path) -> TextIO:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         file.close()
-        raise SinkAway(f"another relay uses {what}, and this one stands by") from error
+        raise SinkAway(f"another relay is using {what}, so this relay stands by") from error
     return file
 
 
 def connect(path: Path) -> sqlite3.Connection:
-    """Open the file; a power cut may lose the last places, so that their events come again."""
+    """Open the state database and create its tables.
+
+    A power failure may lose the latest cursors, which causes redelivery.
+    """
     database = sqlite3.connect(path, timeout=BUSY_S_MAX)
     database.execute("PRAGMA journal_mode = WAL")
     database.execute("PRAGMA synchronous = NORMAL")
@@ -115,9 +122,12 @@ def _redact_reasons(database: sqlite3.Connection) -> None:
 
 @contextmanager
 def dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
-    """Open the file of a relay, which may be running. Raises `EngineStopped` where there is none."""
+    """Open the state file of a relay, which may be running.
+
+    Raises `EngineStopped` if the file is missing or unusable.
+    """
     if not path.exists():
-        raise EngineStopped(ExitCode.USAGE, f"{path} is not there: name the relay's --state")
+        raise EngineStopped(ExitCode.USAGE, f"{path} does not exist: pass the relay's state file as --state")
     try:
         with closing(connect(path)) as database:
             yield database
@@ -126,16 +136,16 @@ def dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
 
 
 def letters_in(database: sqlite3.Connection) -> Iterator[DeadLetter]:
-    """Yield the dead letters, oldest first, one after the other from the file."""
-    oldest, last = "SELECT * FROM dead WHERE number > ? ORDER BY number LIMIT 1", 0
-    while row := database.execute(oldest, [last]).fetchone():
+    """Yield the dead letters, oldest first, reading one row at a time."""
+    query, last_number = "SELECT * FROM dead WHERE number > ? ORDER BY number LIMIT 1", 0
+    while row := database.execute(query, [last_number]).fetchone():
         letter = DeadLetter(*row)
-        last = letter.number
+        last_number = letter.number
         yield letter._replace(why=redact_urls(letter.why))
 
 
 def given_up(id: str, body: bytes, why: str) -> DeadLetter:
-    """Return a letter to be kept."""
+    """Return a dead letter stamped with the current time. It gets its number when it is saved."""
     return DeadLetter(0, id, body, why, int(time.time()))
 
 

@@ -1,4 +1,7 @@
-"""The webhook sink: each event is a signed HTTP request, one after the other, so that they arrive in order."""
+"""The webhook sink, which sends each event as a signed HTTP request.
+
+Requests go one at a time, so they arrive in order.
+"""
 
 import base64
 import os
@@ -23,42 +26,54 @@ from postingengine import EventBatch
 ANSWER_S_MAX: Final = 15.0
 REST_S_MAX: Final = 2.0
 ANSWER_BYTES_MAX: Final = 4096
-"""Of an answer nothing is read but its status; with more than this behind it, or for longer, the connection is left."""
+"""Limit for draining a response body, which the relay ignores.
+
+A longer or slower body makes the relay close the connection.
+"""
 SECRET_BYTES: Final = 32
 WRITTEN_S_MAX: Final = 1.0
 GONE: Final = 410
-"""By which a receiver says that it wants nothing more."""
+"""The HTTP status with which a receiver tells the relay to stop sending events."""
 TOO_LARGE: Final = 413
 RETRY_S_MAX: Final = 3600.0
-"""Of what a receiver asks for."""
+"""Upper limit for the delay that a receiver can request with Retry-After."""
 AWAY: Final = frozenset({408, 429, 502, 503, 504})
-"""Answers that say nothing of the event: it is sent again until there is another one."""
+"""HTTP statuses that mean the receiver is unavailable, not that it rejects the event.
+
+They are retried without limit.
+"""
 
 
 class Receiver:
-    """One address that the operator gave. No redirect is followed, no proxy used."""
+    """An HTTP client for the operator's webhook URL. It follows no redirects and uses no proxy."""
 
     def __init__(self, url: str, secret: str) -> None:
-        """Connect when something is sent. Raises `EngineStopped` for what is no address, or no secret."""
+        """Validate the URL and signing secret without connecting. Raises `EngineStopped` if either is invalid."""
         try:
-            read = urllib3.util.parse_url(url)
+            parsed_url = urllib3.util.parse_url(url)
         except urllib3.exceptions.LocationParseError:
-            read = urllib3.util.Url()
-        if read.scheme not in ("http", "https") or not read.host or read.auth:
-            words = "an address for webhooks begins with https: and names a host, but no user"
-            raise EngineStopped(ExitCode.USAGE, f"{redact_address(url)!r} cannot be used: {words}")
+            parsed_url = urllib3.util.Url()
+        if parsed_url.scheme not in ("http", "https") or not parsed_url.host or parsed_url.auth:
+            message = "a webhook URL must start with https: or http:, name a host and contain no user name"
+            raise EngineStopped(ExitCode.USAGE, f"{redact_address(url)!r} cannot be used: {message}")
         try:
             self._signer = Webhook(secret)
         except (EmptyWebhookSecretError, ValueError) as error:
-            words = "the secret is not whsec_ and base64: leave its file out to have one made"
-            raise EngineStopped(ExitCode.USAGE, words) from error
-        self._url, self._request_uri = url, read.request_uri
+            message = (
+                "the secret must be whsec_ followed by base64: remove the secret file to have a new secret generated"
+            )
+            raise EngineStopped(ExitCode.USAGE, message) from error
+        self._url, self._request_uri = url, parsed_url.request_uri
         self.name = redact_address(url)
         """The URL without its secrets, for messages and the state file."""
         self._pool = urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=ANSWER_S_MAX))
 
     def send(self, id: str, body: bytes) -> None:
-        """Return once the receiver took it; raises `SinkAway` if it is away, `SinkRefuses` if it does not want it."""
+        """Send one signed event, and return after the receiver has accepted it.
+
+        Raises `SinkUnavailable` if the receiver is unavailable, `EventRejected` if it rejects the event, and
+        `EngineStopped` if it responds with 410 Gone.
+        """
         now = datetime.now(UTC)
         headers = {
             "content-type": CONTENT_TYPE,
@@ -68,87 +83,101 @@ class Receiver:
             "webhook-signature": self._signer.sign(id, now, body),
         }
         try:
-            answer = self._pool.request(
+            response = self._pool.request(
                 "POST", self._url, body=body, headers=headers, redirect=False, preload_content=False
             )
         except urllib3.exceptions.HTTPError as error:
             # The error quotes a malformed response, and some servers echo the request line in theirs.
             reason = why(error) if self._request_uri == "/" else why(error).replace(self._request_uri, HIDDEN)
-            raise SinkAway(f"{self.name} does not answer: {reason}") from error
-        status, is_read = answer.status, False
-        retry_after_s = seconds_in(answer.headers.get("retry-after", ""), now)
-        with suppress(urllib3.exceptions.HTTPError):  # what it said stands, however the rest ends
-            is_read = _has_ended(answer)
-        if is_read:
-            answer.release_conn()
+            raise SinkAway(f"{self.name} is not responding: {reason}") from error
+        status, is_drained = response.status, False
+        retry_after_s = seconds_in(response.headers.get("retry-after", ""), now)
+        with suppress(urllib3.exceptions.HTTPError):  # The status counts even if reading the body fails.
+            is_drained = _has_ended(response)
+        if is_drained:
+            response.release_conn()
         else:
-            answer.close()
+            response.close()
         if status == GONE:
-            words = f"{self.name} wants no more events: it answered {GONE}"
-            raise EngineStopped(ExitCode.REFUSED, f"{words}, and this one is still to be taken")
+            message = f"{self.name} accepts no more events: it answered {GONE}"
+            raise EngineStopped(ExitCode.REFUSED, f"{message}, and the current event was not delivered")
         if status in AWAY:
-            raise SinkAway(f"{self.name} is away or busy: it answered {status}", retry_after_s)
-        if status == TOO_LARGE:  # an event cannot be cut
+            raise SinkAway(f"{self.name} is unavailable or busy: it answered {status}", retry_after_s)
+        if status == TOO_LARGE:  # An event cannot be split into smaller requests.
             advice = f"raise its limit, or its proxy's, above {len(body)} bytes"
             raise SinkRefuses(f"{self.name} answered {status} ({advice})", retry_after_s)
         if not 200 <= status < 300:
             raise SinkRefuses(f"{self.name} answered {status}", retry_after_s)
 
     def close(self) -> None:
-        """Let go of the connections."""
+        """Close the pooled connections."""
         self._pool.clear()
 
 
 def seconds_in(retry_after: str, now: datetime) -> float:
-    """Return how long a receiver wants to be left alone, by its Retry-After: seconds, or a date. 0 if it says none."""
+    """Return the delay in seconds from a Retry-After header, which holds seconds or a date.
+
+    Return 0 if it is absent or invalid.
+    """
     try:
         if retry_after.strip().isdecimal():
-            asked_s = float(retry_after)
+            delay_s = float(retry_after)
         else:
-            asked_s = (parsedate_to_datetime(retry_after) - now).total_seconds() if retry_after else 0.0
+            delay_s = (parsedate_to_datetime(retry_after) - now).total_seconds() if retry_after else 0.0
     except (TypeError, ValueError):
         return 0.0
-    return min(max(asked_s, 0.0), RETRY_S_MAX)
+    return min(max(delay_s, 0.0), RETRY_S_MAX)
 
 
 def _has_ended(answer: urllib3.BaseHTTPResponse) -> bool:
-    """Read what follows the status; return whether all of it came soon."""
-    left, until_s = ANSWER_BYTES_MAX, monotonic() + REST_S_MAX
-    while left > 0 and monotonic() < until_s:
-        data = answer.read1(left, decode_content=False)
+    """Read and discard the response body. Return whether it ended within the size and time limits."""
+    bytes_left, deadline_s = ANSWER_BYTES_MAX, monotonic() + REST_S_MAX
+    while bytes_left > 0 and monotonic() < deadline_s:
+        data = answer.read1(bytes_left, decode_content=False)
         if not data:
             return True
-        left -= len(data)
+        bytes_left -= len(data)
     return False
 
 
 class WebhookSink(Sink):
-    """Sends events, and keeps the place in a file; what is refused `attempts` times is put aside there."""
+    """Sends events to a webhook and saves the cursor in a state file.
+
+    An event that is rejected `attempts` times becomes a dead letter.
+    """
 
     def __init__(self, receiver: Receiver, state: Path, attempts: int, *, begins_elsewhere: bool) -> None:
-        """`begins_elsewhere`: than behind the place in the file, if the engine keeps none."""
+        """Store the settings.
+
+        With `ignore_saved_cursor`, the cursor in the state file does not decide where the relay starts.
+        """
         self._receiver, self._state, self._attempts = receiver, State(state), attempts
         self._begins_elsewhere = begins_elsewhere
         self._refused = dict[str, int]()
-        """How often an event was refused that is still to be taken: of each group one, and either may come first."""
+        """Rejection counts of undelivered events, by event id.
+
+        There is at most one per group, and any of them may be redelivered first.
+        """
 
     def open(self) -> str | None:
-        """See `Sink`."""
+        """Open the state file, and return its cursor unless the saved cursor is ignored."""
         cursor = self._state.open()
         return None if self._begins_elsewhere else cursor
 
     def write(self, batch: EventBatch) -> None:
-        """See `Sink`."""
+        """Send each event of the batch, and save the cursor after each one."""
         for event in batch:
             id, body, letter = name_of(event, self.cluster), envelope(event, self.cluster), None
             try:
                 self._receiver.send(id, body)
-            except SinkRefuses as refused:
+            except SinkRefuses as rejection:
                 self._refused[id] = self._refused.get(id, 0) + 1
                 if self._refused[id] < self._attempts:
-                    raise SinkRefuses(f"{refused} to event {id}", refused.retry_after_s) from refused
-                letter = given_up(id, body, str(refused))
-                say_on_stderr(f"event {id} is put aside: `relay dead` lists it, `relay retry` sends it again")
+                    raise SinkRefuses(f"{rejection} to event {id}", rejection.retry_after_s) from rejection
+                letter = given_up(id, body, str(rejection))
+                say_on_stderr(
+                    f"event {id} is now a dead letter: `relay dead` lists it, and `relay retry` sends it again"
+                )
             self._state.keep(event.cursor, letter)
             self._refused.pop(id, None)
             self.taken += 1
@@ -157,34 +186,40 @@ class WebhookSink(Sink):
         self._state.keep(batch.cursor)
 
     def close(self) -> None:
-        """See `Sink`."""
+        """Close the connections and the state file."""
         self._receiver.close()
         self._state.close()
 
 
 def secret_in(path: Path) -> tuple[str, bool]:
-    """Return the secret in a file, and whether it was made just now, for this user's eyes. Raises `EngineStopped`."""
+    """Return the signing secret in `path` and whether it was just generated. Raises `EngineStopped`.
+
+    A missing file is created with a new secret, readable only by the current user.
+    """
     try:
         if path.exists():
             return _written(path), False
         secret = f"whsec_{base64.b64encode(os.urandom(SECRET_BYTES)).decode()}"
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(f"{secret}\n")
-    except FileExistsError:  # another relay was started at the same time
+    except FileExistsError:  # Another relay created the file at the same time.
         return secret_in(path)
     except (OSError, UnicodeDecodeError) as error:
-        raise EngineStopped(ExitCode.USAGE, f"the secret in {path} cannot be read or made: {error}") from error
+        raise EngineStopped(ExitCode.USAGE, f"cannot read or create the secret in {path}: {error}") from error
     return secret, True
 
 
 def _written(path: Path) -> str:
-    """Return what a file has, once whoever has just made it wrote that."""
-    until_s = monotonic() + WRITTEN_S_MAX
-    while not (text := path.read_text().strip()) and monotonic() < until_s:
+    """Return the secret in a file.
+
+    If the file is empty, wait briefly, because another relay may have just created it.
+    """
+    deadline_s = monotonic() + WRITTEN_S_MAX
+    while not (text := path.read_text().strip()) and monotonic() < deadline_s:
         sleep(0.01)
     return text
 
 
 def why(error: Exception) -> str:
-    """Return the last words of an error of urllib3, which begin with the object that it is about."""
+    """Return the last part of a urllib3 error message, without the description of the connection object."""
     return str(error).rpartition(": ")[2] or type(error).__name__

@@ -1,4 +1,7 @@
-"""Ids: 16 opaque bytes, given as such, as `uuid.UUID`, or as an int; new ones are time-ordered."""
+"""Creates and converts ids.
+
+An id is 16 opaque bytes, passed as `bytes`, `uuid.UUID` or `int`. New ids are time-ordered.
+"""
 
 import hashlib
 import os
@@ -14,12 +17,12 @@ from postingengine.shared import ID_BYTES as ID_BYTES  # noqa: PLC0414
 from postingengine.shared import IdBytes as IdBytes  # noqa: PLC0414
 
 Id: TypeAlias = bytes | uuid.UUID | int
-"""16 bytes; a `uuid.UUID` stands for its `bytes`; an int, 0 to 2^128-1, for its 16 bytes in big-endian order."""
+"""An id as 16 bytes, a `uuid.UUID`, or an int from 0 to 2^128-1 that is converted in big-endian order."""
 
 NO_ID: Final = bytes(ID_BYTES)
 
 NAME_PREFIX: Final = "name:"
-"""Before a name on the command line."""
+"""The prefix that marks a command-line argument as a name rather than an id, as in name:alice."""
 UUID_VERSION_CUSTOM: Final = 8
 _NAME_DIGEST_PERSON: Final = b"posting-engine"
 _NS_PER_MS: Final = 1_000_000
@@ -27,12 +30,12 @@ _PAIR: Final = struct.Struct(">QQ")
 _VERSION_7: Final = 7 << 12
 _VARIANT: Final = 2 << 62
 _LOW_RANDOM_MASK: Final = (1 << 61) - 1
-"""The lower half starts at a random number with its top bit clear: there is room to count up from it."""
+"""Mask for the random start of an id's lower half. The top bit stays clear to leave room for incrementing."""
 _HIGH_RANDOM_MASK: Final = (1 << 12) - 1
 
 
 def as_id(value: Id, field: str = "id") -> bytes:
-    """Return the 16 bytes of an id; raises `InvalidItem` naming the field."""
+    """Convert an id to its 16 bytes. Raises `InvalidItem`, naming `field`, if the value is not a valid id."""
     if isinstance(value, bytes):
         if len(value) == ID_BYTES:
             return value
@@ -47,10 +50,11 @@ def as_id(value: Id, field: str = "id") -> bytes:
 
 
 class IdSource:
-    """Makes UUIDs of version 7: the time in milliseconds, then a random number that counts up within a millisecond.
+    """Generates version 7 UUIDs: the time in milliseconds, then a random number that is incremented within a
+    millisecond.
 
-    Bytewise ascending within a process, also when the clock is set back, from any number of threads; and unlike any
-    other process's by 73 random bits a millisecond.
+    Ids ascend bytewise within a process, across threads and even if the clock is set back. Each millisecond draws 73
+    random bits, which keep the ids of different processes apart.
     """
 
     def __init__(self) -> None:
@@ -72,12 +76,12 @@ class IdSource:
             return _PAIR.pack(self._high, self._low)
 
     def forget(self) -> None:
-        """Begin anew: a forked child must not count on where its parent does."""
+        """Reset the generator after a fork, so that the child does not generate the same ids as its parent."""
         self.__init__()  # type: ignore[misc]
 
 
 def random_bits(octets: int) -> int:
-    """Return a random number of that many bytes, from the operating system."""
+    """Return a random integer of `octets` bytes from the operating system's generator."""
     return int.from_bytes(os.urandom(octets), "big")
 
 
@@ -89,17 +93,17 @@ new_id_bytes = _source.new
 
 
 def new_returned_id() -> IdBytes:
-    """Return a new id as results give it back."""
+    """Return a new time-ordered id as `IdBytes`, the type that responses use."""
     return IdBytes(_source.new())
 
 
 def new_id() -> uuid.UUID:
-    """Return a new time-ordered id: later ones are greater, bytewise, within a process."""
+    """Return a new time-ordered id. Within a process, each id is bytewise greater than the previous one."""
     return uuid.UUID(bytes=_source.new())
 
 
 class NameId(uuid.UUID):
-    """The id of a name, which remembers that: an account made by it is called so."""
+    """An id derived from a name. It carries the name, so that an account created with this id gets that name."""
 
     __slots__ = ("name",)
 
@@ -110,15 +114,17 @@ class NameId(uuid.UUID):
         object.__setattr__(self, "name", name)
 
     def __reduce__(self) -> tuple[type["NameId"], tuple[bytes, str]]:
-        """Let copies be made."""
+        """Support copying and pickling with the name preserved."""
         return NameId, (self.bytes, self.name)
 
 
 def id_of_name(name: str) -> uuid.UUID:
-    """Return the id that the command line knows as name:NAME; raises ValueError. An account made by it is called so.
+    """Return the id for a name, the same id as name:NAME on the command line. An account created with it gets that
+    name.
 
-    Derived from the name alone, the same everywhere and for ever: BLAKE2b-128, marked as a UUID of version 8 (RFC
-    9562). Names that look the same are the same: those that differ in their Unicode form only have one id.
+    The id depends only on the name and never changes. It is a BLAKE2b-128 hash, marked as a version 8 UUID (RFC 9562).
+    Names that differ only in Unicode normalization have the same id. Raises `ValueError` if the name is empty, has
+    surrounding whitespace or starts with "name:".
     """
     if not name.strip():
         raise ValueError("the id of a name needs a name, such as alice")
@@ -132,7 +138,7 @@ def id_of_name(name: str) -> uuid.UUID:
 
 
 def custom(digest: bytes) -> bytes:
-    """Return the first 16 bytes of a digest, marked as a UUID of version 8."""
+    """Return the first 16 bytes of a digest, with the version and variant bits of a version 8 UUID."""
     marked = bytearray(digest[:ID_BYTES])
     marked[6] = (marked[6] & 0x0F) | (UUID_VERSION_CUSTOM << 4)
     marked[8] = (marked[8] & 0x3F) | 0x80

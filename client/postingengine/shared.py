@@ -1,4 +1,6 @@
-"""What several modules share: ids as they come back, calls defined once for both clients, values that have grown."""
+"""Helpers shared by the client's modules: the id type of responses, method wrappers, and support for types that gained
+fields.
+"""
 
 import uuid
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable
@@ -25,14 +27,14 @@ class IdBytes(bytes):
     """
 
     __slots__ = ()
-    __module__ = "postingengine.ids"  # where older clients look for it, when they read a pickle
+    __module__ = "postingengine.ids"  # Older clients look for the class in this module when they load a pickle.
 
     text: str = ""
-    """Of a reference that is a text: that."""
+    """The original text if this id is a text reference, and otherwise empty."""
 
     @property
     def uuid(self) -> uuid.UUID:
-        """The same as `new_id()` gives."""
+        """The id as a `uuid.UUID`, the type that `new_id()` returns."""
         return uuid.UUID(bytes=bytes(self))
 
     def __eq__(self, other: object) -> bool:
@@ -46,16 +48,16 @@ class IdBytes(bytes):
     __hash__ = bytes.__hash__
 
     def __str__(self) -> str:
-        """Write it as people read it, and as the command line takes it."""
+        """Format the id as a UUID string, which the command line also accepts."""
         return str(self.uuid) if len(self) == ID_BYTES else super().__str__()
 
     def __repr__(self) -> str:
-        """Write it as people read it."""
+        """Show the class name and the UUID string."""
         return f"IdBytes({str(self)!r})"
 
 
 def documented_as(original: Callable[..., Any]) -> Callable[[Method], Method]:
-    """Let `help` say of a method of `Client` what it says of the one of `AsyncClient`."""
+    """Return a decorator that copies the docstring of an `AsyncClient` method to its `Client` counterpart."""
 
     def document(method: Method) -> Method:
         method.__doc__ = original.__doc__
@@ -67,48 +69,53 @@ def documented_as(original: Callable[..., Any]) -> Callable[[Method], Method]:
 def items_of(
     pages: Callable[Concatenate[Client, Arguments], AsyncIterator[Iterable[Value]]], name: str, said: str
 ) -> Callable[Concatenate[Client, Arguments], AsyncGenerator[Value, None]]:
-    """Return the method that yields one by one what another yields in pages; `said`: its docstring."""
+    """Build a method that yields individual items from a method that yields pages, with the given name and
+    docstring.
+    """
 
     @wraps(pages)
     async def items(self: Client, /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> AsyncGenerator[Value, None]:
         async for page in pages(self, *args, **kwargs):
-            for one in page:
-                yield one
+            for item in page:
+                yield item
 
     items.__name__, items.__doc__ = name, said
     items.__qualname__ = f"{pages.__qualname__.rpartition('.')[0]}.{name}"
     return items
 
 
-# Values that have grown since programs first made, kept and took apart some.
+# These helpers let result types gain fields without breaking programs that construct, pickle or unpack them.
 
 Kind = TypeVar("Kind", bound=type)
 
 
 class Extended:
-    """Named before a tuple's own class, it lets copies with changes keep the attributes, which are no members."""
+    """Mixin for a named tuple that has extra attributes outside the tuple, which `_replace` and `repr` then include.
+
+    List it before the tuple class among the base classes.
+    """
 
     __slots__ = ()
 
     def _replace(self, **changes: Any) -> Self:
-        """Return the same with other members and attributes."""
-        more = {name: changes.pop(name) for name in type(self).__annotations__ if name in changes}
-        made: Self = super()._replace(**changes)  # type: ignore[misc]
-        made.__dict__.update(self.__dict__, **more)
-        return made
+        """Return a copy with the given tuple fields and extra attributes replaced."""
+        attributes = {name: changes.pop(name) for name in type(self).__annotations__ if name in changes}
+        updated: Self = super()._replace(**changes)  # type: ignore[misc]
+        updated.__dict__.update(self.__dict__, **attributes)
+        return updated
 
     def __repr__(self) -> str:
-        """Write members and attributes."""
-        more = "".join(f", {name}={value!r}" for name, value in self.__dict__.items())
-        return f"{super().__repr__()[:-1]}{more})"
+        """Show the tuple fields followed by the extra attributes."""
+        attributes = "".join(f", {name}={value!r}" for name, value in self.__dict__.items())
+        return f"{super().__repr__()[:-1]}{attributes})"
 
 
 def read_when_shorter(kind: Kind) -> Kind:
-    """Let a dataclass be read from pickles that were written when it had fewer fields, such as a queue's."""
+    """Let a dataclass load pickles that were written when it had fewer fields. Missing fields get their defaults."""
     set_fields = kind.__setstate__  # type: ignore[attr-defined]
 
     def set_state(self: Any, state: list[Any]) -> None:
-        set_fields(self, [*state, *(one.default for one in fields(self)[len(state) :])])
+        set_fields(self, [*state, *(field.default for field in fields(self)[len(state) :])])
 
     kind.__setstate__ = set_state  # type: ignore[attr-defined]
     return kind
