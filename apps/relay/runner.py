@@ -207,7 +207,7 @@ class Relay:
         self._failures, self._progress_s = 0, monotonic()
         if self._told:
             self._told = ""
-            self._say("goes on")
+            self._say("resumed")
 
     def _wait(self, why: str, until_s: float = math.inf, least_s: float = 0.0) -> None:
         """Report `reason` if it is new, then sleep with exponential backoff for at least `delay_s_min`, but not past
@@ -215,7 +215,7 @@ class Relay:
         """
         if why != self._told:
             self._told = why
-            self._say(f"{why}; waits")
+            self._say(f"{why}; retrying")
         pause_s = max(min(PAUSE_S_MIN * 2**self._failures, PAUSE_S_MAX), least_s)
         sleep(max(0.0, min(pause_s, until_s - monotonic())))
         self._failures = min(self._failures + 1, 30)

@@ -126,8 +126,8 @@ def test_brokers_that_are_away_get_all_later(
     monkeypatch.setattr(kafka, "REACHED_S_MAX", 1.0)
     done = relay(posting_engine, brokers, "late", "--account", str(alice))
     assert done.exit_code == 0, done.output
-    assert done.output.count("takes nothing") == 2, "two brokers, each told once"
-    assert "Connection refused; waits" in done.output
+    assert done.output.count("cannot publish to Kafka") == 2, "two brokers, each told once"
+    assert "Connection refused; retrying" in done.output
     assert [event["data"].get("amount") for *_, event in told(brokers, "late", 2)] == [None, "5"]
 
 
@@ -159,7 +159,7 @@ def test_a_relay_stops_soon_though_no_broker_answers(
     monkeypatch.setattr(kafka, "Producer", Away)
     monkeypatch.setattr(kafka, "SILENT_S_MAX", 1.0)
     done = relay(posting_engine, free_address(), "away", "--deadline", "1")
-    assert "does not take all for topic away" in str(done.exception), done.output
+    assert "cannot publish all events to Kafka topic away" in str(done.exception), done.output
     assert len(waited) > 2
     assert max(waited) == kafka.SLICE_S
 
@@ -246,7 +246,7 @@ def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
     monkeypatch.setattr(runner, "sleep", slept.append)
     done = relay(posting_engine, brokers, "large", "--account", str(alice), "--properties", str(properties))
     assert done.exit_code == 0, done.output
-    assert "takes nothing: " in done.output and "Message size too large; waits" in done.output
+    assert "cannot publish to Kafka at " in done.output and "Message size too large; retrying" in done.output
     found = [event["data"].get("amount") for *_, event in told(brokers, "large", 3)]
     assert found == [None, "5", "6"]
 

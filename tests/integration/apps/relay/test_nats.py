@@ -108,11 +108,11 @@ def test_a_server_that_is_away_or_full_or_takes_no_such_size_gets_all_later(
         said,
         (
             "Connect call failed",
-            "events wait for it",
-            "no stream",
+            "events are delayed until the stream exists",
+            "no NATS stream",
             "message size exceeds",
             "maximum messages exceeded",
-            "goes on",
+            "resumed",
         ),
         strict=True,
     ):
@@ -122,7 +122,7 @@ def test_a_server_that_is_away_or_full_or_takes_no_such_size_gets_all_later(
 
 @pytest.mark.parametrize("subject", ["bank.>", "*", "bank.*.post", "a b", "bank ", "bank\n", "bank..all", ".bank", ""])
 def test_a_subject_under_which_nobody_would_find_events_is_refused(subject: str) -> None:
-    with pytest.raises(EngineStopped, match="give names with dots between them") as stopped:
+    with pytest.raises(EngineStopped, match="use names separated by dots") as stopped:
         NatsSink("nats://127.0.0.1:1", subject, None)
     assert stopped.value.code is ExitCode.USAGE
 
@@ -135,4 +135,4 @@ def test_that_no_stream_takes_events_is_said_before_the_first(
     server.add("other")
     for name, is_said in (("bank", True), ("other", False)):
         said = relay(posting_engine, server, name, alice, name, "--kind", "post").output
-        assert (f"no stream of NATS takes subject {name}.>: add one" in said) is is_said
+        assert (f"no NATS stream captures subject {name}.>: create one" in said) is is_said

@@ -215,12 +215,15 @@ def test_what_was_carried_and_is_not_there_any_more_is_no_success(posting_engine
     done = CliRunner().invoke(command, asked)
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code is ExitCode.REFUSED
-    assert "restored from a backup; a relay begins anew with another schema" in str(done.exception)
+    assert "restored from a backup; to start again, use a new schema" in str(done.exception)
 
 
 def test_a_folder_that_cannot_be_used_is_one_sentence(tmp_path: Path) -> None:
     (tmp_path / parquet.PLACE).write_text("{")
-    with closing(parquet.ParquetSink(tmp_path, 1)) as sink, pytest.raises(SinkAway, match="is not what a relay wrote"):
+    with (
+        closing(parquet.ParquetSink(tmp_path, 1)) as sink,
+        pytest.raises(SinkAway, match="is not a valid relay state file"),
+    ):
         sink.open()
     (tmp_path / "file").touch()
     with pytest.raises(SinkAway, match="cannot be written"):
@@ -231,7 +234,7 @@ def test_files_that_were_copied_without_their_place_get_no_event_twice(posting_e
     """As by `cp FOLDER/* ELSEWHERE`."""
     relay_once(posting_engine, tmp_path)
     (tmp_path / parquet.PLACE).unlink()
-    with closing(parquet.ParquetSink(tmp_path, 1)) as sink, pytest.raises(SinkAway, match="restore its place"):
+    with closing(parquet.ParquetSink(tmp_path, 1)) as sink, pytest.raises(SinkAway, match=r"restore \.place\.json"):
         sink.open()
 
 
@@ -252,5 +255,5 @@ def test_an_amount_of_39_digits_is_carried_as_text_and_ids_are_for_spark_if_aske
         for column in map(pyarrow.parquet.read_schema(file).field, pyarrow.parquet.read_schema(file).names):
             assert column.type != pyarrow.uuid()
             assert not pyarrow.types.is_fixed_size_binary(column.type)
-    with pytest.raises(EngineStopped, match="has its ids as text"):
+    with pytest.raises(EngineStopped, match="stores ids as text"):
         relay_once(posting_engine, folder, "--ids", "uuid")

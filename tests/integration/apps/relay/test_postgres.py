@@ -150,7 +150,7 @@ def said_by(engine: Engine, url: str, *options: str) -> str:
     command = [executable(), "relay", "postgres", url, "--server", engine.address, *options]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         assert process.stderr is not None
-        line = next(line for line in process.stderr if "; waits" in line)
+        line = next(line for line in process.stderr if "; retrying" in line)
         process.terminate()
         assert process.wait(WAIT_S_MAX) == 0
     return line
@@ -161,7 +161,7 @@ def test_what_is_wrong_is_one_sentence_and_then_it_goes_on(
     clean_posting_engine: Engine, database: PostgresServer
 ) -> None:
     wrong = database.url.replace("books:", "books:not")
-    assert 'password authentication failed for user "books"; waits' in said_by(clean_posting_engine, wrong)
+    assert 'password authentication failed for user "books"; retrying' in said_by(clean_posting_engine, wrong)
     nobody = f"postgresql://books@{free_address()}/postgres"
     assert "Connection refused" in said_by(clean_posting_engine, nobody)
 
@@ -172,7 +172,9 @@ def test_what_is_wrong_is_one_sentence_and_then_it_goes_on(
         client.create_accounts([Account(alice, 1), Account(shop, 1)])
         client.post(alice, shop, 5, ledger=1)
         said = said_by(clean_posting_engine, database.url, "--schema", "altered")
-        assert "column amount of table altered.entries is missing, and was made as numeric: put it back" in said
+        assert (
+            "column amount of table altered.entries is missing, but was created as numeric: restore the column" in said
+        )
         connection.execute("ALTER TABLE altered.entries RENAME value TO amount")
         connection.execute("ALTER TABLE altered.entries ADD note text")
         relay_once(clean_posting_engine, database.url, "--schema", "altered")
@@ -181,9 +183,9 @@ def test_what_is_wrong_is_one_sentence_and_then_it_goes_on(
         with connection.transaction():
             lock = "SELECT pg_advisory_xact_lock(hashtextextended('posting-engine relay altered', 0))"
             connection.execute(lock)
-            assert "another relay writes" in said_by(clean_posting_engine, database.url, "--schema", "altered")
+            assert "another relay is writing" in said_by(clean_posting_engine, database.url, "--schema", "altered")
         connection.execute("UPDATE altered.relay SET version = 99")
-        assert "made by a newer posting-engine" in said_by(clean_posting_engine, database.url, "--schema", "altered")
+        assert "from a newer posting-engine" in said_by(clean_posting_engine, database.url, "--schema", "altered")
 
 
 def test_what_the_database_refuses_counts_once_it_is_taken(posting_engine: Engine, database: PostgresServer) -> None:
@@ -195,7 +197,7 @@ def test_what_the_database_refuses_counts_once_it_is_taken(posting_engine: Engin
         for amount in (76, 77, 78):
             client.post(alice, shop, amount, ledger=1)
         said = said_by(posting_engine, database.url, "--schema", "refusing")
-        assert 'violates check constraint "none"; waits' in said
+        assert 'violates check constraint "none"; retrying' in said
         connection.execute("ALTER TABLE refusing.entries DROP CONSTRAINT none")
         relay_once(posting_engine, database.url, "--schema", "refusing")
         assert balances(client, database, "refusing") >= 2
@@ -211,7 +213,7 @@ def test_what_no_wait_can_mend_ends_it(posting_engine: Engine, database: Postgre
     done = CliRunner().invoke(posting_engine_command, asked)
     assert isinstance(done.exception, EngineStopped)
     assert "another history" in str(done.exception)
-    assert "a relay begins anew with another schema" in str(done.exception)
+    assert "to start again, use a new schema" in str(done.exception)
     no_url = CliRunner().invoke(posting_engine_command, ["relay", "postgres", "books", *asked[3:]])
     assert "write postgresql://" in str(no_url.exception)
 
@@ -232,11 +234,11 @@ def test_once_ends_where_it_cannot_begin(posting_engine: Engine, database: Postg
         return str(done.exception)
 
     said = refusal(database.url.rpartition("/")[0] + "/nowhere")
-    assert said.startswith("nothing was carried: PostgreSQL lets nobody in: ")
+    assert said.startswith("no events were relayed: cannot connect to PostgreSQL: ")
     assert 'database "nowhere" does not exist' in said
     with database.connect() as connection, connection.transaction():
         connection.execute("SELECT pg_advisory_xact_lock(hashtextextended('posting-engine relay busy', 0))")
-        assert "another relay writes to schema busy" in refusal(database.url)
+        assert "another relay is writing to schema busy" in refusal(database.url)
 
 
 def test_texts_have_columns_of_their_own(posting_engine: Engine, database: PostgresServer) -> None:
@@ -388,7 +390,7 @@ def test_the_copy_is_compared_with_the_engine_as_of_its_place(posting_engine: En
     with database.connect() as connection:
         connection.execute("UPDATE twin.relay SET cursor = '7:1:1'")
     said, code = compared(posting_engine, database.url, "twin")
-    assert code == ExitCode.REFUSED and "nothing of group 0" in said
+    assert code == ExitCode.REFUSED and "no events from the new group 0" in said
     with database.connect() as connection:
         connection.execute("UPDATE twin.relay SET cursor = %s", [cursor])
     relay_once(posting_engine, database.url, "--schema", "twin")
@@ -449,7 +451,7 @@ def test_a_copy_of_another_history_is_not_compared(posting_engine: Engine, datab
         with database.connect() as connection:
             connection.execute("UPDATE restored.relay SET cursor = %s", [cursor])
         said, code = compared(posting_engine, database.url, "restored")
-        assert words in said and "a relay begins anew with another schema" in said
+        assert words in said and "to start again, use a new schema" in said
         assert code == ExitCode.REFUSED
 
 
@@ -531,7 +533,7 @@ def test_behind_a_pool_one_relay_writes_and_leaves_the_connections_clean(
             other.open()
             client.create_account(Account(new_id(), 1))
             relay_once(clean_posting_engine, url, "--schema", mode)
-            with pytest.raises(SinkAway, match="somebody else wrote"):
+            with pytest.raises(SinkAway, match="another writer changed"):
                 other.finish()
             other.close()
             with pytest.raises(SinkAway, match="stands by"):

@@ -189,7 +189,7 @@ def test_a_receiver_that_is_away_or_busy_misses_nothing(
     receiver.stop()
     hook.pay(1, 2)
     said = hook.once("--deadline", "600")
-    assert said.count("does not answer") == said.count("answered 503") == 1, "each reason is told once"
+    assert said.count("is not responding") == said.count("answered 503") == 1, "each reason is told once"
     assert amounts(receiver.taken) == [1, 2]
     assert pauses == sorted(pauses)
     assert pauses[0] < pauses[-1] <= runner.PAUSE_S_MAX
@@ -273,7 +273,7 @@ def test_carrying_once_ends_where_the_receiver_stays_away(
     monkeypatch.setattr(runner, "sleep", pass_time)
     receiver.stop()
     hook.pay(1)
-    with pytest.raises(EngineStopped, match="not all was carried") as ended:
+    with pytest.raises(EngineStopped, match="not all events were relayed") as ended:
         hook.once("--deadline", "0.5")
     assert ended.value.code == ExitCode.UNREACHABLE
     assert sum(pauses) <= 0.5, "no pause goes past the deadline"
@@ -343,7 +343,9 @@ def test_carrying_once_ends_where_another_relay_has_the_subscription(
     name = f"hook of {hook.account}"
     with closing(client.event_batches(subscription=name)) as batches:
         next(batches)
-        with pytest.raises(EngineStopped, match=f"not all was carried.*: another instance has the subscription {name}"):
+        with pytest.raises(
+            EngineStopped, match=f"not all events were relayed.*: another instance has the subscription {name}"
+        ):
             run(*hook.command, "--once", "--subscription", name, "--deadline", "2")
 
 
@@ -380,7 +382,7 @@ def test_what_is_no_address_is_refused_at_once(url: str, hook: Hook) -> None:
     asked = [url if one.startswith("http:") else one for one in hook.command]
     done = CliRunner().invoke(command, asked)
     assert isinstance(done.exception, EngineStopped)
-    assert "begins with https: and names a host" in str(done.exception)
+    assert "must start with https: or http:, name a host" in str(done.exception)
 
 
 @pytest.mark.parametrize("status", [429, 500])
@@ -395,7 +397,7 @@ def test_a_receiver_is_left_alone_for_as_long_as_it_asks_and_for_good_once_it_is
     assert pauses == [7]
     hook.pay(2)
     receiver.answer = lambda event: 410
-    with pytest.raises(EngineStopped, match="wants no more events: it answered 410"):
+    with pytest.raises(EngineStopped, match="accepts no more events: it answered 410"):
         hook.once()
     receiver.answer = lambda event: 204
     hook.once()
