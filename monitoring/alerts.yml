@@ -1,10 +1,11 @@
-# Prometheus's alert rules for posting-engine; `rule_files` of prometheus.yml names this file. The labels cluster, group,
-# replica and router come with the targets that `posting-engine targets` writes, and standby with those of a standby, which
-# nobody leads or backs up. alerts_test.yml has an outage for each.
+# Prometheus alert rules for the posting engine. List this file under `rule_files` in prometheus.yml.
+# The labels cluster, group, replica and router come from the target file that `posting-engine targets` writes. Targets of
+# a standby cluster also have the label standby. Some rules exclude them, because a standby has no leaders or backups.
+# alerts_test.yml tests the rules against simulated outages.
 groups:
   - name: posting-engine
     rules:
-      # A frozen process says nothing, so that its own figures cannot tell: what counts is who is missing.
+      # A frozen process exports no metrics, so this rule looks for missing leaders and failed scrapes.
       - alert: PostingEngineGroupDown
         expr: |
           (
@@ -19,16 +20,16 @@ groups:
         for: 30s
         labels: {severity: critical}
         annotations:
-          summary: Group {{ $labels.group }} has no leader, or no majority of its replicas
-          description: Nothing can be posted to its accounts. `posting-engine describe` names the replicas that are silent.
+          summary: Group {{ $labels.group }} has no leader or has lost its majority
+          description: Its accounts cannot accept transfers. Run `posting-engine describe` to find the unresponsive replicas.
 
       - alert: PostingEngineProcessDown
         expr: up{job="posting-engine"} == 0
         for: 3m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
-          description: The process, or its machine, is down. If it stays so, `posting-engine replace` makes a new replica.
+          summary: "{{ $labels.instance }} is not responding"
+          description: The process or its machine is down. If a replica is lost permanently, rebuild it with `posting-engine replace`.
 
       - alert: PostingEngineDiskFull
         # `disk_nearly_full` is also 1 for a full store, which has another remedy and its own alert.
@@ -37,7 +38,7 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: The disk of replica {{ $labels.replica }} of group {{ $labels.group }} is nearly full
-          description: It leads no more where another can, or refuses writes. Free some space; it goes on by itself.
+          description: The replica hands over leadership if it can, and otherwise refuses writes. Free disk space, and it resumes automatically.
 
       - alert: PostingEngineDiskFilling
         expr: predict_linear(posting_engine_disk_free_bytes[6h], 24 * 3600) < 0
@@ -79,8 +80,8 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: A transfer between groups has been open for {{ $value | humanizeDuration }} in group {{ $labels.group }}
-          description: A group that it needs is down; `posting-engine open` names it. It ends by itself once that is back.
+          summary: A cross-group transaction has been open for {{ $value | humanizeDuration }} in group {{ $labels.group }}
+          description: A participating group is down; `posting-engine open` shows which. The transaction finishes after that group recovers.
 
       - alert: PostingEngineBackupLate
         expr: min by (cluster, group) (posting_engine_backup_age_seconds{standby=""}) > 26 * 3600
@@ -89,8 +90,8 @@ groups:
         annotations:
           summary: The last backup of group {{ $labels.group }} is {{ $value | humanizeDuration }} old
           description: >-
-            Run `posting-engine backup`. The limit is a day and two hours; after a restart of all replicas they count from
-            there until the next backup.
+            Run `posting-engine backup`. The threshold is 26 hours. If all replicas have restarted since the last backup,
+            the age is measured from the restart.
 
       - alert: PostingEngineTransfersUnanswered
         expr: |
@@ -99,8 +100,8 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: Callers are left without an outcome {{ $value | humanize }} times a second
-          description: The routers' logs name callers, first ids, and the groups that are silent.
+          summary: "{{ $value | humanize }} transfers per second are returning without an outcome"
+          description: The router logs show the affected callers, the first transfer ids and the unresponsive groups.
 
       - alert: PostingEngineOverloaded
         expr: |
@@ -109,18 +110,18 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} refuses what it cannot keep up with"
-          description: Nothing of that is logged, and clients ask again; `posting-engine hot` tells whether one account does it.
+          summary: "{{ $labels.instance }} is overloaded and is rejecting requests"
+          description: Rejected requests have no effect, and clients retry them. Run `posting-engine hot` to see whether one account causes the load.
 
       - alert: PostingEngineReplicaBehind
-        # Who is cut off from its peers knows of nothing that it lacks, and of no leader.
+        # A partitioned replica cannot measure its own lag, so the second condition checks whether it knows a leader.
         expr: |
           posting_engine_commit_index - posting_engine_applied_index > 10000
           or (posting_engine_leader_known{standby=""} == 0 and on (cluster, group) posting_engine_is_leader == 1)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: Replica {{ $labels.replica }} of group {{ $labels.group }} cannot keep up, or hears no leader
+          summary: Replica {{ $labels.replica }} of group {{ $labels.group }} is lagging or cannot reach its leader
 
       - alert: PostingEngineSlowDisk
         expr: |
@@ -129,8 +130,8 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: Syncs of replica {{ $labels.replica }} of group {{ $labels.group }} take {{ $value | humanizeDuration }}
-          description: The disk of the log bounds every post.
+          summary: Disk syncs on replica {{ $labels.replica }} of group {{ $labels.group }} take {{ $value | humanizeDuration }}
+          description: The value is the 99th percentile. Every transfer waits for a sync of the log, so a slow disk delays all writes.
 
       - alert: PostingEngineReusedId
         expr: max by (cluster, group) (posting_engine_reused_ids_open) > 0
@@ -138,26 +139,26 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: An id was used for two payments
-          description: "`posting-engine reconcile` names it. Reverse the payment that is wrong."
+          description: "Run `posting-engine reconcile` to find the id, then reverse the incorrect payment."
 
       - alert: PostingEngineDataDamaged
         expr: posting_engine_damage_found == 1
         labels: {severity: critical}
         annotations:
-          summary: Replica {{ $labels.replica }} of group {{ $labels.group }} found damage in what it wrote
-          description: "`posting-engine describe` says where; `posting-engine replace` makes a new replica of the others."
+          summary: Replica {{ $labels.replica }} of group {{ $labels.group }} found corruption in its stored data
+          description: "Run `posting-engine describe` to locate the damage, and `posting-engine replace` to rebuild the replica from its peers."
 
       - alert: PostingEngineClockWrong
         expr: posting_engine_clock_wrong == 1
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A clock of group {{ $labels.group }} is wrong
-          description: "`posting-engine describe` names the machine; set its clock right."
+          summary: A machine in group {{ $labels.group }} has the wrong time
+          description: "Run `posting-engine describe` to find the machine, then correct its clock."
 
       - alert: PostingEngineCertificateExpires
         expr: posting_engine_certificate_expires_seconds < 1e6
         labels: {severity: warning}
         annotations:
           summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}
-          description: "`posting-engine certs --renew` makes new ones; nothing needs a restart."
+          description: "Run `posting-engine certs --renew` to issue new certificates. No restart is needed."

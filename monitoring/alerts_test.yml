@@ -1,5 +1,5 @@
-# `promtool test rules alerts_test.yml`. Two groups of three replicas; _ is a scrape without an answer, as of a process that
-# is frozen or gone.
+# Tests for alerts.yml. Run them with `promtool test rules alerts_test.yml`.
+# In a series, _ is a scrape that got no response, for example because the process is frozen or has exited.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 
@@ -19,17 +19,17 @@ tests:
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, group: "1"}
             exp_annotations:
-              summary: Group 1 has no leader, or no majority of its replicas
-              description: Nothing can be posted to its accounts. `posting-engine describe` names the replicas that are silent.
+              summary: Group 1 has no leader or has lost its majority
+              description: Its accounts cannot accept transfers. Run `posting-engine describe` to find the unresponsive replicas.
       - eval_time: 6m
         alertname: PostingEngineTransferStuck
         exp_alerts:
           - exp_labels: {severity: critical, cluster: c, group: "0"}
             exp_annotations:
-              summary: A transfer between groups has been open for 3m 45s in group 0
-              description: A group that it needs is down; `posting-engine open` names it. It ends by itself once that is back.
+              summary: A cross-group transaction has been open for 3m 45s in group 0
+              description: A participating group is down; `posting-engine open` shows which. The transaction finishes after that group recovers.
 
-  - name: two of three replicas are down, and the third still takes itself for the leader
+  - name: two of three replicas are down, and the third still believes that it is the leader
     interval: 15s
     input_series:
       - {series: 'up{job="posting-engine", cluster="c", group="0", replica="a"}', values: 1x20}
@@ -54,7 +54,7 @@ tests:
           - exp_labels: {severity: critical, cluster: c, group: "0", replica: b}
             exp_annotations:
               summary: The disk of replica b of group 0 is nearly full
-              description: It leads no more where another can, or refuses writes. Free some space; it goes on by itself.
+              description: The replica hands over leadership if it can, and otherwise refuses writes. Free disk space, and it resumes automatically.
 
   - name: a store is full while its disk has free space
     interval: 15s
@@ -118,7 +118,7 @@ tests:
         eval_time: 90m
         exp_samples: [{labels: '{}', value: 1}]
 
-  - name: nobody made a backup for more than a day; in group 1 a replica that was restarted cannot know
+  - name: the last backup is over a day old, and a replica of group 1 reports a lower age
     interval: 5m
     input_series:
       - {series: 'posting_engine_backup_age_seconds{cluster="c", group="0", replica="a"}', values: 90000+300x20}
@@ -134,8 +134,8 @@ tests:
             exp_annotations:
               summary: The last backup of group 0 is 1d 2h 20m 0s old
               description: >-
-                Run `posting-engine backup`. The limit is a day and two hours; after a restart of all replicas they count from
-                there until the next backup.
+                Run `posting-engine backup`. The threshold is 26 hours. If all replicas have restarted since the last backup,
+                the age is measured from the restart.
 
   - name: each replica and the router are restarted in turn, the leader last
     interval: 15s
@@ -154,7 +154,7 @@ tests:
     promql_expr_test:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[13m])', eval_time: 13m, exp_samples: []}
 
-  - name: a replica is cut off from its peers, and not from Prometheus
+  - name: a replica is partitioned from its peers but still reachable by Prometheus
     interval: 15s
     input_series:
       - {series: 'posting_engine_is_leader{cluster="c", group="0", replica="a"}', values: 1x40}
@@ -165,9 +165,9 @@ tests:
         alertname: PostingEngineReplicaBehind
         exp_alerts:
           - exp_labels: {severity: warning, cluster: c, group: "0", replica: b}
-            exp_annotations: {summary: "Replica b of group 0 cannot keep up, or hears no leader"}
+            exp_annotations: {summary: "Replica b of group 0 is lagging or cannot reach its leader"}
 
-  - name: a standby follows a cluster that is well, or is watched by a Prometheus of its own
+  - name: a standby follows a healthy cluster, or is monitored by a separate Prometheus
     interval: 15s
     input_series:
       - {series: 'up{job="posting-engine", cluster="c", group="0", replica="a"}', values: 1x40}
