@@ -1,4 +1,4 @@
-# Named so that `kubectl apply -f deploy/kubernetes`, which goes by names, makes it before what lies in it.
+# `kubectl apply -f deploy/kubernetes` applies files in name order, so the 00- prefix creates the namespace first.
 apiVersion: v1
 kind: Namespace
 metadata:

@@ -1,5 +1,6 @@
-# An archive that stays seconds behind the cluster, on a volume of its own. When that is full, the pod ends with 68, and
-# is started again: it goes on once there is room. Copy the archive to object storage from time to time.
+# A continuous backup that keeps an archive on its own volume, a few seconds behind the cluster.
+# If the volume fills up, the pod exits with code 68 and restarts. It resumes after space has been freed.
+# Copy the archive to object storage regularly.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -7,7 +8,7 @@ metadata:
   namespace: posting-engine
 spec:
   replicas: 1
-  strategy: {type: Recreate} # an archive has one writer
+  strategy: {type: Recreate} # An archive allows only one writer at a time.
   selector:
     matchLabels: {app: posting-engine-backup}
   template:

@@ -1,6 +1,6 @@
-# With `security: {}`, mount a Secret of each pod's certificates at /etc/posting-engine/certificates.
-# What all processes share. Choose a cluster_id and a hash_seed of your own: they are for ever, as are the ledgers'
-# decimal places. A replica is called as its pod.
+# The configuration that all processes share. Choose your own cluster_id and hash_seed. They can never change, and neither
+# can a ledger's scale. Each replica's id is the name of its pod.
+# With `security: {}`, mount a Secret with each pod's certificates at /etc/posting-engine/certificates.
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -10,7 +10,8 @@ data:
   cluster.yml: |
     cluster_id: "6f1d3c0a5b7e4e0c9a2f8d4b1c6e7f90"
     hash_seed: 11400714819323198485
-    # With a single replica a group, add `begun: true` once all serve: else one that gets a new volume begins anew.
+    # If a group has a single replica, add `begun: true` after all groups are serving. Otherwise a replica that gets a new
+    # volume starts again with no data.
     ledgers:
       - {ledger: 1, code: EUR, scale: 2}
     groups:
@@ -37,7 +38,7 @@ data:
     routers:
       - {grpc: "0.0.0.0:7000", link: "0.0.0.0:7001", metrics: "0.0.0.0:7400"}
 ---
-# A name for each node, also while it starts: replicas must meet before they are ready.
+# Gives each replica a DNS name even before it is ready, because replicas must reach each other to become ready.
 apiVersion: v1
 kind: Service
 metadata:

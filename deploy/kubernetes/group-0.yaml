@@ -15,7 +15,7 @@ metadata:
 spec:
   serviceName: nodes
   replicas: 3
-  podManagementPolicy: Parallel # a new group begins once all of its replicas are up
+  podManagementPolicy: Parallel # A new group starts only after all of its replicas are up.
   # A rolling update of parallel pods ignores the disruption budget: with group-0-0 down, it would delete group-0-2 and
   # leave no majority. rollout.sh uses evictions instead, which respect the budget.
   updateStrategy: {type: OnDelete}
@@ -25,7 +25,7 @@ spec:
     metadata:
       labels: {app: posting-engine-node, group: "0"}
     spec:
-      terminationGracePeriodSeconds: 30 # `drain_ms_max` and ten seconds more
+      terminationGracePeriodSeconds: 30 # `drain_ms_max` plus ten seconds
       affinity:
         podAntiAffinity: # Losing one machine must not cost a group two replicas.
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -56,7 +56,7 @@ spec:
             - {name: grpc, containerPort: 7201}
             - {name: link, containerPort: 7301}
             - {name: metrics, containerPort: 7401}
-          startupProbe: # a large store is rolled forward first
+          startupProbe: # Allows 30 minutes, because a replica replays its log before it serves.
             grpc: {port: 7201}
             # secure: tcpSocket: {port: 7201}
             periodSeconds: 5

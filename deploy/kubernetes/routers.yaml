@@ -1,4 +1,4 @@
-# Routers hold no data: as many as you like. Callers use the service `posting-engine`, port 7000.
+# Routers are stateless, so you can run any number of them. Clients connect to the service `posting-engine` on port 7000.
 # If cluster.yml has `security`, replace the `grpc` probe with the `# secure:` line below it.
 apiVersion: apps/v1
 kind: Deployment
@@ -13,7 +13,7 @@ spec:
     metadata:
       labels: {app: posting-engine-router}
     spec:
-      terminationGracePeriodSeconds: 35 # `drain_ms_max`, ten seconds more, and the pause below
+      terminationGracePeriodSeconds: 35 # `drain_ms_max` plus ten seconds, plus the preStop delay below
       topologySpreadConstraints:
         - topologyKey: topology.kubernetes.io/zone
           maxSkew: 1
@@ -37,7 +37,7 @@ spec:
             grpc: {port: 7000}
             # secure: tcpSocket: {port: 7000}
             periodSeconds: 2
-          lifecycle: # new connections still come until every machine knows that this one goes
+          lifecycle: # New connections keep arriving until every machine has learned that this pod is stopping.
             preStop:
               exec: {command: [sleep, "5"]}
           resources:

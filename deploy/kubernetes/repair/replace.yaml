@@ -1,26 +1,26 @@
-# For a replica whose volume is lost for good, while the others of its group run; here group-0-1. Write its name and its
-# group's number for these everywhere below, then:
+# Replaces a replica whose volume is permanently lost while the rest of its group is running. The example uses group-0-1.
+# Substitute your replica's name and group number throughout this file, then run:
 #
 #   kubectl -n posting-engine delete pvc data-group-0-1 --wait=false
-#   kubectl -n posting-engine delete pod group-0-1     # comes back with an empty volume, and ends with 73 each time
-#   kubectl -n posting-engine apply -f replace.yaml    # marks the volume as the successor of the lost one
+#   kubectl -n posting-engine delete pod group-0-1     # restarts with an empty volume and keeps exiting with code 73
+#   kubectl -n posting-engine apply -f replace.yaml    # marks the new volume as the replacement for the lost one
 #   kubectl -n posting-engine wait --for=condition=complete job/replace --timeout=10m
-#   kubectl -n posting-engine delete job/replace pod/group-0-1    # so that it starts now: it gets all from its leader
+#   kubectl -n posting-engine delete job/replace pod/group-0-1    # restarts the replica, which copies its leader's data
 #
-# It stands in a folder of its own, as `kubectl apply -f deploy/kubernetes` must not run it.
+# This file is in a separate folder, because `kubectl apply -f deploy/kubernetes` must not run it.
 apiVersion: batch/v1
 kind: Job
 metadata:
   name: replace
   namespace: posting-engine
 spec:
-  backoffLimit: 20 # it is refused while a start of the replica has the folder open
+  backoffLimit: 20 # The job fails while the restarting replica has the data folder open.
   template:
     metadata:
       labels: {app: posting-engine-replace}
     spec:
       restartPolicy: Never
-      affinity: # the volume is attached where the replica's pod is
+      affinity: # The volume is attached to the machine that runs the replica's pod.
         podAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
             - topologyKey: kubernetes.io/hostname
