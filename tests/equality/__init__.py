@@ -1,5 +1,5 @@
-"""Between groups as within one: the same history ends the same way wherever its accounts live.
+"""Checks that a history gives the same results whether its accounts are in one group or in several.
 
-`scripts/` has small histories with the right answers written in them; `histories` draws random ones; `play` plays
-either into clusters of the engine's own nodes and routers, in virtual time, whose accounts live together or apart.
+`scripts/` holds short histories with their expected responses, and `histories` generates random ones. `play` runs
+either kind in virtual time on clusters of the engine's own nodes and routers.
 """

@@ -1,7 +1,8 @@
-"""Whether accounts can be told to live apart.
+"""Checks whether account placement changes the responses to a history.
 
-`python -m tests.equality FILE...` plays scripts with their accounts together and apart, and tells what differs.
-`python -m tests.equality --seeds N --seed FIRST` does so with random histories; the last line counts the differences.
+`python -m tests.equality FILE...` plays scripts on one group and on several, and prints the differences.
+
+`python -m tests.equality --seeds N --seed FIRST` plays random histories. The last line counts the differences.
 """
 
 import argparse
@@ -26,7 +27,7 @@ WRITERS = {"": Writer, "split": SplitWriter, "seen": SeenWriter, "balancing": Ba
 
 
 def main() -> int:
-    """Play scripts, or seeds."""
+    """Play the given scripts or random seeds, and return the exit code."""
     parser = argparse.ArgumentParser(
         prog="python -m tests.equality", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
@@ -47,7 +48,7 @@ def main() -> int:
     kind = next((one for one in WRITERS if one and getattr(options, one)), "")
     seeds = range(options.seed, options.seed + options.seeds)
     work = [(seed, options.acts, kind, not options.whole) for seed in seeds]
-    gc.freeze()  # what is imported by now is not looked through for garbage again
+    gc.freeze()  # the garbage collector then skips everything imported so far
     with multiprocessing.Pool(max(1, min(options.jobs, options.seeds))) as pool:
         bad, known = map(sum, zip(*pool.imap(tell_seed, work), strict=True))
     print(f"{options.seeds} histories, {bad} end otherwise where accounts live apart, {known} as the open list says")
@@ -55,12 +56,15 @@ def main() -> int:
 
 
 def tell_seed(work: tuple[int, int, str, bool]) -> tuple[bool, bool]:
-    """Tell where a random history differs, and how to see it again; return whether it does, or only in known ways."""
+    """Print the first difference in a random history and the command that replays it.
+
+    Returns whether the history has a new difference, and whether it has only known differences.
+    """
     seed, acts, kind, is_small = work
     known = list[Difference]()
     try:
         found = first_difference(seed, acts, WRITERS[kind], is_small=is_small, known=known)
-    except EngineStopped as stopped:  # the pool could not hand it over, and would wait for ever
+    except EngineStopped as stopped:  # the pool cannot pass this exception to the parent and would hang
         print(f"seed {seed}: {stopped}", flush=True)
         return True, False
     for one in dict.fromkeys(one.kind for one in known):
@@ -73,7 +77,7 @@ def tell_seed(work: tuple[int, int, str, bool]) -> tuple[bool, bool]:
 
 
 def tell_script(path: Path) -> int:
-    """Tell each line's answers, and where each was given unless all are one; return how many lines went wrong."""
+    """Print each line's responses, with their layouts if they differ, and return the number of wrong lines."""
     lines, wrong = read_lines(path.read_text()), 0
     layouts = places(lines)
     answers = [play(lines, layout) for layout in layouts]

@@ -1,34 +1,34 @@
-"""What a history consists of, as data and as lines of text.
+"""The actions that make up a history, as data classes and in the script syntax shown here.
 
     account a home=0 limit=debits overdraft=50 frozen
-    account a most=5/20/- most_in=-/-/90          # limits of a payment, day and month; `update` has them, and `none`
+    account a most=5/20/- most_in=-/-/90          # limits per payment, day and month; `update` also accepts `none`
     post a b 10 id=t1                             # reserve, commit, release, reverse; `all` for all that is left
     post a b 10 id=t1 + commit b c 3 id=t2 of=h   # the legs of one chain
     post a b 10 id=t1 ; post a b 10 id=t2         # chains of one batch
-    & post a b 10 id=t3                           # begins with the line before it, by another caller
+    & post a b 10 id=t3                           # another caller runs this concurrently with the previous line
     update a version=1 id=u1 overdraft=5 frozen   # or closed
     wait 1.5                                      # seconds
-    mark noon                                     # a moment, to be named later
-    read a                                        # the account as it is
+    mark noon                                     # names the current time for later reads
+    read a                                        # the account's current state
     statement a by=value
-    balance a at=noon by=value                    # of the past: at a mark, or when a transfer was booked
-    transfer t1                                   # as it is stored
+    balance a at=noon by=value                    # a past balance, at a mark or at a transfer's booking time
+    transfer t1                                   # the stored transfer
     split a by=other                              # into buckets, by the callers' router or another one
-    grow 0                                        # a new group takes a half of this one's accounts, if one is to come
-    list a page=1 then=grow refusals newest       # transfers, by pages; `then`, behind the first one, a group is added
-    list - ref=r then=a                           # by their reference; `then` an account is split
-    open 1 then=a                                 # what is open, by pages of one, as `list` has them
+    grow 0                                        # a new group takes half of group 0's accounts, if one is planned
+    list a page=1 then=grow refusals newest       # paged transfers; a group is added after the first page
+    list - ref=r then=a                           # transfers by reference; account a is split after the first page
+    open 1 then=a                                 # open reservations, one per page; `then` works as in `list`
     accounts 1
-    history t1                                    # what became of a transfer
+    history t1                                    # the transfer's history
     close 1                                       # the business day, which ends with the first minute
-    sums a                                        # of the entries of a closed day, of accounts with this one's code
-    day 1                                         # its report
-    slow 1 by=0.8                                 # a group answers late from now on,
-    away 1                                        # or never,
-    back 1                                        # and is well again
+    sums a                                        # the closed day's entry sums for accounts with the code of a
+    day 1                                         # the closed day's report
+    slow 1 by=0.8                                 # delays the group's responses
+    away 1                                        # makes the group unresponsive
+    back 1                                        # restores the group to normal
 
-Behind `=>` is the right answer. What stands behind the leg in `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=` and
-`flags=FORCE,KEEP_REST` is the field of that name.
+The expected response follows `=>`. The options `of=`, `code=`, `ref=`, `day=`, `timeout=`, `ledger=` and
+`flags=FORCE,KEEP_REST` set the `Leg` field of the same name.
 """
 
 from collections.abc import Iterator
@@ -48,12 +48,12 @@ ARROW = "=>"
 
 @dataclass(frozen=True)
 class Opening:
-    """An account is made."""
+    """Creates an account."""
 
     name: str
     home: int | None = None
     limit: str = ""
-    """"debits" or "credits"."""
+    """The side that the balance limit applies to: "debits", "credits", or empty for no limit."""
     overdraft: int = 0
     ledger: int = 1
     frozen: bool = False
@@ -63,7 +63,7 @@ class Opening:
 
 @dataclass(frozen=True)
 class Leg:
-    """One transfer."""
+    """One transfer of a chain."""
 
     kind: Kind
     debit: str
@@ -84,14 +84,14 @@ Chain: TypeAlias = tuple[Leg, ...]
 
 @dataclass(frozen=True)
 class Batch:
-    """Chains that are posted in one call."""
+    """Posts one or more chains in a single call."""
 
     chains: tuple[Chain, ...]
 
 
 @dataclass(frozen=True)
 class Update:
-    """An account is changed."""
+    """Updates an account."""
 
     name: str
     id: str
@@ -106,39 +106,39 @@ class Update:
 
 @dataclass(frozen=True)
 class Wait:
-    """Time passes."""
+    """Advances virtual time."""
 
     seconds: float
 
 
 @dataclass(frozen=True)
 class Mark:
-    """A moment gets a name."""
+    """Names the current time so that a later read can refer to it."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class Read:
-    """An account as it is."""
+    """Reads an account's current state."""
 
     name: str
 
 
 @dataclass(frozen=True)
 class Statement:
-    """An account's entries."""
+    """Lists an account's entries."""
 
     name: str
     by: str = "booked"
-    """Or "value"."""
+    """The time basis of the statement: "booked" or "value"."""
     page: int = 0
     then: str = ""
 
 
 @dataclass(frozen=True)
 class Balance:
-    """What an account had."""
+    """Reads an account's balance at a past time."""
 
     name: str
     at: str
@@ -147,44 +147,46 @@ class Balance:
 
 @dataclass(frozen=True)
 class Transfer:
-    """A transfer as it is stored."""
+    """Reads a stored transfer."""
 
     id: str
 
 
 @dataclass(frozen=True)
 class Split:
-    """An account gets a bucket in every group, if there are several."""
+    """Splits an account into one bucket per group, if the cluster has several groups."""
 
     name: str
     by: str = "own"
-    """The callers' own router, or "other": then theirs has to find out."""
+    """The router that splits: "own" for the callers' router, or "other" so that their router must discover the
+    split.
+    """
 
 
 @dataclass(frozen=True)
 class Grow:
-    """A new group takes a half of a group's accounts, if the layout has one to come."""
+    """Adds a group that takes half of an existing group's accounts, if the layout plans another group."""
 
     of: str = "0"
 
 
 @dataclass(frozen=True)
 class List:
-    """Transfers of an account; of "-", those with a reference."""
+    """Lists an account's transfers or, if the name is "-", the transfers with a given reference."""
 
     name: str
     ref: str = ""
     page: int = 0
-    """Entries on one; 0: as many as fit."""
+    """The page size, or 0 for the default size."""
     then: str = ""
-    """What happens behind the first page: "grow", or the name of an account that is split."""
+    """The change after the first page: "grow" to add a group, or the name of an account to split."""
     refusals: bool = False
     newest: bool = False
 
 
 @dataclass(frozen=True)
 class Open:
-    """All reservations that are open."""
+    """Lists all open reservations."""
 
     page: int = 0
     then: str = ""
@@ -192,7 +194,7 @@ class Open:
 
 @dataclass(frozen=True)
 class Accounts:
-    """All accounts."""
+    """Lists all accounts."""
 
     page: int = 0
     then: str = ""
@@ -200,35 +202,35 @@ class Accounts:
 
 @dataclass(frozen=True)
 class History:
-    """A transfer's life."""
+    """Reads a transfer's history."""
 
     id: str
 
 
 @dataclass(frozen=True)
 class Close:
-    """The business day ends, with the first minute of the history at the earliest."""
+    """Closes the business day, after waiting for its cutoff in the first minute of the history."""
 
     day: int = 1
 
 
 @dataclass(frozen=True)
 class Sums:
-    """What was booked until the day's end, by value date, on all accounts that share their code with this one."""
+    """Sums the closed day's entries by value date, over all accounts with the same code as the named account."""
 
     of: str
 
 
 @dataclass(frozen=True)
 class Day:
-    """The closed day's report."""
+    """Reads the report of the closed day."""
 
     day: int = 1
 
 
 @dataclass(frozen=True)
 class Slow:
-    """A group's answers come late; nobody notices where there is no other one."""
+    """Delays a group's responses. Has no effect in a cluster with one group."""
 
     of: int
     by: str = "0.3"
@@ -236,14 +238,14 @@ class Slow:
 
 @dataclass(frozen=True)
 class Away:
-    """A group is silent."""
+    """Makes a group unresponsive."""
 
     of: int
 
 
 @dataclass(frozen=True)
 class Back:
-    """It is well again."""
+    """Restores a slow or unresponsive group to normal."""
 
     of: int
 
@@ -275,7 +277,9 @@ WORDS: dict[str, type[Any]] = {
 
 
 class Line(NamedTuple):
-    """An act, whether it begins with the one before, and what is right."""
+    """A line of a history: an action, whether it runs concurrently with the previous line, and the expected
+    response.
+    """
 
     act: Act
     beside: bool = False
@@ -286,7 +290,7 @@ class Line(NamedTuple):
 
 
 def read_lines(text: str) -> list[Line]:
-    """Read a history; raises ValueError, which names the line."""
+    """Parse a history. Raises ValueError with the line number if a line is invalid."""
     lines = []
     for number, one in enumerate(text.splitlines(), 1):
         line = one.partition("#")[0].strip()
@@ -299,7 +303,7 @@ def read_lines(text: str) -> list[Line]:
 
 
 def text_of(act: Act) -> str:
-    """An act as one line."""
+    """Format an action as one line of a script."""
     if isinstance(act, Batch):
         return " ; ".join(" + ".join(map(_leg_text, chain)) for chain in act.chains)
     word = next(word for word, kind in WORDS.items() if isinstance(act, kind))

@@ -1,6 +1,6 @@
-"""A cluster in virtual time whose accounts live where a layout says: one replica a group, fair weather.
+"""A virtual-time cluster with one replica per group, in which a `Layout` decides where each account is placed.
 
-Callers use one router; another one splits accounts behind its back.
+Callers use one router. A second router can split accounts without the first router knowing.
 """
 
 import asyncio
@@ -38,13 +38,13 @@ LEDGERS = (Ledger(1, "EUR", 2), Ledger(2, "USD", 2))
 
 
 class Layout(NamedTuple):
-    """Where accounts live."""
+    """The number of groups and the placement of accounts in them."""
 
     groups: int
     homes: tuple[tuple[str, int], ...] = ()
-    """The group of each account, by name; of one that is not named: 0."""
+    """The group of each account, by name."""
     grows: tuple[int, ...] = ()
-    """Another group comes with each `acts.Grow`, and takes a half of this group's accounts."""
+    """For each `acts.Grow` in turn, the source group from which the new group takes half of the accounts."""
 
     def __str__(self) -> str:
         at = [" ".join(name for name, home in self.homes if home == group) or "-" for group in range(self.groups)]
@@ -52,14 +52,16 @@ class Layout(NamedTuple):
 
 
 class DozingLoop(VirtualLoop):
-    """Nodes look for work forty times a second, which is most of what a long wait costs. While none has any, and nobody
-    asks, they look once a second."""
+    """A virtual event loop that makes idle nodes poll once per second during long waits.
+
+    Nodes normally poll for work 40 times per second, which accounts for most of the cost of a long wait.
+    """
 
     LOOKS_S = frozenset({LimitsConfig().tick_ms / 1000, SCAN_EVERY_S, AGAIN_S})
     dozes_until_s = 0.0
 
     def is_idle(self) -> bool:
-        """Whether there is nothing to find; its cluster knows."""
+        """Return whether the nodes have no pending work. The cluster replaces this method."""
         return False
 
     def call_later(self, delay: float, callback: Any, *arguments: Any, context: Any = None) -> asyncio.TimerHandle:  # type: ignore[override]
@@ -68,10 +70,10 @@ class DozingLoop(VirtualLoop):
 
 
 class StepwiseViews(Views):
-    """Read models without a thread: they follow the journal when somebody waits for them."""
+    """Views that run without a thread and catch up with the journal only when a caller waits for them."""
 
     def start(self) -> None:
-        """Nothing follows by itself."""
+        """Do nothing, because these views have no background thread."""
 
     def wait(self, log_index: int, deadline_s: float) -> bool:
         while self._step():
@@ -80,12 +82,12 @@ class StepwiseViews(Views):
 
 
 class Replica(Node):
-    """A group's only replica, with its read models."""
+    """A group's only replica, together with its views."""
 
     _models: Statements | None = None
 
     def statements(self, replica: Any, folder: Path) -> Statements:  # type: ignore[override]
-        """Open them in the store's folder."""
+        """Open the views in the store's folder."""
         self._models = Statements(replica, folder)
         self._models.resume()
         return self._models
@@ -98,10 +100,10 @@ class Replica(Node):
 
 
 class Cluster:
-    """On a virtual loop."""
+    """The nodes and routers of a cluster on a virtual event loop."""
 
     def __init__(self, seed: int, loop: DozingLoop, folder: Path, layout: Layout) -> None:
-        """Nothing runs yet."""
+        """Build the nodes and routers without starting them."""
         self.rng, self.loop = random.Random(seed), loop
         config = config_of(layout)
         self.wire = Wire(loop, self.rng)
@@ -110,13 +112,13 @@ class Cluster:
             Replica(config, one.group, "a", folder / str(one.group), self.wire, self._log_of) for one in config.groups
         ]
         self.new = self.nodes[layout.groups :]
-        """The groups that are to come."""
+        """The nodes of the groups that have not been added yet."""
         for node, source in zip(self.new, layout.grows, strict=True):
             node.journals, node.takes = self.nodes[source : source + 1], False
         self.routers = [RouterNode(name, config, self.wire) for name in (ROUTER, OTHER_ROUTER)]
         self.places = dict(enumerate((*self.nodes, *self.routers)))
         self.raised: list[BaseException] = []
-        """By nodes and the router, and caught by nobody."""
+        """Uncaught exceptions from nodes and routers."""
         for node in self.nodes:
             node.failed, node.on_end = self._stopped, self._ended
         loop.set_exception_handler(self._callback_raised)
@@ -124,11 +126,11 @@ class Cluster:
 
     @property
     def begun(self) -> list[Node]:
-        """The nodes of the groups that have accounts."""
+        """The nodes of the groups that already own accounts."""
         return [node for node in self.nodes if node not in self.new]
 
     async def wait_until(self, until_s: float) -> None:
-        """Let time pass."""
+        """Advance virtual time to `until_s`."""
         self.loop.dozes_until_s = until_s
         await asyncio.sleep(until_s - self.loop.time())
 
@@ -137,18 +139,18 @@ class Cluster:
         return not any(len(book.open_chains()) or book.next_deadline_ns() is not None for book in books)
 
     def be_late(self, group: int, by_s: float) -> None:
-        """Let all that a group says take so long; for ever if that is infinite."""
+        """Delay all of a group's responses by `by_s` seconds. An infinite delay makes the group unresponsive."""
         address = self.begun[group % len(self.begun)].address
         self.wire.late.pop(address, None)
         if by_s:
             self.wire.late[address] = by_s
 
     def lateness(self, group: int) -> float:
-        """How long all takes that a group says."""
+        """Return the delay of a group's responses in seconds."""
         return self.wire.late.get(self.nodes[group].address, 0.0)
 
     async def start(self) -> None:
-        """Serve: every group has its leader and its settings, and the router knows them."""
+        """Start all nodes and routers, and wait until every initial group has a leader and its settings."""
         begun = self.begun
         await asyncio.gather(*(one.start() for one in (*self.nodes, *self.routers)))
         while not all(node.replica and node.leads and node.replica.machine.book.settings for node in begun):
@@ -156,7 +158,7 @@ class Cluster:
         await asyncio.sleep(0.2)
 
     async def grow(self) -> None:
-        """Let the next new group come, if there is one, and wait until all know it."""
+        """Add the next planned group, if any, and wait until all active groups know about it."""
         if not self.new:
             return
         node, *coming = self.new
@@ -175,12 +177,12 @@ class Cluster:
         return settings is not None and any(cut.group == group for cut in settings.cuts)
 
     async def call(self, rpc: str, request: Any, answer: Any, timeout_s: float, router: str = ROUTER) -> Any:
-        """Ask a router, as a client does; raises `grpc.aio.AioRpcError`."""
+        """Call a router as a client would. Raises `grpc.aio.AioRpcError` on failure."""
         data = request.SerializeToString()
         return answer.FromString(await self.wire.call(CLIENTS, router, rpc.rpartition("/")[2], data, timeout_s, ()))
 
     def judge_again(self) -> None:
-        """Let the plain rules judge every journal, as `verify` does; raises `EngineStopped` at a difference."""
+        """Validate every journal against the model, as `verify` does. Raises `EngineStopped` on a mismatch."""
         for node in self.nodes:
             if node in self.new:
                 continue
@@ -193,11 +195,11 @@ class Cluster:
             rules.compare(machine.book)
 
     def now_ns(self) -> int:
-        """What every clock shows."""
+        """Return the time in nanoseconds that all clocks in the cluster show."""
         return BEGIN_NS + int(self.loop.time() * 1e9)
 
     def watched(self, *_: object) -> None:
-        """A replica applied a record."""
+        """Ignore the notification that a replica applied a record."""
 
     def kill_current(self, *_: object) -> None:
         raise AssertionError("nobody dies here")
@@ -220,7 +222,7 @@ class Cluster:
 
 
 def config_of(layout: Layout) -> ClusterConfig:
-    """The cluster's file: each slot that an account has belongs to that account's group; all others are shared out."""
+    """Build a cluster configuration that assigns each named account's slot to the group that the layout specifies."""
     homes = {slot_of(name.encode().ljust(16, b"\0"), HASH_SEED, NEWEST_HASH): home for name, home in layout.homes}
     if len(homes) != len(layout.homes):
         raise ValueError("two accounts have one slot: name one of them otherwise")
@@ -246,7 +248,7 @@ def config_of(layout: Layout) -> ClusterConfig:
 
 @contextmanager
 def cluster(seed: int, layout: Layout) -> Iterator[Cluster]:
-    """Open a cluster that does not run yet, on a virtual loop of its own."""
+    """Yield a cluster that is not started yet, on its own virtual event loop."""
     loop = DozingLoop()
     loop.set_task_factory(own_tasks)  # type: ignore[arg-type]
     asyncio.set_event_loop(loop)

@@ -1,4 +1,4 @@
-"""Plays one history wherever its accounts may live, finds where the answers part, and makes the history small."""
+"""Plays a history under several layouts, finds the first differing response and shrinks the history."""
 
 import re
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -20,7 +20,7 @@ CALLERS_MAX = 3
 
 
 class Difference(NamedTuple):
-    """The first line that is answered otherwise where the accounts live apart."""
+    """The first line of a history whose response differs when the accounts are in separate groups."""
 
     lines: tuple[Line, ...]
     at: int
@@ -30,7 +30,7 @@ class Difference(NamedTuple):
 
     @property
     def kind(self) -> str:
-        """What two differences of one cause have in common, mostly."""
+        """A signature that differences with the same cause usually share."""
         act = self.lines[self.at].act
         word = "post" if isinstance(act, Batch) else text_of(act).split()[0]
         one, other = plain(self.together), plain(re.sub(WORDS, "", self.apart))
@@ -40,7 +40,7 @@ class Difference(NamedTuple):
 
     @property
     def is_known(self) -> bool:
-        """Whether it is on the list of what is still open."""
+        """Whether this difference is listed in `open_differences`."""
         act, astray = self.lines[self.at].act, astray_ids(self.lines)
         legs = [leg for chain in act.chains for leg in chain] if isinstance(act, Batch) else []
         before = [line.act for line in self.lines[: self.at]]
@@ -56,12 +56,12 @@ class Difference(NamedTuple):
 
 
 def plain(told: str) -> str:
-    """An answer without names and numbers."""
+    """Replace the names and numbers in a response with placeholders."""
     return re.sub(r"\b[a-z]\d*\b", "_", re.sub(r"-?\b\d+\b", "N", told))
 
 
 def differ(lines: Sequence[Line], together: Layout, apart: Layout, seed: int) -> Difference | None:
-    """The first difference between two layouts, if there is one; but for words that are known to differ still."""
+    """Return the first difference between two layouts, if any, ignoring response text that is known to differ."""
     one, other = _played(tuple(lines), together, seed), play(lines, apart, seed)
     linked, astray = linked_ids(lines), astray_ids(lines)
     for at, (expected, found) in enumerate(zip(one, other, strict=True)):
@@ -72,18 +72,21 @@ def differ(lines: Sequence[Line], together: Layout, apart: Layout, seed: int) ->
 
 @lru_cache(maxsize=1)
 def _played(lines: tuple[Line, ...], together: Layout, seed: int) -> list[str]:
-    """Once for all layouts that are held to it."""
+    """Play the reference layout, and cache its responses for the comparisons with the other layouts."""
     return play(lines, together, seed)
 
 
 def linked_ids(lines: Sequence[Line]) -> set[str]:
-    """The ids of all legs of chains of several."""
+    """Return the ids of all legs of multi-leg chains."""
     chains = [chain for line in lines if isinstance(line.act, Batch) for chain in line.act.chains]
     return {leg.id for chain in chains for leg in chain if len(chain) > 1}
 
 
 def astray_ids(lines: Sequence[Line]) -> set[str]:
-    """The ids of legs that name other accounts than what they follow: the groups of that one note their refusals."""
+    """Return the ids of legs that name different accounts than their original transfer.
+
+    The original transfer's groups record the refusals of these legs.
+    """
     legs = [leg for line in lines if isinstance(line.act, Batch) for chain in line.act.chains for leg in chain]
     return {
         leg.id for leg in legs for it in legs if it.id == leg.of and (it.debit, it.credit) != (leg.debit, leg.credit)
@@ -91,8 +94,11 @@ def astray_ids(lines: Sequence[Line]) -> set[str]:
 
 
 def is_alike(act: Act, one: str, other: str, linked: set[str], astray: Collection[str] = ()) -> bool:
-    """Whether two answers are the same, but for the reason of a refused chain, and for groups that are silent. linked:
-    the ids of all chains' legs; astray: of refusals that an account's list may lack (`open_differences`)."""
+    """Return whether two responses match, ignoring a refused chain's reason and faults from unresponsive groups.
+
+    `linked` holds the ids of the legs of multi-leg chains. `astray` holds the ids of refusals that may be missing from
+    an account's list (see `open_differences`).
+    """
     if other == f"no answer: {SILENT}":
         return True
     if isinstance(act, Transfer) and act.id in linked and "POSTED" not in one + other:
@@ -105,7 +111,7 @@ def is_alike(act: Act, one: str, other: str, linked: set[str], astray: Collectio
     if not isinstance(act, Batch) or one.count(", ") != other.count(", "):
         return one == other
     told = list(zip(one.split(", "), other.split(", "), strict=True))
-    if len(told) != sum(map(len, act.chains)):  # one fault for all
+    if len(told) != sum(map(len, act.chains)):  # a single fault covers the whole batch
         return one == other
     ends = accumulate(map(len, act.chains))
     chains = [told[end - len(chain) : end] for chain, end in zip(act.chains, ends, strict=True)]
@@ -113,8 +119,10 @@ def is_alike(act: Act, one: str, other: str, linked: set[str], astray: Collectio
 
 
 def without_reasons(told: str, linked: set[str], left_out: Collection[str]) -> tuple[list[str], list[str]]:
-    """What a list tells that took effect, in its order; and refusals, which each group notes by itself: of legs of
-    chains the ids alone."""
+    """Split a listing into its posted transfers, in order, and its refusals, sorted.
+
+    Refusals are sorted because each group records them independently. Refused chain legs are reduced to their ids.
+    """
     found = [(one.partition(" ")[0], one) for one in told.split("; ")]
     posted = [one for _, one in found if "POSTED" in one]
     refused = [(name, one) for name, one in found if "POSTED" not in one and name not in (*left_out, "nothing")]
@@ -122,7 +130,7 @@ def without_reasons(told: str, linked: set[str], left_out: Collection[str]) -> t
 
 
 def unexplained(lines: Sequence[Line], where: Layout, seed: int) -> Difference | None:
-    """The first answers to callers at once that no order gives."""
+    """Return the first responses to concurrent callers that no serial order explains, if any."""
     answers = [re.sub(WORDS, "", one) for one in play(lines, where, seed)]
     at = first_unexplained(lines, answers)
     if at is None:
@@ -132,7 +140,7 @@ def unexplained(lines: Sequence[Line], where: Layout, seed: int) -> Difference |
 
 
 def shrink(found: Difference, look: Callable[[Sequence[Line]], Difference | None]) -> Difference:
-    """A small history with a difference of the same kind; `look` finds the first of a history."""
+    """Shrink a history while keeping a difference of the same kind. `look` finds a history's first difference."""
 
     def again(lines: Sequence[Line]) -> Difference | None:
         other = look(lines)
@@ -182,7 +190,7 @@ def _fewer_legs(lines: Sequence[Line]) -> Iterator[list[Line]]:
 
 
 def _plainer(lines: Sequence[Line]) -> Iterator[list[Line]]:
-    """Fields that are not needed, one by one."""
+    """Yield variants of the history, each with one optional field reset to its default."""
     for at, line in enumerate(lines):
         if isinstance(line.act, Batch):
             chains = line.act.chains
@@ -205,9 +213,11 @@ def _defaults(act: Any, names: Sequence[str]) -> Iterator[Any]:
 def first_difference(
     seed: int, acts: int, writer: type[Writer] = Writer, *, is_small: bool = True, known: list[Difference] | None = None
 ) -> Difference | None:
-    """Play a random history everywhere; return the first difference that is not known, made small if asked for. Every
-    third history has several callers at once, whose answers need not be the same everywhere, but right in some
-    order. known: gets those that are."""
+    """Play a random history under each layout and return the first unknown difference, shrunk if `is_small` is set.
+
+    Every third history has concurrent callers, whose responses only need to match some serial order. Known differences
+    are appended to `known`.
+    """
     at_once = seed % 3 == 0 and writer is not SeenWriter
     lines = writer(seed, CALLERS_MAX if at_once else 1).history(acts)
     together, *others = layouts(lines, seed)

@@ -1,4 +1,4 @@
-"""Clusters in virtual time log much, and nobody reads it."""
+"""Disables logging, because virtual-time clusters produce many log lines that the tests do not need."""
 
 import logging
 

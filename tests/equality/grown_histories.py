@@ -1,4 +1,4 @@
-"""Random histories in the middle of which new groups take a half of others' accounts."""
+"""Generates random histories during which new groups take over half of another group's accounts."""
 
 import re
 from collections.abc import Sequence
@@ -13,19 +13,19 @@ from tests.equality.histories import Writer
 from tests.equality.play import play
 
 APART = ("BALANCING_IN_CHAIN", "CHAIN_OF_SEVERAL_DECIDERS")
-"""What separate groups refuse, as the manual says."""
+"""The documented faults that occur only when accounts are in separate groups."""
 
 
 class GrownWriter(Writer):
-    """Writes one history."""
+    """Generates a random history that includes the addition of groups."""
 
     def __init__(self, seed: int, sources: Sequence[int]) -> None:
-        """Each of these groups is split in turn."""
+        """Create a generator that reshards each group in `sources` in turn."""
         super().__init__(seed)
         self._sources = sources
 
     def history(self, acts: int) -> list[Line]:
-        """Let each new group come between any two acts."""
+        """Generate a history and insert each group addition at a random position."""
         lines = super().history(acts)
         posts = next(at for at, line in enumerate(lines) if not isinstance(line.act, Opening))
         for source in self._sources:
@@ -37,8 +37,11 @@ class GrownWriter(Writer):
 
 
 def grown_difference(seed: int, acts: int, groups: int, sources: tuple[int, ...] = (0,)) -> Difference | None:
-    """The first answer of one history that is neither what groups that stay as they are give, nor what they would have
-    given had the new ones been there from the beginning. sources: the groups to be split, one after the other."""
+    """Return the first response in a resharded history that matches neither of two fixed layouts.
+
+    One fixed layout never gains the new groups, and the other has them from the start if the cluster began with one
+    group. `sources` lists the groups to reshard, in order.
+    """
     lines = GrownWriter(seed, sources).history(acts)
     names = sorted({line.act.name for line in lines if isinstance(line.act, Opening)})
     before = Layout(groups, () if groups == 1 else tuple((name, at % groups) for at, name in enumerate(names)))
@@ -49,16 +52,17 @@ def grown_difference(seed: int, acts: int, groups: int, sources: tuple[int, ...]
         first, then, found = (re.sub(WORDS, "", one) for one in answers)
         act = lines[at].act
         if not is_alike(act, first, then, linked):
-            return None  # a difference of places, which other tests are about: all behind it may follow from it
+            return None  # other tests cover placement differences, and later differences may follow from this one
         if not is_alike(act, first, found, linked) and not is_alike(act, then, found, linked):
             if any(reason in found for reason in APART):
-                return None  # as above: the old group still decides what follows its transfers
+                # also a placement difference: the source group still coordinates its dependent transfers
+                return None
             return Difference(tuple(lines), at, first, found, grown)
     return None
 
 
 def _homes(names: Sequence[str], sources: Sequence[int]) -> tuple[tuple[str, int], ...]:
-    """The group that has each account once the only one was split, and then others."""
+    """Return each account's group after a one-group cluster has resharded each of `sources` in turn."""
     owners = [0] * SLOTS
     for group, source in enumerate(sources, 1):
         owned = [slot for slot in range(SLOTS) if owners[slot] == source]

@@ -1,4 +1,4 @@
-"""Random histories: few accounts and ids, small amounts, so that much collides."""
+"""Generates random histories with few accounts, few ids and small amounts, so that operations often collide."""
 
 import random
 from collections.abc import Callable
@@ -26,17 +26,17 @@ from tests.equality.cluster import Layout
 NAMES = "abcdef"
 EDGES = (1 << 64, (1 << 126) + 5, (1 << 127) - 1, 1 << 127, AMOUNT_ALL, 0)
 BURST = 4
-"""Acts between two waits, at most about so many: they take less than `STEP_S` together."""
+"""Approximate maximum number of actions between two waits. Together they take less than `STEP_S`."""
 STEP_S = 0.5
 KINDS = (Kind.POST,) * 8 + (Kind.RESERVE,) * 5 + (Kind.COMMIT,) * 4 + (Kind.RELEASE,) * 2 + (Kind.REVERSE,) * 3
 FOLLOWS = {Kind.COMMIT: (Kind.RESERVE,), Kind.RELEASE: (Kind.RESERVE,), Kind.REVERSE: (Kind.POST, Kind.COMMIT)}
 
 
 class Writer:
-    """Writes one history."""
+    """Generates one random history."""
 
     def __init__(self, seed: int, callers: int = 1) -> None:
-        """The same seed gives the same history. callers: how many ask at once, at most."""
+        """Create a generator that is deterministic for `seed` and uses at most `callers` concurrent callers."""
         self.rng, self._callers = random.Random(seed), callers
         self._lines: list[Line] = []
         self._accounts: dict[str, Opening] = {}
@@ -46,12 +46,12 @@ class Writer:
         self._marks: list[str] = []
         self._count = 0
         self._steps = 0
-        """Time since the beginning, in steps of `STEP_S`."""
+        """The time since the start of the history, in units of `STEP_S`."""
         self._ends: set[int] = set()
-        """When holds expire."""
+        """The steps at which reservations expire."""
 
     def history(self, acts: int) -> list[Line]:
-        """Write so many acts, with reads between them, and in the end read everything."""
+        """Generate `acts` actions with reads in between, followed by reads of every account and transfer."""
         for name in NAMES[: self.rng.randint(3, len(NAMES))]:
             self._open(name)
         for number in range(acts):
@@ -88,7 +88,7 @@ class Writer:
         self._say(account)
 
     def _wait(self) -> None:
-        """Let time pass, to a moment at which no hold is about to expire."""
+        """Add a wait that ends at a time when no reservation is about to expire."""
         steps = self.rng.choice((1, 1, 2, 3, 6))
         while self._steps + steps in self._ends:
             steps += 1
@@ -114,7 +114,7 @@ class Writer:
         if self.rng.random() < 0.08:
             return self._update()
         chains = [self._chain() for _ in range(self.rng.choice((1, 1, 1, 1, 2, 3)))]
-        if self._callers > 1 or not _are_apart(chains):  # the orders of several callers' batches are many
+        if self._callers > 1 or not _are_apart(chains):  # concurrent batches have too many possible orders
             del chains[1:]
         self._chains += chains
         return Batch(tuple(chains))
@@ -145,7 +145,7 @@ class Writer:
         return tuple(chain)
 
     def _again(self, chain: Chain) -> Chain:
-        """The same chain; or with one field changed, a leg missing, or one more."""
+        """Return a retry of a chain: unchanged, or with one field changed, one leg removed or one leg added."""
         rng, legs = self.rng, list(chain)
         choice, at = rng.random(), rng.randrange(len(chain))
         if choice < 0.4:
@@ -200,11 +200,15 @@ class Writer:
         return leg
 
     def _day(self) -> int:
-        """Mostly none; each one once, as the entries of one value date are in the order of their group's journal."""
+        """Return a value day, usually 0 for none.
+
+        Value days do not repeat, because the order of entries with the same value date depends on their group's
+        journal.
+        """
         return self.rng.choice((0, 0, 0, -self._count, self._count))
 
     def _pair(self) -> tuple[str, str]:
-        """Two accounts, mostly of one ledger."""
+        """Choose a debit and a credit account, usually from the same ledger."""
         rng, names = self.rng, list(self._accounts)
         if rng.random() < 0.03:
             names = list(NAMES)
@@ -224,14 +228,14 @@ class Writer:
         return Flag.FORCE if kind in (Kind.POST, Kind.RESERVE, Kind.REVERSE) and choice > 0.9 else Flag.NONE
 
     def _following(self, leg: Leg) -> Leg:
-        """Follow something, mostly what can be followed, with its accounts."""
+        """Make a leg depend on an earlier transfer, usually a valid original whose accounts the leg copies."""
         rng = self.rng
         fitting = [one for one in self._legs if one.kind in FOLLOWS[leg.kind]]
         if not fitting or rng.random() < 0.08:
             return replace(leg, of=rng.choice(self._legs).id if self._legs and self._callers == 1 else "never")
         one = rng.choice(fitting[-6:])
         leg = replace(leg, of=one.id)
-        if rng.random() < 0.05 and self._callers == 1:  # of several callers, nobody knows which reason is told
+        if rng.random() < 0.05 and self._callers == 1:  # concurrent callers make the refusal reason unpredictable
             return leg
         amount = leg.amount
         if leg.kind is not Kind.RELEASE and rng.random() < 0.6:
@@ -247,13 +251,16 @@ class Writer:
 
 
 def _are_apart(chains: list[Chain]) -> bool:
-    """Whether no two chains share an account or an id: those of one batch have no order that holds everywhere."""
+    """Return whether no two chains share an account or id. Chains in one batch have no order across groups."""
     names = [{name for leg in chain for name in (leg.debit, leg.credit, leg.id, leg.of) if name} for chain in chains]
     return sum(map(len, names)) == len(set().union(*names))
 
 
 def layouts(lines: list[Line], seed: int) -> tuple[Layout, ...]:
-    """The accounts together, the reference; and apart: over two groups, and over three, and one more if one comes."""
+    """Return the single-group reference layout, followed by layouts with two and three groups.
+
+    The multi-group layouts plan one additional group if the history adds a group between pages.
+    """
     names, rng = [line.act.name for line in lines if isinstance(line.act, Opening)], random.Random(seed)
     grows = (0,) if any(getattr(line.act, "then", "") == "grow" for line in lines) else ()
     apart = (_spread(names, groups, rng)._replace(grows=grows) for groups in (2, 3))

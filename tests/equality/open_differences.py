@@ -1,24 +1,27 @@
 """The known differences between one group and several (docs/concepts/groups.md), each with its script.
 
-A script that passes again fails its test until its entry is taken off the list.
+If a difference is fixed, the test of its script fails until the entry is removed from this list.
 """
 
 from typing import NamedTuple
 
 
 class Open(NamedTuple):
-    """One kind of difference."""
+    """A known kind of difference between one group and several."""
 
     script: str
-    """Its small history, by file name."""
+    """The file name of the script that reproduces the difference."""
     kinds: tuple[str, ...] = ()
-    """How random histories show it: regular expressions for `Difference.kind`. They are compared so far."""
+    """Regular expressions for `Difference.kind`. A random history is compared only up to a matching difference."""
     words: str = ""
-    """A regular expression for what it adds to answers that are right otherwise. Other scripts do not mind it."""
+    """A regular expression for text that the difference adds to otherwise correct responses.
+
+    Other scripts ignore it.
+    """
     is_astray: bool = False
-    """Whether only a leg shows it that names other accounts than what it follows."""
+    """Whether the difference occurs only on a leg that names different accounts than its original transfer."""
     is_split: bool = False
-    """Whether only a leg shows it that names an account which was split before."""
+    """Whether the difference occurs only on a leg that names a split account."""
 
 
 OPEN = (

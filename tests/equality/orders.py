@@ -1,7 +1,7 @@
-"""Whether what callers were told at once is right in some order.
+"""Checks that the responses to concurrent callers match some serial order.
 
-What stands beside one another in a history may have happened in any order, and all of it after what stands before. The
-ledger's plain model, which knows one group only, says what each order would have given.
+Concurrent lines of a history may take effect in any order, but always after the preceding lines. The single-group
+ledger model computes the responses for each order.
 """
 
 import copy
@@ -25,17 +25,17 @@ from tests.simulation.groups.virtual_time import BEGIN_NS
 
 NS = 10**9
 STATES_MAX = 100
-"""So many states that all explain what was told so far are followed at most."""
+"""Maximum number of candidate model states to track."""
 
 Step = tuple[list[Event] | bytes, str]
-"""A chain, or an account that is read, and what was told of it."""
+"""A chain to post or the id of an account to read, with the response that the caller received."""
 
 
 class Books:
-    """What may be so: every state of the model that explains the answers so far."""
+    """Tracks the model states that are consistent with all responses so far."""
 
     def __init__(self) -> None:
-        """Nothing has happened."""
+        """Start with an empty ledger."""
         model = StepModel(0)
         model.apply_settings(initial_settings(config_of(Layout(1))), BEGIN_NS)
         self._states = [model]
@@ -43,13 +43,14 @@ class Books:
         self._time_ns = BEGIN_NS
 
     def explain(self, together: Sequence[tuple[Line, str]]) -> bool:
-        """Take in what callers were told at once; return whether some order gives it."""
+        """Apply a set of concurrent responses, and return whether some serial order produces them."""
         for line, _ in together:
             if isinstance(line.act, Wait):
                 self._time_ns += int(line.act.seconds * NS)
                 for state in self._states:
-                    state.apply_units([], self._time_ns)  # what is due expires by itself
-        if len(together) > 1 and any(map(was_aborted, dict(together).values())):  # which takes longer than all else
+                    state.apply_units([], self._time_ns)  # expires the reservations that are due
+        # breaking a deadlock is expected to be slow
+        if len(together) > 1 and any(map(was_aborted, dict(together).values())):
             together = [(line, answer.removesuffix(LATE)) for line, answer in together]
         asked = [steps for line, answer in together if (steps := list(steps_of(line.act, answer)))]
         found: dict[str, StepModel] = {}
@@ -60,7 +61,7 @@ class Books:
         return bool(found)
 
     def _orders(self, state: StepModel, asked: list[list[Step]]) -> Iterator[StepModel]:
-        """Each caller's steps are in order; those of several callers in any."""
+        """Yield the final state of each interleaving that keeps every caller's order and matches the responses."""
         if not asked:
             yield state
         for at, (first, *rest) in enumerate(asked):
@@ -84,7 +85,7 @@ class Books:
 
 
 def first_unexplained(lines: Sequence[Line], answers: Sequence[str]) -> int | None:
-    """The first line whose answer, with those beside it, no order gives."""
+    """Return the index of the first set of concurrent lines whose responses no serial order explains."""
     books, at = Books(), 0
     for together in parted(lines):
         if not books.explain(list(zip(together, answers[at:], strict=False))):
@@ -94,7 +95,7 @@ def first_unexplained(lines: Sequence[Line], answers: Sequence[str]) -> int | No
 
 
 def steps_of(act: Act, answer: str) -> Iterator[Step]:
-    """What an act does to the books. What was refused as invalid does nothing; what else is read is not looked at."""
+    """Yield the model steps for an action, skipping invalid requests and all reads except account reads."""
     if is_invalid(answer):
         return
     if isinstance(act, Batch):
@@ -116,29 +117,28 @@ def steps_of(act: Act, answer: str) -> Iterator[Step]:
 
 
 def one_fault_of_many(told: tuple[str, ...]) -> tuple[str, ...]:
-    """A chain's answers, but for the reason of a refused one: of several faults, chains over groups tell any."""
+    """Drop the reason from a refused chain's responses, because a cross-group chain may report any valid reason."""
     return ("refused",) if len(told) > 1 and not any("POSTED" in one or "no answer" in one for one in told) else told
 
 
 def was_aborted(answer: str) -> bool:
-    """Whether it had to end because others beside it waited for its money, and it for theirs
-    (`engine.service.recovery.outbox`)."""
+    """Return whether a transaction was aborted to break a deadlock (see `engine.service.recovery`)."""
     return answer.removesuffix(LATE).split(", ")[0] == Outcome.CHAIN_ABORTED.name
 
 
 def burned(asked: list[Event]) -> StepRecord:
-    """What leaves of a chain that it is refused."""
+    """Build the step record that marks a chain's ids as refused with CHAIN_ABORTED."""
     chain = chain_of(b"".join(map(pack, asked)), Plan((Side(0, 0),) * len(asked), 0))
     return steps_of_orders([Order(ChainStep.ABORT, 0, chain, reason=Outcome.CHAIN_ABORTED)])
 
 
 def is_invalid(answer: str) -> bool:
-    """Whether a request was refused for itself, and nothing was logged."""
+    """Return whether a request was rejected as invalid, so that nothing was logged."""
     return answer.startswith("no answer: ") and answer.removeprefix("no answer: ") in {*Fault.__members__, *ChainFault}
 
 
 def events_of(chain: Chain) -> Iterator[Event]:
-    """A chain's legs as the model has them."""
+    """Convert a chain's legs to model events."""
     for at, leg in enumerate(chain, 1):
         yield Event(
             id=id_of(leg.id),
@@ -157,7 +157,7 @@ def events_of(chain: Chain) -> Iterator[Event]:
 
 
 def read_account(state: StepModel, identity: bytes) -> str:
-    """What a read would tell."""
+    """Return the response that reading an account in this model state would produce."""
     account = state.accounts.get(identity)
     if account is None:
         return "no answer: ACCOUNT_NOT_FOUND"
@@ -169,7 +169,7 @@ def read_account(state: StepModel, identity: bytes) -> str:
 
 
 def picture(state: StepModel) -> str:
-    """What makes a state another one, but for times and positions."""
+    """Return a fingerprint of a model state that ignores timestamps and positions."""
     accounts = {name: read_account(state, name) + str(one.version) for name, one in state.accounts.items()}
     history = {
         name: (one.event[1:8], one.outcome, one.moved, one.reversed, one.remaining, one.ended)

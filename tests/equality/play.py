@@ -1,4 +1,4 @@
-"""Plays a history into a cluster, and writes down what a caller is told: one short text for each line of it."""
+"""Plays a history against a cluster and records the response to each line as a short text."""
 
 import asyncio
 import math
@@ -62,29 +62,29 @@ DAY_NS = 86_400 * 10**9
 CALL_S = 10.0
 SPLIT_ACCOUNT = "SplitAccount"
 ASKED: ContextVar[str] = ContextVar("asked", default=ROUTER)
-"""The router that a caller asks: where another one splits, callers that ask at once use both."""
+"""The router that the current caller uses. Concurrent callers use both routers if the other router splits."""
 LATE_S = 0.3
 CLOSES_S = 41.0
-"""A moment behind the first day's end."""
+"""The virtual time, in seconds, just after the first business day ends."""
 SILENT = "a group is silent"
-"""An answer that names the one that is."""
+"""The response text for a fault that names an unresponsive group."""
 DATE, ENDS = "2023-11-14", 22 * 60 + 14
-"""The first day, and the minute at which it ends."""
+"""The first business day, and the minute of the day at which it ends."""
 MOVES = (
     history_pb2.TRANSFER_STEP_JUDGED,
     history_pb2.TRANSFER_STEP_DECIDED,
     history_pb2.TRANSFER_STEP_HELD,
     history_pb2.TRANSFER_STEP_EXPIRED,
 )
-"""What every layout has of a transfer's life."""
+"""The steps of a transfer's history that appear under every layout."""
 LATE = " (late)"
-"""Behind answers that took longer than `LATE_S`."""
+"""The suffix for responses that took longer than `LATE_S`."""
 LIMITED = LIMITS["debits"] | LIMITS["credits"]
 BASES = {"booked": types_pb2.BASIS_BOOKED, "value": types_pb2.BASIS_VALUE}
 
 
 def play(lines: Sequence[Line], layout: Layout, seed: int = 1) -> list[str]:
-    """Return what each line is answered where accounts live as `layout` says."""
+    """Return the response to each line, with the accounts placed according to `layout`."""
     with cluster(seed, layout) as one:
         answers = one.loop.run_until_complete(Player(one).play(lines))
         one.judge_again()
@@ -92,30 +92,33 @@ def play(lines: Sequence[Line], layout: Layout, seed: int = 1) -> list[str]:
 
 
 class Player:
-    """One history's callers."""
+    """Acts as the callers of one history."""
 
     def __init__(self, one: Cluster) -> None:
-        """Nothing is asked yet."""
+        """Create a player that has sent no requests yet."""
         self.cluster = one
         self._clock_s = 0.0
-        """When the history goes on after a wait: the same in every layout, however long answers take."""
+        """The virtual time at which the last wait ends.
+
+        It is the same in every layout, regardless of response times.
+        """
         self._moments: dict[str, int] = {}
-        """By the name of a mark, or a transfer's id: nanoseconds UTC."""
+        """Timestamps in UTC nanoseconds, by mark name or transfer id."""
         self._asked: dict[str, transfer_pb2.Transfer] = {}
-        """By id: the first transfer that was asked for."""
+        """The first transfer that was submitted under each id."""
         self._patience_s = CALL_S
-        """How long callers wait."""
+        """The callers' request timeout."""
         self._split_by_now = set[str]()
         self._changing_s = 0.0
-        """Spent between pages, while no caller waited."""
+        """The time spent changing the cluster between pages, which does not count as response time."""
 
     async def play(self, lines: Sequence[Line]) -> list[str]:
-        """Play line after line; those that stand beside one another at once."""
+        """Start the cluster and play the lines in order, running concurrent lines together."""
         await self.cluster.start()
         return await self.play_on(lines)
 
     async def play_on(self, lines: Sequence[Line]) -> list[str]:
-        """The same on a cluster that runs already."""
+        """Play the lines on a cluster that is already running."""
         self._clock_s = self.cluster.loop.time()
         answers: list[str] = []
         two = any(isinstance(line.act, Split) and line.act.by == "other" for line in lines)
@@ -186,7 +189,7 @@ class Player:
         return await self.cluster.call(rpc, request, answer, self._patience_s, ASKED.get())
 
     async def _pages(self, act: Any, rpc: str, request: Any, kind: Any) -> AsyncIterator[Any]:
-        """Ask page after page; behind the first one happens what the act says."""
+        """Yield each page of a read, and apply the action's `then` change after the first page."""
         request.page_size, then, ask = act.page, act.then, self.cluster.call
         while True:
             page = await ask(rpc, request, kind, self._patience_s, ASKED.get())
@@ -199,7 +202,7 @@ class Player:
             then = ""
 
     async def _change(self, then: str) -> None:
-        """Add a group, or split an account, unless that was done before."""
+        """Add a group or split an account, unless that change was already made."""
         began_s = self.cluster.loop.time()
         if then == "grow":
             await self.cluster.grow()
@@ -210,7 +213,7 @@ class Player:
         self._changing_s += self.cluster.loop.time() - began_s
 
     async def _late(self, act: Slow | Away | Back) -> str:
-        """Let a group be slow, silent or well, where there are several."""
+        """Make a group slow, unresponsive or healthy again, if the cluster has several groups."""
         by_s = float(act.by) if isinstance(act, Slow) else math.inf if isinstance(act, Away) else 0.0
         if len(self.cluster.begun) > 1:
             self.cluster.be_late(act.of, by_s)
@@ -282,7 +285,7 @@ class Player:
         return self._fault(answer) or account_answer(answer)
 
     def _fault(self, answer: Any) -> str:
-        """Why an item has no answer, if that is so."""
+        """Return the text of an item's fault, or an empty string if the item has no fault."""
         if answer.WhichOneof("answer") != "fault":
             return ""
         fault = fault_of(answer.fault)
@@ -307,7 +310,7 @@ class Player:
         found = [page async for page in pages]
         told = [f"{name_of(one.id)} {number(one.remaining)}" for page in found for one in page.reservations]
         told += [f"chain {name_of(one.id)}" for page in found for one in page.chains]
-        return ", ".join(sorted(set(told))) or "nothing"  # each group of a hold has it
+        return ", ".join(sorted(set(told))) or "nothing"  # each group involved lists the reservation
 
     async def _accounts(self, act: Accounts) -> str:
         pages = self._pages(
@@ -359,7 +362,7 @@ class Player:
         held = Counter[int]()
         for age in (age for group in answer.groups for age in group.open_reservations):
             held[age.days] += age.count
-        # Not refusals: between groups a leg whose id was used before has a row, and counts; within one it has none.
+        # Refusals are not counted, because a leg with a reused id gets a row only if it crosses groups.
         counts = [one.count for group in answer.groups for one in group.counts if took_effect(one.outcome)]
         told += [f"{sum(counts)} took effect"] if counts else []
         return ", ".join(told + [f"held {count} since {days}" for days, count in sorted(held.items())])
@@ -388,7 +391,7 @@ class Player:
         return self._fault(answer) or self._stored(answer.stored)
 
     def _stored(self, stored: transfer_pb2.StoredTransfer, *, is_listed: bool = False) -> str:
-        """A transfer as it is told; lists tell a refusal's time as the account's group noted it."""
+        """Format a stored transfer. A listed refusal's timestamp is ignored, because the account's group assigns it."""
         identity = name_of(stored.transfer.id)
         told = [Outcome(stored.outcome).name, f"moved {number(stored.moved)}"]
         has_own_time = is_listed and not took_effect(stored.outcome)
@@ -409,7 +412,7 @@ class Player:
 
 
 def name_limits(command: account_pb2.Account | account_pb2.AccountUpdate, act: Opening | Update) -> None:
-    """Let a command have the limits over time of an act."""
+    """Copy an action's velocity limits into an account or an account update."""
     for limits, text in ((command.debit_limits, act.most), (command.credit_limits, act.most_in)):
         for field, most in zip(LIMIT_FIELDS, text.split("/"), strict=False):
             if most.strip("-"):
@@ -417,7 +420,7 @@ def name_limits(command: account_pb2.Account | account_pb2.AccountUpdate, act: O
 
 
 def account_answer(answer: account_pb2.AccountAnswer) -> str:
-    """An account as a group tells it."""
+    """Format the response to an account read."""
     balances, flags = answer.state.balances, sum(answer.state.account.flags) & ~AccountFlag.BUCKET
     told = account_text(
         (number(balances.debits_posted), number(balances.credits_posted)),
@@ -432,7 +435,7 @@ def account_answer(answer: account_pb2.AccountAnswer) -> str:
 
 
 def account_text(posted: tuple[int, int], reserved: tuple[int, int], available: int, flags: int) -> str:
-    """An account as it is told: sums as debits/credits; what is available only where there is a limit."""
+    """Format an account's totals as debits/credits, with the available amount only if the account has a limit."""
     told = [f"posted {posted[0]}/{posted[1]}"]
     if any(reserved):
         told.append(f"reserved {reserved[0]}/{reserved[1]}")
@@ -442,7 +445,7 @@ def account_text(posted: tuple[int, int], reserved: tuple[int, int], available: 
 
 
 def parted(lines: Sequence[Line]) -> Iterator[list[Line]]:
-    """The lines of a history; those that begin at once together."""
+    """Yield the lines of a history in sets that start concurrently."""
     together: list[Line] = []
     for line in lines:
         if together and not line.beside:
@@ -454,7 +457,7 @@ def parted(lines: Sequence[Line]) -> Iterator[list[Line]]:
 
 
 def transfers_of(chain: Chain) -> Iterator[transfer_pb2.Transfer]:
-    """A chain's legs as the contract has them."""
+    """Convert a chain's legs to protobuf transfers."""
     for at, leg in enumerate(chain, 1):
         flags = leg.flags | (Flag.LINKED if at < len(chain) else Flag.NONE)
         yield transfer_pb2.Transfer(
@@ -474,7 +477,7 @@ def transfers_of(chain: Chain) -> Iterator[transfer_pb2.Transfer]:
 
 
 def asked_of(transfer: transfer_pb2.Transfer) -> Iterator[str]:
-    """Every field of a transfer that is told, shortly."""
+    """Yield a short text for each field that is set in a transfer."""
     yield transfer_pb2.TransferKind.Name(transfer.kind).removeprefix("TRANSFER_KIND_").lower()
     yield f"{name_of(transfer.debit_account)} {name_of(transfer.credit_account)} {number(transfer.amount)}"
     for name in ("ledger", "code", "timeout_s"):
@@ -490,7 +493,7 @@ def asked_of(transfer: transfer_pb2.Transfer) -> Iterator[str]:
 
 
 def outcome_of(result: Any) -> str:
-    """An outcome's name, or the reason why there is none."""
+    """Return the name of a result's outcome, or its fault if there is no outcome."""
     if result.WhichOneof("answer") == "outcome":
         return Outcome(result.outcome).name
     fault = fault_of(result.fault)
@@ -498,37 +501,37 @@ def outcome_of(result: Any) -> str:
 
 
 def code_of(name: str) -> int:
-    """An account's code: some share one."""
+    """Derive an account code from a name, so that some accounts share a code."""
     return ord(name[0]) % 3
 
 
 def id_of(name: str) -> bytes:
-    """The 16 bytes of a name."""
+    """Pad a name to a 16-byte id."""
     return name.encode().ljust(16, b"\0")
 
 
 def name_of(data: bytes) -> str:
-    """The name in 16 bytes."""
+    """Return the name that a 16-byte id contains."""
     return data.rstrip(b"\0").decode()
 
 
 def day_ns(day: int) -> int:
-    """A day before or after the first one."""
+    """Return the timestamp in nanoseconds that lies `day` days after the start of the history."""
     return BEGIN_NS + day * DAY_NS
 
 
 def number(value: Any) -> int:
-    """An unsigned number of the contract."""
+    """Convert an unsigned 128-bit protobuf value to an int."""
     return int(value.low) | int(value.high) << 64
 
 
 def signed(value: Any) -> int:
-    """A signed number of the contract."""
+    """Convert a signed 128-bit protobuf value to an int."""
     found = number(value)
     return found - (1 << 128) if found >> 127 else found
 
 
 def difference(one: Any, other: Any) -> types_pb2.Int128:
-    """What a balance must be."""
+    """Subtract two unsigned 128-bit protobuf values to get the expected signed balance."""
     wrapped = (number(one) - number(other)) & ((1 << 128) - 1)
     return types_pb2.Int128(low=wrapped & ((1 << 64) - 1), high=wrapped >> 64)

@@ -1,4 +1,4 @@
-"""Scripts: small histories with the right answers in them, played wherever their accounts may live."""
+"""Loads scripts, which are short histories with expected responses, and plays them under several layouts."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -13,11 +13,11 @@ from tests.equality.play import play
 FOLDER = Path(__file__).parent / "scripts"
 GROUPS_MAX = 3
 ANYWHERE_MAX = 4
-"""So many accounts at most may leave it open where they live: every way to share them out is tried."""
+"""Maximum number of accounts in a script without explicit homes, because every placement is tried."""
 
 
 class Wrong(NamedTuple):
-    """An answer that is not the right one."""
+    """A response that differs from the script's expected response."""
 
     layout: Layout
     line: Line
@@ -28,8 +28,10 @@ class Wrong(NamedTuple):
 
 
 def wrong_answers(lines: Sequence[Line], forgiven: str = "") -> Iterator[Wrong]:
-    """Play a script with its accounts together, and apart. `forgiven`: a regular expression for parts of answers that
-    do not count."""
+    """Play a script under each layout and yield the wrong responses.
+
+    `forgiven` is a regular expression for parts of a response to ignore.
+    """
     for layout in places(lines):
         answers = play(lines, layout)
         found = (
@@ -41,7 +43,7 @@ def wrong_answers(lines: Sequence[Line], forgiven: str = "") -> Iterator[Wrong]:
 
 
 def places(lines: Sequence[Line]) -> list[Layout]:
-    """Where a script's accounts live: together; and as it says, with its new groups, or in every other way."""
+    """Return a script's layouts: one group first, then the script's own placement or else every other placement."""
     accounts = [line.act for line in lines if isinstance(line.act, Opening)]
     names = [one.name for one in accounts]
     together = Layout(1, tuple((name, 0) for name in names))
@@ -56,10 +58,10 @@ def places(lines: Sequence[Line]) -> list[Layout]:
 
 
 def _is_first_of_its_kind(homes: tuple[int, ...]) -> bool:
-    """Whether groups appear in the order of their numbers: the same with other numbers is left out."""
+    """Return whether groups first appear in numerical order, so that renumbered copies of a placement are skipped."""
     return all(home <= 1 + max(homes[:at], default=-1) for at, home in enumerate(homes))
 
 
 def script(name: str) -> list[Line]:
-    """Read a script of the folder."""
+    """Load a script from the scripts folder by name."""
     return read_lines((FOLDER / f"{name}.txt").read_text())

@@ -1,5 +1,7 @@
-"""Random histories of which callers see everything: lists by pages, lives, sums and reports, while groups are slow or
-away, and while others are added or accounts split."""
+"""Generates random histories that use every kind of read, including paged lists, sums and reports.
+
+The reads run while groups are slow, unavailable or being added, and while accounts are being split.
+"""
 
 from tests.equality.acts import (
     Accounts,
@@ -23,18 +25,18 @@ from tests.equality.histories import STEP_S, Writer
 
 DELAYS = ("0.3", "0.6", "0.8", "1.4", "5.5")
 HOLDS_STEPS = 8
-"""By then every hold with a deadline has ended."""
+"""The number of steps after which every reservation with a timeout has expired."""
 READS = 4
-"""While one group is not well."""
+"""The number of reads in each round of reads."""
 READ_S = 30.0
-"""From one of them to the next: nobody waits longer."""
+"""The interval between reads while a group is slow or unavailable. No caller waits longer than this."""
 
 
 class SeenWriter(Writer):
-    """Writes one history."""
+    """Generates a random history with many kinds of reads."""
 
     def history(self, acts: int) -> list[Line]:
-        """Write so many acts in two parts, each with looks behind it."""
+        """Generate `acts` actions in two halves, each followed by reads."""
         for name in "abcde"[: self.rng.randint(3, 5)]:
             self._open(name)
         for part in range(2):
@@ -62,7 +64,7 @@ class SeenWriter(Writer):
         self._say(Wait(READ_S))
 
     def _seen(self, part: int, *, paged: bool) -> Act:
-        """Something to look at; between two pages the cluster may change."""
+        """Choose a random read. A paged read may change the cluster between its pages."""
         rng = self.rng
         name = rng.choice(list(self._accounts))
         then = rng.choice(("", "", "grow", name, rng.choice(list(self._accounts)))) if paged else ""

@@ -1,4 +1,4 @@
-"""Random histories about split accounts with limits: money is drawn where it is not, in parts, and all of it."""
+"""Generates random histories that spend from split accounts with limits, often from an underfunded bucket."""
 
 from dataclasses import replace
 
@@ -12,10 +12,10 @@ BALANCING = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
 
 
 class SplitWriter(Writer):
-    """Writes one history; the first account has no limit, and is everybody's bank."""
+    """Generates a history with split accounts. The first account has no limit and funds the others."""
 
     def history(self, acts: int) -> list[Line]:
-        """Open accounts, split some of them early or late, and write so many acts."""
+        """Open and fund accounts, then generate `acts` actions with splits at random positions."""
         rng = self.rng
         for name in NAMES[: rng.randint(3, len(NAMES))]:
             self._open(name)
@@ -59,14 +59,14 @@ class SplitWriter(Writer):
         chain = tuple(self._leg() for _ in range(legs))
         if legs == 1 and self._callers == 1:
             return chain
-        # What two accounts have is not read at one moment: beside other callers, less than the most may be moved.
+        # Two accounts are not read atomically, so with concurrent callers a balancing transfer may move less.
         return tuple(replace(leg, flags=leg.flags & ~BALANCING) for leg in chain)
 
     def _flags(self, kind: Kind) -> Flag:
         choice = self.rng.random()
         if kind is Kind.POST and choice < 0.3:
             return self.rng.choice((Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT, BALANCING))
-        # No FORCE: where one bucket is below zero, the others still spend what they have.
+        # FORCE is left out because the other buckets keep spending while one bucket is below zero.
         return Flag.KEEP_REST if kind is Kind.COMMIT and choice < 0.4 else Flag.NONE
 
     def _following(self, leg: Leg) -> Leg:
@@ -79,7 +79,7 @@ class SplitWriter(Writer):
 
 
 class FreeingWriter(SplitWriter):
-    """Writes one history in which chains spend again what they free of one account, or pay into it."""
+    """Generates a history whose chains spend money that they have just released or paid into the same account."""
 
     def _chain(self) -> Chain:
         rng, (bank, name, *others) = self.rng, self._accounts
@@ -101,7 +101,7 @@ class FreeingWriter(SplitWriter):
 
 
 class BalancingWriter(SplitWriter):
-    """Writes one history in which split accounts may have no limit, and every other payment balances."""
+    """Generates a history in which half of the posts are balancing transfers and split accounts may have no limit."""
 
     def _open(self, name: str) -> None:
         limit = self.rng.choice(("", "", "debits", "credits")) if self._accounts else ""

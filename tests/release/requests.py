@@ -1,4 +1,4 @@
-"""Every request that the first release was sent, under the ids of then: to be sent again, as after a timeout."""
+"""The requests that a cluster of the first release received, with their original ids, so that a test can retry them."""
 
 import uuid
 from collections.abc import Iterator
@@ -12,23 +12,23 @@ CHAINS = 6
 LEGS = 3
 USD = 2
 FIRST_DAY_NS = 1_700_000_000_000_000_000
-"""Every other post bears a day of its own in the past."""
+"""The base for the past value dates that every second post carries."""
 STEP_NS = 10**12
 VALUED_AT_NS = 1_700_050_000_000_000_000
 
 
 def named(kind: str, number: int) -> bytes:
-    """Return the id of something."""
+    """Derive a deterministic id from a kind and a number."""
     return uuid.uuid5(uuid.NAMESPACE_URL, f"{kind}/{number}").bytes
 
 
 def account(number: int) -> bytes:
-    """Return an account's id; those of even numbers are in euros, the others in dollars."""
+    """Return an account's id. Even-numbered accounts are in euros, and odd-numbered accounts are in dollars."""
     return named("account", number % ACCOUNTS)
 
 
 def ask_again(client: Client) -> Iterator[tuple[str, Result]]:
-    """Send everything; yield the name and the result of each request."""
+    """Send every request, and yield the name and the result of each."""
     for number in range(POSTS):
         debit = 7 * number + 1
         credit = debit + 2 * (1 + number % 5)
@@ -69,7 +69,7 @@ def _leg(chain: int, leg: int) -> Transfer:
 
 
 def read(client: Client, number: int) -> dict[str, object]:
-    """Return what an account holds and held, in the form of `answers.json`."""
+    """Return an account's balance, entries and past balance in the form of `answers.json`."""
     asked = account(number)
     balance, then = client.balance(asked), client.balance_at(asked, VALUED_AT_NS, basis=Basis.VALUE)
     lines = [

@@ -1,7 +1,6 @@
-"""Every request that a cluster of commit 6013257c was sent, under the ids of then: to be sent again, as if timed out.
+"""The requests that a cluster of commit 6013257c received, with their original ids, so that a test can retry them.
 
-Between `ask_again` and what came after it, the cluster split the account `TILL`, closed a business day, and had a third
-group take accounts over.
+After the first set of requests, the cluster split the account `TILL`, closed a business day and added a third group.
 """
 
 from collections.abc import Iterator
@@ -19,12 +18,12 @@ DAY_NS = 1_700_000_000 * 10**9
 
 
 def account(number: int) -> bytes:
-    """Return the id of an account of a customer."""
+    """Return the id of a customer's account."""
     return named("2/account", number % ACCOUNTS)
 
 
 def ask_again(client: Client) -> Iterator[tuple[str, Result]]:
-    """Send everything; yield the name and the result of each request."""
+    """Send the requests that preceded the split, and yield the name and the result of each."""
     limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     for number in range(ACCOUNTS):
         flags = limited if number % 3 else AccountFlag.NONE
@@ -49,7 +48,7 @@ def ask_again(client: Client) -> Iterator[tuple[str, Result]]:
 
 
 def ask_after_the_split(client: Client) -> Iterator[tuple[str, Result]]:
-    """Send what came once the till was split."""
+    """Send the requests that followed the split of `TILL`."""
     for number in range(ACCOUNTS):
         both = (account(3 * number), TILL) if number % 2 else (TILL, account(number))
         yield f"till {number}", client.post(*both, 10 + number, ledger=LEDGER, id=named("2/till post", number))
@@ -80,7 +79,7 @@ def _hold(client: Client, number: int) -> Iterator[tuple[str, Result]]:
 
 
 def _chain(number: int) -> list[Transfer]:
-    """What an account gets in the first leg it pays on in the second; the third one is a hold."""
+    """Build a chain whose second leg forwards the money from the first leg, and whose third leg is a reservation."""
     first, second, third = account(3 * number), account(3 * number + 1), account(3 * number + 8)
     return [
         Transfer(first, second, 40, LEDGER, Kind.POST, named("2/leg", 3 * number), reference=f"CHAIN-{number}"),
@@ -90,7 +89,7 @@ def _chain(number: int) -> list[Transfer]:
 
 
 def read(client: Client, identity: bytes) -> dict[str, object]:
-    """Return what an account is, holds and was moved, in the form of `second.json`."""
+    """Return an account's attributes, balance and entries in the form of `second.json`."""
     (state,) = client.accounts([identity])
     assert state is not None
     lines = [[int(one.amount), one.timestamp, bytes(one.transfer_id).hex()] for one in client.statement(identity)]
@@ -102,6 +101,6 @@ def read(client: Client, identity: bytes) -> dict[str, object]:
 
 
 def read_all(client: Client) -> dict[str, object]:
-    """Return the same of all accounts, by their ids."""
+    """Return the attributes, balance and entries of every account, keyed by hexadecimal id."""
     ids = [*map(account, range(ACCOUNTS)), TILL]
     return {identity.hex(): read(client, identity) for identity in ids}
