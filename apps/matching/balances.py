@@ -1,5 +1,8 @@
-"""Balances that files state beside their lines, held against each other. A statement with an opening and a closing one
-is refused where it does not follow; of all other files it is told what lacks."""
+"""Finds missing lines by comparing the balances that files state with the imported lines.
+
+A statement with both an opening and a closing balance is refused on import if it does not fit. This module handles all
+other files, whose gaps are only reported.
+"""
 
 from bisect import bisect_left
 from collections import Counter, defaultdict
@@ -11,72 +14,81 @@ from typing import Final, NamedTuple
 from apps.matching.lines import Kind, Stated, Statement, Stored, is_of_bank
 
 STEPS_MIN: Final = 3
-"""Fewer steps that do not fit say nothing against a column of balances."""
+"""Fewest row-to-row steps needed to reject a column as not being a running balance."""
 
 
 class Step(NamedTuple):
-    """A row with the balance after it; minor units."""
+    """A row's amount and the balance after it, in minor units."""
 
     day: date
     moved: int
     balance: int
     is_line: bool = True
-    """A hold moves a balance, and is none."""
+    """False for a row such as a provider's hold, which moves the balance but is not a statement line."""
 
 
 class Hole(NamedTuple):
-    """The known lines do not lead from one stated balance to the next."""
+    """A period in which the imported lines do not lead from one stated balance to the next."""
 
     first: date
     last: date
     amount: int
-    """What the lines that lack add up to, minor units."""
+    """The total of the missing lines, in minor units."""
 
 
 def stated_by(steps: Sequence[Step], *, of_bank: bool) -> tuple[Stated, ...]:
-    """Return what rows say of each of their days; nothing where theirs is no running balance. The newest may be
-    first."""
-    ways = Counter[bool]()
-    forth = back = turned = 0
-    for one, other in pairwise(steps):
-        rise = other.balance - one.balance
-        ways[one.day < other.day] += one.day != other.day
-        forth, back = forth + (rise == other.moved), back + (rise == -one.moved)
-        turned += rise in (-other.moved, one.moved)  # as of a card, whose balance is what is owed
-    is_forth = ways[True] > 0 if +ways else forth >= back
-    fits = forth if is_forth else back
-    if len(+ways) > 1 or (turned and not fits) or len(steps) - 1 > max(2 * fits, STEPS_MIN - 1):
+    """Return each day's opening and closing balance, or nothing if the column is not a running balance.
+
+    The rows may be newest first.
+    """
+    directions = Counter[bool]()
+    forward_fits = backward_fits = inverted_fits = 0
+    for step, other in pairwise(steps):
+        rise = other.balance - step.balance
+        directions[step.day < other.day] += step.day != other.day
+        forward_fits, backward_fits = forward_fits + (rise == other.moved), backward_fits + (rise == -step.moved)
+        # A credit card's balance is the amount owed, so it moves the other way.
+        inverted_fits += rise in (-other.moved, step.moved)
+    is_oldest_first = directions[True] > 0 if +directions else forward_fits >= backward_fits
+    fits = forward_fits if is_oldest_first else backward_fits
+    if len(+directions) > 1 or (inverted_fits and not fits) or len(steps) - 1 > max(2 * fits, STEPS_MIN - 1):
         return ()
-    days = (list(some) for _, some in groupby(steps, lambda one: one.day))
-    return tuple(_of_day(some if is_forth else some[::-1], of_bank=of_bank) for some in days)
+    days = (list(day_steps) for _, day_steps in groupby(steps, lambda step: step.day))
+    return tuple(_of_day(day_steps if is_oldest_first else day_steps[::-1], of_bank=of_bank) for day_steps in days)
 
 
 def fitting(steps: Iterable[Step]) -> int:
-    """Count the rows that lead from a neighbour's balance to their own."""
-    return sum(other.balance - one.balance in (other.moved, -one.moved) for one, other in pairwise(steps))
+    """Count the rows whose amount explains the change in balance from a neighbouring row."""
+    return sum(other.balance - step.balance in (other.moved, -step.moved) for step, other in pairwise(steps))
 
 
 def _of_day(steps: Sequence[Step], *, of_bank: bool) -> Stated:
-    """Rows of one day may stand in any order, or all have the balance of its end."""
-    before, after = Counter(one.balance - one.moved for one in steps), Counter(one.balance for one in steps)
+    """Return the balances of one day. Its rows may be in any order, or may all show the end-of-day balance."""
+    before, after = Counter(step.balance - step.moved for step in steps), Counter(step.balance for step in steps)
     closing = next(reversed(after - before), steps[-1].balance)
     opening = next(iter(before - after), closing)
     if len(after) == 1:
-        opening = closing - sum(one.moved for one in steps)
-    return Stated(steps[0].day, opening, closing, of_bank, all(one.is_line for one in steps))
+        opening = closing - sum(step.moved for step in steps)
+    return Stated(steps[0].day, opening, closing, of_bank, all(step.is_line for step in steps))
 
 
 def stated_in(statements: Sequence[Statement]) -> list[Stated]:
-    """Return what a file says of balances, unless these decide where it is placed."""
+    """Return the daily balances that a file states, or nothing if it has both an opening and a closing balance, which
+    the import checks.
+    """
     if statements[0].opening is not None and statements[-1].closing is not None:
         return []
-    found = [stated for one in statements for stated in one.stated]
-    for one in statements:
-        moved = 0 if one.opening is None and one.closing is None else sum(line.amount for line in one.lines)
-        closing = one.closing if one.opening is None else one.opening + moved
-        if closing is not None and one.first_day:
-            found.append(Stated(one.first_day, closing - moved, closing))
-    return found
+    balances = [day_balances for statement in statements for day_balances in statement.stated]
+    for statement in statements:
+        line_total = (
+            0
+            if statement.opening is None and statement.closing is None
+            else sum(line.amount for line in statement.lines)
+        )
+        closing = statement.closing if statement.opening is None else statement.opening + line_total
+        if closing is not None and statement.first_day:
+            balances.append(Stated(statement.first_day, closing - line_total, closing))
+    return balances
 
 
 def holes(
@@ -85,55 +97,76 @@ def holes(
     files: Mapping[bytes, Collection[bytes]],
     since: date | None,
 ) -> list[Hole]:
-    """Return where lines lack. An account may have files of its bank and of a provider, each with its own balance.
+    """Return the periods in which lines are missing. Bank files and provider files are checked separately, because each
+    has its own balance.
 
-    stated: with the ids of their files, as they were taken. since: before that day the bank's account was empty.
+    `day_balances` pairs each stated balance with its file's id, in import order. Before the day `since`, the bank
+    account was empty.
     """
-    found = list[Hole]()
-    for of_bank in {one.of_bank for _, one in stated}:
-        own, others = set[bytes](), set[bytes]()
-        for file, is_own in {(file, one.of_bank == of_bank) for file, one in stated}:
-            (own if is_own else others).update(files.get(file, ()))
-        has_tables = not of_bank or any(one.id in own and not is_of_bank(one) for one in lines)
-        counted = (one for one in lines if one.kind != Kind.OPENING and one.id not in others and not one.batch)
-        told = [one for _, one in stated if one.of_bank == of_bank]
-        if of_bank:
-            told += _of_statements([one for one in lines if is_of_bank(one)], since, min(told).day)
-        found += _holes(told, (one for one in counted if (of_bank if is_of_bank(one) else has_tables)))
-    return sorted(found)
+    gaps = list[Hole]()
+    for is_bank_balance in {balances.of_bank for _, balances in stated}:
+        own_lines, other_lines = set[bytes](), set[bytes]()
+        for file, is_own in {(file, balances.of_bank == is_bank_balance) for file, balances in stated}:
+            (own_lines if is_own else other_lines).update(files.get(file, ()))
+        has_csv_rows = not is_bank_balance or any(line.id in own_lines and not is_of_bank(line) for line in lines)
+        counted = (
+            line for line in lines if line.kind != Kind.OPENING and line.id not in other_lines and not line.batch
+        )
+        side_balances = [balances for _, balances in stated if balances.of_bank == is_bank_balance]
+        if is_bank_balance:
+            side_balances += _of_statements([line for line in lines if is_of_bank(line)], since, min(side_balances).day)
+        gaps += _holes(
+            side_balances, (line for line in counted if (is_bank_balance if is_of_bank(line) else has_csv_rows))
+        )
+    return sorted(gaps)
 
 
 def _of_statements(banks: Sequence[Stored], since: date | None, first: date) -> list[Stated]:
-    """Return what whole statements said last before a day; if they are later, what they open with."""
-    opening = next((one for one in banks if one.kind == Kind.OPENING), None)
+    """Return the last balance that complete statements give before the day `first`, or their opening balance if they
+    start later.
+    """
+    opening = next((line for line in banks if line.kind == Kind.OPENING), None)
     if (begin := opening.day if opening else since) is None:
         return []
-    day = max((one.day for one in banks if one.day < first), default=begin - timedelta(days=1))
-    held = sum(one.amount for one in banks if one is opening or one.day <= day)
-    moved = sum(one.amount for one in banks if one is not opening and one.day == day)
-    return [Stated(day, held - moved, held, is_whole=False)]
+    day = max((line.day for line in banks if line.day < first), default=begin - timedelta(days=1))
+    balance = sum(line.amount for line in banks if line is opening or line.day <= day)
+    day_total = sum(line.amount for line in banks if line is not opening and line.day == day)
+    return [Stated(day, balance - day_total, balance, is_whole=False)]
 
 
 def _holes(stated: Iterable[Stated], lines: Iterable[Stored]) -> Iterator[Hole]:
-    """Yield where a balance less all lines before it changes. Files may begin and end within a day: it is enough that
-    one of those of a day tells its beginning, and one its end."""
-    moved, by_day = Counter[date](), defaultdict[date, list[Stated]](list)
+    """Yield a gap wherever the stated balance minus the sum of all earlier lines changes.
+
+    Files may start and end within a day, so it is enough that one file gives the day's opening balance and one its
+    closing balance.
+    """
+    day_totals, by_day = Counter[date](), defaultdict[date, list[Stated]](list)
     for line in lines:
-        moved[line.day] += line.amount
-    for one in stated:
-        by_day[one.day].append(one)
-    days = sorted(moved)
-    sums = list(accumulate((moved[day] for day in days), initial=0))
-    last, ended = date.min, list[int]()
-    for day, told in sorted(by_day.items()):
+        day_totals[line.day] += line.amount
+    for balances in stated:
+        by_day[balances.day].append(balances)
+    days = sorted(day_totals)
+    sums = list(accumulate((day_totals[day] for day in days), initial=0))
+    last, previous_ends = date.min, list[int]()
+    for day, stated_on_day in sorted(by_day.items()):
         before = sums[bisect_left(days, day)]
-        begins, ends = [one.opening - before for one in told], [one.closing - before - moved[day] for one in told]
-        whole = [one for one in begins if one in ends]
-        joined = [one for one in begins if one in ended]
-        begin = (joined or whole or begins)[0]
-        if ended and not joined:
-            yield Hole(last, day, begin - ended[-1])
-        last, ended = day, sorted(ends, key=lambda one: one in whole)
-        if not whole and all(one.is_whole for one in told):
-            end = next((one for one, its in zip(ends[::-1], begins[::-1], strict=True) if its != begin), ends[-1])
+        begins, ends = (
+            [balances.opening - before for balances in stated_on_day],
+            [balances.closing - before - day_totals[day] for balances in stated_on_day],
+        )
+        consistent = [offset for offset in begins if offset in ends]
+        continuing = [offset for offset in begins if offset in previous_ends]
+        begin = (continuing or consistent or begins)[0]
+        if previous_ends and not continuing:
+            yield Hole(last, day, begin - previous_ends[-1])
+        last, previous_ends = day, sorted(ends, key=lambda offset: offset in consistent)
+        if not consistent and all(balances.is_whole for balances in stated_on_day):
+            end = next(
+                (
+                    offset
+                    for offset, start_offset in zip(ends[::-1], begins[::-1], strict=True)
+                    if start_offset != begin
+                ),
+                ends[-1],
+            )
             yield Hole(day, day, end - begin)

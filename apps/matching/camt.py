@@ -1,4 +1,4 @@
-"""camt.053: ISO 20022's statement of an account, in any of its versions."""
+"""Parses camt.053, the ISO 20022 account statement, in all of its versions."""
 
 import re
 from codecs import BOM_UTF8
@@ -29,71 +29,76 @@ from apps.matching.lines import (
 )
 
 MESSAGE: Final = re.compile(r"\b[a-z]{4}\.[0-9]{3}\b")
-"""Within a namespace: countries have their own."""
-OTHER_MESSAGES: Final = {"camt.052": "an interim report", "camt.054": "which tells of single bookings"}
+"""Finds the message type within a namespace, because some countries use their own namespaces."""
+OTHER_MESSAGES: Final = {"camt.052": "an interim report", "camt.054": "a notification of individual bookings"}
 STATEMENTS: Final = "BkToCstmrStmt"
 MORE_WORDS: Final = ("RfrdDocInf/Nb", "AddtlRmtInf")
-"""Of structured remittances: the invoices that are paid, and the payer's message."""
+"""Paths within a structured remittance that hold the paid invoice numbers and the payer's message."""
 REFERENCES: Final = ("EndToEndId", "UETR", "TxId", "InstrId", "ChqNb", "PmtInfId", "MsgId", "AcctSvcrRef")
 NO_REFERENCE: Final = frozenset({"", "NOTPROVIDED", "NONREF"})
 OWN: Final = {"CHRG": FEE, "FEES": FEE, "COMM": FEE, "INTR": INTEREST}
-"""By the sub-family of an entry's code."""
+"""The fee or interest marker for each sub-family of bank transaction code."""
 CLOSED_BEFORE: Final = "PRCD"
 OPENS, CLOSES = ("OPBD", CLOSED_BEFORE), ("CLBD",)
-DAYS_OF_PAYMENTS: Final = tuple(f"NtryDtls/TxDtls/RltdDts/{one}" for one in ("IntrBkSttlmDt", "TxDtTm", "AccptncDtTm"))
-"""Where an entry has no day of its own."""
+DAYS_OF_PAYMENTS: Final = tuple(
+    f"NtryDtls/TxDtls/RltdDts/{element}" for element in ("IntrBkSttlmDt", "TxDtTm", "AccptncDtTm")
+)
+"""Paths of the payment dates that are used if an entry has no date of its own."""
 NUMBERS: Final = ("ElctrncSeqNb", "LglSeqNb")
-"""By which the bank counts its statements."""
+"""The elements that can hold the bank's statement number, in order of preference."""
 NUMBER_DIGITS_MAX: Final = 18
 BETWEEN_PAGES: Final = "ITBD"
 YES: Final = ("true", "1")
 DECLARED: Final = re.compile(rb"""encoding\s*=\s*["']([A-Za-z0-9._-]+)""")
 OF_ENCODINGS: Final = frozenset(
-    expat.errors.codes[one]
-    for one in (
+    expat.errors.codes[element]
+    for element in (
         expat.errors.XML_ERROR_INVALID_TOKEN,
         expat.errors.XML_ERROR_PARTIAL_CHAR,
         expat.errors.XML_ERROR_UNKNOWN_ENCODING,
         expat.errors.XML_ERROR_INCORRECT_ENCODING,
     )
 )
-"""Errors of who reads a file in another encoding than it is in."""
+"""The expat error codes that suggest that a file was read in the wrong encoding."""
 DECLARATION: Final = re.compile(r"\s*<\?xml[^>]*>")
 BLOCK_BYTES: Final = 1 << 16
 DEPTH_MAX: Final = 1000
-"""Of elements within each other, as far as it is counted by the way: about."""
+"""Deepest nesting of elements that is accepted. The depth is only estimated, by counting tags."""
 
 
 class Misread(Refused):
-    """It is damaged, or in another encoding than it names."""
+    """The XML is damaged, or is not in the encoding that it declares."""
 
 
 class _RootSeen(Exception):
-    """There was no DTD before it, and none may follow."""
+    """Raised to stop the DTD check at the root element, because no DTD can follow it."""
 
 
 def read_text(text: Iterable[str], wanted: Wanted) -> Iterator[Statement]:
-    """Yield the statements of a file that names another encoding than it is in."""
+    """Yield the statements of an already decoded file whose XML declaration names the wrong encoding."""
     return read_camt(_undeclared(text), wanted)
 
 
 def read_camt(data: Given, wanted: Wanted) -> Iterator[Statement]:
-    """Yield the statements of a file; raises `Refused`. `data`: as it is, because XML names its own encoding."""
+    """Yield the statements in a camt.053 file. Raise `MatchingError` if the file is invalid.
+
+    `data` holds the raw bytes, because XML declares its own encoding.
+    """
     try:
         _require_no_dtd(data)
-    except (LookupError, ValueError):  # an encoding of several bytes, which expat leaves to us, or none
+    except (LookupError, ValueError):  # The encoding is unknown, or multi-byte, which expat does not support.
         data = _in_utf8(data)
         _require_no_dtd(data)
     parser: XMLPullParser[Any] = XMLPullParser(("end",))
-    found = 0
+    statement_count = 0
     names: dict[str, str] = {}
-    """Tags without their namespace, by tags."""
+    """Cache of local tag names by namespaced tag."""
     lines = Lines()
     reversals = set[int]()
-    """Places of lines that take back others."""
+    """The indexes of the lines that are reversals."""
     entries = 0
-    currencies, until = set[str](), ""
-    """Of the statement's balances, which come before its entries, and the day of the last."""
+    currencies, statement_day = set[str](), ""
+    """The currencies of the statement's balances, which precede its entries, and the date of the last balance."""
     try:
         for block in _blocks(data):
             parser.feed(block)
@@ -101,22 +106,22 @@ def read_camt(data: Given, wanted: Wanted) -> Iterator[Statement]:
             for _, element in events:
                 tag = element.tag
                 name = names.get(tag) or names.setdefault(tag, tag.rpartition("}")[2])
-                element.tag = name  # plain ones are found many times faster
+                element.tag = name  # Lookups by plain tag are many times faster.
                 if name == "Ntry":
                     entries += 1
                     if wanted.currency.upper() in currencies or not currencies:
                         first = len(lines)
-                        lines.extend(_lines(element, entries, found + 1, wanted, until))
+                        lines.extend(_lines(element, entries, statement_count + 1, wanted, statement_day))
                         if _text(element, "RvslInd") in YES:
                             reversals.update(range(first, len(lines)))
                     element.clear()
                 elif name == "Bal":
                     amount = element.find("Amt")
                     currencies.add("" if amount is None else amount.get("Ccy", "").strip().upper())
-                    until = _day_in(element, "Dt") or until
+                    statement_day = _day_in(element, "Dt") or statement_day
                 elif name == "Stmt":
-                    found += 1
-                    yield _with_reversals(_statement(element, lines, found, wanted), reversals)
+                    statement_count += 1
+                    yield _with_reversals(_statement(element, lines, statement_count, wanted), reversals)
                     lines, entries = Lines(), 0
                     reversals.clear()
                     currencies.clear()
@@ -124,14 +129,16 @@ def read_camt(data: Given, wanted: Wanted) -> Iterator[Statement]:
         parser.close()
     except ParseError as error:
         raise _damaged(error.position[0], error.code) from error
-    if not found:
+    if not statement_count:
         raise Refused("it has no statement")
 
 
 def _blocks(data: Given) -> Iterator[bytes]:
-    """Yield a file from its first tag on; raises `Refused` where blocks open many more elements than they close."""
-    depth, pieces = 0, chain([data.start.removeprefix(BOM_UTF8).lstrip()], islice(data, 1, None))
-    for block in (one[at : at + BLOCK_BYTES] for one in pieces for at in range(0, len(one), BLOCK_BYTES)):
+    """Yield the file in blocks from its first tag on. Raise `MatchingError` if elements are nested too deeply."""
+    depth, chunks = 0, chain([data.start.removeprefix(BOM_UTF8).lstrip()], islice(data, 1, None))
+    for block in (
+        chunk[offset : offset + BLOCK_BYTES] for chunk in chunks for offset in range(0, len(chunk), BLOCK_BYTES)
+    ):
         others = sum(map(block.count, (b"/>", b"<?", b"<!")))
         depth += block.count(b"<") - 2 * block.count(b"</") - others
         if depth > DEPTH_MAX:
@@ -140,10 +147,12 @@ def _blocks(data: Given) -> Iterator[bytes]:
 
 
 def _require_no_dtd(data: Given) -> None:
-    """Look at what stands before the first element, where alone a DTD may be, and at that."""
+    """Refuse a file that has a DTD or is not a camt.053 message. Only the part up to the root element is parsed."""
 
     def refuse(*_: object) -> None:
-        raise Refused("it has a DTD, which no statement needs and which could make the reader fetch or grow")
+        raise Refused(
+            "it has a DTD, which no statement needs and which could make the parser fetch files or exhaust memory"
+        )
 
     def end(tag: str, _: object) -> None:
         _require_statement(tag, data)
@@ -164,12 +173,12 @@ def _require_no_dtd(data: Given) -> None:
 
 def _damaged(line: int, code: int) -> Refused:
     kind = Misread if code in OF_ENCODINGS else Refused
-    return kind(f"line {line}: the XML is torn or damaged ({expat.ErrorString(code)})")
+    return kind(f"line {line}: the XML is truncated or damaged ({expat.ErrorString(code)})")
 
 
 def _in_utf8(data: Given) -> Given:
-    named = DECLARED.search(data.start.partition(b"?>")[0])
-    encoding = named[1].decode() if named else "utf-8"
+    declaration = DECLARED.search(data.start.partition(b"?>")[0])
+    encoding = declaration[1].decode() if declaration else "utf-8"
     try:
         return _undeclared(Decoded(data, encoding))
     except (LookupError, UnicodeError) as error:
@@ -177,89 +186,112 @@ def _in_utf8(data: Given) -> Given:
 
 
 def _undeclared(text: Iterable[str]) -> Given:
-    return Given((one if at else DECLARATION.sub("", one, count=1)).encode() for at, one in enumerate(text))
+    return Given((chunk if index else DECLARATION.sub("", chunk, count=1)).encode() for index, chunk in enumerate(text))
 
 
 def _require_statement(tag: str, data: Given) -> None:
-    """Look at the first element, which may be an envelope, or have no namespace."""
-    found = MESSAGE.search(tag)
-    if found and found[0] in OTHER_MESSAGES:
-        raise Refused(f"it is {found[0]}, {OTHER_MESSAGES[found[0]]}: take the statement of the day, camt.053")
-    if not (found[0] == "camt.053" if found else STATEMENTS.encode() in data.start):
-        raise Refused(f"it is {found[0] if found else 'XML'}, but no camt.053")
+    """Check that the file is a camt.053 message. The root element may be an envelope or have no namespace."""
+    message_type = MESSAGE.search(tag)
+    if message_type and message_type[0] in OTHER_MESSAGES:
+        raise Refused(
+            f"it is {message_type[0]}, {OTHER_MESSAGES[message_type[0]]}: import the end-of-day statement, camt.053"
+        )
+    if not (message_type[0] == "camt.053" if message_type else STATEMENTS.encode() in data.start):
+        raise Refused(f"it is {message_type[0] if message_type else 'XML'}, not camt.053")
 
 
 def _statement(parts: Element, lines: Lines, place: int, wanted: Wanted) -> Statement:
-    where = f"statement {place} ({_text(parts, 'Id')})"
+    location = f"statement {place} ({_text(parts, 'Id')})"
     balances: dict[str, list[Element]] = {}
-    for one in parts.findall("Bal"):
-        balances.setdefault(_text(one, "Tp/CdOrPrtry/Cd") or _text(one, "Tp/CdOrPrtry/Prtry"), []).append(one)
+    for balance in parts.findall("Bal"):
+        balances.setdefault(_text(balance, "Tp/CdOrPrtry/Cd") or _text(balance, "Tp/CdOrPrtry/Prtry"), []).append(
+            balance
+        )
     pages = balances.get(BETWEEN_PAGES, [])
     opens = next((balances[code][0] for code in OPENS if code in balances), pages[0] if pages else None)
     closes = next((balances[code][-1] for code in CLOSES if code in balances), pages[-1] if pages else None)
     if opens is None or closes is None:
-        raise Refused(f"{where} has no {'opening' if opens is None else 'closing'} balance")
+        raise Refused(f"{location} has no {'opening' if opens is None else 'closing'} balance")
     number = _text(parts, "Acct/Id/IBAN") or _text(parts, "Acct/Id/Othr/Id")
     try:
-        opening = _amount(opens, f"{where}, opening balance", wanted)
-    except OtherCurrency as other:
-        return of_another(where, number, other)
-    closing = _amount(closes, f"{where}, closing balance", wanted)
-    counted = (_text(parts, one) for one in NUMBERS)
-    sequence = next((int(one) for one in counted if one.isdecimal() and len(one) <= NUMBER_DIGITS_MAX), None)
-    day, last_day = _day(opens, "Dt", where), _day(closes, "Dt", where)
+        opening = _amount(opens, f"{location}, opening balance", wanted)
+    except OtherCurrency as mismatch:
+        return of_another(location, number, mismatch)
+    closing = _amount(closes, f"{location}, closing balance", wanted)
+    number_texts = (_text(parts, tag) for tag in NUMBERS)
+    sequence = next((int(text) for text in number_texts if text.isdecimal() and len(text) <= NUMBER_DIGITS_MAX), None)
+    day, last_day = _day(opens, "Dt", location), _day(closes, "Dt", location)
     is_over = _text(opens, "Tp/CdOrPrtry/Cd") == CLOSED_BEFORE and all(line.day > day for line in lines)
-    return Statement(where, number, opening, closing, lines, day, last_day, sequence, is_over)
+    return Statement(location, number, opening, closing, lines, day, last_day, sequence, is_over)
 
 
 def _with_reversals(told: Statement, reversals: Collection[int]) -> Statement:
-    """Return a statement whose reversals have the side on which they move money. Some banks tell that of the entry that
-    is taken back instead: the balances say which."""
+    """Return the statement with each reversal signed in the direction that it moves money.
+
+    Some banks give the direction of the reversed entry instead. The balances show which convention the file uses.
+    """
     if not reversals:
         return told
-    taken_back = sum(line.amount for place, line in enumerate(told.lines) if place in reversals)
-    lacking = (told.closing or 0) - (told.opening or 0) - sum(line.amount for line in told.lines)
-    if not taken_back or lacking != -2 * taken_back:
+    reversed_total = sum(line.amount for index, line in enumerate(told.lines) if index in reversals)
+    discrepancy = (told.closing or 0) - (told.opening or 0) - sum(line.amount for line in told.lines)
+    if not reversed_total or discrepancy != -2 * reversed_total:
         return told
-    lines = Lines(line._replace(amount=-line.amount) if at in reversals else line for at, line in enumerate(told.lines))
+    lines = Lines(
+        line._replace(amount=-line.amount) if index in reversals else line for index, line in enumerate(told.lines)
+    )
     return told._replace(lines=lines)
 
 
 def _lines(entry: Element, number: int, statement: int, wanted: Wanted, until: str) -> list[Line]:
-    """Return an entry as one line, or as one for each of its payments where it tells their amounts. until: the day of
-    the statement, for entries without any."""
-    where = f"entry {number} of statement {statement}"
+    """Convert an entry to one line, or to one line per payment if it gives their amounts.
+
+    `statement_day` is used if the entry has no date.
+    """
+    location = f"entry {number} of statement {statement}"
     if (_text(entry, "Sts/Cd") or _text(entry, "Sts")).upper() not in ("BOOK", ""):
-        return []  # pending, or for information
-    amount = _amount(entry, where, wanted)
-    told_day = next(filter(None, (_day_in(entry, one) for one in ("BookgDt", "ValDt", *DAYS_OF_PAYMENTS))), until)
-    day = _read_day(told_day, where)
+        return []  # The entry is pending or informational.
+    amount = _amount(entry, location, wanted)
+    day_text = next(filter(None, (_day_in(entry, path) for path in ("BookgDt", "ValDt", *DAYS_OF_PAYMENTS))), until)
+    day = _read_day(day_text, location)
     common = [_text(entry, name) for name in ("NtryRef", "AcctSvcrRef")]
-    common += [_text(one, name) for one in _all(entry, "NtryDtls/Btch") for name in ("PmtInfId", "MsgId")]
-    told = _text(entry, "AddtlNtryInf")
+    common += [_text(element, name) for element in _all(entry, "NtryDtls/Btch") for name in ("PmtInfId", "MsgId")]
+    entry_text = _text(entry, "AddtlNtryInf")
     details = _all(entry, "NtryDtls/TxDtls")
-    parts = [_part(one, amount, wanted) for one in details] if len(details) > 1 else []
+    parts = [_part(element, amount, wanted) for element in details] if len(details) > 1 else []
     if parts and None not in parts and sum(part or 0 for part in parts) == amount:
-        return [_line(day, part or 0, [one], common, told) for one, part in zip(details, parts, strict=True)]
-    line, own = _line(day, amount, details, common, told), OWN.get(_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd"))
-    return [line._replace(own=own) if own else line]
+        return [
+            _line(day, part or 0, [element], common, entry_text) for element, part in zip(details, parts, strict=True)
+        ]
+    line, charge_marker = (
+        _line(day, amount, details, common, entry_text),
+        OWN.get(_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd")),
+    )
+    return [line._replace(own=charge_marker) if charge_marker else line]
 
 
 def _line(day: date, amount: int, details: list[Element], common: list[str], told: str) -> Line:
     references, text = _references(details, common), " ".join([*map(_words, details), told]).strip()
-    remitted = [one for detail in details for one in _all(detail, "RmtInf/Strd")]
-    more = [_text(one) for each in remitted for path in MORE_WORDS for one in _all(each, path)]
-    more += [_text(one) for detail in details for one in _all(detail, "Refs/Prtry/Ref")]
-    return Line(day, amount, references, " ".join([text, *more]).strip(), before=(references, text) if more else None)
+    remitted = [element for detail in details for element in _all(detail, "RmtInf/Strd")]
+    extra_text = [
+        _text(element) for remittance in remitted for path in MORE_WORDS for element in _all(remittance, path)
+    ]
+    extra_text += [_text(element) for detail in details for element in _all(detail, "Refs/Prtry/Ref")]
+    return Line(
+        day,
+        amount,
+        references,
+        " ".join([text, *extra_text]).strip(),
+        before=(references, text) if extra_text else None,
+    )
 
 
 def _part(detail: Element, total: int, wanted: Wanted) -> int | None:
-    """Return what one payment has of an entry; None where it does not say so in the account's currency."""
+    """Return the signed amount of one payment within an entry, or None if it is not given in the account's currency."""
     for path in ("Amt", "AmtDtls/TxAmt/Amt"):
-        found = _find(detail, path)
-        if found is not None and found.get("Ccy") == wanted.currency:
+        element = _find(detail, path)
+        if element is not None and element.get("Ccy") == wanted.currency:
             try:
-                units = units_of(found.text or "", wanted.scale)
+                units = units_of(element.text or "", wanted.scale)
             except ValueError:
                 return None
             side = _text(detail, "CdtDbtInd").upper()
@@ -268,21 +300,25 @@ def _part(detail: Element, total: int, wanted: Wanted) -> int | None:
 
 
 def _references(details: list[Element], common: list[str]) -> tuple[str, ...]:
-    told = [{one.tag: _text(one) for one in refs} for detail in details for refs in detail.findall("Refs")]
-    found = [refs[name] for name in REFERENCES for refs in told if name in refs]
-    found += [_text(one) for detail in details for one in _all(detail, "RmtInf/Strd/CdtrRefInf/Ref")]
-    return tuple(dict.fromkeys(one for one in [*found, *common] if one.upper() not in NO_REFERENCE))
+    refs_by_detail = [
+        {element.tag: _text(element) for element in refs} for detail in details for refs in detail.findall("Refs")
+    ]
+    references = [refs[name] for name in REFERENCES for refs in refs_by_detail if name in refs]
+    references += [_text(element) for detail in details for element in _all(detail, "RmtInf/Strd/CdtrRefInf/Ref")]
+    return tuple(
+        dict.fromkeys(reference for reference in [*references, *common] if reference.upper() not in NO_REFERENCE)
+    )
 
 
 def _words(detail: Element) -> str:
-    told = [_text(one) for one in _all(detail, "RmtInf/Ustrd")]
-    parties = [one for who in ("Dbtr", "Cdtr") for one in _all(detail, f"RltdPties/{who}")]
-    names = [_text(one, path) for one in parties for path in ("Nm", "Pty/Nm")]
-    return " ".join(one for one in [*told, *names, _text(detail, "AddtlTxInf")] if one)
+    messages = [_text(element) for element in _all(detail, "RmtInf/Ustrd")]
+    parties = [element for role in ("Dbtr", "Cdtr") for element in _all(detail, f"RltdPties/{role}")]
+    names = [_text(element, path) for element in parties for path in ("Nm", "Pty/Nm")]
+    return " ".join(text for text in [*messages, *names, _text(detail, "AddtlTxInf")] if text)
 
 
 def _amount(parent: Element, where: str, wanted: Wanted) -> int:
-    """Return the signed amount of a balance or entry."""
+    """Return the signed amount of a balance or an entry, in minor units."""
     amount, side = _find(parent, "Amt"), _text(parent, "CdtDbtInd").upper()
     if amount is None or side not in ("CRDT", "DBIT"):
         raise Refused(f"{where} has no amount with its side")
@@ -315,23 +351,23 @@ def _names(path: str) -> list[str]:
 
 
 def _find(parent: Element, path: str) -> Element | None:
-    """Return the first element of a path. One name at a time: ElementTree looks for these by machine code."""
+    """Return the first element at a path. The lookup goes one tag at a time, because ElementTree does that in C."""
     for name in _names(path):
-        found = parent.find(name)
-        if found is None:
+        element = parent.find(name)
+        if element is None:
             return None
-        parent = found
+        parent = element
     return parent
 
 
 def _all(parent: Element, path: str) -> list[Element]:
-    """Return all elements of a path."""
-    found = [parent]
+    """Return all elements at a path."""
+    elements = [parent]
     for name in _names(path):
-        found = [one for above in found for one in above.findall(name)]
-    return found
+        elements = [element for ancestor in elements for element in ancestor.findall(name)]
+    return elements
 
 
 def _text(parent: Element, path: str = "") -> str:
-    found = _find(parent, path) if path else parent
-    return "" if found is None or not found.text else clean(found.text)
+    element = _find(parent, path) if path else parent
+    return "" if element is None or not element.text else clean(element.text)

@@ -1,4 +1,4 @@
-"""Dates as files spell them, and asked about where day and month could be either."""
+"""Parses the date formats used in CSV files, and detects whether the day or the month comes first."""
 
 import re
 from collections.abc import Iterable
@@ -8,12 +8,12 @@ from typing import Final
 
 ORDERS: Final = ("dmy", "mdy")
 DAYS_KEPT: Final = 1000
-"""Most lines of a file have the same few."""
+"""Size of the cache of parsed dates. Most rows of a file share a few dates."""
 _ISO: Final = re.compile(r"([0-9]{4})([-/.]?)([0-9]{1,2})\2([0-9]{1,2})(?:[ T].*|Z|[+-][0-9]{2}:[0-9]{2})?", re.ASCII)
-"""In XML a date may have a time zone."""
+"""Matches a year-first date, which in XML may have a time zone."""
 _LATE_YEAR: Final = re.compile(r"([0-9]{1,2})([-/.])([0-9]{1,2})\2([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII)
 _DOTTED: Final = re.compile(r"([0-9]{1,4})(?:\. ?|年)([0-9]{1,2})(?:\. ?|月)([0-9]{1,4})[.日]?", re.ASCII)
-"""Such as `13. 1. 2027` and `2027.01.13.`."""
+"""Matches dates such as `13. 1. 2027` and `2027.01.13.`."""
 _NAMED: Final = re.compile(r"([0-9]{1,2})[- .]+([A-Za-z]{3,9})[- .,]+([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII)
 _MONTH_FIRST: Final = re.compile(r"([A-Za-z]{3,9})[- .]+([0-9]{1,2}),? +([0-9]{4})(?:[ ,T].*)?", re.ASCII)
 _NAMES: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
@@ -23,17 +23,17 @@ _CENTURY: Final = 2000
 
 @lru_cache(DAYS_KEPT)
 def day_of(text: str, order: str = "dmy") -> date:
-    """Return the day of a date or time; raises ValueError with one sentence."""
+    """Parse the date in a date or timestamp. Raise `ValueError` with a message for the user if it is invalid."""
     bare = _bare(text)
     if iso := _ISO.fullmatch(bare):
         year, month, day = int(iso[1]), int(iso[3]), int(iso[4])
-    elif late := _LATE_YEAR.fullmatch(bare):
-        first, second, year = int(late[1]), int(late[3]), _year(late[4])
-        is_month_first = order == "mdy" and late[2] != "."
+    elif year_last := _LATE_YEAR.fullmatch(bare):
+        first, second, year = int(year_last[1]), int(year_last[3]), _year(year_last[4])
+        is_month_first = order == "mdy" and year_last[2] != "."
         month, day = (first, second) if is_month_first else (second, first)
-    elif named := _NAMED.fullmatch(bare) or _MONTH_FIRST.fullmatch(bare):
-        number, name = (named[1], named[2]) if named[1].isdigit() else (named[2], named[1])
-        month, day, year = _month(name, text), int(number), _year(named[3])
+    elif month_name := _NAMED.fullmatch(bare) or _MONTH_FIRST.fullmatch(bare):
+        number, name = (month_name[1], month_name[2]) if month_name[1].isdigit() else (month_name[2], month_name[1])
+        month, day, year = _month(name, text), int(number), _year(month_name[3])
     else:
         raise ValueError(f"{text!r} is not a date")
     try:
@@ -58,23 +58,25 @@ def _month(name: str, text: str) -> int:
 
 
 def day_order(texts: Iterable[str]) -> str | None:
-    """Return whether day or month comes first in the dates of one file; None if they leave that open.
+    """Return "dmy" or "mdy" for the dates of one file, or None if they fit both orders.
 
-    With dots between them the day always does. Raises ValueError where two dates disagree.
+    A date with dots always has the day first. Raise `ValueError` if two dates need different orders.
     """
-    found: dict[str, str] = {}
-    is_open = False
+    example_by_order: dict[str, str] = {}
+    is_ambiguous = False
     for text in texts:
-        late = _LATE_YEAR.fullmatch(_bare(text))
-        if late is None or late[2] == ".":
+        year_last = _LATE_YEAR.fullmatch(_bare(text))
+        if year_last is None or year_last[2] == ".":
             continue
-        first, second = int(late[1]), int(late[3])
+        first, second = int(year_last[1]), int(year_last[3])
         if first > _MONTHS:
-            found.setdefault("dmy", text)
+            example_by_order.setdefault("dmy", text)
         elif second > _MONTHS:
-            found.setdefault("mdy", text)
+            example_by_order.setdefault("mdy", text)
         else:
-            is_open |= first != second
-    if len(found) > 1:
-        raise ValueError(f"{found['dmy']!r} and {found['mdy']!r} cannot both be dates of one file")
-    return next(iter(found), None if is_open else "dmy")
+            is_ambiguous |= first != second
+    if len(example_by_order) > 1:
+        raise ValueError(
+            f"{example_by_order['dmy']!r} and {example_by_order['mdy']!r} cannot both be dates of one file"
+        )
+    return next(iter(example_by_order), None if is_ambiguous else "dmy")

@@ -1,4 +1,7 @@
-"""Which lines of a file are new: each is taken once, however files overlap, and equal ones stay as many as they are."""
+"""Works out which lines of a file are new, and which lines to reverse when a file is withdrawn.
+
+Each line is imported once, however files overlap. Identical lines that are separate payments are all kept.
+"""
 
 import base64
 import hashlib
@@ -34,117 +37,159 @@ def new_lines(
     gone: Collection[bytes] = (),
     numbers: Collection[Numbered] = (),
 ) -> list[Stored]:
-    """Return what the ledger of statements lacks of a file, in its order; raises `Refused` where a statement is missing
-    between the file and what is known.
+    """Return the file's lines that the statement ledger does not have yet, in file order and with ids.
 
-    Usually a line is known if as many equal ones of its day are. Where a bank writes several statements a day, equal
-    lines may be others: then the `numbers` of the statements that were taken decide, and where a bank gives none, the
-    balances. Lines that are `gone` were taken back, and may come again.
+    Normally a line counts as imported if the ledger has as many identical lines on that day. If a bank issues several
+    statements a day, identical lines may be different payments. The imported statement `numbers` then decide, or the
+    balances if the bank gives no numbers. Withdrawn lines may be imported again.
+
+    Raise `MatchingError` if a statement is missing between the imported lines and the file.
     """
     opening, closing = statements[0].opening, statements[-1].closing
-    ids = {one.id for one in known}
+    ids = {stored_line.id for stored_line in known}
     if opening is None or closing is None:
         lines = lines_in(statements)
         new = _lacking(account, lines, known)
         _require_same_batches(account, lines, new, known)
         return numbered(account, new, ids, gone)
-    banks = [one for one in known if is_of_bank(one)]
-    if not banks:
+    bank_lines = [stored_line for stored_line in known if is_of_bank(stored_line)]
+    if not bank_lines:
         return numbered(account, chain(opening_of(statements[0]), each_line(statements)), ids, gone)
-    held = held_by(banks)
+    running_balances = held_by(bank_lines)
     if later := next_of(statements, numbers):
-        found = counted_lines(account, later, gone)
-        new = [one for one in found if one.id not in ids]  # who was cut off asks again
-        before = held[-1] - sum(one.amount for one in found) + sum(one.amount for one in new)
-        if before == later[0].opening and not _tells_again(account, later[0], found, banks, max(numbers)):
+        numbered_lines = counted_lines(account, later, gone)
+        new = [
+            stored_line for stored_line in numbered_lines if stored_line.id not in ids
+        ]  # An interrupted import is being retried.
+        balance_before = (
+            running_balances[-1]
+            - sum(stored_line.amount for stored_line in numbered_lines)
+            + sum(stored_line.amount for stored_line in new)
+        )
+        if balance_before == later[0].opening and not _tells_again(
+            account, later[0], numbered_lines, bank_lines, max(numbers)
+        ):
             return new
     lines = lines_in(statements)
-    for place in (*places_of(lines, banks, held, opening), 0):  # lines may have been booked in another order
-        new = _lacking(account, lines, banks[place:])
-        fits = held[-1] + sum(one.amount for one in new) == closing if new else _is_past(held, opening, closing)
+    # The lines may have been posted in a different order.
+    for index in (*places_of(lines, bank_lines, running_balances, opening), 0):
+        new = _lacking(account, lines, bank_lines[index:])
+        fits = (
+            running_balances[-1] + sum(stored_line.amount for stored_line in new) == closing
+            if new
+            else _is_past(running_balances, opening, closing)
+        )
         is_late = opening == closing and len(new) == len(lines)
-        if fits or (is_late and _is_between(new, banks, held, opening)):
+        if fits or (is_late and _is_between(new, bank_lines, running_balances, opening)):
             return numbered(account, new, ids, gone)
-    words = f"{statements[0].name} opens with {wanted.shown(opening)}, and the last one that was matched closed with"
-    why = "one is missing in between, or this is older than the first"
+    reason = f"{statements[0].name} opens with {wanted.shown(opening)}, and the last one that was matched closed with"
+    advice = "a statement is missing in between, or this one is older than the first"
     if lines and any(
-        place < len(banks) and banks[place].day == lines[0].day for place in places_of(lines, banks, held, opening)
+        index < len(bank_lines) and bank_lines[index].day == lines[0].day
+        for index in places_of(lines, bank_lines, running_balances, opening)
     ):
-        why = f"other lines of {lines[0].day} were taken from that balance on: --forget their file, or begin behind it"
-    raise Refused(f"{words} {wanted.shown(held[-1])}: {why}")
+        advice = (
+            f"other lines of {lines[0].day} were imported from that balance on: --forget their file, or "
+            "export from a later date"
+        )
+    raise Refused(f"{reason} {wanted.shown(running_balances[-1])}: {advice}")
 
 
 def _tells_again(
     account: bytes, first: Statement, lines: Sequence[Stored], banks: Iterable[Stored], last: Numbered
 ) -> bool:
-    """Whether statements that end after the last one have known lines of days that were over: an export of several
-    days, whose opening balance fits because the account is swept."""
+    """Return whether statements that end after the last imported one repeat imported lines of completed days.
+
+    This happens with a multi-day export whose opening balance fits only because the account is swept to the same
+    balance every day.
+    """
     is_other_series = first.sequence != last.number + 1 and first.last_day != last.day
-    past = [one for one in lines if one.day < last.day or (is_other_series and one.day == last.day)]
-    ids = {one.id for one in lines}
-    return bool(past) and len(_lacking(account, past, (one for one in banks if one.id not in ids))) < len(past)
+    past_lines = [
+        stored_line
+        for stored_line in lines
+        if stored_line.day < last.day or (is_other_series and stored_line.day == last.day)
+    ]
+    ids = {stored_line.id for stored_line in lines}
+    return bool(past_lines) and len(
+        _lacking(account, past_lines, (stored_line for stored_line in banks if stored_line.id not in ids))
+    ) < len(past_lines)
 
 
 def lines_in(statements: Iterable[Statement]) -> list[Stored]:
-    """Return the lines of a file that move money, without ids."""
+    """Return the file's lines that have a non-zero amount, without ids."""
     return list(each_line(statements))
 
 
 def each_line(statements: Iterable[Statement]) -> Iterator[Stored]:
-    """Yield them."""
-    return (stored(line) for one in statements for line in one.lines if line.amount)
+    """Yield the file's lines that have a non-zero amount, without ids."""
+    return (stored(line) for statement in statements for line in statement.lines if line.amount)
 
 
 def counted_lines(account: bytes, statements: Iterable[Statement], gone: Collection[bytes] = ()) -> list[Stored]:
-    """Return the lines of statements that the bank counts, with the ids that they get where these come next."""
-    told = ((f"{one.last_day} {one.sequence}", line) for one in statements for line in each_line([one]))
-    return numbered_in(account, told, gone)
+    """Return the lines of numbered statements, with the ids that they get if these statements are imported next."""
+    keyed_lines = (
+        (f"{statement.last_day} {statement.sequence}", line)
+        for statement in statements
+        for line in each_line([statement])
+    )
+    return numbered_in(account, keyed_lines, gone)
 
 
 def beginning_of(first: Statement) -> date | None:
-    """Return the first day of which a statement tells all."""
+    """Return the first day that the statement covers completely."""
     day = first.first_day or min((line.day for line in first.lines), default=None)
     return day + timedelta(days=1) if day and first.is_first_day_over else day
 
 
 def opening_of(first: Statement) -> list[Stored]:
-    """Return what the account held before the first statement, as a line, so that balances agree from then on."""
+    """Return the first statement's opening balance as a line, so that balances agree from then on.
+
+    A zero balance gives no line.
+    """
     day = beginning_of(first)
     return [stored(Line(day, first.opening, (), "opening balance", Kind.OPENING))] if first.opening and day else []
 
 
 def is_opening_of(account: bytes, first: Statement, rest: Sequence[Stored]) -> bool:
-    """Whether lines are the opening balance of a first statement, and no more; earlier versions dated all on its first
-    day."""
-    told, found = (first, first._replace(is_first_day_over=False)), [digest_of(account, one) for one in rest]
-    return found in [[digest_of(account, one) for one in opening_of(each)] for each in told]
+    """Return whether the lines are exactly the opening balance line of the first statement.
+
+    Earlier versions always dated that line on the statement's first day, so both dates are accepted.
+    """
+    variants, digests = (
+        (first, first._replace(is_first_day_over=False)),
+        [digest_of(account, stored_line) for stored_line in rest],
+    )
+    return digests in [[digest_of(account, stored_line) for stored_line in opening_of(variant)] for variant in variants]
 
 
 def held_by(banks: Iterable[Stored]) -> list[int]:
-    """Return what the account held before the first line, and after each."""
-    return list(accumulate((one.amount for one in banks), initial=0))
+    """Return the bank balance before the first line and after each line."""
+    return list(accumulate((stored_line.amount for stored_line in banks), initial=0))
 
 
 def places_of(lines: Sequence[Stored], banks: Sequence[Stored], held: Sequence[int], opening: int) -> Iterator[int]:
-    """Yield where a file may begin among the lines that are known: from its first day on, or at the end, where the
-    account held its opening balance."""
+    """Yield the indexes among the imported bank lines at which a file could start.
+
+    At such an index the running balance equals the file's opening balance, and the line there, if any, is not dated
+    before the file's first day.
+    """
     first_day = min((line.day for line in lines), default=date.max)
-    for place, (balance, line) in enumerate(zip_longest(held, banks)):
+    for index, (balance, line) in enumerate(zip_longest(held, banks)):
         if balance == opening and (line is None or (line.kind != Kind.OPENING and line.day >= first_day)):
-            yield place
+            yield index
 
 
 def _lacking(account: bytes, lines: Sequence[Stored], known: Iterable[Stored]) -> list[Stored]:
-    """Return lines without those that are known: of equal ones the last."""
-    days = {one.day for one in lines}
-    left = Counter(digest_of(account, one) for one in known if one.day in days)
-    if not left:
+    """Return the lines that are not imported yet. Of several identical lines, the last ones count as new."""
+    days = {stored_line.day for stored_line in lines}
+    unmatched_counts = Counter(digest_of(account, stored_line) for stored_line in known if stored_line.day in days)
+    if not unmatched_counts:
         return list(lines)
     new = []
     for line in lines:
         digest = digest_of(account, line)
-        if left[digest]:
-            left[digest] -= 1
+        if unmatched_counts[digest]:
+            unmatched_counts[digest] -= 1
         else:
             new.append(line)
     return new
@@ -153,156 +198,190 @@ def _lacking(account: bytes, lines: Sequence[Stored], known: Iterable[Stored]) -
 def _require_same_batches(
     account: bytes, lines: Sequence[Stored], new: Sequence[Stored], known: Iterable[Stored]
 ) -> None:
-    """Raise `Refused` where a payout is known with other lines than a file has: a spreadsheet that saves a file again
-    may change its texts, and each payment would be there twice."""
-    batches = {counted_number(one.batch) for one in new if one.batch}
+    """Raise `MatchingError` if a payout was imported with different lines than this file has.
+
+    Saving a file in a spreadsheet can change its texts, and every payment would then be imported twice.
+    """
+    batches = {counted_number(stored_line.batch) for stored_line in new if stored_line.batch}
     if not batches:
         return
-    told = {digest_of(account, one) for one in lines}
-    payouts = {(counted_number(one.batch), one.amount) for one in lines if one.kind == Kind.PAYOUT}
-    before = [(counted_number(one.batch), one) for one in known if one.batch and not is_of_bank(one)]
-    others = {batch for batch, one in before if batch in batches and digest_of(account, one) not in told}
-    for batch, one in before:
-        if one.kind == Kind.PAYOUT and batch in others and (batch, one.amount) in payouts:
-            words = f"batch {one.batch} was taken before, and its lines had other references, dates or texts"
-            how = "take the file as it came, or the earlier one back with --forget"
-            raise Refused(f"{words}: {how}; another merchant account needs an account of its own")
-    shared = {batch for batch, one in before if batch in others and digest_of(account, one) in told}
-    for one in new:
-        if one.kind == Kind.PAYOUT and counted_number(one.batch) in shared:
-            words = f"batch {one.batch} was taken with some of these rows and another sum, and would be paid out twice"
-            raise Refused(f"{words}: take the file that has all of its rows, after --forget of one that has a part")
+    digests = {digest_of(account, stored_line) for stored_line in lines}
+    payouts = {
+        (counted_number(stored_line.batch), stored_line.amount)
+        for stored_line in lines
+        if stored_line.kind == Kind.PAYOUT
+    }
+    imported_batch_lines = [
+        (counted_number(stored_line.batch), stored_line)
+        for stored_line in known
+        if stored_line.batch and not is_of_bank(stored_line)
+    ]
+    changed_batches = {
+        batch
+        for batch, stored_line in imported_batch_lines
+        if batch in batches and digest_of(account, stored_line) not in digests
+    }
+    for batch, stored_line in imported_batch_lines:
+        if stored_line.kind == Kind.PAYOUT and batch in changed_batches and (batch, stored_line.amount) in payouts:
+            reason = (
+                f"batch {stored_line.batch} was imported before, and its lines had other references, dates or texts"
+            )
+            advice = "import the unedited file, or withdraw the earlier one with --forget"
+            raise Refused(f"{reason}: {advice}; another merchant account needs an account of its own")
+    shared = {
+        batch
+        for batch, stored_line in imported_batch_lines
+        if batch in changed_batches and digest_of(account, stored_line) in digests
+    }
+    for stored_line in new:
+        if stored_line.kind == Kind.PAYOUT and counted_number(stored_line.batch) in shared:
+            reason = (
+                f"batch {stored_line.batch} was imported with some of these rows and another sum, and would be paid "
+                "out twice"
+            )
+            raise Refused(f"{reason}: withdraw the partial file with --forget, then import the file that has all rows")
 
 
 def _is_past(held: Sequence[int], opening: int, closing: int) -> bool:
-    """Whether the account held the opening balance at some time, and the closing one then or later."""
+    """Return whether the running balance was once the opening balance and, then or later, the closing balance."""
     return opening in held and closing in held[held.index(opening) :]
 
 
 def _is_between(new: Sequence[Stored], banks: Sequence[Stored], held: Sequence[int], opening: int) -> bool:
-    """Whether the account held a balance just before these lines: a statement that adds up to nothing is missed by no
-    later one, and comes late."""
-    days = [one.day for one in new]
+    """Return whether the new lines fit between two imported lines, at a point where the balance was `opening`.
+
+    A statement that adds up to zero can arrive late, because later statements fit without it.
+    """
+    days = [stored_line.day for stored_line in new]
     if not days:
         return False
-    places = (place for place in range(1, len(banks)) if held[place] == opening)
-    return any(banks[place - 1].day <= min(days) and max(days) <= banks[place].day for place in places)
+    indexes = (index for index in range(1, len(banks)) if held[index] == opening)
+    return any(banks[index - 1].day <= min(days) and max(days) <= banks[index].day for index in indexes)
 
 
-# Which lines a file brought, to take them back: its own, and not equal ones that another statement has.
+# Finding a file's lines in order to withdraw them, without touching identical lines of other statements.
 
 
 def found_of(account: bytes, statements: Sequence[Statement], known: Sequence[Stored]) -> list[Stored] | None:
-    """Return the lines of a file that is known as a whole; None if it is not."""
-    tried = _tried(account, statements, known, set())
-    return next((one.lines for one in tried if one.is_whole), None)
+    """Return the imported lines of a file, or None if some of its lines are not imported."""
+    searches = _tried(account, statements, known, set())
+    return next((search.lines for search in searches if search.is_whole), None)
 
 
 class _Found(NamedTuple):
-    """A file among the lines behind some place."""
+    """The result of searching for a file's lines among the imported lines from some index onwards."""
 
     lines: list[Stored]
     others: list[Stored]
-    """Of other files."""
+    """The searched lines that belong to other files."""
     is_whole: bool
     is_gone: bool
-    """Whether all that is not there was taken back."""
+    """Whether every line that was not found had been withdrawn."""
 
 
 def lines_of(
     account: bytes, statements: Sequence[Statement], known: Sequence[Stored], gone: Mapping[bytes, Stored]
 ) -> list[Stored]:
-    """Return what is known of a file, to take it back; raises `Refused` if it was not taken, or if later ones were.
+    """Return the imported lines of a file, found by their contents, so that they can be withdrawn.
 
-    gone: lines that were taken back, by ids; a file may be among them in part, where that was cut off.
+    `withdrawn` maps ids to withdrawn lines. It holds part of the file if an earlier withdrawal was interrupted. Raise
+    `MatchingError` if the file was not imported, or if later files were.
     """
     lines = lines_in(statements)
-    taken_back = {digest_of(account, one) for one in gone.values()}
-    tried = list(_tried(account, statements, known, taken_back))
+    withdrawn_digests = {digest_of(account, stored_line) for stored_line in gone.values()}
+    searches = list(_tried(account, statements, known, withdrawn_digests))
     if statements[0].opening is None:
-        return _required(tried[0]).lines
-    banks = [one for one in known if is_of_bank(one)]
-    found = next((one for one in tried if one.is_whole), None)
-    if found is None:  # taken back before, or in part
-        partly = (one for one in tried if one.is_gone and not _later(one, lines))
-        found = max(partly, key=lambda one: len(one.lines), default=None)
-    if found is None:  # somebody reversed a line, and the balances are others
-        found = _required(_among(account, _told(account, lines), taken_back, banks))
-        if not found.is_whole:
+        return _required(searches[0]).lines
+    bank_lines = [stored_line for stored_line in known if is_of_bank(stored_line)]
+    search = next((candidate for candidate in searches if candidate.is_whole), None)
+    if search is None:  # The file was already withdrawn, completely or in part.
+        partial = (candidate for candidate in searches if candidate.is_gone and not _later(candidate, lines))
+        search = max(partial, key=lambda candidate: len(candidate.lines), default=None)
+    if search is None:  # A line was reversed by hand, so the running balances have changed.
+        search = _required(_among(account, _told(account, lines), withdrawn_digests, bank_lines))
+        if not search.is_whole:
             return []
-        last = max(one.day for one in lines)
-        found = found._replace(others=[one for one in found.others if one.day > last])
-    if later := _later(found, lines):
-        raise Refused(f"lines of {later.day} were matched after it: forget the files that have them first")
-    ids = {one.id for one in found.lines}
-    rest = [one for one in banks if one.id not in ids]
-    return [*found.lines, *rest] if is_opening_of(account, statements[0], rest) else found.lines
+        last_day = max(stored_line.day for stored_line in lines)
+        search = search._replace(others=[stored_line for stored_line in search.others if stored_line.day > last_day])
+    if later := _later(search, lines):
+        raise Refused(f"lines of {later.day} were imported after it: forget the files that have them first")
+    ids = {stored_line.id for stored_line in search.lines}
+    remaining = [stored_line for stored_line in bank_lines if stored_line.id not in ids]
+    return [*search.lines, *remaining] if is_opening_of(account, statements[0], remaining) else search.lines
 
 
 def _tried(
     account: bytes, statements: Sequence[Statement], known: Sequence[Stored], taken_back: set[bytes]
 ) -> Iterator[_Found]:
-    """Look for the lines of a file behind each place where it may begin, the latest first."""
+    """Search for a file's lines from each index at which the file could start, latest index first."""
     lines, opening = lines_in(statements), statements[0].opening
-    told = _told(account, lines)
+    digests = _told(account, lines)
     if opening is None:
-        yield _among(account, told, taken_back, known)
+        yield _among(account, digests, taken_back, known)
         return
-    banks = [one for one in known if is_of_bank(one)]
-    for place in reversed(list(places_of(lines, banks, held_by(banks), opening))):
-        yield _among(account, told, taken_back, banks[place:])
+    bank_lines = [stored_line for stored_line in known if is_of_bank(stored_line)]
+    for index in reversed(list(places_of(lines, bank_lines, held_by(bank_lines), opening))):
+        yield _among(account, digests, taken_back, bank_lines[index:])
 
 
 def _told(account: bytes, lines: Iterable[Stored]) -> Counter[bytes]:
-    return Counter(digest_of(account, one) for one in lines)
+    return Counter(digest_of(account, stored_line) for stored_line in lines)
 
 
 def _among(account: bytes, told: Counter[bytes], taken_back: set[bytes], known: Sequence[Stored]) -> _Found:
-    """Look for the lines of a file, by their digests, among others."""
-    left = told.copy()
+    """Search the imported lines for a file's lines, which are given as counts of their hashes."""
+    unmatched_counts = told.copy()
     lines, others = list[Stored](), list[Stored]()
-    for one in known:
-        digest = digest_of(account, one)
-        (lines if left[digest] > 0 else others).append(one)
-        left[digest] -= 1
-    missing = +left
+    for stored_line in known:
+        digest = digest_of(account, stored_line)
+        (lines if unmatched_counts[digest] > 0 else others).append(stored_line)
+        unmatched_counts[digest] -= 1
+    missing = +unmatched_counts
     return _Found(lines, others, not missing, missing.keys() <= taken_back)
 
 
 def _required(found: _Found) -> _Found:
     if not found.is_gone:
-        raise Refused("not all of its lines were matched: name the file that was")
+        raise Refused("not all of its lines were imported: name the file that was imported")
     return found
 
 
 def _later(found: _Found, lines: Iterable[Stored]) -> Stored | None:
-    """Return a line that came after a file. An earlier statement that adds up to nothing may have come late."""
-    first = min((one.day for one in lines), default=None)
-    others = [one for one in found.others if one.kind != Kind.OPENING]
-    is_late = first is not None and all(one.day < first for one in others) and not sum(one.amount for one in others)
+    """Return a line that was imported after the file, or None.
+
+    An older statement that adds up to zero and arrived late does not count.
+    """
+    first = min((stored_line.day for stored_line in lines), default=None)
+    others = [stored_line for stored_line in found.others if stored_line.kind != Kind.OPENING]
+    is_late = (
+        first is not None
+        and all(stored_line.day < first for stored_line in others)
+        and not sum(stored_line.amount for stored_line in others)
+    )
     return None if is_late else next(iter(others), None)
 
 
-# Which lines each file told: files overlap, and one that is forgotten takes back only what no other one has.
+# The lines of each file are recorded, because files overlap and a withdrawal must keep the lines that another file
+# contains.
 
 _FILE: Final = b"posting-engine file of statements\0"
 Files = dict[bytes, frozenset[bytes]]
-"""By the id of each file that was taken: the ids of its lines."""
+"""Maps the id of each imported file to the ids of its lines."""
 
 
 class Own(NamedTuple):
-    """What goes with a file."""
+    """The effect of withdrawing a file: the lines to reverse and the statements that remain."""
 
     lines: list[Stored]
     kept: list[Statement]
-    """Its statements that another file has too."""
+    """The file's statements that remain because another file also contains them."""
 
 
 def file_id(account: bytes, statements: Sequence[Statement]) -> bytes:
-    """Return 16 bytes that stand for what a file says of an account, however it is called or laid out."""
+    """Return a 16-byte id derived from the file's balances and lines, independent of its name and layout."""
     digest = hashlib.sha256(_FILE + account)
-    for one in statements:
-        digest.update(f"{one.opening}\0{one.closing}\0{one.last_day}\0".encode())
+    for statement in statements:
+        digest.update(f"{statement.opening}\0{statement.closing}\0{statement.last_day}\0".encode())
     for line in each_line(statements):
         digest.update(f"{line.amount}\0{line.reference}\0{line.description}\0".encode())
     return custom(digest.digest())
@@ -311,12 +390,12 @@ def file_id(account: bytes, statements: Sequence[Statement]) -> bytes:
 def covered(
     account: bytes, statements: Sequence[Statement], known: Sequence[Stored], new: Sequence[Stored]
 ) -> frozenset[bytes]:
-    """Return the lines of a file that was just taken, by ids; `new` are those that it brought."""
-    own = [one.id for one in new if one.kind != Kind.OPENING]
-    if len(own) < sum(1 for one in statements for line in one.lines if line.amount):
-        found = found_of(account, statements, known)
-        own = own if found is None else [one.id for one in found]
-    return frozenset(own)
+    """Return the ids of all lines of a file that was just imported. `new` holds the lines that this import added."""
+    line_ids = [stored_line.id for stored_line in new if stored_line.kind != Kind.OPENING]
+    if len(line_ids) < sum(1 for statement in statements for line in statement.lines if line.amount):
+        file_lines = found_of(account, statements, known)
+        line_ids = line_ids if file_lines is None else [stored_line.id for stored_line in file_lines]
+    return frozenset(line_ids)
 
 
 def is_told(
@@ -326,15 +405,20 @@ def is_told(
     known: Iterable[Stored],
     gone: Mapping[bytes, Stored],
 ) -> bool:
-    """Whether these are the lines of a file, by ids; some may have been taken back.
+    """Return whether the recorded ids are the lines of this file, some of which may have been withdrawn.
 
-    Earlier versions kept them in the file's order, and the engine had booked them in another one: then some lack.
+    The record can be incomplete, because earlier versions stored id ranges in file order while the engine had posted
+    the lines in another order.
     """
     if not told:
         return next(each_line(statements), None) is None
-    wanted = Counter(digest_of(account, one) for one in each_line(statements))
-    here = Counter(digest_of(account, one) for one in known if one.id in told)
-    return here <= wanted <= here + Counter(digest_of(account, gone[id]) for id in told if id in gone)
+    file_digests = Counter(digest_of(account, stored_line) for stored_line in each_line(statements))
+    imported_digests = Counter(digest_of(account, stored_line) for stored_line in known if stored_line.id in told)
+    return (
+        imported_digests
+        <= file_digests
+        <= imported_digests + Counter(digest_of(account, gone[id]) for id in told if id in gone)
+    )
 
 
 def own_lines(
@@ -344,53 +428,63 @@ def own_lines(
     gone: Mapping[bytes, Stored],
     files: Files,
 ) -> Own:
-    """Return what of the lines of a file no other one has, to take it back; raises `Refused` if later ones need them.
+    """Return the lines that only this file contains, so that they can be withdrawn.
 
-    What was taken before files were kept, or kept wrongly, is found by what its lines say.
+    If the file's lines were not recorded, or were recorded wrongly, they are found by their contents. Raise
+    `MatchingError` if later files depend on them.
     """
     file = file_id(account, statements)
-    told = files.get(file, frozenset())
-    counted = frozenset(one.id for one in counted_lines(account, statements, gone))
-    if counted and counted <= {one.id for one in known}:
-        told = counted  # another statement may say the same
-    elif file not in files or not is_told(account, statements, told, known, gone):
-        told = frozenset(one.id for one in lines_of(account, statements, known, gone) if one.kind != Kind.OPENING)
+    line_ids = files.get(file, frozenset())
+    numbered_ids = frozenset(stored_line.id for stored_line in counted_lines(account, statements, gone))
+    if numbered_ids and numbered_ids <= {stored_line.id for stored_line in known}:
+        line_ids = numbered_ids  # Another statement may have identical lines.
+    elif file not in files or not is_told(account, statements, line_ids, known, gone):
+        line_ids = frozenset(
+            stored_line.id
+            for stored_line in lines_of(account, statements, known, gone)
+            if stored_line.kind != Kind.OPENING
+        )
     others = frozenset[bytes]().union(*(lines for id, lines in files.items() if id != file))
-    own = [one for one in known if one.id in told - others]
-    kept = _within(account, statements, [one for one in known if one.id in told & others])
-    rest = _rest_of(own, known)
-    if is_opening_of(account, statements[0], rest):
-        own += rest
-    return Own(own, kept)
+    own = [stored_line for stored_line in known if stored_line.id in line_ids - others]
+    shared_statements = _within(
+        account, statements, [stored_line for stored_line in known if stored_line.id in line_ids & others]
+    )
+    remaining = _rest_of(own, known)
+    if is_opening_of(account, statements[0], remaining):
+        own += remaining
+    return Own(own, shared_statements)
 
 
 def _within(account: bytes, statements: Iterable[Statement], lines: Iterable[Stored]) -> list[Statement]:
-    """Return the statements all of whose lines are there."""
-    left, found = Counter(digest_of(account, one) for one in lines), list[Statement]()
-    for one in statements:
-        told = Counter(digest_of(account, line) for line in lines_in([one]))
-        if told and told <= left:
-            left -= told
-            found.append(one)
-    return found
+    """Return the statements whose lines are all among `lines`."""
+    unmatched_counts, contained = Counter(digest_of(account, stored_line) for stored_line in lines), list[Statement]()
+    for statement in statements:
+        digests = Counter(digest_of(account, line) for line in lines_in([statement]))
+        if digests and digests <= unmatched_counts:
+            unmatched_counts -= digests
+            contained.append(statement)
+    return contained
 
 
 def _rest_of(own: Sequence[Stored], known: Sequence[Stored]) -> list[Stored]:
-    """Return the bank's lines that stay. Each has to stay where the account holds what it held."""
-    ids, lacking = {one.id for one in own}, 0
-    rest = list[Stored]()
-    for one in filter(is_of_bank, known):
-        if one.id in ids:
-            lacking += one.amount
-        elif lacking:
-            raise Refused(f"lines of {one.day} were matched after it: forget the files that have them first")
+    """Return the bank lines that remain after a withdrawal.
+
+    Raise `MatchingError` if the running balance at any of them would change.
+    """
+    ids, removed_amount = {stored_line.id for stored_line in own}, 0
+    remaining = list[Stored]()
+    for stored_line in filter(is_of_bank, known):
+        if stored_line.id in ids:
+            removed_amount += stored_line.amount
+        elif removed_amount:
+            raise Refused(f"lines of {stored_line.day} were imported after it: forget the files that have them first")
         else:
-            rest.append(one)
-    return rest
+            remaining.append(stored_line)
+    return remaining
 
 
 def spans_of(lines: Collection[bytes], order: Iterable[bytes]) -> Iterator[str]:
-    """Yield lines as text: the first and the last of each run in the order of booking."""
+    """Encode a set of line ids as text ranges, each holding the first and last id of a run in posting order."""
     first = last = b""
     for id in order:
         if id in lines:
@@ -403,7 +497,7 @@ def spans_of(lines: Collection[bytes], order: Iterable[bytes]) -> Iterator[str]:
 
 
 def lines_in_spans(spans: Sequence[str], places: Mapping[bytes, int], order: Sequence[bytes]) -> Iterator[bytes]:
-    """Inverse of `spans_of`; raises ValueError for other texts."""
+    """Decode the ranges written by `encode_spans` into line ids. Raise `ValueError` for any other text."""
     for span in spans:
         ids = base64.urlsafe_b64decode(span + "=")
         first, last = ids[:ID_BYTES], ids[ID_BYTES:]

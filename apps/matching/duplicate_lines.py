@@ -1,5 +1,8 @@
-"""Lines that were taken, and that a file tells in other words: in another format, language or time zone, or read by
-another version. Taken again they would be missing here, and a repair would book them twice."""
+"""Recognizes imported lines that a new file repeats with different wording.
+
+The wording can differ because of another format, language or time zone, or because another version parsed the file. If
+such a line were imported again, it would show as `missing here`, and a repair would book it twice.
+"""
 
 import re
 from collections import Counter, defaultdict
@@ -27,11 +30,14 @@ from apps.matching.matcher import NEAR_DAYS
 from apps.matching.ordering import Numbered, numbers_of, told_until
 
 ZONE_DAYS_MAX: Final = 1
-"""By how much time zones move a row."""
+"""Most days by which a different time zone can shift a row's date."""
 MONTHS: Final = 12
-_FORGET: Final = "--forget that file, which takes back all of its days, and take one that has them all"
+_FORGET: Final = "--forget that file, which withdraws all of its days, and import one that covers them all"
 _ONCE: Final = re.compile(r"txn_\w+|(?:ch|py|po)_[0-9A-Za-z]{14,}")
-"""What Stripe calls a row, or what it is of, in each report: the first or second of its references."""
+"""Matches Stripe's id for a balance transaction or its source.
+
+Every Stripe report has one as a row's first or second reference.
+"""
 
 
 def as_taken(
@@ -41,114 +47,150 @@ def as_taken(
     gone: Collection[Stored],
     numbers: Collection[Numbered] = (),
 ) -> list[Statement]:
-    """Return statements whose lines say what the same ones do that were taken, or taken back."""
+    """Return the statements with each repeated line reworded to equal the imported or withdrawn line that it
+    repeats.
+    """
     if not (known or gone):
         return list(statements)
-    left = _told_about(account, (line for one in statements for line in one.lines), chain(gone, known))
-    if not left:
+    unmatched = _told_about(account, (line for item in statements for line in item.lines), chain(gone, known))
+    if not unmatched:
         return list(statements)
-    again = len(list(takewhile(lambda one: _is_renumbered(account, one, known, numbers), statements)))
-    statements = [*(one._replace(sequence=None) for one in statements[:again]), *statements[again:]]
-    lines = [line for one in statements for line in one.lines]
-    new, taken_back = list[int](), {one.id for one in gone}
-    for place, line in enumerate(lines):
-        earlier = [line._replace(own="")] if line.own else []
-        earlier += [line._replace(references=line.before[0], text=line.before[1], own="")] if line.before else []
-        for one in (line, *earlier):
-            if same := left.get(digest_of(account, stored(one))):
-                lines[place] = one
-                if same.pop().id in taken_back and statements[0].opening is not None:
-                    new.append(place)  # it may have come again in other words
+    renumbered_count = len(list(takewhile(lambda item: _is_renumbered(account, item, known, numbers), statements)))
+    statements = [
+        *(item._replace(sequence=None) for item in statements[:renumbered_count]),
+        *statements[renumbered_count:],
+    ]
+    lines = [line for item in statements for line in item.lines]
+    new, withdrawn_ids = list[int](), {item.id for item in gone}
+    for index, line in enumerate(lines):
+        legacy_variants = [line._replace(own="")] if line.own else []
+        legacy_variants += (
+            [line._replace(references=line.before[0], text=line.before[1], own="")] if line.before else []
+        )
+        for variant in (line, *legacy_variants):
+            if candidates := unmatched.get(digest_of(account, stored(variant))):
+                lines[index] = variant
+                if candidates.pop().id in withdrawn_ids and statements[0].opening is not None:
+                    new.append(index)  # The withdrawn line may have been imported again with different wording.
                 break
         else:
-            new += [place] if line.amount else []
+            new += [index] if line.amount else []
     if statements[0].opening is None:
-        found = _by_keys(lines, new, (one for same in left.values() for one in same if one.id not in taken_back))
+        pairs = _by_keys(
+            lines,
+            new,
+            (
+                stored_line
+                for candidates in unmatched.values()
+                for stored_line in candidates
+                if stored_line.id not in withdrawn_ids
+            ),
+        )
     else:
-        is_told = new and (again or _is_told(statements, known, numbers))
-        found = _by_balances(statements[0].opening, lines, new, known) if is_told else iter(())
-    for place, was in list(found):
-        lines[place] = Line(was.day, was.amount, (was.reference,), was.description[DAY_CHARACTERS:], Kind(was.kind))
-    told = iter(lines)
-    return [one._replace(lines=Lines(islice(told, len(one.lines)))) for one in statements]
+        overlaps = new and (renumbered_count or _is_told(statements, known, numbers))
+        pairs = _by_balances(statements[0].opening, lines, new, known) if overlaps else iter(())
+    for index, original in list(pairs):
+        lines[index] = Line(
+            original.day,
+            original.amount,
+            (original.reference,),
+            original.description[DAY_CHARACTERS:],
+            Kind(original.kind),
+        )
+    reworded = iter(lines)
+    return [item._replace(lines=Lines(islice(reworded, len(item.lines)))) for item in statements]
 
 
 def _told_about(account: bytes, lines: Iterable[Line], known: Iterable[Stored]) -> dict[bytes, list[Stored]]:
-    """Return what is known of about the days of some lines, by digests."""
-    told = {line.day.toordinal() for line in lines}
-    days = {day + by for day in told for by in range(-ZONE_DAYS_MAX, ZONE_DAYS_MAX + 1)}
-    found: dict[bytes, list[Stored]] = defaultdict(list)
-    for one in known:
-        if one.day.toordinal() in days:
-            found[digest_of(account, one)].append(one)
-    return found
+    """Index by hash the imported lines that are dated within `ZONE_DAYS_MAX` of any of the given lines."""
+    line_days = {line.day.toordinal() for line in lines}
+    days = {day + shift for day in line_days for shift in range(-ZONE_DAYS_MAX, ZONE_DAYS_MAX + 1)}
+    by_digest: dict[bytes, list[Stored]] = defaultdict(list)
+    for stored_line in known:
+        if stored_line.day.toordinal() in days:
+            by_digest[digest_of(account, stored_line)].append(stored_line)
+    return by_digest
 
 
 def _by_keys(lines: Sequence[Line], new: Sequence[int], others: Iterable[Stored]) -> Iterator[tuple[int, Stored]]:
-    """Yield the places of a provider's lines with the known ones that have their key and their amount."""
-    wanted = {(word, lines[place].amount): place for place in new for word in lines[place].key.split()}
-    for one in others if wanted else ():
-        if is_of_bank(one) or one.batch:
+    """Yield the index of each new provider line together with the imported line that has the same provider id and
+    amount.
+    """
+    index_by_key = {(word, lines[index].amount): index for index in new for word in lines[index].key.split()}
+    for stored_line in others if index_by_key else ():
+        if is_of_bank(stored_line) or stored_line.batch:
             continue
-        for word in (one.reference, *one.text.split()):
-            place = wanted.get((word, one.amount))
-            if place is not None and abs((one.day - lines[place].day).days) <= ZONE_DAYS_MAX:
-                for each in lines[place].key.split():
-                    wanted.pop((each, one.amount), None)
-                yield place, one
+        for word in (stored_line.reference, *stored_line.text.split()):
+            index = index_by_key.get((word, stored_line.amount))
+            if index is not None and abs((stored_line.day - lines[index].day).days) <= ZONE_DAYS_MAX:
+                for provider_id in lines[index].key.split():
+                    index_by_key.pop((provider_id, stored_line.amount), None)
+                yield index, stored_line
                 break
 
 
 def _is_renumbered(account: bytes, told: Statement, known: Sequence[Stored], numbers: Collection[Numbered]) -> bool:
-    """Whether a statement that adds up to nothing was taken under another number: its balances fit any number of times.
+    """Return whether a statement that adds up to zero was already imported under another number.
 
-    With the next number it is another one, unless references say otherwise: a bank may sweep twice a day.
+    The balances of such a statement fit any number of times. If it has the next number, it counts as a new statement
+    unless its references show otherwise, because a bank may sweep an account twice a day.
     """
-    own = numbers_of([told])
-    if told.opening is None or told.opening != told.closing or not own or not own.isdisjoint(numbers):
+    own_numbers = numbers_of([told])
+    if told.opening is None or told.opening != told.closing or not own_numbers or not own_numbers.isdisjoint(numbers):
         return False
     lines = [line for line in told.lines if line.amount]
     if not lines or max(line.day for line in lines) > (told_until(numbers) or date.min):
         return False
-    is_next = any(one.number + 1 == told.sequence and one < min(own) for one in numbers)
+    is_next = any(number.number + 1 == told.sequence and number < min(own_numbers) for number in numbers)
     if is_next and not any(map(str.isdigit, "".join(chain(*(line.references for line in lines))))):
         return False
-    ids = {one.id for one in counted_lines(account, [told])}
-    if any(one.id in ids for one in known):  # who was cut off asks again
+    ids = {stored_line.id for stored_line in counted_lines(account, [told])}
+    if any(stored_line.id in ids for stored_line in known):  # An interrupted import is being retried.
         return False
-    found = list(_by_balances(told.opening, lines, range(len(lines)), known))
-    is_same = all(digest_of(account, stored(lines[place])) == digest_of(account, one) for place, one in found)
-    return len(found) == len(lines) and (is_same or not is_next)
+    pairs = list(_by_balances(told.opening, lines, range(len(lines)), known))
+    is_same = all(
+        digest_of(account, stored(lines[index])) == digest_of(account, stored_line) for index, stored_line in pairs
+    )
+    return len(pairs) == len(lines) and (is_same or not is_next)
 
 
 def _is_told(statements: Sequence[Statement], known: Iterable[Stored], numbers: Collection[Numbered]) -> bool:
-    """Whether a file begins among what is known. Where it could also be one more statement, its number must say so."""
-    held = sum(one.amount for one in known if is_of_bank(one))
-    own, last = numbers_of(statements[:1]), max(numbers, default=None)
-    skips = last and any(one > last and one.number > last.number + 1 for one in own)
-    is_past = statements[0].opening not in (held, statements[-1].closing) and not skips
+    """Return whether the file starts within the imported lines.
+
+    If it could also be the next statement, its number decides.
+    """
+    balance = sum(stored_line.amount for stored_line in known if is_of_bank(stored_line))
+    own_numbers, last = numbers_of(statements[:1]), max(numbers, default=None)
+    skips = last and any(number > last and number.number > last.number + 1 for number in own_numbers)
+    is_past = statements[0].opening not in (balance, statements[-1].closing) and not skips
     goes_back = last is not None and any(line.day < last.day for line in statements[0].lines)
-    return is_past or (goes_back and statements[0].opening == held) or not own.isdisjoint(numbers)
+    return is_past or (goes_back and statements[0].opening == balance) or not own_numbers.isdisjoint(numbers)
 
 
 def _by_balances(
     opening: int, lines: Sequence[Line], new: Sequence[int], known: Iterable[Stored]
 ) -> Iterator[tuple[int, Stored]]:
-    """Yield the places of a bank's lines with the known ones of their days and amounts, from an opening balance on."""
-    banks = [one for one in known if is_of_bank(one)]
-    held = held_by(banks)
-    moving = [*sorted({place for place, line in enumerate(lines) if line.amount} - {*new}), *new]
+    """Yield the index of each bank line together with the imported line of the same date and amount, starting where the
+    running balance equals `opening`.
+    """
+    bank_lines = [stored_line for stored_line in known if is_of_bank(stored_line)]
+    running_balances = held_by(bank_lines)
+    nonzero_indexes = [*sorted({index for index, line in enumerate(lines) if line.amount} - {*new}), *new]
     days = {line.day for line in lines}
-    for start, first in enumerate(banks):
-        if held[start] != opening or first.kind == Kind.OPENING or first.day not in days:
+    for start, first in enumerate(bank_lines):
+        if running_balances[start] != opening or first.kind == Kind.OPENING or first.day not in days:
             continue
-        free: dict[tuple[date, int], list[int]] = defaultdict(list)
-        for place in reversed(moving):
-            free[lines[place].day, lines[place].amount].append(place)
-        run = banks[start : start + len(moving)]
-        found = [(same.pop(), one) for one in run if (same := free[one.day, one.amount])]
-        if len(found) == len(run) and all(is_named(stored(lines[place]), one) for place, one in found):
-            yield from found
+        unpaired: dict[tuple[date, int], list[int]] = defaultdict(list)
+        for index in reversed(nonzero_indexes):
+            unpaired[lines[index].day, lines[index].amount].append(index)
+        run = bank_lines[start : start + len(nonzero_indexes)]
+        pairs = [
+            (candidates.pop(), stored_line)
+            for stored_line in run
+            if (candidates := unpaired[stored_line.day, stored_line.amount])
+        ]
+        if len(pairs) == len(run) and all(is_named(stored(lines[index]), stored_line) for index, stored_line in pairs):
+            yield from pairs
             return
 
 
@@ -159,122 +201,165 @@ def require_untold(
     known: Sequence[Stored],
     numbers: Collection[Numbered] = (),
 ) -> None:
-    """Raise `Refused` where new lines look like what other files told of their days, and no balance can decide: a
-    bank's CSV beside its statement, or a CSV whose texts were changed."""
+    """Raise `MatchingError` if new lines resemble lines that other files gave for the same days and no balance can
+    decide.
+
+    Examples are a bank's CSV export that overlaps its statement, and a CSV file whose texts were edited.
+    """
     if new:
         _require_statements_once(statements)
         _require_rows_once(new, known)
         if statements[0].opening is None:
             _require_same_order(account, statements, new, known)
-    new = [one for one in new if one.kind != Kind.OPENING and not one.batch]
-    if not new or not known or any(line.key for one in statements for line in one.lines):
+    new = [stored_line for stored_line in new if stored_line.kind != Kind.OPENING and not stored_line.batch]
+    if not new or not known or any(line.key for statement in statements for line in statement.lines):
         return
-    is_again = statements[0].opening == statements[-1].closing and not numbers_of(statements).isdisjoint(numbers)
-    if statements[0].opening is None or is_again:
-        _require_uncorrected(account, statements, new, known, is_again=is_again)
-    days = {one.day for one in new}
-    others = [one for one in known if one.kind != Kind.OPENING and one.day in days and not one.batch]
+    is_repeat = statements[0].opening == statements[-1].closing and not numbers_of(statements).isdisjoint(numbers)
+    if statements[0].opening is None or is_repeat:
+        _require_uncorrected(account, statements, new, known, is_again=is_repeat)
+    days = {stored_line.day for stored_line in new}
+    others = [
+        stored_line
+        for stored_line in known
+        if stored_line.kind != Kind.OPENING and stored_line.day in days and not stored_line.batch
+    ]
     if is_of_bank(new[0]):
-        others = [one for one in others if not is_of_bank(one)]
-    told = {digest_of(account, one) for one in each_line(statements)} if others else set()
+        others = [stored_line for stored_line in others if not is_of_bank(stored_line)]
+    digests = {digest_of(account, stored_line) for stored_line in each_line(statements)} if others else set()
     for of_bank in (True, False):
-        same = [one for one in others if is_of_bank(one) == of_bank and digest_of(account, one) not in told]
-        is_alike = of_bank == is_of_bank(new[0])  # then references are in the same place
-        here, there = (
-            Counter((one.day, one.amount, is_alike and counted_number(one.reference)) for one in some)
-            for some in (same, new)
+        candidates = [
+            stored_line
+            for stored_line in others
+            if is_of_bank(stored_line) == of_bank and digest_of(account, stored_line) not in digests
+        ]
+        is_alike = of_bank == is_of_bank(new[0])  # Files of the same type have comparable references.
+        imported_counts, new_counts = (
+            Counter(
+                (stored_line.day, stored_line.amount, is_alike and counted_number(stored_line.reference))
+                for stored_line in lines
+            )
+            for lines in (candidates, new)
         )
-        if same and (here <= there if is_alike else 2 * (here & there).total() > len(same)):
-            words = f"lines of {same[0].day} with the same amounts were taken from another file, in other words"
-            how = f"begin behind them, or {_FORGET}"
-            raise Refused(f"{words}, and would be there twice: {how}")
+        if candidates and (
+            imported_counts <= new_counts if is_alike else 2 * (imported_counts & new_counts).total() > len(candidates)
+        ):
+            reason = (
+                f"lines of {candidates[0].day} with the same amounts were imported from another file, with "
+                "different wording"
+            )
+            advice = f"export from a later date, or {_FORGET}"
+            raise Refused(f"{reason}, and would be there twice: {advice}")
     if statements[0].is_plain:
         _require_other_days(new, known, numbers)
 
 
 def _require_other_days(new: Iterable[Stored], known: Iterable[Stored], numbers: Collection[Numbered]) -> None:
-    """Raise `Refused` where a bank's CSV has lines of days that statements have told, as their balances prove."""
-    told = {one.day for one in known if is_of_bank(one)} | {one.day for one in numbers}
-    first, last = min(told, default=date.max), max(told, default=date.min)
-    if day := next((one.day for one in new if first <= one.day <= last), None):
-        words = f"statements have told all from {first} to {last}, and its lines of {day} would be there twice"
-        raise Refused(f"{words}: begin behind them, or if it is not this bank's, give it an account of its own")
+    """Raise `MatchingError` if a bank's CSV export has new lines on days that imported statements cover completely."""
+    covered_days = {item.day for item in known if is_of_bank(item)} | {item.day for item in numbers}
+    first, last = min(covered_days, default=date.max), max(covered_days, default=date.min)
+    if day := next((item.day for item in new if first <= item.day <= last), None):
+        reason = f"statements already cover {first} to {last}, and its lines of {day} would be there twice"
+        raise Refused(
+            f"{reason}: export from a later date, or if it is from another bank, give it an account of its own"
+        )
 
 
 def _require_statements_once(statements: Sequence[Statement]) -> None:
-    """Raise `Refused` where a file has a statement twice: if it adds up to nothing, the balances fit."""
-    before = dict[tuple[object, ...], Statement]()
-    for one in statements:
-        if one.sequence and one.lines:
-            other = before.setdefault((one.last_day, one.sequence, one.opening, len(one.lines), one.lines[0]), one)
-            if other is not one and other.lines == one.lines:
-                words = f"statement {one.sequence} of {one.last_day} stands twice in it"
-                raise Refused(f"{words}: take one out, or if the bank wrote two, give the second the next number")
+    """Raise `MatchingError` if the file contains a statement twice.
+
+    The balances miss this if the statement adds up to zero.
+    """
+    seen = dict[tuple[object, ...], Statement]()
+    for statement in statements:
+        if statement.sequence and statement.lines:
+            other = seen.setdefault(
+                (statement.last_day, statement.sequence, statement.opening, len(statement.lines), statement.lines[0]),
+                statement,
+            )
+            if other is not statement and other.lines == statement.lines:
+                reason = f"statement {statement.sequence} of {statement.last_day} appears twice in it"
+                raise Refused(f"{reason}: remove one, or if the bank issued two, give the second the next number")
 
 
 def _require_same_order(
     account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored]
 ) -> None:
-    """Raise `Refused` where all new lines are known with day and month the other way round."""
+    """Raise `MatchingError` if all new lines were already imported with day and month swapped."""
 
     def turned(one: Stored) -> bytes:
-        told = one.description
-        return digest_of(account, one._replace(description=f"{told[:5]}{told[8:10]}-{told[5:7]}{told[10:]}"))
+        description = one.description
+        return digest_of(
+            account,
+            one._replace(description=f"{description[:5]}{description[8:10]}-{description[5:7]}{description[10:]}"),
+        )
 
-    if any(one.day.day > MONTHS or one.day.day == one.day.month for one in new):
+    if any(stored_line.day.day > MONTHS or stored_line.day.day == stored_line.day.month for stored_line in new):
         return
-    days = {(one.day.month, one.day.day) for one in new}
-    there = {digest_of(account, one) for one in known if (one.day.day, one.day.month) in days}
-    if there and (len(new) > 1 or any(line.key for one in statements for line in one.lines)):
-        there.difference_update(digest_of(account, one) for one in each_line(statements))
-        if there.issuperset(map(turned, new)):
-            words = "its rows were taken with day and month the other way round, and would be there twice"
-            raise Refused(f"{words}: if that was wrong, take them back with --forget and the other --dates")
+    days = {(stored_line.day.month, stored_line.day.day) for stored_line in new}
+    swapped_digests = {
+        digest_of(account, stored_line) for stored_line in known if (stored_line.day.day, stored_line.day.month) in days
+    }
+    if swapped_digests and (len(new) > 1 or any(line.key for statement in statements for line in statement.lines)):
+        swapped_digests.difference_update(digest_of(account, stored_line) for stored_line in each_line(statements))
+        if swapped_digests.issuperset(map(turned, new)):
+            reason = "its rows were imported with day and month the other way round, and would be there twice"
+            raise Refused(f"{reason}: if that was wrong, withdraw them with --forget and the other --dates")
 
 
 def _require_rows_once(new: Iterable[Stored], known: Iterable[Stored]) -> None:
-    """Raise `Refused` where a provider's own name of a row says that it would be there twice."""
+    """Raise `MatchingError` if a provider's row id shows that the row would be imported twice."""
 
     def named(lines: Iterable[Stored]) -> Iterator[tuple[str, int, int]]:
-        for one in lines:
-            for found in () if is_of_bank(one) else filter(None, map(_ONCE.match, (one.reference, one.text))):
-                if found[0].startswith("txn_") or (
-                    found.string == one.reference and one.kind in (Kind.PAYMENT, Kind.PAYOUT)
+        for stored_line in lines:
+            for match in (
+                ()
+                if is_of_bank(stored_line)
+                else filter(None, map(_ONCE.match, (stored_line.reference, stored_line.text)))
+            ):
+                if match[0].startswith("txn_") or (
+                    match.string == stored_line.reference and stored_line.kind in (Kind.PAYMENT, Kind.PAYOUT)
                 ):
-                    yield found[0], one.kind, one.amount
+                    yield match[0], stored_line.kind, stored_line.amount
 
     rows = Counter(named(new))
     if twice := next((row for row, count in rows.items() if count > 1), None):
-        raise Refused(f"the row {twice[0]} stands twice in it: take one out")
-    if again := next((row for row in named(known if rows else ()) if row in rows), None):
-        words = f"the row {again[0]} was taken from another file, with another payout, day or text"
-        raise Refused(f"{words}, and would be there twice: if this one is right, {_FORGET}")
+        raise Refused(f"the row {twice[0]} appears twice in it: remove one")
+    if repeated := next((row for row in named(known if rows else ()) if row in rows), None):
+        reason = f"the row {repeated[0]} was imported from another file, with another payout, day or text"
+        raise Refused(f"{reason}, and would be there twice: if this one is right, {_FORGET}")
 
 
 def _require_uncorrected(
     account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored], *, is_again: bool
 ) -> None:
-    """Raise `Refused` where a file lacks a known line of its days, and has its reference with another day or amount.
+    """Raise `MatchingError` if the file seems to correct an imported line.
 
-    is_again: whether its number says that it overlaps with what is known.
+    That is the case if the file omits an imported line of its period, but has the same reference with another date or
+    amount. `is_repeat` says whether the statement's number shows that it overlaps imported statements.
     """
-    named: dict[tuple[str, int], list[Stored]] = defaultdict(list)
-    for one in new:
-        if any(map(str.isdigit, one.reference)):
-            named[one.reference, one.kind].append(one)
-    same = [one for one in known if (one.reference, one.kind) in named and not one.batch]
-    if not same:
+    new_by_reference: dict[tuple[str, int], list[Stored]] = defaultdict(list)
+    for stored_line in new:
+        if any(map(str.isdigit, stored_line.reference)):
+            new_by_reference[stored_line.reference, stored_line.kind].append(stored_line)
+    candidates = [
+        stored_line
+        for stored_line in known
+        if (stored_line.reference, stored_line.kind) in new_by_reference and not stored_line.batch
+    ]
+    if not candidates:
         return
     lines = list(each_line(statements))
-    told, overlaps = {digest_of(account, one) for one in lines}, is_again or len(new) < len(lines)
-    first, last = min(one.day for one in lines), max(one.day for one in lines)
-    for old in same:
-        if not first <= old.day <= last or (old.day == first and not overlaps) or digest_of(account, old) in told:
+    digests, overlaps = {digest_of(account, stored_line) for stored_line in lines}, is_again or len(new) < len(lines)
+    first, last = min(stored_line.day for stored_line in lines), max(stored_line.day for stored_line in lines)
+    for old in candidates:
+        if not first <= old.day <= last or (old.day == first and not overlaps) or digest_of(account, old) in digests:
             continue
-        for one in named[old.reference, old.kind]:
-            is_like = one.amount == old.amount or (overlaps and one.amount * old.amount > 0)
-            is_other = (one.day, one.amount) != (old.day, old.amount)
-            if is_like and is_other and abs((one.day - old.day).days) <= NEAR_DAYS:
-                words = f"{old.reference} of {old.day} was taken from another file, and has another day or amount here"
-                how = f"if they are two payments, put both into this one; else {_FORGET}"
-                raise Refused(f"{words}, and would be there twice: {how}")
+        for stored_line in new_by_reference[old.reference, old.kind]:
+            is_like = stored_line.amount == old.amount or (overlaps and stored_line.amount * old.amount > 0)
+            is_other = (stored_line.day, stored_line.amount) != (old.day, old.amount)
+            if is_like and is_other and abs((stored_line.day - old.day).days) <= NEAR_DAYS:
+                reason = (
+                    f"{old.reference} of {old.day} was imported from another file, and has another day or amount here"
+                )
+                advice = f"if they are two payments, put both into this file; otherwise {_FORGET}"
+                raise Refused(f"{reason}, and would be there twice: {advice}")

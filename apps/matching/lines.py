@@ -1,4 +1,4 @@
-"""What files of banks and payment providers are read as, and why one is refused."""
+"""Data types for bank and payment provider statements, and the derivation of line ids."""
 
 import hashlib
 import pickle
@@ -17,52 +17,57 @@ from postingengine.texts import DESCRIPTION_BYTES_MAX, REFERENCE_BYTES_MAX, fitt
 
 
 class Refused(Exception):
-    """A file that is not taken, whole: the text is one sentence that names the line and the reason."""
+    """A file or a matching request was refused. The message gives the reason and, for a bad row, the line number."""
 
 
 class OtherCurrency(Refused):
-    """It is in another currency than the account."""
+    """A statement is in a different currency from the account."""
 
 
 class Kind(IntEnum):
-    """What a line is; its number is kept as the code of the line's transfer."""
+    """The type of a statement line. The value is stored as the `code` of the line's transfer."""
 
     BANK = 0
-    """Of a bank's statement."""
+    """A line of a bank statement."""
     PAYMENT = 1
-    """Of a payment provider's settlement, as all that follow but the last."""
+    """A sale in a provider's settlement report. `REFUND`, `FEE`, `PAYOUT` and `OTHER` also come from such reports."""
     REFUND = 2
     FEE = 3
     PAYOUT = 4
-    """What the provider sends to the bank."""
+    """Money that the payment provider sends to the bank."""
     OTHER = 5
-    """Chargebacks, corrections, deposits."""
+    """Any other provider row, such as a chargeback, a correction or a deposit."""
     OPENING = 9
-    """What a bank account held before its first statement."""
+    """A synthetic line for the bank account's balance before its first statement."""
 
 
 class Line(NamedTuple):
-    """One booking, as the bank or provider tells it."""
+    """One booking as parsed from a bank's or payment provider's file."""
 
     day: date
-    """When it was booked there."""
+    """The date on which the bank or provider booked the line."""
     amount: int
-    """Minor units; above zero: money came in."""
+    """Amount in minor units, positive if money came in."""
     references: tuple[str, ...]
-    """The one that is most likely ours first."""
+    """The line's references, starting with the one most likely to have been assigned by us."""
     text: str
     kind: Kind = Kind.BANK
     batch: str = ""
-    """Lines of a provider that add up to one payout share it."""
+    """The provider's batch number, shared by all lines that add up to one payout."""
     before: tuple[tuple[str, ...], str] | None = None
-    """Its references and text as earlier versions read them, where that was otherwise: lines that they took are known
-    by these."""
+    """The references and text as earlier versions parsed them, or None if they are the same.
+
+    They identify lines that those versions imported.
+    """
     key: str = ""
-    """What its provider calls it, in each report and language: some of its references."""
+    """The provider's ids for the row, separated by spaces. They are the same in every report type and language."""
     own: str = ""
-    """`FEE` or `INTEREST`, where the bank's code says so. Earlier versions did not keep it."""
+    """`FEE_MARKER` or `INTEREST_MARKER` if the bank's transaction code says so.
+
+    Earlier versions did not store the marker.
+    """
     is_no_sale: bool = False
-    """Whether a provider calls it otherwise than its payments, whatever its kind."""
+    """Whether the provider labels the row as something other than a sale, regardless of `kind`."""
 
 
 FEE, INTEREST = "(the bank's fee)", "(the bank's interest)"
@@ -73,53 +78,52 @@ T = TypeVar("T", bound=tuple[Any, ...])
 
 
 class Packed(Sequence[T]):
-    """Named tuples of one kind in their order. All but the last few are kept packed, a piece at a time, in a tenth of
-    the memory."""
+    """An append-only list of named tuples of one type, compressed in chunks to about a tenth of the memory."""
 
     def __init__(self, some: Iterable[T] = ()) -> None:
         self._pieces: list[bytes] = []
         self._last: list[T] = []
         self._kind: type[T]
         self._open: tuple[int, list[T]] = (-1, [])
-        """The piece that was last asked for by a place."""
+        """The index and contents of the most recently decompressed chunk."""
         self.extend(some)
 
     def extend(self, some: Iterable[T]) -> None:
-        """Add some at the end."""
-        for one in some:
+        """Append the tuples, compressing each chunk after it fills up."""
+        for item in some:
             if len(self._last) == PIECE_LINES:
                 self._pieces.append(zlib.compress(pickle.dumps(list(map(tuple, self._last))), 1))
-                self._kind, self._last = type(one), []
-            self._last.append(one)
+                self._kind, self._last = type(item), []
+            self._last.append(item)
 
     def pop(self) -> T:
-        """Take out the one that was just added."""
+        """Remove and return the most recently appended tuple."""
         return self._last.pop()
 
     def _unpacked(self, piece: bytes) -> list[T]:
-        return [tuple.__new__(self._kind, one) for one in pickle.loads(zlib.decompress(piece))]
+        return [tuple.__new__(self._kind, fields) for fields in pickle.loads(zlib.decompress(piece))]
 
     def __iter__(self) -> Iterator[T]:
-        """Yield all of them."""
-        for piece in self._pieces:
-            yield from self._unpacked(piece)
+        """Yield the tuples in order."""
+        for chunk in self._pieces:
+            yield from self._unpacked(chunk)
         yield from self._last
 
     def __len__(self) -> int:
-        """Return how many there are."""
+        """Return the number of tuples."""
         return len(self._pieces) * PIECE_LINES + len(self._last)
 
     def __getitem__(self, place: int) -> T:  # type: ignore[override]
-        """Return one; that is quick near the one that was asked for before."""
-        piece, at = divmod(range(len(self))[place], PIECE_LINES)
-        if piece == len(self._pieces):
-            return self._last[at]
-        if self._open[0] != piece:
-            self._open = piece, self._unpacked(self._pieces[piece])
-        return self._open[1][at]
+        """Return the tuple at an index. Consecutive lookups within one chunk are fast."""
+        chunk_index, offset = divmod(range(len(self))[place], PIECE_LINES)
+        if chunk_index == len(self._pieces):
+            return self._last[offset]
+        if self._open[0] != chunk_index:
+            self._open = chunk_index, self._unpacked(self._pieces[chunk_index])
+        return self._open[1][offset]
 
     def __eq__(self, other: object) -> bool:
-        """Whether they say the same."""
+        """Return whether the other list holds equal tuples in the same order."""
         return isinstance(other, Packed | list) and list(self) == list(other)
 
     __hash__ = None  # type: ignore[assignment]
@@ -129,83 +133,90 @@ Lines = Packed[Line]
 
 
 class Stated(NamedTuple):
-    """The balances before and after what a file has of one day, minor units."""
+    """The opening and closing balance that a file states for its rows of one day, in minor units."""
 
     day: date
     opening: int
     closing: int
     of_bank: bool = True
-    """Else they are those at a provider."""
+    """True for balances at the bank, False for balances at a payment provider."""
     is_whole: bool = True
-    """Whether nothing but lines moved the balance."""
+    """Whether only statement lines moved the balance, as opposed to rows such as provider holds."""
 
 
 class Statement(NamedTuple):
-    """A run of lines with what was there before and after, where the file says so."""
+    """A sequence of lines, with the opening and closing balance if the file gives them."""
 
     name: str
-    """For messages."""
+    """A label that identifies the statement in messages."""
     number: str
-    """The account's, as the file has it; empty where it has none."""
+    """The bank account number as written in the file, or empty if there is none."""
     opening: int | None
     closing: int | None
     lines: Lines | list[Line]
     first_day: date | None = None
-    """Of the opening balance."""
+    """The date of the opening balance."""
     last_day: date | None = None
-    """Of the closing balance."""
+    """The date of the closing balance."""
     sequence: int | None = None
-    """Which statement of the bank's it is, as the bank counts them."""
+    """The statement number that the bank assigned."""
     is_first_day_over: bool = False
-    """Whether the opening balance is that of the first day's end: the closing one of the statement before."""
+    """Whether the opening balance is dated at the end of `first_day`, as the previous statement's closing balance."""
     other: OtherCurrency | None = None
-    """Why it is of another account, and read no further."""
+    """Set if the statement is in another currency. Its lines are then not parsed."""
     left_out: str = ""
-    """What else is in its file, and of another account, for people."""
+    """A description, for the user, of the parts of the file that were skipped because they belong to another
+    account.
+    """
     gap: str = ""
-    """Where its own balances show that it lacks rows, for people."""
+    """A description, for the user, of where the file's own balances show that rows are missing."""
     is_plain: bool = False
-    """Whether it is a CSV that knows neither fees nor payouts, as a bank's: then it explains no line of a statement."""
+    """Whether the file is a CSV without fees or payouts, such as a bank's export.
+
+    Its rows then duplicate bank lines instead of itemizing them.
+    """
     stated: tuple[Stated, ...] = ()
-    """What a column of balances says."""
+    """The daily balances taken from the file's running balance column."""
 
 
 def of_another(name: str, number: str, why: OtherCurrency) -> Statement:
-    """Return a statement that is of another account: banks put all of a customer's into one file."""
+    """Return an empty placeholder for a statement in another currency, because banks put all of a customer's accounts
+    into one file.
+    """
     return Statement(name, number, None, None, [], other=why)
 
 
 class Wanted(NamedTuple):
-    """What the account that a file is read for can take."""
+    """The currency and scale of the account for which a file is parsed."""
 
     currency: str
     scale: int
-    """Decimal places of its ledger."""
+    """The number of decimal places of the account's ledger."""
 
     def shown(self, units: int) -> str:
-        """Return minor units as people read them."""
+        """Format an amount in minor units as a decimal number."""
         return str(whole_units(units, self.scale))
 
 
 def clean(text: str) -> str:
-    """Return a text in one line, with single blanks: spreadsheets write other ones."""
+    """Return the text on one line with single spaces, because spreadsheets write other kinds of whitespace."""
     return " ".join(text.split()) if text.isprintable() else fitted(text, sys.maxsize)
 
 
 def require_currency(currency: str, wanted: Wanted, where: str) -> None:
-    """Raise `OtherCurrency` for another one than the account has."""
+    """Raise `CurrencyMismatch` if the currency is not the account's."""
     if currency.strip().upper() != wanted.currency.upper():
         raise OtherCurrency(f"{where} is in {currency or 'no currency'}, and the account in {wanted.currency}")
 
 
-# Lines as the ledger of statements keeps them: a transfer each, whose texts say what no amount can.
+# The statement ledger stores each line as a transfer. The description holds the line's date, batch and text.
 
 DAY_CHARACTERS: Final = 10
 FEE_OF: Final = "fee of "
-"""Before the text of a payment, where its fee is told with it."""
+"""Prefix for the text of a fee line that came from the same row as its payment."""
 _TOLD: Final = re.compile(r"([0-9]{4}-[0-9]{2}-[0-9]{2})(?: \[([^]]*)\])?(?: (.*))?", re.DOTALL)
 FEE_UNITS_MAX: Final = 10_000
-"""What is more, and speaks of fees, may be a lawyer's."""
+"""Largest amount that can count as a bank fee by its wording alone. A larger "fee" may be a lawyer's invoice."""
 _FEE_WORDS: Final = re.compile(
     r"\b(?:fees?|charges?|chgs?|frais|cotisation|spese|canone)\b|entgelt|geb(?:ü|ue|u)hr|spesen|kontof|abschlu|\babrechnung|kosten"
     r"|comm?is|tarif|op[lł]at|prowizj|avgift|gebyr",
@@ -220,37 +231,42 @@ _AGAIN: Final = b"posting-engine again\0"
 
 
 class Stored(NamedTuple):
-    """One line, as it is booked."""
+    """A statement line as stored in the statement ledger."""
 
     id: bytes
-    """Of its transfer: follows from the account, what the line says, and how many equal ones came before."""
+    """The id of the line's transfer, derived from the account, the line's contents and the count of identical lines
+    before it.
+    """
     amount: int
-    """Minor units; above zero: money came in."""
+    """Amount in minor units, positive if money came in."""
     kind: int
-    """`Kind`."""
+    """A `LineKind` value."""
     reference: str
     description: str
-    """Its day, its batch in brackets, further references and text."""
+    """The line's date, its batch in brackets, its other references and its text."""
     earlier: tuple[bytes, ...] = ()
-    """The ids that it had before its file was taken back, and taken again: what was decided then still holds."""
+    """The ids that the line had before its file was withdrawn and imported again.
+
+    Decisions about those ids still apply.
+    """
 
     @property
     def _parts(self) -> tuple[str, str, str]:
-        found = _TOLD.fullmatch(self.description)
-        if found is None:
+        match = _TOLD.fullmatch(self.description)
+        if match is None:
             return "", "", self.description
-        if is_of_bank(self):  # whose text may begin with a bracket
-            return found[1], "", self.description.removeprefix(found[1]).lstrip()
-        return found[1], found[2] or "", found[3] or ""
+        if is_of_bank(self):  # A bank line has no batch, and its text may start with a bracket.
+            return match[1], "", self.description.removeprefix(match[1]).lstrip()
+        return match[1], match[2] or "", match[3] or ""
 
     @property
     def day(self) -> date:
-        """When the bank booked it."""
+        """The date on which the bank booked the line."""
         return date.fromisoformat(self.description[:10])
 
     @property
     def is_dated(self) -> bool:
-        """Whether it is a line: what somebody posted there by hand begins with no day."""
+        """Whether the description starts with a date. A transfer that does not was posted by hand and is not a line."""
         try:
             return bool(self.day)
         except ValueError:
@@ -258,79 +274,88 @@ class Stored(NamedTuple):
 
     @property
     def batch(self) -> str:
-        """What it shares with the other lines of one payout."""
+        """The provider's batch number, shared by all lines of one payout, or empty."""
         return self._parts[1]
 
     @property
     def text(self) -> str:
-        """What the bank says of it."""
+        """The line's free text, without the date and the batch."""
         return self._parts[2]
 
 
 def stored(line: Line) -> Stored:
-    """Return a line as it is booked, without an id."""
-    first = next((one for one in line.references if len(one.encode()) <= REFERENCE_BYTES_MAX), "")
-    rest = [one for one in line.references if one != first]
+    """Convert a parsed line to its stored form, without an id."""
+    main_reference = next(
+        (reference for reference in line.references if len(reference.encode()) <= REFERENCE_BYTES_MAX), ""
+    )
+    other_references = [reference for reference in line.references if reference != main_reference]
     batch = [f"[{line.batch}]"] if line.batch else []
-    told = clean(" ".join([str(line.day), *batch, *rest, line.text]))
-    if len(told.encode()) > DESCRIPTION_BYTES_MAX:
-        told = fitted(told)
-    found = Stored(b"", line.amount, line.kind, first, told)
-    return found._replace(description=fitted(f"{told} {line.own}")) if line.own and not is_own(found) else found
+    description = clean(" ".join([str(line.day), *batch, *other_references, line.text]))
+    if len(description.encode()) > DESCRIPTION_BYTES_MAX:
+        description = fitted(description)
+    stored_line = Stored(b"", line.amount, line.kind, main_reference, description)
+    return (
+        stored_line._replace(description=fitted(f"{description} {line.own}"))
+        if line.own and not is_own(stored_line)
+        else stored_line
+    )
 
 
 def numbered(
     account: bytes, lines: Iterable[Stored], taken: Collection[bytes], gone: Collection[bytes] = ()
 ) -> list[Stored]:
-    """Return new lines with their ids: of equal ones each has the first that is free, so that who was cut off and asks
-    again sends the same.
+    """Assign ids to new lines. Each of several identical lines gets the first free id, so that an interrupted import
+    derives the same ids on retry.
 
-    taken: ids of lines that are known; gone: of those that were taken back, and whose ids are spent.
+    `used_ids` are the ids of imported lines. `withdrawn_ids` are the ids of withdrawn lines, which cannot be used
+    again.
     """
-    found, repeated = dict[bytes, Stored](), dict[bytes, int]()
+    lines_by_id, repeat_counts = dict[bytes, Stored](), dict[bytes, int]()
     for line in lines:
-        same = digest_of(account, line)
-        id, count = b"", repeated.get(same, 0)
-        while not id or id in taken or id in found:
-            id = unspent(custom(hashlib.sha256(same + count.to_bytes(8, "big")).digest()), gone)
+        digest = digest_of(account, line)
+        id, count = b"", repeat_counts.get(digest, 0)
+        while not id or id in taken or id in lines_by_id:
+            id = unspent(custom(hashlib.sha256(digest + count.to_bytes(8, "big")).digest()), gone)
             count += 1
         if count > 1:
-            repeated[same] = count
-        found[id] = Stored(id, *line[1:])
-    return with_earlier(found.values(), gone)
+            repeat_counts[digest] = count
+        lines_by_id[id] = Stored(id, *line[1:])
+    return with_earlier(lines_by_id.values(), gone)
 
 
 def numbered_in(account: bytes, lines: Iterable[tuple[str, Stored]], gone: Collection[bytes] = ()) -> list[Stored]:
-    """Return lines with ids that follow from the statements that they are in, which only one of several equal lines is.
+    """Assign ids that depend on each line's statement, so that identical lines of different statements stay distinct.
 
-    lines: each with what tells its statement from all others.
+    `lines` pairs each line with a string that identifies its statement.
     """
-    seen, found = Counter[bytes](), list[Stored]()
+    seen, identified = Counter[bytes](), list[Stored]()
     for statement, line in lines:
-        same = hashlib.sha256(digest_of(account, line) + statement.encode()).digest()
-        id = custom(hashlib.sha256(same + seen[same].to_bytes(8, "big")).digest())
-        seen[same] += 1
-        found.append(line._replace(id=unspent(id, gone)))
-    return with_earlier(found, gone)
+        digest = hashlib.sha256(digest_of(account, line) + statement.encode()).digest()
+        id = custom(hashlib.sha256(digest + seen[digest].to_bytes(8, "big")).digest())
+        seen[digest] += 1
+        identified.append(line._replace(id=unspent(id, gone)))
+    return with_earlier(identified, gone)
 
 
 def unspent(id: bytes, gone: Collection[bytes]) -> bytes:
-    """Return an id, or the first that follows from it and is not of a transfer that was taken back."""
+    """Return the id itself or, if its transfer was reversed, the first id derived from it that is not in
+    `spent_ids`.
+    """
     while id in gone:
         id = _next(id)
     return id
 
 
 def with_earlier(lines: Iterable[Stored], gone: Collection[bytes]) -> list[Stored]:
-    """Return lines with the ids that they had before, which are among those that are `gone`."""
-    before = {_next(id): id for id in gone}
+    """Fill in each line's `previous_ids` from the ids of withdrawn lines."""
+    predecessors = {_next(id): id for id in gone}
 
     def ids_before(id: bytes) -> Iterator[bytes]:
-        while id in before:
-            id = before[id]
+        while id in predecessors:
+            id = predecessors[id]
             yield id
 
-    return [line._replace(earlier=tuple(ids_before(line.id))) if line.id in before else line for line in lines]
+    return [line._replace(earlier=tuple(ids_before(line.id))) if line.id in predecessors else line for line in lines]
 
 
 def _next(id: bytes) -> bytes:
@@ -338,36 +363,48 @@ def _next(id: bytes) -> bytes:
 
 
 def digest_of(account: bytes, line: Stored) -> bytes:
-    """Return what two lines share that look the same."""
-    words = "\0".join([str(line.amount), str(int(line.kind)), line.reference, line.description])
-    return hashlib.sha256(_LINE + account + words.encode()).digest()
+    """Return a hash of the line's contents. Identical lines of one account have the same hash."""
+    contents = "\0".join([str(line.amount), str(int(line.kind)), line.reference, line.description])
+    return hashlib.sha256(_LINE + account + contents.encode()).digest()
 
 
 def is_of_bank(line: Stored) -> bool:
-    """Whether a line counts for the bank's balance; those of providers explain one."""
+    """Return whether the line counts towards the bank balance.
+
+    Provider lines do not, because they only itemize a payout.
+    """
     return line.kind in (Kind.BANK, Kind.OPENING)
 
 
 def is_closing(line: Stored) -> bool:
-    """Whether a line ends a batch: it may be days younger than all payments that the provider has told."""
+    """Return whether the line is the payout or fee that ends a batch.
+
+    It may be dated days after the batch's last payment.
+    """
     return line.kind in (Kind.PAYOUT, Kind.FEE) and bool(line.batch)
 
 
 def is_own(line: Stored) -> bool:
-    """Whether a bank or provider says that a line is its fee, or interest: nobody's payment."""
-    words = f"{line.reference} {line.description}"
-    is_fee = words.endswith(FEE) or (0 < -line.amount <= FEE_UNITS_MAX and _FEE_WORDS.search(words))
-    return line.kind == Kind.FEE or bool(is_fee or _INTEREST_WORDS.search(words))
+    """Return whether the bank or provider labels the line as its own fee or interest rather than a customer's
+    payment.
+    """
+    text = f"{line.reference} {line.description}"
+    is_fee = text.endswith(FEE) or (0 < -line.amount <= FEE_UNITS_MAX and _FEE_WORDS.search(text))
+    return line.kind == Kind.FEE or bool(is_fee or _INTEREST_WORDS.search(text))
 
 
 def is_named(line: Stored, other: Stored) -> bool:
-    """Whether no reference says that two lines are different ones."""
-    return any(one.reference in f"{its.reference} {its.text}" for one, its in ((line, other), (other, line)))
+    """Return whether the references allow two lines to be the same: one line's reference is empty or appears in the
+    other line.
+    """
+    return any(
+        first.reference in f"{second.reference} {second.text}" for first, second in ((line, other), (other, line))
+    )
 
 
 def is_fee_of(line: Stored, before: Stored) -> bool:
-    """Whether a line is the fee of the payment before it: a provider tells both in one row."""
-    is_one = (
+    """Return whether the line is the fee of the preceding payment, reported by the provider in the same row."""
+    is_same_row = (
         line.reference == before.reference and line.description[:DAY_CHARACTERS] == before.description[:DAY_CHARACTERS]
     )
-    return line.kind == Kind.FEE and not line.batch and is_one and FEE_OF in line.description
+    return line.kind == Kind.FEE and not line.batch and is_same_row and FEE_OF in line.description

@@ -1,4 +1,8 @@
-"""Which lines and entries belong together: references decide, amounts only suggest. The same of the same books."""
+"""Decides which statement lines and ledger entries belong together.
+
+References decide and amounts only suggest. The result is deterministic: the same lines and entries give the same
+states. Lines and entries are identified by their index in the input.
+"""
 
 from array import array
 from bisect import bisect_left
@@ -13,50 +17,67 @@ from apps.matching.entries import Entries, Key, keys_of, keys_within
 from apps.matching.lines import Kind, Stored, is_closing, is_fee_of, is_of_bank
 from apps.matching.suggestions import SEARCHED_MAX, WITHIN_DAYS, EverySum, Names, Part, Sums
 
-# What references link: a line with an entry of ours, a payout with the bank's line, a repair with what it repairs.
+# References link a line to an entry, a provider's payout to the bank's line, and a repair to the item that it repairs.
 
 PAYOUT_WORD_CHARACTERS_MIN: Final = 6
 
 Accepted = Sequence[tuple[bytes, bytes]]
-"""Lines with the entries that somebody said they are, by ids."""
+"""The (line id, entry id) pairs that a user accepted as the same payment."""
 
 
 class Component(NamedTuple):
-    """Lines and entries that belong together, by places."""
+    """The indexes of a set of lines and entries that are linked to each other."""
 
     lines: list[int]
     entries: list[int]
 
 
 def places_of_accepted(lines: Sequence[Stored], entries: Entries, accepted: Accepted) -> list[tuple[int, int]]:
-    """Return lines with the entries that somebody said they are, by places, but what is gone."""
-    places = {id: place for place, one in enumerate(lines) for id in (one.id, *one.earlier)} if accepted else {}
-    known = ((places[line], entries.places(transfer)[:1]) for line, transfer in accepted if line in places)
-    return [(line, entry) for line, found in known for entry in found]
+    """Convert accepted matches from ids to (line index, entry index) pairs, skipping lines and entries that no longer
+    exist.
+    """
+    index_by_id = (
+        {id: index for index, stored_line in enumerate(lines) for id in (stored_line.id, *stored_line.earlier)}
+        if accepted
+        else {}
+    )
+    candidates = (
+        (index_by_id[line], entries.places(transfer)[:1]) for line, transfer in accepted if line in index_by_id
+    )
+    return [(line, entry) for line, entry_indexes in candidates for entry in entry_indexes]
 
 
 def inherited(lines: Sequence[Stored], entries: Entries, gone: Iterable[Stored]) -> Iterator[tuple[int, int]]:
-    """Yield lines with the repairs of those that they correct, by places: lines that were taken back, and had the same
-    reference within days, or the same day and text."""
-    repaired = [one for one in gone if one.id in entries]
+    """Yield (line index, entry index) pairs that pass the repair of a withdrawn line on to the line that corrects it.
+
+    The correcting line is dated within `NEAR_DAYS` and has the same reference or, without a reference, the same date
+    and text.
+    """
+    repaired = [candidate for candidate in gone if candidate.id in entries]
     if not repaired:
         return
-    again = {id for one in lines for id in one.earlier}
-    heirs: dict[str, list[int]] = {_likeness(one): [] for one in repaired}
-    for place, line in enumerate(lines):
-        if line.kind != Kind.OPENING and _likeness(line) in heirs:
-            heirs[_likeness(line)].append(place)
-    had = {place for found in heirs.values() for place in found if any(id in entries for id in lines[place].earlier)}
-    for old in (one for one in repaired if one.id not in again):
+    reimported_ids = {id for candidate in lines for id in candidate.earlier}
+    successors: dict[str, list[int]] = {_likeness(candidate): [] for candidate in repaired}
+    for index, line in enumerate(lines):
+        if line.kind != Kind.OPENING and _likeness(line) in successors:
+            successors[_likeness(line)].append(index)
+    already_repaired = {
+        index
+        for indexes in successors.values()
+        for index in indexes
+        if any(id in entries for id in lines[index].earlier)
+    }
+    for withdrawn_line in (candidate for candidate in repaired if candidate.id not in reimported_ids):
         ranked = [
-            (apart, place in had, abs(lines[place].amount - old.amount), place)
-            for place in heirs[_likeness(old)]
-            if lines[place].kind == old.kind and (apart := abs((lines[place].day - old.day).days)) <= NEAR_DAYS
+            (days_apart, index in already_repaired, abs(lines[index].amount - withdrawn_line.amount), index)
+            for index in successors[_likeness(withdrawn_line)]
+            if lines[index].kind == withdrawn_line.kind
+            and (days_apart := abs((lines[index].day - withdrawn_line.day).days)) <= NEAR_DAYS
         ]
         if ranked:
-            heir = min(ranked)[-1]
-            had.add(heir)
-            yield from ((heir, entry) for entry in entries.places(old.id))
+            successor = min(ranked)[-1]
+            already_repaired.add(successor)
+            yield from ((successor, entry) for entry in entries.places(withdrawn_line.id))
 
 
 def _likeness(line: Stored) -> str:
@@ -66,60 +87,63 @@ def _likeness(line: Stored) -> str:
 def linked(
     lines: Sequence[Stored], entries: Entries, accepted: Sequence[tuple[int, int]]
 ) -> tuple[list[Component], list[int]]:
-    """Return what is linked, or of a batch, and the other lines; entries that nothing links are in neither.
+    """Return the components of linked or batched lines and entries, and the indexes of the remaining lines.
 
-    accepted: lines with entries, by places.
+    Entries that are linked to nothing appear in neither result. `accepted` holds (line index, entry index) pairs.
     """
     links = _Links()
-    payouts, named = _payouts(lines), {line for line, _ in accepted}
-    for place, line in enumerate(lines):
+    payouts, accepted_lines = _payouts(lines), {line for line, _ in accepted}
+    for index, line in enumerate(lines):
         if line.kind != Kind.OPENING:
-            if line.batch or line.kind == Kind.PAYOUT or place in named:
-                links.top(place)  # in the order of the lines, whatever joins it later
-            _link_line(links, place, lines, entries, payouts)
+            if line.batch or line.kind == Kind.PAYOUT or index in accepted_lines:
+                links.top(index)  # Add the line now, so that components keep the order of the lines.
+            _link_line(links, index, lines, entries, payouts)
     for entry, other in entries.followers():
         links.join(~entry, ~other)
-    for said, entry in accepted:
-        links.join(said, ~entry)
-    alone = [place for place, line in enumerate(lines) if place not in links and line.kind != Kind.OPENING]
-    return links.components(), alone
+    for accepted_line, entry in accepted:
+        links.join(accepted_line, ~entry)
+    unlinked_lines = [index for index, line in enumerate(lines) if index not in links and line.kind != Kind.OPENING]
+    return links.components(), unlinked_lines
 
 
 class _Links:
-    """Joins lines, by their places, and entries, by the complements of theirs."""
+    """A union-find structure over lines and entries.
+
+    A line is its index, and an entry is the complement of its index.
+    """
 
     def __init__(self) -> None:
         self._above: dict[int, int] = {}
         self.whole: set[Key] = set()
-        """Keys whose entries are joined already."""
+        """Keys whose entries have already been joined to each other."""
 
     def __contains__(self, one: int) -> bool:
-        """Whether it was seen."""
+        """Return whether the node has been added."""
         return one in self._above
 
     def top(self, one: int) -> int:
-        """Return what stands for all that one is joined with."""
-        above = self._above
-        above.setdefault(one, one)
-        while above[one] != one:
-            above[one] = above[above[one]]
-            one = above[one]
+        """Return the representative of the node's set, adding the node if it is new."""
+        parents = self._above
+        parents.setdefault(one, one)
+        while parents[one] != one:
+            parents[one] = parents[parents[one]]
+            one = parents[one]
         return one
 
     def join(self, one: int, other: int) -> None:
-        """Say that two belong together."""
+        """Merge the sets of two nodes."""
         self._above[self.top(other)] = self.top(one)
 
     def components(self) -> list[Component]:
-        """Return all that was seen."""
-        found: dict[int, Component] = defaultdict(lambda: Component([], []))
-        for one in list(self._above):
-            component = found[self.top(one)]
-            if one >= 0:
-                component.lines.append(one)
+        """Return each set as a component."""
+        by_root: dict[int, Component] = defaultdict(lambda: Component([], []))
+        for node in list(self._above):
+            component = by_root[self.top(node)]
+            if node >= 0:
+                component.lines.append(node)
             else:
-                component.entries.append(~one)
-        return list(found.values())
+                component.entries.append(~node)
+        return list(by_root.values())
 
 
 def _link_line(
@@ -130,8 +154,8 @@ def _link_line(
         payouts = {}
     for key in _keys(line, entries.words_max):
         if key in entries:
-            found = entries.places(key)
-            for entry in found[:1] if key in links.whole else found:
+            entry_indexes = entries.places(key)
+            for entry in entry_indexes[:1] if key in links.whole else entry_indexes:
                 links.join(place, ~entry)
             links.whole.add(key)
         for payout in payouts.get(key, ()) if payouts else ():
@@ -149,17 +173,17 @@ def _keys(line: Stored, words_max: int) -> Iterator[Key]:
 
 
 def _payouts(lines: Sequence[Stored]) -> dict[Key, list[int]]:
-    """Return a provider's payouts by the words that the bank may repeat."""
-    found: dict[Key, list[int]] = defaultdict(list)
-    for place, line in enumerate(lines):
+    """Index the provider's payout lines by the words that the bank's line may repeat."""
+    payouts_by_word: dict[Key, list[int]] = defaultdict(list)
+    for index, line in enumerate(lines):
         if line.kind == Kind.PAYOUT:
             for key in set(keys_within(f"{line.reference} {line.text}")):
                 if isinstance(key, str) and len(key) >= PAYOUT_WORD_CHARACTERS_MIN:
-                    found[key].append(place)
-    return found
+                    payouts_by_word[key].append(index)
+    return payouts_by_word
 
 
-# Pairs of lines and entries of one amount, by their days: nearer ones first, and each in one pair at most.
+# Pairing of lines and entries that have the same amount. Closer dates pair first, and nothing is paired twice.
 
 
 def pairs(
@@ -168,185 +192,210 @@ def pairs(
     days: tuple[Sequence[int], Sequence[int]],
     widest: Sequence[int | None],
 ) -> Iterator[tuple[int, int]]:
-    """Take pairs out of lines and entries, places of one amount, and leave the rest in order of their days.
+    """Yield (line, entry) pairs by date and remove them from the two lists, which are left sorted by date.
 
-    days: of all lines, and of all entries; widest: how many days a pair may lie apart at first, and then; None: any.
+    All the indexes must have the same amount. `days` holds the dates of all lines and of all entries. `windows` gives
+    the largest distance in days for each pass, where None means any distance.
     """
     line_days, entry_days = days
     lines.sort(key=line_days.__getitem__)
     entries.sort(key=entry_days.__getitem__)
-    for near in widest:
+    for window in widest:
         if not (lines and entries):
             return
-        left, passed, at = list[int](), list[int](), 0
+        unpaired_lines, skipped_entries, cursor = list[int](), list[int](), 0
         for line in lines:
-            while near is not None and at < len(entries) and entry_days[entries[at]] < line_days[line] - near:
-                passed.append(entries[at])
-                at += 1
-            if at < len(entries) and (near is None or entry_days[entries[at]] <= line_days[line] + near):
-                yield line, entries[at]
-                at += 1
+            while (
+                window is not None and cursor < len(entries) and entry_days[entries[cursor]] < line_days[line] - window
+            ):
+                skipped_entries.append(entries[cursor])
+                cursor += 1
+            if cursor < len(entries) and (window is None or entry_days[entries[cursor]] <= line_days[line] + window):
+                yield line, entries[cursor]
+                cursor += 1
             else:
-                left.append(line)
-        lines[:], entries[:] = left, [*passed, *entries[at:]]
+                unpaired_lines.append(line)
+        lines[:], entries[:] = unpaired_lines, [*skipped_entries, *entries[cursor:]]
 
 
-# What has the same amount and no reference: a suggestion, and never more.
+# An equal amount without a linking reference is only ever a suggestion.
 
 NEAR_DAYS: Final = 5
-"""So far apart the same payment may be booked on both sides; what has its reference and amount later is another one."""
+"""Most days between the two sides' bookings of one payment.
+
+A later booking with the same reference and amount is a new payment.
+"""
 EARLY_DAYS: Final = 21
-"""So long before a line an entry from before the first statement may be it, whatever the opening balance says."""
+"""Most days by which an entry from before the first statement may precede its line, regardless of the opening
+balance.
+"""
 SHOWN_MAX: Final = 3
 Dated = list[tuple[int, int]]
-"""(day, place), in order."""
+"""A sorted list of (day ordinal, index) pairs."""
 
 
 class Suggestions:
-    """Lines and entries without a reference that decides, by their amounts.
+    """Suggests matches by amount for lines and entries that no reference links.
 
-    Of equal ones each is offered another one first, as long as there are enough: who takes what is offered first takes
-    nothing twice.
+    Lines with equal amounts get different first suggestions while there are enough entries, so a user who always
+    accepts the first suggestion never uses an entry twice.
     """
 
     def __init__(self, wanted: Mapping[int, int], days: Sequence[int], entries: Entries, free: Sequence[int]) -> None:
-        """wanted: lines with the amounts that they lack; days: of all lines; free: entries that no line has."""
+        """Index the candidates.
+
+        `missing_amounts` maps each open line to its missing amount, `days` holds the dates of all lines, and
+        `free_entries` lists the entries that belong to no line.
+        """
         self._wanted, self._days, self._of = wanted, days, entries
         self._lines: dict[int, Dated] = defaultdict(list)
-        amounts = {entries.amounts[place] for place in free}
-        for place, amount in wanted.items():
+        amounts = {entries.amounts[index] for index in free}
+        for index, amount in wanted.items():
             if amount in amounts:
-                self._lines[amount].append((days[place], place))
+                self._lines[amount].append((days[index], index))
         self._entries: dict[int, Dated] = defaultdict(list)
-        for place in free:
-            if entries.amounts[place] in self._lines:
-                self._entries[entries.amounts[place]].append((entries.days[place], place))
+        for index in free:
+            if entries.amounts[index] in self._lines:
+                self._entries[entries.amounts[index]].append((entries.days[index], index))
         for dated in (*self._lines.values(), *self._entries.values()):
             dated.sort()
         self._entry_of = dict(self._first())
         self._line_of = {entry: line for line, entry in self._entry_of.items()}
 
     def _first(self) -> Iterator[tuple[int, int]]:
-        """Yield lines with the entries that are offered to them first."""
+        """Yield each line with the entry that is suggested to it first."""
         for amount, dated in self._entries.items():
-            lines, entries = [place for _, place in self._lines[amount]], [place for _, place in dated]
+            lines, entries = [index for _, index in self._lines[amount]], [index for _, index in dated]
             yield from pairs(lines, entries, (self._days, self._of.days), (0, NEAR_DAYS, WITHIN_DAYS))
 
     def entries_for(self, line: int) -> Iterator[int]:
-        """Yield a few entries that a line may be."""
+        """Yield up to `SUGGESTIONS_MAX` entries that could match the line."""
         return _offered(self._entry_of.get(line), self._entries.get(self._wanted[line], []), self._days[line])
 
     def lines_for(self, entry: int) -> Iterator[int]:
-        """Yield a few lines that an entry may be."""
+        """Yield up to `SUGGESTIONS_MAX` lines that could match the entry."""
         return _offered(self._line_of.get(entry), self._lines.get(self._of.amounts[entry], []), self._of.days[entry])
 
     def is_first(self, entry: int) -> bool:
-        """Whether an entry is the first that is offered to some line."""
+        """Return whether the entry is some line's first suggestion."""
         return entry in self._line_of
 
     def has_first(self, line: int) -> bool:
-        """Whether a line is offered an entry that no other one is offered first."""
+        """Return whether the line has a first suggestion that is not also another line's first."""
         return line in self._entry_of
 
     def has_line(self, entry: int) -> bool:
-        """Whether an entry may be one of the lines."""
+        """Return whether any line could match the entry."""
         return self._of.amounts[entry] in self._lines and next(self.lines_for(entry), None) is not None
 
 
 def _offered(first: int | None, dated: Dated, day: int) -> Iterator[int]:
     if first is not None:
         yield first
-    others = (place for place in _near(dated, day) if place != first)
+    others = (index for index in _near(dated, day) if index != first)
     yield from islice(others, SHOWN_MAX - (first is not None))
 
 
 def _near(dated: Dated, day: int) -> Iterator[int]:
     start = bisect_left(dated, (day - WITHIN_DAYS, -1))
-    for found, place in dated[start : start + SHOWN_MAX]:
-        if found <= day + WITHIN_DAYS:
-            yield place
+    for candidate_day, index in dated[start : start + SHOWN_MAX]:
+        if candidate_day <= day + WITHIN_DAYS:
+            yield index
 
 
-# The states of lines and entries: each has exactly one.
+# Each line and each entry has exactly one state.
 
 
 class State(Enum):
-    """What became of a bank's line, or of an entry of ours."""
+    """The reconciliation state of a statement line or a ledger entry."""
 
     MATCHED = "matched"
-    """One line, one entry, the same amount, linked by a reference."""
+    """A reference links one line and one entry with the same amount."""
     GROUPED = "grouped"
-    """Several that references link, and that add up to the same on both sides."""
+    """References link several lines or entries, and both sides have the same total."""
     TIMING = "timing"
-    """An entry of ours that the next statements may still have."""
+    """The entry has no line yet, but a later statement may still contain it."""
     MISSING_HERE = "missing here"
-    """A line without an entry of ours, and for certain no sum of open ones."""
+    """The line has no entry, and is certainly not a sum of open entries."""
     MISSING_THERE = "missing there"
-    """An entry of ours that the bank should have told by now."""
+    """The bank should have reported the entry by now."""
     AMOUNT_DIFFERS = "amount differs"
-    """References link them, and the sums are not the same."""
+    """References link the lines and entries, but their totals differ."""
     DUPLICATE = "duplicate"
-    """The same reference and amount once more, within days, on one side only."""
+    """One side has the same reference and amount a second time within a few days."""
     AMBIGUOUS = "ambiguous"
-    """No reference decides, but the other side may have it: by its amount, by several together, or by what its text
-    names."""
+    """No reference links the item, but the other side may contain it: as an equal amount, as a sum, or under a
+    reference that the text mentions.
+    """
     EARLIER = "earlier"
-    """The opening balance of the first statement, and entries from before it."""
+    """The opening balance of the first statement, or an entry from before that statement."""
 
 
 SETTLED: Final = frozenset({State.MATCHED, State.GROUPED, State.EARLIER})
 EXPECTED: Final = SETTLED | {State.TIMING}
-"""Nobody has to do anything about these."""
+"""States that need no action from the user."""
 
 
 GRACE_DAYS: Final = 3
 
 
 class Item(NamedTuple):
-    """What somebody has to look at: lines and entries that share a state, by their places."""
+    """An open item that needs the user's attention: the indexes of lines and entries that share a state."""
 
     state: State
     lines: tuple[int, ...]
     entries: tuple[int, ...]
     difference: int
-    """What the bank has more than our account, minor units: a repair posts it."""
+    """The bank's amount minus our amount, in minor units. A repair posts this amount."""
     suggested: tuple[int, ...] = ()
-    """Entries (of an entry: lines) that no other has, and that have the amount of the difference."""
+    """Unmatched entries whose amount equals the difference. For an item without lines, these are lines instead."""
     together: tuple[int, ...] = ()
-    """Where none has: entries (of an entry: lines) that make it up with each other, or that its text names."""
+    """Entries that add up to the difference or that the line's text mentions, if no single entry fits.
+
+    For an item without lines, these are lines instead.
+    """
     among: int = 0
-    """Where nothing is known to be it, and that nothing is is not certain: among how many open entries."""
+    """If no match was found but one cannot be ruled out, the number of open entries that could be involved.
+
+    Otherwise 0.
+    """
 
 
 class Decision(NamedTuple):
-    """A state for each line and each entry, by their places."""
+    """The result of matching: a state for each line and each entry, by index."""
 
     lines: list[State]
     entries: list[State]
     linked: list[Item]
-    """What is open among those that references link, and all open lines."""
+    """The open items that have a line or that a reference links."""
     suggested: Suggestions
     amounts: Sequence[int]
-    """Of the entries."""
+    """The amount of each entry, in minor units."""
     held: Mapping[int, Sequence[int]]
-    """The entries that are settled with lines, and these."""
+    """Maps each settled entry to the lines that it is settled with."""
     sums: Mapping[str, int]
-    """Batches whose payout may be booked as one sum, for there is such an entry, and the bank's lines of them."""
+    """Maps each batch whose payout may be booked as a single entry to the bank's line for that payout."""
     parts: Mapping[int, Sequence[int]]
-    """Entries that may be a part of what a line sums up, and the lines."""
+    """Maps each entry that may be part of a sum to the lines that could be that sum."""
     among: int
-    """As of an `Item`, for entries: each may be a part of a line that has it."""
+    """The `Item.candidate_count` for entries, each of which may be part of a line whose search was inconclusive."""
 
     def items(self) -> Iterator[Item]:
-        """Yield all that is open."""
+        """Yield all open items."""
         yield from self.linked
-        linked = {place for one in self.linked for place in one.entries}
-        for place, state in enumerate(self.entries):
-            if state not in EXPECTED and place not in linked:
-                found = tuple(self.suggested.lines_for(place)) if state is State.AMBIGUOUS else ()
-                together = () if found else tuple(self.parts.get(place, ()))
+        linked = {index for item in self.linked for index in item.entries}
+        for index, state in enumerate(self.entries):
+            if state not in EXPECTED and index not in linked:
+                suggestions = tuple(self.suggested.lines_for(index)) if state is State.AMBIGUOUS else ()
+                together = () if suggestions else tuple(self.parts.get(index, ()))
                 yield Item(
-                    state, (), (place,), -self.amounts[place], found, together, 0 if found or together else self.among
+                    state,
+                    (),
+                    (index,),
+                    -self.amounts[index],
+                    suggestions,
+                    together,
+                    0 if suggestions or together else self.among,
                 )
 
 
@@ -360,17 +409,20 @@ def decide(
     gone: Iterable[Stored] = (),
     since: date | None = None,
 ) -> Decision:
-    """Give each line and each entry its state.
+    """Match the lines with the entries and return the state of each.
 
-    grace_days: how long after an entry's date the bank may still tell it. told_until: the last day of all statements,
-    where that is known: they may have no lines. gone: lines that were taken back. since: the first day of all
-    statements, where they open with nothing.
+    - `grace_days`: how many days after an entry's date the bank may still report it.
+    - `covered_until`: the last day that the statements cover, if known. The last statements may have no lines.
+    - `withdrawn`: the lines that were withdrawn.
+    - `since`: the first day of the first statement, if its opening balance is zero.
     """
     return _Deciding(lines, entries, accepted, gone, since).decided(grace_days, told_until)
 
 
 class _Dated:
-    """Amounts with the days on which they were booked, but for those that came back: they may be sent again."""
+    """The booking dates of amounts, excluding amounts that were returned, because those may legitimately be
+    paid again.
+    """
 
     def __init__(self, booked: Iterable[tuple[int, int]]) -> None:
         self._days: dict[int, list[int]] = defaultdict(list)
@@ -380,93 +432,127 @@ class _Dated:
         self._days = {amount: left for amount, days in self._days.items() if (left := days[returned[amount] :])}
 
     def has(self, amount: int) -> bool:
-        """Whether the amount was booked on any day."""
+        """Return whether the amount was booked on any day."""
         return amount in self._days
 
     def has_near(self, amount: int, day: int) -> bool:
-        """Whether the amount was booked within `NEAR_DAYS`."""
+        """Return whether the amount was booked within `NEAR_DAYS` of the day."""
         days = self._days.get(amount, [])
-        place = bisect_left(days, day - NEAR_DAYS)
-        return place < len(days) and days[place] <= day + NEAR_DAYS
+        index = bisect_left(days, day - NEAR_DAYS)
+        return index < len(days) and days[index] <= day + NEAR_DAYS
 
 
 def _places(parts: Iterable[Part]) -> tuple[int, ...]:
-    return tuple(place for one in parts for place in one.places)
+    return tuple(index for part in parts for index in part.places)
 
 
 def _short(sums: Iterable[Sums], amount: int, day: int) -> tuple[int, ...] | None:
-    """Return entries of which a little was kept on the way; None where so many are about the amount that one is."""
-    near = [(one, short) for one in sums if (short := one.nearly(amount, day))]
-    return next((_places(short) for one, short in near if not one.is_crowded(amount, day)), None) if near else ()
+    """Return entries that equal the amount plus a small deduction.
+
+    Return None if so many entries are close that one fits by chance.
+    """
+    near_matches = [(search, parts) for search in sums if (parts := search.nearly(amount, day))]
+    return (
+        next((_places(parts) for search, parts in near_matches if not search.is_crowded(amount, day)), None)
+        if near_matches
+        else ()
+    )
 
 
 class _Deciding:
+    """The working state of one matching run."""
+
     def __init__(
         self, lines: Sequence[Stored], entries: Entries, accepted: Accepted, gone: Iterable[Stored], since: date | None
     ) -> None:
         self._lines, self._entries = lines, entries
         self._accepted = places_of_accepted(lines, entries, accepted)
-        said = {entry for _, entry in self._accepted}
-        heirs = {entry: line for line, entry in inherited(lines, entries, gone) if entry not in said}
-        self._days = array("i", (one.day.toordinal() for one in lines))
-        self._line_states = [State.EARLIER if one.kind == Kind.OPENING else State.MISSING_HERE for one in lines]
+        accepted_entries = {entry for _, entry in self._accepted}
+        inherited_repairs = {
+            entry: line for line, entry in inherited(lines, entries, gone) if entry not in accepted_entries
+        }
+        self._days = array("i", (stored_line.day.toordinal() for stored_line in lines))
+        self._line_states = [
+            State.EARLIER if stored_line.kind == Kind.OPENING else State.MISSING_HERE for stored_line in lines
+        ]
         self._entry_states = [State.TIMING] * len(entries)
         self._open: list[Item] = []
         self._named = dict(entries.followers())
-        """An entry -> the one that it reverses or repairs."""
-        self._repairs = heirs | {
-            entry: place
-            for place, one in enumerate(lines)
-            for id in (one.id, *one.earlier)
+        """Maps an entry to the entry that it reverses or repairs."""
+        self._repairs = inherited_repairs | {
+            entry: index
+            for index, stored_line in enumerate(lines)
+            for id in (stored_line.id, *stored_line.earlier)
             for entry in entries.places(id)
         }
-        """An entry -> the line that it repairs."""
+        """Maps a repair entry to the line that it repairs."""
         self._said = {entry: line for line, entry in reversed(self._accepted)}
-        """An entry -> the line that somebody said it is, the first of several."""
-        self._accepted += [(line, entry) for entry, line in heirs.items()]
+        """Maps an entry to the first line that a user accepted as its match."""
+        self._accepted += [(line, entry) for entry, line in inherited_repairs.items()]
         self._held: dict[int, Sequence[int]] = {}
         self._told_twice: dict[int, str] = {}
-        """The bank's lines of payouts without an entry -> their batches."""
+        """Maps each bank line that matches a provider's payout, but has no entry, to the payout's batch."""
         self._parts: dict[int, list[int]] = defaultdict(list)
         self._among = 0
-        self._told = {day for day, one in zip(self._days, lines, strict=True) if is_of_bank(one)}
-        self._told = self._told or {one.day.toordinal() for one in lines if not is_closing(one)} or set(self._days)
-        """Where the bank tells anything, a provider's days do not count: they may be of before, or after."""
-        if since and not any(one.kind == Kind.OPENING for one in lines):
+        self._told = {day for day, stored_line in zip(self._days, lines, strict=True) if is_of_bank(stored_line)}
+        self._told = (
+            self._told
+            or {stored_line.day.toordinal() for stored_line in lines if not is_closing(stored_line)}
+            or set(self._days)
+        )
+        """The days that the statements cover.
+
+        Provider lines count only if there are no bank lines, because they may cover a different period.
+        """
+        if since and not any(stored_line.kind == Kind.OPENING for stored_line in lines):
             self._told = {since.toordinal(), *(self._told if any(map(is_of_bank, lines)) else ())}
 
     def decided(self, grace_days: int, told_until: date | None) -> Decision:
-        """Settle what references link, then what a payout sums up; say why the rest is open."""
-        components, alone = linked(self._lines, self._entries, self._accepted)
-        rests = [(one, rest) for one in components if any(rest := self._without_pairs(one))]
+        """Settle the items that references link, then the batches that a payout sums up, and classify everything that
+        remains.
+        """
+        components, unlinked_lines = linked(self._lines, self._entries, self._accepted)
+        remainders = [
+            (linked_set, remainder) for linked_set in components if any(remainder := self._without_pairs(linked_set))
+        ]
         del components
-        self._close_batches(rests)
-        for whole, rest in rests:
-            if not whole.entries and len(whole.lines) == 1:
-                alone += rest.lines
-            elif rest.lines or rest.entries:
-                self._explain(whole, rest)
-        self._tell(Component(sorted(alone), []))
-        loose = [place for place, state in enumerate(self._entry_states) if state is State.TIMING]
-        again = [place for one in self._open if not one.lines for place in one.entries]
-        lacking = self._lacking()
-        found = Suggestions(lacking, self._days, self._entries, [*loose, *again])
-        items = self._with_sums([self._with_suggestions(one, found) for one in self._open], [*loose, *again], found)
-        self._judge_by_date(loose, found, grace_days, told_until)
-        payouts = ((batch, line) for line, batch in self._told_twice.items() if line in lacking)
-        sums = {batch: line for batch, line in payouts if next(found.entries_for(line), None) is not None}
+        self._close_batches(remainders)
+        for component, remainder in remainders:
+            if not component.entries and len(component.lines) == 1:
+                unlinked_lines += remainder.lines
+            elif remainder.lines or remainder.entries:
+                self._explain(component, remainder)
+        self._tell(Component(sorted(unlinked_lines), []))
+        unlinked_entries = [index for index, state in enumerate(self._entry_states) if state is State.TIMING]
+        duplicate_entries = [index for item in self._open if not item.lines for index in item.entries]
+        missing_amounts = self._lacking()
+        suggestions = Suggestions(missing_amounts, self._days, self._entries, [*unlinked_entries, *duplicate_entries])
+        items = self._with_sums(
+            [self._with_suggestions(item, suggestions) for item in self._open],
+            [*unlinked_entries, *duplicate_entries],
+            suggestions,
+        )
+        self._judge_by_date(unlinked_entries, suggestions, grace_days, told_until)
+        payouts = ((batch, line) for line, batch in self._told_twice.items() if line in missing_amounts)
+        sums = {batch: line for batch, line in payouts if next(suggestions.entries_for(line), None) is not None}
         states, amounts = (self._line_states, self._entry_states), self._entries.amounts
-        return Decision(*states, items, found, amounts, self._held, sums, self._parts, self._among)
+        return Decision(*states, items, suggestions, amounts, self._held, sums, self._parts, self._among)
 
     def _lacking(self) -> dict[int, int]:
-        """Return lines with the amounts for which an entry is looked for: what is open, and payouts of which no part is
-        booked, for they may be as one sum."""
-        found = {one.lines[0]: one.difference for one in self._open if one.lines}
-        open_of = Counter[str]()
-        for place, amount in found.items() if self._told_twice else ():
-            open_of[self._lines[place].batch] += amount
-        amounts = {place: self._lines[place].amount for place in self._told_twice}
-        return found | {place: one for place, one in amounts.items() if open_of[self._told_twice[place]] == one}
+        """Return the amount for which each line needs an entry.
+
+        This covers open lines, and payouts of which no part is booked, because such a payout may be booked as one sum.
+        """
+        missing_amounts = {item.lines[0]: item.difference for item in self._open if item.lines}
+        open_by_batch = Counter[str]()
+        for index, amount in missing_amounts.items() if self._told_twice else ():
+            open_by_batch[self._lines[index].batch] += amount
+        amounts = {index: self._lines[index].amount for index in self._told_twice}
+        return missing_amounts | {
+            index: payout_amount
+            for index, payout_amount in amounts.items()
+            if open_by_batch[self._told_twice[index]] == payout_amount
+        }
 
     def _with_suggestions(self, item: Item, found: Suggestions) -> Item:
         if not item.lines:
@@ -480,98 +566,140 @@ class _Deciding:
         return item._replace(state=State.AMBIGUOUS, suggested=entries)
 
     def _with_sums(self, items: Sequence[Item], free: Sequence[int], offered: Suggestions) -> list[Item]:
-        """Return what is open with what explains it together, where no entry does alone: a repair would book it again.
+        """Return the items, adding the combination of entries that could explain each line that no single entry
+        explains.
 
-        free: entries that no line has. Those that are linked with too little count for the rest of them.
+        A repair of such a line would book the money twice. `free_entries` are the entries that belong to no line. An
+        entry that is linked to a smaller line takes part with its remaining amount.
         """
         amounts, days = self._entries.amounts, self._entries.days
-        rests = [one for one in items if one.lines and one.entries]
-        lacking = {one.lines[0]: one for one in items if one.lines and not one.suggested} if free or rests else {}
-        if not lacking:
+        differing = [open_item for open_item in items if open_item.lines and open_item.entries]
+        unexplained = (
+            {open_item.lines[0]: open_item for open_item in items if open_item.lines and not open_item.suggested}
+            if free or differing
+            else {}
+        )
+        if not unexplained:
             return list(items)
-        ours = [Part(days[place], amounts[place], (place,)) for place in free]
-        first = min(self._days)
-        # Among all of them, a further search would find too much by chance.
-        spare = [one for one in ours if one.day >= first - EARLY_DAYS and not offered.is_first(one.places[0])]
-        since = Sums(one for one in spare if one.day >= first)
-        ours += [Part(self._days[one.lines[0]], -one.difference, one.entries) for one in rests]
-        names, sums, far = Names(self._entries, free, _places(spare)), Sums(ours), Sums(spare)
-        parts = Sums(Part(self._days[place], one.difference, (place,)) for place, one in lacking.items())
+        open_parts = [Part(days[index], amounts[index], (index,)) for index in free]
+        first_day = min(self._days)
+        # The wider searches use fewer entries, because all entries together would give too many chance matches.
+        spare_parts = [
+            open_part
+            for open_part in open_parts
+            if open_part.day >= first_day - EARLY_DAYS and not offered.is_first(open_part.places[0])
+        ]
+        recent_sums = Sums(open_part for open_part in spare_parts if open_part.day >= first_day)
+        open_parts += [
+            Part(self._days[open_item.lines[0]], -open_item.difference, open_item.entries) for open_item in differing
+        ]
+        names, sums, spare_sums = Names(self._entries, free, _places(spare_parts)), Sums(open_parts), Sums(spare_parts)
+        line_sums = Sums(
+            Part(self._days[index], open_item.difference, (index,)) for index, open_item in unexplained.items()
+        )
         part_of = dict[int, tuple[int, ...]]()
-        for one in ours if len(lacking) > 1 else ():
-            for part in parts.of_whole(one.amount, one.day, len(ours)):
-                part_of.setdefault(part.places[0], one.places)
-        found, unsure, totals = dict[int, tuple[int, ...]](), set[int](), far.totals()
-        for place, item in lacking.items():
-            line, own, day = self._lines[place], set(item.entries), self._days[place]
-            named = self._named_by(item, names)
+        for open_part in open_parts if len(unexplained) > 1 else ():
+            for part in line_sums.of_whole(open_part.amount, open_part.day, len(open_parts)):
+                part_of.setdefault(part.places[0], open_part.places)
+        explanations, unsure, totals = dict[int, tuple[int, ...]](), set[int](), spare_sums.totals()
+        for index, item in unexplained.items():
+            line, own_entries, day = self._lines[index], set(item.entries), self._days[index]
+            mentioned = self._named_by(item, names)
             together = _places(sums.of(item.difference, day, several=False))
-            if own & set(together):
+            if own_entries & set(together):
                 together = ()
-            if named and (not together or sum(amounts[one] for one in named) == item.difference):
-                together = named
-            late = far.of_any_day(item.difference) if day <= first + EARLY_DAYS else ()
-            if not late or late[0].day < day - EARLY_DAYS:
-                late = since.of_any_day(item.difference)
-            found[place] = together or part_of.get(place) or _places(late or far.of_many(item.difference, day))
-            if not (found[place] or own):
-                told = _places(far.told_in(line.text, item.difference, day))
-                short = told or _short((far, totals, far.few_of(item.difference, day)), item.difference, day)
-                found[place] = short or ()
-                unsure.update([place] if short is None else [])
-        in_parts = {place for place, whole in part_of.items() if found[place] is whole}
-        summed = {entry for place, together in found.items() if place not in in_parts for entry in together}
-        found |= {place: () for place in in_parts if not summed.isdisjoint(found[place])}  # another line's, as it is
-        left = [place for place, together in found.items() if not together]
-        if len(left) > 1 and (total := sum(lacking[place].difference for place in left)):  # several for several
-            found |= dict.fromkeys(left, _places(far.of(total, self._days[left[-1]])))
-        left = [place for place in left if not found[place]]
-        ours = self._outstanding(ours)
-        for place, certain in self._tried([lacking[one] for one in left], items, ours, offered) if ours else ():
-            found[place] = certain or ()
-            unsure.update([] if certain else [place])
-        self._among = max(len(ours), 1) if any(not found[place] for place in unsure) else 0
-        return [self._explained(one, found, unsure) if one.lines else one for one in items]
+            if mentioned and (
+                not together or sum(amounts[entry_index] for entry_index in mentioned) == item.difference
+            ):
+                together = mentioned
+            any_day_sum = spare_sums.of_any_day(item.difference) if day <= first_day + EARLY_DAYS else ()
+            if not any_day_sum or any_day_sum[0].day < day - EARLY_DAYS:
+                any_day_sum = recent_sums.of_any_day(item.difference)
+            explanations[index] = (
+                together or part_of.get(index) or _places(any_day_sum or spare_sums.of_many(item.difference, day))
+            )
+            if not (explanations[index] or own_entries):
+                quoted = _places(spare_sums.told_in(line.text, item.difference, day))
+                near_match = quoted or _short(
+                    (spare_sums, totals, spare_sums.few_of(item.difference, day)), item.difference, day
+                )
+                explanations[index] = near_match or ()
+                unsure.update([index] if near_match is None else [])
+        in_parts = {index for index, whole_entry in part_of.items() if explanations[index] is whole_entry}
+        summed = {entry for index, together in explanations.items() if index not in in_parts for entry in together}
+        # These entries already explain another line.
+        explanations |= {index: () for index in in_parts if not summed.isdisjoint(explanations[index])}
+        remaining_lines = [index for index, together in explanations.items() if not together]
+        # Try several lines against several entries.
+        if len(remaining_lines) > 1 and (total := sum(unexplained[index].difference for index in remaining_lines)):
+            explanations |= dict.fromkeys(
+                remaining_lines, _places(spare_sums.of(total, self._days[remaining_lines[-1]]))
+            )
+        remaining_lines = [index for index in remaining_lines if not explanations[index]]
+        open_parts = self._outstanding(open_parts)
+        for index, certain in (
+            self._tried([unexplained[line_index] for line_index in remaining_lines], items, open_parts, offered)
+            if open_parts
+            else ()
+        ):
+            explanations[index] = certain or ()
+            unsure.update([] if certain else [index])
+        self._among = max(len(open_parts), 1) if any(not explanations[index] for index in unsure) else 0
+        return [
+            self._explained(open_item, explanations, unsure) if open_item.lines else open_item for open_item in items
+        ]
 
     def _named_by(self, item: Item, names: Names) -> tuple[int, ...]:
-        """Return the further entries that an item's line names, unless they would make a difference greater."""
-        line, linked = self._lines[item.lines[0]], (self._entries.keys[one] for one in item.entries)
-        named = tuple(one for one in names.within(f"{line.reference} {line.text}", linked) if one not in item.entries)
-        rest = item.difference - sum(self._entries.amounts[one] for one in named)
-        return () if item.entries and abs(rest) >= abs(item.difference) else named
+        """Return the additional entries that the item's line mentions, unless they would not reduce an existing
+        difference.
+        """
+        line, linked = self._lines[item.lines[0]], (self._entries.keys[entry] for entry in item.entries)
+        mentioned = tuple(
+            entry for entry in names.within(f"{line.reference} {line.text}", linked) if entry not in item.entries
+        )
+        remaining = item.difference - sum(self._entries.amounts[entry] for entry in mentioned)
+        return () if item.entries and abs(remaining) >= abs(item.difference) else mentioned
 
     def _outstanding(self, ours: list[Part]) -> list[Part]:
-        """Return what is open without what came before the first statement, if its opening balance is just that: last
-        month's fee is not this month's. Else any of it may still be under way."""
-        first = min(self._told)
-        opening = sum(one.amount for one in self._lines if one.kind == Kind.OPENING)
-        is_told = opening == sum(one.amount for one in ours if one.day < first)
-        return [one for one in ours if one.day >= first] if is_told else ours
+        """Drop the open entries from before the first statement if they add up to its opening balance.
+
+        This keeps last month's fee from being suggested for this month's. If the totals differ, any of those entries
+        may still be in transit, so all are kept.
+        """
+        first_day = min(self._told)
+        opening = sum(line.amount for line in self._lines if line.kind == Kind.OPENING)
+        is_in_opening = opening == sum(part.amount for part in ours if part.day < first_day)
+        return [part for part in ours if part.day >= first_day] if is_in_opening else ours
 
     def _tried(
         self, left: Sequence[Item], items: Sequence[Item], ours: Sequence[Part], offered: Suggestions
     ) -> Iterator[tuple[int, tuple[int, ...] | None]]:
-        """Yield those lines of `left` of which it is not certain that they are no sum of open entries, and no part of
-        one: with the entries, or None where these are not known."""
+        """Yield each unexplained line that could be a sum of open entries or a part of such a sum.
+
+        Each line comes with the entries, or with None if the search could not identify them.
+        """
         if not left:
             return
         entries = EverySum(ours)
-        lines = EverySum(Part(0, one.difference, one.lines[:1]) for one in items if one.lines)
-        amounts = sorted({one.amount for one in ours if not offered.is_first(one.places[0])})
-        wholes = [one for one in amounts if lines.of(one) != ()]
-        """The amounts of entries that lines may add up to."""
-        is_few = len(lines.parts) <= SEARCHED_MAX and len(wholes) <= SEARCHED_MAX
+        lines = EverySum(Part(0, open_item.difference, open_item.lines[:1]) for open_item in items if open_item.lines)
+        amounts = sorted({part.amount for part in ours if not offered.is_first(part.places[0])})
+        reachable_amounts = [total for total in amounts if lines.of(total) != ()]
+        """The entry amounts that some set of lines may add up to."""
+        is_few = len(lines.parts) <= SEARCHED_MAX and len(reachable_amounts) <= SEARCHED_MAX
         for item in left:
-            amount, found = item.difference, entries.of(item.difference)
-            if found and item.entries in [one.places for one in found]:  # what it lacks itself
+            amount, combination = item.difference, entries.of(item.difference)
+            # The sum includes the item's own difference.
+            if combination and item.entries in [part.places for part in combination]:
                 is_tried = len(ours) <= SEARCHED_MAX
-                found = EverySum(one for one in ours if one.places != item.entries).of(amount) if is_tried else None
-            if found != ():
-                yield item.lines[0], None if found is None else _places(found)
+                combination = (
+                    EverySum(part for part in ours if part.places != item.entries).of(amount) if is_tried else None
+                )
+            if combination != ():
+                yield item.lines[0], None if combination is None else _places(combination)
             elif is_few:
-                if any(lines.of(one - amount) != () for one in wholes):
+                if any(lines.of(total - amount) != () for total in reachable_amounts):
                     yield item.lines[0], None
-            elif any(lines.may_have(one, amount) for one in (*wholes[:1], *wholes[-1:])):
+            elif any(lines.may_have(total, amount) for total in (*reachable_amounts[:1], *reachable_amounts[-1:])):
                 yield item.lines[0], None
 
     def _explained(self, item: Item, found: Mapping[int, tuple[int, ...]], unsure: Collection[int]) -> Item:
@@ -592,56 +720,65 @@ class _Deciding:
         self._held[entry] = (line,)
 
     def _without_pairs(self, whole: Component) -> Component:
-        """Match equal amounts one to one, then what is left if it adds up to the same; return what still is."""
-        if len(whole.lines) == 1 and len(whole.entries) == 1 and not self._difference(whole):  # most are
+        """Match equal amounts one to one, group the remainder if both sides have the same total, and return what is
+        still open.
+        """
+        # The most common case.
+        if len(whole.lines) == 1 and len(whole.entries) == 1 and not self._difference(whole):
             self._match(whole.lines[0], whole.entries[0])
             return Component([], [])
         if len(whole.lines) == 1 and not whole.entries:
             return whole
         by_amount: dict[int, Component] = defaultdict(lambda: Component([], []))
-        rest = Component([], [])
-        for place in self._without_undone(whole.entries):
-            amount, repaired = self._entries.amounts[place], self._repairs.get(place)
+        remainder = Component([], [])
+        for index in self._without_undone(whole.entries):
+            amount, repaired = self._entries.amounts[index], self._repairs.get(index)
             if repaired is None:
-                by_amount[amount].entries.append(place)
+                by_amount[amount].entries.append(index)
             elif self._lines[repaired].amount == amount and not self._is_matched(repaired):
-                self._match(repaired, place)
+                self._match(repaired, index)
             else:
-                rest.entries.append(place)  # makes several add up, and is no other line's
-        for place in whole.lines:
-            if self._line_states[place] is not State.MATCHED:
-                by_amount[self._lines[place].amount].lines.append(place)
-        for same in by_amount.values():
-            self._match_accepted(same)
-            for line, entry in pairs(*same, (self._days, self._entries.days), (NEAR_DAYS, None)):
+                remainder.entries.append(index)  # This repair balances a group, so it must not pair with another line.
+        for index in whole.lines:
+            if self._line_states[index] is not State.MATCHED:
+                by_amount[self._lines[index].amount].lines.append(index)
+        for same_amount in by_amount.values():
+            self._match_accepted(same_amount)
+            for line, entry in pairs(*same_amount, (self._days, self._entries.days), (NEAR_DAYS, None)):
                 self._match(line, entry)
-            rest.lines.extend(same.lines)
-            rest.entries.extend(same.entries)
-        self._cancel(rest.entries)
-        return self._grouped(rest)
+            remainder.lines.extend(same_amount.lines)
+            remainder.entries.extend(same_amount.entries)
+        self._cancel(remainder.entries)
+        return self._grouped(remainder)
 
     def _without_undone(self, entries: Sequence[int]) -> list[int]:
-        """Return entries without the repairs that somebody reversed: their lines are open again."""
-        gone = set[int]()
-        for place in entries:
-            named = self._named.get(place)
-            if named in self._repairs and self._entries.amounts[place] == -self._entries.amounts[named]:
-                self._entry_states[place] = self._entry_states[named] = State.GROUPED
-                gone |= {place, named}
-        return [place for place in entries if place not in gone]
+        """Return the entries without reversed repairs and their reversals, so that the repaired lines are open
+        again.
+        """
+        cancelled = set[int]()
+        for index in entries:
+            original = self._named.get(index)
+            if original in self._repairs and self._entries.amounts[index] == -self._entries.amounts[original]:
+                self._entry_states[index] = self._entry_states[original] = State.GROUPED
+                cancelled |= {index, original}
+        return [index for index in entries if index not in cancelled]
 
     def _cancel(self, rest: list[int]) -> None:
-        """Take out entries that another one took back before the bank knew of them."""
-        left = set(rest)
-        for place in rest:
-            named = self._named.get(place)
-            if place in left and named in left and self._entries.amounts[place] == -self._entries.amounts[named]:
-                self._entry_states[place] = self._entry_states[named] = State.GROUPED
-                left -= {place, named}
-        rest[:] = [place for place in rest if place in left]
+        """Settle and remove each pair of an entry and its reversal that the bank never reported."""
+        remaining = set(rest)
+        for index in rest:
+            original = self._named.get(index)
+            if (
+                index in remaining
+                and original in remaining
+                and self._entries.amounts[index] == -self._entries.amounts[original]
+            ):
+                self._entry_states[index] = self._entry_states[original] = State.GROUPED
+                remaining -= {index, original}
+        rest[:] = [index for index in rest if index in remaining]
 
     def _match_accepted(self, same: Component) -> None:
-        """Match what somebody said, before days decide among lines and entries of one amount."""
+        """Match the pairs that a user accepted, before dates decide among lines and entries of the same amount."""
         if not self._said:
             return
         lines = set(same.lines)
@@ -649,186 +786,208 @@ class _Deciding:
             if (line := self._said.get(entry)) in lines:
                 self._match(line, entry)
                 lines.remove(line)
-        same.lines[:] = [place for place in same.lines if not self._is_matched(place)]
-        same.entries[:] = [place for place in same.entries if not self._is_matched(~place)]
+        same.lines[:] = [index for index in same.lines if not self._is_matched(index)]
+        same.entries[:] = [index for index in same.entries if not self._is_matched(~index)]
 
     def _grouped(self, rest: Component, *, is_booked: bool = False) -> Component:
-        """Group what adds up to the same on both sides; return nothing then, else what was given.
+        """Settle the component if both sides have the same total, and return an empty component. Otherwise return it
+        unchanged.
 
-        Lines that add up to nothing are no group by that alone: without entries they are missing here, unless what they
-        explain `is_booked`, or a bank's line is a provider's payout: the same money, told twice.
+        Lines without entries are not settled just because they add up to zero. They are settled only if the payout that
+        they itemize `is_booked`, or if they are the bank's and the provider's line for the same payout.
         """
         if self._difference(rest) or not (rest.lines or rest.entries):
             return rest
-        kinds = {self._lines[place].kind for place in rest.lines}
+        kinds = {self._lines[index].kind for index in rest.lines}
         if rest.lines and not (rest.entries or is_booked or kinds == {Kind.BANK, Kind.PAYOUT}):
             return rest
         state = State.MATCHED if self._is_row(rest) else State.GROUPED
-        for place in rest.lines:
-            self._line_states[place] = state
-        for place in rest.entries:
-            self._entry_states[place] = state
+        for index in rest.lines:
+            self._line_states[index] = state
+        for index in rest.entries:
+            self._entry_states[index] = state
         if rest.lines and rest.entries:
             self._held |= dict.fromkeys(rest.entries, tuple(rest.lines))
         elif kinds == {Kind.BANK, Kind.PAYOUT}:
-            batch = next(self._lines[place].batch for place in rest.lines if not is_of_bank(self._lines[place]))
-            self._told_twice |= {place: batch for place in rest.lines if is_of_bank(self._lines[place])}
+            batch = next(self._lines[index].batch for index in rest.lines if not is_of_bank(self._lines[index]))
+            self._told_twice |= {index: batch for index in rest.lines if is_of_bank(self._lines[index])}
         return Component([], [])
 
     def _is_row(self, rest: Component) -> bool:
-        """Whether it is one row of a provider, a payment with its fee, and the entry of what it brought."""
-        lines = [self._lines[place] for place in sorted(rest.lines)]
+        """Return whether the component is a provider's payment, the fee from the same row, and one entry for the net
+        amount.
+        """
+        lines = [self._lines[index] for index in sorted(rest.lines)]
         return len(rest.entries) == 1 and len(lines) == 2 and is_fee_of(lines[1], lines[0])
 
     def _difference(self, rest: Component) -> int:
-        ours = sum(self._entries.amounts[place] for place in rest.entries)
-        return sum(self._lines[place].amount for place in rest.lines) - ours
+        ours = sum(self._entries.amounts[index] for index in rest.entries)
+        return sum(self._lines[index].amount for index in rest.lines) - ours
 
     def _close_batches(self, rests: Iterable[tuple[Component, Component]]) -> None:
-        """Group what is left of a provider's batch, if it adds up: a payout that is booked here as one sum.
+        """Settle the remainder of each provider batch that adds up, as it does if the payout is booked as one sum.
 
-        rests: all that is linked, and what is left of it.
+        `remainders` pairs each linked component with its unmatched part.
         """
         batches: dict[str, list[Component]] = defaultdict(list)
         booked = set[str]()
-        for whole, rest in rests:
-            for place in rest.lines:
-                line = self._lines[place]
+        for component, remainder in rests:
+            for index in remainder.lines:
+                line = self._lines[index]
                 if is_of_bank(line) or not line.batch:
                     continue
-                if not batches[line.batch] or batches[line.batch][-1] is not rest:
-                    batches[line.batch].append(rest)
-                if line.kind == Kind.PAYOUT and self._is_received(whole):
+                if not batches[line.batch] or batches[line.batch][-1] is not remainder:
+                    batches[line.batch].append(remainder)
+                if line.kind == Kind.PAYOUT and self._is_received(component):
                     booked.add(line.batch)
         for batch, members in batches.items():
-            # Payments that are booked less their fees add up without the payout, which may come later.
-            paid = [one for one in members if all(self._lines[place].kind != Kind.PAYOUT for place in one.lines)]
-            for some, is_booked in ((members, batch in booked), (paid, False)):
-                lines = [place for one in some for place in one.lines]
-                entries = [place for one in some for place in one.entries]
+            # Payments that are booked net of fees add up without the payout, which may come later.
+            paid = [
+                member for member in members if all(self._lines[index].kind != Kind.PAYOUT for index in member.lines)
+            ]
+            for selection, is_booked in ((members, batch in booked), (paid, False)):
+                lines = [index for member in selection for index in member.lines]
+                entries = [index for member in selection for index in member.entries]
                 if not self._grouped(Component(lines, entries), is_booked=is_booked).lines:
-                    for one in some:
-                        one.lines.clear()
-                        one.entries.clear()
+                    for member in selection:
+                        member.lines.clear()
+                        member.entries.clear()
 
     def _is_received(self, payout: Component) -> bool:
-        """Whether the bank's line of a payout has its entry."""
-        return any(self._lines[one].kind == Kind.BANK and self._is_matched(one) for one in payout.lines)
+        """Return whether the bank's line for a payout has a matching entry."""
+        return any(self._lines[index].kind == Kind.BANK and self._is_matched(index) for index in payout.lines)
 
     def _explain(self, whole: Component, rest: Component) -> None:
-        """Say of linked lines and entries that do not add up what is wrong."""
+        """Classify linked lines and entries that do not add up as duplicates, differing amounts or missing entries."""
         amounts, days = self._entries.amounts, self._entries.days
-        lines = _Dated((self._lines[one].amount, self._days[one]) for one in whole.lines if self._is_matched(one))
-        matched = [one for one in whole.entries if self._is_matched(~one)]
-        # A repair has the day on which somebody got to it, and stands for an entry of its line's day.
-        repairs = [(amounts[one], self._days[self._repairs[one]]) for one in matched if one in self._repairs]
-        entries = _Dated([*((amounts[one], days[one]) for one in matched), *repairs])
-        left = Component([], [])
-        for place in self._without_taken_back(rest.lines, lines):
-            amount = self._lines[place].amount
-            if lines.has_near(amount, self._days[place]):
-                self._line_states[place] = State.DUPLICATE
-                self._open.append(Item(State.DUPLICATE, (place,), (), amount))
+        lines = _Dated(
+            (self._lines[member].amount, self._days[member]) for member in whole.lines if self._is_matched(member)
+        )
+        matched = [member for member in whole.entries if self._is_matched(~member)]
+        # A repair is dated when it was made, but it stands for an entry on the date of its line.
+        repairs = [
+            (amounts[member], self._days[self._repairs[member]]) for member in matched if member in self._repairs
+        ]
+        entries = _Dated([*((amounts[member], days[member]) for member in matched), *repairs])
+        unexplained = Component([], [])
+        for index in self._without_taken_back(rest.lines, lines):
+            amount = self._lines[index].amount
+            if lines.has_near(amount, self._days[index]):
+                self._line_states[index] = State.DUPLICATE
+                self._open.append(Item(State.DUPLICATE, (index,), (), amount))
             else:
-                left.lines.append(place)
-        for place in rest.entries:
-            is_again = (
-                entries.has(amounts[place]) if place in self._said else entries.has_near(amounts[place], days[place])
+                unexplained.lines.append(index)
+        for index in rest.entries:
+            is_duplicate = (
+                entries.has(amounts[index]) if index in self._said else entries.has_near(amounts[index], days[index])
             )
-            if is_again and place not in self._repairs:
-                self._entry_states[place] = State.DUPLICATE
-                self._open.append(Item(State.DUPLICATE, (), (place,), -amounts[place]))
+            if is_duplicate and index not in self._repairs:
+                self._entry_states[index] = State.DUPLICATE
+                self._open.append(Item(State.DUPLICATE, (), (index,), -amounts[index]))
             else:
-                left.entries.append(place)
-        left = self._grouped(left)
-        if left.lines:  # under a reference that recurs, what is well behind, or only in the way, is the next one
-            last = max(self._days[one] for one in left.lines)
-            near, then = (self._until(left, day) for day in (last + (NEAR_DAYS if matched else EARLY_DAYS), last))
-            is_nearer = then.entries and abs(self._difference(then)) < abs(self._difference(near))
-            left = self._grouped(then if is_nearer else near)
-        self._tell(left)
+                unexplained.entries.append(index)
+        unexplained = self._grouped(unexplained)
+        # If a reference recurs, an entry that is much later, or that only widens the difference, is the next payment.
+        if unexplained.lines:
+            last_day = max(self._days[member] for member in unexplained.lines)
+            within_window, up_to_last_day = (
+                self._until(unexplained, day) for day in (last_day + (NEAR_DAYS if matched else EARLY_DAYS), last_day)
+            )
+            is_nearer = up_to_last_day.entries and abs(self._difference(up_to_last_day)) < abs(
+                self._difference(within_window)
+            )
+            unexplained = self._grouped(up_to_last_day if is_nearer else within_window)
+        self._tell(unexplained)
 
     def _until(self, some: Component, day: int) -> Component:
-        """Return them without the entries of later days that a reference alone links."""
+        """Return the component without entries dated after `day` that only a reference links."""
         days, tied = self._entries.days, (self._said, self._repairs, self._named)
         return Component(
-            some.lines, [one for one in some.entries if days[one] <= day or any(one in its for its in tied)]
+            some.lines, [entry for entry in some.entries if days[entry] <= day or any(entry in links for links in tied)]
         )
 
     def _without_taken_back(self, places: Sequence[int], matched: _Dated) -> list[int]:
-        """Return lines without those that the bank told once more, and what took these back."""
+        """Settle each line that the bank duplicated together with the bank's reversal of it, and return the other
+        lines.
+        """
         by_amount: dict[int, list[int]] = defaultdict(list)
-        for place in places:
-            by_amount[self._lines[place].amount].append(place)
-        gone = set[int]()
-        for amount, same in by_amount.items():
-            again = [one for one in same if one not in gone and matched.has_near(amount, self._days[one])]
-            back = [one for one in by_amount.get(-amount, ()) if one not in gone]
-            for pair in pairs(again, back, (self._days, self._days), (NEAR_DAYS, None)):
-                gone.update(pair)
-        for place in gone:
-            self._line_states[place] = State.GROUPED
-        return [one for one in places if one not in gone]
+        for index in places:
+            by_amount[self._lines[index].amount].append(index)
+        cancelled = set[int]()
+        for amount, same_amount in by_amount.items():
+            duplicates = [
+                line for line in same_amount if line not in cancelled and matched.has_near(amount, self._days[line])
+            ]
+            reversals = [line for line in by_amount.get(-amount, ()) if line not in cancelled]
+            for pair in pairs(duplicates, reversals, (self._days, self._days), (NEAR_DAYS, None)):
+                cancelled.update(pair)
+        for index in cancelled:
+            self._line_states[index] = State.GROUPED
+        return [line for line in places if line not in cancelled]
 
     def _is_matched(self, one: int) -> bool:
-        """Whether a line, or an entry by its place's complement, has its counterpart."""
+        """Return whether a line (given by its index) or an entry (given by the complement of its index) is matched."""
         return (self._line_states[one] if one >= 0 else self._entry_states[~one]) is State.MATCHED
 
     def _tell(self, left: Component) -> None:
+        """Record unmatched lines and entries as open items."""
         if left.lines and left.entries:
-            for place in left.lines:
-                self._line_states[place] = State.AMOUNT_DIFFERS
-            for place in left.entries:
-                self._entry_states[place] = State.AMOUNT_DIFFERS
+            for index in left.lines:
+                self._line_states[index] = State.AMOUNT_DIFFERS
+            for index in left.entries:
+                self._entry_states[index] = State.AMOUNT_DIFFERS
             difference = self._difference(left)
             self._open.append(Item(State.AMOUNT_DIFFERS, tuple(left.lines), tuple(left.entries), difference))
             return
-        for place in left.lines:
-            self._open.append(Item(State.MISSING_HERE, (place,), (), self._lines[place].amount))
+        for index in left.lines:
+            self._open.append(Item(State.MISSING_HERE, (index,), (), self._lines[index].amount))
 
     def _judge_by_date(
         self, loose: Iterable[int], found: Suggestions, grace_days: int, told_until: date | None
     ) -> None:
-        """Say of entries without a line whether the bank may still tell them, or should have."""
-        told = self._told
-        if not told:
+        """Classify each entry without a line by whether the bank may still report it or should have done so already."""
+        covered_days = self._told
+        if not covered_days:
             return
-        first, days = min(told), self._entries.days
-        last = max([*told, told_until.toordinal() if told_until else 0]) - grace_days
-        for place in loose:
-            if found.has_line(place):
-                self._entry_states[place] = State.AMBIGUOUS
-            elif days[place] < first or (place == 0 and self._is_opening()):
-                self._entry_states[place] = State.EARLIER
-            elif days[place] <= last or place in self._entries.repairs:
-                self._entry_states[place] = State.AMBIGUOUS if place in self._parts else State.MISSING_THERE
+        first, days = min(covered_days), self._entries.days
+        last = max([*covered_days, told_until.toordinal() if told_until else 0]) - grace_days
+        for index in loose:
+            if found.has_line(index):
+                self._entry_states[index] = State.AMBIGUOUS
+            elif days[index] < first or (index == 0 and self._is_opening()):
+                self._entry_states[index] = State.EARLIER
+            elif days[index] <= last or index in self._entries.repairs:
+                self._entry_states[index] = State.AMBIGUOUS if index in self._parts else State.MISSING_THERE
 
     def _is_opening(self) -> bool:
-        """Whether the account's first entry is the opening balance, posted without a date: no payment's number."""
+        """Return whether the account's first entry is an opening balance that was posted without a business date.
+
+        Such an entry has the amount of the bank's opening balance and no payment number as its reference.
+        """
         key = self._entries.keys[0]
         is_numbered = bool(key) if isinstance(key, bytes) else any(map(str.isdigit, key))
         if is_numbered or min(self._entries.days) < min(self._told):
             return False
-        return any(one.kind == Kind.OPENING and one.amount == self._entries.amounts[0] for one in self._lines)
+        return any(line.kind == Kind.OPENING and line.amount == self._entries.amounts[0] for line in self._lines)
 
 
-# What one line has is no other line's: an entry counts once.
+# An entry counts once, so an entry that is settled with one line cannot be accepted for another.
 
 FREE: Final = frozenset({State.TIMING, State.MISSING_THERE, State.DUPLICATE, State.AMBIGUOUS})
-"""The states of entries that no line has."""
+"""The states of entries that belong to no line."""
 
 
 class Taken(NamedTuple):
-    """An entry that another line has, by places."""
+    """A conflict in which a requested entry is already settled with another line. All fields are indexes."""
 
     entry: int
     line: int
     free: list[int]
-    """Entries of the same amount that no line has, a few of the nearest days."""
+    """A few unmatched entries with the same amount, nearest date first."""
 
 
 def taken(found: Decision, entries: Entries, line: int, asked: Collection[int]) -> Taken | None:
-    """Return the first of the entries that is settled with other lines; None if a line may be all of them."""
+    """Return the first requested entry that is settled with other lines, or None if the line may use all of them."""
     for entry in asked:
         lines = found.held.get(entry, ())
         if lines and line not in lines:
@@ -838,6 +997,8 @@ def taken(found: Decision, entries: Entries, line: int, asked: Collection[int]) 
 
 def _free_like(found: Decision, entries: Entries, entry: int, asked: Collection[int]) -> list[int]:
     amount, day = entries.amounts[entry], entries.days[entry]
-    same = (place for place, one in enumerate(entries.amounts) if one == amount and place not in asked)
-    free = [place for place in same if found.entries[place] in FREE]
-    return sorted(free, key=lambda place: (abs(entries.days[place] - day), place))[:SHOWN_MAX]
+    same_amount = (
+        index for index, entry_amount in enumerate(entries.amounts) if entry_amount == amount and index not in asked
+    )
+    free_entries = [index for index in same_amount if found.entries[index] in FREE]
+    return sorted(free_entries, key=lambda index: (abs(entries.days[index] - day), index))[:SHOWN_MAX]

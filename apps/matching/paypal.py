@@ -1,4 +1,7 @@
-"""PayPal's reports in any language: columns are known by their titles or their cells, and what moved by the balance."""
+"""Interprets PayPal reports in any language.
+
+Columns are recognized by their titles or their contents, and the balance column shows which rows moved money.
+"""
 
 import re
 from collections import defaultdict
@@ -12,7 +15,7 @@ from apps.matching.amounts import SIGNS, signed_units
 from apps.matching.dates import day_of
 
 NAME: Final = "paypal"
-"""Of the mapping whose titles these are, in small letters:"""
+"""The name of the built-in mapping for PayPal. The constants below are its column titles, in lower case."""
 DATE, NAMED, TYPE, STATUS = "date", "name", "type", "status"
 MONEY: Final = ("currency", "gross", "fee", "net")
 ID, FOLLOWS, INVOICE, BALANCE = "transaction id", "reference txn id", "invoice number", "balance"
@@ -35,15 +38,18 @@ TITLES: Final = {
     BALANCE: "guthaben|solde|saldo",
     IMPACT: "auswirkung auf guthaben|(impact|impatto|impacto|repercusi|effect|wpływ).* (solde|saldo)",
 }
-"""In languages whose files are read with their columns in any order."""
+"""Patterns for the translations of each English title. Files in these languages may have their columns in any order."""
 _MEMO: Final = re.compile(r"m[eé]mo|promemoria|nota", re.IGNORECASE)
 _MOVES: Final = re.compile(r"cr[eé]dit|d[eé]b[ie]t|soll|haben|addebito|accredito|abono|cargo", re.IGNORECASE)
-"""Of a row's impact on the balance."""
+"""Matches a value of the balance impact column that means that the row changed the balance."""
 ACTIVITY_BEFORE_MIN: Final = 4
-"""So many columns stand before the currency where a row has a type and a status; a monthly statement describes it."""
+"""Most columns before the currency in a monthly statement.
+
+An activity report has more, because it has a type and a status.
+"""
 WORDS_KEPT: Final = 1000
 TIME_COLUMNS: Final = 3
-"""Date, time and time zone: the first ones."""
+"""The number of leading columns that hold the date, the time and the time zone."""
 _CURRENCY: Final = re.compile(r"[A-Z]{3}")
 _DIGITS: Final = re.compile(r"[0-9.,:/ -]+")
 _ID: Final = re.compile(r"(?=.*[0-9])[0-9A-Z]{2,}")
@@ -57,89 +63,113 @@ _BALANCE: Final = re.compile(
 )
 EVENT_CODE: Final = re.compile(r"T[0-9]{4}", re.ASCII)
 _HOLD_CODE: Final = re.compile(r"T1105|T15[0-9]{2}|T21[0-9]{2}", re.ASCII)
-"""Transaction event codes of money that is held, and given back."""
+"""Matches the transaction event codes of holds and their releases."""
 _HOLD: Final = re.compile(
     r"\bhold\b|\brelease\b|einbehalt|zahlungsfreigabe|blocage|retenue|suspension de compte|retenci|retenid|retenç"
     r"|trattenut|blocco|bloqueio|vastgehouden|vasthoud|inhouding|wstrzyman|blokad|bloka[cč]|zadrž|bloke|spärr|zárol"
     r"|tilba[gk]ehold|pidäty|penahanan|удерж|δέσμευσ|παρακράτ|עיכוב|ระงับ|冻结|凍結|保留|보류",
     re.IGNORECASE,
 )
-"""In their types."""
+"""Matches the words for a hold or a release in a row's type, in many languages."""
 
 
 def in_english(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str] | None:
-    """Return the titles that a report has in English, in small letters, or None if it is none of PayPal's. rows: the
-    first ones below."""
-    named = _by_titles(titles)
-    if {DATE, ID, *MONEY} <= set(named):
-        placed = _by_places(titles, rows) or {}
-        more = {at: one for at, one in placed.items() if one not in named and named[at] not in TITLES}
-        return [more.get(at, one) for at, one in enumerate(named)]
-    found = _by_places(titles, rows)
-    return None if found is None else [found.get(at, one.lower()) for at, one in enumerate(titles)]
+    """Return the lower-case English titles of a PayPal report, or None if the file is not one.
+
+    `rows` are its first data rows.
+    """
+    translated = _by_titles(titles)
+    if {DATE, ID, *MONEY} <= set(translated):
+        inferred = _by_places(titles, rows) or {}
+        additional = {
+            column: title
+            for column, title in inferred.items()
+            if title not in translated and translated[column] not in TITLES
+        }
+        return [additional.get(column, title) for column, title in enumerate(translated)]
+    inferred_only = _by_places(titles, rows)
+    return (
+        None
+        if inferred_only is None
+        else [inferred_only.get(column, title.lower()) for column, title in enumerate(titles)]
+    )
 
 
 def _by_titles(titles: Sequence[str]) -> list[str]:
-    found = [one.lower() for one in titles]
-    for english, others in TITLES.items():
-        at = next((at for at, one in enumerate(found) if re.fullmatch(others, one)), None)
-        if at is not None and english not in found:
-            found[at] = english
-    return found
+    translated = [title.lower() for title in titles]
+    for english, pattern in TITLES.items():
+        column = next((column for column, title in enumerate(translated) if re.fullmatch(pattern, title)), None)
+        if column is not None and english not in translated:
+            translated[column] = english
+    return translated
 
 
 def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int, str] | None:
-    """Return the English titles of those columns that their order and their cells tell."""
+    """Infer English titles, by column index, from the order and the contents of the columns.
+
+    Return None if the layout is not PayPal's.
+    """
     rows = [row for row in rows if len(row) >= len(titles)]
     if not rows or any(map(_DIGITS.fullmatch, titles)):
         return None
-    at = next((place for place in range(3, len(titles) - len(MONEY)) if _is_money(rows, place)), None)
-    if at is None or not all(map(_is_day, (row[0] for row in rows))):
+    currency_column = next((index for index in range(3, len(titles) - len(MONEY)) if _is_money(rows, index)), None)
+    if currency_column is None or not all(map(_is_day, (row[0] for row in rows))):
         return None
-    found = dict(enumerate(MONEY, at))
-    before: tuple[str, ...] = (NAMED, TYPE, STATUS) if at > ACTIVITY_BEFORE_MIN else (TYPE,)
-    before = before[max(0, len(before) + TIME_COLUMNS - at) :]  # somebody may have left the name out
-    found |= dict(enumerate(before, at - len(before))) | {0: DATE}
-    rest = range(at + len(MONEY), len(titles))
-    ids = next((place for place in rest if _are_ids(row[place] for row in rows)), None)
-    if ids is None:
+    title_by_column = dict(enumerate(MONEY, currency_column))
+    leading_titles: tuple[str, ...] = (NAMED, TYPE, STATUS) if currency_column > ACTIVITY_BEFORE_MIN else (TYPE,)
+    leading_titles = leading_titles[
+        max(0, len(leading_titles) + TIME_COLUMNS - currency_column) :
+    ]  # The name column may have been removed.
+    title_by_column |= dict(enumerate(leading_titles, currency_column - len(leading_titles))) | {0: DATE}
+    later_columns = range(currency_column + len(MONEY), len(titles))
+    id_column = next((index for index in later_columns if _are_ids(row[index] for row in rows)), None)
+    if id_column is None:
         return None
-    known = {row[ids] for row in rows}
-    for place in rest:
-        cells = {row[place] for row in rows if row[place]}
-        if place == ids:
-            found[place] = ID
-        elif _INVOICE.search(titles[place]) and INVOICE not in found.values():
-            found[place] = INVOICE
-        elif cells & known and FOLLOWS not in found.values():
-            found[place] = FOLLOWS
-        elif _BALANCE.search(titles[place]) and BALANCE not in found.values() and _are_amounts(rows, place):
-            found[place] = BALANCE
-    if BALANCE not in found.values():
-        same = [row for row in rows if row[at] == rows[0][at]]  # each currency has its own
-        runs = (place for place in reversed(rest) if place not in found and _is_balance(same, at + 3, place))
-        found |= dict.fromkeys(islice(runs, 1), BALANCE)
-    return found
+    transaction_ids = {row[id_column] for row in rows}
+    for index in later_columns:
+        cells = {row[index] for row in rows if row[index]}
+        if index == id_column:
+            title_by_column[index] = ID
+        elif _INVOICE.search(titles[index]) and INVOICE not in title_by_column.values():
+            title_by_column[index] = INVOICE
+        elif cells & transaction_ids and FOLLOWS not in title_by_column.values():
+            title_by_column[index] = FOLLOWS
+        elif _BALANCE.search(titles[index]) and BALANCE not in title_by_column.values() and _are_amounts(rows, index):
+            title_by_column[index] = BALANCE
+    if BALANCE not in title_by_column.values():
+        same_currency = [
+            row for row in rows if row[currency_column] == rows[0][currency_column]
+        ]  # Each currency has its own balance.
+        balance_columns = (
+            index
+            for index in reversed(later_columns)
+            if index not in title_by_column and _is_balance(same_currency, currency_column + 3, index)
+        )
+        title_by_column |= dict.fromkeys(islice(balance_columns, 1), BALANCE)
+    return title_by_column
 
 
 def _is_balance(rows: Sequence[Sequence[str]], net: int, place: int) -> bool:
-    """Whether a column moves by the net amounts of most rows, whatever its title."""
+    """Return whether a column changes by the net amount in at least half of the rows, as a running balance does."""
     for sign in SIGNS:
-        told = [one for one in _units(rows, (net, place), sign) if one and one[0]]
-        steps = sum(after[1] - before[1] in (after[0], -before[0]) for before, after in pairwise(told))
-        if steps and 2 * steps >= len(told) - 1:
+        pairs = [pair for pair in _units(rows, (net, place), sign) if pair and pair[0]]
+        steps = sum(after[1] - before[1] in (after[0], -before[0]) for before, after in pairwise(pairs))
+        if steps and 2 * steps >= len(pairs) - 1:
             return True
     return False
 
 
 def _is_money(rows: Sequence[Sequence[str]], at: int) -> bool:
-    """Whether a currency stands in a column, and behind it an amount, its fee, and what both add up to."""
-    told = [row for row in rows if row[at + 3]]  # items of a cart have no net amount
+    """Return whether the column holds a currency and is followed by gross, fee and net columns that add up."""
+    with_net = [row for row in rows if row[at + 3]]  # Cart items have no net amount.
     return (
-        bool(told)
+        bool(with_net)
         and all(_CURRENCY.fullmatch(row[at]) for row in rows)
         and any(
-            all(one is not None and one[0] + one[1] == one[2] for one in _units(told, range(at + 1, at + 4), sign))
+            all(
+                amounts is not None and amounts[0] + amounts[1] == amounts[2]
+                for amounts in _units(with_net, range(at + 1, at + 4), sign)
+            )
             for sign in SIGNS
         )
     )
@@ -148,7 +178,7 @@ def _is_money(rows: Sequence[Sequence[str]], at: int) -> bool:
 def _units(rows: Sequence[Sequence[str]], places: Sequence[int], sign: str) -> Iterator[tuple[int, ...] | None]:
     for row in rows:
         try:
-            yield tuple(signed_units(row[place], 3, sign) for place in places)
+            yield tuple(signed_units(row[index], 3, sign) for index in places)
         except ValueError:
             yield None
 
@@ -167,9 +197,12 @@ def _is_month_first(cell: str) -> bool:
 
 
 def _are_ids(cells: Iterator[str]) -> bool:
-    """Whether cells are ids; the items of a cart follow their payment, and have its own."""
-    found = [cell for cell, _ in groupby(cells)]
-    return len(set(found)) == len(found) and all(map(_ID.fullmatch, found))
+    """Return whether the cells are transaction ids.
+
+    Only consecutive rows may share an id, as a payment and its cart items do.
+    """
+    distinct_runs = [cell for cell, _ in groupby(cells)]
+    return len(set(distinct_runs)) == len(distinct_runs) and all(map(_ID.fullmatch, distinct_runs))
 
 
 def _are_amounts(rows: Sequence[Sequence[str]], place: int) -> bool:
@@ -177,108 +210,126 @@ def _are_amounts(rows: Sequence[Sequence[str]], place: int) -> bool:
 
 
 class Row(NamedTuple):
-    """What of a report says whether money moved; all of one currency, minor units."""
+    """The fields of a PayPal row that show whether it moved money. Amounts are minor units of one currency."""
 
     id: str
     follows: str
-    """The id of another row."""
+    """The id of the transaction that this row refers to."""
     status: str
     moved: int
     balance: int | None
-    """After it."""
+    """The balance after the row."""
     has_impact: bool | None
-    """On the balance, where a column says so."""
+    """Whether the row changed the balance, if the report has a column that says so."""
     is_open: bool
-    """Whether it is pending or failed, as far as its words are known."""
+    """Whether the row's status is a known word for pending or failed."""
     is_hold: bool
-    """Likewise: whether it holds money, or gives that back."""
+    """Whether the row's type or event code denotes a hold or a release."""
     is_refund: bool
-    """Likewise."""
+    """Whether the row's type is a known word for a refund."""
     name: str
-    """Of the other party."""
+    """The name of the counterparty."""
 
 
 def unmoved(rows: Sequence[Row]) -> set[int]:
-    """Return the places of rows that moved nothing: those that left the balance as it was, and what is held, and given
-    back. What is pending did move where the balance did, as withdrawals and deposits do."""
+    """Return the indexes of rows that moved no money: rows that left the balance unchanged, holds and releases.
+
+    A pending row counts as moved if the balance changed, as it does for withdrawals and deposits.
+    """
     steps = _steps(rows)
-    is_whole = all(step in (0, rows[place].moved) for place, step in steps.items())
-    found = set[int]()
-    for place, one in enumerate(rows):
-        step = steps.get(place, one.moved if one.balance == one.moved or one.has_impact else None)
-        is_still = one.has_impact is None and is_whole and step == 0 and one.moved
-        is_moved = one.balance is not None and (step == one.moved or (one.has_impact and step))
-        is_sent = one.balance is None and one.has_impact and one.moved < 0
-        if one.has_impact is False or is_still or (one.is_open and not (is_moved or is_sent)):
-            found.add(place)
-    return found | _held(rows, found)
+    is_consistent = all(step in (0, rows[index].moved) for index, step in steps.items())
+    indexes = set[int]()
+    for index, row in enumerate(rows):
+        step = steps.get(index, row.moved if row.balance == row.moved or row.has_impact else None)
+        is_unchanged = row.has_impact is None and is_consistent and step == 0 and row.moved
+        is_moved = row.balance is not None and (step == row.moved or (row.has_impact and step))
+        is_sent = row.balance is None and row.has_impact and row.moved < 0
+        if row.has_impact is False or is_unchanged or (row.is_open and not (is_moved or is_sent)):
+            indexes.add(index)
+    return indexes | _held(rows, indexes)
 
 
 def held_aside(rows: Sequence[Row], still: set[int]) -> set[int]:
-    """Return the places of those rows that are no lines, and changed the balance all the same."""
+    """Return the indexes of the rows in `unmoved` that changed the balance anyway, such as holds."""
     steps = _steps(rows)
-    first = {place for place in still if steps.get(place) is None and (rows[place].has_impact or rows[place].is_hold)}
-    found = first | {place for place in still if steps.get(place)}
-    return {place for place in found if rows[place].has_impact is not False}
+    first = {index for index in still if steps.get(index) is None and (rows[index].has_impact or rows[index].is_hold)}
+    indexes = first | {index for index in still if steps.get(index)}
+    return {index for index in indexes if rows[index].has_impact is not False}
 
 
 def behind_gaps(rows: Sequence[Row]) -> list[int]:
-    """Return the places of rows to whose balance no other row leads, but the oldest. Rows of one second may stand in
-    any order."""
-    balances = {one.balance for one in rows if one.balance is not None}
+    """Return the indexes of rows, except the oldest, whose balance does not follow from any other row's.
+
+    Rows with the same timestamp may be in any order.
+    """
+    balances = {row.balance for row in rows if row.balance is not None}
     unknown = balances - {
-        one.balance for one in rows if one.moved and one.balance is not None and one.balance - one.moved in balances
+        row.balance for row in rows if row.moved and row.balance is not None and row.balance - row.moved in balances
     }
     steps = _steps(rows) if len(unknown) > 1 else {}
-    return sorted(place for place, step in steps.items() if step and rows[place].balance in unknown)
+    return sorted(index for index, step in steps.items() if step and rows[index].balance in unknown)
 
 
 def _steps(rows: Sequence[Row]) -> dict[int, int | None]:
-    """Return by how much the balance moved with each row but the oldest; the newest may come first."""
+    """Return the change in balance at each row except the oldest. The rows may be newest first."""
     orders = (range(len(rows)), range(len(rows) - 1, -1, -1))
-    both = [{other: _step(rows[one], rows[other]) for one, other in pairwise(places)} for places in orders]
-    return max(both, key=lambda steps: sum(step in (0, rows[place].moved) for place, step in steps.items()))
+    candidates = [
+        {current: _step(rows[previous], rows[current]) for previous, current in pairwise(order)} for order in orders
+    ]
+    return max(candidates, key=lambda steps: sum(step in (0, rows[index].moved) for index, step in steps.items()))
 
 
 def _held(rows: Sequence[Row], still: set[int]) -> set[int]:
-    """Return the places of holds, and of what gives them back. Whatever its words, a hold follows an authorisation, and
-    is pending as that is; the payment follows it too, and is done as others are."""
-    moving = {place: one for place, one in enumerate(rows) if place not in still}
-    ids = {one.id for one in moving.values()}
-    asked = {(rows[place].id, rows[place].status) for place in still if rows[place].id not in ids}
-    following = {place for place, one in moving.items() if one.follows and (one.follows, one.status) in asked}
-    done = {one.status for place, one in moving.items() if place not in following and not one.is_open}
-    found = {place for place, one in moving.items() if one.is_hold}
-    found |= {place for place in following if rows[place].is_open or (done and rows[place].status not in done)}
-    back: dict[tuple[str, int], list[int]] = defaultdict(list)
-    for place in sorted(moving, key=lambda place: rows[place].is_hold):
-        back[rows[place].follows, -rows[place].moved].append(place)
-    usual = {one.status for one in moving.values() if not (one.follows or one.is_open)}
-    for place, one in enumerate(rows):
-        if one.moved >= 0 or one.has_impact is False or (place in still and not one.is_open):
+    """Return the indexes of holds and their releases.
+
+    In any language, a hold refers to an authorization and has the same pending status. The payment refers to the
+    authorization too, but has the status of completed rows.
+    """
+    moving = {index: row for index, row in enumerate(rows) if index not in still}
+    ids = {row.id for row in moving.values()}
+    authorizations = {(rows[index].id, rows[index].status) for index in still if rows[index].id not in ids}
+    dependent = {index for index, row in moving.items() if row.follows and (row.follows, row.status) in authorizations}
+    completed_statuses = {row.status for index, row in moving.items() if index not in dependent and not row.is_open}
+    indexes = {index for index, row in moving.items() if row.is_hold}
+    indexes |= {
+        index
+        for index in dependent
+        if rows[index].is_open or (completed_statuses and rows[index].status not in completed_statuses)
+    }
+    offsetting: dict[tuple[str, int], list[int]] = defaultdict(list)
+    for index in sorted(moving, key=lambda index: rows[index].is_hold):
+        offsetting[rows[index].follows, -rows[index].moved].append(index)
+    usual_statuses = {row.status for row in moving.values() if not (row.follows or row.is_open)}
+    for index, row in enumerate(rows):
+        if row.moved >= 0 or row.has_impact is False or (index in still and not row.is_open):
             continue
-        same = back.get((one.id, one.moved)) or (place in found and one.follows and back.get((one.follows, one.moved)))
-        if same and (place in found or place in still or _is_released(one, rows[same[-1]], usual)):
-            found |= {place, same.pop()}
-    return found
+        offsets = offsetting.get((row.id, row.moved)) or (
+            index in indexes and row.follows and offsetting.get((row.follows, row.moved))
+        )
+        if offsets and (index in indexes or index in still or _is_released(row, rows[offsets[-1]], usual_statuses)):
+            indexes |= {index, offsets.pop()}
+    return indexes
 
 
 def _is_released(one: Row, back: Row, usual: Collection[str]) -> bool:
-    """Whether a row and what makes up for it can only be a hold and its release, and no purchase with its funding or
-    refund: those are done as usual and with somebody else, or take more than is there, or what follows is pending."""
+    """Return whether a debit and the credit that offsets it can only be a hold and its release.
+
+    A purchase with its funding or refund looks different: it has the usual status and another counterparty, or it
+    overdraws the balance, or the offsetting row is pending.
+    """
     is_pending = one.status != back.status and one.status not in usual
     is_held = bool(one.follows) and (is_pending or one.name.lower() == NAME) and (one.balance or 0) >= 0
     return is_held and not (back.is_open or back.is_refund)
 
 
 def has_impact(cell: str) -> bool | None:
-    """Whether a row moved the balance, by the column that says so; None where there is none, or a word is unknown."""
+    """Parse a cell of the balance impact column. Return None if the cell is empty or its word is unknown."""
     return False if _MEMO.match(cell) else True if _MOVES.match(cell) else None
 
 
 @lru_cache(WORDS_KEPT)
 def is_hold(kind: str, code: str) -> bool:
-    """Whether a row only holds money, or gives it back, by its type or its transaction event code."""
+    """Return whether a row's type or transaction event code denotes a hold or a release."""
     return bool(_HOLD.search(kind) or _HOLD_CODE.fullmatch(code))
 
 

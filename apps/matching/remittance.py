@@ -1,4 +1,4 @@
-"""What MT940 tells of a booking in :86:, in the parts that banks write: references, names and text."""
+"""Parses the remittance information in an MT940 `:86:` field into references, names and free text."""
 
 import re
 from collections import defaultdict
@@ -8,61 +8,67 @@ from typing import Final, NamedTuple
 from apps.matching.lines import clean
 
 _FIELDS_BEGIN: Final = re.compile(r"\s*[0-9]{0,3}([?>~<^])[0-9]{2}", re.ASCII)
-"""In Germany `166?00`, elsewhere also with other signs."""
+"""Matches the start of structured subfields, such as the German `166?00`. Other countries use other separators."""
 _CUT_FIELD: Final = re.compile(r"\?[0-9]|.\?", re.ASCII)
-"""At the end of a line that ends within the number of a field."""
+"""Matches the end of a line that breaks in the middle of a subfield number."""
 FIELD_CHARACTERS: Final = 27
-"""A field or line that is full goes on in the next, in mid-word too; others end a word."""
+"""Length of a full subfield.
+
+A full subfield or line continues in the next, even mid-word, while a shorter one ends a word.
+"""
 LINE_CHARACTERS: Final = (27, 35)
-"""So long are full lines, or at least:"""
+"""The short widths at which banks wrap lines. Any width from `LONG_LINE_CHARACTERS_MIN` up also counts as wrapping."""
 LONG_LINE_CHARACTERS_MIN: Final = 60
 TAG_CHARACTERS: Final = 4
-"""Some banks count them with the first line."""
+"""Length of the `:86:` tag, which some banks count towards the width of the first line."""
 _PLUS: Final = re.compile(
     r"(?:^|\n)([A-Z]{4})\+|(?:\b|(?-i:(?=[A-Z]{4}\+)))"
     r"(EREF|KREF|SVWZ|MREF|CRED|DEBT|IBAN|BIC|ABWA|ABWE|PURP|COAM|OAMT|BREF|RREF|PREF)[+:]",
     re.IGNORECASE,
 )
-"""SEPA's parts in Germany: any where a field begins, and those that are known anywhere."""
+"""Matches German SEPA tags such as `EREF+`: any tag at the start of a subfield, and known tags anywhere."""
 _SLASHED: Final = re.compile(r"/([A-Z]{2,9})(?=/)", re.IGNORECASE)
-"""Likewise in the Netherlands and elsewhere."""
+"""Matches tags such as `/EREF/`, which are used in the Netherlands and elsewhere."""
 _CODES: Final = """
 ABWA ABWE ACCW ADDR BENM BIC BREF CDTRREF CDTRREFTP CNTP COAM CRED CREF CSID CUR DEBT EREF IBAN ID ISDT ISSUER KREF MARF
 MREF NAME OAMT ORDP OREF PREF PURP REMI RREF RTRN STRD SVCL SVWZ TRCD TRTP ULTB ULTC ULTD USTD
 """
 _KNOWN: Final = frozenset(_CODES.split())
 REFERENCES: Final = ("EREF", "KREF")
-"""Those of ours, the likelier first."""
+"""The tags that can carry our reference, most likely first."""
 ANY_REFERENCE: Final = frozenset({*REFERENCES, "PREF", "BREF", "RREF", "MREF", "MARF"})
-"""A part of four letters that is not known ends these, and may be a word of other texts."""
+"""The tags whose value is a reference.
+
+An unknown four-letter tag ends such a value, but in other text it may be a word.
+"""
 NO_REFERENCE: Final = frozenset(
     {"", "NONREF", "NOTPROVIDED", "NOT PROVIDED", "EREF", "KREF", "PREF", "MARF", "CREF", "OTHR"}
 )
-"""What stands where a reference would."""
+"""Placeholders that banks write if there is no reference."""
 
 
 class Told(NamedTuple):
-    """What a bank says of one booking."""
+    """The parsed remittance information of one booking."""
 
     references: list[str]
-    """Of ours, as the payer gave them; empty where one is not told."""
+    """The payer's reference for each of `REFERENCE_TAGS`, or an empty string if the tag is absent."""
     text: str
 
 
 def width_of(told: Iterable[str]) -> int:
-    """Return how long the full lines of a file are, or 0 where none is; `told`: all its :86:."""
-    widest = max((len(line) for one in told if "\n" in one for line in one.split("\n")[:-1]), default=0)
+    """Return the width at which the file wraps its `:86:` fields, or 0 if no line is full."""
+    widest = max((len(line) for field in told if "\n" in field for line in field.split("\n")[:-1]), default=0)
     return widest if widest >= LONG_LINE_CHARACTERS_MIN or widest in LINE_CHARACTERS else 0
 
 
 def read_remittance(told: str, width: int) -> Told:
-    """Read what one :86: says."""
-    whole = _joined(told.split("\n"), width)
-    begins = _FIELDS_BEGIN.match(whole)
-    if begins is None:
-        names, plain = "", whole
+    """Parse one `:86:` field, given the width at which the file wraps lines."""
+    unwrapped = _joined(told.split("\n"), width)
+    start_match = _FIELDS_BEGIN.match(unwrapped)
+    if start_match is None:
+        names, plain = "", unwrapped
     else:
-        fields = re.split(rf"{re.escape(begins[1])}([0-9]{{2}})", whole)
+        fields = re.split(rf"{re.escape(start_match[1])}([0-9]{{2}})", unwrapped)
         pairs = list(zip(fields[1::2], fields[2::2], strict=True))
         names = _words([text for key, text in pairs if key in ("32", "33")])
         plain = _words([text for key, text in pairs if key[0] in "26"])
@@ -74,49 +80,51 @@ def read_remittance(told: str, width: int) -> Told:
 def _joined(lines: Sequence[str], width: int) -> str:
     if len(lines) == 1:
         return lines[0]
-    found = []
-    for place, line in enumerate(lines):
-        is_full = width in (len(line), len(line) + TAG_CHARACTERS * (not place))
+    pieces = []
+    for index, line in enumerate(lines):
+        is_full = width in (len(line), len(line) + TAG_CHARACTERS * (not index))
         is_cut = _CUT_FIELD.fullmatch(line[-2:]) and _FIELDS_BEGIN.match(lines[0])
-        found.append(line if is_full or is_cut else f"{line} ")
-    return "".join(found)
+        pieces.append(line if is_full or is_cut else f"{line} ")
+    return "".join(pieces)
 
 
 def _words(fields: Sequence[str]) -> str:
-    """Join fields; a part begins a new line."""
-    found = ""
-    full = max([FIELD_CHARACTERS, *map(len, fields)])
+    """Join the subfields into one text, starting a new line at each SEPA tag."""
+    joined = ""
+    full_length = max([FIELD_CHARACTERS, *map(len, fields)])
     is_full = True
-    for one in fields:
-        text = one.rstrip()
+    for field in fields:
+        text = field.rstrip()
         if _PLUS.match(text):
-            found += "\n"
+            joined += "\n"
         elif not is_full:
-            found += " "
-        found += text
-        is_full = len(text) in (full, FIELD_CHARACTERS)
-    return found
+            joined += " "
+        joined += text
+        is_full = len(text) in (full_length, FIELD_CHARACTERS)
+    return joined
 
 
 def _parts(plain: str) -> dict[str, str]:
-    """Return what a text says by its keys, in capitals; what has none first, by the key `text`."""
-    found: dict[str, list[str]] = defaultdict(list)
+    """Split the text into values by upper-case tag. Untagged text comes first, under the key `text`."""
+    values_by_tag: dict[str, list[str]] = defaultdict(list)
     start, key = 0, "text"
 
     def end(at: int) -> None:
         if value := plain[start:at].strip(" /\n"):
-            found[key].append(value)
+            values_by_tag[key].append(value)
 
-    marks = [(one.start(), one.end(), (one[1] or one[2]).upper()) for one in _PLUS.finditer(plain)]
-    marks += [(one.start(), one.end(), one[1].upper()) for one in _SLASHED.finditer(plain)]
-    for begins, ends, name in sorted(marks):
-        is_word = name not in _KNOWN and plain[begins] == "/" and not _ends_by(key, name, plain[begins - 1 : begins])
-        if begins < start or is_word:
+    marks = [(match.start(), match.end(), (match[1] or match[2]).upper()) for match in _PLUS.finditer(plain)]
+    marks += [(match.start(), match.end(), match[1].upper()) for match in _SLASHED.finditer(plain)]
+    for tag_start, tag_end, name in sorted(marks):
+        is_word = (
+            name not in _KNOWN and plain[tag_start] == "/" and not _ends_by(key, name, plain[tag_start - 1 : tag_start])
+        )
+        if tag_start < start or is_word:
             continue
-        end(begins)
-        start, key = (ends if name in _KNOWN else begins), name
+        end(tag_start)
+        start, key = (tag_end if name in _KNOWN else tag_start), name
     end(len(plain))
-    return {name: " ".join(values) for name, values in found.items()}
+    return {name: " ".join(values) for name, values in values_by_tag.items()}
 
 
 def _ends_by(key: str, name: str, before: str) -> bool:
@@ -131,8 +139,11 @@ NO_REFERENCE_BEFORE: Final = frozenset({"", "NONREF", "NOTPROVIDED", "EREF", "KR
 
 
 def read_before(told: str) -> Told:
-    """Read it as versions until December 2026 did, which glued fields together and knew fewer parts: the ids of the
-    lines that they took follow from it."""
+    """Parse a `:86:` field as versions up to December 2026 did, because the ids of the lines that they imported depend
+    on it.
+
+    Those versions joined subfields without spaces and knew fewer tags.
+    """
     fields = _FIELD_BEFORE.split(told.replace("\n", ""))
     pairs = list(zip(fields[1::2], fields[2::2], strict=True))
     words = [f"\n{text}" if _KEY_BEFORE.match(text) else text for key, text in pairs if key[0] in "26"]
@@ -140,10 +151,10 @@ def read_before(told: str) -> Told:
     parts: dict[str, list[str]] = defaultdict(list)
     parts[""] = ["".join(text for key, text in pairs if key in ("32", "33"))]
     start, key = 0, "text"
-    for found in [*_KEY_BEFORE.finditer(plain), None]:
-        if value := plain[start : found.start() if found else None].strip(" /\n"):
+    for match in [*_KEY_BEFORE.finditer(plain), None]:
+        if value := plain[start : match.start() if match else None].strip(" /\n"):
             parts[key].append(value)
-        if found:
-            start, key = found.end(), found[1] or found[2]
+        if match:
+            start, key = match.end(), match[1] or match[2]
     joined = {name: " ".join(values) for name, values in parts.items() if any(values)}
-    return Told([joined.pop(one, "") for one in REFERENCES], " ".join(joined.values()))
+    return Told([joined.pop(tag, "") for tag in REFERENCES], " ".join(joined.values()))

@@ -1,8 +1,9 @@
-"""Why a repair may make the account wrong although no open entry adds up to its item: the rest of the books say so.
+"""Safety checks for `match repair`, which look for signs that an item's money is already booked in another form.
 
-Nobody can list the ways in which two sides tell one payment otherwise: in parts, in a batch, with charges. So a repair
-needs no reason against it, but one for it: were all the same money that could be, it would still mend more than it
-spoils. What else is looked for here stops who has checked, too.
+The two sides can record one payment differently in more ways than can be listed: in parts, in a batch, or net of
+charges. The main check therefore assumes the worst case, that every open amount that could be the same money is the
+same money. It passes only if the repair would still reduce the real difference, and `--checked` overrides it. Checks
+that find a specific lookalike need `--anyway`.
 """
 
 import re
@@ -18,112 +19,144 @@ from apps.matching.suggestions import KEPT_PERCENT_MAX, RUN_DAYS_MAX, WITHIN_DAY
 from postingengine.ids import IdBytes
 
 PARTS_MAX: Final = 8
-"""Of lines that were repaired, so many of the nearest may be parts of one entry; some of more are by chance."""
+"""Most repaired lines, nearest date first, that are tried as parts of one entry. More would add up by chance."""
 WHOLE_TIMES_MAX, OWN_TIMES_MAX = 100, 2
-"""So many times an amount may that be which has it; and that which has a bank's own fee or interest, as an estimate."""
+"""How many times larger than an amount a sum that contains it can be.
+
+The second bound is for a bank's fee or interest, which may be booked as an estimate.
+"""
 LIKE_TIMES_MAX: Final = 10
-"""Open amounts of up to so many times another one may be booked in one sum with it."""
+"""Open amounts up to this many times an item's amount may have been booked in one sum with it."""
 CHARGE_PERCENT_MAX: Final = 15
-"""A line that lacks more of its entry may be a first part."""
+"""Largest shortfall, in percent, that counts as a charge. A line that falls short by more may be a first instalment."""
 WEEKDAYS: Final = 5
 _DIGIT: Final = re.compile(r"[0-9]")
 _NUMBERED: Final = re.compile(r"[^\W\d_]{2}.*000")
-"""The shape of a reference that counts invoices or orders, as no bank's own does by chance."""
+"""The shape of an invoice or order number after its digits are replaced by zeros.
+
+A bank's own references rarely have it.
+"""
 
 
 class Doubt(NamedTuple):
-    """A reason not to repair."""
+    """A reason not to repair an item."""
 
     words: str
-    """For people, with what to do instead."""
+    """The message for the user, including what to do instead."""
     is_likely: bool
-    """Whether something in particular looks like it; else it only cannot be ruled out."""
+    """True if something specific looks like the same money, False if that merely cannot be ruled out."""
 
 
 class Open(NamedTuple):
-    """Money that one side has, and the other is not known to."""
+    """An amount on one side that has no known counterpart on the other side."""
 
     side: str
-    """`entry` or `reservation`, which are ours, or `line`."""
+    """`entry` or `reservation` for our side, or `line` for the bank's side."""
     id: bytes
     amount: int
-    """Minor units; above zero: it came in."""
+    """Amount in minor units, positive if money came in."""
     reference: Key = ""
     is_own: bool = False
-    """Whether the bank calls it its fee, or interest."""
+    """Whether the bank labels the amount as its own fee or interest."""
 
 
 def doubts(
     found: Decision, lines: Sequence[Stored], entries: Entries, item: Item, reserved: Iterable[Open] = ()
 ) -> Iterator[Doubt]:
-    """Yield what speaks against posting what an item lacks."""
-    free = [place for place, state in enumerate(found.entries) if state in FREE and place not in entries.repairs]
-    yield from _turned(found, lines, entries, item, free)
-    asked, under_way = [_open(lines, entries, item)], list[int]()
+    """Yield the objections to posting the item's difference."""
+    free_entries = [
+        index for index, state in enumerate(found.entries) if state in FREE and index not in entries.repairs
+    ]
+    yield from _turned(found, lines, entries, item, free_entries)
+    open_amounts, in_transit = [_open(lines, entries, item)], list[int]()
     if item.lines:
         line = lines[item.lines[0]]
-        under_way = _under_way(found, lines, entries, line)
+        in_transit = _under_way(found, lines, entries, line)
         if not item.entries:
             yield from _told_twice(found, lines, line)
-            yield from _last_part(found, lines, entries, line, free)
+            yield from _last_part(found, lines, entries, line, free_entries)
         else:
-            yield from _misnamed(entries, line, free)
-            is_its = line.reference and all(entries.keys[place] == line.reference for place in item.entries)
-            percent = CHARGE_PERCENT_MAX if is_its and item.difference < 0 else KEPT_PERCENT_MAX
-            if 100 * abs(item.difference) > percent * abs(line.amount):  # it may be linked by chance
-                asked.append(_of_line(line))
-    # What has its very amount on the other side is not repaired, and so is nobody else's.
+            yield from _misnamed(entries, line, free_entries)
+            has_same_reference = line.reference and all(entries.keys[index] == line.reference for index in item.entries)
+            percent = CHARGE_PERCENT_MAX if has_same_reference and item.difference < 0 else KEPT_PERCENT_MAX
+            # The reference may have matched by chance.
+            if 100 * abs(item.difference) > percent * abs(line.amount):
+                open_amounts.append(_of_line(line))
+    # An amount with an exact counterpart on the other side is accounted for, so it cannot explain this item.
     unpaired = (
-        one for one in found.linked if one.lines and one != item and not found.suggested.has_first(one.lines[0])
+        linked_item
+        for linked_item in found.linked
+        if linked_item.lines and linked_item != item and not found.suggested.has_first(linked_item.lines[0])
     )
-    ours = (one for one in (*free, *under_way) if one not in item.entries and not found.suggested.is_first(one))
-    others = [*(_open(lines, entries, one) for one in unpaired), *(_of_entry(entries, one) for one in ours), *reserved]
-    for one in asked:
-        yield from _rivalled(one, _rivals(one, others))
+    our_entries = (
+        entry
+        for entry in (*free_entries, *in_transit)
+        if entry not in item.entries and not found.suggested.is_first(entry)
+    )
+    others = [
+        *(_open(lines, entries, candidate) for candidate in unpaired),
+        *(_of_entry(entries, candidate) for candidate in our_entries),
+        *reserved,
+    ]
+    for open_amount in open_amounts:
+        yield from _rivalled(open_amount, _rivals(open_amount, others))
 
 
 def untold(
     entries: Entries, item: Item, lacking: Iterable[tuple[date, date]], until: date, grace_days: int
 ) -> Iterator[Doubt]:
-    """Yield why lines that are not known yet may have the entry of an item.
+    """Yield objections if lines that have not been imported yet could contain the item's entry.
 
-    lacking: the first and last days of those that files have left out. until: the last day that they tell.
+    `gaps` holds the first and last day of each period that the files omit. `until` is the last day that the files
+    cover.
     """
     if not item.entries or item.difference * entries.amounts[item.entries[0]] > 0:
         return
     day = entries.day(item.entries[0])
     for first, last in lacking:
         if first - timedelta(days=NEAR_DAYS) <= day <= last:
-            yield Doubt(f"lines from {first} to {last} are missing, and may have it: take their file", is_likely=True)
-    whole, rest = abs(entries.amounts[item.entries[0]]), abs(item.difference)
-    is_part = bool(item.lines) and CHARGE_PERCENT_MAX * whole < 100 * rest < 100 * whole
+            yield Doubt(
+                f"lines from {first} to {last} are missing, and may include it: import their file", is_likely=True
+            )
+    entry_amount, difference = abs(entries.amounts[item.entries[0]]), abs(item.difference)
+    is_part = bool(item.lines) and CHARGE_PERCENT_MAX * entry_amount < 100 * difference < 100 * entry_amount
     if (is_part or not item.lines) and item.entries[0] not in entries.repairs:
-        passed = sum((until - timedelta(days=back)).weekday() < WEEKDAYS for back in range((until - day).days))
-        if day > until or passed < grace_days:
-            yield Doubt(f"files have told until {until}, and may still tell it: wait for that", is_likely=False)
+        weekdays_passed = sum(
+            (until - timedelta(days=days_back)).weekday() < WEEKDAYS for days_back in range((until - day).days)
+        )
+        if day > until or weekdays_passed < grace_days:
+            yield Doubt(
+                f"the statements end on {until}, and a later one may include it: wait for that statement",
+                is_likely=False,
+            )
 
 
 def forgotten(entries: Entries, item: Item, gone: Iterable[Stored], told: Collection[date]) -> Iterator[Doubt]:
-    """Yield why the repair of a line that was taken back may be right still. told: the days that files have now."""
+    """Yield an objection if the item is the repair of a withdrawn line and may still be correct.
+
+    `covered_days` are the days that the imported files cover now.
+    """
     if item.lines or item.entries[0] not in entries.repairs:
         return
-    day = next((one.day for one in gone if item.entries[0] in entries.places(one.id)), None)
+    day = next((line.day for line in gone if item.entries[0] in entries.places(line.id)), None)
     if day is not None and not min(told, default=date.max) <= day <= max(told, default=date.min):
-        words = f"it repaired a line of {day} that was taken back, and no file tells of that day now"
-        yield Doubt(f"{words}: take one that does", is_likely=False)
+        reason = f"it repaired a line of {day} that was withdrawn, and no imported file covers that day now"
+        yield Doubt(f"{reason}: import a file that does", is_likely=False)
 
 
 def is_repaired(found: Decision, lines: Sequence[Stored], entries: Entries, item: Item) -> bool:
-    """Whether an item is an entry of the day of a line that was repaired before it came: the bank has told it."""
+    """Return whether the item is a duplicate entry that was posted after its line, of the same day, had been
+    repaired.
+    """
     if item.lines or item.state is not State.DUPLICATE:
         return False
-    told = (lines[place] for entry in entries.repairs for place in found.held.get(entry, ()))
+    repaired_lines = (lines[index] for entry in entries.repairs for index in found.held.get(entry, ()))
     day = entries.day(item.entries[0])
-    return any(one.amount == -item.difference and one.day == day for one in told)
+    return any(line.amount == -item.difference and line.day == day for line in repaired_lines)
 
 
 def _open(lines: Sequence[Stored], entries: Entries, item: Item) -> Open:
-    """Return what is open of an item, on the side that has more."""
+    """Return the item's open amount, attributed to the side that has more."""
     if item.lines and item.difference * lines[item.lines[0]].amount > 0:
         return _of_line(lines[item.lines[0]])._replace(amount=item.difference)
     return _of_entry(entries, item.entries[0])._replace(amount=-item.difference)
@@ -138,26 +171,39 @@ def _of_entry(entries: Entries, place: int) -> Open:
 
 
 def _under_way(found: Decision, lines: Sequence[Stored], entries: Entries, line: Stored) -> list[int]:
-    """Return the last entries from before the first statement, unless its opening balance has just those."""
-    earlier = [place for place, state in enumerate(found.entries) if state is State.EARLIER]
-    if sum(entries.amounts[one] for one in earlier) == sum(one.amount for one in lines if one.kind == Kind.OPENING):
+    """Return the recent entries from before the first statement, unless the opening balance equals the total of all
+    such entries.
+    """
+    earlier = [index for index, state in enumerate(found.entries) if state is State.EARLIER]
+    if sum(entries.amounts[member] for member in earlier) == sum(
+        member.amount for member in lines if member.kind == Kind.OPENING
+    ):
         return []
-    return [one for one in earlier if entries.days[one] >= line.day.toordinal() - EARLY_DAYS]
+    return [entry for entry in earlier if entries.days[entry] >= line.day.toordinal() - EARLY_DAYS]
 
 
 def _rivals(one: Open, others: Iterable[Open]) -> list[Open]:
-    """Return what may have the same money, whole or in part: all of the other side that went the same way, but for
-    other numbers of its series, and for that of which it is next to nothing even with its likes."""
-    way = [other for other in others if other.amount * one.amount > 0]
-    beside = (other for other in way if (other.side == "line", other.is_own) == (one.side == "line", one.is_own))
-    likes = sum(other.amount for other in beside if abs(other.amount) <= LIKE_TIMES_MAX * abs(one.amount))
-    most = abs(one.amount + likes) * (OWN_TIMES_MAX if one.is_own else WHOLE_TIMES_MAX)
-    facing = (other for other in way if (other.side == "line") != (one.side == "line") and abs(other.amount) <= most)
-    return [other for other in facing if not _is_another(one.reference, other.reference)]
+    """Return the open amounts on the other side that could contain some or all of the same money.
+
+    These are all amounts in the same direction, except those with another number of the same reference series, and
+    those that dwarf the amount even after similar amounts are added to it.
+    """
+    same_direction = [other for other in others if other.amount * one.amount > 0]
+    same_side = (
+        other for other in same_direction if (other.side == "line", other.is_own) == (one.side == "line", one.is_own)
+    )
+    similar_total = sum(other.amount for other in same_side if abs(other.amount) <= LIKE_TIMES_MAX * abs(one.amount))
+    amount_max = abs(one.amount + similar_total) * (OWN_TIMES_MAX if one.is_own else WHOLE_TIMES_MAX)
+    opposite_side = (
+        other
+        for other in same_direction
+        if (other.side == "line") != (one.side == "line") and abs(other.amount) <= amount_max
+    )
+    return [other for other in opposite_side if not _is_another(one.reference, other.reference)]
 
 
 def _is_another(one: Key, other: Key) -> bool:
-    """Whether two references are different numbers of one series."""
+    """Return whether two references are different numbers of one series, such as INV-1001 and INV-1002."""
     if not (isinstance(one, str) and isinstance(other, str)) or one.casefold() == other.casefold():
         return False
     shape = _DIGIT.sub("0", one.casefold())
@@ -165,60 +211,73 @@ def _is_another(one: Key, other: Key) -> bool:
 
 
 def _rivalled(one: Open, others: Sequence[Open]) -> Iterator[Doubt]:
-    """Half of it, or more, may be on the other side: then a repair would leave both further apart than they are."""
+    """Yield an objection if half of the amount or more may be on the other side, because a repair could then widen the
+    difference.
+    """
     if 2 * sum(abs(other.amount) for other in others) < abs(one.amount):
         return
-    near = min(others, key=lambda other: (abs(other.amount) < abs(one.amount), abs(other.amount - one.amount)))
-    words = f"it may be a part of the open {near.side} {IdBytes(near.id)}, or that with charges"
+    closest = min(others, key=lambda other: (abs(other.amount) < abs(one.amount), abs(other.amount - one.amount)))
+    reason = f"it may be a part of the open {closest.side} {IdBytes(closest.id)}, or that with charges"
     if len(others) > 1:
-        words += f", or some of {len(others)} open {'entries' if one.side == 'line' else 'lines'}"
-    how = "commit that first" if near.side == "reservation" else "`match accept` each line as it comes"
-    yield Doubt(f"{words}: if so, {how}", is_likely=False)
+        reason += f", or some of {len(others)} open {'entries' if one.side == 'line' else 'lines'}"
+    advice = "commit that first" if closest.side == "reservation" else "`match accept` each line as it comes"
+    yield Doubt(f"{reason}: if so, {advice}", is_likely=False)
 
 
 def turned_of(found: Decision, entries: Entries) -> list[Item]:
-    """Return what is linked and the other way round, if nothing that was posted shows on which side money comes in."""
-    if any(place not in entries.repairs for place in found.held):
+    """Return the linked items whose two sides have opposite signs, unless some match confirms the money-in side."""
+    if any(index not in entries.repairs for index in found.held):
         return []
-    differing = (one for one in found.linked if one.state is State.AMOUNT_DIFFERS)
-    return [one for one in differing if one.difference == -2 * sum(entries.amounts[place] for place in one.entries)]
+    differing = (item for item in found.linked if item.state is State.AMOUNT_DIFFERS)
+    return [item for item in differing if item.difference == -2 * sum(entries.amounts[index] for index in item.entries)]
 
 
 def _turned(
     found: Decision, lines: Sequence[Stored], entries: Entries, item: Item, free: Iterable[int]
 ) -> Iterator[Doubt]:
-    if any(place not in entries.repairs for place in found.held):
+    if any(index not in entries.repairs for index in found.held):
         return
     if item.lines:
         day = lines[item.lines[0]].day.toordinal()
-        others = ((entries.days[place], -entries.amounts[place]) for place in free)
+        others = ((entries.days[index], -entries.amounts[index]) for index in free)
     else:
         day = entries.days[item.entries[0]]
-        others = ((lines[one.lines[0]].day.toordinal(), one.difference) for one in found.linked if one.lines)
+        others = (
+            (lines[linked_item.lines[0]].day.toordinal(), linked_item.difference)
+            for linked_item in found.linked
+            if linked_item.lines
+        )
     is_linked = item in turned_of(found, entries)
-    if is_linked or any(one == item.difference and abs(when - day) <= NEAR_DAYS for when, one in others):
-        words = "the other side has this amount the other way round, and nothing matches: was --money-in wrong?"
-        yield Doubt(f"{words} If the entry is, reverse it", is_linked)
+    if is_linked or any(
+        amount == item.difference and abs(other_day - day) <= NEAR_DAYS for other_day, amount in others
+    ):
+        reason = "the other side has this amount with the opposite sign, and nothing matches: was --money-in wrong?"
+        yield Doubt(f"{reason} If the entry is wrong, reverse it", is_linked)
 
 
 def _told_twice(found: Decision, lines: Sequence[Stored], line: Stored) -> Iterator[Doubt]:
-    """A bank's CSV beside its statements: rows without a payout or a fee explain no line of the bank's, but are one."""
-    rows = [place for place, one in enumerate(lines) if not is_of_bank(one) and not one.batch]
-    if line.batch or not rows or any(lines[one].kind == Kind.PAYOUT or FEE_OF in lines[one].text for one in rows):
+    """Yield an objection if a bank's CSV export and its statement may both contain the line.
+
+    CSV rows without a payout or a fee do not itemize a bank line. They are bank lines themselves.
+    """
+    rows = [index for index, other in enumerate(lines) if not is_of_bank(other) and not other.batch]
+    if line.batch or not rows or any(lines[other].kind == Kind.PAYOUT or FEE_OF in lines[other].text for other in rows):
         return
-    banks = [one for one in lines if is_of_bank(one)]
-    near = [one for one in banks if one.kind == Kind.BANK and one != line and _is_near(one, line)]
+    bank_lines = [other for other in lines if is_of_bank(other)]
+    nearby = [other for other in bank_lines if other.kind == Kind.BANK and other != line and _is_near(other, line)]
     if is_of_bank(line):
-        booked = [lines[one] for one in rows if found.lines[one] in SETTLED and _is_near(lines[one], line)]
-        left = Counter(one.amount for one in booked) - Counter(one.amount for one in near)
-        others = [one for one in booked if left[one.amount]]
-        is_told = any(one.day == line.day and one.amount * line.amount > 0 for one in others)
+        booked = [lines[other] for other in rows if found.lines[other] in SETTLED and _is_near(lines[other], line)]
+        unmatched_amounts = Counter(other.amount for other in booked) - Counter(other.amount for other in nearby)
+        others = [other for other in booked if unmatched_amounts[other.amount]]
+        is_covered = any(other.day == line.day and other.amount * line.amount > 0 for other in others)
     else:
-        others = near
-        is_told = bool(banks) and min(one.day for one in banks) <= line.day <= max(one.day for one in banks)
-    if is_told or any(one.amount == line.amount and is_named(one, line) for one in others):
-        words = "a statement and a CSV file both tell of these days, and may tell this payment twice"
-        yield Doubt(f"{words}: take the CSV file back with --forget", is_likely=True)
+        others = nearby
+        is_covered = bool(bank_lines) and min(other.day for other in bank_lines) <= line.day <= max(
+            other.day for other in bank_lines
+        )
+    if is_covered or any(other.amount == line.amount and is_named(other, line) for other in others):
+        reason = "a statement and a CSV file both cover these days, and may both contain this payment"
+        yield Doubt(f"{reason}: withdraw the CSV file with --forget", is_likely=True)
 
 
 def _is_near(one: Stored, other: Stored, days: int = NEAR_DAYS) -> bool:
@@ -228,25 +287,38 @@ def _is_near(one: Stored, other: Stored, days: int = NEAR_DAYS) -> bool:
 def _last_part(
     found: Decision, lines: Sequence[Stored], entries: Entries, line: Stored, free: Iterable[int]
 ) -> Iterator[Doubt]:
-    """A line that makes up an open entry together with lines that were repaired before it was known."""
-    repaired = {place for entry in entries.repairs for place in found.held.get(entry, ())}
+    """Yield an objection if the line and some lines that were already repaired add up to an open entry."""
+    repaired = {index for entry in entries.repairs for index in found.held.get(entry, ())}
     parts = [
-        one for one in repaired if lines[one].amount * line.amount > 0 and _is_near(lines[one], line, RUN_DAYS_MAX)
+        part_line
+        for part_line in repaired
+        if lines[part_line].amount * line.amount > 0 and _is_near(lines[part_line], line, RUN_DAYS_MAX)
     ]
-    parts.sort(key=lambda place: (abs((lines[place].day - line.day).days), place))
-    sums = EverySum(Part(0, lines[place].amount, (place,)) for place in parts[:PARTS_MAX])
-    wholes = (one for one in free if (entries.amounts[one] - line.amount) * line.amount > 0)
-    for whole in wholes if parts and line.kind not in (Kind.FEE, Kind.PAYOUT) else ():
-        is_near = abs(entries.days[whole] - line.day.toordinal()) <= RUN_DAYS_MAX
-        if is_near and (rest := sums.of(entries.amounts[whole] - line.amount)):
-            named = " and ".join(str(IdBytes(lines[one.places[0]].id)) for one in rest)
-            words = f"with what was repaired for {named} it adds up to the open entry {IdBytes(entries.id(whole))}"
-            yield Doubt(f"{words}: if it is that, reverse the repairs, and `match accept` each line", is_likely=True)
+    parts.sort(key=lambda index: (abs((lines[index].day - line.day).days), index))
+    sums = EverySum(Part(0, lines[index].amount, (index,)) for index in parts[:PARTS_MAX])
+    larger_entries = (entry for entry in free if (entries.amounts[entry] - line.amount) * line.amount > 0)
+    for larger_entry in larger_entries if parts and line.kind not in (Kind.FEE, Kind.PAYOUT) else ():
+        is_near = abs(entries.days[larger_entry] - line.day.toordinal()) <= RUN_DAYS_MAX
+        if is_near and (combination := sums.of(entries.amounts[larger_entry] - line.amount)):
+            line_ids = " and ".join(str(IdBytes(lines[part.places[0]].id)) for part in combination)
+            reason = (
+                f"together with the repaired lines {line_ids} it adds up to the open entry "
+                f"{IdBytes(entries.id(larger_entry))}"
+            )
+            yield Doubt(
+                f"{reason}: if they are that entry, reverse the repairs, and `match accept` each line", is_likely=True
+            )
 
 
 def _misnamed(entries: Entries, line: Stored, free: Iterable[int]) -> Iterator[Doubt]:
-    """A line that is linked with another amount while an entry of its own is open: a postcode is a number too."""
-    for place in free:
-        if entries.amounts[place] == line.amount and abs(entries.days[place] - line.day.toordinal()) <= WITHIN_DAYS:
-            words = f"the open entry {IdBytes(entries.id(place))} has just its amount, whatever its text names"
-            yield Doubt(f"{words}: if it is that, `match accept` says so", is_likely=True)
+    """Yield an objection if an open entry has exactly the line's amount, although the line is linked to another entry.
+
+    The link may be accidental, because a postcode can look like an invoice number.
+    """
+    for index in free:
+        if entries.amounts[index] == line.amount and abs(entries.days[index] - line.day.toordinal()) <= WITHIN_DAYS:
+            reason = (
+                f"the open entry {IdBytes(entries.id(index))} has exactly its amount, although its text "
+                "refers to another entry"
+            )
+            yield Doubt(f"{reason}: if they are the same payment, use `match accept`", is_likely=True)

@@ -1,4 +1,6 @@
-"""The ledger of statements: each line of a bank is a transfer there, durable and taken once; asks and posts."""
+"""The statement ledger, which stores each statement line exactly once as a transfer, and the construction of
+repairs.
+"""
 
 import hashlib
 import uuid
@@ -32,95 +34,112 @@ from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.texts import fitted
 
 BATCH_TRANSFERS: Final = 1500
-"""With their texts they fit into a call."""
+"""Transfers per batch, small enough to fit into one request together with their texts."""
 KEPT_BY: Final = "match"
-"""Whose the accounts here are."""
+"""The `kept_by` value that marks the statement ledger's accounts as owned by `match`."""
 _ACCEPTED: Final = b"posting-engine accepted\0"
 _TAKEN_BACK: Final = b"posting-engine taken back\0"
 _NUMBERED: Final = b"posting-engine number of a statement\0"
 _FILED: Final = b"posting-engine lines of a file\0"
 SPANS_TOLD_MAX: Final = 5
-"""In one description."""
+"""Most ranges of line ids that are stored in one transfer's description."""
 LEDGER_SUFFIX: Final = "-STATEMENTS"
 _BANKS_ACCOUNT: Final = "account "
-"""Before its number, where the numbers of statements are kept."""
+"""Prefix of the note that stores the account's number at the bank."""
 _EMPTY: Final = "nothing before "
-"""Likewise, before the day of an opening balance of zero, which no line can tell."""
+"""Prefix of the note that stores the date of a zero opening balance.
+
+A line cannot store it, because it has no amount.
+"""
 _STATED: Final = "balances "
-"""Likewise, before what a file states of a day."""
+"""Prefix of the note that stores a file's opening and closing balance for one day."""
 _TURNED: Final = "money comes in on the other side"
-"""Likewise, while it is not the side that the first statement was taken with."""
+"""The note that is present while the money-in side is the opposite of the side chosen at the first import."""
 _CODES: Final = {Side.DEBIT: 0, Side.CREDIT: 1}
-"""Of accounts of statements, by the side of ours on which money comes in."""
+"""The `code` of a statement account, by the side of our account on which money comes in."""
 
 
 class _Said(NamedTuple):
+    """A user's stored decision that a line and an entry are the same payment."""
+
     id: bytes
-    """Of the transfer that keeps it."""
+    """The id of the transfer that records the decision."""
     line: bytes
     entry: bytes
 
 
 def is_of_statements(ledger: str) -> bool:
-    """Whether a ledger, by its code, keeps what banks say, and is none of the caller's own books."""
+    """Return whether the ledger code names a statement ledger rather than one of the user's own ledgers."""
     return ledger.endswith(LEDGER_SUFFIX)
 
 
 class Books:
-    """An account, and what its bank says of it."""
+    """Reads and writes everything that matching stores for one account: lines, accepted matches and notes.
+
+    A note is a transfer of one minor unit whose description records a fact. Reversing the transfer deletes the note.
+    """
 
     def __init__(self, client: Client, account: bytes, read: ReadPage, until_ns: int = 0) -> None:
-        """`read` asks for a page of a long statement. until_ns: read as of then; 0: as of now."""
+        """Derive the ids of the helper accounts.
+
+        `read_page` fetches a page of entries. `until_ns` reads the state as of that time, or the current state if it is
+        0.
+        """
         self._client, self.account, self._read = client, account, read
         self._to_ns = until_ns and until_ns + 1
         self.statements = id_of_name(f"statements of {uuid.UUID(bytes=account)}").bytes
-        """The account whose entries are the lines, with the bank's signs: its balance is what the bank says."""
+        """The account whose entries are the statement lines, with the bank's signs.
+
+        Without provider lines, its balance is the bank's.
+        """
         self._accepted = id_of_name(f"accepted for {uuid.UUID(bytes=account)}").bytes
-        """Each transfer to it, of one minor unit, says that a line is an entry."""
+        """The account whose notes each record that a line and an entry are the same payment."""
         self._numbered = id_of_name(f"numbers of statements of {uuid.UUID(bytes=account)}").bytes
-        """Each transfer to it, of one minor unit, says that a statement of the bank's was taken."""
+        """The account whose notes record imported statement numbers, stated balances and the bank account number."""
         self._files = id_of_name(f"files of statements of {uuid.UUID(bytes=account)}").bytes
-        """Each transfer to it, of one minor unit, names lines of a file that was taken."""
+        """The account whose notes record which lines each imported file contains."""
         self._other_side = b""
-        """Of new lines, once it is known."""
+        """The account that new lines are posted against, or empty until it has been looked up."""
         self._order: dict[bytes, None] = {}
-        """The ids of all lines as they were booked, those that were taken back too."""
+        """The ids of all lines in posting order, including withdrawn lines."""
         self.gone: dict[bytes, Stored] = {}
-        """Lines that were taken back, by ids, as of the last time that `lines` was asked."""
+        """Withdrawn lines by id, as of the last call to `load_lines`."""
 
     def kept_side(self) -> Side | None:
-        """Return the side of ours on which money comes in; None before the first statement."""
-        (found,) = self._client.accounts([self.statements])
-        if found is None:
+        """Return the side of our account on which money comes in, or None before the first import."""
+        (account,) = self._client.accounts([self.statements])
+        if account is None:
             return None
-        return Side.CREDIT if (found.code == _CODES[Side.CREDIT]) != bool(self._turned()) else Side.DEBIT
+        return Side.CREDIT if (account.code == _CODES[Side.CREDIT]) != bool(self._turned()) else Side.DEBIT
 
     def _turned(self) -> list[bytes]:
-        return [one.transfer_id for one in self._notes(self._numbered)[0] if one.description == _TURNED]
+        return [note.transfer_id for note in self._notes(self._numbered)[0] if note.description == _TURNED]
 
     def keep_side(self, comes_in: Side, ledger: int) -> None:
-        """Keep another one than that; a repetition changes nothing."""
-        turned = self._turned()
+        """Store the side on which money comes in. Repeating the call changes nothing."""
+        flip_notes = self._turned()
         if self.kept_side() is not comes_in:
-            self._forget_told(turned, ledger)
-            self._keep_told([] if turned else [_TURNED], ledger)
+            self._forget_told(flip_notes, ledger)
+            self._keep_told([] if flip_notes else [_TURNED], ledger)
 
     def ledger(self) -> int | None:
-        """Return the ledger that the statements are in; None before the first."""
-        (found,) = self._client.accounts([self.statements])
-        return None if found is None else found.ledger
+        """Return the number of the statement ledger, or None before the first import."""
+        (account,) = self._client.accounts([self.statements])
+        return None if account is None else account.ledger
 
     def open(self, ledger: int, comes_in: Side) -> None:
-        """Make the accounts that lines are booked on; a repetition changes nothing. `comes_in`: the side of ours on
-        which money does."""
-        about = f"what the bank says of {uuid.UUID(bytes=self.account)}"
-        made = [
+        """Create the accounts that lines and decisions are posted to. Repeating the call changes nothing.
+
+        `money_in_side` is the side of our account on which money comes in.
+        """
+        description = f"what the bank says of {uuid.UUID(bytes=self.account)}"
+        accounts = [
             Account(
                 self.statements,
                 ledger,
                 code=_CODES[comes_in],
                 reference=self.account,
-                description=about,
+                description=description,
                 kept_by=KEPT_BY,
             ),
             Account(
@@ -132,223 +151,258 @@ class Books:
             ),
             Account(_banks(ledger), ledger, description="the other side of all statements", kept_by=KEPT_BY),
         ]
-        _require_posted(self._client.create_accounts(made).results())
+        _require_posted(self._client.create_accounts(accounts).results())
 
     def lines(self) -> list[Stored]:
-        """Return all lines that were taken so far, but those that somebody reversed."""
+        """Return all imported lines that have not been reversed."""
         if self.ledger() is None:
             return []
-        found, reversed_ = dict[bytes, Stored](), Counter[bytes]()
+        lines_by_id, reversed_amounts = dict[bytes, Stored](), Counter[bytes]()
         for page in pages_of(self._read, self.statements, to_ns=self._to_ns):
-            for place, line in enumerate(_stored(page)):
-                if (followed := page.followed.get(place)) in found:
-                    reversed_[followed] += abs(line.amount)
+            for index, line in enumerate(_stored(page)):
+                if (original_id := page.followed.get(index)) in lines_by_id:
+                    reversed_amounts[original_id] += abs(line.amount)
                 elif line.is_dated:
-                    found[line.id] = line
-        self._order = dict.fromkeys(found)
-        self.gone = {id: found[id] for id, amount in reversed_.items() if amount >= abs(found[id].amount)}
-        return with_earlier((line for line in found.values() if line.id not in self.gone), self.gone)
+                    lines_by_id[line.id] = line
+        self._order = dict.fromkeys(lines_by_id)
+        self.gone = {
+            id: lines_by_id[id] for id, amount in reversed_amounts.items() if amount >= abs(lines_by_id[id].amount)
+        }
+        return with_earlier((line for line in lines_by_id.values() if line.id not in self.gone), self.gone)
 
     def accept(
         self, line: bytes, entries: Sequence[bytes], ledger: int, earlier: Collection[bytes] = ()
     ) -> list[bytes]:
-        """Keep that a line is these entries, or a part of them, and none that it was said to be before; return the ids
-        of the transfers that say so. A repetition changes nothing. earlier: other ids of the line."""
-        said, gone = self._said()
-        before = {one.entry: one for one in said if one.line == line or one.line in earlier}
-        made = []
+        """Record that the line is the same payment as these entries, or a part of them, replacing any earlier decision.
+
+        Return the ids of the transfers that record the decision. Repeating the call changes nothing. `previous_ids` are
+        the ids that the line had in earlier imports.
+        """
+        matches, reversed_ids = self._said()
+        previous_matches = {match.entry: match for match in matches if match.line == line or match.line in earlier}
+        transfers = []
         for entry in entries:
-            id = unspent(custom(hashlib.sha256(_ACCEPTED + line + entry).digest()), gone)
-            told = str(uuid.UUID(bytes=entry))
-            made.append(Transfer(_banks(ledger), self._accepted, 1, ledger, id=id, reference=line, description=told))
-        for one in (one for entry, one in before.items() if entry not in entries):
-            kept = Transfer(_banks(ledger), self._accepted, 1, ledger, id=one.id)
-            made.append(_reversed(kept))
-        for transfer in made:
+            id = unspent(custom(hashlib.sha256(_ACCEPTED + line + entry).digest()), reversed_ids)
+            description = str(uuid.UUID(bytes=entry))
+            transfers.append(
+                Transfer(_banks(ledger), self._accepted, 1, ledger, id=id, reference=line, description=description)
+            )
+        for match in (note for entry, note in previous_matches.items() if entry not in entries):
+            note_transfer = Transfer(_banks(ledger), self._accepted, 1, ledger, id=match.id)
+            transfers.append(_reversed(note_transfer))
+        for transfer in transfers:
             _require_posted([self._client.post_transfer(transfer)])
-        return [as_id(one.id) for one in made[: len(entries)]]
+        return [as_id(posted.id) for posted in transfers[: len(entries)]]
 
     def accepted(self) -> list[tuple[bytes, bytes]]:
-        """Return lines with the entries that they were said to be, but what was reversed."""
-        return [(one.line, one.entry) for one in self._said()[0]]
+        """Return the (line id, entry id) pairs that users accepted and have not reversed."""
+        return [(match.line, match.entry) for match in self._said()[0]]
 
     def _said(self) -> tuple[list[_Said], set[bytes]]:
-        """Return what was accepted and holds, and the ids of what was reversed."""
-        kept, gone = self._notes(self._accepted)
-        said = (_Said(bytes(one.transfer_id), bytes(one.reference), _entry_of(one.description)) for one in kept)
-        return [one for one in said if one.entry], gone
+        """Return the accepted matches that are in force, and the ids of those that were reversed."""
+        notes, reversed_ids = self._notes(self._accepted)
+        matches = (_Said(bytes(note.transfer_id), bytes(note.reference), _entry_of(note.description)) for note in notes)
+        return [match for match in matches if match.entry], reversed_ids
 
     def numbers(self) -> set[Numbered]:
-        """Return the numbers of the bank's statements that were taken."""
+        """Return the numbers of the imported bank statements."""
         return set(self._numbers()[0].values())
 
     def banks_accounts(self) -> set[str]:
-        """Return the numbers that the account has at its bank, as its statements said."""
-        return {told for one in self._notes(self._numbered)[0] if (told := _banks_account_in(one.description))}
+        """Return the bank account numbers that appeared in the imported statements."""
+        return {number for note in self._notes(self._numbered)[0] if (number := _banks_account_in(note.description))}
 
     def empty_before(self) -> date | None:
-        """Return the first day of the first statement, if that opened with nothing."""
+        """Return the first day of the first statement if its opening balance was zero, and None otherwise."""
         days = []
-        for one in self._notes(self._numbered)[0]:
-            if one.description.startswith(_EMPTY):
-                with suppress(ValueError):  # somebody posted something else there
-                    days.append(date.fromisoformat(one.description.removeprefix(_EMPTY)))
+        for note in self._notes(self._numbered)[0]:
+            if note.description.startswith(_EMPTY):
+                with suppress(ValueError):  # Ignore a transfer that was posted by hand.
+                    days.append(date.fromisoformat(note.description.removeprefix(_EMPTY)))
         return min(days, default=None)
 
     def keep_empty_before(self, day: date, ledger: int) -> None:
-        """Keep it."""
+        """Record that the bank account's balance was zero before this day."""
         self._keep_told([f"{_EMPTY}{day}"], ledger)
 
     def _numbers(self) -> tuple[dict[bytes, Numbered], set[bytes]]:
-        """Return the numbers kept, by the ids of the transfers that say so, and the ids of what was reversed."""
-        kept, gone = self._notes(self._numbered)
-        said = {bytes(one.transfer_id): _number_of(one.description) for one in kept}
-        return {id: one for id, one in said.items() if one is not None}, gone
+        """Return the stored statement numbers by the id of their note, and the ids of reversed notes."""
+        notes, reversed_ids = self._notes(self._numbered)
+        numbers = {bytes(note.transfer_id): _number_of(note.description) for note in notes}
+        return {id: number for id, number in numbers.items() if number is not None}, reversed_ids
 
     def _notes(self, account: bytes) -> tuple[list[Entry], set[bytes]]:
-        """Return what was said by transfers to an account and holds, and the ids of what was reversed."""
+        """Return the account's notes that are in force, and the ids of reversed notes."""
         if self._client.accounts([account]) == [None]:
             return [], set()
-        found = list(self._client.statement(account, to_time=self._to_ns, page_entries=PAGE_ENTRIES))
-        gone = {bytes(one.followed) for one in found if one.followed != NO_ID}
-        return [one for one in found if one.side == Side.CREDIT and one.transfer_id not in gone], gone
+        entries = list(self._client.statement(account, to_time=self._to_ns, page_entries=PAGE_ENTRIES))
+        reversed_ids = {bytes(entry.followed) for entry in entries if entry.followed != NO_ID}
+        return [
+            entry for entry in entries if entry.side == Side.CREDIT and entry.transfer_id not in reversed_ids
+        ], reversed_ids
 
     def keep_numbers(self, numbers: Iterable[Numbered], ledger: int) -> None:
-        """Keep that statements were taken."""
-        self._keep_told((f"{one.day} {one.number}" for one in sorted(numbers)), ledger)
+        """Record that the statements with these numbers were imported."""
+        self._keep_told((f"{statement.day} {statement.number}" for statement in sorted(numbers)), ledger)
 
     def keep_banks_account(self, number: str, ledger: int) -> None:
-        """Keep which number the account has at its bank."""
+        """Record the account's number at the bank."""
         self._keep_told([_BANKS_ACCOUNT + number], ledger)
 
     def stated(self) -> list[tuple[bytes, Stated]]:
-        """Return the balances that files stated, with the ids of these, as they were taken."""
+        """Return the daily balances that files stated, each with its file's id, in import order."""
         notes = self._notes(self._numbered)[0]
-        return [(bytes(one.reference), told) for one in notes if (told := _stated_in(one.description))]
+        return [(bytes(note.reference), balances) for note in notes if (balances := _stated_in(note.description))]
 
     def keep_stated(self, file: bytes, stated: Iterable[Stated], ledger: int) -> None:
-        """Keep them."""
-        notes = (" ".join([f"{_STATED}{one.day}", *(f"{number:d}" for number in one[1:])]) for one in stated)
+        """Record the daily balances that a file states."""
+        notes = (
+            " ".join([f"{_STATED}{balances.day}", *(f"{number:d}" for number in balances[1:])]) for balances in stated
+        )
         self._keep_told(notes, ledger, file)
 
     def forget_stated(self, file: bytes, ledger: int) -> None:
-        """Keep them no more."""
-        self._forget_told((one.transfer_id for one in self._notes(self._numbered)[0] if one.reference == file), ledger)
+        """Delete the daily balances that were recorded for a file."""
+        self._forget_told(
+            (note.transfer_id for note in self._notes(self._numbered)[0] if note.reference == file), ledger
+        )
 
     def _keep_told(self, notes: Iterable[str], ledger: int, file: bytes = b"") -> None:
         account = Account(
             self._numbered, ledger, reference=self.account, description="which statements were taken", kept_by=KEPT_BY
         )
         _require_posted(self._client.create_accounts([account]).results())
-        gone = self._notes(self._numbered)[1]
-        for told in notes:
-            id = unspent(custom(hashlib.sha256(_NUMBERED + self.account + file + told.encode()).digest()), gone)
-            kept = Transfer(_banks(ledger), self._numbered, 1, ledger, id=id, reference=file or NO_ID, description=told)
-            _require_posted([self._client.post_transfer(kept)])
+        reversed_ids = self._notes(self._numbered)[1]
+        for description in notes:
+            id = unspent(
+                custom(hashlib.sha256(_NUMBERED + self.account + file + description.encode()).digest()), reversed_ids
+            )
+            note_transfer = Transfer(
+                _banks(ledger), self._numbered, 1, ledger, id=id, reference=file or NO_ID, description=description
+            )
+            _require_posted([self._client.post_transfer(note_transfer)])
 
     def forget_numbers(self, numbers: Collection[Numbered], ledger: int) -> None:
-        """Keep it no more."""
-        self._forget_told((id for id, one in self._numbers()[0].items() if one in numbers), ledger)
+        """Delete the records of these statement numbers."""
+        self._forget_told((id for id, number in self._numbers()[0].items() if number in numbers), ledger)
 
     def forget_banks_accounts(self, ledger: int) -> None:
-        """Keep no number of the account, and no first day, any more: nothing of a bank is left."""
+        """Delete the stored bank account numbers and the zero-balance date.
+
+        Call this after the last bank line is withdrawn.
+        """
         notes = self._notes(self._numbered)[0]
-        told = (one for one in notes if one.description.startswith((_BANKS_ACCOUNT, _EMPTY)))
-        self._forget_told((one.transfer_id for one in told), ledger)
+        bank_notes = (note for note in notes if note.description.startswith((_BANKS_ACCOUNT, _EMPTY)))
+        self._forget_told((note.transfer_id for note in bank_notes), ledger)
 
     def _forget_told(self, ids: Iterable[bytes], ledger: int) -> None:
         for id in ids:
-            kept = Transfer(_banks(ledger), self._numbered, 1, ledger, id=id)
-            _require_posted([self._client.post_transfer(_reversed(kept))])
+            note_transfer = Transfer(_banks(ledger), self._numbered, 1, ledger, id=id)
+            _require_posted([self._client.post_transfer(_reversed(note_transfer))])
 
     def files(self) -> Files:
-        """Return the files that were taken, with the ids of their lines, as of the last time that `lines` was asked."""
+        """Return the line ids of each imported file, as of the last call to `load_lines`."""
         notes, order = self._notes(self._files)[0], list(self._order)
-        places = {id: place for place, id in enumerate(order)}
-        found: dict[bytes, set[bytes]] = defaultdict(set)
-        for one in notes:
-            with suppress(ValueError):  # somebody posted something else there
-                found[bytes(one.reference)].update(lines_in_spans(one.description.split(), places, order))
-        return {file: frozenset(lines) for file, lines in found.items()}
+        index_by_id = {id: index for index, id in enumerate(order)}
+        lines_by_file: dict[bytes, set[bytes]] = defaultdict(set)
+        for note in notes:
+            with suppress(ValueError):  # Ignore a transfer that was posted by hand.
+                lines_by_file[bytes(note.reference)].update(
+                    lines_in_spans(note.description.split(), index_by_id, order)
+                )
+        return {file: frozenset(lines) for file, lines in lines_by_file.items()}
 
     def keep_file(self, file: bytes, lines: Collection[bytes], ledger: int) -> None:
-        """Keep which lines a file told."""
+        """Record which lines a file contains."""
         account = Account(
             self._files, ledger, reference=self.account, description="which lines each file told", kept_by=KEPT_BY
         )
         _require_posted(self._client.create_accounts([account]).results())
-        gone, spans = self._notes(self._files)[1], list(spans_of(lines, self._order))
-        made = []
+        reversed_ids, spans = self._notes(self._files)[1], list(spans_of(lines, self._order))
+        transfers = []
         for start in range(0, len(spans), SPANS_TOLD_MAX):
-            told = " ".join(spans[start : start + SPANS_TOLD_MAX])
-            id = unspent(custom(hashlib.sha256(_FILED + self.account + file + told.encode()).digest()), gone)
-            made.append(Transfer(_banks(ledger), self._files, 1, ledger, id=id, reference=file, description=told))
-        for one in made:
-            _require_posted([self._client.post_transfer(one)])
+            description = " ".join(spans[start : start + SPANS_TOLD_MAX])
+            id = unspent(
+                custom(hashlib.sha256(_FILED + self.account + file + description.encode()).digest()), reversed_ids
+            )
+            transfers.append(
+                Transfer(_banks(ledger), self._files, 1, ledger, id=id, reference=file, description=description)
+            )
+        for transfer in transfers:
+            _require_posted([self._client.post_transfer(transfer)])
 
     def forget_file(self, file: bytes, ledger: int) -> None:
-        """Keep it no more."""
-        for id in (one.transfer_id for one in self._notes(self._files)[0] if one.reference == file):
+        """Delete the record of which lines a file contains."""
+        for id in (note.transfer_id for note in self._notes(self._files)[0] if note.reference == file):
             _require_posted(
                 [self._client.post_transfer(_reversed(Transfer(_banks(ledger), self._files, 1, ledger, id=id)))]
             )
 
     def entries(self, from_ns: int = 0) -> Iterator[Columns]:
-        """Yield the account's own entries, from a time of booking on."""
+        """Yield pages of our account's entries that were posted at or after `from_ns`."""
         return pages_of(self._read, self.account, from_ns, self._to_ns)
 
     def balance(self) -> int:
-        """Return what the account has posted: credits less debits."""
-        (found,) = self._client.balances([self.account])
-        return 0 if found is None else found.credits_posted - found.debits_posted
+        """Return our account's posted credits minus its posted debits."""
+        (balance,) = self._client.balances([self.account])
+        return 0 if balance is None else balance.credits_posted - balance.debits_posted
 
     def turnover(self) -> int:
-        """Return what all lines add up to without their signs."""
-        (found,) = self._client.balances([self.statements])
-        return 0 if found is None else found.credits_posted + found.debits_posted
+        """Return the sum of the absolute amounts of all lines."""
+        (balance,) = self._client.balances([self.statements])
+        return 0 if balance is None else balance.credits_posted + balance.debits_posted
 
     def version(self) -> tuple[object, ...]:
-        """Return what changes with each entry, with each decision, and, in the last two places, with each file."""
-        found = self._client.balances([self.account, self._accepted, self.statements, self._numbered])
-        return tuple(None if one is None else (one.debits_posted, one.credits_posted) for one in found)
+        """Return a value that changes with each new entry, accepted match or file.
+
+        Only the last two elements change with a file.
+        """
+        balances = self._client.balances([self.account, self._accepted, self.statements, self._numbered])
+        return tuple(
+            None if balance is None else (balance.debits_posted, balance.credits_posted) for balance in balances
+        )
 
     def take(self, lines: Sequence[Stored], ledger: int) -> None:
-        """Book lines in their order. The first one is answered before the others are sent: it may be the opening
-        balance, without which no later file would fit."""
-        other = self._other_side or self._find_other_side(ledger)
+        """Post the lines in order.
+
+        The first line is acknowledged before the others are sent, because it may be the opening balance, without which
+        no later file would fit.
+        """
+        counter_account = self._other_side or self._find_other_side(ledger)
         start, size = 0, 1
         while start < len(lines):
-            batch = [_transfer(one, self.statements, other, ledger) for one in lines[start : start + size]]
+            batch = [_transfer(line, self.statements, counter_account, ledger) for line in lines[start : start + size]]
             _require_posted(self._client.post_batch(batch).results())
             start, size = start + size, BATCH_TRANSFERS
-        self._order |= dict.fromkeys(one.id for one in lines)
+        self._order |= dict.fromkeys(line.id for line in lines)
 
     def _find_other_side(self, ledger: int) -> bytes:
-        """Return the account that lines are booked against. It lives with the statements: a batch has an order only
-        within a group, and what the bank's account held after each line tells where files begin.
+        """Return the account that lines are posted against, creating it if necessary.
 
-        Of several, made at the same time, all take the first.
+        The account is in the same group as the statement account, because a batch keeps its order only within a group,
+        and the running balance after each line shows where files begin. If several processes create such an account at
+        once, all of them use the oldest.
         """
-        made = self._made_beside(ledger)
-        if not made:
-            about = f"the other side of what the bank says of {uuid.UUID(bytes=self.account)}"
+        candidates = self._made_beside(ledger)
+        if not candidates:
+            description = f"the other side of what the bank says of {uuid.UUID(bytes=self.account)}"
             (id,) = self._client.ids_near(self.statements)
-            account = Account(id, ledger, reference=self.statements, description=about, kept_by=KEPT_BY)
+            account = Account(id, ledger, reference=self.statements, description=description, kept_by=KEPT_BY)
             _require_posted(self._client.create_accounts([account]).results())
-            made = self._made_beside(ledger)
-        self._other_side = min(made)[1]
+            candidates = self._made_beside(ledger)
+        self._other_side = min(candidates)[1]
         return self._other_side
 
     def _made_beside(self, ledger: int) -> list[tuple[int, bytes]]:
-        found = self._client.find_accounts(ledger=ledger, reference=self.statements)
-        return [(one.created_at, bytes(one.id)) for one in found]
+        accounts = self._client.find_accounts(ledger=ledger, reference=self.statements)
+        return [(account.created_at, bytes(account.id)) for account in accounts]
 
     def take_back(self, lines: Sequence[Stored]) -> None:
-        """Reverse lines, whatever they were booked against; a repetition changes nothing."""
+        """Reverse the lines, whichever account they were posted against. Repeating the call changes nothing."""
         for start in range(0, len(lines), BATCH_TRANSFERS):
-            found = self._client.transfers([one.id for one in lines[start : start + BATCH_TRANSFERS]])
-            booked = (one.transfer for one in found if one is not None)
-            _require_posted(self._client.post_batch([_reversed(one) for one in booked]).results())
+            records = self._client.transfers([line.id for line in lines[start : start + BATCH_TRANSFERS]])
+            booked = (record.transfer for record in records if record is not None)
+            _require_posted(self._client.post_batch([_reversed(transfer) for transfer in booked]).results())
 
 
 def _banks(ledger: int) -> bytes:
@@ -370,12 +424,12 @@ def _transfer(line: Stored, statements: bytes, banks: bytes, ledger: int) -> Tra
 
 
 def _reversed(transfer: Transfer) -> Transfer:
-    """Return what takes a transfer back, once."""
+    """Return the reversal of a transfer. Its id is derived from the transfer's id, so that it posts only once."""
     return transfer.reverse(id=custom(hashlib.sha256(_TAKEN_BACK + as_id(transfer.id)).digest()))
 
 
 def _entry_of(description: str) -> bytes:
-    """Return the entry that a line was said to be; empty where somebody posted something else there."""
+    """Parse the entry id in an accepted match's description. Return empty bytes for any other text."""
     try:
         return uuid.UUID(description).bytes
     except ValueError:
@@ -383,7 +437,7 @@ def _entry_of(description: str) -> bytes:
 
 
 def _number_of(description: str) -> Numbered | None:
-    """Return the number that is kept so; None where somebody posted something else there."""
+    """Parse a statement number note. Return None for any other text."""
     day, _, number = description.partition(" ")
     try:
         return Numbered(date.fromisoformat(day), int(number))
@@ -392,7 +446,7 @@ def _number_of(description: str) -> Numbered | None:
 
 
 def _stated_in(description: str) -> Stated | None:
-    """Return the balances that are kept so; None where something else is."""
+    """Parse a daily balances note. Return None for any other text."""
     try:
         day, opening, closing, of_bank, is_whole = description.removeprefix(_STATED).split()
         return Stated(date.fromisoformat(day), int(opening), int(closing), of_bank == "1", is_whole == "1")
@@ -401,139 +455,166 @@ def _stated_in(description: str) -> Stated | None:
 
 
 def _banks_account_in(description: str) -> str:
-    """Return the number of an account that is kept so; empty where something else is."""
+    """Parse a bank account number note. Return an empty string for any other text."""
     return description.removeprefix(_BANKS_ACCOUNT) if description.startswith(_BANKS_ACCOUNT) else ""
 
 
 def _stored(page: Columns) -> Iterator[Stored]:
-    for place, (id, amount, code, key) in enumerate(zip(page.ids, page.amounts, page.codes, page.keys, strict=True)):
-        yield Stored(id, amount, code, key if isinstance(key, str) else "", page.descriptions.get(place, ""))
+    for index, (id, amount, code, key) in enumerate(zip(page.ids, page.amounts, page.codes, page.keys, strict=True)):
+        yield Stored(id, amount, code, key if isinstance(key, str) else "", page.descriptions.get(index, ""))
 
 
 def _require_posted(results: Sequence[Result]) -> None:
-    for one in results:
-        if not one.posted:
-            raise Refused(f"the engine refused {IdBytes(one.id)} with {one.outcome.name}")
+    for result in results:
+        if not result.posted:
+            raise Refused(f"the engine refused {IdBytes(result.id)} with {result.outcome.name}")
 
 
-# What a repair posts: an ordinary transfer on our account that names what it repairs, and is posted once.
+# A repair is an ordinary transfer on our account. Its reference names the repaired item, and its id is derived from the
+# item, so that it posts only once.
 
 _REPAIR: Final = b"posting-engine repair\0"
 
 
 class Settling(NamedTuple):
-    """What is accepted to be some entries."""
+    """The predicted result of accepting that a line is the same payment as some entries."""
 
     lines: list[bytes]
-    """By ids: one, or several that add up to them only together."""
+    """The id of the line, followed by the ids of any other lines that are needed to add up to the entries."""
     rest: int
-    """What the bank has more even then, minor units."""
+    """The bank's amount minus our amount after the match is accepted, in minor units."""
     is_free: bool
-    """Whether no other line is linked with the entries."""
+    """Whether no other line is linked to the entries."""
 
 
 def item_of(decision: Decision, lines: list[Stored], entries: Entries, id: bytes) -> Item | None:
-    """Return what is open about a line or an entry; None if nothing is."""
-    for one in decision.items():
-        if id in (lines[place].id for place in one.lines) or id in (entries.id(place) for place in one.entries):
-            return one
+    """Return the open item that contains the line or entry with this id, or None if there is none."""
+    for item in decision.items():
+        if id in (lines[index].id for index in item.lines) or id in (entries.id(index) for index in item.entries):
+            return item
     return None
 
 
 def better_accepted(
     decision: Decision, lines: Sequence[Stored], entries: Entries, item: Item
 ) -> tuple[bytes, list[bytes]] | None:
-    """Return a line and the entries that it may be, by ids, where a repair may book again what is there; else None."""
+    """Return a line id and entry ids to accept instead of repairing the item, or None if there is no such suggestion.
+
+    A repair of such an item could book money that is already booked.
+    """
     if item.lines and item.suggested:
-        line, found = item.lines[0], [*item.entries, item.suggested[0]]
+        line, entry_indexes = item.lines[0], [*item.entries, item.suggested[0]]
     elif item.suggested:
         line = item.suggested[0]
-        linked = (place for one in decision.linked if line in one.lines for place in one.entries)
-        found = [*linked, item.entries[0]]
+        linked = (
+            index for linked_item in decision.linked if line in linked_item.lines for index in linked_item.entries
+        )
+        entry_indexes = [*linked, item.entries[0]]
     elif item.lines and (batch := lines[item.lines[0]].batch) in decision.sums:
         line = decision.sums[batch]
-        found = list(decision.suggested.entries_for(line))[:1]
-    elif (own := _summed(decision, item)) is not None:
-        line, found = own.lines[0], [*own.entries, *own.together]
+        entry_indexes = list(decision.suggested.entries_for(line))[:1]
+    elif (sum_item := _summed(decision, item)) is not None:
+        line, entry_indexes = sum_item.lines[0], [*sum_item.entries, *sum_item.together]
     else:
         return None
-    return lines[line].id, [entries.id(place) for place in found]
+    return lines[line].id, [entries.id(index) for index in entry_indexes]
 
 
 def settled_by(
     decision: Decision, lines: Sequence[Stored], entries: Entries, line: bytes, found: Collection[bytes]
 ) -> Settling:
-    """Return what comes of accepting that a line is some entries, all by ids."""
-    items = [one for one in decision.linked if one.lines]
-    places = {place for id in found for place in entries.places(id)[:1]}
-    own = next((one for one in items if line in (lines[place].id for place in one.lines)), None)
-    if own is None:  # a payout, which is settled
+    """Predict the result of accepting that a line is the same payment as some entries. All arguments are ids."""
+    items = [item for item in decision.linked if item.lines]
+    entry_indexes = {index for id in found for index in entries.places(id)[:1]}
+    line_item = next((item for item in items if line in (lines[index].id for index in item.lines)), None)
+    if line_item is None:  # The line is a payout that is already settled.
         return Settling([line], 0, is_free=True)
-    holding = [one for one in items if one is not own and not places.isdisjoint(one.entries)]
-    sharing = [one for one in items if one is not own and one not in holding and one.together == own.together != ()]
-    rests = []
-    for some in ([own], [own, *sharing]):
-        linked = {place for one in (*some, *holding) for place in one.entries}
-        rest = sum(one.difference for one in (*some, *holding)) - sum(entries.amounts[one] for one in places - linked)
-        rests.append(Settling([line, *(lines[one.lines[0]].id for one in some[1:])], rest, not holding))
-    return next((one for one in rests if not one.rest), rests[0])
+    holding = [item for item in items if item is not line_item and not entry_indexes.isdisjoint(item.entries)]
+    sharing = [
+        item
+        for item in items
+        if item is not line_item and item not in holding and item.together == line_item.together != ()
+    ]
+    previews = []
+    for combined in ([line_item], [line_item, *sharing]):
+        linked = {index for item in (*combined, *holding) for index in item.entries}
+        remaining = sum(note.difference for note in (*combined, *holding)) - sum(
+            entries.amounts[note] for note in entry_indexes - linked
+        )
+        previews.append(Settling([line, *(lines[item.lines[0]].id for item in combined[1:])], remaining, not holding))
+    return next((preview for preview in previews if not preview.rest), previews[0])
 
 
 def _summed(decision: Decision, item: Item) -> Item | None:
-    """Return what is open about the line that an item makes up together with others: itself, or another one."""
+    """Return the item of the line that this item helps to add up to. That may be the item itself, or None."""
     others = (line for entry in item.entries for line in decision.parts.get(entry, ()) if line not in item.lines)
     line = next(others, None)
     if line is None:
         return item if item.together else None
-    return next(one for one in decision.linked if line in one.lines)
+    return next(linked_item for linked_item in decision.linked if line in linked_item.lines)
 
 
 def reserved(holds: Iterable[StoredTransfer], account: bytes, comes_in: Side) -> Iterator[Open]:
-    """Yield what the reservations of an account will move."""
-    for one in holds:
-        is_in = (as_id(one.transfer.debit) == account) == (comes_in is Side.DEBIT)
-        reference = one.transfer.reference
+    """Yield the amount that each open reservation on the account will move."""
+    for reservation in holds:
+        is_incoming = (as_id(reservation.transfer.debit) == account) == (comes_in is Side.DEBIT)
+        reference = reservation.transfer.reference
         key = reference if isinstance(reference, str) else getattr(reference, "text", "") or as_id(reference)
-        amount = one.remaining if is_in else -one.remaining
-        yield Open("reservation", as_id(one.transfer.id), amount, key.casefold() if isinstance(key, str) else key)
+        amount = reservation.remaining if is_incoming else -reservation.remaining
+        yield Open(
+            "reservation", as_id(reservation.transfer.id), amount, key.casefold() if isinstance(key, str) else key
+        )
 
 
 def reserved_for(line: Stored, lacking: int, holds: Sequence[Open], *, free: Iterable[int]) -> list[bytes] | None:
-    """Return the reservations that a line names, or that add up to what it lacks, by ids; None where they are too many
-    to be certain that none do. free: the amounts of open entries, which may be the rest of a sum."""
-    named = {*keys_of(line.reference), *keys_within(f"{line.reference} {line.text}", WORDS_MAX)}
-    parts = [Part(0, one.amount, (place,)) for place, one in enumerate(holds)]
-    found = [at for at, one in enumerate(holds) if one.amount * lacking > 0 and named & {one.id, one.reference}]
-    if parts and not found:
+    """Return the ids of the reservations that the line refers to, or that add up to its missing amount.
+
+    Return None if there are too many reservations to rule that out. `free_amounts` are the amounts of open entries,
+    which may supply the remainder of a sum.
+    """
+    line_keys = {*keys_of(line.reference), *keys_within(f"{line.reference} {line.text}", WORDS_MAX)}
+    parts = [Part(0, reservation.amount, (index,)) for index, reservation in enumerate(holds)]
+    indexes = [
+        position
+        for position, reservation in enumerate(holds)
+        if reservation.amount * lacking > 0 and line_keys & {reservation.id, reservation.reference}
+    ]
+    if parts and not indexes:
         sums, posted = Sums(parts), (Part(0, amount, ()) for amount in free)
         summed = sums.of_any_day(lacking) or EverySum(parts).of(lacking)
-        if not summed and (short := sums.nearly(lacking, 0)):
-            summed = None if sums.is_crowded(lacking, 0) else short
+        if not summed and (near_match := sums.nearly(lacking, 0)):
+            summed = None if sums.is_crowded(lacking, 0) else near_match
         if summed == ():
             summed = EverySum([*parts, *posted]).of(lacking)
         if summed is None:
             return None
-        found = [place for one in summed for place in one.places]
-    return [holds[place].id for place in found]
+        indexes = [index for part in summed for index in part.places]
+    return [holds[index].id for index in indexes]
 
 
 def with_free_id(client: Client, repair: Transfer, entries: Entries) -> Transfer:
-    """Return a repair under the first of its ids that was neither refused nor undone: all who ask find the same."""
-    id, spent = as_id(repair.id), _undone(entries)
-    while (before := client.transfers([id])[0]) is not None and before.outcome > TOOK_EFFECT_MAX:
-        spent.add(id)
-        id = unspent(id, spent)
+    """Return the repair with the first of its derived ids that was neither refused nor reversed.
+
+    Every caller finds the same id.
+    """
+    id, spent_ids = as_id(repair.id), _undone(entries)
+    while (existing := client.transfers([id])[0]) is not None and existing.outcome > TOOK_EFFECT_MAX:
+        spent_ids.add(id)
+        id = unspent(id, spent_ids)
     return replace(repair, id=id)
 
 
 def is_tolerated(item: Item, lines: Sequence[Stored], entries: Entries, tolerance: int) -> bool:
-    """Whether a difference is booked unasked: up to a tolerance, minor units, unless the money went the other way, or
-    somebody has reversed its repair."""
+    """Return whether the item's difference may be repaired automatically.
+
+    The difference must be at most `tolerance` minor units, the money must have moved in the same direction on both
+    sides, and no earlier repair of the item may have been reversed.
+    """
     if item.state is not State.AMOUNT_DIFFERS or abs(item.difference) > tolerance:
         return False
-    ours = sum(entries.amounts[place] for place in item.entries)
-    repairs = {entries.id(place) for line in item.lines for place in entries.places(lines[line].id)}
-    return ours * (ours + item.difference) >= 0 and not (repairs and repairs & _undone(entries))
+    our_amount = sum(entries.amounts[index] for index in item.entries)
+    repairs = {entries.id(index) for line in item.lines for index in entries.places(lines[line].id)}
+    return our_amount * (our_amount + item.difference) >= 0 and not (repairs and repairs & _undone(entries))
 
 
 def _undone(entries: Entries) -> set[bytes]:
@@ -541,24 +622,24 @@ def _undone(entries: Entries) -> set[bytes]:
 
 
 def knows(lines: list[Stored], entries: Entries, id: bytes) -> bool:
-    """Whether there is a line or an entry of this id."""
-    return id in entries or any(one.id == id for one in lines)
+    """Return whether a line or an entry has this id."""
+    return id in entries or any(line.id == id for line in lines)
 
 
 def repair_of(
     item: Item, lines: list[Stored], entries: Entries, accounts: tuple[bytes, bytes], ledger: int, comes_in: Side
 ) -> Transfer:
-    """Return the transfer that makes an item add up. Its reference is the line's id, or the entry's where no line is.
-    After an earlier repair was reversed, or repaired, it is another one.
+    """Build the transfer that posts an item's difference.
 
-    accounts: ours, and the one that takes the difference.
+    Its reference is the line's id, or the entry's id if the item has no line. It gets a new id if an earlier repair was
+    reversed or was itself repaired. `accounts` holds our account and the account that takes the difference.
     """
-    ids = [*(lines[place].id for place in item.lines), *(entries.id(place) for place in item.entries)]
-    ours, other = accounts
+    ids = [*(lines[index].id for index in item.lines), *(entries.id(index) for index in item.entries)]
+    our_account, other_account = accounts
     is_debit = (item.difference > 0) == (comes_in is Side.DEBIT)
-    debit, credit = (ours, other) if is_debit else (other, ours)
+    debit, credit = (our_account, other_account) if is_debit else (other_account, our_account)
     id = custom(hashlib.sha256(_REPAIR + str(item.difference).encode() + b"".join(ids)).digest())
-    told = " ".join(filter(None, (lines[place].description for place in item.lines)))
+    description = " ".join(filter(None, (lines[index].description for index in item.lines)))
     return Transfer(
         debit,
         credit,
@@ -566,5 +647,7 @@ def repair_of(
         ledger,
         id=unspent(id, _undone(entries)),
         reference=ids[0],
-        description=fitted(f"{REPAIR}{item.state.value}: {told}" if told else f"{REPAIR}{item.state.value}"),
+        description=fitted(
+            f"{REPAIR}{item.state.value}: {description}" if description else f"{REPAIR}{item.state.value}"
+        ),
     )

@@ -1,1 +1,1 @@
-"""`posting-engine match`: an account beside what its bank or payment provider says."""
+"""The `posting-engine match` commands, which reconcile an account with bank or payment provider statements."""

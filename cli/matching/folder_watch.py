@@ -1,4 +1,4 @@
-"""`posting-engine match --follow`: takes what arrives in a folder, and tells what opens, settles and ages."""
+"""Implements `match --follow`, which imports files as they arrive in a folder and reports changes to the open items."""
 
 import asyncio
 import json
@@ -41,17 +41,22 @@ from postingengine import Fault
 LOOK_S: Final = 1.0
 AWAY_S: Final = 5.0
 STALLED_S: Final = 300
-"""So long a table whose last row has no line end may still be on its way: no balance says that its amount is cut."""
+"""How long to wait for a CSV file whose last row has no line end.
+
+It may still be uploading, and no balance would reveal a cut-off amount.
+"""
 REST: Final = 2
-"""So much longer than the work it rests, where an account changes all the time."""
+"""The pause after each poll is at least this multiple of the poll's duration, which limits the load from a busy
+account.
+"""
 STATEMENTS: Final = slice(-2, None)
-"""What of a version others change who take files, or take them back."""
+"""The part of the ledger version that changes if another process imports or withdraws files."""
 Look = tuple[int, int]
-"""When a file was changed, and its size."""
+"""A file's modification time in nanoseconds and its size in bytes."""
 
 
 class Arrivals:
-    """The files of a folder: each is told once it is whole, and again if it changes."""
+    """Watches a folder and reports each file after it is completely written, and again if it changes."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -61,33 +66,35 @@ class Arrivals:
         self._is_away = False
 
     def look(self) -> list[Path]:
-        """Return what is new, and as it was at the last look: what is still being written is not."""
+        """Return the new or changed files that have not changed since the previous poll, and so are no longer being
+        written.
+        """
         try:
-            now = dict(self._files())
-        except OSError as error:  # a share that is mounted again, say
+            stamps = dict(self._files())
+        except OSError as error:  # For example, a network share is being remounted.
             if not self._is_away:
                 click.echo(as_text(f"{self._folder} cannot be read, and is tried again: {error.strerror}"), err=True)
             self._is_away = True
             return []
         self._is_away = False
-        ready = [path for path, one in now.items() if self._seen.get(path) == one != self._told.get(path)]
-        waiting = {path for path in ready if _may_be_cut(path, now[path])}
+        ready = [path for path, stamp in stamps.items() if self._seen.get(path) == stamp != self._told.get(path)]
+        waiting = {path for path in ready if _may_be_cut(path, stamps[path])}
         for path in sorted(waiting - self._waiting):
-            words = f"{path}: its last row has no line end; it is taken once it has, or after {STALLED_S} s"
-            click.echo(as_text(words), err=True)
+            message = f"{path}: its last row has no line end; it is imported once it has, or after {STALLED_S} s"
+            click.echo(as_text(message), err=True)
         ready = [path for path in ready if path not in waiting]
-        self._seen, self._waiting = now, waiting
-        self._told |= {path: now[path] for path in ready}
+        self._seen, self._waiting = stamps, waiting
+        self._told |= {path: stamps[path] for path in ready}
         return sorted(ready)
 
     def _files(self) -> Iterator[tuple[Path, Look]]:
         for path in self._folder.iterdir():
             try:
-                found = path.stat()
-            except FileNotFoundError:  # moved away meanwhile
+                status = path.stat()
+            except FileNotFoundError:  # The file was moved away after the listing.
                 continue
             if path.is_file() and not path.name.startswith("."):
-                yield path, (found.st_mtime_ns, found.st_size)
+                yield path, (status.st_mtime_ns, status.st_size)
 
 
 def _may_be_cut(path: Path, look: Look) -> bool:
@@ -97,28 +104,30 @@ def _may_be_cut(path: Path, look: Look) -> bool:
     try:
         with path.open("rb") as file:
             file.seek(max(size - 2, 0))
-            return not file.read(2).rstrip(b"\0").endswith((b"\n", b"\r"))  # in UTF-16 too
-    except OSError:  # who reads it says why
+            return not file.read(2).rstrip(b"\0").endswith((b"\n", b"\r"))  # Also works for UTF-16.
+    except OSError:  # The import will report the error.
         return False
 
 
 class _Told(NamedTuple):
-    """What was said of an open item."""
+    """The state and suggestion that were last reported for an open item."""
 
     state: str
     perhaps: str
-    """What it may be; empty: nothing known."""
+    """The ids of the suggested match, or empty if there was no suggestion."""
 
 
 _NEW: Final = _Told("", "")
 
 
 class Reporter:
-    """Tells each item when it opens, again when what it may be is taken, and once when it is settled, and how many are
-    old."""
+    """Reports each item when it opens, when its state or suggestion changes, and when it settles.
+
+    Also raises an alarm for old items.
+    """
 
     def __init__(self, alarm_days: int, *, as_json: bool, hears: Callable[[Matched], None] = lambda _: None) -> None:
-        """`hears` is given all that is told."""
+        """Create a reporter. `on_result` is called with every reconciliation that is reported."""
         self._alarm_days, self._as_json, self._hears = alarm_days, as_json, hears
         self._open: dict[str, _Told] = {}
         self._old: set[str] = set()
@@ -126,38 +135,38 @@ class Reporter:
         self._holes: set[Hole] = set()
 
     def tell(self, found: Matched) -> None:
-        """Tell what has changed."""
+        """Report the changes since the previous reconciliation."""
         self._hears(found)
-        now = {_name(found, one): one for one in found.decision.items()}
-        told = dict[str, _Told]()
-        for name, one in now.items():
-            perhaps = perhaps_of(found, one) or [" ".join(together_of(found, one))]
-            told[name] = self._open.get(name, _NEW)
-            if told[name].state != one.state.value or told[name].perhaps not in perhaps:
-                told[name] = _Told(one.state.value, perhaps[0])
-                self._say({"open": item_json(found, one)}, f"open: {item_line(found, one)}")
-        for name in self._open.keys() - now.keys():
-            self._say({"settled": name}, f"settled: {name}")
-        self._open = told
-        before = datetime.now(UTC).date() - timedelta(days=self._alarm_days)
-        old = {name for name, one in now.items() if found.day(one) < before}
+        items_by_id = {_name(found, item): item for item in found.decision.items()}
+        reported = dict[str, _Told]()
+        for item_id, item in items_by_id.items():
+            perhaps = perhaps_of(found, item) or [" ".join(together_of(found, item))]
+            reported[item_id] = self._open.get(item_id, _NEW)
+            if reported[item_id].state != item.state.value or reported[item_id].perhaps not in perhaps:
+                reported[item_id] = _Told(item.state.value, perhaps[0])
+                self._say({"open": item_json(found, item)}, f"open: {item_line(found, item)}")
+        for item_id in self._open.keys() - items_by_id.keys():
+            self._say({"settled": item_id}, f"settled: {item_id}")
+        self._open = reported
+        alarm_cutoff = datetime.now(UTC).date() - timedelta(days=self._alarm_days)
+        old = {item_id for item_id, item in items_by_id.items() if found.day(item) < alarm_cutoff}
         if old - self._old:
-            words = f"{number_of(len(old), 'item')} open for more than {self._alarm_days} days"
-            self._say({"alarm": words, "items": sorted(old)}, f"ALARM: {words}")
+            message = f"{number_of(len(old), 'item')} open for more than {self._alarm_days} days"
+            self._say({"alarm": message, "items": sorted(old)}, f"ALARM: {message}")
         self._old = old
 
     def tell_missing(self, missing: Sequence[Gap]) -> None:
-        """Tell once of statements that are missing by the bank's numbers."""
-        for one in missing:
-            if one not in self._missing:
-                self._say({"missing_statements": gap_json(one)}, f"missing: {one}")
+        """Report each gap in the bank's statement numbers once."""
+        for gap in missing:
+            if gap not in self._missing:
+                self._say({"missing_statements": gap_json(gap)}, f"missing: {gap}")
         self._missing = set(missing)
 
     def tell_holes(self, found: Matched, holes: Sequence[Hole]) -> None:
-        """Tell once of lines that are missing by stated balances."""
-        for one in holes:
-            if one not in self._holes:
-                self._say({"missing_lines": hole_json(one)}, f"missing: {hole_line(found, one)}")
+        """Report each gap in the stated balances once."""
+        for gap in holes:
+            if gap not in self._holes:
+                self._say({"missing_lines": hole_json(gap)}, f"missing: {hole_line(found, gap)}")
         self._holes = set(holes)
 
     def _say(self, document: dict[str, object], line: str) -> None:
@@ -174,93 +183,96 @@ def follow(
     pause: Callable[[float], None] = time.sleep,
     holds: Callable[[], None] = lambda: None,
 ) -> None:
-    """Go on until the process is ended. What cannot be taken is said once, and tried again when something comes.
+    """Import arriving files and report changes until the process is stopped.
 
-    holds: called whenever what was reported is known to hold still.
+    A refused file is reported once, and retried after another file arrives. `on_current` is called whenever the
+    reported state is confirmed to be current.
     """
     arrivals, refused = Arrivals(folder), dict[Path, str]()
     version: tuple[object, ...] = ()
     while True:
-        began_s = time.monotonic()
+        start_s = time.monotonic()
         try:
-            arrived, now = arrivals.look(), _version(session)
-            is_changed = now[STATEMENTS] != version[STATEMENTS]
-            if is_changed:  # by others
+            arrived, current_version = arrivals.look(), _version(session)
+            is_changed = current_version[STATEMENTS] != version[STATEMENTS]
+            if is_changed:  # Another process imported or withdrew files.
                 session.read_lines()
             if arrived or (refused and is_changed):
-                failed = session.take_all(sorted({*arrived, *filter(Path.exists, refused)}))  # some were moved away
-                for path, why in failed.items():
-                    if refused.get(path) != str(why):
-                        click.echo(as_text(f"not taken: {why}"), err=True)
-                refused = {path: str(why) for path, why in failed.items()}
-                before, now = now, _version(session)
-                if now[STATEMENTS] != before[STATEMENTS]:
+                failed = session.take_all(sorted({*arrived, *filter(Path.exists, refused)}))  # Some may be gone.
+                for path, error in failed.items():
+                    if refused.get(path) != str(error):
+                        click.echo(as_text(f"not imported: {error}"), err=True)
+                refused = {path: str(error) for path, error in failed.items()}
+                before, current_version = current_version, _version(session)
+                if current_version[STATEMENTS] != before[STATEMENTS]:
                     session.read_lines()
-            if now != version:
-                if now[:1] != version[:1]:  # an entry between groups may have been booked behind later ones
+            if current_version != version:
+                if current_version[:1] != version[:1]:  # A cross-group entry may have been posted after later entries.
                     session.forget_entries()
-                found = session.matched()
-                reporter.tell(found)
-                reporter.tell_holes(found, session.holes())
+                reconciliation = session.matched()
+                reporter.tell(reconciliation)
+                reporter.tell_holes(reconciliation, session.holes())
                 reporter.tell_missing(session.missing())
-                version = now
+                version = current_version
             holds()
-        except (Fault, EngineStopped) as away:
-            click.echo(as_text(f"the cluster did not answer, and is asked again: {away}"), err=True)
-            arrivals, version = Arrivals(folder), ()  # what was under way is taken again, and booked once
+        except (Fault, EngineStopped) as failure:
+            click.echo(as_text(f"the cluster did not answer; retrying: {failure}"), err=True)
+            arrivals, version = Arrivals(folder), ()  # An interrupted import is repeated, and posts only once.
             pause(AWAY_S)
-        pause(max(LOOK_S, REST * (time.monotonic() - began_s)))
+        pause(max(LOOK_S, REST * (time.monotonic() - start_s)))
 
 
 def _version(session: Session) -> tuple[object, ...]:
-    return (datetime.now(UTC).date(), *session.books.version())  # items age though nothing happens
+    return (datetime.now(UTC).date(), *session.books.version())  # Items age even if nothing is posted.
 
 
 def _name(found: Matched, item: Item) -> str:
     return id_text(found.lines[item.lines[0]].id if item.lines else found.entries.id(item.entries[0]))
 
 
-# What does not match, for Prometheus: open items of an account by their age, as `match --follow` knows them.
+# Prometheus metrics for `match --follow`: the account's open items by age.
 
 START_S_MAX: Final = 10.0
 
 
 class OpenItems:
-    """The last that was told; any thread."""
+    """Holds the latest open items and exposes them as Prometheus metrics. Safe to use from any thread."""
 
     def __init__(self, account: bytes) -> None:
         self._account = id_text(account)
         self._days: list[date] | None = None
-        """None: nothing was compared yet."""
+        """The date of each open item, or None before the first reconciliation."""
         self._amount, self._compared_s = 0.0, 0.0
 
     def hold(self) -> None:
-        """Note that what was heard last holds still."""
+        """Record that the latest reconciliation is still current."""
         self._compared_s = time.monotonic()
 
     def hear(self, found: Matched) -> None:
-        """Take over what is open."""
+        """Replace the open items with those of a new reconciliation."""
         items = list(found.decision.items())
-        self._days = [found.day(one) for one in items]
-        self._amount = sum(abs(one.difference) for one in items) / 10**found.scale
+        self._days = [found.day(item) for item in items]
+        self._amount = sum(abs(item.difference) for item in items) / 10**found.scale
 
     async def collect(self) -> Iterable[Metric]:
-        """Return the figures: items grow older though nothing happens. Nothing before anything was compared."""
+        """Return the metrics, with ages computed now. Return nothing before the first reconciliation."""
         if self._days is None:
             return ()
         today = datetime.now(UTC).date()
         counts = Counter(age_of((today - day).days) for day in self._days)
         items = GaugeMetricFamily(
-            PREFIX + "match_open_items", "Lines and entries that do not match, by days.", labels=("account", "age")
+            PREFIX + "match_open_items", "Unmatched lines and entries, by age in days.", labels=("account", "age")
         )
         for age in (*AGES, OLDEST):
             items.add_metric((self._account, age), counts[age])
         amount = GaugeMetricFamily(
-            PREFIX + "match_open_amount", "The sum of what they differ by, whole units.", labels=("account",)
+            PREFIX + "match_open_amount",
+            "Sum of the open items' absolute differences, in major units.",
+            labels=("account",),
         )
         amount.add_metric((self._account,), self._amount)
         since = GaugeMetricFamily(
-            PREFIX + "match_age_seconds", "Since this was last known to hold.", labels=("account",)
+            PREFIX + "match_age_seconds", "Seconds since the open items were last confirmed.", labels=("account",)
         )
         since.add_metric((self._account,), time.monotonic() - self._compared_s)
         return items, amount, since
@@ -268,8 +280,10 @@ class OpenItems:
 
 @contextmanager
 def served(address: str | None, items: OpenItems) -> Iterator[None]:
-    """Serve the figures at host:port within the block, on a thread of their own; None: nowhere. Raises
-    `EngineStopped` if the port is in use."""
+    """Serve the metrics at `address` (host:port) on a background thread for the duration of the block.
+
+    Do nothing if `address` is None. Raise `EngineStopped` if the port is in use.
+    """
     if address is None:
         yield
         return
@@ -287,7 +301,7 @@ def served(address: str | None, items: OpenItems) -> Iterator[None]:
 
 
 def listening(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    """Take a bare port for one of the loopback; refuse what is no address."""
+    """Validate a --metrics value, turning a bare port into a loopback address."""
     if value is None:
         return None
     address = f"{LOOPBACK}:{value}" if value.isdecimal() else value

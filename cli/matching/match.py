@@ -1,4 +1,4 @@
-"""`posting-engine match`: what banks and payment providers say, beside an account of ours."""
+"""Defines `posting-engine match` and its subcommands `files`, `repair` and `accept`."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -44,10 +44,10 @@ FILES: Final = "files"
 
 
 class _FilesFirst(click.Group):
-    """Takes for files what names no command."""
+    """A command group that runs `files` if the first argument is not a subcommand."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Put the command in that is left out."""
+        """Insert the `files` subcommand if none is given."""
         if args and args[0] not in (*self.commands, *ctx.help_option_names):
             args = [FILES, *args]
         return super().parse_args(ctx, args)
@@ -55,22 +55,23 @@ class _FilesFirst(click.Group):
 
 @click.group(cls=_FilesFirst)
 def match() -> None:
-    """Match an account with the statements of its bank: `match FILE --account name:nostro`.
+    """Reconcile an account with bank statements.
 
-    `match files --help` says what is read, and how.
+    Example: `match FILE --account name:nostro`. See `match files --help` for the supported formats and the matching
+    rules.
     """
 
 
-account_option = click.option("--account", type=ID, required=True, help="Ours: its entries are matched with the lines.")
+account_option = click.option("--account", type=ID, required=True, help="The ledger account to reconcile.")
 money_in_option = click.option(
     "--money-in",
     type=click.Choice(list(SIDES)),
-    help="The side of the account on which money comes in.  [default: debits, then as its first statement was taken]",
+    help="The side of the account on which money comes in.  [default: the side stored at the first import, or debits]",
 )
 
 
 def account_options(command: Command) -> Command:
-    """Add what says which account is matched, and how."""
+    """Add the --account, --money-in and --grace-days options to a command."""
     options: tuple[Callable[[Any], Any], ...] = (
         account_option,
         money_in_option,
@@ -79,7 +80,7 @@ def account_options(command: Command) -> Command:
             type=click.IntRange(0, 366),
             default=GRACE_DAYS,
             show_default=True,
-            help="How long after its date the bank may still tell an entry.",
+            help="Days after an entry's date in which the bank may still report it.",
         ),
     )
     for option in reversed(options):
@@ -92,41 +93,46 @@ def account_options(command: Command) -> Command:
 @account_options
 @click.option(
     "--mapping",
-    help=f"Of a CSV file: {', '.join(READY)}, or a TOML file of your own that says what its columns are, as"
-    f" {FOLDER / 'adyen.toml'} does: [columns] may have {KEYS}; [skip] has, by title, the cells of rows to leave out."
-    "  [default: found]",
+    help=f"Column mapping for a CSV file: {', '.join(READY)}, or your own TOML file modelled on "
+    f"{FOLDER / 'adyen.toml'}. Its [columns] table may have {KEYS}. Its [skip] table lists, by column "
+    "title, the values of rows to leave out.  [default: detected]",
 )
-@click.option("--decimal", type=click.Choice(SIGNS), help="What precedes decimals, where a CSV file is unclear.")
-@click.option("--dates", type=click.Choice(ORDERS), help="Whether day or month comes first, likewise.")
-@click.option("--encoding", help="Of a text file that is not UTF-8, such as cp1252.")
-@click.option("--number", help="The bank's account number, where a file is about several.")
+@click.option("--decimal", type=click.Choice(SIGNS), help="Decimal separator, if a CSV file is ambiguous.")
+@click.option("--dates", type=click.Choice(ORDERS), help="Order of day and month, if a CSV file is ambiguous.")
+@click.option("--encoding", help="Encoding of a text file that is not UTF-8, such as cp1252.")
+@click.option("--number", help="The bank account number to import, if a file covers several.")
 @click.option(
     "--forget",
     is_flag=True,
-    help="Take FILES back, which were wrong; later ones go first. Lines that another file has too stay.",
+    help="Withdraw FILES that were imported by mistake. Withdraw later files first. Lines that another file "
+    "also contains are kept.",
 )
-@click.option("--change", is_flag=True, help="Keep --money-in from now on: the side that is kept was wrong.")
-@click.option("--tolerance", help="Book differences up to this amount where references match.  [default: 0]")
-@click.option("--differences", type=ID, help="With --tolerance: the account that takes them.")
+@click.option("--change", is_flag=True, help="Replace the stored money-in side with --money-in.")
+@click.option(
+    "--tolerance", help="Repair differences up to this amount automatically if the references match.  [default: 0]"
+)
+@click.option("--differences", type=ID, help="With --tolerance: the account that takes the differences.")
 @click.option(
     "--follow",
     "watched",
     type=click.Path(exists=True, file_okay=False, path_type=Path),
-    help="Go on: take each file that arrives in this folder, and tell what opens, settles and ages.",
+    help="Keep running: import each file that arrives in this folder, and report items as they open, settle and age.",
 )
 @click.option(
     "--alarm-days",
     type=click.IntRange(0),
     default=ALARM_DAYS,
     show_default=True,
-    help="With --follow: how old an open item may be before it is an alarm.",
+    help="With --follow: raise an alarm for items open longer than this many days.",
 )
 @click.option(
     "--metrics",
     callback=listening,
-    help="With --follow: host:port, or a local port, for Prometheus to ask what is open.",
+    help="With --follow: serve Prometheus metrics on this host:port or local port.",
 )
-@click.option("--limit", type=click.IntRange(0), default=ITEMS_DEFAULT, show_default=True, help="Open items shown.")
+@click.option(
+    "--limit", type=click.IntRange(0), default=ITEMS_DEFAULT, show_default=True, help="Most open items to show."
+)
 @json_option
 @with_router
 def files(
@@ -150,87 +156,109 @@ def files(
     limit: int,
     as_json: bool,
 ) -> None:
-    """Take the statements in FILES, oldest first, and show what is open; without FILES only that.
+    """Import statements and show the open items.
 
-    Reads camt.053, MT940, BAI2, Adyen's settlement details, Stripe's balance export and itemized reports, PayPal's
-    activity. Each line is taken once, however files overlap, in another format or language too; a file that does not
-    add up or may only repeat another one, and a statement whose balances say that one lacks before it, is refused
-    whole. Where a CSV's running balance, or BAI2's closing one alone, says so, the file is taken, and the amount and
-    the days are `missing` until their lines come. `--forget` takes back a wrong file.
+    FILES are imported oldest first. Without FILES, only the open items are shown.
 
-    References decide: a line's own, or one within its text that has a digit and 5 characters or more, is the reference
-    or the id of one of our transfers. An amount alone only suggests (`perhaps`), as does one that several open entries
-    add up to, one that is up to 3 % short, or a text that names them otherwise: `match accept` decides then. Where
-    too much is open to try each sum, or some fit by chance, a line is `not ruled out`.
+    Reads camt.053, MT940, BAI2, Adyen's settlement details, Stripe's balance export and itemized reports, and PayPal's
+    activity. Each line is imported once, even if files overlap or repeat it in another format or language. A file is
+    refused as a whole if it does not add up, if it may only repeat another file, or if its opening balance shows that
+    an earlier statement is missing. If only a CSV file's running balance or a BAI2 closing balance shows a gap, the
+    file is imported, and the amount and days are reported as `missing`. `--forget` withdraws a wrong file.
+
+    Only references match automatically. A line matches a transfer if the line's reference, or a word in its text with a
+    digit and at least 5 characters, is the transfer's reference or id. An equal amount, a sum of open entries, an
+    amount up to 3% short or a loosely spelled reference is only a suggestion (`perhaps`), which `match accept`
+    confirms. A line is `not ruled out` if too many entries are open to try every sum, or if some sums fit by chance.
 
     \b
-    Each line, and each entry of ours, has one state:
-      matched         one line and one entry, linked, of the same amount
-      grouped         several that are linked, and add up to the same
-      timing          an entry that the bank may still tell
-      earlier         from before the first statement, as is its opening balance
-      missing here    a line that no open entry explains, nor any sum of them
-      missing there   an entry that the bank should have told by now
-      amount differs  linked, and the sums are not the same
-      duplicate       the same reference and amount again, on one side only
-      ambiguous       no reference links it, but the other side may have it
+    Each line and each entry has one state:
+    matched         one line and one entry, linked, with the same amount
+    grouped         several linked lines and entries with the same total
+    timing          an entry that the bank may still report
+    earlier         the first opening balance, and entries from before it
+    missing here    a line that no open entry or sum of entries explains
+    missing there   an entry that the bank should have reported by now
+    amount differs  linked lines and entries with different totals
+    duplicate       the same reference and amount twice, on one side only
+    ambiguous       not linked, but the other side may contain it
     """
-    for is_wrong, words in (
-        ((tolerance is None) != (differences is None), "--tolerance and --differences go together"),
-        (tolerance and watched, "--tolerance goes without --follow"),
-        (metrics and not watched, "--metrics goes with --follow"),
-        (forget and (watched or not files), "--forget needs FILES, and goes without --follow"),
-        (change and not money_in, "--change goes with --money-in"),
+    for is_wrong, message in (
+        ((tolerance is None) != (differences is None), "--tolerance and --differences must be used together"),
+        (tolerance and watched, "--tolerance cannot be used with --follow"),
+        (metrics and not watched, "--metrics needs --follow"),
+        (forget and (watched or not files), "--forget needs FILES, and cannot be used with --follow"),
+        (change and not money_in, "--change needs --money-in"),
     ):
         if is_wrong:
-            raise click.UsageError(words)
+            raise click.UsageError(message)
     with faults_told(server), client_of(server) as client:
-        told = Told(encoding, Spelling(decimal, dates), None if mapping is None else _mapping(mapping), number)
-        session = Session(server, client, Chosen(account, None if change else _side(money_in), grace_days), told)
+        read_options = Told(encoding, Spelling(decimal, dates), None if mapping is None else _mapping(mapping), number)
+        session = Session(
+            server, client, Chosen(account, None if change else _side(money_in), grace_days), read_options
+        )
         if change and money_in:
             session.change_side(SIDES[money_in])
         if forget:
             session.forget(files)
         else:
-            for why in session.take_all(files).values():
-                raise why
+            for error in session.take_all(files).values():
+                raise error
         if watched is not None:
-            told_open = OpenItems(account)
-            with stopped_by_sigterm(), served(metrics, told_open):
-                reporter = Reporter(alarm_days, as_json=as_json, hears=told_open.hear)
-                follow(session, watched, reporter, holds=told_open.hold)
+            open_item_metrics = OpenItems(account)
+            with stopped_by_sigterm(), served(metrics, open_item_metrics):
+                reporter = Reporter(alarm_days, as_json=as_json, hears=open_item_metrics.hear)
+                follow(session, watched, reporter, holds=open_item_metrics.hold)
         if tolerance is not None and differences is not None:
             session.book_differences(_units(tolerance, session.wanted), differences)
-        found = session.matched()
-        items = list(found.decision.items())
+        reconciliation = session.matched()
+        items = list(reconciliation.decision.items())
         shown = items[:limit]
         if as_json:
-            summary = {"states": counts(found), "batches": payouts(found.lines, session.batches), "open": len(items)}
-            summary["missing_statements"] = [gap_json(one) for one in session.missing()]
-            summary["missing_lines"] = [hole_json(one) for one in session.holes()]
-            summary["balances"] = balances_of(found)
-            print_json(summary | {"items": [item_json(found, one) for one in shown]})
+            summary = {
+                "states": counts(reconciliation),
+                "batches": payouts(reconciliation.lines, session.batches),
+                "open": len(items),
+            }
+            summary["missing_statements"] = [gap_json(gap) for gap in session.missing()]
+            summary["missing_lines"] = [hole_json(balance_gap) for balance_gap in session.holes()]
+            summary["balances"] = balances_of(reconciliation)
+            print_json(summary | {"items": [item_json(reconciliation, item) for item in shown]})
         else:
-            print_matched(found, session.batches, shown)
-            for one in (*session.missing(), *(hole_line(found, hole) for hole in session.holes())):
-                say(f"missing: {one}")
+            print_matched(reconciliation, session.batches, shown)
+            for gap in (*session.missing(), *(hole_line(reconciliation, hole) for hole in session.holes())):
+                say(f"missing: {gap}")
     if items:
-        more = f", {len(shown)} of them shown" if len(shown) < len(items) else ""
-        ours = f"--account {id_text(account)}"
-        accept = f"`posting-engine match accept LINE ENTRY... {ours}` says what a line is (`perhaps`), and "
+        shown_note = f", {len(shown)} of them shown" if len(shown) < len(items) else ""
+        account_flag = f"--account {id_text(account)}"
+        accept = f"`posting-engine match accept LINE ENTRY... {account_flag}` confirms a suggestion (`perhaps`), and "
         grace = f" --grace-days {grace_days}" if grace_days != GRACE_DAYS else ""
-        repair = f"`posting-engine match repair ITEM --to ACCOUNT {ours}{grace}` posts what one lacks"
-        known = accept if any(one.suggested or one.together for one in items) else ""
-        click.echo(f"{number_of(len(items), 'open item')}{more}: {known}{repair}", err=True)
+        repair = f"`posting-engine match repair ITEM --to ACCOUNT {account_flag}{grace}` posts a difference"
+        accept_hint = accept if any(item.suggested or item.together for item in items) else ""
+        click.echo(f"{number_of(len(items), 'open item')}{shown_note}: {accept_hint}{repair}", err=True)
 
 
 @match.command()
 @click.argument("item", type=ID)
 @account_options
-@click.option("--to", "other", type=ID, required=True, help="The account that takes the difference: fees, suspense.")
-@click.option("--anyway", is_flag=True, help="Post even where open entries or lines may be what ITEM lacks.")
-@click.option("--checked", is_flag=True, help="Post where a sum or a part is only not ruled out: ITEM is none.")
-@click.option("--dated", is_flag=True, help="Give it ITEM's date, also of a closed day: interest counts from then.")
+@click.option(
+    "--to", "other", type=ID, required=True, help="The account that takes the difference, such as fees or suspense."
+)
+@click.option(
+    "--anyway",
+    is_flag=True,
+    help="Skip all checks for an entry, line or reservation that may be the same money as ITEM. If one is, the "
+    "amount is booked twice.",
+)
+@click.option(
+    "--checked",
+    is_flag=True,
+    help="Post even though ITEM could be part of a batched or split payment. Verify first that it is not, or it "
+    "will be booked twice.",
+)
+@click.option(
+    "--dated", is_flag=True, help="Use ITEM's date, even on a closed day. Interest then counts from that date."
+)
 @with_router
 def repair(
     server: Server,
@@ -243,28 +271,32 @@ def repair(
     checked: bool,
     dated: bool,
 ) -> None:
-    """Post what ITEM lacks, an open line or entry, so that both sides are the same: once, however often it is asked.
+    """Post the difference of an open line or entry.
 
-    The transfer is an ordinary one on the account, and names ITEM as its reference. Where `match` shows what ITEM may
-    be (`perhaps`), nothing is posted, or it could be booked twice: `match accept` says that they are the same. Nor
-    while an open reservation may be it, nor for a line that is a `duplicate`, or that a CSV file and a statement both
-    tell, nor for an entry of days that are `missing`. It is dated today, unless --dated.
+    The repair is an ordinary transfer on the account, with ITEM as its reference. It is dated today unless --dated is
+    given. Repeating the command does not post it again.
 
-    It needs --checked while the other side has open money that could be half of ITEM or more, in parts, in a batch or
-    with charges: all that went the same way, but for other numbers of the same series of references, and amounts of
-    over 100 times ITEM and its likes (twice, where the bank's code or text says fee or interest).
+    Without --anyway, nothing is posted if the money may already be booked. That is the case if `match` shows a
+    suggestion for ITEM (`perhaps`), which `match accept` can confirm, or if an open reservation may be the same
+    payment. It is also the case for a `duplicate` line, a line that both a CSV file and a statement contain, and an
+    entry on days that are `missing`.
+
+    --checked is required while the other side has open amounts that could make up half of ITEM or more, in parts, in a
+    batch or with charges. All amounts in the same direction count, except those with another number of the same
+    reference series, and those over 100 times the total of ITEM and similar items (over twice, if the bank labels ITEM
+    as a fee or interest).
     """
     with faults_told(server), client_of(server) as client:
         session = Session(server, client, Chosen(account, _side(money_in), grace_days))
         matched = session.matched()
         lines, entries = matched.lines, matched.entries
         if not knows(lines, entries, item):
-            raise EngineStopped(ExitCode.USAGE, f"{id_text(item)} is no line and no entry of this account")
-        found = item_of(matched.decision, lines, entries, item)
-        if found is None:
+            raise EngineStopped(ExitCode.USAGE, f"{id_text(item)} is not a line or an entry of this account")
+        open_item = item_of(matched.decision, lines, entries, item)
+        if open_item is None:
             say(f"{id_text(item)}: nothing is open, and nothing was posted")
             return
-        transfer = session.repair(matched, found, other, anyway=anyway, checked=checked, dated=dated)
+        transfer = session.repair(matched, open_item, other, anyway=anyway, checked=checked, dated=dated)
     side = "debited" if transfer.debit == account else "credited"
     say(f"{id_text(as_id(transfer.id))}: the account is {side} with {session.wanted.shown(int(transfer.amount))}")
 
@@ -276,21 +308,24 @@ def repair(
 @money_in_option
 @with_router
 def accept(server: Server, line: bytes, entries: tuple[bytes, ...], account: bytes, money_in: str) -> None:
-    """Say that LINE is ENTRIES, one or several transfers of ours: no reference does.
+    """Record that a line and entries are the same payment.
 
-    It replaces what was accepted for LINE before, and is refused where another line has one of ENTRIES. Each is kept by
-    a transfer in the ledger of statements, which is shown: reverse that to take it back.
+    Use this if no reference links LINE to ENTRIES, which are transfers on the account. The decision replaces any
+    earlier decision for LINE. It is refused if one of ENTRIES is settled with another line.
+
+    Each decision is stored as a transfer in the statement ledger, and its id is printed. Reverse that transfer to undo
+    the decision.
     """
     with faults_told(server), client_of(server) as client:
         session = Session(server, client, Chosen(account, _side(money_in), GRACE_DAYS))
-        kept = session.accept(session.matched(), line, entries)
+        decision_ids = session.accept(session.matched(), line, entries)
         after = session.matched()
-    for entry, id in zip(entries, kept, strict=True):
+    for entry, id in zip(entries, decision_ids, strict=True):
         say(f"{id_text(line)}: accepted as {id_text(entry)}, by transfer {id_text(id)}")
-    for one in (line, *entries):
-        if (left := item_of(after.decision, after.lines, after.entries, one)) is not None:
-            words = f"{id_text(one)} is open: {left.state.value}, by {after.amount(left.difference)}"
-            click.echo(f"{words}; accept what makes that up too, or repair it", err=True)
+    for item_id in (line, *entries):
+        if (open_item := item_of(after.decision, after.lines, after.entries, item_id)) is not None:
+            message = f"{id_text(item_id)} is open: {open_item.state.value}, by {after.amount(open_item.difference)}"
+            click.echo(f"{message}; accept the entries that make up the rest too, or repair it", err=True)
             return
 
 
