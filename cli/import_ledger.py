@@ -1,4 +1,4 @@
-"""`posting-engine import`: bring a ledger from another program."""
+"""Defines `posting-engine import`, which imports a ledger from another program."""
 
 import asyncio
 import re
@@ -27,13 +27,15 @@ BOOK_NAME: Final = re.compile(r"[\w.-]{1,64}")
 
 def _book_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     if value and not BOOK_NAME.fullmatch(value):
-        raise click.BadParameter(f"{value!r} is not letters, digits, '-', '_' or '.'", ctx=ctx, param=param)
+        raise click.BadParameter(
+            f"{value!r} may contain only letters, digits, '-', '_' and '.', up to 64 characters", ctx=ctx, param=param
+        )
     return value
 
 
 @click.group(name="import")
 def import_ledger() -> None:
-    """Bring a ledger from another program."""
+    """Import a ledger from another program."""
 
 
 @import_ledger.command()
@@ -43,34 +45,33 @@ def import_ledger() -> None:
     type=click.IntRange(1, BATCH_TRANSFERS_MAX),
     default=Pace().batch_transfers,
     show_default=True,
-    help="Transfers a batch.",
+    help="Transfers per batch.",
 )
 @click.option(
     "--in-flight",
     type=click.IntRange(1, 256),
     default=Pace().in_flight_batches,
     show_default=True,
-    help="Batches that may wait for their answers at a time.",
+    help="Most batches awaiting a response at a time.",
 )
-@click.option("--rate", type=float, default=0.0, help="Transfers a second at most; 0: as fast as answers come.")
+@click.option("--rate", type=float, default=0.0, help="Most transfers per second; 0 means no limit.")
 @click.option(
-    "--book", default="", callback=_book_name, help="Keeps this ledger apart: its accounts are BOOK/ACCOUNT:COMMODITY."
+    "--book", default="", callback=_book_name, help="Import as a separate book, with accounts BOOK/ACCOUNT:COMMODITY."
 )
 @click.option(
     "--gone",
     type=click.Choice([one.value for one in Gone]),
-    help="What to do about transactions of earlier imports that FILE no longer has. Default: reverse them if FILE is "
-    "recognisably the ledger that was imported before, else refuse.",
+    help="What to do with previously imported transactions that FILE no longer contains. By default they are "
+    "reversed if FILE is recognizably the ledger that was imported before, and otherwise the import is "
+    "refused.",
 )
 @click.option(
     "--add-ledgers",
     is_flag=True,
-    help="Add the commodities that the cluster lacks, with as many decimal places as FILE shows or the currency has.",
+    help="Add missing commodities as ledgers, with the decimal places that FILE uses or that the currency has.",
 )
-@click.option(
-    "--late", is_flag=True, help="Post what is new even where its date lies in a business day that is closed."
-)
-@click.option("--dry-run", is_flag=True, help="Only say what would be added, posted and reversed.")
+@click.option("--late", is_flag=True, help="Post new transactions even into closed business days.")
+@click.option("--dry-run", is_flag=True, help="Only show what would be added, posted and reversed.")
 @json_option
 @with_server
 def beancount(
@@ -88,22 +89,23 @@ def beancount(
 ) -> None:
     """Import the Beancount ledger FILE.
 
-    Each commodity is a ledger of that code. Transactions become chains of transfers on accounts named
-    ACCOUNT:COMMODITY (look at one with `balance name:Assets:Cash:USD`); what is exchanged for another commodity passes
-    through Trading:COMMODITY. The date is the business date. Balance assertions are checked at their dates, and all
-    balances against Beancount's, which have the other sign: a balance here is credits less debits.
+    Each commodity is a ledger with that code. Each transaction becomes a chain of transfers between accounts named
+    ACCOUNT:COMMODITY, such as `name:Assets:Cash:USD`. An exchange of one commodity for another passes through
+    Trading:COMMODITY. The transaction's date is the business date. Balance assertions are checked at their dates, and
+    all final balances are compared with Beancount's. The signs are opposite, because a balance here is credits minus
+    debits.
 
-    Ids come from the content, so an import that is repeated, or was interrupted, posts only what is missing. What was
-    imported before and is no longer in FILE is shown, and reversed at its own date.
+    Ids are derived from the contents, so a repeated or interrupted import posts only the missing transactions.
+    Transactions that were imported before and are no longer in FILE are listed, and reversed at their own dates.
 
-    Beancount runs as a program of its own, which `make beancount` installs in a checkout, and elsewhere
-    `pip install 'posting-engine[beancount]'`.
+    Beancount runs as a separate program. Install it with `make beancount` in a checkout, or elsewhere with `pip install
+    'posting-engine[beancount]'`.
     """
     source = read_source(file)
     pace = Pace(batch_transfers=batch, in_flight_batches=in_flight, transfers_per_s=rate)
-    wanted = Book(book, None if gone is None else Gone(gone), late)
-    new = _new_ledgers(server, source, dry_run=dry_run) if add_ledgers else []
-    report = asyncio.run(_import(server, file, source, wanted, None if dry_run else pace, new))
+    book_options = Book(book, None if gone is None else Gone(gone), late)
+    new_ledgers = _new_ledgers(server, source, dry_run=dry_run) if add_ledgers else []
+    report = asyncio.run(_import(server, file, source, book_options, None if dry_run else pace, new_ledgers))
     if isinstance(report, list):
         if as_json:
             print_json(report)
@@ -118,12 +120,15 @@ def beancount(
 @import_ledger.command()
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
 def beancount_ledgers(file: Path) -> None:
-    """Print the --ledger options with which `init` or `up` makes a cluster that holds the Beancount ledger FILE."""
+    """Print the --ledger options that FILE needs.
+
+    Pass them to `init` or `up` to create a cluster that can hold the Beancount ledger FILE.
+    """
     click.echo(" ".join(f"--ledger {code}:{scale}" for code, scale in needed_scales(read_source(file)).items()))
 
 
 def _new_ledgers(server: Server, source: Source, *, dry_run: bool) -> list[LedgerInfo]:
-    """Add the ledgers that the file needs, and say so; of a dry run return them as they would be."""
+    """Add and announce the ledgers that the file needs. In a dry run, return them instead of adding them."""
     missing = missing_scales(source, list(server.ledgers.values()))
     for code, scale in missing.items():
         click.echo(as_text(f"new ledger: {code}:{scale}"), err=True)
@@ -139,50 +144,51 @@ def _new_ledgers(server: Server, source: Source, *, dry_run: bool) -> list[Ledge
 async def _import(
     server: Server, file: Path, source: Source, book: Book, pace: Pace | None, new: list[LedgerInfo]
 ) -> Report | Reversals:
-    """Say what will be reversed, and do it all; without a pace only return what would be.
+    """List the planned reversals and run the import. If `pace` is None, only return the reversals.
 
-    new: ledgers that the cluster would have by then.
+    `new_ledgers` are the ledgers that a dry run would have added.
     """
     async with connect(server.address, server.credentials) as channel:
-        work = Import(source, file, channel, [*server.ledgers.values(), *new], book)
-        changes = await work.prepare()
-        reversals = _reversals(server, work, changes)
+        importer = Import(source, file, channel, [*server.ledgers.values(), *new], book)
+        changes = await importer.prepare()
+        reversals = _reversals(server, importer, changes)
         click.echo(f"new transactions: {changes.new}; to be reversed: {len(changes.reversals)}", err=True)
-        for one in reversals:
+        for reversal in reversals:
             click.echo(
-                as_text("  reversing {date}: {amount} {commodity} from {credit} to {debit}".format(**one)), err=True
+                as_text("  reversing {date}: {amount} {commodity} from {credit} to {debit}".format(**reversal)),
+                err=True,
             )
         if changes.apart:
-            words = f"{changes.apart} transactions stay that {file} had before, on accounts that it no longer has"
-            click.echo(f"{words}: --gone reverse reverses them", err=True)
+            message = f"{changes.apart} transactions stay that {file} had before, on accounts that it no longer has"
+            click.echo(f"{message}: --gone reverse reverses them", err=True)
         if pace is None:
             return reversals
         with progress_bar("posting") as bar:
             task = bar.add_task("posting", total=sum(map(len, changes.plan.chains)))
-            return await work.run(changes, pace, lambda tally: bar.update(task, completed=tally.acknowledged))
+            return await importer.run(changes, pace, lambda tally: bar.update(task, completed=tally.acknowledged))
 
 
 def _reversals(server: Server, work: Import, changes: Changes) -> Reversals:
-    """Return what each transfer moved that is to be reversed; accounts that the file no longer has by their ids."""
-    names = {one.id: one.key.account for one in work.plan.accounts}
+    """Describe each transfer that will be reversed. Accounts that the file no longer has are shown by id."""
+    names = {account.id: account.key.account for account in work.plan.accounts}
     return [
         {
-            "date": time_text(one.effective_at_ns),
-            "amount": amount_text(one.amount, server.ledger(one.commodity).scale),
-            "commodity": one.commodity,
-            "credit": names.get(one.credit) or id_text(one.credit),
-            "debit": names.get(one.debit) or id_text(one.debit),
+            "date": time_text(transfer.effective_at_ns),
+            "amount": amount_text(transfer.amount, server.ledger(transfer.commodity).scale),
+            "commodity": transfer.commodity,
+            "credit": names.get(transfer.credit) or id_text(transfer.credit),
+            "debit": names.get(transfer.debit) or id_text(transfer.debit),
         }
         for chain in changes.reversals
-        for one in chain
+        for transfer in chain
     ]
 
 
 def _counts(report: Report) -> dict[str, int]:
-    """Return the report's numbers; a list counts its members."""
+    """Return the report's counts by field name, replacing each list with its length."""
     counts = {name: len(value) if isinstance(value, list) else value for name, value in report._asdict().items()}
     return {name: value for name, value in counts.items() if isinstance(value, int) and name != "refusals"}
 
 
 def _json(report: Report) -> dict[str, object]:
-    return report._asdict() | {"assertions_failed": [one._asdict() for one in report.assertions_failed]}
+    return report._asdict() | {"assertions_failed": [failure._asdict() for failure in report.assertions_failed]}

@@ -1,1 +1,4 @@
-"""Importing a Beancount ledger: read by Beancount in a process of its own, posted as chains of transfers."""
+"""Imports a Beancount ledger.
+
+Beancount parses the file in a subprocess, and each transaction is posted as a chain of transfers.
+"""

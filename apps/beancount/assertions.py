@@ -1,4 +1,7 @@
-"""Checking a ledger's `balance` assertions against the engine, on the value basis, with Beancount's tolerance."""
+"""Checks a Beancount ledger's `balance` assertions and final balances against the engine.
+
+Assertions are evaluated by value date and with Beancount's tolerance.
+"""
 
 import asyncio
 from bisect import bisect_right
@@ -24,11 +27,11 @@ from postingengine.v1.types_pb2 import Basis
 READS_AT_ONCE_MAX: Final = 16
 ACCOUNTS_PER_READ_MAX: Final = 1000
 EXACT: Final = Context(prec=200)
-"""Enough digits for any sum of amounts: nothing is rounded."""
+"""A decimal context with enough digits that no sum of amounts is rounded."""
 
 
 class Failed(NamedTuple):
-    """An assertion that does not hold in the engine."""
+    """A Beancount balance assertion that does not hold in the engine."""
 
     line: int
     account: str
@@ -37,92 +40,110 @@ class Failed(NamedTuple):
     expected: str
     found: str
     file: str = ""
-    """Empty for the file that was imported."""
+    """The included file that holds the assertion, or empty for the main file."""
 
 
 class Kept:
-    """What accounts have of transactions that the file lacks, and that stay: another file has them."""
+    """The balance contributions of imported transactions that this file does not contain but that are kept for another
+    file.
+    """
 
     def __init__(self, transactions: Iterable[Legs]) -> None:
-        moved: dict[bytes, list[tuple[int, int]]] = defaultdict(list)
+        movements_by_account: dict[bytes, list[tuple[int, int]]] = defaultdict(list)
         for leg in chain.from_iterable(transactions):
-            moved[leg.credit].append((leg.effective_at_ns, leg.left))
-            moved[leg.debit].append((leg.effective_at_ns, -leg.left))
-        self._times = {account: sorted(time_ns for time_ns, _ in one) for account, one in moved.items()}
+            movements_by_account[leg.credit].append((leg.effective_at_ns, leg.left))
+            movements_by_account[leg.debit].append((leg.effective_at_ns, -leg.left))
+        self._times = {
+            account: sorted(time_ns for time_ns, _ in movements) for account, movements in movements_by_account.items()
+        }
         self._sums = {
-            account: list(accumulate((units for _, units in sorted(one)), initial=0)) for account, one in moved.items()
+            account: list(accumulate((units for _, units in sorted(movements)), initial=0))
+            for account, movements in movements_by_account.items()
         }
 
     def at(self, account: bytes, time_ns: int) -> int:
-        """Return credits less debits up to a time of the value basis."""
+        """Return the kept transactions' credits minus debits on the account, up to a value time."""
         return self._sums[account][bisect_right(self._times[account], time_ns)] if account in self._sums else 0
 
 
 class Reader:
-    """Reads balances of planned accounts, as Beancount signs them: debits less credits, in units."""
+    """Reads the balances of the planned accounts with Beancount's signs: debits minus credits, in major units."""
 
     def __init__(
         self, channel: grpc.aio.Channel, accounts: Iterable[PlannedAccount], scales: Mapping[str, int]
     ) -> None:
-        """`scales` gives the decimal places of each commodity's ledger."""
+        """Create a reader. `scales` gives the decimal places of each commodity's ledger."""
         self._stub = PostingServiceStub(channel)
         self._accounts = tuple(accounts)
         self._scales = scales
         self._permits = asyncio.Semaphore(READS_AT_ONCE_MAX)
 
     async def failed(self, assertions: Sequence[Assertion], kept: Kept) -> list[Failed]:
-        """Return the assertions that do not hold: each is about what the file has when its date begins."""
-        found = await asyncio.gather(*(self._balance_before(one, kept) for one in assertions))
+        """Return the assertions that do not hold.
+
+        Each is checked at the start of its date, without the kept transactions.
+        """
+        balances = await asyncio.gather(*(self._balance_before(assertion, kept) for assertion in assertions))
         return [
-            Failed(one.line, one.account, str(one.date), one.commodity, str(one.number), str(value), one.file)
-            for one, value in zip(assertions, found, strict=True)
-            if abs(EXACT.subtract(value, one.number)) > one.tolerance
+            Failed(
+                assertion.line,
+                assertion.account,
+                str(assertion.date),
+                assertion.commodity,
+                str(assertion.number),
+                str(value),
+                assertion.file,
+            )
+            for assertion, value in zip(assertions, balances, strict=True)
+            if abs(EXACT.subtract(value, assertion.number)) > assertion.tolerance
         ]
 
     async def balances(self) -> dict[tuple[str, str], Decimal]:
-        """Return the present balance of every account, by (account, commodity)."""
+        """Return the current balance of every planned account, by (account, commodity)."""
         balances: dict[tuple[str, str], Decimal] = {}
         for first in range(0, len(self._accounts), ACCOUNTS_PER_READ_MAX):
-            asked = self._accounts[first : first + ACCOUNTS_PER_READ_MAX]
-            request = GetAccountsRequest(ids=[one.id for one in asked])
-            answer = await ask(self._stub.GetAccounts, request, lambda found: found.accounts)
-            for account, one in zip(asked, answer.accounts, strict=True):
-                balances[account.key] = self._units(signed(one.state.balances.balance), account.key.commodity)
+            batch = self._accounts[first : first + ACCOUNTS_PER_READ_MAX]
+            request = GetAccountsRequest(ids=[planned.id for planned in batch])
+            response = await ask(self._stub.GetAccounts, request, lambda reply: reply.accounts)
+            for account, result in zip(batch, response.accounts, strict=True):
+                balances[account.key] = self._units(signed(result.state.balances.balance), account.key.commodity)
         return balances
 
     async def _balance_before(self, assertion: Assertion, kept: Kept) -> Decimal:
-        """Sum an account and everything below it, up to the moment when the date begins."""
-        below = assertion.account + ":"
+        """Return the total of the asserted account and its subaccounts at the start of the assertion's date."""
+        name_prefix = assertion.account + ":"
         ids = [
-            one.id
-            for one in self._accounts
-            if one.key.commodity == assertion.commodity and (one.key.account + ":").startswith(below)
+            planned.id
+            for planned in self._accounts
+            if planned.key.commodity == assertion.commodity and (planned.key.account + ":").startswith(name_prefix)
         ]
         time_ns = min(day_start_ns(assertion.date) - 1, TIME_NS_MAX)
-        sums = await asyncio.gather(*(self._balance_at(each, time_ns) for each in ids))
-        return self._units(sum(sums) - sum(kept.at(each, time_ns) for each in ids), assertion.commodity)
+        sums = await asyncio.gather(*(self._balance_at(account_id, time_ns) for account_id in ids))
+        return self._units(sum(sums) - sum(kept.at(account_id, time_ns) for account_id in ids), assertion.commodity)
 
     async def _balance_at(self, account: bytes, time_ns: int) -> int:
         request = GetBalanceAtRequest(account=account, basis=Basis.BASIS_VALUE, time=time_ns)
         async with self._permits:
-            answer = await ask(self._stub.GetBalanceAt, request)
-        return signed(answer.balance.balance)
+            response = await ask(self._stub.GetBalanceAt, request)
+        return signed(response.balance.balance)
 
     def _units(self, balance: int, commodity: str) -> Decimal:
-        """Turn credits less debits, in minor units, into debits less credits, in units."""
+        """Convert an engine balance (credits minus debits, minor units) to a Beancount balance (debits minus credits,
+        major units).
+        """
         return EXACT.scaleb(Decimal(-balance), -self._scales.get(commodity, 0))
 
 
-# Whether the engine's accounts hold what Beancount computes.
+# Comparison of the engine's final balances with those that Beancount computes.
 
 
 def compare(engine: Balances, beancount: Balances) -> list[str]:
-    """Return one sentence for each account and commodity that differs; what one of them leaves out holds zero."""
-    # Beancount has no trading and rounding accounts: they hold what its own books leave unbalanced.
-    own = {key: value for key, value in engine.items() if key[0] not in (TRADING, ROUNDING)}
+    """Return a message for each account and commodity whose balances differ. A missing balance counts as zero."""
+    # Beancount has no trading or rounding accounts. They hold the amounts that Beancount leaves unbalanced.
+    comparable = {key: value for key, value in engine.items() if key[0] not in (TRADING, ROUNDING)}
     return [
-        f"{account} {commodity}: the engine has {own.get(key, 0)}, Beancount {beancount.get(key, 0)}"
-        for key in sorted(own.keys() | beancount.keys())
+        f"{account} {commodity}: the engine has {comparable.get(key, 0)}, Beancount {beancount.get(key, 0)}"
+        for key in sorted(comparable.keys() | beancount.keys())
         for account, commodity in [key]
-        if own.get(key, 0) != beancount.get(key, 0)
+        if comparable.get(key, 0) != beancount.get(key, 0)
     ]

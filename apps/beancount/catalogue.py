@@ -1,8 +1,8 @@
-"""What a cluster remembers of an import beside its transfers: that a file was imported, and where its accounts are.
+"""Records in the cluster that a file was imported and where its accounts are.
 
-Both are accounts that nobody can post to. An origin's has an id made of the file's path. The starting points of a path
-are numbered, and their reference is an account that the file has had: one for each set of accounts that have to do with
-each other, so that earlier transactions are found even where the file has lost all of those accounts.
+Both kinds of record are frozen accounts. An origin record has an id derived from the file's path. The start records of
+a path are numbered, and each refers to an account that the file has used. There is one start record per set of
+connected accounts, so that earlier transactions are found even if the file no longer uses any of those accounts.
 """
 
 import asyncio
@@ -24,10 +24,10 @@ from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetAccountsRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 
-# Calls that an import reads by: asked again while a group has no leader, or too much to do.
+# The import retries its calls while a group has no leader or is overloaded.
 
 CALL_S_MAX: Final = 30.0
-"""Of one attempt."""
+"""Timeout for one attempt of a call."""
 GIVE_UP_S: Final = 120.0
 PAUSE_S: Final = 0.2
 _NOT_FOUND: Final = grpc.StatusCode.NOT_FOUND.value[0]
@@ -35,71 +35,76 @@ _LATER: Final = frozenset(code.value[0] for code in (*ASK_AGAIN, grpc.StatusCode
 
 
 async def ask(method: Callable[..., Any], request: Any, items: Callable[[Any], Sequence[Any]] = lambda _: ()) -> Any:
-    """Call a method whose request gives the same however often it is asked; raises `EngineStopped`.
+    """Call an idempotent RPC, retrying temporary failures. Raise `EngineStopped` on a permanent failure or timeout.
 
-    items: the answers within the response, which may fail one by one; what is not found is an answer, too.
+    `items` extracts the results within the response, each of which can fail separately. NOT_FOUND does not count as a
+    failure.
     """
     loop = asyncio.get_running_loop()
-    until_s = loop.time() + GIVE_UP_S
+    deadline_s = loop.time() + GIVE_UP_S
     while True:
         try:
             response = await method(request, timeout=CALL_S_MAX, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
             fault = Status(code=error.code().value[0], message=error.details() or "")
         else:
-            faults = [one.fault for one in items(response) if one.HasField("fault")]
-            fault = next((one for one in faults if one.code != _NOT_FOUND), None)
+            faults = [result.fault for result in items(response) if result.HasField("fault")]
+            fault = next((candidate for candidate in faults if candidate.code != _NOT_FOUND), None)
             if fault is None:
                 return response
         if fault.code not in _LATER:
             raise EngineStopped(ExitCode.REFUSED, f"the import cannot go on: {fault_sentence(fault)}")
-        if loop.time() > until_s:
-            words = f"no answer within {GIVE_UP_S:g} s: start the import again, it resumes where it was"
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{words} ({fault_sentence(fault)})")
+        if loop.time() > deadline_s:
+            message = f"no answer within {GIVE_UP_S:g} s: start the import again, and it resumes where it stopped"
+            raise EngineStopped(ExitCode.UNREACHABLE, f"{message} ({fault_sentence(fault)})")
         await asyncio.sleep(PAUSE_S)
 
 
 READ_AT_ONCE: Final = 64
 SEVERAL: Final = "several"
-"""No path: the book was put together from files of which each has a part."""
+"""Stands in for a path in the origin record of a book that is made up of several files."""
 
 
 class Catalogue:
-    """The notes about one file of a book."""
+    """Reads and writes the origin and start records for one file of a book."""
 
     def __init__(self, channel: grpc.aio.Channel, book: str, path: Path, ledger: int) -> None:
-        """ledger: any; the notes hold no money."""
+        """Create the catalogue for a file. `ledger` can be any ledger, because the records hold no money."""
         self._stub = PostingServiceStub(channel)
         self._book, self._path, self._ledger = book, str(path.resolve()), ledger
         self._starts: list[bytes] = []
 
     async def starts(self) -> Sequence[bytes]:
-        """Read the accounts to start from."""
+        """Return the accounts from which the search for this file's earlier transactions starts."""
         while True:
             first = len(self._starts)
             ids = [self._start_id(number) for number in range(first, first + READ_AT_ONCE)]
-            answer = await ask(self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda found: found.accounts)
-            found = [one.state.account.reference for one in answer.accounts if one.HasField("state")]
-            self._starts += found
-            if len(found) < READ_AT_ONCE:
+            response = await ask(
+                self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda references: references.accounts
+            )
+            references = [result.state.account.reference for result in response.accounts if result.HasField("state")]
+            self._starts += references
+            if len(references) < READ_AT_ONCE:
                 return self._starts
 
     async def add_starts(self, accounts: Iterable[bytes]) -> None:
-        """Note more of them; another import may note its own at the same time."""
+        """Add start records for the accounts, skipping record numbers that a concurrent import has used."""
         for account in accounts:
             while not await self._note(self._start_id(len(self._starts)), account):
                 self._starts.append(b"")
             self._starts.append(account)
 
     async def origins(self) -> tuple[bool, bool]:
-        """Whether the book was imported from this path before, and whether it has several files."""
+        """Return whether the book was imported from this path before, and whether it is made up of several files."""
         ids = [self._origin_id(self._path), self._origin_id(SEVERAL)]
-        answer = await ask(self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda found: found.accounts)
-        from_here, from_several = (one.HasField("state") for one in answer.accounts)
+        response = await ask(self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda reply: reply.accounts)
+        from_here, from_several = (result.HasField("state") for result in response.accounts)
         return from_here, from_several
 
     async def add_origin(self, *, several: bool) -> None:
-        """Note that the book is imported from this path, or that this path has a part of it only."""
+        """Record that the book is imported from this path or, if `several` is set, that it is made up of
+        several files.
+        """
         await self._note(self._origin_id(SEVERAL if several else self._path), b"")
 
     def _start_id(self, number: int) -> bytes:
@@ -109,56 +114,63 @@ class Catalogue:
         return digest_of("origin", self._book, origin)
 
     async def _note(self, note: bytes, reference: bytes) -> bool:
-        """Write a note; False if there is another one already."""
+        """Create a record account. Return False if its id is already used by a different record."""
         account = Account(
             id=note, ledger=self._ledger, flags=[AccountFlag.ACCOUNT_FLAG_FROZEN], reference=reference, kept_by="import"
         )
         request = CreateAccountsRequest(accounts=[account])
-        (result,) = (await ask(self._stub.CreateAccounts, request, lambda found: found.results)).results
+        (result,) = (await ask(self._stub.CreateAccounts, request, lambda reply: reply.results)).results
         if result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED or is_conflict(result.outcome):
             return bool(result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED)
         raise EngineStopped(ExitCode.REFUSED, f"the import cannot create an account: {Outcome.Name(result.outcome)}")
 
 
 def connected(transactions: Iterable[Collection[bytes]]) -> list[set[bytes]]:
-    """Join the accounts of transactions to sets that have nothing to do with each other."""
-    above: dict[bytes, bytes] = {}
+    """Partition the accounts into sets that are connected by transactions."""
+    parents: dict[bytes, bytes] = {}
 
     def top(account: bytes) -> bytes:
-        while (higher := above.setdefault(account, account)) != account:
-            above[account] = above[higher]
-            account = higher
+        while (parent := parents.setdefault(account, account)) != account:
+            parents[account] = parents[parent]
+            account = parent
         return account
 
     for accounts in transactions:
-        tops = {top(account) for account in accounts}
-        above |= dict.fromkeys(tops, min(tops, default=b""))
+        roots = {top(account) for account in accounts}
+        parents |= dict.fromkeys(roots, min(roots, default=b""))
     sets: dict[bytes, set[bytes]] = {}
-    for account in above:
+    for account in parents:
         sets.setdefault(top(account), set()).add(account)
     return list(sets.values())
 
 
-# Waiting until nothing is on its way between groups: a posted transfer's debit may follow its answer by a moment.
+# The import waits for cross-group transactions, because a transfer's debit may be applied shortly after its response.
 
 SETTLED_S_MAX: Final = 60.0
 SETTLING_PAUSE_S: Final = 0.05
 
 
 async def until_settled(channel: grpc.aio.Channel) -> None:
-    """Return once no group has a chain open that was when this was asked, whatever others post meanwhile; raises
-    `EngineStopped` if some still are after `SETTLED_S_MAX`."""
+    """Wait until all cross-group transactions that were open at the time of the call have finished.
+
+    Transactions that start later are ignored. Raise `EngineStopped` after `SETTLE_TIMEOUT_S`.
+    """
     stub, loop = AdminServiceStub(channel), asyncio.get_running_loop()
-    until_s = loop.time() + SETTLED_S_MAX
-    audit = await ask(stub.Audit, AuditRequest(), lambda found: found.groups)
-    behind = {one.read_at.group: one.next_position for one in audit.groups if one.open_chains}
-    while behind:
-        for group, position in list(behind.items()):
-            found = await ask(stub.ListOpen, ListOpenRequest(groups=[group], page_size=1))  # the oldest
-            if all(one.position >= position for one in found.chains):
-                del behind[group]
-        if behind and loop.time() > until_s:
-            groups = ", ".join(map(str, sorted(behind)))
-            words = f"all is posted, but after {SETTLED_S_MAX:g} s transfers are still on their way in groups {groups}"
-            raise EngineStopped(ExitCode.FAILED, f"{words}: `posting-engine open` shows what they wait for")
-        await asyncio.sleep(SETTLING_PAUSE_S if behind else 0)
+    deadline_s = loop.time() + SETTLED_S_MAX
+    audit = await ask(stub.Audit, AuditRequest(), lambda listing: listing.groups)
+    position_by_group = {
+        group_audit.read_at.group: group_audit.next_position for group_audit in audit.groups if group_audit.open_chains
+    }
+    while position_by_group:
+        for group, position in list(position_by_group.items()):
+            listing = await ask(stub.ListOpen, ListOpenRequest(groups=[group], page_size=1))  # The oldest one.
+            if all(transaction.position >= position for transaction in listing.chains):
+                del position_by_group[group]
+        if position_by_group and loop.time() > deadline_s:
+            groups = ", ".join(map(str, sorted(position_by_group)))
+            message = (
+                f"everything is posted, but after {SETTLED_S_MAX:g} s transfers are still in progress in "
+                f"groups {groups}"
+            )
+            raise EngineStopped(ExitCode.FAILED, f"{message}: `posting-engine open` shows what they wait for")
+        await asyncio.sleep(SETTLING_PAUSE_S if position_by_group else 0)

@@ -1,4 +1,4 @@
-"""What an import changes: compares the plan with what earlier imports left in the cluster."""
+"""Works out what an import changes, by comparing its plan with the transactions that earlier imports posted."""
 
 from collections.abc import Mapping, Sequence
 from enum import Enum
@@ -24,107 +24,127 @@ CHOICES: Final = (
 
 
 class Gone(Enum):
-    """What to do about transactions of earlier imports that the file no longer has."""
+    """The action for previously imported transactions that the file no longer contains."""
 
     REVERSE = "reverse"
     KEEP = "keep"
 
 
 class Book(NamedTuple):
-    """Which books an import is about."""
+    """The name of the book that is imported, and the user's options for the import."""
 
     name: str = ""
     gone: Gone | None = None
-    """None: reverse them if the file is recognisably the one imported before."""
+    """The action for removed transactions. None reverses them if the file is recognizably the one imported before."""
     late: bool = False
-    """Post also into business days that are closed."""
+    """Whether to post into closed business days."""
 
 
 class Changes(NamedTuple):
-    """What an import is about to do."""
+    """The postings and reversals that an import is about to make."""
 
     plan: Plan
     new: int
-    """Transactions that are not in the cluster yet."""
+    """The number of transactions that are not in the cluster yet."""
     reversals: tuple[tuple[PlannedTransfer, ...], ...]
     kept: tuple[Legs, ...]
-    """What is not in the file and stays nevertheless."""
+    """Previously imported transactions that the file does not contain and that are kept."""
     apart: int
-    """Transactions that once came from the same path, to accounts with which the file has nothing to do any more. They
-    may be other books, and stay."""
+    """The number of transactions imported earlier from this path whose accounts are no longer connected to the file.
+
+    They are kept, because they may belong to another book.
+    """
     starts: tuple[bytes, ...]
-    """Accounts to note in the catalogue."""
+    """The accounts for which start records must be added to the catalogue."""
 
 
 class Comparison:
-    """Compares a file with the cluster."""
+    """Compares a Beancount file with the transactions that are already in the cluster."""
 
     def __init__(self, channel: grpc.aio.Channel, path: Path, book: Book, ledgers: Mapping[str, int]) -> None:
-        """ledgers: the cluster's, their numbers by code."""
+        """Prepare the comparison. `ledgers` maps the code of each ledger in the cluster to its number."""
         self._channel, self._path, self._book, self._ledgers = channel, path, book, ledgers
         self.catalogue = Catalogue(channel, book.name, path, min(ledgers.values()))
 
     async def changes(self, source: Source, scales: Mapping[str, int], plan: Plan) -> Changes:
-        """Return what is to do; raises `EngineStopped` where the file seems to be of other books.
+        """Return the changes that the import must make. Raise `EngineStopped` if the file seems to be a different book.
 
-        plan: as if nothing had been imported before.
+        `plan` is the plan for a cluster without earlier imports.
         """
-        exchanges = {AccountKey(one, code) for one in (TRADING, ROUNDING) for code in self._ledgers}
+        exchanges = {AccountKey(account_name, code) for account_name in (TRADING, ROUNDING) for code in self._ledgers}
         shared = {planned_account(key, self._book.name).id for key in exchanges}
-        earlier = Earlier(self._channel, shared)
+        previous = Earlier(self._channel, shared)
         spent = set[bytes]()
-        while more := await earlier.spent({chain[0].reference for chain in plan.chains} - spent):
-            spent |= more
+        while newly_spent := await previous.spent({chain[0].reference for chain in plan.chains} - spent):
+            spent |= newly_spent
             plan = make_plan(source, scales, self._book.name, spent)
         late = self._book.late
-        plan = plan._replace(chains=tuple(earlier.as_posted(one[0].reference, one, late=late) for one in plan.chains))
-        opened = (AccountKey(one.account, code) for one in source.opened for code in self._ledgers)
-        seeds = {one.id for one in plan.accounts} | {planned_account(key, self._book.name).id for key in opened}
-        near = await earlier.explore(await self._existing(sorted(seeds)))
-        noted = await earlier.explore(await self.catalogue.starts())
-        wanted = {chain[0].reference for chain in plan.chains}
-        live = near.live | (noted.live if self._book.gone == Gone.REVERSE else {})
-        gone = {reference: legs for reference, legs in live.items() if reference not in wanted}
-        if gone and self._book.gone is None:
-            await self._require_same(live, gone)
-        used = ({account for one in chain for account in (one.debit, one.credit)} - shared for chain in plan.chains)
-        reversing = {} if self._book.gone == Gone.KEEP else gone
+        plan = plan._replace(
+            chains=tuple(
+                previous.as_posted(planned_chain[0].reference, planned_chain, late=late)
+                for planned_chain in plan.chains
+            )
+        )
+        opened = (AccountKey(directive.account, code) for directive in source.opened for code in self._ledgers)
+        seeds = {planned.id for planned in plan.accounts} | {planned_account(key, self._book.name).id for key in opened}
+        reachable = await previous.explore(await self._existing(sorted(seeds)))
+        catalogued = await previous.explore(await self.catalogue.starts())
+        planned_references = {chain[0].reference for chain in plan.chains}
+        live = reachable.live | (catalogued.live if self._book.gone == Gone.REVERSE else {})
+        removed = {reference: legs for reference, legs in live.items() if reference not in planned_references}
+        if removed and self._book.gone is None:
+            await self._require_same(live, removed)
+        used = (
+            {account for transfer in chain for account in (transfer.debit, transfer.credit)} - shared
+            for chain in plan.chains
+        )
+        reversing = {} if self._book.gone == Gone.KEEP else removed
         return Changes(
             plan,
-            new=len(wanted - live.keys()),
-            reversals=await self._reversals(earlier, reversing),
-            kept=tuple(legs for reference, legs in gone.items() if reference not in reversing),
-            apart=len(noted.live.keys() - live.keys() - wanted),
-            starts=tuple(min(accounts) for accounts in connected(used) if not accounts & noted.accounts),
+            new=len(planned_references - live.keys()),
+            reversals=await self._reversals(previous, reversing),
+            kept=tuple(legs for reference, legs in removed.items() if reference not in reversing),
+            apart=len(catalogued.live.keys() - live.keys() - planned_references),
+            starts=tuple(min(accounts) for accounts in connected(used) if not accounts & catalogued.accounts),
         )
 
     async def _require_same(self, live: Mapping[bytes, Legs], gone: Mapping[bytes, Legs]) -> None:
-        """Raise `EngineStopped` if the file may be of other books than what was imported before: it comes from another
-        place, and lacks how these begin, or most of them."""
+        """Raise `EngineStopped` if the file may not be the book that was imported before.
+
+        That is the case if the book has several files, or if the file has a new path and is missing the earliest
+        transactions or most of them.
+        """
         from_here, from_several = await self.catalogue.origins()
         first_ns = min(legs[0].effective_at_ns for legs in live.values())
-        begins = any(legs[0].effective_at_ns == first_ns for one, legs in live.items() if one not in gone)
-        if from_several or not (from_here or (begins and 2 * len(gone) <= len(live))):
-            words = f"{self._path} lacks {len(gone)} of the {len(live)} transactions that were imported to its accounts"
-            raise EngineStopped(ExitCode.USAGE, f"{words}: {CHOICES}")
+        has_earliest = any(
+            legs[0].effective_at_ns == first_ns for reference, legs in live.items() if reference not in gone
+        )
+        if from_several or not (from_here or (has_earliest and 2 * len(gone) <= len(live))):
+            message = (
+                f"{self._path} lacks {len(gone)} of the {len(live)} transactions that were imported to its accounts"
+            )
+            raise EngineStopped(ExitCode.USAGE, f"{message}: {CHOICES}")
 
     async def _reversals(self, earlier: Earlier, gone: Mapping[bytes, Legs]) -> tuple[tuple[PlannedTransfer, ...], ...]:
-        """Plan the reversal of transactions, under ids that were not refused before."""
+        """Plan the reversal of the transactions, using ids that have not been refused before."""
         commodities = {number: code for code, number in self._ledgers.items()}
         parents = {reference: digest_of("reversal", reference.hex(), 0) for reference in gone}
         attempt = 0
         while refused := await earlier.spent(set(parents.values())):
             attempt += 1
-            later = (reference for reference, parent in parents.items() if parent in refused)
-            parents |= {reference: digest_of("reversal", reference.hex(), attempt) for reference in later}
-        chains = ((parents[one], reversal(one, legs, parents[one], commodities)) for one, legs in gone.items())
-        return tuple(earlier.as_posted(parent, one, late=self._book.late) for parent, one in chains)
+            to_retry = (reference for reference, parent in parents.items() if parent in refused)
+            parents |= {reference: digest_of("reversal", reference.hex(), attempt) for reference in to_retry}
+        chains = (
+            (parents[original], reversal(original, legs, parents[original], commodities))
+            for original, legs in gone.items()
+        )
+        return tuple(earlier.as_posted(parent, chain, late=self._book.late) for parent, chain in chains)
 
     async def _existing(self, accounts: Sequence[bytes]) -> set[bytes]:
-        """Return those accounts that are there."""
+        """Return the ids of those accounts that exist."""
         stub, existing = PostingServiceStub(self._channel), set[bytes]()
         for first in range(0, len(accounts), BATCH_TRANSFERS_MAX):
             request = GetAccountsRequest(ids=accounts[first : first + BATCH_TRANSFERS_MAX])
-            answer = await ask(stub.GetAccounts, request, lambda found: found.accounts)
-            existing |= {one.state.account.id for one in answer.accounts if one.HasField("state")}
+            response = await ask(stub.GetAccounts, request, lambda reply: reply.accounts)
+            existing |= {result.state.account.id for result in response.accounts if result.HasField("state")}
         return existing

@@ -25,46 +25,49 @@ ROUNDING: Final = "Rounding"
 
 
 class AccountKey(NamedTuple):
-    """An engine account of the import."""
+    """Identifies an engine account by its Beancount account name and commodity."""
 
     account: str
     commodity: str
 
     @property
     def name(self) -> str:
-        """What its id is derived from (`name:...` on the command line); the commodity follows the last colon."""
+        """The name from which the account's id is derived (`name:...` on the command line).
+
+        The commodity follows the last colon.
+        """
         return f"{self.account}:{self.commodity}"
 
 
 class Movement(NamedTuple):
-    """One leg: moves money from the credited to the debited account, both of one commodity."""
+    """One leg of a transaction, which credits one account and debits another in the same commodity."""
 
     debit: AccountKey
     credit: AccountKey
     amount: int
-    """Minor units, above zero."""
+    """The amount in minor units, always positive."""
 
 
 class Decomposed(NamedTuple):
-    """A transaction as movements, in order."""
+    """A Beancount transaction expressed as an ordered list of movements."""
 
     movements: tuple[Movement, ...]
     zero_postings: int
-    """Postings of nothing, which are skipped."""
+    """The number of postings that were skipped because their amount is zero."""
 
     def accounts(self) -> Iterator[AccountKey]:
-        """Yield the accounts of the movements, with repetitions."""
+        """Yield the debit and the credit account of each movement."""
         for movement in self.movements:
             yield movement.debit
             yield movement.credit
 
 
 Amounts = list[tuple[str, int]]
-"""(account, minor units of one commodity): above zero a debit, below zero a credit."""
+"""The (account, minor units) pairs of one commodity. A positive amount is a debit and a negative amount a credit."""
 
 
 def decompose(transaction: Transaction, scales: Mapping[str, int]) -> Decomposed:
-    """Return the movements of a transaction; raises ValueError where a ledger's scale cannot hold a number."""
+    """Split a transaction into movements. Raise `ValueError` if a number has more decimals than its ledger."""
     by_commodity: dict[str, Amounts] = {}
     for posting in transaction.postings:
         units = minor_units(posting.number, scales[posting.commodity])
@@ -79,30 +82,34 @@ def decompose(transaction: Transaction, scales: Mapping[str, int]) -> Decomposed
 
 
 def _netted(amounts: Amounts) -> Amounts:
-    """Net an account that stands on both sides, in the place of its first posting: nothing moves from it to itself."""
-    both = {account for account, units in amounts if units > 0} & {account for account, units in amounts if units < 0}
+    """Net each account that appears on both sides at its first posting, because a transfer needs two different
+    accounts.
+    """
+    on_both_sides = {account for account, units in amounts if units > 0} & {
+        account for account, units in amounts if units < 0
+    }
     netted: Amounts = []
     for account, units in amounts:
-        if account not in both:
+        if account not in on_both_sides:
             netted.append((account, units))
         elif all(account != earlier for earlier, _ in netted):
-            netted.append((account, sum(each for other, each in amounts if other == account)))
+            netted.append((account, sum(posted for other, posted in amounts if other == account)))
     return [(account, units) for account, units in netted if units]
 
 
 def _balanced(amounts: Amounts, counterpart: str) -> Amounts:
-    """Add what makes the amounts sum to zero."""
-    rest = sum(units for _, units in amounts)
-    return [*amounts, (counterpart, -rest)] if rest else amounts
+    """Append a posting to `counterpart` that makes the amounts sum to zero, if they do not already."""
+    imbalance = sum(units for _, units in amounts)
+    return [*amounts, (counterpart, -imbalance)] if imbalance else amounts
 
 
 def _matched(commodity: str, amounts: Amounts) -> Iterable[Movement]:
-    """Match debits with credits greedily, each in its order; both sides sum to the same."""
+    """Pair debits with credits greedily, in posting order. The amounts must sum to zero."""
     debits = [(AccountKey(account, commodity), units) for account, units in amounts if units > 0]
     credits = [(AccountKey(account, commodity), -units) for account, units in amounts if units < 0]
     while debits:
-        (debit, wanted), (credit, offered) = debits[0], credits[0]
-        moved = min(wanted, offered)
+        (debit, debit_left), (credit, credit_left) = debits[0], credits[0]
+        moved = min(debit_left, credit_left)
         yield Movement(debit, credit, moved)
-        debits[:1] = [(debit, wanted - moved)] if wanted > moved else []
-        credits[:1] = [(credit, offered - moved)] if offered > moved else []
+        debits[:1] = [(debit, debit_left - moved)] if debit_left > moved else []
+        credits[:1] = [(credit, credit_left - moved)] if credit_left > moved else []

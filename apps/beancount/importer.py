@@ -1,4 +1,6 @@
-"""The whole import: check the ledgers, see what earlier ones left, post, reverse, check the balances, report."""
+"""Runs an import: checks the ledgers, finds earlier imports, reverses and posts transactions, and verifies the
+balances.
+"""
 
 from collections.abc import Mapping, Sequence
 from decimal import Decimal
@@ -24,7 +26,7 @@ from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 
 
 class Report(NamedTuple):
-    """What an import did; `posting-engine import --json` prints it."""
+    """The results of an import. `posting-engine import --json` prints these fields by name."""
 
     file: str
     transactions: int
@@ -38,9 +40,11 @@ class Report(NamedTuple):
     refused: int
     refusals: list[tuple[str, str]]
     reversed: int
-    """Transfers that the file no longer has."""
+    """The number of transfers that were reversed because the file no longer contains them."""
     held_back: int
-    """New transactions that were not posted, since others were not reversed that they may replace."""
+    """The number of new transactions that were not posted, because the reversal of transactions that they may replace
+    was refused.
+    """
     unknown_then_asked_again: int
     assertions: int
     assertions_failed: list[Failed]
@@ -48,29 +52,33 @@ class Report(NamedTuple):
     balances_differing: list[str]
 
     def require_clean(self) -> None:
-        """Raise `EngineStopped` where a transfer was refused or an assertion does not hold."""
+        """Raise `EngineStopped` if a transfer was refused, an assertion failed or a balance differs from
+        Beancount's.
+        """
         if self.refused:
             transfer, outcome = self.refusals[0]
-            words = f"{self.refused} transfers were refused, the first is {transfer}: {outcome}"
+            message = f"{self.refused} transfers were refused, the first is {transfer}: {outcome}"
             if outcome == name_of(Outcome, Outcome.OUTCOME_DAY_CLOSED):
-                words += "; --late posts them all the same"
+                message += "; --late posts them anyway"
             if self.held_back:
-                words += f"; new transactions that may replace these were not posted: {self.held_back}"
-            raise EngineStopped(ExitCode.REFUSED, words)
+                message += f"; new transactions that may replace these were not posted: {self.held_back}"
+            raise EngineStopped(ExitCode.REFUSED, message)
         if self.assertions_failed:
-            one = self.assertions_failed[0]
-            place = Place(line=one.line, file=one.file).place
-            words = f"{place}: {one.account} has {one.found} {one.commodity}, not {one.expected}, on {one.date}"
-            more = f", and {len(self.assertions_failed) - 1} other assertions fail" * (len(self.assertions_failed) > 1)
-            raise EngineStopped(ExitCode.CHECK_FAILED, words + more)
+            failure = self.assertions_failed[0]
+            location = Place(line=failure.line, file=failure.file).place
+            message = f"{location}: {failure.account} has {failure.found} {failure.commodity}, not {failure.expected}, on {failure.date}"
+            others_note = f", and {len(self.assertions_failed) - 1} other assertions fail" * (
+                len(self.assertions_failed) > 1
+            )
+            raise EngineStopped(ExitCode.CHECK_FAILED, message + others_note)
         if self.balances_differing:
             differing = len(self.balances_differing)
-            words = f"{differing} balances are not what Beancount computes: {self.balances_differing[0]}"
-            raise EngineStopped(ExitCode.CHECK_FAILED, f"{words}; was something else posted to that account?")
+            message = f"{differing} balances are not what Beancount computes: {self.balances_differing[0]}"
+            raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}; was something else posted to that account?")
 
 
 class Import:
-    """One import through one connection; `plan` is made once the cluster's ledgers are known."""
+    """One import of a Beancount file over one connection."""
 
     def __init__(
         self,
@@ -80,31 +88,34 @@ class Import:
         ledgers: Sequence[LedgerInfo],
         book: Book = Book(),  # noqa: B008
     ) -> None:
-        """Plan the import; raises `EngineStopped` where the cluster's ledgers cannot hold it."""
+        """Plan the import. Raise `EngineStopped` if the cluster's ledgers cannot hold the file's amounts."""
         self.source = source
         self._path = path
         self._channel = channel
-        self._scales = {code: one.scale for code, one in matching_ledgers(source, ledgers).items()}
-        self._numbers = {one.code: one.number for one in ledgers}
+        self._scales = {code: ledger_info.scale for code, ledger_info in matching_ledgers(source, ledgers).items()}
+        self._numbers = {ledger_info.code: ledger_info.number for ledger_info in ledgers}
         self.plan: Plan = make_plan(source, self._scales, book.name)
         self.reader = Reader(channel, self.plan.accounts, self._scales)
         self._comparison = Comparison(channel, path, book, self._numbers)
 
     async def prepare(self) -> Changes:
-        """See what is in the cluster already; raises `EngineStopped` where the file seems to be of other books."""
+        """Compare the file with the cluster. Raise `EngineStopped` if the file seems to be a different book."""
         return await self._comparison.changes(self.source, self._scales, self.plan)
 
     async def run(self, changes: Changes, pace: Pace, progress: Progress) -> Report:
-        """Do it all; raises `EngineStopped` where the cluster does not answer. Look at the report for refusals."""
+        """Apply the changes and verify the balances.
+
+        Refusals appear in the report. Raise `EngineStopped` if the cluster is unavailable.
+        """
         plan = changes.plan
         await self._comparison.catalogue.add_origin(several=bool(changes.kept))
         created = await self._create_accounts(plan.accounts, self._numbers)
         await self._comparison.catalogue.add_starts(changes.starts)
-        back = await Poster(self._channel, self._numbers, pace, lambda _: None).post(changes.reversals)
-        chains = () if back.refused else plan.chains
+        reversal_tally = await Poster(self._channel, self._numbers, pace, lambda _: None).post(changes.reversals)
+        chains = () if reversal_tally.refused else plan.chains
         tally = await Poster(self._channel, self._numbers, pace, progress).post(chains)
         await until_settled(self._channel)
-        found = await self.reader.balances()
+        balances = await self.reader.balances()
         return Report(
             file=str(self._path),
             transactions=plan.transactions,
@@ -115,64 +126,72 @@ class Import:
             transfers=sum(map(len, plan.chains)),
             posted=tally.posted,
             replayed=tally.replayed,
-            refused=back.refused + tally.refused,
-            refusals=back.refusals + tally.refusals,
-            reversed=back.posted + back.replayed,
-            held_back=changes.new if back.refused else 0,
+            refused=reversal_tally.refused + tally.refused,
+            refusals=reversal_tally.refusals + tally.refusals,
+            reversed=reversal_tally.posted + reversal_tally.replayed,
+            held_back=changes.new if reversal_tally.refused else 0,
             unknown_then_asked_again=tally.unknown,
             assertions=len(self.source.assertions),
             assertions_failed=await self.reader.failed(self.source.assertions, Kept(changes.kept)),
-            balances=len(found),
-            balances_differing=compare(found, self._expected(changes)),
+            balances=len(balances),
+            balances_differing=compare(balances, self._expected(changes)),
         )
 
     def _expected(self, changes: Changes) -> Balances:
-        """Return what the accounts of the file are to hold: what Beancount says, and what was kept."""
+        """Return the balances that the file's accounts should have: Beancount's balances plus the kept transactions."""
         expected = dict(self.source.balances)
-        keys = {one.id: one.key for one in changes.plan.accounts}
+        keys = {planned.id: planned.key for planned in changes.plan.accounts}
         for leg in (leg for legs in changes.kept for leg in legs):
             for account, units in ((leg.debit, leg.left), (leg.credit, -leg.left)):
                 if account in keys:
-                    more = EXACT.scaleb(Decimal(units), -self._scales[keys[account].commodity])
-                    expected[keys[account]] = EXACT.add(expected.get(keys[account], Decimal(0)), more)
+                    kept_amount = EXACT.scaleb(Decimal(units), -self._scales[keys[account].commodity])
+                    expected[keys[account]] = EXACT.add(expected.get(keys[account], Decimal(0)), kept_amount)
         return expected
 
     async def _create_accounts(self, accounts: Sequence[PlannedAccount], numbers: Mapping[str, int]) -> int:
-        """Create the accounts that are not there yet; return how many are new."""
-        stub, new = PostingServiceStub(self._channel), 0
+        """Create the accounts that do not exist yet, and return how many were created."""
+        stub, created_count = PostingServiceStub(self._channel), 0
         for first in range(0, len(accounts), BATCH_TRANSFERS_MAX):
-            asked = accounts[first : first + BATCH_TRANSFERS_MAX]
+            batch = accounts[first : first + BATCH_TRANSFERS_MAX]
             messages = [
-                Account(id=one.id, ledger=numbers[one.key.commodity], code=one.code, name=one.key.name) for one in asked
+                Account(id=planned.id, ledger=numbers[planned.key.commodity], code=planned.code, name=planned.key.name)
+                for planned in batch
             ]
-            answer = await ask(stub.CreateAccounts, CreateAccountsRequest(accounts=messages), lambda made: made.results)
-            for account, result in zip(asked, answer.results, strict=True):
+            response = await ask(
+                stub.CreateAccounts, CreateAccountsRequest(accounts=messages), lambda reply: reply.results
+            )
+            for account, result in zip(batch, response.results, strict=True):
                 if result.outcome != Outcome.OUTCOME_ACCOUNT_CREATED:
-                    words = f"account {account.key.name} was not created: {Outcome.Name(result.outcome)}"
-                    raise EngineStopped(ExitCode.REFUSED, words)
-                new += not result.replayed
-        return new
+                    message = f"account {account.key.name} was not created: {Outcome.Name(result.outcome)}"
+                    raise EngineStopped(ExitCode.REFUSED, message)
+                created_count += not result.replayed
+        return created_count
 
 
 def missing_scales(source: Source, ledgers: Sequence[LedgerInfo]) -> dict[str, int]:
-    """Return the commodities of the file that have no ledger, with the decimal places that each needs."""
-    codes = {one.code for one in ledgers}
+    """Return the file's commodities that have no ledger, with the decimal places that each needs."""
+    codes = {ledger_info.code for ledger_info in ledgers}
     return {code: scale for code, scale in needed_scales(source).items() if code not in codes}
 
 
 def matching_ledgers(source: Source, ledgers: Sequence[LedgerInfo]) -> dict[str, LedgerInfo]:
-    """Return the ledger of each commodity; raises `EngineStopped` where one is missing or too coarse."""
-    by_code = {one.code: one for one in ledgers}
+    """Return the ledger of each commodity.
+
+    Raise `EngineStopped` if a ledger is missing or has too few decimal places.
+    """
+    by_code = {ledger_info.code: ledger_info for ledger_info in ledgers}
     needed = needed_scales(source)
     for transaction in source.transactions:
-        for number, commodity in ((one.number, one.commodity) for one in transaction.postings):
+        for number, commodity in ((posting.number, posting.commodity) for posting in transaction.postings):
             ledger = by_code.get(commodity)
             if ledger is None:
                 missing = " ".join(f"{code}:{scale}" for code, scale in missing_scales(source, ledgers).items())
-                words = f"{transaction.place}: the cluster has no ledger for {commodity}"
-                remedy = f"`posting-engine ledgers add {missing}` adds what lacks, or --add-ledgers here"
-                raise EngineStopped(ExitCode.USAGE, f"{words}: {remedy}; decimal places are for ever")
+                message = f"{transaction.place}: the cluster has no ledger for {commodity}"
+                remedy = f"`posting-engine ledgers add {missing}` adds the missing ledgers, as does --add-ledgers here"
+                raise EngineStopped(ExitCode.USAGE, f"{message}: {remedy}; decimal places cannot be changed later")
             if decimal_places(number) > ledger.scale:
-                words = f"{transaction.place}: {number} {commodity} is finer than its ledger, which has {ledger.scale}"
-                raise EngineStopped(ExitCode.USAGE, f"{words} decimal places: import into a cluster with a finer one")
+                message = (
+                    f"{transaction.place}: {number} {commodity} is finer than its ledger, which has {ledger.scale}"
+                )
+                raise EngineStopped(ExitCode.USAGE, f"{message} decimal places: import into a cluster with a finer one")
     return {code: by_code[code] for code in needed}

@@ -1,9 +1,10 @@
-"""What an import will do, computed from the file alone: the accounts, and a chain of transfers for each transaction.
+"""Plans an import from the file alone: the accounts to create, and one chain of transfers per transaction.
 
-Every id is derived from the content of its transaction (date, payee, narration, postings) and from how many equal ones
-came before it in the file, never from the file's name or a line number. So a second import of the same ledger, moved,
-re-sorted or grown by then, posts only what is new; a transaction that was edited counts as new, and what it was before
-as gone. The ids of what was reversed or refused are spent: equal content then counts on, as if it stood there already.
+Every id is derived from the transaction's contents (date, payee, narration and postings) and from the number of
+identical transactions before it, never from a file name or line number. A second import therefore posts only the new
+transactions, even if the file was moved, sorted or extended. An edited transaction counts as new, and its old form as
+removed. The ids of reversed or refused transactions cannot be reused, so identical contents get the next occurrence
+number.
 """
 
 import hashlib
@@ -21,14 +22,17 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.texts import fitted
 
 LEDGER_CODES: Final = {"Assets": 1, "Liabilities": 2, "Equity": 3, "Income": 4, "Expenses": 5, TRADING: 6, ROUNDING: 7}
-"""Account code by the first part of the name; 0 where the file gave its root accounts other names."""
+"""The account code for each root account name. Other root names get the code 0."""
 ID_BYTES: Final = 16
 _PERSON: Final = b"pe-beancount-1"
-"""Parts the ids from any others; a changed derivation gets another number, so that old imports stay theirs."""
+"""The BLAKE2 personalization that separates these ids from all others.
+
+A changed derivation needs a new number, so that it cannot collide with old imports.
+"""
 
 
 class PlannedAccount(NamedTuple):
-    """An engine account to create."""
+    """An engine account that the import needs."""
 
     key: AccountKey
     id: bytes
@@ -36,44 +40,44 @@ class PlannedAccount(NamedTuple):
 
 
 class PlannedTransfer(NamedTuple):
-    """One leg to post."""
+    """One leg of a transaction, ready to be posted."""
 
     id: bytes
     debit: bytes
     credit: bytes
     commodity: str
     amount: int
-    """Minor units."""
+    """The amount in minor units."""
     effective_at_ns: int
     reference: bytes
-    """The transaction's digest: the same on all its legs."""
+    """The transaction's digest, which all of its legs share."""
     linked: bool
-    """The next transfer is of the same transaction."""
+    """Whether the next transfer belongs to the same transaction."""
     reverses: bytes = b""
-    """The transfer whose money this one moves back."""
+    """The id of the transfer that this one reverses, or empty."""
     description: str = ""
-    """Payee and narration."""
+    """The transaction's payee and narration."""
     late: bool = False
-    """Post it even where its business day is closed."""
+    """Whether to post the transfer even if its business day is closed."""
 
 
 class Plan(NamedTuple):
-    """The whole import."""
+    """All accounts and transfers of an import."""
 
     accounts: tuple[PlannedAccount, ...]
     chains: tuple[tuple[PlannedTransfer, ...], ...]
-    """One per transaction that moves something, in the order of the file."""
+    """One chain per transaction that moves money, in file order."""
     transactions: int
     zero_postings: int
     empty_transactions: int
-    """Transactions of zero postings only: nothing is posted for them."""
+    """The number of transactions that move no money, for which nothing is posted."""
 
 
 def make_plan(source: Source, scales: Mapping[str, int], book: str = "", spent: Collection[bytes] = ()) -> Plan:
-    """Plan the import into ledgers of these scales, by commodity; `EngineStopped` for a number that does not fit.
+    """Plan the import, given each commodity's scale. Raise `EngineStopped` if a number does not fit its ledger.
 
-    book: the name that keeps its accounts and ids apart from those of other books; spent: references that are not to be
-    used any more.
+    `book` separates these accounts and ids from those of other books. `spent` holds references that must not be used
+    again.
     """
     chains, zero_postings, occurrences = [], 0, Counter[bytes]()
     accounts: dict[AccountKey, PlannedAccount] = {}
@@ -105,7 +109,7 @@ def _chain(
     accounts: Mapping[AccountKey, PlannedAccount],
 ) -> tuple[PlannedTransfer, ...]:
     effective_at_ns = _day_ns(transaction)
-    description = fitted(" | ".join(one for one in (transaction.payee, transaction.narration) if one))
+    description = fitted(" | ".join(text for text in (transaction.payee, transaction.narration) if text))
     return tuple(
         PlannedTransfer(
             id=part_digest(reference, leg),
@@ -123,50 +127,56 @@ def _chain(
 
 
 def planned_account(key: AccountKey, book: str = "") -> PlannedAccount:
-    """Return the engine account of a Beancount account and commodity."""
+    """Return the engine account for a Beancount account and commodity."""
     name = f"{book}/{key.name}" if book else key.name
     return PlannedAccount(key, id_of_name(name), LEDGER_CODES.get(key.account.split(":")[0], 0))
 
 
 def needed_scales(source: Source) -> dict[str, int]:
-    """Return, for each commodity of the file, the decimal places that hold every number of it exactly, and at least
-    those that the currency has."""
+    """Return the decimal places that each commodity needs to hold all of its numbers exactly, and at least those of the
+    currency.
+    """
     scales: dict[str, int] = {}
     for transaction in source.transactions:
         for posting in transaction.postings:
-            known = scales.get(posting.commodity) or digits_of(posting.commodity)
-            scales[posting.commodity] = max(decimal_places(posting.number), known)
+            scale_so_far = scales.get(posting.commodity) or digits_of(posting.commodity)
+            scales[posting.commodity] = max(decimal_places(posting.number), scale_so_far)
     return scales
 
 
 def content_digest(transaction: Transaction, book: str = "") -> bytes:
-    """Digest what a transaction says, 16 bytes; equal for equal numbers however they are written (5 and 5.00)."""
-    postings = [[one.account, _number(one.number), one.commodity] for one in transaction.postings]
+    """Return a 16-byte hash of the transaction's contents. Equal numbers hash equally, such as 5 and 5.00."""
+    postings = [[posting.account, _number(posting.number), posting.commodity] for posting in transaction.postings]
     content = [str(transaction.date), transaction.payee, transaction.narration, postings]
     return digest_of(*content, *([book] if book else []))
 
 
 def digest_of(*content: object) -> bytes:
-    """Digest texts, numbers and lists of them."""
+    """Return a 16-byte hash of strings, numbers and lists of them."""
     return _blake(json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode(errors="surrogatepass"))
 
 
 def part_digest(parent: bytes, number: int) -> bytes:
-    """Derive an id from another one: of a transaction from its content, of a leg from its transaction."""
+    """Derive the numbered child of a digest: a transaction's reference from its contents, or a leg's id from the
+    reference.
+    """
     return _blake(parent + number.to_bytes(8, "big"))
 
 
 def _day_ns(transaction: Transaction) -> int:
-    """Return the business date as the engine keeps it; `EngineStopped` for one that it cannot keep."""
+    """Return the transaction's date in nanoseconds since the epoch.
+
+    Raise `EngineStopped` if the engine cannot store it.
+    """
     day_ns = day_start_ns(transaction.date)
     if day_ns > TIME_NS_MAX:
-        words = f"{transaction.place}: the date {transaction.date} cannot be recorded; the last is in April 2262"
-        raise EngineStopped(ExitCode.USAGE, words)
+        message = f"{transaction.place}: the date {transaction.date} cannot be recorded; the last is in April 2262"
+        raise EngineStopped(ExitCode.USAGE, message)
     return day_ns
 
 
 def _number(number: Decimal) -> str:
-    """Write a number in one way only; `Decimal.normalize` would round to the context's 28 digits."""
+    """Format a number in canonical form. `Decimal.normalize` is not used, because it rounds to 28 digits."""
     if number == 0:
         return "0"
     text = format(number, "f")

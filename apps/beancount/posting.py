@@ -1,4 +1,4 @@
-"""Posting planned chains in small paced batches, several in flight; what got no answer is asked again with its ids."""
+"""Posts planned chains in small, rate-limited, concurrent batches, and retries unanswered batches with the same ids."""
 
 import asyncio
 import time
@@ -33,7 +33,10 @@ NEVER_RETRIED: Final = frozenset(
         grpc.StatusCode.FAILED_PRECONDITION,
     )
 )
-"""Another attempt would get these too. After any other the outcome is unknown, or the batch was not admitted."""
+"""Status codes that a retry would get again.
+
+After any other code, the outcome is unknown or the batch was not admitted.
+"""
 
 Chain = Sequence[PlannedTransfer]
 
@@ -42,43 +45,46 @@ DOUBLINGS_MAX: Final = 30
 
 
 class Pace(NamedTuple):
-    """How fast and how patiently to post."""
+    """The batch size, concurrency, rate limit and timeouts for posting."""
 
     batch_transfers: int = 64
-    """Transfers that a batch aims at; a longer transaction is a batch of its own."""
+    """The target number of transfers per batch. A longer transaction gets a batch of its own."""
     in_flight_batches: int = 4
     transfers_per_s: float = 0
-    """0: as fast as answers come."""
+    """The rate limit, or 0 for no limit."""
     attempt_s: float = 5.0
-    """How long the first attempt waits for its answer before it is asked again; each next one twice as long, up to
-    `ATTEMPT_S_MAX`: a busy machine that answers slower than one short wait would only be asked ever more."""
+    """Timeout of the first attempt.
+
+    It doubles with each retry up to `ATTEMPT_TIMEOUT_S_MAX`, because constant short timeouts would add load to a slow
+    machine.
+    """
     give_up_s: float = 120.0
-    """How long one batch is asked again before the import stops; started anew, it resumes."""
+    """How long one batch is retried before the import stops. Running the import again resumes it."""
 
 
 class Tally:
-    """What became of the transfers so far. Each was posted, replayed (known already) or refused."""
+    """Counts the transfers that have been posted, replayed (already known to the engine) or refused so far."""
 
     def __init__(self) -> None:
         self.posted = 0
         self.replayed = 0
         self.refused = 0
         self.refusals: list[tuple[str, str]] = []
-        """The first ones: id, outcome."""
+        """The id and outcome of the first `REFUSALS_KEPT_MAX` refused transfers."""
         self.unknown = 0
-        """Transfers whose outcome was unknown after an attempt, and which were asked again."""
+        """The number of transfers that were retried because an attempt left their outcome unknown."""
         self.in_flight = 0
-        """Batches that wait for their answer at this moment."""
+        """The number of batches that are awaiting a response."""
         self.asked_at_s = 0.0
-        """When the attempt that was answered last had been sent, on the monotonic clock."""
+        """The monotonic time at which the most recently answered attempt was sent."""
 
     @property
     def acknowledged(self) -> int:
-        """Transfers with an outcome."""
+        """The number of transfers that have an outcome."""
         return self.posted + self.replayed + self.refused
 
     def count(self, transfer: PlannedTransfer, result: TransferResult) -> None:
-        """Count one outcome."""
+        """Count the outcome of one transfer."""
         if result.outcome != Outcome.OUTCOME_POSTED:
             self.refused += 1
             if len(self.refusals) < REFUSALS_KEPT_MAX:
@@ -90,14 +96,17 @@ class Tally:
 
 
 Progress = Callable[[Tally], Awaitable[object] | None]
-"""Called after each answer; no more is asked in its place before what it returns has come, if it returns anything."""
+"""A callback that runs after each response.
+
+If it returns an awaitable, the worker awaits it before sending its next request.
+"""
 
 
 class Poster:
-    """Posts chains through one router or node."""
+    """Posts chains of transfers through one router or node."""
 
     def __init__(self, channel: grpc.aio.Channel, ledgers: Mapping[str, int], pace: Pace, progress: Progress) -> None:
-        """`ledgers` gives the number of a commodity's ledger."""
+        """Create a poster. `ledgers` maps each commodity to its ledger number."""
         self.tally = Tally()
         self._stub = PostingServiceStub(channel)
         self._ledgers = ledgers
@@ -106,7 +115,7 @@ class Poster:
         self._next_start_s = 0.0
 
     async def post(self, chains: Iterable[Chain]) -> Tally:
-        """Post every chain; raises `EngineStopped` where a batch stays without an answer, or can never get one."""
+        """Post all chains. Raise `EngineStopped` if a batch times out or fails with an error that cannot be retried."""
         batches = batches_of(chains, self._pace.batch_transfers)
         try:
             async with asyncio.TaskGroup() as group:
@@ -119,12 +128,12 @@ class Poster:
         raise failure
 
     async def _work(self, batches: Iterator[list[Chain]]) -> None:
-        for batch in batches:  # shared by all workers: each takes the next one
+        for batch in batches:  # All workers share this iterator.
             await self._wait_for_turn(sum(map(len, batch)))
             await self._post_until_answered(batch)
 
     async def _wait_for_turn(self, transfers: int) -> None:
-        """Keep the pace over all workers."""
+        """Sleep as long as needed to keep all workers together within the rate limit."""
         if self._pace.transfers_per_s <= 0:
             return
         now_s = time.monotonic()
@@ -139,39 +148,45 @@ class Poster:
             attempt += 1
             chains = await self._attempt(chains, attempt)
             if chains and time.monotonic() > deadline_s:
-                words = f"no answer within {self._pace.give_up_s:g} s: start the import again, it resumes where it was"
-                raise EngineStopped(ExitCode.UNREACHABLE, words)
+                message = (
+                    f"no answer within {self._pace.give_up_s:g} s: start the import again, and it resumes "
+                    "where it stopped"
+                )
+                raise EngineStopped(ExitCode.UNREACHABLE, message)
             if chains:
                 await asyncio.sleep(pause_s)
                 pause_s = min(2 * pause_s, RETRY_PAUSE_S_MAX)
 
     async def _attempt(self, chains: list[Chain], attempt: int) -> list[Chain]:
-        """Ask once; return the chains to ask again."""
-        transfers = [self._message(one) for chain in chains for one in chain]
+        """Send the chains once, and return those that must be retried."""
+        transfers = [self._message(planned) for chain in chains for planned in chain]
         request = PostTransfersRequest(transfers=transfers, attempt=attempt)
         self.tally.in_flight += 1
-        asked_at_s = time.monotonic()
+        sent_at_s = time.monotonic()
         try:
-            answer = await self._stub.PostTransfers(request, timeout=self._patience_s(attempt))
+            response = await self._stub.PostTransfers(request, timeout=self._patience_s(attempt))
         except grpc.aio.AioRpcError as error:
             self._note_fault(status_of(error), len(transfers))
             return chains
         finally:
             self.tally.in_flight -= 1
-        self.tally.asked_at_s = asked_at_s
-        results = iter(answer.results)
-        again = [chain for chain in chains if not self._counted(chain, [next(results) for _ in chain])]
+        self.tally.asked_at_s = sent_at_s
+        results = iter(response.results)
+        to_retry = [chain for chain in chains if not self._counted(chain, [next(results) for _ in chain])]
         wait = self._progress(self.tally)
         if wait is not None:
             await wait
-        return again
+        return to_retry
 
     def _patience_s(self, attempt: int) -> float:
         first_s = self._pace.attempt_s
         return max(first_s, min(first_s * 2.0 ** min(attempt - 1, DOUBLINGS_MAX), ATTEMPT_S_MAX))
 
     def _counted(self, chain: Chain, results: list[TransferResult]) -> bool:
-        """Count a chain's outcomes; False if it got a fault and is to be asked again, whole."""
+        """Count a chain's outcomes.
+
+        Return False if any leg got a fault, in which case the whole chain must be retried.
+        """
         faults = [result.fault for result in results if result.HasField("fault")]
         if faults:
             self._note_fault(faults[0], len(chain))
@@ -182,7 +197,7 @@ class Poster:
 
     def _note_fault(self, fault: Status, transfers: int) -> None:
         if fault.code in NEVER_RETRIED:
-            raise EngineStopped(ExitCode.REFUSED, f"the engine cannot take a transfer: {fault_sentence(fault)}")
+            raise EngineStopped(ExitCode.REFUSED, f"the engine rejected a transfer: {fault_sentence(fault)}")
         if not logged_nothing(fault):
             self.tally.unknown += transfers
 
@@ -205,7 +220,10 @@ class Poster:
 
 @asynccontextmanager
 async def connect(address: str, credentials: grpc.ChannelCredentials | None = None) -> AsyncIterator[grpc.aio.Channel]:
-    """Open a channel that looks for a server that was away at short intervals; a failed call is an `EngineStopped`."""
+    """Open a channel that reconnects quickly to an unavailable server.
+
+    A failed call within the block raises `EngineStopped`.
+    """
     async with open_channel(address, credentials) as channel:
         try:
             yield channel
@@ -214,7 +232,7 @@ async def connect(address: str, credentials: grpc.ChannelCredentials | None = No
 
 
 def batches_of(chains: Iterable[Chain], transfers: int) -> Iterator[list[Chain]]:
-    """Yield batches of whole chains, each with about `transfers` transfers."""
+    """Yield batches of about `transfers` transfers each, without splitting a chain."""
     batch: list[Chain] = []
     for chain in chains:
         if batch and sum(map(len, batch)) + len(chain) > transfers:

@@ -1,7 +1,7 @@
-"""What earlier imports left in the cluster: each transaction that is in the books, found from account to account.
+"""Finds the transactions that earlier imports posted, by walking from account to account.
 
-An import keeps no notes of its own. Its transfers prove themselves: their reference is the digest of their transaction,
-and their ids are derived from it, which nothing else does.
+No list of imported transactions is stored. An imported transfer identifies itself, because its reference is its
+transaction's digest and its id is derived from that digest.
 """
 
 import asyncio
@@ -27,38 +27,41 @@ ENTRIES_PER_PAGE: Final = 8190
 
 
 class Leg(NamedTuple):
-    """A transfer of an earlier import."""
+    """A transfer that an earlier import posted."""
 
     id: bytes
     debit: bytes
     credit: bytes
     ledger: int
     left: int
-    """Minor units that it moved and nobody moved back; 0 if it was refused."""
+    """The amount that was moved and not reversed, in minor units. It is 0 if the transfer was refused."""
     effective_at_ns: int
     linked: bool
-    """Another one of the same transaction follows."""
+    """Whether another leg of the same transaction follows."""
     description: str
     late: bool
-    """It was to be posted even where its business day was closed."""
+    """Whether the transfer was allowed to post into a closed business day."""
 
 
 Legs = tuple[Leg, ...]
 
 
 class Explored(NamedTuple):
-    """What is connected to some accounts."""
+    """The accounts and imported transactions that are reachable from some starting accounts."""
 
     accounts: set[bytes]
     live: dict[bytes, Legs]
-    """By reference: transactions that move something still."""
+    """The transactions that are not fully reversed, by reference."""
 
 
 class Earlier:
-    """Looks up what was imported; remembers what it has seen."""
+    """Looks up previously imported transactions and caches the results."""
 
     def __init__(self, channel: grpc.aio.Channel, shared: Collection[bytes]) -> None:
-        """shared: accounts that connect nothing, since ledgers that have nothing else in common all use them."""
+        """Create the lookup.
+
+        The walk does not pass through the `shared` accounts, because unrelated books all use them.
+        """
         self._stub = PostingServiceStub(channel)
         self._permits = asyncio.Semaphore(READS_AT_ONCE_MAX)
         self._shared = frozenset(shared)
@@ -66,39 +69,53 @@ class Earlier:
         self._references: dict[bytes, set[bytes]] = {}
 
     async def spent(self, references: Collection[bytes]) -> set[bytes]:
-        """Return those that were refused or reversed: their ids would only give the old outcome again."""
+        """Return the references of transactions that were refused or reversed.
+
+        Posting their ids again would only replay the old outcome.
+        """
         await self._look_up(references)
-        return {one for one in references if self._known[one] and not any(leg.left for leg in self._known[one])}
+        return {
+            reference
+            for reference in references
+            if self._known[reference] and not any(leg.left for leg in self._known[reference])
+        }
 
     def as_posted(self, parent: bytes, chain: Sequence[PlannedTransfer], *, late: bool) -> tuple[PlannedTransfer, ...]:
-        """Return a transaction, once it was looked up, with the descriptions and flags that it has in the books: with
-        others the same ids would be refused.
+        """Return the chain with the descriptions and flags of the legs that are already posted, because the same ids
+        would be refused with different values.
 
-        parent: of its ids; late: of what is not in the books.
+        `parent` is the digest from which the chain's ids are derived, and must have been looked up. `late` applies to
+        legs that are not posted yet.
         """
         posted = {leg.id: leg for leg in self._known[parent]}
         return tuple(
-            one._replace(description=posted[one.id].description, late=posted[one.id].late)
-            if one.id in posted
-            else one._replace(late=late)
-            for one in chain
+            planned._replace(description=posted[planned.id].description, late=posted[planned.id].late)
+            if planned.id in posted
+            else planned._replace(late=late)
+            for planned in chain
         )
 
     async def explore(self, accounts: Iterable[bytes]) -> Explored:
-        """See every imported transaction of these accounts, and of all accounts that these have to do with."""
+        """Find all imported transactions of these accounts and of every account that is connected to them."""
         reached, live = set[bytes](), dict[bytes, Legs]()
-        new = set(accounts) - self._shared
-        while new:
-            reached |= new
-            references = set[bytes]().union(*await asyncio.gather(*(self._references_of(one) for one in new)))
+        frontier = set(accounts) - self._shared
+        while frontier:
+            reached |= frontier
+            references = set[bytes]().union(
+                *await asyncio.gather(*(self._references_of(account_id) for account_id in frontier))
+            )
             await self._look_up(references)
-            live |= {one: self._known[one] for one in references if any(leg.left for leg in self._known[one])}
-            legs = [leg for one in references for leg in self._known[one]]
-            new = {account for leg in legs for account in (leg.debit, leg.credit)} - reached - self._shared
+            live |= {
+                reference: self._known[reference]
+                for reference in references
+                if any(leg.left for leg in self._known[reference])
+            }
+            legs = [leg for reference in references for leg in self._known[reference]]
+            frontier = {account for leg in legs for account in (leg.debit, leg.credit)} - reached - self._shared
         return Explored(reached, live)
 
     async def _references_of(self, account: bytes) -> set[bytes]:
-        """Return the references of the transfers on an account."""
+        """Return the references of the transfers on an account, reading them only once."""
         if account not in self._references:
             self._references[account] = await self._read_references(account)
         return self._references[account]
@@ -109,63 +126,73 @@ class Earlier:
         while True:
             async with self._permits:
                 page = await ask(self._stub.ListEntries, request)
-            references |= {one.reference for one in page.entries if one.kind == TransferKind.TRANSFER_KIND_POST}
+            references |= {entry.reference for entry in page.entries if entry.kind == TransferKind.TRANSFER_KIND_POST}
             if not page.next_page_token:
                 return references - {b""}
             request.page_token = page.next_page_token
 
     async def _look_up(self, references: Collection[bytes]) -> None:
-        """Read the legs of transactions: of one that nobody imported there are none."""
-        legs: dict[bytes, list[Leg]] = {one: [] for one in references if one not in self._known}
-        asked, first, count = list(legs), 0, 1
-        while asked:
-            ids = {one: [part_digest(one, number) for number in range(first, first + count)] for one in asked}
-            found = await self._transfers([each for own in ids.values() for each in own])
-            for one, own in ids.items():
-                legs[one] += [found[each] for each in own if each in found]
-            asked = [one for one in asked if len(legs[one]) == first + count and legs[one][-1].linked]
+        """Read and cache the legs of each transaction. A transaction that was never imported has no legs."""
+        legs: dict[bytes, list[Leg]] = {reference: [] for reference in references if reference not in self._known}
+        pending, first, count = list(legs), 0, 1
+        while pending:
+            ids = {
+                reference: [part_digest(reference, number) for number in range(first, first + count)]
+                for reference in pending
+            }
+            legs_by_id = await self._transfers([leg_id for members in ids.values() for leg_id in members])
+            for reference, members in ids.items():
+                legs[reference] += [legs_by_id[leg_id] for leg_id in members if leg_id in legs_by_id]
+            pending = [
+                reference
+                for reference in pending
+                if len(legs[reference]) == first + count and legs[reference][-1].linked
+            ]
             first, count = first + count, 2 * count
-        self._known |= {one: tuple(own) for one, own in legs.items()}
+        self._known |= {reference: tuple(members) for reference, members in legs.items()}
 
     async def _transfers(self, ids: list[bytes]) -> dict[bytes, Leg]:
-        """Read those transfers that there are."""
-        parts = [ids[first : first + IDS_PER_READ_MAX] for first in range(0, len(ids), IDS_PER_READ_MAX)]
-        found = await asyncio.gather(*map(self._transfers_of, parts))
-        return {leg.id: leg for part in found for leg in part}
+        """Read the transfers with these ids, omitting those that do not exist."""
+        batches = [ids[first : first + IDS_PER_READ_MAX] for first in range(0, len(ids), IDS_PER_READ_MAX)]
+        results = await asyncio.gather(*map(self._transfers_of, batches))
+        return {leg.id: leg for batch in results for leg in batch}
 
     async def _transfers_of(self, ids: list[bytes]) -> list[Leg]:
         async with self._permits:
-            answer = await ask(self._stub.GetTransfers, GetTransfersRequest(ids=ids), lambda found: found.transfers)
-        return [leg_of(one.stored) for one in answer.transfers if one.HasField("stored")]
+            response = await ask(self._stub.GetTransfers, GetTransfersRequest(ids=ids), lambda reply: reply.transfers)
+        return [leg_of(result.stored) for result in response.transfers if result.HasField("stored")]
 
 
 def leg_of(stored: StoredTransfer) -> Leg:
-    """Return a transfer as imports compare it; raises `EngineStopped` where what was reversed of it is not known."""
-    asked = stored.transfer
-    # One that is on its way between groups has no outcome yet: whoever imported it may have been interrupted.
-    moved = stored.moved if stored.outcome == Outcome.OUTCOME_POSTED else asked.amount
+    """Convert a stored transfer to an `ImportedLeg`. Raise `EngineStopped` if its reversed amount is not available."""
+    transfer = stored.transfer
+    # A cross-group transfer in progress has no outcome yet. Its import may have been interrupted.
+    moved = stored.moved if stored.outcome == Outcome.OUTCOME_POSTED else transfer.amount
     refused = stored.outcome not in (Outcome.OUTCOME_POSTED, Outcome.OUTCOME_UNSPECIFIED)
-    if not_told := reversed_not_told(stored):
-        words = f"how much of transfer {id_text(asked.id)} was reversed is {not_told}"
-        raise EngineStopped(ExitCode.UNREACHABLE, f"{words}: start the import again once it does")
-    left = 0 if refused else unsigned(moved) - unsigned(stored.reversed)
+    if unavailable_reason := reversed_not_told(stored):
+        message = f"how much of transfer {id_text(transfer.id)} was reversed is {unavailable_reason}"
+        raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: start the import again once it does")
+    remaining = 0 if refused else unsigned(moved) - unsigned(stored.reversed)
     return Leg(
-        asked.id,
-        asked.debit_account,
-        asked.credit_account,
-        asked.ledger,
-        left,
-        asked.effective_at,
-        TransferFlag.TRANSFER_FLAG_LINKED in asked.flags,
-        asked.description,
-        TransferFlag.TRANSFER_FLAG_LATE in asked.flags,
+        transfer.id,
+        transfer.debit_account,
+        transfer.credit_account,
+        transfer.ledger,
+        remaining,
+        transfer.effective_at,
+        TransferFlag.TRANSFER_FLAG_LINKED in transfer.flags,
+        transfer.description,
+        TransferFlag.TRANSFER_FLAG_LATE in transfer.flags,
     )
 
 
 def reversal(
     reference: bytes, legs: Legs, parent: bytes, commodities: Mapping[int, str]
 ) -> tuple[PlannedTransfer, ...]:
-    """Return the chain that moves back what is left of a transaction, at its own business date; parent: of its ids."""
+    """Build the chain that reverses the remainder of a transaction at its original business date.
+
+    The ids are derived from `parent`.
+    """
     moving = [leg for leg in legs if leg.left]
     return tuple(
         PlannedTransfer(

@@ -1,4 +1,4 @@
-"""What a Beancount file holds, read by Beancount itself in a process of its own (`apps/beancount/scripts`)."""
+"""Reads a Beancount file by running Beancount in a subprocess, and defines the records that the subprocess returns."""
 
 import os
 import subprocess
@@ -19,38 +19,38 @@ from engine.exit_codes import EngineStopped, ExitCode
 EXPORT_SCRIPT: Final = Path(__file__).parent / "scripts" / "beancount_export.py"
 EXPORT_S_MAX: Final = 600
 NOT_INSTALLED: Final = 3
-"""The script's exit code where Beancount is missing."""
+"""The export script's exit code if Beancount is not installed."""
 ERRORS_SHOWN_MAX: Final = 3
 
 
 class Place(msgspec.Struct, frozen=True, kw_only=True):
-    """Where something stands."""
+    """The file and line of a Beancount directive."""
 
     line: int = 0
-    """0: a plug-in made it."""
+    """The line number, or 0 if a plug-in generated the directive."""
     file: str = ""
-    """Empty for the file that was asked for."""
+    """The path of the included file, or empty for the main file."""
 
     @property
     def place(self) -> str:
-        """The line, and the file where it is an included one."""
+        """The location as text for messages: the line, preceded by the file if that is an included one."""
         return f"{self.file}, line {self.line}" if self.file else f"line {self.line}"
 
 
 class SourceError(Place, tag_field="type", tag="error", frozen=True, kw_only=True):
-    """Something that Beancount finds wrong with the file."""
+    """An error that Beancount reports for the file."""
 
     message: str
 
 
 class OpenedAccount(msgspec.Struct, tag_field="type", tag="open", frozen=True):
-    """An `open` directive."""
+    """A Beancount `open` directive."""
 
     account: str
 
 
 class Posting(msgspec.Struct, frozen=True):
-    """One leg: units of a commodity put on an account (above zero: a debit)."""
+    """An amount of a commodity posted to an account. A positive number is a debit."""
 
     account: str
     number: Decimal
@@ -58,7 +58,7 @@ class Posting(msgspec.Struct, frozen=True):
 
 
 class Transaction(Place, tag_field="type", tag="transaction", frozen=True, kw_only=True):
-    """A booked transaction; prices and costs are left out, for they move nothing."""
+    """A Beancount transaction. Prices and costs are omitted, because they move no money."""
 
     date: date
     payee: str
@@ -67,7 +67,7 @@ class Transaction(Place, tag_field="type", tag="transaction", frozen=True, kw_on
 
 
 class Assertion(Place, tag_field="type", tag="assertion", frozen=True, kw_only=True):
-    """A `balance` directive: what an account and all below it hold when `date` begins."""
+    """A Beancount `balance` directive: the total of an account and its subaccounts at the start of `date`."""
 
     date: date
     account: str
@@ -77,7 +77,7 @@ class Assertion(Place, tag_field="type", tag="assertion", frozen=True, kw_only=T
 
 
 class FinalBalance(msgspec.Struct, tag_field="type", tag="balance", frozen=True):
-    """What Beancount says an account holds at the end."""
+    """An account's final balance in one commodity, as computed by Beancount."""
 
     account: str
     number: Decimal
@@ -86,26 +86,26 @@ class FinalBalance(msgspec.Struct, tag_field="type", tag="balance", frozen=True)
 
 Line: TypeAlias = SourceError | OpenedAccount | Transaction | Assertion | FinalBalance
 Balances = Mapping[tuple[str, str], Decimal]
-"""By (account, commodity), as Beancount signs them: above zero is a debit."""
+"""Balances by (account, commodity), with Beancount's signs: a positive number is a debit."""
 
 
 class Source(NamedTuple):
-    """A file's content, in Beancount's order."""
+    """The contents of a Beancount file, in Beancount's order."""
 
     transactions: tuple[Transaction, ...]
     assertions: tuple[Assertion, ...] = ()
     final: tuple[FinalBalance, ...] = ()
-    """Zero balances are left out."""
+    """The non-zero final balances."""
     opened: tuple[OpenedAccount, ...] = ()
 
     @property
     def balances(self) -> Balances:
-        """What Beancount says that each account holds at the end."""
-        return {(one.account, one.commodity): one.number for one in self.final}
+        """Beancount's final balances by (account, commodity)."""
+        return {(balance.account, balance.commodity): balance.number for balance in self.final}
 
 
 def read_source(path: Path) -> Source:
-    """Read a ledger; raises `EngineStopped` where Beancount is missing, or finds an error in the file."""
+    """Read a Beancount file. Raise `EngineStopped` if Beancount is not installed or reports an error in the file."""
     try:
         lines = _export(path)
     except EngineStopped:
@@ -115,12 +115,14 @@ def read_source(path: Path) -> Source:
     if errors or not lines:  # Beancount skips lines that start with some signs, so another format may look empty.
         _refuse_known_format(path)
     if errors:
-        if marked(_start_of(first := Path(errors[0].file or path))):
-            words = f"{first} begins with a byte-order mark, which Beancount cannot read: save it as UTF-8 without one"
-            raise EngineStopped(ExitCode.CHECK_FAILED, words)
-        shown = "; ".join(f"{one.place}: {' '.join(one.message.split())}" for one in errors[:ERRORS_SHOWN_MAX])
+        if marked(_start_of(bad_file := Path(errors[0].file or path))):
+            message = (
+                f"{bad_file} begins with a byte-order mark, which Beancount cannot read: save it as UTF-8 without one"
+            )
+            raise EngineStopped(ExitCode.CHECK_FAILED, message)
+        details = "; ".join(f"{error.place}: {' '.join(error.message.split())}" for error in errors[:ERRORS_SHOWN_MAX])
         raise EngineStopped(
-            ExitCode.CHECK_FAILED, f"Beancount finds {len(errors)} errors in {path}, correct them first: {shown}"
+            ExitCode.CHECK_FAILED, f"Beancount finds {len(errors)} errors in {path}, correct them first: {details}"
         )
     return Source(
         tuple(line for line in lines if isinstance(line, Transaction)),
@@ -148,27 +150,27 @@ def _start_of(path: Path) -> bytes:
 
 
 def _export(path: Path) -> list[Line]:
-    """Run the script on a file and decode its lines."""
+    """Run the export script on a file and decode its JSON lines."""
     if not path.is_file():
         raise EngineStopped(ExitCode.USAGE, f"{path} is not a file: name the Beancount ledger to import")
     try:
-        done = subprocess.run(
-            # -P: plug-ins are found where `bean-check` finds them, PYTHONPATH included, but not beside the script.
+        process = subprocess.run(
+            # With -P, plug-ins are found as `bean-check` finds them, but not in the script's folder.
             [sys.executable, "-P", str(EXPORT_SCRIPT), str(path)],
             stdin=subprocess.DEVNULL,
             capture_output=True,
             timeout=EXPORT_S_MAX,
             check=False,
-            # Beancount would otherwise keep a pickled copy beside the file.
+            # Beancount would otherwise write a pickled cache next to the file.
             env={**os.environ, "BEANCOUNT_DISABLE_LOAD_CACHE": "1"},
         )
     except subprocess.TimeoutExpired as error:
-        words = f"Beancount did not finish with {path} within {EXPORT_S_MAX} s: does a plug-in wait for something?"
-        raise EngineStopped(ExitCode.FAILED, words) from error
-    if done.returncode == NOT_INSTALLED:
+        message = f"Beancount did not finish with {path} within {EXPORT_S_MAX} s: does a plug-in wait for something?"
+        raise EngineStopped(ExitCode.FAILED, message) from error
+    if process.returncode == NOT_INSTALLED:
         raise EngineStopped(ExitCode.USAGE, f"Beancount is not installed: {how_to_install('beancount')} installs it")
-    if done.returncode != 0:
-        last = (done.stderr.decode(errors="replace").strip().splitlines() or ["it printed nothing"])[-1]
-        raise EngineStopped(ExitCode.FAILED, f"Beancount could not read {path}: {last}")
+    if process.returncode != 0:
+        last_error = (process.stderr.decode(errors="replace").strip().splitlines() or ["it printed nothing"])[-1]
+        raise EngineStopped(ExitCode.FAILED, f"Beancount could not read {path}: {last_error}")
     decoder = msgspec.json.Decoder(Line)
-    return [decoder.decode(line) for line in done.stdout.splitlines()]
+    return [decoder.decode(line) for line in process.stdout.splitlines()]

@@ -1,1 +1,1 @@
-"""Customers' statements of a month: read once it is closed, and written as banks and people take them."""
+"""Monthly customer statements: reads a closed month of an account and writes it as camt.053, CSV or PDF."""

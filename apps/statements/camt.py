@@ -1,4 +1,4 @@
-"""A statement as camt.053, version 8: what accounting programs read. The same bytes each time."""
+"""Writes a monthly statement as camt.053 version 8, for accounting programs. The output is deterministic."""
 
 import re
 import textwrap
@@ -26,71 +26,75 @@ _IBAN_REST: Final = 97
 
 
 def require_currency(ledger: Ledger) -> None:
-    """Raise `EngineStopped` for a ledger that the format has no words for."""
+    """Raise `EngineStopped` if camt.053 cannot represent the ledger's currency code or scale."""
     if not CURRENCY.fullmatch(ledger.code) or ledger.scale > DECIMALS_MAX:
-        words = f"{ledger.code} is no currency of three letters with up to {DECIMALS_MAX} decimals, as camt.053 has"
-        raise EngineStopped(ExitCode.USAGE, f"{words}: take --format csv or pdf")
+        message = (
+            f"{ledger.code} is not a three-letter currency with up to {DECIMALS_MAX} decimals, as camt.053 requires"
+        )
+        raise EngineStopped(ExitCode.USAGE, f"{message}: use --format csv or pdf")
 
 
 def camt_of(statement: Statement) -> bytes:
-    """Return the file."""
+    """Render the statement as a camt.053 XML file."""
     account, period, ledger = statement.account, statement.period, statement.ledger
-    name = f"{period.first:%Y%m}-{account.id.hex()[-28:]}"
-    made = _time(period.until_ns + 1)
+    statement_id = f"{period.first:%Y%m}-{account.id.hex()[-28:]}"
+    created_at = _time(period.until_ns + 1)
     root = Element("Document", xmlns=NAMESPACE)
     message = SubElement(root, "BkToCstmrStmt")
-    _put(message, "GrpHdr", MsgId=name, CreDtTm=made)
-    told = SubElement(message, "Stmt")
-    _put(told, Id=name, ElctrncSeqNb=str(period.first.month), CreDtTm=made)
-    _put(told, "FrToDt", FrDtTm=_time(period.after_ns + 1 if period.after_ns else account.created_at), ToDtTm=made)
-    holder = SubElement(told, "Acct")
+    _put(message, "GrpHdr", MsgId=statement_id, CreDtTm=created_at)
+    stmt = SubElement(message, "Stmt")
+    _put(stmt, Id=statement_id, ElctrncSeqNb=str(period.first.month), CreDtTm=created_at)
+    _put(
+        stmt, "FrToDt", FrDtTm=_time(period.after_ns + 1 if period.after_ns else account.created_at), ToDtTm=created_at
+    )
+    holder = SubElement(stmt, "Acct")
     _account(SubElement(holder, "Id"), account.id, account.reference.text)
     _put(holder, Ccy=ledger.code)
-    if called := ", ".join(dict.fromkeys(filter(None, (statement.names.get(account.id), account.description)))):
-        _put(holder, Nm=called[:NAME_CHARACTERS_MAX])
-    _balance(told, "OPBD", statement.opening, ledger, period.first)
-    _balance(told, "CLBD", statement.closing, ledger, period.last)
-    _summary(told, statement)
+    if display_name := ", ".join(dict.fromkeys(filter(None, (statement.names.get(account.id), account.description)))):
+        _put(holder, Nm=display_name[:NAME_CHARACTERS_MAX])
+    _balance(stmt, "OPBD", statement.opening, ledger, period.first)
+    _balance(stmt, "CLBD", statement.closing, ledger, period.last)
+    _summary(stmt, statement)
     for entry in statement.entries:
-        _entry(told, entry, statement)
+        _entry(stmt, entry, statement)
     indent(root, "")
     return bytes(tostring(root, "utf-8", xml_declaration=True)) + b"\n"
 
 
 def _entry(told: Element, entry: Entry, statement: Statement) -> None:
-    own, ledger = entry.transfer_id.hex(), statement.ledger
+    transfer_id, ledger = entry.transfer_id.hex(), statement.ledger
     line = SubElement(told, "Ntry")
-    _put(line, NtryRef=own)
+    _put(line, NtryRef=transfer_id)
     _amount(line, signed(entry), ledger)
     _put(line, "Sts", Cd="BOOK")
     _put(line, "BookgDt", Dt=str(statement.period.day_of(entry.timestamp)))
     _put(line, "ValDt", Dt=time_text(entry.effective_at)[:10])
-    _put(line, AcctSvcrRef=own)
+    _put(line, AcctSvcrRef=transfer_id)
     _put(SubElement(line, "BkTxCd"), "Prtry", Cd=str(entry.code))
     detail = SubElement(SubElement(line, "NtryDtls"), "TxDtls")
     reference = entry.reference.text or (entry.reference.hex() if any(entry.reference) else "")
     fits = 0 < len(reference) <= REFERENCE_CHARACTERS_MAX
-    _put(detail, "Refs", AcctSvcrRef=own, EndToEndId=reference if fits else NO_REFERENCE)
+    _put(detail, "Refs", AcctSvcrRef=transfer_id, EndToEndId=reference if fits else NO_REFERENCE)
     _amount(detail, signed(entry), ledger)
-    other = SubElement(SubElement(detail, "RltdPties"), "DbtrAcct" if signed(entry) > 0 else "CdtrAcct")
-    _account(SubElement(other, "Id"), entry.counter_account, "")
-    if called := statement.names.get(entry.counter_account):
-        _put(other, Nm=called[:NAME_CHARACTERS_MAX])
-    words = textwrap.wrap(f"{'' if fits else reference} {entry.description}".strip(), LINE_CHARACTERS_MAX)
-    if words:
+    counterparty = SubElement(SubElement(detail, "RltdPties"), "DbtrAcct" if signed(entry) > 0 else "CdtrAcct")
+    _account(SubElement(counterparty, "Id"), entry.counter_account, "")
+    if display_name := statement.names.get(entry.counter_account):
+        _put(counterparty, Nm=display_name[:NAME_CHARACTERS_MAX])
+    text_lines = textwrap.wrap(f"{'' if fits else reference} {entry.description}".strip(), LINE_CHARACTERS_MAX)
+    if text_lines:
         remittance = SubElement(detail, "RmtInf")
-        for one in words:
-            _put(remittance, Ustrd=one)
+        for text_line in text_lines:
+            _put(remittance, Ustrd=text_line)
 
 
 def _summary(told: Element, statement: Statement) -> None:
     summary = SubElement(told, "TxsSummry")
-    amounts = [signed(one) for one in statement.entries]
-    for name, some in (
-        ("TtlCdtNtries", [one for one in amounts if one > 0]),
-        ("TtlDbtNtries", [one for one in amounts if one < 0]),
+    amounts = [signed(entry) for entry in statement.entries]
+    for name, selected in (
+        ("TtlCdtNtries", [amount for amount in amounts if amount > 0]),
+        ("TtlDbtNtries", [amount for amount in amounts if amount < 0]),
     ):
-        _put(summary, name, NbOfNtries=str(len(some)), Sum=_digits(abs(sum(some)), statement.ledger))
+        _put(summary, name, NbOfNtries=str(len(selected)), Sum=_digits(abs(sum(selected)), statement.ledger))
 
 
 def _balance(told: Element, kind: str, amount: int, ledger: Ledger, day: date) -> None:
@@ -107,25 +111,30 @@ def _amount(parent: Element, amount: int, ledger: Ledger) -> None:
 
 def _digits(amount: int, ledger: Ledger) -> str:
     if len(str(amount)) > AMOUNT_DIGITS_MAX:
-        words = f"{amount_text(amount, ledger.scale)} has more than the {AMOUNT_DIGITS_MAX} digits that camt.053 knows"
-        raise EngineStopped(ExitCode.USAGE, f"{words}: take --format csv or pdf")
+        message = (
+            f"{amount_text(amount, ledger.scale)} has more than the {AMOUNT_DIGITS_MAX} digits that camt.053 allows"
+        )
+        raise EngineStopped(ExitCode.USAGE, f"{message}: use --format csv or pdf")
     return amount_text(amount, ledger.scale)
 
 
 def _account(parent: Element, id: bytes, reference: str) -> None:
-    """Name an account by its IBAN, if its reference is one."""
+    """Add an account identification: the IBAN if the account's reference is a valid one, otherwise the account's id."""
     iban = reference.replace(" ", "")
-    if IBAN.fullmatch(iban) and int("".join(str(int(one, 36)) for one in iban[4:] + iban[:4])) % _IBAN_REST == 1:
+    if (
+        IBAN.fullmatch(iban)
+        and int("".join(str(int(character, 36)) for character in iban[4:] + iban[:4])) % _IBAN_REST == 1
+    ):
         _put(parent, IBAN=iban)
     else:
         _put(parent, "Othr", Id=id.hex())
 
 
 def _put(parent: Element, within: str = "", **texts: Any) -> None:
-    """Add elements with a text each, in an element of their own if that is named."""
-    place = SubElement(parent, within) if within else parent
+    """Add one child element per keyword argument, wrapped in a new element named `within` if that is given."""
+    target = SubElement(parent, within) if within else parent
     for name, text in texts.items():
-        SubElement(place, name).text = NOT_XML.sub("\N{REPLACEMENT CHARACTER}", text)
+        SubElement(target, name).text = NOT_XML.sub("\N{REPLACEMENT CHARACTER}", text)
 
 
 def _time(time_ns: int) -> str:

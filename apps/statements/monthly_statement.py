@@ -1,4 +1,4 @@
-"""What a customer's account held and moved in a month."""
+"""Reads the balances and entries of a customer's account for one closed month."""
 
 import calendar
 import re
@@ -21,86 +21,90 @@ from postingengine import AsyncClient, Entry, Kind, Ledger, Side, Transfer, as_i
 from postingengine.accounts import AccountState
 from postingengine.v1.admin_service_pb2 import BusinessDay, BusinessDays, ReadSettingsRequest, SettingChange
 
-# A month as the closed business days have it: nothing is booked into it any more.
+# A month is made up of closed business days, so nothing more can be posted into it.
 
 
 class Period(NamedTuple):
-    """The business days of a month."""
+    """The closed business days of one month, with their cutoff times."""
 
     first: date
-    """Of the month, as the last one: not all need to be business days."""
+    """The first calendar day of the month. Neither it nor `last` has to be a business day."""
     last: date
     after_ns: int
-    """The last nanosecond before it; 0 if no day was closed before."""
+    """The last nanosecond before the period, or 0 if no earlier day was closed."""
     days: list[date]
     cuts_ns: list[int]
-    """The last nanosecond of each."""
+    """The last nanosecond of each business day in `days`."""
 
     @property
     def until_ns(self) -> int:
-        """Its own last nanosecond."""
+        """The last nanosecond of the period."""
         return self.cuts_ns[-1]
 
     @property
     def month(self) -> str:
-        """As in 2026-12."""
+        """The month as text, such as 2026-12."""
         return f"{self.first:%Y-%m}"
 
     def day_of(self, booked_ns: int) -> date:
-        """Return the business day in which something was booked."""
+        """Return the business day that contains a posting time."""
         return self.days[bisect_left(self.cuts_ns, booked_ns)]
 
 
 class MonthType(click.ParamType[date]):
-    """A month on the command line; the value is its first day."""
+    """A command-line parameter for a month such as 2026-12. Its value is the month's first day."""
 
     name = "month"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> date:
-        """Read the text, or fail with its sentence."""
+        """Parse the month, or fail with a usage error."""
         if isinstance(value, date):
             return value
         try:
             return date.fromisoformat(f"{value}-01")
         except ValueError:
-            self.fail(f"{value!r} is no month: write it as in 2026-12", param, ctx)
+            self.fail(f"{value!r} is not a month: write it as in 2026-12", param, ctx)
 
 
 def month_end(day: date) -> date:
-    """Return the last day of a day's month."""
+    """Return the last day of the month that contains the day."""
     return day.replace(day=calendar.monthrange(day.year, day.month)[1])
 
 
 def closed_month(first: date, found: BusinessDays, earlier: Sequence[BusinessDay] = ()) -> Period:
-    """Return a month; raises `EngineStopped` unless all of its business days are closed.
+    """Return the period of the month that starts on `first`. Raise `EngineStopped` unless all of its business days are
+    closed.
 
-    earlier: those before the first closed one, where they count as well. Without them, all that was booked before is
-    of that one's month.
+    `earlier` holds the business days before the first closed one. Without them, everything posted before that day
+    belongs to its month.
     """
     last = month_end(first)
     if date.fromisoformat(found.next.date) <= last:
-        words = f"{first:%Y-%m} is not over: its business day {found.next.date} is open"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}; `posting-engine day close {found.next.date}` closes it")
-    cuts = {date.fromisoformat(one.date): one.cut for one in (*earlier, *found.closed)}
-    within = [day for day in cuts if first <= day <= last]
-    if not within:
+        message = f"{first:%Y-%m} is not over: its business day {found.next.date} is open"
+        raise EngineStopped(ExitCode.REFUSED, f"{message}; `posting-engine day close {found.next.date}` closes it")
+    cutoffs = {date.fromisoformat(business_day.date): business_day.cut for business_day in (*earlier, *found.closed)}
+    days_in_month = [day for day in cutoffs if first <= day <= last]
+    if not days_in_month:
         raise EngineStopped(
             ExitCode.REFUSED, f"{first:%Y-%m} has no closed business day: see `posting-engine day list`"
         )
-    before = max((cut for day, cut in cuts.items() if day < first), default=0)
-    return Period(first, last, before, within, [cuts[day] for day in within])
+    before = max((cut for day, cut in cutoffs.items() if day < first), default=0)
+    return Period(first, last, before, days_in_month, [cutoffs[day] for day in days_in_month])
 
 
-# Business days that nobody closed, as they were over before the first one that was: jobs serve them, too.
+# Business days that ended before the first close were never closed themselves, but jobs cover them too.
 
 CALENDAR: Final = "business days"
 CLOSED: Final = "closed through"
-"""Names of settings, as `engine.core.business_days.described_days` has them."""
+"""The names of the calendar and last-close settings, as `engine.core.days` writes them to the settings history."""
 _TOLD: Final = re.compile(r"until (\d\d):(\d\d) (\S+?)(?:, without (.+))?")
 
 
 def earlier_days(server: Server, found: BusinessDays) -> list[BusinessDay]:
-    """Return them, ascending, by the calendar of the first close: a later one changes nothing about them."""
+    """Return the business days before the first closed one, in ascending order.
+
+    They follow the calendar in force at the first close, so later calendar changes do not affect them.
+    """
     if not found.closed:
         return []
     first = found.closed[0]
@@ -109,27 +113,29 @@ def earlier_days(server: Server, found: BusinessDays) -> list[BusinessDay]:
     except EngineStopped as stopped:
         if not is_denied(stopped):
             raise
-        words = f"days before {first.date} end by the calendar of today: who has the role audit gets that of then"
-        click.echo(words, err=True)
+        message = (
+            f"days before {first.date} end by the calendar of today: reading the earlier calendar needs the role audit"
+        )
+        click.echo(message, err=True)
         calendar = calendar_of(found.calendar, 0)
-    return [day_message(one) for one in days_before(calendar, ClosedDay(_ordinal(first.date), first.cut))]
+    return [day_message(day) for day in days_before(calendar, ClosedDay(_ordinal(first.date), first.cut))]
 
 
 def first_calendar(history: Sequence[SettingChange]) -> Calendar:
-    """Return the calendar by which the first day was closed, out of all changes of settings."""
-    told = ""
-    for one in history:
-        if one.name == CLOSED:
+    """Return the calendar that was in force at the first close, given the full settings history."""
+    description = ""
+    for change in history:
+        if change.name == CLOSED:
             break
-        if one.name == CALENDAR:
-            told = one.after
-    parts = _TOLD.fullmatch(told)
+        if change.name == CALENDAR:
+            description = change.after
+    parts = _TOLD.fullmatch(description)
     if parts is None:
         return Calendar()
     hours, minutes, zone, without = parts.groups()
-    free = (without or "").split(", ") if without else []
-    weekend = tuple(WEEKDAYS.index(one) + 1 for one in free if one in WEEKDAYS)
-    holidays = tuple(_ordinal(one) for one in free if one not in WEEKDAYS)
+    days_off = (without or "").split(", ") if without else []
+    weekend = tuple(WEEKDAYS.index(item) + 1 for item in days_off if item in WEEKDAYS)
+    holidays = tuple(_ordinal(item) for item in days_off if item not in WEEKDAYS)
     return Calendar(1, zone, int(hours) * 60 + int(minutes), weekend, holidays)
 
 
@@ -137,120 +143,140 @@ def _ordinal(text: str) -> int:
     return date.fromisoformat(text).toordinal()
 
 
-# Ledgers as they were: a statement of a past month has the codes of then, whatever they are renamed to.
+# A statement for a past month uses the ledger codes of that time, even if a ledger was renamed since.
 
 SETTING: Final = "ledger "
-"""Before a ledger's number: the name of its setting, whose value is `CODE:SCALE`."""
+"""The prefix of a ledger's setting name, which is followed by the ledger number.
+
+The setting's value is `CODE:SCALE`.
+"""
 
 
 def ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
-    """Return the ledgers with the codes that they had at a time; raises `EngineStopped`."""
-    found = {number: Ledger(*one) for number, one in server.ledgers.items()}
+    """Return the ledgers with the codes that they had at a point in time.
+
+    Raise `EngineStopped` if the request fails.
+    """
+    ledgers = {number: Ledger(*info) for number, info in server.ledgers.items()}
     try:
         history = server.ask(server.admin.ReadSettings, ReadSettingsRequest()).history
     except EngineStopped as stopped:
         if not is_denied(stopped):
             raise
-        click.echo("ledgers have the codes of today: who has the role audit gets those of then", err=True)
-        return found
-    for one in reversed(history):
-        number = one.name.removeprefix(SETTING)
-        if one.timestamp <= until_ns:
+        click.echo("ledgers have the codes of today: reading earlier codes needs the role audit", err=True)
+        return ledgers
+    for change in reversed(history):
+        number = change.name.removeprefix(SETTING)
+        if change.timestamp <= until_ns:
             break
-        if one.name.startswith(SETTING) and number.isdecimal() and int(number) in found:
-            code = (one.before or one.after).partition(":")[0]
-            found[int(number)] = found[int(number)]._replace(code=code)
-    return found
+        if change.name.startswith(SETTING) and number.isdecimal() and int(number) in ledgers:
+            code = (change.before or change.after).partition(":")[0]
+            ledgers[int(number)] = ledgers[int(number)]._replace(code=code)
+    return ledgers
 
 
-# Which accounts pay customers their interest, and how such a payment is told from others.
+# Recognizing interest payments, whose value dates are not moved to a business day.
 
 
 def credit_text(until: date) -> str:
-    """Return the description of interest that is credited until the end of a day, and dated on the day after."""
+    """Return the description of an interest payment that covers the days through `until` and is dated on the
+    next day.
+    """
     return f"interest until {until}"
 
 
 async def interest_accounts(client: AsyncClient, labels: Iterable[tuple[int, int]]) -> dict[tuple[int, int], bytes]:
-    """Return the account that credits interest to those of a ledger and a code; codes that earn none are left out."""
-    asked = [Product(*one) for one in labels]
-    notes = await client.accounts([note_id(one, 0) for one in asked]) if asked else []
+    """Return the accrued interest account for each (ledger, code) pair. Pairs that earn no interest are omitted."""
+    products = [Product(*label) for label in labels]
+    notes = await client.accounts([note_id(product, 0) for product in products]) if products else []
     return {
-        (one.ledger, one.code): one._replace(notes=(read_note(note.description),)).accrued
-        for one, note in zip(asked, notes, strict=True)
+        (product.ledger, product.code): product._replace(notes=(read_note(note.description),)).accrued
+        for product, note in zip(products, notes, strict=True)
         if note is not None
     }
 
 
-# From which day on an entry counts for interest, as `engine.storage.sums.entry_sums` has it: its value date.
+# An entry's value date is the day from which it counts for interest, as in `engine.storage.sums.entry_sums`.
 
 _EPOCH = EPOCH.toordinal()
 
 
 class ValueDates:
-    """Of all entries, by the closed days, and by the calendar behind them."""
+    """Computes the value dates of entries from the closed business days, and from the calendar for later days."""
 
     def __init__(self, found: BusinessDays, earlier: Sequence[BusinessDay] = ()) -> None:
-        """earlier: days before the first closed one. Without them, what is dated then has the date that was given."""
+        """Index the business days.
+
+        `earlier` holds those before the first closed one. Without them, entries of that time keep their given date.
+        """
         closed = [*earlier, *found.closed]
-        self._days = [date.fromisoformat(one.date).toordinal() for one in closed]
-        self._cuts_ns = [one.cut for one in closed]
+        self._days = [date.fromisoformat(business_day.date).toordinal() for business_day in closed]
+        self._cuts_ns = [business_day.cut for business_day in closed]
         self._next, self._calendar = date.fromisoformat(found.next.date).toordinal(), calendar_of(found.calendar, 0)
 
     def dated(self, entry: Entry, accrued: bytes | None) -> Entry:
-        """Return an entry with its value date as `effective_at`. accrued: who credits interest to the account: that
-        earns from its date on, also without business."""
-        at_ns = entry.effective_at
-        is_date = at_ns % DAY_NS == 0 and at_ns != entry.timestamp
-        if at_ns <= EARLY_DAYS:
+        """Return the entry with `effective_at` set to its value date.
+
+        `accrued` is the account that pays interest to this account. An interest payment keeps its date even if that is
+        not a business day.
+        """
+        effective_ns = entry.effective_at
+        is_date = effective_ns % DAY_NS == 0 and effective_ns != entry.timestamp
+        if effective_ns <= EARLY_DAYS:
             return entry
-        given = at_ns // DAY_NS + _EPOCH
+        given_day = effective_ns // DAY_NS + _EPOCH
         if is_date and (
             entry.counter_account == accrued
-            or entry.description == credit_text(date.fromordinal(given - 1))  # in the payer's own statement
+            or entry.description == credit_text(date.fromordinal(given_day - 1))  # As seen by the paying account.
         ):
             return entry
-        place = bisect_left(self._days, given) if is_date else bisect_left(self._cuts_ns, at_ns)
-        if place == 0:
+        index = bisect_left(self._days, given_day) if is_date else bisect_left(self._cuts_ns, effective_ns)
+        if index == 0:
             return entry
-        if place < len(self._days):
-            day = self._days[place]
+        if index < len(self._days):
+            day = self._days[index]
         else:
             calendar = self._calendar
-            day = max(self._next, business_day_from(calendar, given) if is_date else business_day_at(calendar, at_ns))
-        if day == given:
+            day = max(
+                self._next,
+                business_day_from(calendar, given_day) if is_date else business_day_at(calendar, effective_ns),
+            )
+        if day == given_day:
             return entry
-        found = entry._replace(effective_at=(day - _EPOCH) * DAY_NS)
-        found.description = entry.description
-        return found
+        adjusted = entry._replace(effective_at=(day - _EPOCH) * DAY_NS)
+        adjusted.description = entry.description
+        return adjusted
 
 
 PAGE_ENTRIES: Final = 8190
 NAMES_MAX: Final = 1 << 17
-"""So many are kept from one statement to the next."""
+"""Most account names that are cached from one statement to the next."""
 
 
 class Statement(NamedTuple):
-    """One account's month; amounts in minor units, above zero where they are the customer's."""
+    """One account's statement for one month.
+
+    Amounts are in minor units, and positive if they are in the customer's favour.
+    """
 
     account: AccountState
     ledger: Ledger
     period: Period
     opening: int
     entries: list[Entry]
-    """Each with its value date."""
+    """The month's entries, each with its value date as `effective_at`."""
     closing: int
     names: Mapping[bytes, str] = {}
-    """Of the account and of the other ones of its entries, those that have any, as they are today."""
+    """The current names of the account and its counterparties, by id. Accounts without a name are omitted."""
 
     @property
     def is_empty(self) -> bool:
-        """Whether there was nothing, and nothing was moved."""
+        """Whether the opening balance is zero and the month has no entries."""
         return not (self.entries or self.opening)
 
 
 def signed(entry: Entry) -> int:
-    """Return what an entry added to its account."""
+    """Return the entry's amount, positive for a credit and negative for a debit."""
     return entry.amount if entry.side is Side.CREDIT else -entry.amount
 
 
@@ -262,7 +288,11 @@ async def read_statement(
     values: ValueDates,
     accrued: bytes | None = None,
 ) -> Statement:
-    """Read a statement; raises `EngineStopped` if it does not add up. accrued: who credits interest to the account."""
+    """Read an account's statement for a period. Raise `EngineStopped` if the entries do not add up to the closing
+    balance.
+
+    `accrued` is the account that pays interest to this account.
+    """
     entries = [
         values.dated(entry, accrued)
         async for entry in client.statement(
@@ -273,35 +303,48 @@ async def read_statement(
     closing = (await client.balance_at(account.id, period.until_ns)).posted
     opening = entries[0].running_balance - signed(entries[0]) if entries else closing
     if opening + sum(map(signed, entries)) != closing:
-        words = f"the lines of {id_text(account.id)} do not add up to its balance"
-        raise EngineStopped(ExitCode.CHECK_FAILED, f"{words}: run `posting-engine reconcile`")
+        message = f"the lines of {id_text(account.id)} do not add up to its balance"
+        raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}: run `posting-engine reconcile`")
     return Statement(account, ledger, period, opening, entries, closing)
 
 
 async def with_names(client: AsyncClient, statement: Statement, known: dict[bytes, str]) -> Statement:
-    """Give a statement its names. known: those that were read before, by account; some are added."""
+    """Return the statement with its account names filled in.
+
+    `name_cache` holds names that were read before, and is extended.
+    """
     names: dict[bytes, str] = {statement.account.id: statement.account.name}
-    others = list({one.counter_account for one in statement.entries if any(one.counter_account)})
-    names |= {one: known[one] for one in others if one in known}
-    asked = [one for one in others if one not in names]
-    names |= {one.id: one.name for one in await read_all(client.accounts, asked) if one}
+    others = list({entry.counter_account for entry in statement.entries if any(entry.counter_account)})
+    names |= {account_id: known[account_id] for account_id in others if account_id in known}
+    uncached = [account_id for account_id in others if account_id not in names]
+    names |= {account.id: account.name for account in await read_all(client.accounts, uncached) if account}
     if len(known) < NAMES_MAX:
         known |= names
     return statement._replace(names={bytes(id): name for id, name in names.items() if name})
 
 
 async def with_texts_of_holds(client: AsyncClient, entries: list[Entry]) -> list[Entry]:
-    """Give what commits a reservation the texts of that, where it has none: a card's capture names no shop."""
-    bare = [one for one in entries if one.kind is Kind.COMMIT and not (one.description and any(one.reference))]
-    holds = list(dict.fromkeys(one.followed for one in bare))
-    told = {as_id(one.transfer.id): one.transfer for one in await read_all(client.transfers, holds) if one is not None}
-    return [_told_by(one, told.get(one.followed)) if one.kind is Kind.COMMIT else one for one in entries]
+    """Copy a missing description or reference from each reservation to its commit, because a card capture does not name
+    the merchant.
+    """
+    commits = [
+        entry for entry in entries if entry.kind is Kind.COMMIT and not (entry.description and any(entry.reference))
+    ]
+    reservation_ids = list(dict.fromkeys(entry.followed for entry in commits))
+    reservations = {
+        as_id(stored.transfer.id): stored.transfer
+        for stored in await read_all(client.transfers, reservation_ids)
+        if stored is not None
+    }
+    return [
+        _told_by(entry, reservations.get(entry.followed)) if entry.kind is Kind.COMMIT else entry for entry in entries
+    ]
 
 
 def _told_by(entry: Entry, hold: Transfer | None) -> Entry:
     if hold is None:
         return entry
     reference = entry.reference if any(entry.reference) else hold.reference
-    found = entry._replace(reference=reference)
-    found.description = entry.description or hold.description
-    return found
+    completed = entry._replace(reference=reference)
+    completed.description = entry.description or hold.description
+    return completed

@@ -1,4 +1,6 @@
-"""Statements are drawn as PDF in processes of their own: meanwhile others are read, and fonts are loaded once."""
+"""Renders PDF statements in worker processes, so that rendering overlaps with reading and each worker loads the fonts
+once.
+"""
 
 import gc
 import multiprocessing
@@ -19,23 +21,26 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.files import sync_descriptor, write_whole
 
 SAID_BYTES_MAX: Final = 1 << 12
-"""So much always fits into a pipe."""
+"""Longest error message from a rendering process. This many bytes always fit into a pipe."""
 
 
 class Printers:
-    """Some processes, of which each is started when there is something to draw, and none is free."""
+    """A pool of PDF worker processes. A new worker starts if there is work and no worker is idle, up to a limit."""
 
     def __init__(self, most: int) -> None:
         self._most, self._started, self._free = most, list[Printer](), SimpleQueue[Printer]()
         self._starting = Lock()
 
     def write(self, path: Path, statement: Statement) -> None:
-        """Write a statement, and return when it is on disk; raises `EngineStopped`. Any thread may call."""
-        printer = self._next()
+        """Render a statement and return after it is on disk.
+
+        Raise `EngineStopped` on failure. Safe to call from any thread.
+        """
+        worker = self._next()
         try:
-            printer.write(path, statement)
+            worker.write(path, statement)
         finally:
-            self._free.put(printer)
+            self._free.put(worker)
 
     def _next(self) -> "Printer":
         with self._starting:
@@ -45,63 +50,63 @@ class Printers:
         return self._free.get()
 
     def close(self) -> None:
-        """End all of them."""
-        for one in self._started:
-            one.close()
+        """Stop all worker processes."""
+        for worker in self._started:
+            worker.close()
 
 
 class Printer:
-    """One process that writes a statement after the other; each is drawn in a copy of it, which has the fonts."""
+    """A process that renders statements one at a time, each in a forked child that inherits the loaded fonts."""
 
     def __init__(self) -> None:
         context = multiprocessing.get_context("spawn")
-        self._ours, theirs = context.Pipe()
-        self._process = context.Process(target=_serve, args=(os.getpid(), theirs), daemon=True)
+        self._ours, worker_end = context.Pipe()
+        self._process = context.Process(target=_serve, args=(os.getpid(), worker_end), daemon=True)
         self._process.start()
-        theirs.close()
+        worker_end.close()
 
     def write(self, path: Path, statement: Statement) -> None:
-        """Write a statement, and return when it is on disk; raises `EngineStopped`."""
+        """Render a statement and return after it is on disk. Raise `EngineStopped` on failure."""
         try:
             self._ours.send((path, statement))
             fault = self._ours.recv()
         except (EOFError, OSError):
             fault = "a process that draws statements was ended"
         if fault:
-            raise EngineStopped(ExitCode.FAILED, f"{path}: {fault}; run the same again, and it goes on")
+            raise EngineStopped(ExitCode.FAILED, f"{path}: {fault}; run the same command again to continue")
 
     def close(self) -> None:
-        """End the process."""
+        """Stop the worker process and wait for it to exit."""
         self._ours.close()
         self._process.join()
 
 
 def _serve(parent: int, asked: Connection) -> None:
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of a terminal: the parent hears it, too
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     end_with_parent(parent)
     page = import_extra("apps.statements.pdf", "pdf")
     fonts = page.Fonts()
     fonts.shrink()
-    gc.freeze()  # a copy of this process shares its memory until something is written there
+    gc.freeze()  # Garbage collection would touch pages that forked children share.
     gc.disable()
     while True:
         try:
             path, statement = asked.recv()
         except EOFError:
             return
-        told, tell = os.pipe()
-        copy = os.fork()
-        if copy == 0:
-            _write(path, partial(page.pdf_of, statement, fonts), tell)
-        os.close(tell)
-        with open(told, "rb") as answer:  # noqa: PTH123
-            said = answer.read().decode()
-        _, status = os.waitpid(copy, 0)
-        asked.send(said or (f"drawing it ended with status {status}" if status else ""))
+        read_fd, write_fd = os.pipe()
+        child_pid = os.fork()
+        if child_pid == 0:
+            _write(path, partial(page.pdf_of, statement, fonts), write_fd)
+        os.close(write_fd)
+        with open(read_fd, "rb") as error_pipe:  # noqa: PTH123
+            error_message = error_pipe.read().decode()
+        _, status = os.waitpid(child_pid, 0)
+        asked.send(error_message or (f"drawing it ended with status {status}" if status else ""))
 
 
 def _write(path: Path, draw: Callable[[], bytes], tell: int) -> NoReturn:
-    """Write a file, tell what went wrong, and end this copy of the process."""
+    """Render and write a file in the forked child, report any error through the pipe, and exit."""
     fault = ""
     try:
         write_unseen(path, draw())
@@ -112,23 +117,25 @@ def _write(path: Path, draw: Callable[[], bytes], tell: int) -> NoReturn:
 
 
 def write_unseen(path: Path, content: bytes) -> None:
-    """Put a file at `path` as `engine.storage.files.write_whole` does. Nothing of it has a name before it is whole, and
-    so nothing is left of it, however this process ends."""
-    beside = path.with_suffix(f"{path.suffix}.{os.getpid()}")
+    """Write a file atomically, like `write_whole` in `engine.storage.files`.
+
+    The data has no file name until it is complete, so a crash leaves no partial file behind.
+    """
+    temporary_path = path.with_suffix(f"{path.suffix}.{os.getpid()}")
     try:
         file = os.open(path.parent, os.O_TMPFILE | os.O_WRONLY, 0o666)
-    except OSError:  # a file system that cannot, such as NFS
-        write_whole(path, content, beside)
+    except OSError:  # The file system does not support O_TMPFILE, as with NFS.
+        write_whole(path, content, temporary_path)
         return
     try:
         with open(file, "wb", closefd=False) as written:
             written.write(content)
         sync_descriptor(file, path)
-        where, any_folder = f"/proc/self/fd/{file}", file
+        descriptor_path, any_folder = f"/proc/self/fd/{file}", file
         try:
-            os.link(where, path, src_dir_fd=any_folder)  # follows the link that `where` is
+            os.link(descriptor_path, path, src_dir_fd=any_folder)  # Follows the /proc symlink.
         except FileExistsError:
-            os.link(where, beside, src_dir_fd=any_folder)
-            beside.replace(path)
+            os.link(descriptor_path, temporary_path, src_dir_fd=any_folder)
+            temporary_path.replace(path)
     finally:
         os.close(file)

@@ -1,4 +1,4 @@
-"""A statement as CSV, for spreadsheets: its balances are the first and the last line."""
+"""Writes account statements as CSV for spreadsheets."""
 
 import csv
 import io
@@ -15,7 +15,7 @@ from postingengine import amounts
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.types_pb2 import Ledger
 
-# A statement as CSV, for spreadsheets: users' text stays text there, too, and is never a formula.
+# Text supplied by users is escaped, so that a spreadsheet never evaluates it as a formula.
 
 COLUMNS: Final = (
     "booked (UTC)",
@@ -32,34 +32,34 @@ COLUMNS: Final = (
 
 
 def statement_csv(lines: Iterable[Entry], ledger: Ledger) -> str:
-    """Write lines as they are given; amounts in units of their ledger."""
-    written = io.StringIO(newline="")
-    rows = csv.writer(written)
-    rows.writerow(COLUMNS)
-    for one in lines:
+    """Render entries as CSV in the given order, with amounts in the ledger's major units."""
+    buffer = io.StringIO(newline="")
+    writer = csv.writer(buffer)
+    writer.writerow(COLUMNS)
+    for entry in lines:
         amount, is_debit = (
-            amount_text(amounts.unsigned(one.amount), ledger.scale),
-            one.side == EntrySide.ENTRY_SIDE_DEBIT,
+            amount_text(amounts.unsigned(entry.amount), ledger.scale),
+            entry.side == EntrySide.ENTRY_SIDE_DEBIT,
         )
-        rows.writerow(
+        writer.writerow(
             (
-                time_text(one.timestamp),
+                time_text(entry.timestamp),
                 amount if is_debit else "",
                 "" if is_debit else amount,
-                amount_text(amounts.signed(one.running_balance), ledger.scale),
+                amount_text(amounts.signed(entry.running_balance), ledger.scale),
                 as_cell(ledger.code),
-                id_text(one.counter_account),
-                id_text(one.transfer_id),
-                one.code or "",
-                as_cell(reference_of(one)),
-                as_cell(one.description),
+                id_text(entry.counter_account),
+                id_text(entry.transfer_id),
+                entry.code or "",
+                as_cell(reference_of(entry)),
+                as_cell(entry.description),
             )
         )
-    return written.getvalue()
+    return buffer.getvalue()
 
 
 def as_cell(text: str) -> str:
-    """Return a text that a spreadsheet shows and does not calculate."""
+    """Escape a text so that a spreadsheet displays it instead of evaluating it."""
     return escape_formulas(as_text(text))
 
 
@@ -69,25 +69,28 @@ STATEMENT_COLUMNS: Final = (
 
 
 def csv_of(statement: Statement) -> bytes:
-    """Return the file; with a mark by which spreadsheets know its encoding. Where there are names, a last column has
-    that of the other account, and beside the balances the account's own."""
-    written, scale, currency = io.StringIO(newline=""), statement.ledger.scale, as_cell(statement.ledger.code)
-    rows, period = csv.writer(written), statement.period
+    """Render a monthly statement as CSV, with the opening balance as the first row and the closing balance as the last.
+
+    The file starts with a byte-order mark, so that spreadsheets detect UTF-8. If any account has a name, a last column
+    holds the counterparty's name, or the account's own name in the balance rows.
+    """
+    buffer, scale, currency = io.StringIO(newline=""), statement.ledger.scale, as_cell(statement.ledger.code)
+    writer, period = csv.writer(buffer), statement.period
 
     def named(account: bytes) -> list[str]:
         return [as_cell(statement.names.get(account, ""))] if statement.names else []
 
     def write_balance(day: date, amount: int, words: str) -> None:
-        own = ["", "", *named(statement.account.id)] if statement.names else []
-        rows.writerow([day, "", "", "", amount_text(amount, scale), currency, "", words, *own])
+        name_cells = ["", "", *named(statement.account.id)] if statement.names else []
+        writer.writerow([day, "", "", "", amount_text(amount, scale), currency, "", words, *name_cells])
 
-    rows.writerow([*STATEMENT_COLUMNS, *(["name"] if statement.names else [])])
+    writer.writerow([*STATEMENT_COLUMNS, *(["name"] if statement.names else [])])
     write_balance(period.first, statement.opening, "opening balance")
     balance = statement.opening
     for entry in statement.entries:
         balance += signed(entry)
         amount = amount_text(entry.amount, scale)
-        rows.writerow(
+        writer.writerow(
             (
                 period.day_of(entry.timestamp),
                 time_text(entry.effective_at)[:10],
@@ -103,4 +106,4 @@ def csv_of(statement: Statement) -> bytes:
             )
         )
     write_balance(period.last, statement.closing, "closing balance")
-    return written.getvalue().encode("utf-8-sig")
+    return buffer.getvalue().encode("utf-8-sig")

@@ -1,1 +1,3 @@
-"""Scripts that run as processes of their own, never imported: each stands for a program that we must not link to."""
+"""Scripts that run as subprocesses and are never imported, because each uses a program whose licence forbids linking to
+it.
+"""

@@ -1,10 +1,11 @@
-"""Reads a ledger with Beancount and prints it as JSON lines in UTF-8. Run as a process of its own; nothing imports this
-file.
+"""Reads a ledger with Beancount and prints it as JSON lines in UTF-8.
 
-    python beancount_export.py FILE
+Usage: `python beancount_export.py FILE`
 
-Beancount is GPL-2.0, the engine is Apache-2.0: only this file imports it, and text is all that crosses.
-Exit codes: 0, 2 for a wrong command line, 3 where Beancount is not installed.
+This script runs as a subprocess and is never imported, because Beancount is GPL-2.0 and the engine is Apache-2.0. Only
+text passes between the two.
+
+The exit code is 0 on success, 2 for a wrong command line, and 3 if Beancount is not installed.
 """
 
 import json
@@ -25,36 +26,36 @@ Line = dict[str, Any]
 
 
 def main(arguments: list[str]) -> int:
-    """Print what the file holds, in Beancount's order, then the balances; return the exit code."""
+    """Print the file's errors, directives and final balances, and return the exit code."""
     if len(arguments) != 1:
         print(__doc__, file=sys.stderr)
         return 2
-    # Plug-ins may print, which must not get between the lines.
+    # Redirect stdout to stderr, so that output from plug-ins cannot mix with the JSON lines.
     with os.fdopen(os.dup(sys.stdout.fileno()), "wb") as output:
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
         entries, errors, options = loader.load_file(arguments[0])
         lines = Lines(options)
         for line in chain(lines.of_errors(errors), lines.of_entries(entries), balance_lines(entries)):
-            # Written as bytes: the locale's encoding may lack what the file has.
+            # Write bytes, because the locale's encoding may not cover the file's characters.
             output.write(json.dumps(line, ensure_ascii=False).encode(errors="replace") + b"\n")
     return 0
 
 
 class Lines:
-    """Writes what Beancount has read; `options` are those of the file."""
+    """Converts Beancount's errors and directives to JSON records."""
 
     def __init__(self, options: Any) -> None:
-        """The file that was asked for is left out of the places in it."""
+        """Store the file's Beancount options, which name the main file and set the tolerances."""
         self._options = options
         self._main = options.get("filename")
 
     def of_errors(self, errors: Any) -> Iterator[Line]:
-        """Yield what Beancount finds wrong."""
+        """Yield a record for each error that Beancount reported."""
         for error in errors:
             yield {"type": "error", **self._place(error.source), "message": str(error.message)}
 
     def of_entries(self, entries: Any) -> Iterator[Line]:
-        """Yield opened accounts, transactions and balance assertions."""
+        """Yield a record for each opened account, transaction and balance assertion."""
         for entry in entries:
             if isinstance(entry, data.Open):
                 yield {"type": "open", "account": entry.account}
@@ -64,7 +65,7 @@ class Lines:
                 yield self._assertion(entry)
 
     def _transaction(self, entry: Any) -> Line:
-        """Write one transaction. Prices and costs stay behind: they move nothing."""
+        """Convert a transaction to a record. Prices and costs are omitted, because they move no money."""
         return {
             "type": "transaction",
             **self._place(entry.meta),
@@ -72,13 +73,13 @@ class Lines:
             "payee": entry.payee or "",
             "narration": entry.narration or "",
             "postings": [
-                {"account": one.account, "number": str(one.units.number), "commodity": one.units.currency}
-                for one in entry.postings
+                {"account": posting.account, "number": str(posting.units.number), "commodity": posting.units.currency}
+                for posting in entry.postings
             ],
         }
 
     def _assertion(self, entry: Any) -> Line:
-        """Write one balance assertion with the tolerance that Beancount gives it."""
+        """Convert a balance assertion to a record, including the tolerance that Beancount applies to it."""
         return {
             "type": "assertion",
             **self._place(entry.meta),
@@ -90,14 +91,14 @@ class Lines:
         }
 
     def _place(self, meta: Any) -> Line:
-        """Return the line, 0 where a plug-in made the entry, and the file if it is an included one."""
-        found = meta or {}
-        file = str(found.get("filename") or "")
-        return {"line": int(found.get("lineno") or 0), "file": "" if file == self._main else file}
+        """Return a directive's line number (0 if a plug-in generated it), and its file unless that is the main file."""
+        metadata = meta or {}
+        file = str(metadata.get("filename") or "")
+        return {"line": int(metadata.get("lineno") or 0), "file": "" if file == self._main else file}
 
 
 def balance_lines(entries: Any) -> Iterator[Line]:
-    """Yield the final balance in units of every account and commodity, zero ones left out."""
+    """Yield a record for each non-zero final balance, by account and commodity."""
     for account in realization.iter_children(realization.realize(entries)):
         for position in account.balance.reduce(convert.get_units):
             number, commodity = position.units
