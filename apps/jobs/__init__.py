@@ -1,1 +1,5 @@
-"""Jobs of a business day: lists of transfers that are posted once, whatever dies on the way. A client of the engine."""
+"""Batch jobs such as payroll, fees and interest, built as a client of the engine.
+
+A job is a list of transfers whose ids are derived from the job and the account. It can therefore be run again after any
+crash, and each transfer is still posted once.
+"""

@@ -1,8 +1,8 @@
-"""Posts the transfers of a job in bulk, each once, and tells what became of them.
+"""Posts a job's transfers in bulk, each exactly once, and reports the result of each.
 
-Whoever asks first gets a transfer posted; whoever asks again is told so. A refusal spends its id for ever. So what an
-earlier run was refused is tried again under the next id, and only that: what may have been posted is asked again under
-its own.
+The first request for an id posts the transfer, and later requests replay its outcome. A refusal is permanent for its
+id, so a transfer that an earlier run had refused is retried under the next derived id. A transfer that may have been
+posted is always retried under its own id.
 """
 
 import asyncio
@@ -24,125 +24,130 @@ from postingengine.texts import Record
 from postingengine.v1.outcomes import Outcome
 
 STEPS_PER_S: Final = 10
-"""At a low rate batches are so small that so many go a second."""
-UNDECIDED: Final = "it is on its way between groups with other fields, and may yet be paid"
+"""At a low rate limit, batches are made small enough to send this many per second."""
+UNDECIDED: Final = "a cross-group transfer with this id and other fields is in progress, and may still be paid"
 _RESULT: Final = np.dtype(
     [("position", "<u8"), ("timestamp", "<u8"), ("outcome", "<u2"), ("flags", "<u2"), ("group", "<u4")]
 )
-"""As `postingengine.results.PACKED_RESULT`."""
+"""The layout of a packed result, the same as `postingengine.results.PACKED_RESULT`."""
 
 Places = npt.NDArray[np.intp]
 Texts = Mapping[bytes, bytes]
-"""What references in rows stand for: see `postingengine.texts.Record`."""
+"""Maps each 16-byte reference in the rows to the packed texts that it stands for. See `postingengine.texts.Record`."""
 
 
 class State(IntEnum):
-    """What became of a transfer."""
+    """The result of one transfer of a job."""
 
     UNSERVED = 0
-    """Nothing was posted: its outcome says why, or its fault."""
+    """Nothing was posted. The transfer's outcome or fault gives the reason."""
     PAID = 1
-    """By this run."""
+    """This run posted the transfer."""
     PAID_BEFORE = 2
-    """It was on record already: of another run, or of this one where an answer was lost and it asked again."""
+    """The transfer was already posted, by another run or by an attempt of this run whose response was lost."""
     PAID_OTHERWISE = 3
-    """Before, with other fields: somebody mended it."""
+    """The id was already posted with different fields, because a user corrected the payment."""
 
 
 class Pace(NamedTuple):
-    """How fast to post."""
+    """The rate limit, batch size, concurrency and timeout for posting a job."""
 
     transfers_per_s: float = 0
-    """0: as fast as answers come."""
+    """The rate limit, or 0 for no limit."""
     batch_transfers: int = 512
-    """Larger ones, and more of them at a time, are hardly faster, and live posts would wait for them."""
+    """Transfers per batch. Larger or more concurrent batches are hardly faster and would delay live traffic."""
     in_flight_batches: int = 2
     patience_s: float = 120
-    """How long a batch is asked again; then the run ends with a fault, and another one goes on."""
+    """How long a batch is retried before the run ends with a fault. Running the job again resumes it."""
 
     @property
     def step(self) -> int:
-        """How many transfers go in a batch."""
+        """The number of transfers per batch, reduced if the rate limit is low."""
         if self.transfers_per_s <= 0:
             return self.batch_transfers
         return max(1, min(self.batch_transfers, int(self.transfers_per_s / STEPS_PER_S)))
 
 
 class Turns:
-    """Keeps a rate over all who post: says when each may begin."""
+    """Schedules the batches of all workers so that together they stay within a rate limit."""
 
     def __init__(self, transfers_per_s: float) -> None:
         self._transfers_per_s = transfers_per_s
         self._next_s = 0.0
 
     def begins_s(self, transfers: int, now_s: float) -> float:
-        """Return when so many transfers may be sent that are ready now; on the same clock."""
-        begins_s = max(now_s, self._next_s)
+        """Reserve a slot for a batch that is ready at `now_s`, and return the time at which it may be sent, on the same
+        clock.
+        """
+        start_s = max(now_s, self._next_s)
         if self._transfers_per_s > 0:
-            self._next_s = begins_s + transfers / self._transfers_per_s
-        return begins_s
+            self._next_s = start_s + transfers / self._transfers_per_s
+        return start_s
 
 
 class Paid(NamedTuple):
-    """What became of a list, by its places."""
+    """The results of posting a job's transfers, indexed by row."""
 
     rows: Words
-    """As they were posted: with the last id that each was tried under."""
+    """The rows as they were posted, each with the last id that was tried."""
     states: npt.NDArray[np.uint8]
-    """`State`."""
+    """The `PaymentState` of each row."""
     outcomes: npt.NDArray[np.uint16]
-    """The last one of each; 0 where there is a fault instead."""
+    """The last outcome of each row, or 0 if it got a fault instead."""
     faults: dict[int, str]
 
     def count(self, state: State) -> int:
-        """Count the transfers of a state."""
+        """Count the transfers that are in a state."""
         return int((self.states == state).sum())
 
     def by_nobody_else(self) -> "Paid":
-        """Return the same, of a run beside which there was no other: what is on record is its own."""
+        """Return the results with replayed transfers counted as paid by this run.
+
+        Use this only if no other run of the job exists.
+        """
         states = np.where(self.states == State.PAID_BEFORE, np.uint8(State.PAID), self.states)
         return self._replace(states=states)
 
     def unserved(self) -> Iterator[tuple[int, str]]:
-        """Yield the places of those that were not paid, each with the outcome's name, or what is wrong with it."""
-        for place in np.flatnonzero(self.states == State.UNSERVED).tolist():
-            yield place, self.faults.get(place) or Outcome(int(self.outcomes[place])).name
+        """Yield the index of each unpaid row, with its fault message or the name of its outcome."""
+        for index in np.flatnonzero(self.states == State.UNSERVED).tolist():
+            yield index, self.faults.get(index) or Outcome(int(self.outcomes[index])).name
 
 
 Progress = Callable[[int], object]
-"""Called with how many transfers more have an answer."""
+"""A callback that receives the number of transfers that were just answered."""
 
 
 async def pay(client: AsyncClient, rows: Words, pace: Pace, progress: Progress, texts: Texts | None = None) -> Paid:
-    """Post rows that `apps.jobs.transfers` made, in any order.
+    """Post rows that `apps.jobs.transfers` built, in no particular order.
 
-    Raises `Fault` if some got no answer: the same list can be posted again at any time.
+    Raise `Fault` if some rows got no answer. It is always safe to post the same rows again.
     """
     return await _Payer(client, rows.copy(), pace, progress, texts or {}).pay()
 
 
 class _Payer:
-    """One run over a list."""
+    """The state of one run over a job's rows."""
 
     def __init__(self, client: AsyncClient, rows: Words, pace: Pace, progress: Progress, texts: Texts) -> None:
         self._client, self._rows, self._pace, self._progress, self._texts = client, rows, pace, progress, texts
         self._states, self._outcomes = np.zeros(len(rows), np.uint8), np.zeros(len(rows), np.uint16)
         self._known = np.zeros(len(rows), np.bool_)
-        """The last outcome was stored before it was asked for."""
+        """For each row, whether its last outcome was replayed rather than newly decided."""
         self._faults: dict[int, str] = {}
         self._turns = Turns(pace.transfers_per_s)
 
     async def pay(self) -> Paid:
-        places = np.arange(len(self._rows))
+        indexes = np.arange(len(self._rows))
         progress = self._progress
-        while len(places):
-            await self._post(places, progress)
+        while len(indexes):
+            await self._post(indexes, progress)
             progress = _untold
-            places = await self._to_try_again(places)
+            indexes = await self._to_try_again(indexes)
         return Paid(self._rows, self._states, self._outcomes, self._faults)
 
     async def _post(self, places: Places, progress: Progress) -> None:
-        """Post the rows of these places, several batches at a time."""
+        """Post the rows at these indexes, several batches at a time."""
         step = self._pace.step
         batches = (places[start : start + step] for start in range(0, len(places), step))
         try:
@@ -156,7 +161,7 @@ class _Payer:
         raise fault
 
     async def _work(self, batches: Iterator[Places], progress: Progress) -> None:
-        for batch in batches:  # shared by all workers: each takes the next one
+        for batch in batches:  # All workers share this iterator.
             now_s = time.monotonic()
             await asyncio.sleep(self._turns.begins_s(len(batch), now_s) - now_s)
             await self._post_batch(batch)
@@ -164,46 +169,53 @@ class _Payer:
 
     async def _post_batch(self, places: Places) -> None:
         rows = self._rows[places]
-        answer = await self._client.post_batch(self._with_texts(rows), timeout_s=self._pace.patience_s)
-        for at, fault in answer.faults.items():
-            if fault.told.is_transient:  # its outcome may be unknown
+        response = await self._client.post_batch(self._with_texts(rows), timeout_s=self._pace.patience_s)
+        for position, fault in response.faults.items():
+            if fault.told.is_transient:  # The outcome may be unknown.
                 raise fault
-            self._faults[int(places[at])] = fault.told.message
-        results = np.frombuffer(answer.packed, _RESULT)
-        outcomes, is_known = results["outcome"], results["flags"] & REPLAYED != 0
+            self._faults[int(places[position])] = fault.told.message
+        results = np.frombuffer(response.packed, _RESULT)
+        outcomes, is_replayed = results["outcome"], results["flags"] & REPLAYED != 0
         took_effect = (outcomes > 0) & (outcomes <= TOOK_EFFECT_MAX)
-        self._states[places] = np.where(took_effect, np.where(is_known, State.PAID_BEFORE, State.PAID), State.UNSERVED)
-        self._outcomes[places], self._known[places] = outcomes, is_known
+        self._states[places] = np.where(
+            took_effect, np.where(is_replayed, State.PAID_BEFORE, State.PAID), State.UNSERVED
+        )
+        self._outcomes[places], self._known[places] = outcomes, is_replayed
 
     def _with_texts(self, rows: Words) -> bytes:
         packed = rows.tobytes()
         if not self._texts:
             return packed
         references = rows[:, REFERENCE : REFERENCE + 2].tobytes()
-        named = dict.fromkeys(references[at : at + ID_BYTES] for at in range(0, len(references), ID_BYTES))
-        return Record(packed, b"".join(self._texts[one] for one in named if one in self._texts))
+        distinct_references = dict.fromkeys(
+            references[offset : offset + ID_BYTES] for offset in range(0, len(references), ID_BYTES)
+        )
+        return Record(
+            packed, b"".join(self._texts[reference] for reference in distinct_references if reference in self._texts)
+        )
 
     async def _to_try_again(self, places: Places) -> Places:
-        """Return those of some places that were refused before this run, with the next id in their rows.
+        """Give the next id to each of these rows that was refused before this run, and return their indexes.
 
-        An id may also be of a transfer with other fields: of one that somebody mended and tried again.
+        If a row's id belongs to a transfer with different fields, a user corrected and retried the payment. The stored
+        outcome of that transfer then decides.
         """
         outcomes = self._outcomes[places]
-        is_other = (outcomes >= CONFLICT_MIN) & (outcomes <= CONFLICT_MAX)
-        refused = places[self._known[places] & (self._states[places] == State.UNSERVED) & ~is_other].tolist()
-        others = places[is_other].tolist()
-        for start in range(0, len(others), READ_AT_ONCE):
-            some = others[start : start + READ_AT_ONCE]
-            stored = await self._client.transfers(map(self._id, some), timeout_s=self._pace.patience_s)
-            for place, one in zip(some, stored, strict=True):
-                if one is not None and 1 <= one.outcome <= TOOK_EFFECT_MAX:
-                    self._states[place] = State.PAID_OTHERWISE
-                elif one is not None and one.chain_state is ChainState.OPEN:
-                    self._faults[place] = UNDECIDED
-                elif one is not None:
-                    refused.append(place)
+        is_conflict = (outcomes >= CONFLICT_MIN) & (outcomes <= CONFLICT_MAX)
+        refused = places[self._known[places] & (self._states[places] == State.UNSERVED) & ~is_conflict].tolist()
+        conflicting = places[is_conflict].tolist()
+        for start in range(0, len(conflicting), READ_AT_ONCE):
+            batch = conflicting[start : start + READ_AT_ONCE]
+            stored = await self._client.transfers(map(self._id, batch), timeout_s=self._pace.patience_s)
+            for index, record in zip(batch, stored, strict=True):
+                if record is not None and 1 <= record.outcome <= TOOK_EFFECT_MAX:
+                    self._states[index] = State.PAID_OTHERWISE
+                elif record is not None and record.chain_state is ChainState.OPEN:
+                    self._faults[index] = UNDECIDED
+                elif record is not None:
+                    refused.append(index)
         if refused:
-            self._rows[refused, ID : ID + 2] = as_ids(another_try(self._id(place)) for place in refused)
+            self._rows[refused, ID : ID + 2] = as_ids(another_try(self._id(index)) for index in refused)
         return np.array(refused, np.intp)
 
     def _id(self, place: int) -> bytes:
@@ -211,9 +223,9 @@ class _Payer:
 
 
 def _untold(_: int) -> None:
-    """Tries of the same transfers count once."""
+    """Ignore progress, so that a retried transfer is not counted twice."""
 
 
 def _first(faults: BaseExceptionGroup[Fault]) -> Fault:
-    found = faults.exceptions[0]
-    return _first(found) if isinstance(found, BaseExceptionGroup) else found
+    first_error = faults.exceptions[0]
+    return _first(first_error) if isinstance(first_error, BaseExceptionGroup) else first_error

@@ -1,4 +1,4 @@
-"""How many days of interest lie between two dates, by the conventions of banks. In whole numbers."""
+"""Day count conventions, which give the number of interest days between two dates. All arithmetic is in integers."""
 
 from collections.abc import Callable
 from datetime import date, timedelta
@@ -10,28 +10,33 @@ _FEBRUARY: Final = 2
 
 
 class Basis(NamedTuple):
-    """A convention."""
+    """A day count convention, such as Actual/365."""
 
     days: Callable[[date, date], int]
-    """From a date until another one that is no earlier."""
+    """Counts the interest days from a start date to an end date that is not earlier."""
     year: int
-    """Days for which a year's rate is paid."""
+    """The number of interest days in a year."""
 
     def earned(self, start: date, end: date) -> int:
-        """Return for how many days an amount earns that arrived on a date, until another one.
+        """Return the interest days until `end` of an amount that arrived on `start`.
 
-        They are counted up to the next first of a month, less what all amounts earn from `end` until then. By 30/360
-        alone that is another number at times: its 31st, and the end of February, depend on the start. So an amount that
-        came and went would earn on such a day, and owe it on the next, for ever.
+        The days are counted to the first of the month after `end`, minus the days that every amount earns from `end`
+        until then. Plain 30/360 sometimes gives another number, because its treatment of the 31st and of the end of
+        February depends on the start date. An amount that had arrived and left again would then keep earning on such a
+        day and owing on the next.
         """
-        first = end.replace(day=1)
-        behind = (first + 31 * _DAY).replace(day=1)
-        return self.days(start, behind) - (self.days(first, behind) - self.days(first, end))
+        month_start = end.replace(day=1)
+        next_month_start = (month_start + 31 * _DAY).replace(day=1)
+        return self.days(start, next_month_start) - (
+            self.days(month_start, next_month_start) - self.days(month_start, end)
+        )
 
     def held(self, start: date, end: date) -> int:
-        """Return for how many days an amount earns that was there before a date, from that until another one."""
-        first = start.replace(day=1)
-        return self.earned(first, end) - self.earned(first, start)
+        """Return the interest days from `start` to `end` of an amount that was already in the account before
+        `start`.
+        """
+        month_start = start.replace(day=1)
+        return self.earned(month_start, end) - self.earned(month_start, start)
 
 
 def _actual(start: date, end: date) -> int:
@@ -39,12 +44,16 @@ def _actual(start: date, end: date) -> int:
 
 
 def _european(start: date, end: date) -> int:
-    """Each month has 30 days: a 31st counts as the 30th."""
+    """Count days by 30E/360, in which each month has 30 days and the 31st counts as the 30th."""
     return _months_of_30(start, end, min(start.day, 30), min(end.day, 30))
 
 
 def _american(start: date, end: date) -> int:
-    """The same, but a 31st at the end counts as such unless the start is a last day, which that of February is too."""
+    """Count days by 30/360 (US).
+
+    This differs from 30E/360 in two ways. A start on the last day of February counts as the 30th, and an end on the
+    31st counts as the 30th only if the start does.
+    """
     first, last = start.day, end.day
     if _ends_february(start):
         first = 30
@@ -67,6 +76,6 @@ BASES: Final = {
     "30E/360": Basis(_european, 360),
     "30/360": Basis(_american, 360),
 }
-"""By the names that people use; 30/360 is that of the United States."""
+"""The supported conventions by their usual short names. 30/360 is the US variant."""
 TOLD: Final = {"ACT/365": "Actual/365 (fixed)", "ACT/360": "Actual/360", "30E/360": "30E/360", "30/360": "30/360 (US)"}
-"""As contracts name them."""
+"""The name of each convention as contracts write it."""

@@ -1,7 +1,8 @@
-"""What a job's list was when it was first started, kept in the ledger: another list under its name is refused.
+"""Stores a fingerprint of a job's input at its first start, so that a different input under the same job name is
+refused.
 
-It is the text of an account that holds no money, and that nobody can post to: made once, it never changes, and whoever
-starts the job from another machine finds it.
+The fingerprint is kept in a note: the description of a frozen account that holds no money. A note never changes after
+it is created, and a run on any machine can find it.
 """
 
 import asyncio
@@ -18,26 +19,31 @@ from postingengine.ids import IdBytes
 from postingengine.results import Result
 
 DIGITS: Final = 16
-"""Of a list's digest, as people see it."""
+"""The number of hexadecimal digits in an input fingerprint."""
 REFERENCE: Final = "job "
-"""And the kind of job: by it the notes are found."""
+"""The reference of a job's note is this prefix followed by the kind of job."""
 AGREED: Final = "interest of "
-"""And the accounts' code: likewise, where `apps.jobs.products` keeps its own."""
+"""The reference of a note of `apps.jobs.products` is this prefix followed by the account code."""
 
 LIST: Final = "list"
 AGAIN: Final = "again"
 ENDED: Final = "ended"
 REPLACED: Final = "replaced"
-"""What the notes of a job are about: its first start, a second one, that a payroll has ended, or has another list."""
+"""The four notes that a job can have: its first start, a restart, the end of a payroll, and the replacement of a
+payroll's list.
+"""
 
 REPEATED_S: Final = 1.0
-"""A new note that takes so long was sent again: "replayed" tells of this very start then, not of one beside it."""
+"""If creating a new note took this long, the client retried.
+
+A replayed result then comes from this run rather than from a concurrent one.
+"""
 AWAY_DAYS_MAX: Final = 31
-"""So long before its day, or after it, a job begins without a question."""
+"""Most days between today and a job's date before starting the job needs confirmation."""
 
 
 def digest_of(parts: Iterable[bytes]) -> str:
-    """Return what stands for a list, in hexadecimal digits."""
+    """Return the hexadecimal fingerprint of the byte strings that make up a job's input."""
     digest = hashlib.sha256()
     for part in parts:
         digest.update(len(part).to_bytes(8, "big") + part)
@@ -45,13 +51,15 @@ def digest_of(parts: Iterable[bytes]) -> str:
 
 
 def is_note(account: AccountState) -> bool:
-    """Whether an account is there to keep a list, or what was agreed about interest."""
+    """Return whether the account is a note of a job or of an interest product."""
     return bool(account.flags & AccountFlag.FROZEN) and account.reference.text.startswith((REFERENCE, AGREED))
 
 
 def wrong_day(day: date, closed: date, today: date) -> str:
-    """Say why nobody begins to pay on a day unless that is meant; nothing if it is as good as any. closed: the last day
-    that is."""
+    """Return why starting a job on this day needs confirmation, or an empty string.
+
+    `closed` is the last closed business day.
+    """
     if day <= closed:
         return f"the business day {day} is closed"
     days = (day - today).days
@@ -59,69 +67,79 @@ def wrong_day(day: date, closed: date, today: date) -> str:
 
 
 async def is_begun(client: AsyncClient, job: Job) -> bool:
-    """Whether a job was started before."""
+    """Return whether the job was started before."""
     return (await client.accounts([job.key(LIST)]))[0] is not None
 
 
 async def end(client: AsyncClient, job: Job) -> None:
-    """Keep that a job has served everybody, or was given up."""
+    """Record that the job has finished or was abandoned."""
     await _note(client, job, ENDED, f"{job} has ended")
 
 
 async def replace_list(client: AsyncClient, job: Job) -> None:
-    """Keep that the list of a payroll's first start holds no more."""
+    """Record that the list of a payroll's first start was replaced by a corrected list."""
     await _note(client, job, REPLACED, f"{job} has a corrected list")
 
 
 async def require_refused(client: AsyncClient, job: Job, transfers: Ids, accounts: Ids) -> None:
-    """Raise `Refused` unless a list that names its transfers is of a payroll's payments that were refused.
+    """Raise `MatchingError` unless a file with a `transfer` column really lists refused payroll payments.
 
-    Numbers that a spreadsheet has under that title would be the same next month, and count as paid. Fees would be paid
-    to those who owe them.
+    If the column held a spreadsheet's own numbers, they would repeat next month and count as already paid. If the file
+    listed refused fees, the payroll would credit the accounts that owe them.
     """
     stored = await client.transfers([id.tobytes() for id in transfers[:READ_AT_ONCE]])
-    if any(one and as_id(one.transfer.debit) == id.tobytes() for one, id in zip(stored, accounts, strict=False)):
-        words = "these accounts were to be debited, and a payroll would credit them"
-        raise Refused(f"{words}; nothing was posted: mend them, and run the job again that wrote this file")
+    if any(
+        record and as_id(record.transfer.debit) == id.tobytes() for record, id in zip(stored, accounts, strict=False)
+    ):
+        message = "these accounts were to be debited, and a payroll would credit them"
+        raise Refused(f"{message}; nothing was posted: fix them, and rerun the job that wrote this file")
     if not any(stored) and not await is_begun(client, job):
-        words = f"its column 'transfer' names none that was refused, and the {job} was not begun; nothing was posted"
-        raise Refused(f"{words}: take the options of the run that wrote it, or give the column another title")
+        message = f"its column 'transfer' names none that was refused, and the {job} was not begun; nothing was posted"
+        raise Refused(f"{message}: use the options of the run that wrote it, or give the column another title")
 
 
 async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
-    """Keep what the job is to do, and return whether this is its first start; raises `Refused` if it was another list.
+    """Record the job's input fingerprint, and return whether this is the job's first start.
 
-    told: the list in a few words, such as its length and sum.
+    `summary` describes the input in a few words, such as its length and total. Raise `MatchingError` if the job was
+    started with a different input.
     """
     described = f"{job}: {told}, list {digest}"
     is_new, now_s = not await is_begun(client, job), asyncio.get_running_loop().time
-    asked_s = now_s()
+    sent_s = now_s()
     result = await _note(client, job, LIST, described)
-    if result.posted and (not result.replayed or (is_new and now_s() - asked_s >= REPEATED_S)):
+    if result.posted and (not result.replayed or (is_new and now_s() - sent_s >= REPEATED_S)):
         return True
     if result.conflict:
-        known = (await client.account(job.key(LIST))).description
-        if not known.endswith(digest):  # else it is the same, told by a ledger's other name
-            words = f"it was started as {known!r}, and this is {described!r}"
-            how = "go on with the list of then; under a --name of its own all of this one is posted on top of that"
+        stored_description = (await client.account(job.key(LIST))).description
+        if not stored_description.endswith(digest):  # Otherwise only the ledger was renamed.
+            message = f"it was started as {stored_description!r}, and this is {described!r}"
+            advice = (
+                "continue with the original list; under a --name of its own, all of this list is posted in addition"
+            )
             corrected = (
-                ", and with --corrected only what that has not paid, if this is the whole list"
+                ", and with --corrected only its unpaid lines, if this is the whole list"
                 if job.kind == "payroll"
                 else ""
             )
-            raise Refused(f"{words}; nothing was posted: {how}{corrected}")
+            raise Refused(f"{message}; nothing was posted: {advice}{corrected}")
     await _note(client, job, AGAIN, f"{job} was started again")
     return False
 
 
 async def is_alone(client: AsyncClient, jobs: Iterable[Job]) -> bool:
-    """Whether nobody started jobs again until now, with their lists or others: then all that is on record was posted
-    by their first start."""
-    return not any(await client.accounts([one.key(what) for one in jobs for what in (AGAIN, REPLACED)]))
+    """Return whether none of the jobs was ever restarted or had its list replaced.
+
+    If so, their first start posted all of their transfers.
+    """
+    return not any(await client.accounts([job.key(purpose) for job in jobs for purpose in (AGAIN, REPLACED)]))
 
 
 async def _note(client: AsyncClient, job: Job, what: str, text: str) -> Result:
-    """Keep a text; raises `Refused` where the engine does not."""
+    """Create one of the job's notes.
+
+    Raise `MatchingError` if the engine refuses it for any reason other than a conflict.
+    """
     id = job.key(what)
     note = Account(
         id, job.ledger, flags=AccountFlag.FROZEN, reference=REFERENCE + job.kind, description=text, kept_by="job"
@@ -129,4 +147,4 @@ async def _note(client: AsyncClient, job: Job, what: str, text: str) -> Result:
     result = await client.create_account(note)
     if result.posted or result.conflict:
         return result
-    raise Refused(f"the engine refused {IdBytes(id)}, which is to keep the list, with {result.outcome.name}")
+    raise Refused(f"the engine refused the job's note account {IdBytes(id)} with {result.outcome.name}")

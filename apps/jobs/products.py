@@ -1,7 +1,8 @@
-"""What a bank has agreed with all holders of accounts of one code, and how far it has paid them: kept in the ledger.
+"""Stores the interest terms and the capitalisation progress of a product, which is all accounts of one code in a
+ledger.
 
-It is a list of notes that only grows, each the text of an account that holds no money and that nobody can post to. The
-id of a note follows from its place: of two who add one at the same time, one is told so, and nothing is ever changed.
+The state is an append-only list of notes, each the description of a frozen account that holds no money. A note's id is
+derived from its index, so if two processes append at once, one of them gets a conflict. Notes never change.
 """
 
 import hashlib
@@ -21,20 +22,23 @@ _NOTE: Final = b"posting-engine interest note\0"
 
 
 class Agreed(msgspec.Struct, frozen=True, tag="agreed", tag_field="note"):
-    """Terms that hold from a day on."""
+    """A note with the interest terms that apply from a day onwards."""
 
     since: date
     percent: Decimal
-    """A year."""
+    """The annual rate in percent."""
     basis: str
     expense: str
-    """The account that pays, in hexadecimal digits; the same in all notes."""
+    """The hexadecimal id of the expense account that pays the interest. It is the same in all notes."""
     accrued: str
-    """The account that owes what was not credited yet; likewise."""
+    """The hexadecimal id of the account that holds accrued interest until it is credited.
+
+    It is the same in all notes.
+    """
 
 
 class Asked(NamedTuple):
-    """What somebody says of the interest of accounts; None: as it was."""
+    """The interest terms given on the command line. A field that is None keeps its stored value."""
 
     percent: Decimal | None = None
     basis: str | None = None
@@ -42,17 +46,17 @@ class Asked(NamedTuple):
     accrued: bytes | None = None
     since: date | None = None
     changes: bool = False
-    """Whether something else than before may hold."""
+    """Whether the rate or the convention may differ from the stored terms (`--change`)."""
 
 
 class Begun(msgspec.Struct, frozen=True, tag="capitalising", tag_field="note"):
-    """Interest is being credited until the end of a day."""
+    """A note that the crediting of interest through a day has started."""
 
     day: date
 
 
 class Done(msgspec.Struct, frozen=True, tag="capitalised", tag_field="note"):
-    """Everybody whom it was due to was asked for it."""
+    """A note that the interest through a day was posted or refused for every account."""
 
     day: date
 
@@ -61,7 +65,7 @@ Note = Agreed | Begun | Done
 
 
 class Product(NamedTuple):
-    """The accounts of one code in a ledger, and all notes about them."""
+    """The accounts of one code in a ledger, with all notes about their interest."""
 
     ledger: int
     code: int
@@ -69,84 +73,85 @@ class Product(NamedTuple):
 
     @property
     def agreed(self) -> list[Agreed]:
-        """All that was ever agreed, ascending."""
-        return [one for one in self.notes if isinstance(one, Agreed)]
+        """The notes with interest terms, oldest first."""
+        return [note for note in self.notes if isinstance(note, Agreed)]
 
     @property
     def terms(self) -> list[Terms]:
-        """The same, to compute with."""
-        return [Terms(one.since, one.percent, one.basis) for one in self.agreed]
+        """The interest terms in the form used for calculation, oldest first."""
+        return [Terms(note.since, note.percent, note.basis) for note in self.agreed]
 
     @property
     def begun(self) -> date | None:
-        """Until when interest was credited last, or is being credited."""
-        return max((one.day for one in self.notes if isinstance(one, Begun)), default=None)
+        """The day through which the latest capitalisation credits interest, or None if there was none."""
+        return max((note.day for note in self.notes if isinstance(note, Begun)), default=None)
 
     @property
     def is_done(self) -> bool:
-        """Whether that has ended."""
+        """Whether the latest capitalisation, if any, has finished."""
         return self.begun is None or Done(self.begun) in self.notes
 
     @property
     def expense(self) -> bytes:
-        """The account that pays."""
+        """The id of the expense account that pays the interest."""
         return bytes.fromhex(self.agreed[0].expense)
 
     @property
     def accrued(self) -> bytes:
-        """The account that owes."""
+        """The id of the account that holds accrued interest until it is credited."""
         return bytes.fromhex(self.agreed[0].accrued)
 
 
 def newly_agreed(product: Product, asked: Asked, day: date, booked: date | None) -> Agreed | None:
-    """Return what is agreed from now on by asking for the interest of a day; None if nothing changes. Raises `Refused`.
+    """Return the note for the terms that the request sets from `day` on, or None if the terms do not change.
 
-    booked: the last day whose interest is in the books.
+    `booked` is the last day whose interest has been posted. Raise `MatchingError` if the request is incomplete or
+    conflicts with the stored terms.
     """
     if not product.agreed:
         if asked.percent is None or asked.expense is None or asked.accrued is None:
             raise Refused("nothing was agreed about these accounts yet: say --percent, --from and --to")
         if asked.since is not None and asked.since > day:
-            raise Refused(f"--since {asked.since} is behind --day {day}")
+            raise Refused(f"--since {asked.since} is after --day {day}")
         accounts = asked.expense.hex(), asked.accrued.hex()
         return Agreed(asked.since or day, asked.percent, asked.basis or BASIS_DEFAULT, *accounts)
     first = product.agreed[0]
     if asked.since not in (None, first.since):
-        raise Refused(f"these accounts earn interest since {first.since}, which stays so: leave --since out")
+        raise Refused(f"these accounts earn interest since {first.since}, which cannot be changed: leave --since out")
     if asked.expense not in (None, product.expense) or asked.accrued not in (None, product.accrued):
-        words = f"--from {IdBytes(product.expense)} --to {IdBytes(product.accrued)}"
-        raise Refused(f"the interest of these accounts was agreed {words}, which stays so: leave both out")
-    now = next((one for one in reversed(product.agreed) if one.since <= day), None)
-    if now is None:
+        text = f"--from {IdBytes(product.expense)} --to {IdBytes(product.accrued)}"
+        raise Refused(f"the interest of these accounts was agreed {text}, which cannot be changed: leave both out")
+    current = next((note for note in reversed(product.agreed) if note.since <= day), None)
+    if current is None:
         raise Refused(f"these accounts earn interest since {first.since}, and not yet on {day}")
-    percent = now.percent if asked.percent is None else asked.percent
-    basis = asked.basis or now.basis
-    if (percent, basis) == (now.percent, now.basis):
+    percent = current.percent if asked.percent is None else asked.percent
+    basis = asked.basis or current.basis
+    if (percent, basis) == (current.percent, current.basis):
         return None
     if not asked.changes:
-        words = f"these accounts earn {now.percent} % {TOLD[now.basis]} since {now.since}"
-        raise Refused(f"{words}: add --change if it is {percent} % {TOLD[basis]} from {day} on")
+        text = f"these accounts earn {current.percent} % {TOLD[current.basis]} since {current.since}"
+        raise Refused(f"{text}: add --change if it is {percent} % {TOLD[basis]} from {day} on")
     if booked is not None and day <= booked:
         raise Refused(f"interest is in the books until {booked}: it can change from a later day on")
     if day < (last := product.agreed[-1]).since:
-        words = f"{last.percent} % {TOLD[last.basis]} was agreed from {last.since} on"
-        raise Refused(f"{words}: it can change from that day on, and not before")
+        text = f"{last.percent} % {TOLD[last.basis]} was agreed from {last.since} on"
+        raise Refused(f"{text}: it can change from that day on, and not before")
     return Agreed(day, percent, basis, first.expense, first.accrued)
 
 
 def note_id(product: Product, place: int) -> bytes:
-    """Return the id of the account that has the note at a place of the list."""
-    words = f"{product.ledger}\0{product.code}\0{place}"
-    return custom(hashlib.sha256(_NOTE + words.encode()).digest())
+    """Return the id of the account that holds the product's note at an index."""
+    text = f"{product.ledger}\0{product.code}\0{place}"
+    return custom(hashlib.sha256(_NOTE + text.encode()).digest())
 
 
 def note_text(note: Note) -> str:
-    """Return the account's description."""
+    """Encode a note as an account description."""
     return msgspec.json.encode(note).decode()
 
 
 def read_note(text: str) -> Note:
-    """Inverse of `note_text`; raises `Refused` for what only a newer version knows."""
+    """Decode a note from an account description. Raise `MatchingError` if only a newer version can read it."""
     try:
         note: Note = msgspec.json.decode(text, type=Note)
     except msgspec.DecodeError as error:

@@ -1,4 +1,7 @@
-"""The transfers of a job as rows of 128 bytes, whose ids follow from what they are: asked again, they are known."""
+"""Builds a job's transfers as 128-byte rows.
+
+Their ids are derived from the job and the account, so a second run replays them.
+"""
 
 import hashlib
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -32,51 +35,52 @@ from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
 
 Ids: TypeAlias = npt.NDArray[np.uint64]
-"""Shape (n, 2): 16 bytes each, as two little-endian words."""
+"""An array of 16-byte ids, each as two little-endian words. Shape (n, 2)."""
 Amounts: TypeAlias = npt.NDArray[np.uint64]
-"""Shape (n, 2): minor units, lower and upper half."""
+"""An array of amounts in minor units, each as a low and a high word. Shape (n, 2)."""
 
 T = TypeVar("T")
 
 READ_AT_ONCE: Final = 8190
-"""Transfers, or accounts."""
+"""Most transfers or accounts that are read in one request."""
 _JOB: Final = b"posting-engine job\0"
 _AGAIN: Final = b"posting-engine another try\0"
 _POST: Final = np.uint64(Kind.POST) << KIND_SHIFT | np.uint64(Flag.LATE) << FLAGS_SHIFT
-"""A job that is started again on the next day goes on although its own day may be closed by then."""
+"""The kind and flags of a job's transfers. LATE lets a job resume after its business day has been closed."""
 
 
 class Job(NamedTuple):
-    """What is run once: ids follow from it."""
+    """The identity of a job that runs once. All of the job's ids are derived from it."""
 
     kind: str
-    """Such as payroll."""
+    """The type of job, such as "payroll"."""
     day: date
     ledger: int
     name: str = ""
-    """Tells it from another one of the same kind and day."""
+    """Distinguishes jobs of the same kind and day."""
     period: str = ""
-    """What it is of, for people; if left out, its day."""
+    """The period that the job covers, for messages. If it is empty, the job's day is shown."""
 
     def __str__(self) -> str:
-        """Name it for people."""
+        """Describe the job, as in "payroll bonus of 2026-12-24"."""
         named = f"{self.kind} {self.name}" if self.name else self.kind
         return f"{named} of {self.period or self.day}"
 
     def key(self, what: str) -> bytes:
-        """Return 16 bytes that belong to `what` of this job alone."""
-        words = "\0".join([self.kind, self.day.isoformat(), str(self.ledger), self.name, what])
-        return custom(hashlib.sha256(_JOB + words.encode()).digest())
+        """Derive a 16-byte id that is unique to this job and `purpose`."""
+        identity = "\0".join([self.kind, self.day.isoformat(), str(self.ledger), self.name, what])
+        return custom(hashlib.sha256(_JOB + identity.encode()).digest())
 
     def mask(self, nth: int) -> bytes:
-        """Return what lies over an account's id in that of its nth transfer, from 0 on."""
+        """Return the XOR mask that turns an account's id into the id of its nth transfer in this job, counting
+        from 0.
+        """
         return self.key(f"transfer {nth}")
 
     def ids(self, accounts: Ids) -> Ids:
-        """Return the id of each account's transfer. Where an account is there several times, its place among these
-        counts: the same list gives the same ids.
+        """Return the id of each account's transfer: the account's id XOR a mask, so that no two accounts share an id.
 
-        The account's own id with a mask over it: no two accounts share one.
+        If an account appears several times, each occurrence has its own mask. The same list always gives the same ids.
         """
         nth = _nth(accounts)
         masks = as_ids(self.mask(number) for number in range(int(nth.max(initial=0)) + 1))
@@ -94,14 +98,14 @@ def transfers(
     reference: Ids | None = None,
     is_dated: bool = True,
 ) -> Words:
-    """Return a POST for each account that a job is about: shape (n, 16).
+    """Build one POST row for each account of a job, shape (n, 16).
 
-    debits, credits: shape (n, 2), or (2,) where it is always the same account. reference: likewise. is_dated: on the
-    job's day; else they take effect when they are booked.
+    `debits`, `credits` and `reference` have shape (n, 2), or (2,) if all rows share the value. With `is_dated`, the
+    transfers take effect on the job's day, and otherwise when they are posted.
     """
     rows = np.zeros((len(accounts), RECORD_WORDS), np.uint64)
-    for at, values in ((ID, job.ids(accounts)), (DEBIT, debits), (CREDIT, credits), (AMOUNT, amounts)):
-        rows[:, at : at + 2] = values
+    for column, values in ((ID, job.ids(accounts)), (DEBIT, debits), (CREDIT, credits), (AMOUNT, amounts)):
+        rows[:, column : column + 2] = values
     if reference is not None:
         rows[:, REFERENCE : REFERENCE + 2] = reference
     if is_dated:
@@ -120,10 +124,10 @@ async def may_exempt(client: AsyncClient, rows: Words) -> bool:
     probe[:, ID : ID + 2] = probe[:, REFERENCE : REFERENCE + 2] = 0
     probe[:, LAST] |= LIMIT_EXEMPT_BIT
     try:
-        answer = await client.post_batch(probe.tobytes())
+        response = await client.post_batch(probe.tobytes())
     except NotAllowed:
         return False
-    return not any(isinstance(fault, NotAllowed) for fault in answer.faults.values())
+    return not any(isinstance(fault, NotAllowed) for fault in response.faults.values())
 
 
 async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -> Words:
@@ -151,34 +155,36 @@ async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -
 
 
 async def read_all(read: Callable[[Sequence[bytes]], Awaitable[Sequence[T]]], ids: Sequence[bytes]) -> list[T]:
-    """Return what a client reads of any number of ids, in their order."""
-    return [one for start in range(0, len(ids), READ_AT_ONCE) for one in await read(ids[start : start + READ_AT_ONCE])]
+    """Call a client's bulk read in as many batches as the ids need, and return the results in order."""
+    return [
+        result for start in range(0, len(ids), READ_AT_ONCE) for result in await read(ids[start : start + READ_AT_ONCE])
+    ]
 
 
 def as_ids(ids: Iterable[bytes]) -> Ids:
-    """Return ids of 16 bytes as an array."""
+    """Convert 16-byte ids to an array of shape (n, 2)."""
     return np.frombuffer(b"".join(ids), "<u8").reshape(-1, 2)
 
 
 def as_amounts(amounts: Iterable[int]) -> Amounts:
-    """Return amounts from 0 to 2^128 - 1 as an array; raises OverflowError for others."""
-    return np.frombuffer(b"".join(one.to_bytes(ID_BYTES, "little") for one in amounts), "<u8").reshape(-1, 2)
+    """Convert amounts to an array of shape (n, 2). Raise `OverflowError` for an amount outside 0 to 2^128 - 1."""
+    return np.frombuffer(b"".join(amount.to_bytes(ID_BYTES, "little") for amount in amounts), "<u8").reshape(-1, 2)
 
 
 def another_try(id: bytes) -> bytes:
-    """Return the id under which to post again what was refused under `id`: that stays refused for ever.
+    """Return the id for retrying a transfer that was refused under `id`, because a refusal is permanent for its id.
 
-    It follows from `id` alone. So all who try again meet there, and one of them is first.
+    The new id depends only on `id`, so concurrent retries use the same id and only one of them posts.
     """
     return custom(hashlib.sha256(_AGAIN + id).digest())
 
 
 def _nth(accounts: Ids) -> npt.NDArray[np.intp]:
-    """Return how often each account came before, shape (n,)."""
-    order = np.lexsort((accounts[:, 1], accounts[:, 0]))  # stable: equal ones stay in their order
+    """Return for each row how many earlier rows have the same account, shape (n,)."""
+    order = np.lexsort((accounts[:, 1], accounts[:, 0]))  # The sort is stable.
     ordered = accounts[order]
-    places = np.arange(len(accounts))
-    begins = np.concatenate([[True], (ordered[1:] != ordered[:-1]).any(axis=1)])[: len(accounts)]
-    found = np.empty(len(accounts), np.intp)
-    found[order] = places - np.maximum.accumulate(np.where(begins, places, 0))
-    return found
+    indexes = np.arange(len(accounts))
+    is_run_start = np.concatenate([[True], (ordered[1:] != ordered[:-1]).any(axis=1)])[: len(accounts)]
+    occurrences = np.empty(len(accounts), np.intp)
+    occurrences[order] = indexes - np.maximum.accumulate(np.where(is_run_start, indexes, 0))
+    return occurrences

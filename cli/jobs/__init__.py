@@ -1,1 +1,1 @@
-"""The jobs of `posting-engine job run`: a file for each, named as it, whose command is `command`."""
+"""The subcommands of `posting-engine job run`. Each job has a module of its own name that defines `command`."""

@@ -1,4 +1,4 @@
-"""`posting-engine job run capitalise`: credits each account with the interest that it earned."""
+"""Defines `posting-engine job run capitalise`, which credits each account with the interest that it has earned."""
 
 from collections.abc import Mapping
 from datetime import date
@@ -24,23 +24,27 @@ CLOSED: Final = (Outcome.CREDIT_ACCOUNT_CLOSED, Outcome.DEBIT_ACCOUNT_CLOSED)
 
 
 @click.command(name="capitalise")
-@click.option("--day", type=DateType(), required=True, help="The closed business day until whose end they earned.")
+@click.option(
+    "--day", type=DateType(), required=True, help="The closed business day through which interest is credited."
+)
 @click.option("--ledger", required=True, help="The accounts' ledger, by code or number.")
 @click.option("--code", type=click.IntRange(0, CODE_MAX), required=True, help="The accounts' code.")
 @paying
 @with_router
 def command(server: Server, day: str, ledger: str, code: int, chosen: Chosen) -> None:
-    """Credit all accounts of a --code with the interest that they earned until the end of --day, as agreed by `job run
-    interest`.
+    """Credit accrued interest to each account.
 
-    Each gets the whole cents of all that it ever earned, less what it got before; fractions stay for the next time. So
-    what an overdrawn account owes is rounded up to the cent, and what was too much counts the next time. Who got too
-    much, as a payment was dated back, or was overdrawn, is debited, also beyond a limit. From the day after --day on,
-    it earns interest itself. Payment, day and month limits neither refuse nor count it. `job run
-    interest` comes first.
+    Credits all accounts of a --code with the interest earned through --day. Run `job run interest` first, which sets
+    the terms and accrues the total.
 
-    Whom it could not serve is listed, and gets it the next time. What is due to a closed account stays in the account
-    that owes it, and is no failure from the second time on.
+    Each account gets the whole cents of everything it has ever earned, minus what it received before. Fractions carry
+    over to the next run, so the interest that an overdrawn account owes is rounded up and corrected later. An account
+    that was overdrawn, or that received too much because a payment was backdated, is debited even beyond its balance
+    limit. The credit itself earns interest from the day after --day. Payment, day and month limits neither refuse nor
+    count it.
+
+    Accounts that could not be credited are listed, and get their interest in the next run. Interest due to a closed
+    account stays in the accrued interest account, and is reported as a failure only the first time.
     """
     with one_sentence(server):
         until, number = date.fromisoformat(day), server.ledger(ledger).number
@@ -49,11 +53,18 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: Chosen) ->
         if not product.agreed:
             raise Refused("nothing was agreed about these accounts yet: `job run interest` comes first")
         if product.begun is not None and product.begun > until:
-            raise Refused(f"interest was credited until {product.begun}, which has all of {until}")
+            raise Refused(f"interest was credited until {product.begun}, which already includes {until}")
         if product.begun != until and not product.is_done:
-            words = f"crediting interest until {product.begun} was stopped half-way"
-            raise Refused(f"{words}: run it to its end first, with --day {product.begun}")
-        if len(accruals(server, product, [one for one in days if one <= until], accrued(server, product, days)).rows):
+            message = f"crediting interest until {product.begun} was stopped half-way"
+            raise Refused(f"{message}: run it to its end first, with --day {product.begun}")
+        if len(
+            accruals(
+                server,
+                product,
+                [closed_day for closed_day in days if closed_day <= until],
+                accrued(server, product, days),
+            ).rows
+        ):
             raise Refused(f"interest until {until} is not in the books yet: run `job run interest --day {until}` first")
         if product.begun != until:
             product = noted(server, product, Begun(until))
@@ -61,36 +72,45 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: Chosen) ->
 
 
 def _credit(server: Server, product: Product, until: date, chosen: Chosen) -> None:
-    """Credit everybody, and note that all were asked, also those who were refused: they get it the next time."""
+    """Credit all accounts and record that the run finished.
+
+    Refused accounts do not block this, because the next run credits them.
+    """
     refused = list[int]()
 
     def told(place: int) -> Mapping[str, str]:
         refused.append(place)
         return {}
 
-    wanted = exempted(server, credits_of(server, product, until)._replace(told=told))
+    postings = exempted(server, credits_of(server, product, until)._replace(told=told))
     try:
-        run_list(server, job_of(product, CAPITALISE, until), wanted, chosen, Fixed("what each account earned", ()))
+        run_list(server, job_of(product, CAPITALISE, until), postings, chosen, Fixed("what each account earned", ()))
     except EngineStopped as stopped:
-        if not refused:  # some are told of once all were asked
+        if not refused:  # Refusals are reported only after all rows were posted.
             raise
         _note_done(server, product, until)
-        left = wanted.accounts[refused]
-        if stopped.code != ExitCode.REFUSED or not with_client(server, lambda one: _were_closed(one, product, left)):
+        refused_accounts = postings.accounts[refused]
+        if stopped.code != ExitCode.REFUSED or not with_client(
+            server, lambda client: _were_closed(client, product, refused_accounts)
+        ):
             raise
-        owing = id_text(product.accrued)
-        click.echo(f"these were closed before: their interest stays in {owing} until you post it elsewhere", err=True)
+        accrued_id = id_text(product.accrued)
+        click.echo(
+            f"these were closed before: their interest stays in {accrued_id} until you post it elsewhere", err=True
+        )
     else:
         _note_done(server, product, until)
 
 
 async def _were_closed(client: AsyncClient, product: Product, accounts: Ids) -> bool:
-    """Whether a run before this one found all of these accounts closed, which is for ever."""
-    *earlier, now = (job_of(product, CAPITALISE, one.day) for one in product.notes if isinstance(one, Begun))
-    tries = [[another_try(id.tobytes()) for id in now.ids(accounts)]]
-    tries += ([id.tobytes() for id in job.ids(accounts)] for job in earlier[-1:])
-    stored = [await read_all(client.transfers, ids) for ids in tries]
-    return all(any(one and one.outcome in CLOSED for one in same) for same in zip(*stored, strict=True))
+    """Return whether an earlier run already found all of these accounts closed. Closing an account is permanent."""
+    *earlier, current = (job_of(product, CAPITALISE, note.day) for note in product.notes if isinstance(note, Begun))
+    attempt_ids = [[another_try(id.tobytes()) for id in current.ids(accounts)]]
+    attempt_ids += ([id.tobytes() for id in job.ids(accounts)] for job in earlier[-1:])
+    stored = [await read_all(client.transfers, ids) for ids in attempt_ids]
+    return all(
+        any(record and record.outcome in CLOSED for record in attempts) for attempts in zip(*stored, strict=True)
+    )
 
 
 def _note_done(server: Server, product: Product, until: date) -> None:

@@ -34,7 +34,7 @@ class DryRunClient(AsyncClient):
 
 
 def preview_list(server: Server, job: Job, payer: bytes, wanted: List, fixed: Fixed | None, *, as_json: bool) -> None:
-    """Print what `run_list` would pay; raises `EngineStopped` if some payments would be refused."""
+    """Print what `run_postings` would pay. Raise `EngineStopped` if some payments would be refused."""
     if fixed is not None:
         with_client(server, lambda client: fix(client, job, fixed.told, digest_of(fixed.parts)), DryRunClient)
     amounts = [low | high << 64 for low, high in wanted.rows[:, AMOUNT : AMOUNT + 2].tolist()]
@@ -52,9 +52,9 @@ def preview_list(server: Server, job: Job, payer: bytes, wanted: List, fixed: Fi
         if reason is not None
     ]
     if as_json:
-        about = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency, "dry_run": True}
+        header = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency, "dry_run": True}
         counts = {"would_pay": len(payable), "paid_before": paid_before, "unserved": len(refused)}
-        print_json(about | counts | {"would_credit": total, "items": refused})
+        print_json(header | counts | {"would_credit": total, "items": refused})
     else:
         summary = joined(
             f"{len(payable)} would be paid, {total} {currency} in total",

@@ -1,4 +1,4 @@
-"""`posting-engine job run interest`: books what accounts earned in a day, as one sum."""
+"""Defines `posting-engine job run interest`, which accrues each day's interest of all accounts as a single transfer."""
 
 import time
 from collections import defaultdict
@@ -41,101 +41,104 @@ from postingengine.v1.outcomes import Outcome
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, GetAccountsRequest, GetTransfersRequest
 from postingengine.v1.transfer_pb2 import ChainState
 
-# What the jobs of interest share: they ask what accounts held, and accrue what that has earned.
+# Shared by the interest and capitalise jobs: reading the accounts' sums, and building the transfers for their interest.
 
 PATIENCE_S: Final = 600.0
-"""A journal of years is read for an answer."""
+"""Timeout for summing entries, which may read years of journal."""
 NOTES_AT_ONCE: Final = 256
 UNDECIDED_PAUSE_S: Final = 0.05
-"""Routers wait themselves; a node does not."""
+"""Pause before reading an undecided result again. A router waits for the decision itself, but a node does not."""
 INTEREST: Final = "interest"
 CAPITALISE: Final = "capitalise"
 _NONE: Final = np.empty((0, RECORD_WORDS), np.uint64)
 
 
 class Day(NamedTuple):
-    """What was posted until the end of a closed day, by its date."""
+    """The amounts that had been posted by the end of a closed day, by value date."""
 
     day: date
     sums: Mapping[date, int]
-    """Credits less debits, minor units."""
+    """Credits minus debits for each value date, in minor units."""
 
 
 class Accrued(NamedTuple):
-    """What is in the books of some days."""
+    """The interest accruals that have been posted for some days."""
 
     amounts: Mapping[date, int]
-    """Minor units; days without are left out."""
+    """The accrued amount by day, in minor units. Days without an accrual are omitted."""
     refused: Sequence[date] = ()
-    """Days whose booking was refused, and not made again."""
+    """The days whose accrual was refused and has not been posted since."""
 
 
 def closed_days(server: Server, day: date) -> list[date]:
-    """Return all closed business days, ascending; raises `Refused` if `day` is none of them."""
-    answer = server.ask(server.admin.ReadDays, ReadDaysRequest())
-    closed = [date.fromisoformat(one.date) for one in answer.days.closed]
+    """Return all closed business days in ascending order. Raise `MatchingError` if `day` is not one of them."""
+    response = server.ask(server.admin.ReadDays, ReadDaysRequest())
+    closed = [date.fromisoformat(closed_day.date) for closed_day in response.days.closed]
     if day not in closed:
         raise Refused(f"{day} is not closed: see `posting-engine day list`")
     return closed
 
 
 def job_of(product: Product, kind: str, day: date) -> Job:
-    """Return the job of a day: ids follow from it."""
+    """Return the product's job of this kind for a day. The transfer ids are derived from it."""
     return Job(kind, day, product.ledger, str(product.code))
 
 
 def accrued(server: Server, product: Product, days: Sequence[date]) -> Accrued:
-    """Return what was accrued on each of these days.
+    """Return the interest that was accrued on each of these days.
 
-    What is on its way between groups is waited for: left out, it would be booked once more with a later day. Raises
-    `EngineStopped` where it stays undecided.
+    An accrual that is still in progress between groups is awaited, because omitting it would accrue it again on a later
+    day. Raise `EngineStopped` if it stays undecided.
     """
-    found, refused, (account,) = dict[date, int](), set[date](), as_ids([product.accrued])
-    earning = [one for one in days if one >= product.terms[0].since]
-    asked = [(day, job_of(product, INTEREST, day).ids(account[None]).tobytes()) for day in earning]
+    amount_by_day, refused, (account,) = dict[date, int](), set[date](), as_ids([product.accrued])
+    earning = [closed_day for closed_day in days if closed_day >= product.terms[0].since]
+    pending = [(day, job_of(product, INTEREST, day).ids(account[None]).tobytes()) for day in earning]
     deadline_s = time.monotonic() + server.deadline_s
-    while asked:
-        some, asked = asked[:READ_AT_ONCE], asked[READ_AT_ONCE:]
-        answer = server.ask(server.posting.GetTransfers, GetTransfersRequest(ids=[id for _, id in some]))
-        for (day, id), one in zip(some, answer.transfers, strict=True):
-            if one.HasField("fault"):
-                if one.fault.code != NOT_FOUND:
-                    raise server.not_told(f"the interest of {day}", one.fault)
-            elif one.stored.chain_state == ChainState.CHAIN_STATE_OPEN:
+    while pending:
+        batch, pending = pending[:READ_AT_ONCE], pending[READ_AT_ONCE:]
+        response = server.ask(server.posting.GetTransfers, GetTransfersRequest(ids=[id for _, id in batch]))
+        for (day, id), result in zip(batch, response.transfers, strict=True):
+            if result.HasField("fault"):
+                if result.fault.code != NOT_FOUND:
+                    raise server.not_told(f"the interest of {day}", result.fault)
+            elif result.stored.chain_state == ChainState.CHAIN_STATE_OPEN:
                 if time.monotonic() > deadline_s:
-                    words = f"the interest of {day} is still on its way between groups, and nothing was booked"
-                    raise EngineStopped(ExitCode.UNREACHABLE, f"{words}: see `posting-engine open`, and run it again")
+                    message = f"the interest of {day} is still on its way between groups, and nothing was booked"
+                    raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: see `posting-engine open`, and run it again")
                 time.sleep(UNDECIDED_PAUSE_S)
-                asked.append((day, id))
-            elif not_told := reversed_not_told(one.stored):
-                words = f"how much of the interest of {day} was reversed is {not_told}"
-                raise EngineStopped(server.without_group, f"{words}; run the same again once it does")
-            elif unsigned(one.stored.moved):
-                moved = unsigned(one.stored.moved) - unsigned(one.stored.reversed)
-                found[day] = moved if one.stored.transfer.credit_account == product.accrued else -moved
+                pending.append((day, id))
+            elif unavailable_reason := reversed_not_told(result.stored):
+                message = f"how much of the interest of {day} was reversed is {unavailable_reason}"
+                raise EngineStopped(server.without_group, f"{message}; run the same again once it does")
+            elif unsigned(result.stored.moved):
+                moved = unsigned(result.stored.moved) - unsigned(result.stored.reversed)
+                amount_by_day[day] = moved if result.stored.transfer.credit_account == product.accrued else -moved
             else:
                 refused.add(day)
-                asked.append((day, another_try(id)))
-    return Accrued(found, sorted(refused - found.keys()))
+                pending.append((day, another_try(id)))
+    return Accrued(amount_by_day, sorted(refused - amount_by_day.keys()))
 
 
 def product_of(server: Server, ledger: int, code: int) -> Product:
-    """Read all notes about the accounts of a code."""
+    """Read all interest notes for the accounts of a code."""
     product = Product(ledger, code)
     while True:
         first = len(product.notes)
-        ids = [note_id(product, place) for place in range(first, first + NOTES_AT_ONCE)]
-        answers = server.ask(server.posting.GetAccounts, GetAccountsRequest(ids=ids)).accounts
-        for one in answers:
-            if one.HasField("fault"):
-                if one.fault.code != NOT_FOUND:
-                    raise server.not_told("what was agreed about these accounts", one.fault)
+        ids = [note_id(product, index) for index in range(first, first + NOTES_AT_ONCE)]
+        results = server.ask(server.posting.GetAccounts, GetAccountsRequest(ids=ids)).accounts
+        for result in results:
+            if result.HasField("fault"):
+                if result.fault.code != NOT_FOUND:
+                    raise server.not_told("what was agreed about these accounts", result.fault)
                 return product
-            product = product._replace(notes=(*product.notes, read_note(one.state.account.description)))
+            product = product._replace(notes=(*product.notes, read_note(result.state.account.description)))
 
 
 def noted(server: Server, product: Product, note: Note) -> Product:
-    """Add a note behind those that are known; raises `Refused` if somebody else has added another one."""
+    """Append a note and return the updated product.
+
+    Raise `MatchingError` if another process appended a different note first.
+    """
     account = Account(
         id=note_id(product, len(product.notes)),
         ledger=product.ledger,
@@ -148,54 +151,60 @@ def noted(server: Server, product: Product, note: Note) -> Product:
     if result.HasField("fault"):
         raise server.not_told("what was agreed about these accounts", result.fault)
     if CONFLICT_MIN <= result.outcome <= CONFLICT_MAX:
-        raise Refused("somebody else works on the interest of these accounts: run the same again")
+        raise Refused("another process is working on the interest of these accounts: run the same command again")
     if result.outcome > TOOK_EFFECT_MAX:
-        raise Refused(f"the engine refused to keep what was agreed, with {Outcome(result.outcome).name}")
+        raise Refused(f"the engine refused to store the interest note, with {Outcome(result.outcome).name}")
     return product._replace(notes=(*product.notes, note))
 
 
 def accruals(server: Server, product: Product, days: Sequence[date], before: Accrued) -> List:
-    """Return a transfer for each of these closed days, of what was earned until its end and is not in the books.
+    """Build one transfer per closed day for the interest that was earned through that day and is not accrued yet.
 
-    before: the last of those days, and the ones before it, are left out, but for what was refused: one of these days
-    gets all that the books lack of them.
+    Days up to the last accrual in `before` are skipped. If some of those days were refused, the latest of them gets a
+    single transfer for everything that is missing.
     """
     since = max((*before.amounts, product.terms[0].since - timedelta(days=1)))
-    lacking = {one: one for one in days if one > since}
-    if again := [one for one in before.refused if one in days and one < since]:
-        lacking = {since: again[-1], **lacking}
-    so_far, rows, texts = sum(before.amounts.values()), [_NONE], dict[bytes, bytes]()
-    for until, sums in _days(server, product, list(lacking)) if lacking else ():
-        weight_of, first, day = weights(product.terms, until), product.terms[0].since, lacking[until]
-        total = sum(amount * weight_of[(one - first).days] for one, amount in sums.items() if one <= until)
-        amount = total // DIVISOR - so_far
-        so_far += amount
+    days_to_accrue = {closed_day: closed_day for closed_day in days if closed_day > since}
+    if refused_days := [closed_day for closed_day in before.refused if closed_day in days and closed_day < since]:
+        days_to_accrue = {since: refused_days[-1], **days_to_accrue}
+    accrued_total, rows, texts = sum(before.amounts.values()), [_NONE], dict[bytes, bytes]()
+    for until, sums in _days(server, product, list(days_to_accrue)) if days_to_accrue else ():
+        date_weights, first, day = weights(product.terms, until), product.terms[0].since, days_to_accrue[until]
+        total = sum(
+            amount * date_weights[(value_date - first).days]
+            for value_date, amount in sums.items()
+            if value_date <= until
+        )
+        amount = total // DIVISOR - accrued_total
+        accrued_total += amount
         if amount:
-            name, text = with_texts("", f"interest of {day}, accounts of code {product.code}")
-            texts[name] = text
-            rows.append(_accrual(product, day, amount, name))
+            reference, text = with_texts("", f"interest of {day}, accounts of code {product.code}")
+            texts[reference] = text
+            rows.append(_accrual(product, day, amount, reference))
     return List(np.concatenate(rows), as_ids([product.accrued] * (len(rows) - 1)), texts=texts)
 
 
 def credits_of(server: Server, product: Product, until: date) -> List:
-    """Return a transfer for each account that earned something until the end of a day and did not get it before."""
+    """Build one transfer per account for the interest that it earned through `until` and has not received yet."""
     try:
-        found = due(_account_sums(server, product, until))
+        interest_due = due(_account_sums(server, product, until))
     except OverflowError:
         raise Refused("the interest of an account is more than a transfer can move") from None
     (accrued_,) = as_ids([product.accrued])
-    owes = found.owes[:, None]
-    debits, credits_ = np.where(owes, found.accounts, accrued_), np.where(owes, accrued_, found.accounts)
-    name, text = with_texts("", credit_text(until))
+    owes = interest_due.owes[:, None]
+    debits, credits_ = np.where(owes, interest_due.accounts, accrued_), np.where(owes, accrued_, interest_due.accounts)
+    reference, text = with_texts("", credit_text(until))
     job = job_of(product, CAPITALISE, until)
-    rows = transfers(job, found.accounts, debits, credits_, found.amounts, reference=as_ids([name])[0])
+    rows = transfers(
+        job, interest_due.accounts, debits, credits_, interest_due.amounts, reference=as_ids([reference])[0]
+    )
     rows[:, EFFECTIVE_AT] += np.uint64(DAY_NS)
-    rows[found.owes, LAST] |= np.uint64(Flag.FORCE) << FLAGS_SHIFT
-    return List(rows, found.accounts, texts={name: text})
+    rows[interest_due.owes, LAST] |= np.uint64(Flag.FORCE) << FLAGS_SHIFT
+    return List(rows, interest_due.accounts, texts={reference: text})
 
 
 def _account_sums(server: Server, product: Product, day: date) -> bytes:
-    """Return what each account has earned until a day and was credited before, as `apps.jobs.interest.due` reads it."""
+    """Return each account's weighted sum through a day and its credited interest, packed for `compute_due`."""
     request = SumEntriesRequest(
         date=str(day),
         ledger=product.ledger,
@@ -204,7 +213,7 @@ def _account_sums(server: Server, product: Product, day: date) -> bytes:
         weights=weights(product.terms, day),
         paid_by=product.accrued,
     )
-    return b"".join(one.accounts for one in _answers(server, request))
+    return b"".join(response.accounts for response in _answers(server, request))
 
 
 def _accrual(product: Product, day: date, amount: int, name: bytes) -> Words:
@@ -215,7 +224,7 @@ def _accrual(product: Product, day: date, amount: int, name: bytes) -> Words:
 
 
 def _days(server: Server, product: Product, days: Sequence[date]) -> Iterator[Day]:
-    """Yield what was posted until the end of each of these closed days, which follow each other."""
+    """Yield the sums by value date as of the end of each of these consecutive closed days."""
     request = SumEntriesRequest(
         date=str(days[-1]),
         ledger=product.ledger,
@@ -225,10 +234,10 @@ def _days(server: Server, product: Product, days: Sequence[date]) -> Iterator[Da
         apart_from=str(days[0]) if len(days) > 1 else "",
     )
     booked = defaultdict[date, list[tuple[date, int]]](list)
-    for answer in _answers(server, request):
-        for one in answer.dated:
-            day = date.fromisoformat(one.booked) if one.booked else days[0]
-            booked[day].append((date.fromisoformat(one.date), signed(one.sum)))
+    for response in _answers(server, request):
+        for dated_sum in response.dated:
+            day = date.fromisoformat(dated_sum.booked) if dated_sum.booked else days[0]
+            booked[day].append((date.fromisoformat(dated_sum.date), signed(dated_sum.sum)))
     sums = defaultdict[date, int](int)
     for day in days:
         for dated, amount in booked[day]:
@@ -237,73 +246,87 @@ def _days(server: Server, product: Product, days: Sequence[date]) -> Iterator[Da
 
 
 def _answers(server: Server, request: SumEntriesRequest) -> list[SumEntriesResponse]:
-    """Ask all groups at once, page by page; all of them anew where a group was added meanwhile, which may have booked
-    some of it, or where what was paid has changed between two pages."""
-    patience_s = max(server.deadline_s, PATIENCE_S)
-    until_s = time.monotonic() + patience_s
-    with Server(server.address, patience_s, server.shown) as asking:
+    """Send the request to all groups concurrently and return all pages.
+
+    Start over if a group was added meanwhile, because it may hold some of the entries, or if the paid amounts changed
+    between two pages.
+    """
+    timeout_s = max(server.deadline_s, PATIENCE_S)
+    deadline_s = time.monotonic() + timeout_s
+    with Server(server.address, timeout_s, server.shown) as patient_server:
         while True:
-            before = asking.ask(asking.admin.DescribeCluster, DescribeClusterRequest())
-            groups = [one.group for one in before.groups if one.slots]
+            before = patient_server.ask(patient_server.admin.DescribeCluster, DescribeClusterRequest())
+            groups = [group_info.group for group_info in before.groups if group_info.slots]
             try:
                 with ThreadPoolExecutor(len(groups) or 1) as pool:
-                    pages = list(pool.map(lambda group: _of_group(asking, request, group), groups))
+                    pages = list(pool.map(lambda group: _of_group(patient_server, request, group), groups))
             except EngineStopped as stopped:
                 fault = fault_behind(stopped)
                 if fault is None or fault.reason != Reason.PAGE_TOKEN_INVALID:
                     raise
             else:
-                after = asking.ask(asking.admin.DescribeCluster, DescribeClusterRequest())
+                after = patient_server.ask(patient_server.admin.DescribeCluster, DescribeClusterRequest())
                 if groups and after.placement_epoch == before.placement_epoch:
-                    return [one for found in pages for one in found]
-            if time.monotonic() > until_s:
-                words = "what accounts earned kept changing while it was added up, and nothing was booked"
-                raise EngineStopped(ExitCode.UNREACHABLE, f"{words}: run the same again")
+                    return [page for group_pages in pages for page in group_pages]
+            if time.monotonic() > deadline_s:
+                message = "what accounts earned kept changing while it was added up, and nothing was booked"
+                raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: run the same again")
             time.sleep(UNDECIDED_PAUSE_S)
 
 
 def _of_group(server: Server, request: SumEntriesRequest, group: int) -> list[SumEntriesResponse]:
-    part, found = SumEntriesRequest(), list[SumEntriesResponse]()
-    part.CopyFrom(request)
-    part.groups.append(group)
-    while not found or part.page_token:
-        found.append(server.ask(server.admin.SumEntries, part))
-        part.page_token = found[-1].next_page_token
-    return found
+    group_request, pages = SumEntriesRequest(), list[SumEntriesResponse]()
+    group_request.CopyFrom(request)
+    group_request.groups.append(group)
+    while not pages or group_request.page_token:
+        pages.append(server.ask(server.admin.SumEntries, group_request))
+        group_request.page_token = pages[-1].next_page_token
+    return pages
 
 
 class PercentType(click.ParamType[Decimal]):
-    """A rate of interest on the command line."""
+    """A command-line parameter for an annual interest rate in percent."""
 
     name = "percent"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Decimal:
-        """Read the text, or fail with its sentence."""
+        """Parse the rate, or fail with a usage error."""
         try:
             percent = Decimal(value)
             fits = 0 <= percent <= PERCENT_MAX and percent == round(percent, PERCENT_DECIMALS)
         except InvalidOperation:
             fits = False
         if not fits:
-            words = f"write 0 to {PERCENT_MAX}, with at most {PERCENT_DECIMALS} decimals, as in 2.5"
-            self.fail(f"{value!r} is no rate of interest: {words}", param, ctx)
+            message = f"write 0 to {PERCENT_MAX}, with at most {PERCENT_DECIMALS} decimals, as in 2.5"
+            self.fail(f"{value!r} is not an interest rate: {message}", param, ctx)
         return percent
 
 
 @click.command(name="interest")
-@click.option("--day", type=DateType(), required=True, help="The closed business day until whose end they earned.")
+@click.option(
+    "--day", type=DateType(), required=True, help="The closed business day through which interest is accrued."
+)
 @click.option("--ledger", required=True, help="The accounts' ledger, by code or number.")
 @click.option("--code", type=click.IntRange(0, CODE_MAX), required=True, help="The accounts' code.")
-@click.option("--percent", type=PercentType(), help="What they earn a year. Needed once.")
+@click.option("--percent", type=PercentType(), help="The annual rate in percent. Required on the first run.")
 @click.option(
     "--basis",
     type=click.Choice(list(BASES)),
-    help=f"How days are counted.  [default: {BASIS_DEFAULT}, {TOLD[BASIS_DEFAULT]}]",
+    help=f"The day count convention.  [default: {BASIS_DEFAULT}, {TOLD[BASIS_DEFAULT]}]",
 )
-@click.option("--from", "expense", type=ID, help="The account that pays, such as name:interest-expense. Needed once.")
-@click.option("--to", "accrued_", type=ID, help="The one that owes it until it is credited. Needed once.")
-@click.option("--since", type=PayDayType(), help="The first day that earns, if that is before the first --day.")
-@click.option("--change", is_flag=True, help="The --percent or --basis is a new one, from --day on.")
+@click.option(
+    "--from", "expense", type=ID, help="The expense account, such as name:interest-expense. Required on the first run."
+)
+@click.option(
+    "--to", "accrued_", type=ID, help="The account that holds interest until it is credited. Required on the first run."
+)
+@click.option("--since", type=PayDayType(), help="The first day that earns interest, if before the first --day.")
+@click.option(
+    "--change",
+    is_flag=True,
+    help="Allow --percent or --basis to differ from the stored terms. The new terms apply to all these accounts "
+    "from --day on.",
+)
 @paying
 @with_router
 def command(
@@ -319,47 +342,50 @@ def command(
     change: bool,
     chosen: Chosen,
 ) -> None:
-    """Book the interest that all accounts of a --code earned until the end of --day, and that was not booked before.
+    """Accrue the interest that accounts have earned.
 
-    An account earns, for each day, on what it holds at the end of it by value date; below zero it owes as much. A day
-    without business belongs to the next business day: money that arrives on a holiday earns from that one on. Nothing
-    is rounded but the sum over all accounts. What is dated back corrects the next booking. The rate is kept in the
-    ledger: another one is refused without --change.
+    Posts the interest that all accounts of a --code earned through --day and that is not accrued yet. `job run
+    capitalise` later credits each account with its share.
 
-    `job run capitalise` credits each account with its own.
+    An account earns interest for each day on its end-of-day balance by value date, and owes interest at the same rate
+    on a negative balance. A non-business day belongs to the next business day, so money that arrives on a holiday earns
+    from that day on. Only the sum over all accounts is rounded. A backdated transfer corrects the next accrual. The
+    rate is stored in the ledger, and a different rate is refused without --change.
     """
     if chosen.rate:
         raise click.UsageError(
-            "--rate is transfers a second, of which this job needs one a day: interest is --percent."
+            "--rate limits transfers per second, and this job posts one per day: the interest rate is --percent."
         )
     with one_sentence(server):
         until = date.fromisoformat(day)
         days = closed_days(server, until)
-        asked = Asked(percent, basis, expense, accrued_, since, change)
+        request = Asked(percent, basis, expense, accrued_, since, change)
         product = product_of(server, server.ledger(ledger).number, code)
         before = accrued(server, product, days) if product.agreed else Accrued({})
         booked = [*before.amounts, *([] if product.begun is None else [product.begun])]
-        note = newly_agreed(product, asked, until, max(booked, default=None))
+        note = newly_agreed(product, request, until, max(booked, default=None))
         if note is not None:
             if not product.agreed:
                 _require_accounts(server, product, note)
             product = noted(server, product, note)
-        wanted = accruals(server, product, [one for one in days if one <= until], before)
-        if not len(wanted.rows) and not chosen.as_json:
+        postings = accruals(server, product, [closed_day for closed_day in days if closed_day <= until], before)
+        if not len(postings.rows) and not chosen.as_json:
             say(f"interest until {until} is in the books: nothing more was earned")
             return
         run_list(
             server,
             job_of(product, INTEREST, until),
-            exempted(server, wanted),
+            exempted(server, postings),
             chosen,
             summary=lambda moved: _booked(moved, product, until),
         )
 
 
 def _require_accounts(server: Server, product: Product, note: Agreed) -> None:
-    """Raise `Refused` where nobody could earn what is agreed, or be paid: most likely something is mistyped, and
-    what is agreed stays so."""
+    """Raise `MatchingError` if no account has the code, or if the expense or accrued account is unusable.
+
+    The cause is probably a typing error, and the terms cannot be changed after they are stored.
+    """
     request, ledger = ListAccountsRequest(ledger=product.ledger, codes=[product.code], page_size=1), product.ledger
     if not server.ask(server.posting.ListAccounts, request).accounts:
         raise Refused(f"no account of {server.code(ledger)} has the code {product.code}: see `accounts list`")
@@ -371,8 +397,8 @@ def _require_accounts(server: Server, product: Product, note: Agreed) -> None:
 
 
 def _booked(moved: Moved, product: Product, until: date) -> str:
-    """Say what was booked, and how it is counted: a transfer is that of a day, for all accounts."""
-    terms = next(one for one in reversed(product.agreed) if one.since <= until)
+    """Describe the accrued interest and its terms for the user. Each transfer covers one day for all accounts."""
+    terms = next(note for note in reversed(product.agreed) if note.since <= until)
     return joined(
         f"{terms.percent} % {TOLD[terms.basis]}",
         moved.credited and f"{moved.credited} earned by all accounts together",

@@ -1,4 +1,4 @@
-"""`posting-engine job`: what a bank does for many accounts at once, beside live posting."""
+"""Defines `posting-engine job`, which runs batch jobs over many accounts while live posting continues."""
 
 import importlib
 from typing import Any, Final
@@ -6,19 +6,19 @@ from typing import Any, Final
 import click
 
 JOBS: Final = ("capitalise", "fees", "interest", "payroll", "statements")
-"""Each in the file of `cli/jobs` that has its name, as `command`."""
+"""The available jobs. Each is the `command` of the module of that name in `cli/jobs`."""
 
 
 class _Jobs(click.Group):
-    """Imports a job when it is first looked at."""
+    """A command group that imports each job's module on first use."""
 
     def __init__(self, **settings: Any) -> None:
-        """The names alone are there from the start: out of them click suggests one for a misspelt one."""
+        """Register placeholders under the job names, so that click can suggest a name for a misspelt one."""
         super().__init__(**settings)
         self.commands = dict.fromkeys(JOBS, click.Command(None))
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return one command; None if there is no such job."""
+        """Import and return a job's command, or return None if there is no such job."""
         if cmd_name not in self.commands:
             return None
         command: click.Command = importlib.import_module(f"cli.jobs.{cmd_name}").command
@@ -27,9 +27,12 @@ class _Jobs(click.Group):
 
 @click.group()
 def job() -> None:
-    """Serve many accounts at once, beside live posting."""
+    """Run payroll, fees, interest and statement jobs."""
 
 
 @job.command(cls=_Jobs)
 def run() -> None:
-    """Run a job, or go on with one that was stopped: everybody is served once, however often it is started."""
+    """Run a job, or resume one that was stopped.
+
+    Each account is served once, however often the job is started.
+    """

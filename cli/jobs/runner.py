@@ -1,4 +1,6 @@
-"""What the commands of all jobs share: they post a list at a pace, show how far it is, and tell who was not served."""
+"""Code shared by all job commands: posts a list of transfers at a limited rate, shows progress, and reports refused
+payments.
+"""
 
 import asyncio
 import csv
@@ -30,14 +32,14 @@ from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 T = TypeVar("T")
 
 SHOWN_MAX: Final = 20
-"""Of those who were not served, for people."""
+"""Most refused payments that are printed in a table."""
 NAME_BYTES_MAX: Final = 64
 TOLD: Final = (State.PAID, State.PAID_BEFORE, State.PAID_OTHERWISE, State.UNSERVED)
 UNSERVED: Final = ("account", "amount", "reference", "description", "transfer", "reason")
 
 
 class Chosen(NamedTuple):
-    """The options of every job."""
+    """The command-line options that all posting jobs share. The field names are the click parameter names."""
 
     rate: float
     unserved: Path | None
@@ -45,32 +47,35 @@ class Chosen(NamedTuple):
 
 
 class List(NamedTuple):
-    """What a job posts."""
+    """The transfers that a job posts, with the information needed to report on them."""
 
     rows: Words
-    """As `apps.jobs.transfers.transfers` makes them."""
+    """The transfer rows from `build_transfer_rows`, shape (n, 16)."""
     accounts: Ids
-    """Whom each is about."""
+    """The customer account that each row concerns."""
     told: Callable[[int], Mapping[str, str]] = lambda _: {}
-    """What else to tell of a place in the list, or in other words: see `UNSERVED`."""
+    """Returns additional or replacement `UNSERVED_COLUMNS` values for the row at an index."""
     texts: Texts | None = None
     spelled: Callable[[str], str] = str
-    """How the file of those who were not served has an amount."""
+    """Formats an amount for the `--unserved` file."""
 
 
 class Fixed(NamedTuple):
-    """What is kept of a list at its first start: another one is refused from then on."""
+    """The description of a job's input that is recorded at its first start.
+
+    A different input is refused from then on.
+    """
 
     told: str
-    """A few words about it, for people."""
+    """A short description of the input, for the user."""
     parts: Sequence[bytes]
-    """All that makes it what it is."""
+    """The byte strings from which the input's fingerprint is computed."""
     jobs: Sequence[Job] = ()
-    """Under whose names it is kept; if left out, that of the job itself."""
+    """The jobs under which the input is recorded. If empty, it is recorded under the job itself."""
 
 
 def paying(command: Command) -> Command:
-    """Give the command of a job the options that all have, as its `chosen`."""
+    """Add the shared job options to a command, and pass them to it as the `chosen` argument."""
 
     @functools.wraps(command)
     def asked(*args: Any, **arguments: Any) -> Any:
@@ -80,9 +85,9 @@ def paying(command: Command) -> Command:
     unserved = click.Path(dir_okay=False, writable=True, path_type=Path)
     for option in (
         json_option,
-        click.option("--unserved", type=unserved, help="Write those whom it could not serve to this CSV file."),
+        click.option("--unserved", type=unserved, help="Write the refused payments to this CSV file."),
         click.option(
-            "--rate", type=click.FloatRange(0), default=0.0, help="Transfers a second at most.  [default: any]"
+            "--rate", type=click.FloatRange(0), default=0.0, help="Most transfers per second.  [default: no limit]"
         ),
     ):
         asked = option(asked)
@@ -90,30 +95,30 @@ def paying(command: Command) -> Command:
 
 
 def checked_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
-    """Refuse a name that no text can have."""
+    """Validate that a --name value is short enough and can be stored as text."""
     if fault := fault_in(value, "it", NAME_BYTES_MAX):
         raise click.BadParameter(fault, ctx=ctx, param=param)
     return value
 
 
 name_option = click.option(
-    "--name", default="", callback=checked_name, help="Tells it from another one of the same day."
+    "--name", default="", callback=checked_name, help="Distinguishes this job from others of the same day."
 )
 
 
 class Moved(NamedTuple):
-    """What a run booked: amounts in words, such as 12.50 EUR."""
+    """The totals that a run posted, with amounts formatted as text such as "12.50 EUR"."""
 
     transfers: int
     credited: str
-    """To those whom it was about; empty: nothing."""
+    """The total credited to the customer accounts, or empty if it is zero."""
     debited: str
-    """Likewise."""
+    """The total debited from the customer accounts, or empty if it is zero."""
     before: int
-    """Transfers that were on record already."""
+    """The number of transfers that were already posted before this run."""
 
     def __str__(self) -> str:
-        """Say it for people."""
+        """Format the totals as one line for the user."""
         return joined(
             f"{self.transfers} paid",
             self.credited and f"{self.credited} credited",
@@ -123,29 +128,28 @@ class Moved(NamedTuple):
 
 
 def joined(*parts: str | int) -> str:
-    """Join what there is to say."""
-    return ", ".join(str(one) for one in parts if one)
+    """Join the non-empty, non-zero parts with commas."""
+    return ", ".join(str(part) for part in parts if part)
 
 
 def day_fault(server: Server, job: Job) -> str:
-    """Say why nobody begins to pay on a job's day unless that is meant; nothing if it is as good as any."""
+    """Return why starting the job on its day needs confirmation, or an empty string."""
     days = server.ask(server.admin.ReadDays, ReadDaysRequest()).days
-    closed = max((date.fromisoformat(one.date) for one in days.closed), default=date.min)
+    closed = max((date.fromisoformat(closed_day.date) for closed_day in days.closed), default=date.min)
     return wrong_day(job.day, closed, datetime.now(UTC).date())
 
 
 def require_day(server: Server, job: Job) -> None:
-    """Refuse to begin a job whose payments would be dated in a closed day, or far away; raises `EngineStopped`. Say so
-    where the day is past, and nobody closed it.
+    """Raise `EngineStopped` if a new job's day is closed or far from today. Warn if the day is past but still open.
 
-    What was begun before may go on.
+    A job that was started before may always continue.
     """
-    wrong, today = day_fault(server, job), datetime.now(UTC).date()
-    if (not wrong and job.day >= today) or with_client(server, lambda client: is_begun(client, job)):
+    problem, today = day_fault(server, job), datetime.now(UTC).date()
+    if (not problem and job.day >= today) or with_client(server, lambda client: is_begun(client, job)):
         return
-    if wrong:
-        words = f"{wrong}, and nothing was posted: correct --day"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}, or add --late if the payments are to have that date")
+    if problem:
+        message = f"{problem}, and nothing was posted: correct --day"
+        raise EngineStopped(ExitCode.REFUSED, f"{message}, or add --late if the payments are to have that date")
     click.echo(f"{job.day} is past, and not closed: the payments will have that date", err=True)
 
 
@@ -157,40 +161,50 @@ def run_list(
     fixed: Fixed | None = None,
     summary: Callable[[Moved], str] = str,
 ) -> None:
-    """Post a list, and tell what became of it; raises `EngineStopped` if some were not served.
+    """Post a job's transfers and report the results. Raise `EngineStopped` if some were refused.
 
-    fixed: None where the list follows from closed days by itself. summary: says what was booked, for people.
+    `job_input` is None if the transfers follow from closed days alone. `summary` formats the posted totals for the
+    user.
     """
 
     async def run(client: AsyncClient) -> Paid:
         jobs = (fixed.jobs or (job,)) if fixed else ()
-        first = [await fix(client, one, fixed.told, digest_of(fixed.parts)) for one in jobs if fixed]
+        are_first_starts = [
+            await fix(client, recorded_job, fixed.told, digest_of(fixed.parts)) for recorded_job in jobs if fixed
+        ]
         with progress_told(job.kind, len(wanted.rows)) as advance:
-            paid = await pay(client, wanted.rows, Pace(transfers_per_s=chosen.rate), advance, wanted.texts)
-        is_own = first and all(first) and paid.count(State.PAID_BEFORE) and await is_alone(client, jobs)
-        return paid.by_nobody_else() if is_own else paid
+            results = await pay(client, wanted.rows, Pace(transfers_per_s=chosen.rate), advance, wanted.texts)
+        is_sole_run = (
+            are_first_starts
+            and all(are_first_starts)
+            and results.count(State.PAID_BEFORE)
+            and await is_alone(client, jobs)
+        )
+        return results.by_nobody_else() if is_sole_run else results
 
-    paid = with_client(server, run)
+    results = with_client(server, run)
     scale, currency = server.scale(job.ledger), server.code(job.ledger)
-    unserved = [_unserved(wanted, paid, place, reason, scale) for place, reason in paid.unserved()]
+    unserved = [_unserved(wanted, results, index, reason, scale) for index, reason in results.unserved()]
     if chosen.unserved is not None:
-        write_unserved(chosen.unserved, [one | {"amount": wanted.spelled(one["amount"])} for one in unserved])
-    counts = {state.name.lower(): paid.count(state) for state in TOLD}
-    credited, debited = (amount_text(one, scale) for one in _moved(wanted, paid))
+        write_unserved(
+            chosen.unserved, [payment | {"amount": wanted.spelled(payment["amount"])} for payment in unserved]
+        )
+    counts = {state.name.lower(): results.count(state) for state in TOLD}
+    credited, debited = (amount_text(units, scale) for units in _moved(wanted, results))
     if chosen.as_json:
-        about = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency}
-        print_json(about | counts | {"credited": credited, "debited": debited, "items": unserved})
+        header = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency}
+        print_json(header | counts | {"credited": credited, "debited": debited, "items": unserved})
     else:
-        in_, out = (f"{one} {currency}" if one.strip("0.") else "" for one in (credited, debited))
-        moved = Moved(counts["paid"], in_, out, counts["paid_before"])
-        for one in unserved[:SHOWN_MAX]:
-            one["reason"] += renamed(one["account"], server.named) if UNKNOWN.search(one["reason"]) else ""
-        _print(job, summary(moved), counts, unserved)
+        in_, out = (f"{amount} {currency}" if amount.strip("0.") else "" for amount in (credited, debited))
+        totals = Moved(counts["paid"], in_, out, counts["paid_before"])
+        for payment in unserved[:SHOWN_MAX]:
+            payment["reason"] += renamed(payment["account"], server.named) if UNKNOWN.search(payment["reason"]) else ""
+        _print(job, summary(totals), counts, unserved)
     if unserved:
-        words = f"{len(unserved)} of {len(wanted.rows)} could not be served"
-        how = "mend the reasons, and run the same again, which pays the rest"
-        lines = "; wrong lines are mended in the file that --unserved writes" if job.kind == "payroll" else ""
-        raise EngineStopped(ExitCode.REFUSED, f"{words}: {how}{lines}")
+        message = f"{len(unserved)} of {len(wanted.rows)} could not be served"
+        advice = "fix the reasons, and run the same command again to pay the rest"
+        payroll_hint = "; correct wrong lines in the file that --unserved writes" if job.kind == "payroll" else ""
+        raise EngineStopped(ExitCode.REFUSED, f"{message}: {advice}{payroll_hint}")
 
 
 _LOOP: Final = f"{__name__}.loop"
@@ -199,13 +213,16 @@ _LOOP: Final = f"{__name__}.loop"
 def with_client(
     server: Server, ask: "Callable[[AsyncClient], Any]", client_type: type[AsyncClient] = AsyncClient
 ) -> Any:
-    """Run what asks the server's cluster as any client does; what goes wrong is an `EngineStopped`."""
+    """Run an async function with a client for the server's cluster, and return its result.
+
+    Failures raise `EngineStopped`.
+    """
 
     async def run() -> Any:
         async with client_type(server.address, credentials=server.shown, timeout_s=server.deadline_s) as client:
             return await ask(client)
 
-    # One loop for a command: gRPC tells a later one of what was left of an earlier one, with a traceback.
+    # Use one event loop per command, because gRPC prints a traceback if a new loop finds leftovers of an earlier one.
     context = click.get_current_context().find_root()
     if _LOOP not in context.meta:
         context.meta[_LOOP] = context.with_resource(asyncio.Runner())
@@ -215,7 +232,7 @@ def with_client(
 
 @contextmanager
 def one_sentence(server: Server) -> Iterator[None]:
-    """Turn what goes wrong into an `EngineStopped`."""
+    """Convert job and client errors to `EngineStopped` with a one-sentence message."""
     try:
         yield
     except Refused as refused:
@@ -223,17 +240,19 @@ def one_sentence(server: Server) -> Iterator[None]:
     except (InvalidRequest, NotAllowed) as fault:
         raise EngineStopped(ExitCode.REFUSED, f"{server.address} refused: {fault}") from fault
     except Fault as fault:
-        words = f"{server.address} did not answer all: {fault.told.message}"
-        raise EngineStopped(ExitCode.UNREACHABLE, f"{words}; run the same again, and it goes on") from fault
+        message = f"{server.address} did not answer all requests: {fault.told.message}"
+        raise EngineStopped(ExitCode.UNREACHABLE, f"{message}; run the same command again to continue") from fault
 
 
 def write_unserved(path: Path, unserved: list[dict[str, str]]) -> None:
-    """Write a CSV file, with titles alone if all were served: none may take an older file for this run's."""
+    """Write the refused payments as CSV. The file is written even if there are none, so that an older file is not
+    mistaken for this run's.
+    """
     try:
         with path.open("w", encoding="utf-8-sig", newline="") as file:
             rows = csv.writer(file)
             rows.writerow(UNSERVED)
-            rows.writerows([as_cell(one[title]) for title in UNSERVED] for one in unserved)
+            rows.writerows([as_cell(payment[title]) for title in UNSERVED] for payment in unserved)
     except OSError as error:
         raise EngineStopped(ExitCode.USAGE, f"{path} cannot be written: {error.strerror}") from error
 
@@ -252,13 +271,13 @@ def _unserved(wanted: List, paid: Paid, place: int, reason: str, scale: int) -> 
 
 
 def _moved(wanted: List, paid: Paid) -> tuple[int, int]:
-    """Return what this run credited to those whom it was about, and what it debited, minor units."""
-    now = paid.states == State.PAID
-    rows, accounts = paid.rows[now], wanted.accounts[now]
+    """Return the totals that this run credited to and debited from the customer accounts, in minor units."""
+    is_paid_now = paid.states == State.PAID
+    rows, accounts = paid.rows[is_paid_now], wanted.accounts[is_paid_now]
     is_credit = (rows[:, CREDIT : CREDIT + 2] == accounts).all(axis=1)
     credited, debited = (
-        sum(low | high << 64 for low, high in rows[which, AMOUNT : AMOUNT + 2].tolist())
-        for which in (is_credit, ~is_credit)
+        sum(low | high << 64 for low, high in rows[selection, AMOUNT : AMOUNT + 2].tolist())
+        for selection in (is_credit, ~is_credit)
     )
     return credited, debited
 
@@ -268,6 +287,8 @@ def _print(job: Job, booked: str, counts: Mapping[str, int], unserved: list[dict
     say(f"{job}: {joined(booked, otherwise, f'{len(unserved)} unserved' if unserved else '')}")
     if unserved:
         columns = ("account", "amount", "reason")
-        print_table(columns, ([one[name] for name in columns] for one in unserved[:SHOWN_MAX]), numbers=("amount",))
+        print_table(
+            columns, ([payment[name] for name in columns] for payment in unserved[:SHOWN_MAX]), numbers=("amount",)
+        )
     if len(unserved) > SHOWN_MAX:
         say(f"and {len(unserved) - SHOWN_MAX} more: --unserved FILE has all")

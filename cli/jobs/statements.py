@@ -1,4 +1,4 @@
-"""`posting-engine job run statements`: what each customer's account held and moved in a month."""
+"""Defines `posting-engine job run statements`, which writes each account's statement for a month."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -47,20 +47,20 @@ ENDINGS: Final = {CAMT: "xml", "csv": "csv", "pdf": "pdf"}
 INTERNAL: Final = AccountFlag.TRANSIT | AccountFlag.SHARE
 
 Write = Callable[[Path, Statement], None]
-"""Puts a statement into a file, durably; not on the event loop."""
+"""A function that writes a statement durably to a file. It blocks, so it must not run on the event loop."""
 
 
 class Wanted(NamedTuple):
-    """Whose statements."""
+    """The accounts for which statements are written."""
 
     accounts: tuple[bytes, ...]
-    """None: all of these:"""
+    """Specific account ids. If there are none, `ledger` and `codes` select the accounts."""
     ledger: int
     codes: tuple[int, ...]
 
 
 class How(NamedTuple):
-    """What statements are like."""
+    """The output folder, format and rendering options for statements."""
 
     folder: Path
     form: str
@@ -70,28 +70,34 @@ class How(NamedTuple):
 
 
 class Made(NamedTuple):
-    """What became of the accounts."""
+    """The counts of written and skipped statements, and the failures. `--json` prints these fields by name."""
 
     written: int
     empty: int
-    """Had nothing, and moved nothing."""
+    """The number of accounts that were skipped because they had no balance and no entries."""
     failed: dict[str, str]
-    """By id: why."""
+    """The error message for each account whose statement failed, by account id."""
 
 
 @click.command(name="statements")
-@click.option("--month", type=MonthType(), required=True, help="Such as 2026-12; its business days must be closed.")
+@click.option(
+    "--month", type=MonthType(), required=True, help="The month, such as 2026-12. Its business days must be closed."
+)
 @click.option(
     "--to",
     type=click.Path(file_okay=False, path_type=Path),
     required=True,
-    help="The folder for them: a file for each account, named by month and account.",
+    help="The output folder. Each file is named after its month and account.",
 )
-@click.option("--format", "form", type=click.Choice(list(ENDINGS)), required=True, help="For programs, or for people.")
-@click.option("--ledger", help="Only accounts of this ledger, by code; without it, all but what `match` keeps.")
+@click.option(
+    "--format", "form", type=click.Choice(list(ENDINGS)), required=True, help="The file format of the statements."
+)
+@click.option(
+    "--ledger", help="Only accounts of this ledger, by code. By default, all except the statement ledgers of `match`."
+)
 @click.option("--code", "codes", type=click.IntRange(0, CODE_MAX), multiple=True, help="Only of this code; repeatable.")
 @click.option("--account", "accounts", type=ID, multiple=True, help="Only this account; repeat it for more.")
-@click.option("--no-names", is_flag=True, help="Leave accounts' names out, which are those of today.")
+@click.option("--no-names", is_flag=True, help="Omit account names, which are always the current ones.")
 @json_option
 @with_router
 def command(
@@ -105,65 +111,69 @@ def command(
     no_names: bool,
     as_json: bool,
 ) -> None:
-    """Write a statement of each account for a month: opening balance, what was booked, closing balance.
+    """Write each account's statement for a month.
 
-    The same command writes the same bytes until an account is renamed; with --no-names for ever. Accounts that had
-    nothing and moved nothing get none, unless --account names them. An account whose reference is an IBAN has that in
-    camt.053.
+    A statement has the opening balance, the entries and the closing balance. The same command writes the same bytes
+    until an account is renamed, and always does with --no-names. An account without a balance and without entries gets
+    no statement, unless --account names it. If an account's reference is an IBAN, camt.053 identifies the account by
+    it.
     """
     if accounts and (ledger or codes):
-        raise click.UsageError("--account goes without --ledger and --code")
+        raise click.UsageError("--account cannot be used with --ledger or --code")
     days = server.ask(server.admin.ReadDays, ReadDaysRequest()).days
     period = closed_month(month, days)
     has_first = month <= date.fromisoformat(days.closed[0].date)
-    values = ValueDates(days, earlier_days(server, days) if has_first else ())
-    wanted = Wanted(accounts, server.ledger(ledger).number if ledger else 0, codes)
+    value_dates = ValueDates(days, earlier_days(server, days) if has_first else ())
+    selection = Wanted(accounts, server.ledger(ledger).number if ledger else 0, codes)
     ledgers = ledgers_at(server, period.until_ns)
     try:
         to.mkdir(parents=True, exist_ok=True)
         with _writer(form) as write:
-            how = How(to, form, write, values, not no_names)
-            made: Made = with_client(server, lambda client: _write_all(client, period, wanted, how, ledgers))
+            output = How(to, form, write, value_dates, not no_names)
+            results: Made = with_client(server, lambda client: _write_all(client, period, selection, output, ledgers))
     except OSError as error:
         raise EngineStopped(ExitCode.USAGE, f"{to} cannot be written: {error.strerror}") from error
     if as_json:
-        print_json({"month": period.month, "folder": str(to), **made._asdict()})
+        print_json({"month": period.month, "folder": str(to), **results._asdict()})
     else:
-        nothing = f"; {made.empty} accounts had nothing and moved nothing" if made.empty else ""
-        say(f"{made.written} statements of {period.month} are in {to}{nothing}")
-        if made.failed:
-            print_table(["account", "reason"], list(made.failed.items())[:SHOWN_MAX])
-    if made.failed:
-        raise EngineStopped(ExitCode.REFUSED, f"{len(made.failed)} accounts have no statement")
+        empty_note = f"; {results.empty} accounts had nothing and moved nothing" if results.empty else ""
+        say(f"{results.written} statements of {period.month} are in {to}{empty_note}")
+        if results.failed:
+            print_table(["account", "reason"], list(results.failed.items())[:SHOWN_MAX])
+    if results.failed:
+        raise EngineStopped(ExitCode.REFUSED, f"{len(results.failed)} accounts have no statement")
 
 
 @contextmanager
 def _writer(form: str) -> Iterator[Write]:
-    """Yield what writes a statement. PDF is drawn by a process for each processor, and not again where it is there:
-    whoever was stopped goes on."""
+    """Yield the function that writes a statement in this format.
+
+    PDFs are rendered by one process per processor. An up-to-date PDF is not rendered again, so an interrupted run
+    resumes quickly.
+    """
     if form != "pdf":
-        told = camt_of if form == CAMT else csv_of
-        yield lambda path, statement: write_unseen(path, told(statement))
+        render = camt_of if form == CAMT else csv_of
+        yield lambda path, statement: write_unseen(path, render(statement))
         return
-    page, printers = import_extra("apps.statements.pdf", "pdf"), Printers(processors())
-    fonts, marked = page.font_files(), dict[Path, set[str]]()
-    letters = cache(lambda: page.letters_of(fonts))
+    pdf, workers = import_extra("apps.statements.pdf", "pdf"), Printers(processors())
+    fonts, missing_by_path = pdf.font_files(), dict[Path, set[str]]()
+    letters = cache(lambda: pdf.letters_of(fonts))
 
     def write(path: Path, statement: Statement) -> None:
-        if not page.is_drawn(path, page.identity_of(statement, fonts)):
-            printers.write(path, statement)
-        if lacking := page.lacking(statement, letters()):
-            marked[path] = lacking
+        if not pdf.is_drawn(path, pdf.identity_of(statement, fonts)):
+            workers.write(path, statement)
+        if missing := pdf.lacking(statement, letters()):
+            missing_by_path[path] = missing
 
     try:
         yield write
     finally:
-        printers.close()
-    if marked:
-        some = " ".join(sorted(set[str]().union(*marked.values()))[:SHOWN_MAX])
-        words = f"{len(marked)} statements, such as {min(marked)}, show a mark for letters that no font has ({some})"
-        how = f"name a font that has them in {page.FONTS_VARIABLE}" if fonts else "install fonts-dejavu-core"
-        click.echo(as_text(f"{words}: {how}, and run the same again"), err=True)
+        workers.close()
+    if missing_by_path:
+        examples = " ".join(sorted(set[str]().union(*missing_by_path.values()))[:SHOWN_MAX])
+        message = f"{len(missing_by_path)} statements, such as {min(missing_by_path)}, show a mark for letters that no font has ({examples})"
+        advice = f"name a font that has them in {pdf.FONTS_VARIABLE}" if fonts else "install fonts-dejavu-core"
+        click.echo(as_text(f"{message}: {advice}, and run the same again"), err=True)
 
 
 async def _write_all(
@@ -173,18 +183,21 @@ async def _write_all(
     how: How,
     ledgers: Mapping[int, Ledger],
 ) -> Made:
-    """Read and write statements, several at a time. ledgers: as they were then."""
-    folder, form, write, values, has_names = how
-    turns, accrued = asyncio.Semaphore(AT_ONCE), dict[tuple[int, int], bytes]()
+    """Read and write the statements, several at a time.
+
+    `ledgers` holds the ledgers as they were at the end of the period.
+    """
+    folder, form, write, value_dates, has_names = how
+    permits, accrued = asyncio.Semaphore(AT_ONCE), dict[tuple[int, int], bytes]()
     written, failed, names = list[bool](), dict[str, str](), dict[bytes, str]()
 
     async def make(account: AccountState) -> None:
-        async with turns:
+        async with permits:
             try:
                 if form == CAMT:
                     require_currency(ledgers[account.ledger])
                 payer = accrued.get((account.ledger, account.code))
-                statement = await read_statement(client, account, ledgers[account.ledger], period, values, payer)
+                statement = await read_statement(client, account, ledgers[account.ledger], period, value_dates, payer)
                 is_wanted = bool(wanted.accounts) or not statement.is_empty
                 if is_wanted:
                     statement = await with_names(client, statement, names) if has_names else statement
@@ -197,7 +210,7 @@ async def _write_all(
 
     with progress_told("statements", None, "accounts") as advance:
         async for page in _pages(client, period, wanted, ledgers):
-            accrued |= await interest_accounts(client, {(one.ledger, one.code) for one in page} - {*accrued})
+            accrued |= await interest_accounts(client, {(state.ledger, state.code) for state in page} - {*accrued})
             await asyncio.gather(*map(make, page))
     sync_folder(folder)
     return Made(sum(written), written.count(False), failed)
@@ -206,16 +219,18 @@ async def _write_all(
 async def _pages(
     client: AsyncClient, period: Period, wanted: Wanted, ledgers: Mapping[int, Ledger]
 ) -> AsyncIterator[list[AccountState]]:
-    """Yield the accounts that there were at the period's end; those that `match` made only where their ledger is
-    wanted."""
+    """Yield pages of the selected accounts that existed at the end of the period.
+
+    Accounts that `match` created are included only if their ledger is selected explicitly.
+    """
     if not wanted.accounts:
-        left_out = {one for one, ledger in ledgers.items() if is_of_statements(ledger.code)} - {wanted.ledger}
+        left_out = {number for number, ledger in ledgers.items() if is_of_statements(ledger.code)} - {wanted.ledger}
         async for page in client.account_pages(ledger=wanted.ledger, codes=wanted.codes, with_kept=bool(wanted.ledger)):
-            there = (one for one in page if one.created_at <= period.until_ns and not one.flags & INTERNAL)
-            yield [one for one in there if one.ledger not in left_out]
+            existing = (state for state in page if state.created_at <= period.until_ns and not state.flags & INTERNAL)
+            yield [state for state in existing if state.ledger not in left_out]
         return
-    found = await client.accounts(wanted.accounts)
-    for id, account in zip(wanted.accounts, found, strict=True):
+    states = await client.accounts(wanted.accounts)
+    for id, account in zip(wanted.accounts, states, strict=True):
         if account is None:
             raise EngineStopped(ExitCode.USAGE, f"there is no account {id_text(id)}")
-    yield [one for one in found if one]
+    yield [state for state in states if state]
