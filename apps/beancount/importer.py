@@ -66,7 +66,10 @@ class Report(NamedTuple):
         if self.assertions_failed:
             failure = self.assertions_failed[0]
             location = Place(line=failure.line, file=failure.file).place
-            message = f"{location}: {failure.account} has {failure.found} {failure.commodity}, not {failure.expected}, on {failure.date}"
+            message = (
+                f"{location}: {failure.account} has {failure.found} {failure.commodity}, "
+                f"not {failure.expected}, on {failure.date}"
+            )
             others_note = f", and {len(self.assertions_failed) - 1} other assertions fail" * (
                 len(self.assertions_failed) > 1
             )

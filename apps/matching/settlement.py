@@ -307,7 +307,10 @@ def _statements(told: Packed[Row], mapping: Mapping, wanted: Wanted, spelling: S
         elif currency_error is None:
             currency_error = Refused(f"line {row.place} is in {currency}, and the account in {wanted.currency}")
     if currency_error is not None and not (batches and mapping.has_currencies):
-        advice = f'; its mapping may say several_currencies = true, or if all amounts are in it, currency = "{default_currency}"'
+        advice = (
+            "; its mapping may say several_currencies = true, "
+            f'or if all amounts are in it, currency = "{default_currency}"'
+        )
         raise Refused(f"{currency_error}{advice if batches and mapping.name not in READY else ''}")
     del rows_by_currency[wanted.currency.upper()]
     counts = {f"in {other_currency}": count for other_currency, count in rows_by_currency.items()}

@@ -84,8 +84,10 @@ class Printer:
 def _serve(parent: int, asked: Connection) -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     end_with_parent(parent)
-    page = import_extra("apps.statements.pdf", "pdf")
-    fonts = page.Fonts()
+    import_extra("apps.statements.pdf", "pdf")
+    from apps.statements import pdf  # noqa: PLC0415
+
+    fonts = pdf.Fonts()
     fonts.shrink()
     gc.freeze()  # Garbage collection would touch pages that forked children share.
     gc.disable()
@@ -97,7 +99,7 @@ def _serve(parent: int, asked: Connection) -> None:
         read_fd, write_fd = os.pipe()
         child_pid = os.fork()
         if child_pid == 0:
-            _write(path, partial(page.pdf_of, statement, fonts), write_fd)
+            _write(path, partial(pdf.pdf_of, statement, fonts), write_fd)
         os.close(write_fd)
         with open(read_fd, "rb") as error_pipe:  # noqa: PTH123
             error_message = error_pipe.read().decode()

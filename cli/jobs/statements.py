@@ -155,7 +155,10 @@ def _writer(form: str) -> Iterator[Write]:
         render = camt_of if form == CAMT else csv_of
         yield lambda path, statement: write_unseen(path, render(statement))
         return
-    pdf, workers = import_extra("apps.statements.pdf", "pdf"), Printers(processors())
+    import_extra("apps.statements.pdf", "pdf")
+    from apps.statements import pdf  # noqa: PLC0415
+
+    workers = Printers(processors())
     fonts, missing_by_path = pdf.font_files(), dict[Path, set[str]]()
     letters = cache(lambda: pdf.letters_of(fonts))
 
@@ -171,7 +174,10 @@ def _writer(form: str) -> Iterator[Write]:
         workers.close()
     if missing_by_path:
         examples = " ".join(sorted(set[str]().union(*missing_by_path.values()))[:SHOWN_MAX])
-        message = f"{len(missing_by_path)} statements, such as {min(missing_by_path)}, show a mark for letters that no font has ({examples})"
+        message = (
+            f"{len(missing_by_path)} statements, such as {min(missing_by_path)}, "
+            f"show a mark for letters that no font has ({examples})"
+        )
         advice = f"name a font that has them in {pdf.FONTS_VARIABLE}" if fonts else "install fonts-dejavu-core"
         click.echo(as_text(f"{message}: {advice}, and run the same again"), err=True)
 

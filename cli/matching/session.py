@@ -490,7 +490,8 @@ class Session:
             self.comes_in is Side.DEBIT
         ):  # Tolerate one wrongly posted entry on the default side.
             other = "credits" if self.comes_in is Side.DEBIT else "debits"
-            message = f"no line matches, and {sample[opposite_items[0].lines[0]].reference or 'one'} is posted the other way round"
+            reference = sample[opposite_items[0].lines[0]].reference or "one"
+            message = f"no line matches, and {reference} is posted the other way round"
             raise Refused(f"{message}: say --money-in {other}, or reverse what was posted wrongly")
 
     def _require_alone(self, new: Sequence[Stored]) -> None:
