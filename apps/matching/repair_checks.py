@@ -217,7 +217,7 @@ def _rivalled(one: Open, others: Sequence[Open]) -> Iterator[Doubt]:
     if 2 * sum(abs(other.amount) for other in others) < abs(one.amount):
         return
     closest = min(others, key=lambda other: (abs(other.amount) < abs(one.amount), abs(other.amount - one.amount)))
-    reason = f"it may be a part of the open {closest.side} {IdBytes(closest.id)}, or that with charges"
+    reason = f"it may be a part of the open {closest.side} {IdBytes(closest.id)}, or all of it with charges"
     if len(others) > 1:
         reason += f", or some of {len(others)} open {'entries' if one.side == 'line' else 'lines'}"
     advice = "commit that first" if closest.side == "reservation" else "`match accept` each line as it comes"
@@ -276,7 +276,7 @@ def _told_twice(found: Decision, lines: Sequence[Stored], line: Stored) -> Itera
             other.day for other in bank_lines
         )
     if is_covered or any(other.amount == line.amount and is_named(other, line) for other in others):
-        reason = "a statement and a CSV file both cover these days, and may both contain this payment"
+        reason = "a statement and a CSV file both cover these days, and may report this payment twice"
         yield Doubt(f"{reason}: withdraw the CSV file with --forget", is_likely=True)
 
 

@@ -93,7 +93,7 @@ class PayDayType(DateType):
     "--corrected",
     is_flag=True,
     help="Skip the check that FILE equals the list that was started, and pay only the lines that are still "
-    "unpaid. FILE must be the complete list, or a further payment to a paid account may be skipped.",
+    "unpaid. FILE must be the complete list. If you change the account of a paid line, both accounts are paid.",
 )
 @click.option(
     "--anyway",

@@ -156,7 +156,7 @@ def _writer(form: str) -> Iterator[Write]:
         yield lambda path, statement: write_unseen(path, render(statement))
         return
     import_extra("apps.statements.pdf", "pdf")
-    from apps.statements import pdf  # noqa: PLC0415
+    from apps.statements import pdf
 
     workers = Printers(processors())
     fonts, missing_by_path = pdf.font_files(), dict[Path, set[str]]()

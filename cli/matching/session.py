@@ -416,7 +416,7 @@ class Session:
             if forgotten := (numbers_of(parsed[path]) - numbers_of(shared_statements)) & self.numbers:
                 self.books.forget_numbers(forgotten, self._statements_ledger())
                 self.numbers -= forgotten
-            click.echo(as_text(f"{path}: {number_of(len(lines), 'line')} taken back"), err=True)
+            click.echo(as_text(f"{path}: {number_of(len(lines), 'line')} withdrawn"), err=True)
         if (self.banks_accounts or self._since) and not any(map(is_of_bank, self.lines)):
             self.books.forget_banks_accounts(self._statements_ledger())
             self.banks_accounts.clear()

@@ -61,6 +61,6 @@ def test_ledgers_have_the_codes_of_then_for_whoever_may_know_them(capsys: pytest
     stopped = EngineStopped(ExitCode.REFUSED, "refused")
     stopped.__cause__ = CallFailed(DENIED)
     assert ledgers_at(serving(raising(stopped)), 5)[1].code == "EUZ"
-    assert "has the role audit" in capsys.readouterr().err
+    assert "needs the role audit" in capsys.readouterr().err
     with pytest.raises(EngineStopped, match="away"):
         ledgers_at(serving(raising(EngineStopped(ExitCode.UNREACHABLE, "away"))), 5)

@@ -229,7 +229,7 @@ async def test_what_is_of_a_closed_day_is_imported_if_that_is_asked_for(importin
     await close_now(importing.cluster, time.time_ns())
     edited = HOME + BREAD.replace("7.80", "5.00")
     for _ in range(2):
-        with pytest.raises(EngineStopped, match="DAY_CLOSED; --late posts them all the same"):
+        with pytest.raises(EngineStopped, match="DAY_CLOSED; --late posts them anyway"):
             await importing(edited)
         assert await importing.balance("Expenses:Food:EUR") == Decimal("7.80")
     for options in (["--late"], [], ["--late"]):
@@ -293,7 +293,7 @@ async def test_a_commodity_without_a_ledger_is_named_with_the_command_that_adds_
   Assets:Bank  -52 EUR
 """
     await importing(HOME)
-    lacking = "line 9: the cluster has no ledger for CHF: `posting-engine ledgers add CHF:2` adds what lacks"
+    lacking = "line 9: the cluster has no ledger for CHF: `posting-engine ledgers add CHF:2` adds the missing ledgers"
     with pytest.raises(EngineStopped, match=lacking):
         await importing(HOME + exchanged)
     dry = await importing.run(

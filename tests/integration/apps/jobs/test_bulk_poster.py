@@ -177,7 +177,7 @@ async def test_what_somebody_mended_is_not_paid_again_while_it_is_on_its_way(cli
     mended[:, CREDIT : CREDIT + 2] = as_ids([identity(101)])
     await run(client, mended)
     await make(client, [77])
-    assert "may yet be paid" in dict((await run(Undecided(client), original)).unserved())[1]
+    assert "may still be paid" in dict((await run(Undecided(client), original)).unserved())[1]
     assert (await run(client, original)).states.tolist() == [State.PAID_BEFORE, State.PAID_OTHERWISE]
     assert await held(client, [100, 101, 77]) == [AMOUNT, AMOUNT, 0]
 

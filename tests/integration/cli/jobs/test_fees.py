@@ -34,7 +34,7 @@ async def test_each_account_of_the_month_pays_once_as_soon_as_it_can(tmp_path: P
         terms = ("--amount", "2.50", "--per-payment", "0.10")
         assert "there is no account" in (await charge(cluster, b"mistyped account", *terms))[1], "and nothing is fixed"
         told, why = await charge(cluster, fees, *terms)
-        assert (told["paid"], told["unserved"], "mend the reasons" in why) == (1, 1, True)
+        assert (told["paid"], told["unserved"], "fix the reasons" in why) == (1, 1, True)
         (item,) = told["items"]
         assert (item["account"], item["amount"], item["reason"]) == (id_text(poor), "2.50", "INSUFFICIENT_FUNDS")
         assert "was started as" in (await charge(cluster, fees, "--amount", "3"))[1]

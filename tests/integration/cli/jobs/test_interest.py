@@ -152,4 +152,4 @@ async def test_whatever_is_killed_all_interest_is_credited_to_the_cent(tmp_path:
             again = await bank.run("capitalise", DAYS[-1])
             assert (again.code, "0 paid" in again.said) == (0, True), again.said
             refused = await bank.run("capitalise", DAYS[-2])
-            assert (refused.code, "which has all of" in refused.said) == (ExitCode.REFUSED, True), refused.said
+            assert (refused.code, "which already includes" in refused.said) == (ExitCode.REFUSED, True), refused.said

@@ -160,7 +160,7 @@ async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_nam
         ("2:8 1:6 0:5", 4, ()),
         ("0:4 1:6 2:7", 4, ()),
     ):
-        with pytest.raises(EngineStopped, match=r"stopped when 1 were posted; .* by --day .* --name 'of May'"):
+        with pytest.raises(EngineStopped, match=r"stopped when 1 were posted; .* with --day .* --name 'of May'"):
             await payer.pay(told, days, *more)
     assert "3 paid" in await payer.pay("0:1 1:1 2:1", 0), "another list"
     assert "1 paid" in await payer.pay("0:5", 1, "--anyway")
@@ -215,7 +215,7 @@ async def test_a_corrected_list_pays_whom_the_stopped_one_has_not_paid(payer: Pa
     payer.people.pop()
     await payer.die(2, "0:100 1:6 0:1 2:7 0:2", 0)
     lines = "0:2 0:1 0:100 1:9 2:8"
-    with pytest.raises(EngineStopped, match="with --corrected only what that has not paid"):
+    with pytest.raises(EngineStopped, match="with --corrected only its unpaid lines"):
         await payer.pay(lines, 0)
     for days, more, why in ((1, (), "was not begun,"), (0, ("--from", id_text(payer.other)), "correct --from")):
         with pytest.raises(EngineStopped, match=why):

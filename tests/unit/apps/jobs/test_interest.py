@@ -136,11 +136,11 @@ def test_what_no_transfer_can_move_is_no_interest() -> None:
 @pytest.mark.parametrize(
     ("options", "words"),
     [
-        (("--percent", "2,5"), "is no rate of interest"),
-        (("--percent", "1001"), "is no rate of interest"),
-        (("--percent", "0.0000001"), "is no rate of interest"),
+        (("--percent", "2,5"), "is not an interest rate"),
+        (("--percent", "1001"), "is not an interest rate"),
+        (("--percent", "0.0000001"), "is not an interest rate"),
         (("--basis", "30/365"), "is not one of"),
-        (("--rate", "2.5"), "interest is --percent"),
+        (("--rate", "2.5"), "the interest rate is --percent"),
         (("--since", "0206-12-17"), "is not between 1970 and 2262"),
     ],
 )
@@ -174,7 +174,7 @@ def test_the_rate_is_agreed_once_and_changes_only_where_that_is_said() -> None:
     ("product", "asked", "day", "words"),
     [
         (Product(1, 7), Asked(Decimal(1)), DAY, "say --percent, --from and --to"),
-        (Product(1, 7), FIRST._replace(since=LATER), DAY, "is behind --day"),
+        (Product(1, 7), FIRST._replace(since=LATER), DAY, "is after --day"),
         (KNOWN, Asked(Decimal(3)), LATER, "add --change"),
         (KNOWN, Asked(basis="ACT/360"), LATER, "add --change"),
         (KNOWN, Asked(Decimal(3), changes=True), DAY, "in the books until 2026-12-17"),

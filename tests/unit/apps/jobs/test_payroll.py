@@ -154,7 +154,7 @@ def test_who_runs_it_can_say_what_a_file_leaves_open() -> None:
 
 @pytest.mark.parametrize("amount", ["0,123", ",500", "1234,567"])
 def test_no_decimals_are_taken_for_thousands_whatever_is_said(amount: str) -> None:
-    with pytest.raises(Refused, match="is not an amount whose decimals stand behind"):
+    with pytest.raises(Refused, match="is not an amount with the decimal separator"):
         read(f"account;amount\nname:a;{amount}\n", decimal=".")
 
 

@@ -120,7 +120,7 @@ def test_what_was_cut_off_is_finished_by_the_same_file(arrived: int) -> None:
 @pytest.mark.parametrize("opening", [1004, 900])
 def test_a_statement_is_refused_if_one_is_missing_before_it(opening: int) -> None:
     known = taken([], statement(1000, line(2, 1), line(3, 2)))
-    with pytest.raises(Refused, match=r"the last one that was matched closed with 10\.03: one is missing"):
+    with pytest.raises(Refused, match=r"the last one that was matched closed with 10\.03: a statement is missing"):
         taken(known, statement(opening, line(5, 7)))
 
 
@@ -134,7 +134,7 @@ def test_a_statement_that_adds_up_to_nothing_may_come_after_the_next_one() -> No
     assert amounts(taken([*known, *found], statement(1012, line(7, 1)))) == [1]
     older, unheld = statement(1005, line(1, 50), line(1, -50)), statement(1004, line(4, 50), line(5, -50))
     for wrong in (older, unheld, statement(1004)):
-        with pytest.raises(Refused, match="one is missing"):
+        with pytest.raises(Refused, match="a statement is missing in between"):
             taken(known, wrong)
 
 
@@ -146,11 +146,11 @@ def test_a_batch_that_a_spreadsheet_changed_is_not_taken_again() -> None:
 
     known = taken([], batch("8815658961765251", "A"))
     assert taken(known[:1], batch("8815658961765251", "A")) == known[1:], "that was cut off"
-    with pytest.raises(Refused, match="batch 7 was taken before, and its lines had other references"):
+    with pytest.raises(Refused, match="batch 7 was imported before, and its lines had other references"):
         taken(known, batch("8815658961765250", "A"))
     counted = taken([], batch("A", "B", number="1380"))
     for number in ("1,380", "1.380", "1380,00", "01380"):
-        with pytest.raises(Refused, match="batch 1380 was taken before"):
+        with pytest.raises(Refused, match="batch 1380 was imported before"):
             taken(counted, batch("A", "B", number=number))
     for other in (batch("B", "C", number="8"), batch("B", "C", "D", paid=-15)):  # of another shop that counts from 1
         assert len(taken(known, other)) == len(other.lines)

@@ -379,7 +379,7 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
     with pytest.raises(Refused, match="its heading says USD"):
         read(tmp_path, "Währung: USD\nDay;Sum\n04.01.2027;5,00\n", told=Told(mapping=read_mapping(mapping)))
     assert amounts('net = "Sum"\ncurrency = "In"', "Sum;In|5,00;€") == [500]
-    with pytest.raises(Refused, match="line 2, S/H: 'X' is no side"):
+    with pytest.raises(Refused, match="line 2, S/H: 'X' is not a side"):
         amounts('net = "Sum"\nside = "S/H"', "Sum;S/H|5,00;X")
     with pytest.raises(Refused, match="line 2 is in USD"):
         amounts('net = "Sum USD"', "Sum USD|5,00")
@@ -441,9 +441,7 @@ def test_a_file_of_any_other_provider_is_read_by_a_mapping(tmp_path: Path) -> No
     with pytest.raises(Refused, match="does not name the column of 'net'"):
         read_mapping(mapping)
     mapping.write_text('[columns]\ndate = "Day"\ncurrency = "Cur"\namount = "Sum"\n')
-    with pytest.raises(
-        Refused, match=r"'amount', which means nothing: .* may have account, batch, .*net, .* amount is `net`"
-    ):
+    with pytest.raises(Refused, match=r"unknown key 'amount': .* may have account, batch, .*net, .* amount is `net`"):
         read_mapping(mapping)
 
 
@@ -555,7 +553,7 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
 def test_files_of_bai2_may_be_put_together(tmp_path: Path) -> None:
     later = BAI2.replace("010,+10000,,,015,10800", "010,+10800,,,015,11600").replace(",22500", ",24100")
     assert [one.closing for one in read(tmp_path, BAI2 + later)] == [10800, 11600]
-    with pytest.raises(Refused, match="line 10: the file before it has no end"):
+    with pytest.raises(Refused, match="line 10: the file before it has no trailer"):
         read(tmp_path, BAI2.partition("99,")[0] + later)
     with pytest.raises(Refused, match="it has no statement"):
         read(tmp_path, "01,BANK,US,270102,0800,1,80,1,2/\n99,0,0,2/\n")
@@ -675,20 +673,24 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.xml", CAMT.replace('Ccy="EUR">4.5', 'Ccy="SEK">4.5'), "entry 2 of statement 1 is in SEK"),
         ("a.xml", TWO, "closes with 108.00, and statement . .* opens with 100.00: a statement is missing"),
         ("a.xml", camt(entry("8"), head=DTD), "it has a DTD"),
-        ("a.xml", CAMT[:-200], "line [0-9]+: the XML is torn or damaged"),
+        ("a.xml", CAMT[:-200], "line [0-9]+: the XML is truncated or damaged"),
         ("a.xml", CAMT.replace("camt.053", "camt.054"), "it is camt.054"),
         ("a.xml", MT940, "its name says camt.053 and its content MT940"),
         ("a.sta", MT940.replace("D4,5", "D4;5"), "line 8: .* is not a booking"),
         ("a.sta", MT940.replace("D4,5", "D4.500"), "line 8: '4.500' is not an amount"),
         ("a.xml", CAMT.replace("camt.053", "camt.052"), "it is camt.052, an interim report"),
-        ("a.xml", CAMT.replace("camt.053", "pain.001"), "it is pain.001, but no camt.053"),
+        ("a.xml", CAMT.replace("camt.053", "pain.001"), "it is pain.001, not camt.053"),
         ("a.bai", BAI2.replace("16,698,450", "16,698," + "4" * 5000), "line 7: '4{491} ... 4+' is not an amount"),
         ("a.sta", MT940.replace("D4,5", "D4,555"), "line 8: 4.555 is not exact"),
         ("a.sta", MT940.replace(":61:261231", ":61:261331"), "line 5: 261331 is not a date"),
-        ("a.sta", MT940.partition(":62F:")[0], "has no closing balance: the file is torn"),
+        ("a.sta", MT940.partition(":62F:")[0], "has no closing balance: the file is truncated"),
         ("a.bai", BAI2.replace("16,698,450", "16,698,460"), "line 8: the account adds up to 22510"),
         ("a.bai", BAI2.partition("\n98,")[0], "its last record is not 99"),
-        ("a.bai", BAI2.replace("BANK,1,270101", "BANK,2,270101"), "line 2: the group takes back what an earlier file"),
+        (
+            "a.bai",
+            BAI2.replace("BANK,1,270101", "BANK,2,270101"),
+            "line 2: the group deletes the data of an earlier file",
+        ),
         ("a.bai", BAI2.replace("BANK,1,270101", "BANK,4,270101"), "line 2: the group is a test"),
         ("a.csv", ADYEN.replace("19.7", "19.71", 1), "does not add up to its payout: 0.01 is left"),
         ("a.csv", ADYEN[:-30], "line 7"),
@@ -697,9 +699,17 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
         ("a.csv", ADYEN.replace("ideal", "café").encode("cp1252"), "line 4 is not UTF-8: name its code page"),
         ("a.csv", b"PK\x03\x04rest", "it is an Excel workbook"),
         ("a.csv", "a,b\n1,2\n", "its columns are not those of adyen, paypal, stripe"),
-        ("a.csv", ADYEN.replace("Markup", "Mark"), "stripe; of adyen it lacks 'Markup .NC.': say with --mapping"),
-        ("a.csv", ADYEN.replace("(NC)", "[NC]"), "stripe; of adyen it lacks 'Commission .NC.'"),
-        ("a.csv", "id,Type,Amount,Net,Currency\n1,charge,2,2,eur\n", "of stripe it lacks 'created': say with"),
+        (
+            "a.csv",
+            ADYEN.replace("Markup", "Mark"),
+            "stripe; for adyen it is missing 'Markup .NC.': describe them with --mapping",
+        ),
+        ("a.csv", ADYEN.replace("(NC)", "[NC]"), "stripe; for adyen it is missing 'Commission .NC.'"),
+        (
+            "a.csv",
+            "id,Type,Amount,Net,Currency\n1,charge,2,2,eur\n",
+            "for stripe it is missing 'created': describe them with",
+        ),
         ("a.csv", STRIPE.replace(",20.00,", ",,"), "line 2 has an amount under net alone: a cell was lost"),
         ("a.txt", " \n", "it is empty"),
     ],
@@ -730,7 +740,7 @@ def test_what_is_longer_or_deeper_than_people_bring_is_refused_by_its_limit(
         with pytest.raises(Refused, match=why):
             read_mapping(mapping)
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(NotRead, match="a pipe to which nobody has written"):
+    with pytest.raises(NotRead, match="a pipe that received no data"):
         read_given(tmp_path / "pipe", wait_s=0.01)
     with pytest.raises(NotRead, match="more than 1 KiB"):
         read_given(Path("/dev/zero"), 1 << 10)
@@ -747,7 +757,7 @@ def test_a_mapping_may_name_one_title_where_several_are_possible(tmp_path: Path)
     (found,) = read(tmp_path, content, told=told)
     assert [(one.amount, one.references, one.kind) for one in found.lines] == [(-500, ("R-1",), Kind.REFUND)]
     for title in ("Ref", "State"):
-        with pytest.raises(Refused, match=f"of own it lacks '{title}'"):
+        with pytest.raises(Refused, match=f"for own it is missing '{title}'"):
             read(tmp_path, content.replace(title, "Another", 1), told=told)
 
 

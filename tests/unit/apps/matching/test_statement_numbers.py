@@ -51,7 +51,7 @@ def test_a_weekend_is_no_gap_where_numbers_have_the_year_and_the_day(year: int) 
 
 
 def test_a_gap_is_said_in_a_sentence() -> None:
-    told = "the bank's statement 42 is missing, between 41 of 2027-01-08 and 43 of 2027-01-09: take the file"
+    told = "the bank's statement 42 is missing, between 41 of 2027-01-08 and 43 of 2027-01-09: import the file"
     assert str(gaps(counted(41, 43))[0]).startswith(told)
 
 

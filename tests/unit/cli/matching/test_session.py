@@ -207,7 +207,7 @@ def test_a_statement_is_known_again_in_another_format(session: Session, tmp_path
     assert session.take_all([saved(tmp_path, "a.xml", CAMT)]) == {}
     longer = MT940.replace(":62F:C270102EUR108,00", ":61:270103C1,NTRFF-9\n:62F:C270103EUR109,00")
     other = saved(tmp_path, "other.sta", longer.replace("INVOICE-17", "INVOICE-18"))
-    assert "other lines of 2027-01-02 were taken from that balance on" in str(session.take_all([other])[other])
+    assert "other lines of 2027-01-02 were imported from that balance on" in str(session.take_all([other])[other])
     for content, new in ((MT940, []), (longer, [100]), (CAMT, [100]), (longer, [100])):
         assert session.take_all([saved(tmp_path, "b.txt", content)]) == {}
         assert [one.amount for one in session.books.lines()] == [10000, 1250, -450, *new]
@@ -258,7 +258,7 @@ def test_a_bank_s_csv_is_refused_where_another_file_told_its_days(
     files = {"a.xml": CAMT, "b.csv": rows, "c.csv": rows.replace("rent", "RENT")}
     assert session.take_all([saved(tmp_path, first, files[first])]) == {}
     (why,) = session.take_all([saved(tmp_path, second, files[second])]).values()
-    assert "lines of 2027-01-02 with the same amounts were taken from another file" in str(why)
+    assert "lines of 2027-01-02 with the same amounts were imported from another file" in str(why)
     assert session.take_all([saved(tmp_path, "d.csv", rows.replace("01-02", "01-03"))]) == {}
 
 
@@ -275,7 +275,9 @@ def test_a_line_is_not_repaired_while_it_is_reserved(
     found = session.matched()
     item = next(found.decision.items())
     if is_it:
-        with pytest.raises(Refused, match=f"nothing was posted: it may be what {id_text(as_id(held.id))} reserved"):
+        with pytest.raises(
+            Refused, match=f"nothing was posted: it may be the money reserved by {id_text(as_id(held.id))}"
+        ):
             session.repair(found, item, OTHER, checked=True)
     else:
         with pytest.raises(Refused, match="may be a part of the open reservation"):
@@ -354,13 +356,13 @@ def test_a_repair_stays_while_no_file_tells_of_the_day_of_its_line(
     client.posted[as_id(repair.id)] = replace(repair, effective_at=DAY + DAY_NS)
     other = file("c.csv", "21;1,00;y", account="DE02")
     refused = session.take_all([second, other])
-    assert "takes back all of its days" in str(refused[second])
-    assert "about the bank's account DE02" in str(refused[other])
+    assert "withdraws all of its days" in str(refused[second])
+    assert "for bank account DE02" in str(refused[other])
     session.forget([first])
     assert session.take_all([second]) == {}
     found = session.matched()
     (item,) = (one for one in found.decision.items() if not one.lines)
-    with pytest.raises(Refused, match="2027-01-01 that was taken back, and no file tells of that day"):
+    with pytest.raises(Refused, match="2027-01-01 that was withdrawn, and no imported file covers that day"):
         session.repair(found, item, OTHER)
     assert session.repair(found, item, OTHER, checked=True).amount == 70000
 
@@ -390,13 +392,13 @@ def test_an_entry_that_another_line_has_is_refused(session: Session, client: Lis
     with pytest.raises(Refused) as refused:
         session.accept(session.matched(), second, [one])
     assert (
-        str(refused.value)
-        == f"{id_text(one)} is line {id_text(first)} already; still free of its amount: {id_text(other)}"
+        str(refused.value) == f"{id_text(one)} is already matched with line {id_text(first)}; "
+        f"unmatched entries with the same amount: {id_text(other)}"
     )
     assert session.books.accepted() == [(first, one)]
     session.accept(session.matched(), second, [other])
     assert list(session.matched().decision.items()) == []
-    with pytest.raises(Refused, match="still free of its amount: none"):
+    with pytest.raises(Refused, match="unmatched entries with the same amount: none"):
         session.accept(session.matched(), second, [one])
 
 
@@ -520,10 +522,10 @@ def test_several_lines_may_share_an_entry_until_they_make_it_up(
     for line in (six, four, six):
         session.accept(session.matched(), line, [ours])
     assert states(session) == {State.GROUPED: 2, State.MISSING_HERE: 1}
-    with pytest.raises(Refused, match="already; still free of its amount: none"):
+    with pytest.raises(Refused, match="is already matched with line .*; unmatched entries with the same amount: none"):
         session.accept(session.matched(), one, [ours])
     for unknown in ((OURS, [ours]), (one, [OURS])):
-        with pytest.raises(EngineStopped, match=r"is no (line|entry) of this account"):
+        with pytest.raises(EngineStopped, match=r"is not (a line|an entry) of this account"):
             session.accept(session.matched(), *unknown)
 
 
@@ -726,7 +728,7 @@ def test_next_month_s_payment_is_not_taken_out_for_the_repair_of_its_day(
     session.take_all([one_line(tmp_path, 100, "F-1")])
     repair_all(session)
     client.post_transfer(Transfer(OURS, OTHER, 10000, 1, reference="F-1"))
-    with pytest.raises(Refused, match="may still tell it"):
+    with pytest.raises(Refused, match="a later one may include it"):
         repair_all(session)
 
 
@@ -788,7 +790,7 @@ def test_a_row_without_an_amount_is_named(session: Session, tmp_path: Path, caps
 def test_a_row_that_a_later_export_corrects_is_not_taken_twice(session: Session, tmp_path: Path, row: str) -> None:
     first, old = "2027-01-02,10.00,,a", "2027-01-03,-30.50,TX-1,Shop"
     assert not take_rows(session, tmp_path, f"{first}\n{old}")
-    assert "TX-1 of 2027-01-03 was taken from another file" in take_rows(session, tmp_path, f"{first}\n{row}")
+    assert "TX-1 of 2027-01-03 was imported from another file" in take_rows(session, tmp_path, f"{first}\n{row}")
     assert not take_rows(session, tmp_path, f"{first}\n{old}\n{row}")
     assert not take_rows(session, tmp_path, "2027-01-05,-30.50,TX-1,Shop")
     assert len(session.lines) == 4
@@ -818,20 +820,20 @@ def test_a_statement_of_a_swept_account_is_not_taken_twice_nor_beside_its_correc
     session: Session, tmp_path: Path
 ) -> None:
     (why,) = session.take_all([saved(tmp_path, "a.sta", 2 * swept_on(7, 2))]).values()
-    assert "statement 7 of 2027-01-02 stands twice" in str(why)
+    assert "statement 7 of 2027-01-02 appears twice" in str(why)
     assert session.take_all([saved(tmp_path, "a.sta", swept_on(7, 2))]) == {}
     (why,) = session.take_all([saved(tmp_path, "b.sta", swept_on(7, 2, amount=55))]).values()
-    assert "F-1 of 2027-01-02 was taken from another file" in str(why)
+    assert "F-1 of 2027-01-02 was imported from another file" in str(why)
     assert session.take_all([saved(tmp_path, "b.sta", swept_on(8, 2, amount=55))]) == {}
 
 
 @pytest.mark.parametrize(
     ("before", "rows", "why"),
     [
-        ("po_1:1", "po_1:1 po_1:2", "batch po_1 was taken with some of these rows"),
-        ("po_1:1 po_1:2", "po_1:1", "batch po_1 was taken with some of these rows"),
-        (":1", "po_1:1", "the row txn_1 was taken from another file"),
-        ("po_2:2", "po_1:1 po_1:1", "the row txn_1 stands twice"),
+        ("po_1:1", "po_1:1 po_1:2", "batch po_1 was imported with some of these rows"),
+        ("po_1:1 po_1:2", "po_1:1", "batch po_1 was imported with some of these rows"),
+        (":1", "po_1:1", "the row txn_1 was imported from another file"),
+        ("po_2:2", "po_1:1 po_1:1", "the row txn_1 appears twice"),
         ("po_1:1", "po_1:2", ""),
         ("po_1:1", "po_1:1 po_2:2", ""),
     ],
@@ -897,7 +899,7 @@ def test_a_payout_tells_nothing_of_payments_that_are_younger_than_its_own(
     found = session.matched()
     item = item_of(found.decision, found.lines, found.entries, ours)
     assert item is not None
-    with pytest.raises(Refused, match="have told until 2027-01-01"):
+    with pytest.raises(Refused, match="statements end on 2027-01-01"):
         session.repair(found, item, OTHER)
 
 
@@ -905,7 +907,7 @@ def test_a_payout_of_stripe_s_counts_once(session: Session, tmp_path: Path) -> N
     rows = "automatic_payout_id,balance_transaction_id,created,currency,gross,net,reporting_category\n"
     assert session.take_all([saved(tmp_path, "a.csv", f"{rows}{PAYOUT},txn_1,2027-01-02,eur,9,8,charge\n")]) == {}
     rows = OF_STRIPE["balance"].partition("txn_1")[0] + f"txn_3,payout,{PAYOUT},-8,0,-8,eur,2027-01-05,\n"
-    assert f"{PAYOUT} was taken from another file" in str(session.take_all([saved(tmp_path, "b.csv", rows)]))
+    assert f"{PAYOUT} was imported from another file" in str(session.take_all([saved(tmp_path, "b.csv", rows)]))
 
 
 def test_a_repair_that_was_refused_is_tried_again(session: Session, tmp_path: Path) -> None:
@@ -978,10 +980,10 @@ def test_a_csv_adds_nothing_to_days_that_statements_have_told(session: Session, 
     assert session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 60, 40) + statement(2, 4, 100, -25))]) == {}
     repair_all(session)
     for row in ("2027-01-02,100.00,,both", "2027-01-03,-25.00,,by value"):
-        assert "statements have told all from 2027-01-02 to 2027-01-04" in take_rows(session, tmp_path, row)
+        assert "statements already cover 2027-01-02 to 2027-01-04" in take_rows(session, tmp_path, row)
     assert not take_rows(session, tmp_path, "2027-01-01,60.00,,by value\n2027-01-05,7.00,,new")
     twice, new = refusals(session, checked=True)
-    assert ("may tell this payment twice" in twice, new) == (True, "")
+    assert ("may report this payment twice" in twice, new) == (True, "")
 
 
 def test_a_statement_is_not_repaired_where_a_csv_of_its_day_was(session: Session, tmp_path: Path) -> None:
@@ -1007,7 +1009,7 @@ def test_what_the_bank_tells_in_parts_is_not_repaired(
 @pytest.mark.parametrize(
     ("amount", "text", "why"),
     [
-        (80, "Invalidenstr 5, 10115 Berlin", "has just its amount"),
+        (80, "Invalidenstr 5, 10115 Berlin", "has exactly its amount"),
         (301, "ACME INC /OCMT/EUR500,00/ /CHGS/EUR199,00/", "which leaves a difference of -199.00"),
         (463, "ACME INC", "with charges"),
     ],
@@ -1041,11 +1043,11 @@ def test_balances_and_pending_rows_of_a_bank_s_csv_are_no_payments(
 def test_a_batch_that_the_numbers_skip_is_named(session: Session, tmp_path: Path) -> None:
     for number in (7, 9, 500):
         assert session.take_all([saved(tmp_path, "a.csv", ADYEN.replace(",7,2027", f",{number},2027"))]) == {}
-    assert skipped_batches(session.lines) == "no file had the batch 8: take its report"
+    assert skipped_batches(session.lines) == "no file had the batch 8: import its report"
     ours = cast(ListedClient, session._client).post_transfer(Transfer(OURS, OTHER, 7, 1, effective_at=DAY + 2 * DAY_NS))
     found = session.matched()
     item = Item(State.MISSING_THERE, (), (found.entries.ids.index(ours.id),), -7)
-    assert any("are missing, and may have it" in one.words for one in session._doubts(found, item, ()))
+    assert any("are missing, and may include it" in one.words for one in session._doubts(found, item, ()))
 
 
 def test_most_of_a_batch_with_a_charge_is_not_repaired_and_a_fee_beside_it_is(
@@ -1098,13 +1100,13 @@ def test_what_is_posted_again_is_not_taken_out_while_the_bank_may_tell_it(
     pay(client, 100_00, "F-1")
     session.take_all([one_line(tmp_path, 100, "F-1")])
     client.post_transfer(Transfer(OURS, OTHER, 100_00, 1, reference="F-1", effective_at=DAY + days * DAY_NS))
-    with pytest.raises(Refused, match="have told until 2027-01-02, and may still tell it"):
+    with pytest.raises(Refused, match="statements end on 2027-01-02, and a later one may include it"):
         repair_all(session)
 
 
 @pytest.mark.parametrize(
     ("number", "day", "why"),
-    [(3, 20, "lines from 2027-01-01 to 2027-01-20 are missing"), (2, 5, "may still tell it"), (2, 6, "")],
+    [(3, 20, "lines from 2027-01-01 to 2027-01-20 are missing"), (2, 5, "a later one may include it"), (2, 6, "")],
 )
 def test_an_entry_is_not_taken_out_that_a_missing_statement_or_one_after_the_weekend_may_have(
     session: Session, client: ListedClient, tmp_path: Path, number: int, day: int, why: str
@@ -1121,7 +1123,7 @@ def test_the_rest_of_a_named_first_part_is_waited_for(
 ) -> None:
     pay(client, 100_00, "F-1")
     session.take_all([one_line(tmp_path, amount, "F-1")])
-    assert ("may still tell it" in refusals(session)[0]) == is_part
+    assert ("a later one may include it" in refusals(session)[0]) == is_part
 
 
 def test_a_line_may_be_of_what_was_under_way_at_the_opening(
@@ -1291,7 +1293,7 @@ def test_what_an_earlier_version_booked_in_another_order_is_taken_back(
         assert {len(told) for told in again_of(session).files.values()} == {4}
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     again.take_all([later])
-    with pytest.raises(Refused, match="lines of 2027-01-03 were matched after it"):
+    with pytest.raises(Refused, match="lines of 2027-01-03 were imported after it"):
         again_of(session).forget([first])
     again_of(session).forget([first, later])
     assert session.books.lines() == []
@@ -1316,10 +1318,12 @@ def test_later_files_are_forgotten_first(session: Session, tmp_path: Path) -> No
     first = saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-8")), opening="100.00", closing="108.00"))
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     session.take_all([first, later])
-    with pytest.raises(Refused, match=r"a\.xml: lines of 2027-01-03 were matched after it: forget the files that have"):
+    with pytest.raises(
+        Refused, match=r"a\.xml: lines of 2027-01-03 were imported after it: forget the files that have"
+    ):
         session.forget([first])
     lines = entry("8.00", payment("F-8")) + entry("1.00", payment("F-7"))
-    with pytest.raises(Refused, match="not all of its lines were matched"):
+    with pytest.raises(Refused, match="not all of its lines were imported"):
         session.forget([saved(tmp_path, "other.xml", camt(lines, opening="100.00", closing="109.00"))])
     session.forget([later])
     assert [one.amount for one in session.lines] == [10000, 800]
@@ -1358,7 +1362,7 @@ def test_an_equal_line_of_another_statement_is_not_taken_back(session: Session, 
     for _ in range(2):
         for path in (morning, evening):
             assert session.take_all([path]) == {}
-        with pytest.raises(Refused, match=r"m\.sta: lines of 2027-01-04 were matched after it"):
+        with pytest.raises(Refused, match=r"m\.sta: lines of 2027-01-04 were imported after it"):
             session.forget([morning])
         for _ in range(2):
             session.forget([evening])
@@ -1434,7 +1438,7 @@ def test_what_others_take_meanwhile_is_known_to_who_follows(
     with pytest.raises(Ended):
         follow(session, folder, Reporter(10_000, as_json=True), pause)
     said = capsys.readouterr().err
-    assert said.index("not taken:") < said.index("2.sta: 2 new lines") < said.index("3.sta: 2 new lines")
+    assert said.index("not imported:") < said.index("2.sta: 2 new lines") < said.index("3.sta: 2 new lines")
     assert {one.number for one in session.numbers} == {1, 2}, "the third one was taken back"
     assert session.files == again_of(session).files
 
@@ -1519,7 +1523,7 @@ def test_a_folder_is_followed(
     assert [one["open"]["lines"][0]["reference"] for one in told[:2]] == ["F-8", "F-9"]
     assert told[2:] == [{"settled": told[0]["open"]["lines"][0]["id"]}]
     assert said.err.count("b.xml: 1 new line\n") == 1  # once the one before it was there
-    assert "not taken:" in said.err
+    assert "not imported:" in said.err
     assert "c.xml" in said.err
     assert "d.xml" in said.err
     assert "cannot be read" not in said.err, "who took a wrong file away hears no more of it"

@@ -64,7 +64,7 @@ def test_a_statement_of_another_account_is_refused_although_its_balance_fits(ses
     assert session.take_all([first]) == {}
     booked = len(session.lines)
     (why,) = session.take_all([other]).values()
-    assert f"the bank's account NL77BANK0000000077, and all that was taken before about {OURS}" in str(why)
+    assert f"for bank account NL77BANK0000000077, but all earlier files were for {OURS}" in str(why)
     assert session.books.lines() == session.lines
     assert len(session.lines) == booked
     session.forget([first])

@@ -58,13 +58,13 @@ def test_what_remains_is_as_if_only_that_had_been_taken(seed: int) -> None:
         place = chance.randrange(len(files))
         if chance.random() < 0.5:
             if place > taken and taken:
-                with pytest.raises(Refused, match="one is missing"):
+                with pytest.raises(Refused, match="a statement is missing in between"):
                     kept.take(files[place])
             elif place <= taken:
                 kept.take(files[place])
                 taken = max(taken, place + 1)
         elif place < taken - 1:
-            with pytest.raises(Refused, match="were matched after it"):
+            with pytest.raises(Refused, match="were imported after it"):
                 kept.forget(files[place])
         elif place == taken - 1:
             if chance.random() < 0.5:
@@ -94,7 +94,7 @@ def test_each_files_lines_are_its_own_however_files_overlap(seed: int) -> None:
         if run in taken:
             left = told(taken - {run})
             if left and left != set(range(min(there), max(left) + 1)):
-                with pytest.raises(Refused, match="were matched after it"):
+                with pytest.raises(Refused, match="were imported after it"):
                     own_lines(ACCOUNT, part, kept.lines, kept.gone, files)
                 continue
             own = own_lines(ACCOUNT, part, kept.lines, kept.gone, files)
@@ -117,5 +117,5 @@ def test_a_file_that_was_never_taken_is_not_forgotten() -> None:
     kept, chance = Kept(), random.Random(1)
     first, second, *_ = statements(chance)
     kept.take(first)
-    with pytest.raises(Refused, match="not all of its lines were matched"):
+    with pytest.raises(Refused, match="not all of its lines were imported"):
         kept.forget(second._replace(lines=[Line(date(2027, 1, 2), -9, (), "card")]))
