@@ -65,9 +65,8 @@ def units_of(text: str, scale: int, decimal: str = ".") -> int:
     if not _PLAIN.fullmatch(plain):
         raise ValueError(f"{text!r} is not an amount")
     integer_part, _, fraction = plain.partition(".")
-    if (
-        len(fraction) <= scale and len(integer_part) + scale <= _QUICK_DIGITS
-    ):  # The fast path, taken by nearly all rows.
+    # The fast path, taken by nearly all rows.
+    if len(fraction) <= scale and len(integer_part) + scale <= _QUICK_DIGITS:
         return int(integer_part + fraction.ljust(scale, "0") or "0")
     return minor_units(Decimal(plain), scale)
 
@@ -153,8 +152,8 @@ class Amounts:
                 ambiguous.setdefault(last, (line_number, text))
         if len(example_by_separator) > 1:
             (line_number, text), (other_line, other_text) = example_by_separator["."], example_by_separator[","]
-            words = f"{text!r} and {other_text!r} (line {other_line}) cannot both be amounts of one file"
-            raise ValueError(f"line {line_number}: {words}: write all of them alike")
+            reason = f"{text!r} and {other_text!r} (line {other_line}) cannot both be amounts of one file"
+            raise ValueError(f"line {line_number}: {reason}: write all of them alike")
         sign = next(iter(example_by_separator), None)
         if sign is None and not ambiguous:
             return "."

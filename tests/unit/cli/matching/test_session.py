@@ -522,7 +522,7 @@ def test_several_lines_may_share_an_entry_until_they_make_it_up(
     for line in (six, four, six):
         session.accept(session.matched(), line, [ours])
     assert states(session) == {State.GROUPED: 2, State.MISSING_HERE: 1}
-    with pytest.raises(Refused, match="is already matched with line .*; unmatched entries with the same amount: none"):
+    with pytest.raises(Refused, match=r"is already matched with line .*; unmatched entries with the same amount: none"):
         session.accept(session.matched(), one, [ours])
     for unknown in ((OURS, [ours]), (one, [OURS])):
         with pytest.raises(EngineStopped, match=r"is not (a line|an entry) of this account"):
