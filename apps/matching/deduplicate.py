@@ -58,9 +58,8 @@ def new_lines(
     running_balances = held_by(bank_lines)
     if later := next_of(statements, numbers):
         numbered_lines = counted_lines(account, later, gone)
-        new = [
-            stored_line for stored_line in numbered_lines if stored_line.id not in ids
-        ]  # An interrupted import is being retried.
+        # An interrupted import is being retried.
+        new = [stored_line for stored_line in numbered_lines if stored_line.id not in ids]
         balance_before = (
             running_balances[-1]
             - sum(stored_line.amount for stored_line in numbered_lines)

@@ -117,9 +117,8 @@ def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int
         return None
     title_by_column = dict(enumerate(MONEY, currency_column))
     leading_titles: tuple[str, ...] = (NAMED, TYPE, STATUS) if currency_column > ACTIVITY_BEFORE_MIN else (TYPE,)
-    leading_titles = leading_titles[
-        max(0, len(leading_titles) + TIME_COLUMNS - currency_column) :
-    ]  # The name column may have been removed.
+    # The name column may have been removed.
+    leading_titles = leading_titles[max(0, len(leading_titles) + TIME_COLUMNS - currency_column) :]
     title_by_column |= dict(enumerate(leading_titles, currency_column - len(leading_titles))) | {0: DATE}
     later_columns = range(currency_column + len(MONEY), len(titles))
     id_column = next((index for index in later_columns if _are_ids(row[index] for row in rows)), None)
@@ -137,9 +136,8 @@ def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int
         elif _BALANCE.search(titles[index]) and BALANCE not in title_by_column.values() and _are_amounts(rows, index):
             title_by_column[index] = BALANCE
     if BALANCE not in title_by_column.values():
-        same_currency = [
-            row for row in rows if row[currency_column] == rows[0][currency_column]
-        ]  # Each currency has its own balance.
+        # Each currency has its own balance.
+        same_currency = [row for row in rows if row[currency_column] == rows[0][currency_column]]
         balance_columns = (
             index
             for index in reversed(later_columns)

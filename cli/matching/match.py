@@ -173,15 +173,15 @@ def files(
 
     \b
     Each line and each entry has one state:
-    matched         one line and one entry, linked, with the same amount
-    grouped         several linked lines and entries with the same total
-    timing          an entry that the bank may still report
-    earlier         the first opening balance, and entries from before it
-    missing here    a line that no open entry or sum of entries explains
-    missing there   an entry that the bank should have reported by now
-    amount differs  linked lines and entries with different totals
-    duplicate       the same reference and amount twice, on one side only
-    ambiguous       not linked, but the other side may contain it
+      matched         one line and one entry, linked, with the same amount
+      grouped         several linked lines and entries with the same total
+      timing          an entry that the bank may still report
+      earlier         the first opening balance, and entries from before it
+      missing here    a line that no open entry or sum of entries explains
+      missing there   an entry that the bank should have reported by now
+      amount differs  linked lines and entries with different totals
+      duplicate       the same reference and amount twice, on one side only
+      ambiguous       not linked, but the other side may contain it
     """
     for is_wrong, message in (
         ((tolerance is None) != (differences is None), "--tolerance and --differences must be used together"),

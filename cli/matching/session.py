@@ -486,9 +486,8 @@ class Session:
         self._read_entries()
         sample = first[:SIDE_LINES_MAX]
         opposite_items = turned_of(decide(sample, self.entries), self.entries)
-        if len(opposite_items) > (
-            self.comes_in is Side.DEBIT
-        ):  # Tolerate one wrongly posted entry on the default side.
+        # Tolerate one wrongly posted entry on the default side.
+        if len(opposite_items) > (self.comes_in is Side.DEBIT):
             other = "credits" if self.comes_in is Side.DEBIT else "debits"
             reference = sample[opposite_items[0].lines[0]].reference or "one"
             message = f"no line matches, and {reference} is posted the other way round"
