@@ -11,32 +11,32 @@ from postingengine.v1.account_pb2 import Account, AccountFlag, AccountUpdate, Ba
 
 SPANS: Final = {"payment_max": "one payment", "day_max": "a day", "month_max": "a month"}
 WAYS: Final = {"debit": "leave", "credit": "reach"}
-"""By side: what a payment does to the account."""
+"""The verb that describes a payment on each side: money leaves or reaches the account."""
 
 
 def _limits(account: Account | AccountUpdate, side: str) -> dict[str, int]:
-    """Return the limits over time that one side has."""
+    """Return the velocity limits of the debit or credit side, in minor units by field name."""
     limits = getattr(account, f"{side}_limits")
     return {name: unsigned(getattr(limits, name)) for name in SPANS if limits.HasField(name)}
 
 
 def limit_name(side: str, name: str) -> str:
-    """Return what its option is called."""
+    """Return the name of the command-line option that sets a velocity limit."""
     return (name if side == "debit" else f"{side}_{name}").replace("_", "-")
 
 
 def limits_over_time(account: Account) -> dict[str, int]:
-    """Return all that an account has, by the names of their options."""
-    return {limit_name(side, name): most for side in WAYS for name, most in _limits(account, side).items()}
+    """Return all velocity limits of an account, keyed by the names of their command-line options."""
+    return {limit_name(side, name): amount for side in WAYS for name, amount in _limits(account, side).items()}
 
 
 def flag_names(flags: Iterable[AccountFlag]) -> list[str]:
-    """Return flags as words: `debits-must-not-exceed-credits`."""
+    """Return account flags in their command-line spelling, such as `debits-must-not-exceed-credits`."""
     return [name_of(AccountFlag, flag).lower().replace("_", "-") for flag in flags]
 
 
 def reserved_in(balances: Balances) -> tuple[int, int]:
-    """Return what is reserved to go out, and what may come in, with what is on its way between groups."""
+    """Return the reserved debits and the reserved credits, including cross-group transfers in flight."""
     return (
         unsigned(balances.debits_reserved) + unsigned(balances.debits_under_way),
         unsigned(balances.credits_reserved) + unsigned(balances.credits_under_way),

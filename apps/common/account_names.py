@@ -1,4 +1,4 @@
-"""Accounts by the names that people gave them: where a table shows an account, its name stands there."""
+"""Replaces account ids with account names in tables, and suggests accounts in error messages."""
 
 import re
 import uuid
@@ -19,44 +19,45 @@ PAIR: Final = 2
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
 UNKNOWN: Final = re.compile("there is no account|ACCOUNT_UNKNOWN")
 TYPED: Final = "posting-engine.typed"
-"""Where a command keeps what was typed for ids, by these."""
+"""Key in the click context's `meta` for the text that the user typed for each id."""
 _READ: Final = "posting-engine names"
 
 ReadNames = Callable[[Sequence[bytes]], Mapping[bytes, str]]
-"""Returns the names of some accounts, at most `IDS_PER_CALL_MAX`, by their ids."""
+"""Returns the names of up to `IDS_PER_CALL_MAX` accounts, by id."""
 FindNamed = Callable[[str], Sequence[bytes]]
-"""Returns some of the accounts that have a name."""
+"""Returns the ids of a few accounts that have the given name."""
 
 
 def renamed(typed: str, find: FindNamed) -> str:
-    """Say which accounts were given the name that somebody typed for an id; nothing if none was.
+    """Return a hint that lists the accounts now named as in `name:TEXT`, or "" if there are none.
 
-    `name:TEXT` is the id that follows from the text, for ever: else a renaming would send money elsewhere.
+    `name:TEXT` always means the id derived from the text, because otherwise renaming an account would redirect
+    payments.
     """
-    name, others = typed.removeprefix(NAME_PREFIX), list[str]()
+    name, other_ids = typed.removeprefix(NAME_PREFIX), list[str]()
     with suppress(EngineStopped):
         if name != typed:
-            others = [id_text(one) for one in find(composed(name)) if one != id_of_name(name)]
-    return f"; {name} is the name of {' and '.join(others)}: write that id" if others else ""
+            other_ids = [id_text(account_id) for account_id in find(composed(name)) if account_id != id_of_name(name)]
+    return f"; {name} is the name of {' and '.join(other_ids)}: write that id" if other_ids else ""
 
 
 def tell_renamed(stopped: EngineStopped, find: FindNamed) -> None:
-    """Where a command ends for want of an account, add which one may be meant."""
+    """Append a hint to an "unknown account" error, naming the accounts that the user may have meant."""
     ctx = click.get_current_context(silent=True)
     if ctx is not None and UNKNOWN.search(str(stopped)):
-        told = dict.fromkeys(renamed(typed, find) for typed in ctx.meta.pop(TYPED, {}).values())
-        stopped.args = (str(stopped) + "".join(told),)
+        hints = dict.fromkeys(renamed(typed, find) for typed in ctx.meta.pop(TYPED, {}).values())
+        stopped.args = (str(stopped) + "".join(hints),)
 
 
 def read_names_by(read: ReadNames | None) -> None:
-    """Let the tables of this command have names from now on, read so; None: or no more."""
+    """Set the function that reads account names for this command's tables. None disables the lookup."""
     ctx = click.get_current_context(silent=True)
     if ctx is not None:
         ctx.meta[_READ] = read
 
 
 def shown(account: bytes, name: str) -> str:
-    """Return an account as people read it, and can type it again."""
+    """Format an account for display, in a form that includes an id that the user can type again."""
     if not name:
         return id_text(account)
     with suppress(ValueError):
@@ -66,31 +67,33 @@ def shown(account: bytes, name: str) -> str:
 
 
 def names_of(accounts: Iterable[bytes], read: ReadNames) -> dict[bytes, str]:
-    """Return the names of accounts, by their ids; without those that cannot be read now."""
-    asked, found = list(dict.fromkeys(accounts)), dict[bytes, str]()
+    """Return account names by id, omitting names that cannot be read now."""
+    ids, names = list(dict.fromkeys(accounts)), dict[bytes, str]()
     with suppress(EngineStopped):
-        for first in range(0, len(asked), IDS_PER_CALL_MAX):
-            found |= read(asked[first : first + IDS_PER_CALL_MAX])
-    return found
+        for first in range(0, len(ids), IDS_PER_CALL_MAX):
+            names |= read(ids[first : first + IDS_PER_CALL_MAX])
+    return names
 
 
 def with_names(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[list[str]]:
-    """Return a table with the names of its accounts in place of their ids. A table of two columns may say in the first
-    one what is in the second."""
+    """Return table rows with account names in place of account ids.
+
+    In a two-column table, a row's first cell may label its second cell as an account.
+    """
     cells = [list(row) for row in rows]
-    columned = [number for number, column in enumerate(columns) if column in ACCOUNT_COLUMNS]
-    places = [
-        (row, place)
+    account_columns = [number for number, column in enumerate(columns) if column in ACCOUNT_COLUMNS]
+    id_cells = [
+        (row, index)
         for row in cells
-        for place in ([1] if len(row) == PAIR and row[0] in ACCOUNT_COLUMNS else columned)
-        if UUID.fullmatch(row[place])
+        for index in ([1] if len(row) == PAIR and row[0] in ACCOUNT_COLUMNS else account_columns)
+        if UUID.fullmatch(row[index])
     ]
-    ids = {row[place]: uuid.UUID(row[place]).bytes for row, place in places}
+    ids = {row[index]: uuid.UUID(row[index]).bytes for row, index in id_cells}
     read = _reader() if ids else None
     names = {} if read is None else names_of(ids.values(), read)
-    for row, place in places:
-        account = ids[row[place]]
-        row[place] = shown(account, names.get(account, ""))
+    for row, index in id_cells:
+        account = ids[row[index]]
+        row[index] = shown(account, names.get(account, ""))
     return cells
 
 

@@ -10,7 +10,7 @@ PR_SET_PDEATHSIG: Final = 1
 
 
 def end_with_parent(parent: int) -> None:
-    """Ask the kernel for SIGTERM when the process `parent` ends; end at once if it has ended already."""
+    """Arrange for this process to receive SIGTERM when `parent` exits, or now if it already has. Linux only."""
     if not sys.platform.startswith("linux"):
         return
     ctypes.CDLL(None).prctl(PR_SET_PDEATHSIG, signal.SIGTERM)

@@ -1,4 +1,4 @@
-"""Making a new `cluster.yml`: free ports on this machine, a cluster id of its own, the ledgers asked for."""
+"""Loads a folder's `cluster.yml`, or creates one with free local ports, a new cluster id and the given ledgers."""
 
 import random
 import re
@@ -17,11 +17,11 @@ FILE_NAME: Final = "cluster.yml"
 LOOPBACK: Final = "127.0.0.1"
 PORT_FIRST: Final = 20_000
 PORT_LAST: Final = 30_000
-"""Below the range that kernels draw outgoing ports from: the port of a killed process stays free for its successor."""
+"""Upper bound for chosen ports. It is below the ephemeral range, so that a restarted process finds its port free."""
 PORT_TRIES_MAX: Final = 1000
 REPLICA_NAMES: Final = "abcdefghi"
 PORTS: Final = ("peer", "grpc", "link", "metrics")
-"""Of each replica; where there is one group alone, also `callers`."""
+"""The port keys of each replica. Replicas of a single-group cluster also get a `callers` port."""
 DEFAULT_LEDGERS: Final = (Ledger(1, "EUR", 2), Ledger(2, "USD", 2))
 LEDGER_PATTERN: Final = re.compile(r"([^:]{1,32}):([0-9]{1,2})")
 
@@ -49,7 +49,7 @@ routers:
 
 
 def config_of(folder: Path) -> ClusterConfig:
-    """Read a folder's cluster.yml; raises `EngineStopped`."""
+    """Load a folder's cluster.yml. Raises `EngineStopped` if the file is missing or invalid."""
     path = folder / FILE_NAME
     if not path.exists():
         raise EngineStopped(
@@ -59,43 +59,43 @@ def config_of(folder: Path) -> ClusterConfig:
 
 
 class Shape(NamedTuple):
-    """How large a new cluster is."""
+    """The size of a new cluster, and the port of its first router."""
 
     groups: int
     replicas: int
-    """Of each group."""
+    """Number of replicas per group."""
     routers: int = 1
     port: int | None = None
-    """Of the first router; None: any that is free."""
+    """Port of the first router, or None for any free port."""
 
 
 class Known(NamedTuple):
-    """What a cluster's file must say where its data is there already."""
+    """The settings that a new cluster.yml must keep in order to match existing data."""
 
     cluster_id: str
     hash_seed: int
     groups: tuple[int, ...]
-    """Their numbers."""
+    """The group numbers."""
 
 
 def new_cluster_text(ledgers: Sequence[Ledger], shape: Shape, known: Known | None = None) -> str:
-    """Write the text of a new cluster on free ports of this machine."""
+    """Return the text of a cluster.yml that uses free ports on this machine."""
     known = known or Known(secrets.token_hex(16), secrets.randbits(64), tuple(range(shape.groups)))
     keys = PORTS if shape.groups > 1 else (*PORTS, "callers")
     count = len(keys) * shape.groups * shape.replicas + 3 * shape.routers
     addresses = map(loopback, free_ports(count, () if shape.port is None else (shape.port,), after=shape.port))
-    wanted = iter([] if shape.port is None else [loopback(shape.port)])
+    requested_addresses = iter([] if shape.port is None else [loopback(shape.port)])
     return _HEAD.format(
         cluster_id=known.cluster_id,
         hash_seed=known.hash_seed,
         ledgers="\n".join(f"  - {ledger_entry(ledger)}" for ledger in ledgers),
         groups="\n".join(group_lines(group, shape.replicas, addresses, keys=keys) for group in known.groups),
-        routers="\n".join(_router_line(next(wanted, None), addresses) for _ in range(shape.routers)),
+        routers="\n".join(_router_line(next(requested_addresses, None), addresses) for _ in range(shape.routers)),
     )
 
 
 def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: Shape) -> ClusterConfig:
-    """Write `cluster.yml` into a folder (made if missing); raises `EngineStopped` rather than overwrite one."""
+    """Write a new `cluster.yml`, creating the folder if necessary. Raises `EngineStopped` if the file exists."""
     path = folder / FILE_NAME
     text = new_cluster_text(ledgers, shape)
     config = parse_config(text.encode(), folder=folder.resolve(), name=str(path))
@@ -104,7 +104,7 @@ def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: Shape) -> 
         with path.open("x") as file:
             file.write(text)
             file.flush()
-            sync_descriptor(file.fileno(), path)  # data that is acknowledged needs the cluster's id
+            sync_descriptor(file.fileno(), path)  # Acknowledged data is unusable without the cluster id.
         sync_folder(folder)
         sync_parent(folder)
     except FileExistsError as error:
@@ -117,13 +117,13 @@ def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: Shape) -> 
 
 
 def open_or_make(folder: Path, ledgers: Sequence[Ledger], shape: Shape) -> ClusterConfig:
-    """Load the folder's `cluster.yml`, or write a new one."""
+    """Load the folder's `cluster.yml`, creating it first if it does not exist."""
     path = folder / FILE_NAME
     return load_config(path) if path.exists() else write_new_cluster(folder, ledgers, shape)
 
 
 def parse_ledgers(texts: Sequence[str]) -> tuple[Ledger, ...]:
-    """Read `CODE:SCALE` texts as ledgers numbered from 1; raises ValueError with one sentence."""
+    """Parse `CODE:SCALE` arguments into ledgers numbered from 1. Raises ValueError for an invalid argument."""
     ledgers = []
     for number, text in enumerate(texts, 1):
         matched = LEDGER_PATTERN.fullmatch(text)
@@ -134,34 +134,34 @@ def parse_ledgers(texts: Sequence[str]) -> tuple[Ledger, ...]:
 
 
 BEHIND_MAX: Final = 100
-"""How far behind the port that was asked for the others may begin."""
+"""Maximum distance from a requested port to the start of the range for the other ports."""
 
 
 def free_ports(count: int, taken: Collection[int] = (), after: int | None = None) -> list[int]:
-    """Return ports in a row, none of `taken` among them, that nobody listens on at this moment; raises `EngineStopped`
-    where there are not enough.
+    """Return `count` consecutive ports that are currently free and not in `taken`.
 
-    In a row, so that another cluster, made while a process of this one is down, would have to fit into the gap. after:
-    the first rows to try are those behind this port, so that whoever names one knows where all are.
+    The ports are consecutive so that a cluster created while one process of this cluster is down does not fit into that
+    process's ports. Ranges just above the port `after` are tried first, which makes the ports predictable. Raises
+    `EngineStopped` if no range is free.
     """
     for first in () if after is None else range(after + 1, min(after + BEHIND_MAX, 65536 - count) + 1):
-        if _are_free(row := range(first, first + count), taken):
-            return list(row)
-    # Not the ids' kind of randomness: it only keeps clusters that start together from trying the same ports.
-    draw = random.SystemRandom()
+        if _are_free(ports := range(first, first + count), taken):
+            return list(ports)
+    # A random start keeps clusters that are created at the same time from trying the same ports.
+    generator = random.SystemRandom()
     for _ in range(PORT_TRIES_MAX if count <= PORT_LAST - PORT_FIRST else 0):
-        first = draw.randint(PORT_FIRST, PORT_LAST - count)
-        if _are_free(row := range(first, first + count), taken):
-            return list(row)
+        first = generator.randint(PORT_FIRST, PORT_LAST - count)
+        if _are_free(ports := range(first, first + count), taken):
+            return list(ports)
     raise EngineStopped(ExitCode.ADDRESS_IN_USE, f"no {count} ports in a row from {PORT_FIRST} to {PORT_LAST} are free")
 
 
 def _are_free(row: range, taken: Collection[int]) -> bool:
-    return not any(one in row for one in taken) and all(map(is_free, row))
+    return not any(port in row for port in taken) and all(map(is_free, row))
 
 
 def is_free(port: int, host: str = LOOPBACK) -> bool:
-    """Whether something may listen there at this moment."""
+    """Return whether a server could bind to the port now."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -174,13 +174,16 @@ def is_free(port: int, host: str = LOOPBACK) -> bool:
 def group_lines(
     group: int, replicas: int, addresses: Iterator[str], splits: int | None = None, keys: Sequence[str] = PORTS
 ) -> str:
-    """Write a group's section; splits: see `GroupConfig`; keys: of each replica's ports."""
+    """Return a group's section of cluster.yml.
+
+    `splits` is the source group for resharding (see `GroupConfig`). `keys` names the ports of each replica.
+    """
     head = [f"  - group: {group}", *([] if splits is None else [f"    splits: {splits}"]), "    replicas:"]
     return "\n".join([*head, *(_replica_line(group, name, keys, addresses) for name in REPLICA_NAMES[:replicas])])
 
 
 def loopback(port: int) -> str:
-    """Return host:port of this machine alone."""
+    """Return the loopback address (host:port) for a port."""
     return f"{LOOPBACK}:{port}"
 
 
@@ -190,7 +193,7 @@ def _replica_line(group: int, name: str, keys: Sequence[str], addresses: Iterato
 
 
 def folder_of_replica(group: int, name: str) -> str:
-    """Return where a new cluster.yml has the data of a replica, relative to its own folder."""
+    """Return a replica's default data folder, relative to the folder of cluster.yml."""
     return f"group-{group}/{name}"
 
 

@@ -1,4 +1,4 @@
-"""The one reader of the commands that look at a whole cluster: what the living groups know, and which are missing."""
+"""Reads cluster-wide state from the available groups, and reports the groups that are unavailable."""
 
 import threading
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
@@ -47,7 +47,7 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceA
 from postingengine.v1.transfer_pb2 import ChainState
 from postingengine.v1.types_pb2 import Ledger
 
-# What is open, each thing once: where it touches several groups, each of them lists it.
+# Open reservations and transactions. Each participating group lists its own part, so the parts are merged by id.
 
 Entry = TypeVar("Entry", OpenChain, OpenReservation)
 
@@ -57,95 +57,100 @@ DECISIONS: Final = {
     ChainState.CHAIN_STATE_POSTED: "posted",
     ChainState.CHAIN_STATE_REFUSED: "refused",
 }
-"""What became of a transfer between groups, as far as its coordinator said."""
+"""Display text for the coordinator's decision on a cross-group transaction."""
 
 
 class Hold(NamedTuple):
-    """A reservation as a whole."""
+    """An open reservation, merged from the parts that its groups reported."""
 
     parts: list[OpenReservation]
 
     @property
     def own(self) -> OpenReservation:
-        """What the group that ends it says, if that answered: it is the first to know what was committed."""
-        return next((one for one in self.parts if one.group == one.decider), self.parts[0])
+        """The coordinator's part, which is the first to reflect a commit, or the first part if that is missing."""
+        return next((part for part in self.parts if part.group == part.decider), self.parts[0])
 
     @property
     def groups(self) -> list[int]:
-        """The groups that have a part of it, ascending."""
-        return sorted({self.own.decider, *(one.group for one in self.parts)})
+        """The groups that participate in the reservation, in ascending order."""
+        return sorted({self.own.decider, *(part.group for part in self.parts)})
 
 
 class Transaction(NamedTuple):
-    """A transfer between groups, or several linked ones, on its way."""
+    """An open cross-group transaction (one transfer or a chain), merged from the parts that its groups reported."""
 
     parts: list[OpenChain]
 
     @property
     def own(self) -> OpenChain:
-        """What the first group says that has it open."""
+        """The oldest reported part, which represents the transaction in listings."""
         return self.parts[0]
 
     @property
     def state(self) -> ChainState:
-        """What became of it by now, as far as anybody said."""
-        return max(one.state for one in self.parts)
+        """The most advanced state that any group reported for the transaction."""
+        return max(part.state for part in self.parts)
 
     @property
     def open_in(self) -> list[int]:
-        """The groups that have it open, ascending."""
-        return sorted({one.group for one in self.parts})
+        """The groups in which the transaction is still open, in ascending order."""
+        return sorted({part.group for part in self.parts})
 
     @property
     def waits_for(self) -> list[int]:
-        """The groups that did not answer when it was last driven on, ascending."""
-        return sorted({group for one in self.parts for group in one.waits_for})
+        """The groups that did not respond to the last attempt to finish the transaction, in ascending order."""
+        return sorted({group for part in self.parts for group in part.waits_for})
 
 
 def holds_of(found: Iterable[OpenReservation]) -> list[Hold]:
-    """Return the reservations, oldest first."""
+    """Merge the groups' parts into reservations, oldest first."""
     return [Hold(parts) for parts in _by_id(found)]
 
 
 def transactions_of(found: Iterable[OpenChain]) -> list[Transaction]:
-    """Return what is on its way, oldest first."""
+    """Merge the groups' parts into cross-group transactions, oldest first."""
     return [Transaction(parts) for parts in _by_id(found)]
 
 
 def oldest(limit: int, found: Iterable[Entry]) -> tuple[list[Entry], bool]:
-    """Return every part of the oldest `limit` of all, and whether there are more."""
-    things = _by_id(found)
-    return [part for parts in things[:limit] for part in parts], len(things) > limit
+    """Return all parts of the oldest `limit` reservations or transactions, and whether more exist."""
+    merged = _by_id(found)
+    return [part for parts in merged[:limit] for part in parts], len(merged) > limit
 
 
 def committed_of(one: OpenReservation) -> int:
-    """Return what was committed of a reservation, minor units: whatever else ends a part of it ends it whole."""
+    """Return the committed amount of an open reservation, in minor units.
+
+    Only a commit can reduce the remaining amount, because a release or an expiry ends the entire reservation.
+    """
     return unsigned(one.amount) - unsigned(one.remaining)
 
 
 def is_over(one: OpenReservation) -> bool:
-    """Whether its time was up when its group was asked: that still holds the money, as it has yet to hear from the
-    group that decides how the reservation ended."""
+    """Return whether a reservation had passed its deadline when its group listed it.
+
+    The group keeps the funds reserved until the coordinator reports how the reservation ended.
+    """
     return 0 < one.deadline <= one.timestamp + one.age_ns
 
 
 def _by_id(found: Iterable[Entry]) -> list[list[Entry]]:
     parts: dict[bytes, list[Entry]] = {}
-    for one in sorted(found, key=lambda one: one.timestamp):
-        parts.setdefault(one.id, []).append(one)
+    for entry in sorted(found, key=lambda entry: entry.timestamp):
+        parts.setdefault(entry.id, []).append(entry)
     return list(parts.values())
 
 
 GROUPS_AT_ONCE: Final = 64
 LISTINGS_MAX: Final = 5
-"""So often a list is read again because accounts moved to another group meanwhile."""
+"""Maximum number of attempts to read a list while resharding moves accounts between groups."""
 
 Ask = Callable[[str, Message], Any]
-"""Answers an rpc of AdminService, by its name; raises `EngineStopped`."""
+"""Calls an AdminService RPC by name and returns the response. Raises `EngineStopped`."""
 
 
 class Listed(NamedTuple):
-    """What is open, oldest first; where it touches several groups, each of them has a part of it."""
+    """Open transactions and reservations, oldest first, with one entry per participating group."""
 
     chains: list[OpenChain]
     reservations: list[OpenReservation]
@@ -153,7 +158,7 @@ class Listed(NamedTuple):
 
 
 class _OfGroup(NamedTuple):
-    """What one group has open, and by which placements it said so."""
+    """The open items of one group, and the placement epochs under which its pages were read."""
 
     chains: list[OpenChain]
     reservations: list[OpenReservation]
@@ -161,21 +166,31 @@ class _OfGroup(NamedTuple):
 
 
 class ClusterReader:
-    """Asks for partial answers. `missing` has the groups that the last one lacks."""
+    """Reads cluster-wide state and accepts partial results.
+
+    After each read, `missing` lists the groups that are absent from the result.
+    """
 
     def __init__(self, ask: Ask, deadline_s: float, routers: Mapping[str, bool] | None = None) -> None:
-        """deadline_s: what `ask` allows a question; routers: which of those that are known serve."""
+        """Create a reader that sends its requests through `call_admin`.
+
+        `deadline_s` is the timeout that `call_admin` applies. `routers` maps each known router's address to whether it
+        is serving.
+        """
         self._ask, self.deadline_s = ask, deadline_s
         self.routers = routers or {}
         self.missing: list[UnreachableGroup] = []
 
     def wait_for_late(self) -> "ClusterReader":
-        """Give silent groups their share of a long deadline: who hears them within it knows how late they are, and
-        waits for them from then on. Return itself; raises `EngineStopped`."""
-        if patience_ms := int(1000 * spare_s(self.deadline_s)):
+        """Give unresponsive groups part of a long deadline to respond, and return this reader.
+
+        If a slow group responds in that time, the server adapts its timeout and waits for the group in later requests.
+        Raises `EngineStopped`.
+        """
+        if timeout_ms := int(1000 * spare_s(self.deadline_s)):
             try:
                 self._ask(
-                    "DescribeCluster", DescribeClusterRequest(return_partial_success=True, patience_ms=patience_ms)
+                    "DescribeCluster", DescribeClusterRequest(return_partial_success=True, patience_ms=timeout_ms)
                 )
             except EngineStopped as stopped:
                 if not is_denied(stopped):
@@ -184,117 +199,130 @@ class ClusterReader:
 
     @cached_property
     def description(self) -> DescribeClusterResponse:
-        """The cluster, as it was when this was first asked for."""
-        described: DescribeClusterResponse = self._ask(
+        """The cluster's description, read on first access and then cached."""
+        response: DescribeClusterResponse = self._ask(
             "DescribeCluster", DescribeClusterRequest(return_partial_success=True)
         )
-        return described
+        return response
 
     @property
     def groups(self) -> list[int]:
-        """The groups that can be asked: a node knows of others by their slots alone."""
-        return [one.group for one in self.description.groups if one.replicas]
+        """The groups that the server can reach. A node knows only the slots of other groups, not their replicas."""
+        return [group.group for group in self.description.groups if group.replicas]
 
     @property
     def elsewhere(self) -> list[UnreachableGroup]:
-        """The groups of which the server knows nothing, as it is a node of another one, or goes by an old file."""
-        words = "a node of another group was asked, which knows nothing of group {}: ask a router"
-        told = {one.group: one for one in self.description.unreachable}
+        """The groups that the server cannot reach, because it is a node of another group or has an old cluster.yml."""
+        message = "a node of another group was asked, which knows nothing of group {}: ask a router"
+        reported = {group.group: group for group in self.description.unreachable}
         return [
-            told.get(one.group)
-            or UnreachableGroup(group=one.group, fault=Status(code=UNAVAILABLE, message=words.format(one.group)))
-            for one in self.description.groups
-            if not one.replicas
+            reported.get(group.group)
+            or UnreachableGroup(group=group.group, fault=Status(code=UNAVAILABLE, message=message.format(group.group)))
+            for group in self.description.groups
+            if not group.replicas
         ]
 
     @property
     def lacking(self) -> list[UnreachableGroup]:
-        """The groups whose part the description lacks."""
-        return list({one.group: one for one in (*self.description.unreachable, *self.elsewhere)}.values())
+        """The groups that are missing from the description, because they are unavailable or unknown to the server."""
+        return list({group.group: group for group in (*self.description.unreachable, *self.elsewhere)}.values())
 
     def require_all_groups(self) -> None:
-        """Raise `EngineStopped` if the server is a node that knows one group of several: a part would look whole."""
+        """Raise `EngineStopped` if the server knows only some groups, because a partial result would look complete."""
         if self.elsewhere:
             own, others = (_listed(one) for one in (self.groups, [one.group for one in self.elsewhere]))
-            words = f"a node of {own} was asked, which knows nothing of {others}: name a router by --server"
-            raise EngineStopped(ExitCode.REFUSED, words)
+            message = f"a node of {own} was asked, which knows nothing of {others}: name a router by --server"
+            raise EngineStopped(ExitCode.REFUSED, message)
 
     def audits(self, groups: Collection[int] = ()) -> list[GroupAudit]:
-        """Return the audits of those groups, or of all, that answer."""
-        answer = self._of_any("Audit", AuditRequest(groups=groups, return_partial_success=True))
-        faults = {one.read_at.group: one.fault for one in answer.groups if one.HasField("fault")}
-        self._miss(faults, [*answer.unreachable, *([] if groups else self.elsewhere)])
-        return [one for one in answer.groups if not one.HasField("fault")]
+        """Return the audits of the given groups (default: all groups), omitting groups that do not respond."""
+        response = self._of_any("Audit", AuditRequest(groups=groups, return_partial_success=True))
+        faults = {audit.read_at.group: audit.fault for audit in response.groups if audit.HasField("fault")}
+        self._miss(faults, [*response.unreachable, *([] if groups else self.elsewhere)])
+        return [audit for audit in response.groups if not audit.HasField("fault")]
 
     def heat(self, accounts: int) -> list[GroupHeat]:
-        """Return the hot accounts of the groups that answer; a group that does not measure any says so by its fault."""
-        answer = self._of_any("ReportHeat", ReportHeatRequest(accounts_per_group=accounts, return_partial_success=True))
-        self._miss({}, [*answer.unreachable, *self.elsewhere])
-        silent = {one.group for one in answer.unreachable}
-        return [one for one in answer.groups if one.group not in silent]
+        """Return the hot accounts of each responding group. A group that does not track them reports a fault."""
+        response = self._of_any(
+            "ReportHeat", ReportHeatRequest(accounts_per_group=accounts, return_partial_success=True)
+        )
+        self._miss({}, [*response.unreachable, *self.elsewhere])
+        unavailable = {report.group for report in response.unreachable}
+        return [report for report in response.groups if report.group not in unavailable]
 
     def open(self, limit: int, groups: Collection[int] = (), *, with_holds: bool = True) -> Listed:
-        """Return the oldest in those groups, or in all that can be asked, read all at once: up to `limit` transfers
-        between groups, then, if wanted, reservations, each with all of its parts."""
-        read = partial(self._open_in, limit=limit + 1, with_holds=with_holds)  # one more tells whether more follow
+        """Return the oldest open items of the given groups (default: all reachable groups), read concurrently.
+
+        The result has up to `limit` items, each with all its parts. Cross-group transactions come first, followed by
+        reservations if `with_reservations` is set.
+        """
+        # The extra item shows if more follow.
+        read = partial(self._open_in, limit=limit + 1, with_holds=with_holds)
         for _ in range(LISTINGS_MAX):
             with ThreadPoolExecutor(GROUPS_AT_ONCE) as pool:
-                found = list(pool.map(read, groups or self.groups))
+                results = list(pool.map(read, groups or self.groups))
             epochs = set() if groups else {self.description.placement_epoch}
-            if len(epochs.union(*(listed.epochs for listed, _ in found)) - {0}) < 2:
+            if len(epochs.union(*(listed.epochs for listed, _ in results)) - {0}) < 2:
                 break
-            vars(self).pop("description", None)  # a group may be new
-        silent = [missing for _, of_group in found for missing in of_group]
-        self._miss({}, [*silent, *([] if groups else self.elsewhere)])
-        chains, more_chains = oldest(limit, (chain for listed, _ in found for chain in listed.chains))
-        left = limit - len({one.id for one in chains})
-        reservations, more_reservations = oldest(left, (one for listed, _ in found for one in listed.reservations))
+            vars(self).pop("description", None)  # Resharding may have added a group.
+        unavailable = [missing for _, group_missing in results for missing in group_missing]
+        self._miss({}, [*unavailable, *([] if groups else self.elsewhere)])
+        chains, more_chains = oldest(limit, (chain for listed, _ in results for chain in listed.chains))
+        remaining = limit - len({entry.id for entry in chains})
+        reservations, more_reservations = oldest(
+            remaining, (entry for listed, _ in results for entry in listed.reservations)
+        )
         return Listed(chains, reservations, more_chains or more_reservations)
 
     def ask(self, rpc: str, request: Message) -> Any:
-        """Answer an rpc of AdminService that is about the whole cluster; raises `EngineStopped`."""
+        """Call a cluster-wide AdminService RPC by name. Raises `EngineStopped`."""
         return self._ask(rpc, request)
 
     def scale(self, ledger: int) -> int:
-        """Return the decimal places of a ledger's unit; 0 where the ledger is not known."""
+        """Return a ledger's number of decimal places, or 0 if the ledger is unknown."""
         return self._ledgers[ledger].scale if ledger in self._ledgers else 0
 
     def code(self, ledger: int) -> str:
-        """Return a ledger's code, or its number where it is not known."""
+        """Return a ledger's code, or its number if the ledger is unknown."""
         return self._ledgers[ledger].code if ledger in self._ledgers else str(ledger)
 
     @cached_property
     def _ledgers(self) -> dict[int, Ledger]:
-        return {one.ledger: one for one in self.description.ledgers}
+        return {ledger.ledger: ledger for ledger in self.description.ledgers}
 
     def _of_any(self, rpc: str, request: Message) -> Any:
-        """Ask what has a part of each group. If nobody answers, nor ever did, the cluster may be starting: wait."""
-        answer = self._ask(rpc, request)
-        heard = any(one.HasField("last_heard_ms") for one in answer.unreachable)
-        if heard or len(answer.unreachable) < len(answer.groups):
-            return answer
-        _ = self.description  # raises `EngineStopped` if that takes too long
+        """Call an RPC that collects a result from each group.
+
+        If no group has ever responded, the cluster may be starting, so wait for it and retry once.
+        """
+        response = self._ask(rpc, request)
+        has_responded = any(group.HasField("last_heard_ms") for group in response.unreachable)
+        if has_responded or len(response.unreachable) < len(response.groups):
+            return response
+        _ = self.description  # Waits for the cluster, and raises `EngineStopped` at the deadline.
         return self._ask(rpc, request)
 
     def _open_in(self, group: int, limit: int, *, with_holds: bool) -> tuple[_OfGroup, list[UnreachableGroup]]:
-        """Read one group's entries over as many pages as it takes: there may be millions of reservations, for each page
-        of which it goes through all."""
-        found = _OfGroup([], [], set())
+        """Read up to `limit` open items of one group, and return them with any groups reported as unreachable.
+
+        Pages are as large as possible, because the group scans all its reservations, possibly millions, for each page.
+        """
+        items = _OfGroup([], [], set())
         request = ListOpenRequest(groups=[group], page_size=min(limit, PAGE_MAX), return_partial_success=True)
-        while len(found.chains) + len(found.reservations) < limit:
+        while len(items.chains) + len(items.reservations) < limit:
             page = self._ask("ListOpen", request)
-            found.chains.extend(page.chains)
-            found.reservations.extend(page.reservations if with_holds else ())
-            found.epochs.add(page.placement_epoch)
+            items.chains.extend(page.chains)
+            items.reservations.extend(page.reservations if with_holds else ())
+            items.epochs.add(page.placement_epoch)
             if page.unreachable or not page.next_page_token or (page.reservations and not with_holds):
-                return found, list(page.unreachable)
+                return items, list(page.unreachable)
             request.page_token = page.next_page_token
-        return found, []
+        return items, []
 
     def _miss(self, faults: Mapping[int, Status], unreachable: list[UnreachableGroup]) -> None:
-        named = {group: UnreachableGroup(group=group, fault=fault) for group, fault in faults.items()}
-        named |= {one.group: one for one in unreachable}
-        self.missing = [named[group] for group in sorted(named)]
+        by_group = {group: UnreachableGroup(group=group, fault=fault) for group, fault in faults.items()}
+        by_group |= {entry.group: entry for entry in unreachable}
+        self.missing = [by_group[group] for group in sorted(by_group)]
 
 
 def _listed(groups: Sequence[int]) -> str:
@@ -305,17 +333,19 @@ def _listed(groups: Sequence[int]) -> str:
 def cluster_reader(
     address: str | None, folder: Path, deadline_s: float, credentials: grpc.ChannelCredentials | None = None
 ) -> Iterator[ClusterReader]:
-    """Read by a server, or without an address by a router of the folder's cluster.yml; where none answers, ask the
-    nodes of that file from here."""
+    """Yield a reader that uses the server at `address`, or a router from the folder's cluster.yml.
+
+    If no address is given and no router is serving, the reader queries the nodes directly.
+    """
     routers: dict[str, bool] = {}
     if address is None:
         config = config_of(folder)
-        routers = answering([one.grpc for one in config.routers], credentials)
-        address = next((one for one, answers in routers.items() if answers), None)
+        routers = answering([router.grpc for router in config.routers], credentials)
+        address = next((candidate for candidate, is_serving in routers.items() if is_serving), None)
     elif not answering([address], credentials)[address]:
         click.echo(f"{address} does not serve; waiting for it for up to {deadline_s:g} s (--deadline)", err=True)
     if address is None:
-        # Imported here: the commands need none of it as long as a router answers.
+        # Imported late because commands do not need this module while a router is serving.
         from apps.common.direct_nodes import Nodes
 
         if routers:
@@ -328,22 +358,25 @@ def cluster_reader(
 
 
 def reader_of(server: Server, routers: Mapping[str, bool] | None = None) -> ClusterReader:
-    """Return a reader that asks a server."""
+    """Return a cluster reader that sends its requests to `server`."""
     return ClusterReader(
         lambda rpc, request: server.ask(getattr(server.admin, rpc), request), server.deadline_s, routers
     )
 
 
-# The connection of commands that need every group, such as jobs: a node that knows one of several is refused.
+# The connection for commands that need every group, such as jobs.
 
 
 class AllGroupsServer(Server):
-    """As `Server`, but that its first question finds out whom it asks: a part of the accounts would look like all."""
+    """A `Server` that checks on its first request that it can reach every group.
+
+    A node that knows only its own group is rejected, because its accounts would look like all accounts.
+    """
 
     _is_known = False
 
     def ask(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
-        """Call a method; raises `EngineStopped`."""
+        """Call an RPC method, checking first that the server knows every group. Raises `EngineStopped`."""
         if not self._is_known:
             self._is_known = True
             try:
@@ -354,51 +387,51 @@ class AllGroupsServer(Server):
         return super().ask(method, request)
 
 
-# The connection of commands that only read: what living groups know does not wait for one that is away.
+# The connection for read-only commands, which do not wait for an unavailable group.
 
 LOOK_AFTER_S: Final = 0.1
-"""An answer that takes longer is a reason to look whether a group is away."""
+"""Time to wait for a response before checking whether a group is unavailable."""
 LOOK_S: Final = 1.5
-"""A look that takes longer waits for a late group, and is given up for the answer."""
+"""Time to wait for the availability check. After this time, the check is abandoned if the response arrives first."""
 REST_S: Final = 0.7
-"""Who lives answers within this, where the rest does not."""
+"""Request timeout after a group is found to be unavailable. Available groups respond within this time."""
 
 
 class _Away(Exception):
-    """A group is away."""
+    """Raised internally to abandon a request because a group is unavailable."""
 
 
 class ReadingServer(Server):
-    """As `Server`, but that a question gets what is known without a group once that is found to be away."""
+    """A `Server` for read-only commands that falls back to stale reads if a group is unavailable."""
 
     _missing: tuple[UnreachableGroup, ...] = ()
     _lacks = False
-    """Whether an answer was not as fresh as was asked for."""
+    """Whether a response was less current than the caller requested."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
-        """See `Server`."""
+        """Connect with the same arguments as `Server`."""
         super().__init__(*args, **options)
         self._asked, self._heard = set[bytes](), set[int]()
-        """Accounts that were asked about, the empty one for a search in all groups; and who answered."""
+        """The queried account ids (an empty id means a search of all groups), and the groups that responded."""
         self._is_split = dict[bytes, bool]()
 
     def ask(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
-        """Call a method; raises `EngineStopped`."""
+        """Call an RPC method, using a stale read if a group is unavailable. Raises `EngineStopped`."""
         if not self._missing:
             try:
-                whole = super().ask(method, request)
-                self._note(request, whole)
-                return whole
+                current_response = super().ask(method, request)
+                self._note(request, current_response)
+                return current_response
             except _Away:
                 self.deadline_s = min(self.deadline_s, REST_S)
-        known = _as_known(request)
-        answer = super().ask(method, known)
-        self._lacks |= known is not request
-        self._note(request, answer)
-        return answer
+        stale_request = _as_known(request)
+        response = super().ask(method, stale_request)
+        self._lacks |= stale_request is not request
+        self._note(request, response)
+        return response
 
     def names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
-        """See `Server`. A name is whole also where its account is split."""
+        """Return account names by id. A split account does not make this result partial, so it is not recorded."""
         is_split = self._is_split.copy()
         try:
             return super().names(accounts)
@@ -406,36 +439,38 @@ class ReadingServer(Server):
             self._is_split = is_split
 
     def require_whole(self) -> None:
-        """Raise `EngineStopped` if what was shown lacks what is on its way to a group that is away, or the part of
-        groups that the server does not know."""
+        """Raise `EngineStopped` if the printed results may be incomplete.
+
+        Results may omit in-flight transfers with an unavailable group, or data of groups that the server does not know.
+        """
         if len(self._heard) < 2 and self._is_over_groups() and (elsewhere := reader_of(self).elsewhere):
-            words = "this is" if b"" in self._asked else "an account here is split, and this is"
-            raise EngineStopped(self.without_group, f"{words} one group's part: {_sentences(elsewhere)}")
+            message = "this is" if b"" in self._asked else "an account here is split, and this is"
+            raise EngineStopped(self.without_group, f"{message} one group's part: {_sentences(elsewhere)}")
         if self._lacks:
-            words = "what is on its way between groups is not counted here"
-            raise EngineStopped(self.without_group, f"{words}, as {self._sentence}")
+            message = "cross-group transfers in flight are not counted here"
+            raise EngineStopped(self.without_group, f"{message}, as {self._sentence}")
 
     @property
     def _sentence(self) -> str:
         return _sentences(self._missing)
 
     def _note(self, request: Message, answer: Any) -> None:
-        """Remember what was asked about, and who answered."""
+        """Record which accounts a request queried, and which groups responded."""
         if isinstance(request, GetAccountsRequest):
-            states = (one.state.account for one in answer.accounts)
-            split = [AccountFlag.ACCOUNT_FLAG_BUCKET in one.flags for one in states]
+            states = (result.state.account for result in answer.accounts)
+            split = [AccountFlag.ACCOUNT_FLAG_BUCKET in account.flags for account in states]
             self._is_split.update(zip(request.ids, split, strict=True))
         elif isinstance(request, ListAccountsRequest):
             self._asked.add(b"")
-            self._heard.update(one.read_at.group for one in answer.accounts)
+            self._heard.update(result.read_at.group for result in answer.accounts)
         elif isinstance(request, ListTransfersRequest):
             self._asked.add(request.account)
-            self._heard.update(one.group for one in answer.read_at)
+            self._heard.update(point.group for point in answer.read_at)
         elif isinstance(request, ListEntriesRequest | GetBalanceAtRequest):
             self._asked.add(request.account)
 
     def _is_over_groups(self) -> bool:
-        """Whether several groups have a part in what was asked about."""
+        """Return whether the requests so far concern data in several groups."""
         if b"" not in self._asked and (unknown := self._asked - self._is_split.keys()):
             self.ask(self.posting.GetAccounts, GetAccountsRequest(ids=unknown, consistency=STALE))
         return b"" in self._asked or any(self._is_split.values())
@@ -445,44 +480,55 @@ class ReadingServer(Server):
     ) -> Response:
         if self._missing or getattr(request, "return_partial_success", False):
             return super()._call(method, request, left_s)
-        asked = method.future(request, timeout=left_s, wait_for_ready=self._leader is None)
+        pending = method.future(request, timeout=left_s, wait_for_ready=self._leader is None)
         try:
-            return asked.result(LOOK_AFTER_S)
+            return pending.result(LOOK_AFTER_S)
         except grpc.FutureTimeoutError:
-            self._missing = self._away(asked, left_s)
-        if self._missing and not asked.done():
-            asked.cancel()
+            self._missing = self._away(pending, left_s)
+        if self._missing and not pending.done():
+            pending.cancel()
             raise _Away
-        return asked.result()
+        return pending.result()
 
     def _away(self, asked: "grpc.Future[Any]", left_s: float) -> tuple[UnreachableGroup, ...]:
-        """Return the groups that cannot come back by themselves, if others are there, and the answer is not by then."""
-        look = self.admin.DescribeCluster.future(DescribeClusterRequest(return_partial_success=True), timeout=left_s)
+        """Return the groups that have lost their majority, checking while the `pending` request is in progress.
+
+        Returns nothing if the check fails or is abandoned, or if every group has lost its majority.
+        """
+        check = self.admin.DescribeCluster.future(DescribeClusterRequest(return_partial_success=True), timeout=left_s)
         with suppress(grpc.FutureTimeoutError):
-            look.exception(LOOK_S)
-        either = threading.Event()
-        asked.add_done_callback(lambda _: either.set())
-        look.add_done_callback(lambda _: either.set())
-        either.wait(left_s)
-        if look.cancel() or look.exception() is not None:
+            check.exception(LOOK_S)
+        either_done = threading.Event()
+        asked.add_done_callback(lambda _: either_done.set())
+        check.add_done_callback(lambda _: either_done.set())
+        either_done.wait(left_s)
+        if check.cancel() or check.exception() is not None:
             return ()
-        described = look.result()
-        away = without_majority(described)
-        found = tuple(one for one in described.unreachable if one.group in away)
-        return found if len(away) < len(described.groups) else ()
+        description = check.result()
+        unavailable = without_majority(description)
+        unreachable = tuple(entry for entry in description.unreachable if entry.group in unavailable)
+        return unreachable if len(unavailable) < len(description.groups) else ()
 
     def not_told(self, what: str, fault: Status) -> EngineStopped:
-        """See `Server`. What a replica without a majority does not know may have been answered all the same."""
+        """Build the error for a requested item that has a fault.
+
+        "Not found" is reported as inconclusive if a group is unavailable, because a replica without a majority may be
+        missing acknowledged writes.
+        """
         if self._missing and fault.code == NOT_FOUND:
             return EngineStopped(self.without_group, f"{what}: not found, which proves nothing, as {self._sentence}")
-        known = fault_of(fault)
-        if known is not None and known.reason == Reason.TRANSFER_NOT_FOUND and (others := reader_of(self).elsewhere):
+        engine_fault = fault_of(fault)
+        if (
+            engine_fault is not None
+            and engine_fault.reason == Reason.TRANSFER_NOT_FOUND
+            and (others := reader_of(self).elsewhere)
+        ):
             return EngineStopped(self.without_group, f"{what}: not found, which proves nothing: {_sentences(others)}")
         return super().not_told(what, fault)
 
     def _failure(self, fault: Status) -> EngineStopped:
         if self._missing and fault.code in {*NOT_ANSWERED, NOT_FOUND}:
-            return EngineStopped(self.without_group, f"{self.address} could not tell: {self._sentence}")
+            return EngineStopped(self.without_group, f"{self.address} could not complete the request: {self._sentence}")
         return super()._failure(fault)
 
 
@@ -491,16 +537,18 @@ def _sentences(missing: Iterable[UnreachableGroup]) -> str:
 
 
 def without_majority(described: DescribeClusterResponse) -> set[int]:
-    """Return the groups of which at least half of the replicas are silent."""
-    replicas = {group.group: [one.HasField("fault") for one in group.replicas] for group in described.groups}
-    return {group for group, silent in replicas.items() if silent and 2 * sum(silent) >= len(silent)}
+    """Return the groups in which at least half of the replicas are unresponsive."""
+    replicas = {group.group: [replica.HasField("fault") for replica in group.replicas] for group in described.groups}
+    return {
+        group for group, unresponsive in replicas.items() if unresponsive and 2 * sum(unresponsive) >= len(unresponsive)
+    }
 
 
 def _as_known(request: Request) -> Request:
-    """Return a request for what one replica of each group knows; the same one if it is about nothing that moves."""
+    """Return a copy of the request that allows a stale read, or the same request if that changes nothing."""
     if "consistency" not in request.DESCRIPTOR.fields_by_name:
         return request
-    known = type(request)()
-    known.CopyFrom(request)
-    known.MergeFrom(type(request)(consistency=STALE))
-    return request if known == request else known
+    stale_request = type(request)()
+    stale_request.CopyFrom(request)
+    stale_request.MergeFrom(type(request)(consistency=STALE))
+    return request if stale_request == request else stale_request

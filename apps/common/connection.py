@@ -1,4 +1,4 @@
-"""One connection from a command to a router or node: asks, asks again where that can help, and says what went wrong."""
+"""A command's connection to a router or node, with retries, readable errors and helpers for paged lists."""
 
 import asyncio
 import itertools
@@ -42,31 +42,31 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest, ListLedgers
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
-# Whether a server answers the standard gRPC health check with SERVING.
+# Standard gRPC health checks.
 
 CHECK_S_MAX: Final = 1.0
 PAUSE_S: Final = 0.05
 
 
 async def until_serving(address: str, credentials: grpc.ChannelCredentials | None = None, service: str = "") -> None:
-    """Return once the server serves, or what is named in the place of a service holds; the caller sets the deadline."""
+    """Wait until the server's health check reports SERVING for `service`. The caller must set a deadline."""
     async with open_channel(address, credentials) as channel:
         while not await _serving(channel, service):
             await asyncio.sleep(PAUSE_S)
 
 
 async def holds(address: str, credentials: grpc.ChannelCredentials | None, what: str) -> bool:
-    """Ask a server once whether something holds, which is named in the place of a service; False without an answer."""
+    """Return whether one health check reports SERVING for `service`. Returns False if the server does not respond."""
     async with open_channel(address, credentials) as channel:
         return await _serving(channel, what)
 
 
 async def _serving(channel: grpc.aio.Channel, service: str) -> bool:
     try:
-        answer = await _check(channel)(health_pb2.HealthCheckRequest(service=service), timeout=CHECK_S_MAX)
+        response = await _check(channel)(health_pb2.HealthCheckRequest(service=service), timeout=CHECK_S_MAX)
     except grpc.aio.AioRpcError:
         return False
-    return bool(answer.status == health_pb2.HealthCheckResponse.SERVING)
+    return bool(response.status == health_pb2.HealthCheckResponse.SERVING)
 
 
 def _check(channel: grpc.Channel | grpc.aio.Channel) -> Any:
@@ -75,27 +75,31 @@ def _check(channel: grpc.Channel | grpc.aio.Channel) -> Any:
 
 
 def answering(addresses: Sequence[str], credentials: grpc.ChannelCredentials | None = None) -> dict[str, bool]:
-    """Return by address whether a router serves, as it does once a node has answered it; all are asked at once."""
+    """Check the health of all routers concurrently, and return by address whether each router is serving.
+
+    A router starts serving after it has received a response from a node.
+    """
     with ExitStack() as stack:
         channels = [stack.enter_context(open_blocking_channel(address, credentials)) for address in addresses]
-        asked = [_check(one).future(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX) for one in channels]
+        checks = [_check(channel).future(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX) for channel in channels]
         return {
-            address: one.exception() is None and one.result().status == health_pb2.HealthCheckResponse.SERVING
-            for address, one in zip(addresses, asked, strict=True)
+            address: check.exception() is None and check.result().status == health_pb2.HealthCheckResponse.SERVING
+            for address, check in zip(addresses, checks, strict=True)
         }
 
 
 def tls_mismatch(address: str, credentials: grpc.ChannelCredentials | None) -> str:
-    """Say in a sentence how TLS keeps a server that gave no answer from this caller; empty if it does not."""
+    """Describe the TLS problem that prevents a connection to the server, or return "" if there is none."""
     if credentials is None:
-        words = "speaks TLS, to callers with a certificate alone: name yours by --ca, --cert and --key"
-        return f"{address} {words}" if speaks_tls(address) else ""
+        advice = "requires TLS with a client certificate: pass yours with --ca, --cert and --key"
+        return f"{address} {advice}" if speaks_tls(address) else ""
     try:
-        with open_blocking_channel(address, credentials) as channel:  # gRPC says why only to who waits for none
+        # gRPC gives the cause only without wait_for_ready.
+        with open_blocking_channel(address, credentials) as channel:
             _check(channel)(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX)
     except grpc.RpcError as error:
-        if why := refused_by_grpc(status_of(error).message):
-            return f"{address} {why}"
+        if problem := refused_by_grpc(status_of(error).message):
+            return f"{address} {problem}"
     return ""
 
 
@@ -104,9 +108,12 @@ Response = TypeVar("Response", bound=Message)
 
 RETRY_PAUSE_S: Final = 0.1
 LEADER_CONNECTS_S: Final = 2.0
-"""A leader that a follower names, and that is not late, may be gone if connecting takes longer."""
+"""Minimum timeout for connecting to a leader that a follower named.
+
+It is short because that leader may have crashed.
+"""
 ASK_AGAIN: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.RESOURCE_EXHAUSTED})
-"""Every request of ours gives the same outcome when it is asked again: ids make it so."""
+"""Status codes that are retried. Retries are safe because ids make every request idempotent."""
 NOT_ANSWERED: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED})
 NOT_YET: Final[dict[str, ExitCode]] = {
     Reason.MERGE_UNFINISHED: ExitCode.REFUSED,
@@ -114,14 +121,17 @@ NOT_YET: Final[dict[str, ExitCode]] = {
     Reason.MOMENT_UNKNOWN: ExitCode.UNREACHABLE,
     Reason.LEDGER_NOT_IN_USE: ExitCode.UNREACHABLE,
 }
-"""Said as UNAVAILABLE by a cluster that is up. What passes within moments ends with the code that scripts retry."""
+"""Exit codes for the reasons with which a running cluster returns UNAVAILABLE.
+
+Brief conditions use `UNREACHABLE`, because scripts retry that exit code.
+"""
 PASSING: Final = frozenset({*NOT_ANSWERED, ABORTED, RESOURCE_EXHAUSTED})
-"""Codes of faults that end without an operator."""
+"""Status codes of faults that clear without operator action."""
 STALE: Final = Consistency(stale=Consistency.Stale())
 
 
 class LedgerInfo(NamedTuple):
-    """A ledger as the cluster has it."""
+    """A ledger's number, currency code and number of decimal places."""
 
     number: int
     code: str
@@ -129,7 +139,10 @@ class LedgerInfo(NamedTuple):
 
 
 class Server:
-    """A connection, used in a `with` statement. Every failure is an `EngineStopped` with one sentence."""
+    """A blocking connection to a router or node, for use in a `with` statement.
+
+    Every failure is raised as an `EngineStopped` with a one-sentence message.
+    """
 
     def __init__(
         self,
@@ -140,16 +153,19 @@ class Server:
         without_group: ExitCode = ExitCode.UNREACHABLE,
         connects_s: float = GONE_S,
     ) -> None:
-        """Connect to host:port, by TLS given credentials; each request gets `deadline_s` seconds, repetitions included.
-        `without_group`: how a command ends for which a group is missing; `connects_s`: how long connecting may take."""
+        """Connect to `address` (host:port), using TLS if credentials are given.
+
+        `deadline_s` is the timeout for each request, including retries. `without_group` is the exit code to use if a
+        request fails because a group is unavailable. `connect_timeout_s` is the timeout for connecting.
+        """
         self.without_group, self._connects_s, self._leaders = without_group, connects_s, Lateness()
         self.address = address
         self.deadline_s = deadline_s
         self.shown = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
-        """None: in plain text."""
+        """The client's TLS credentials, or None for a plaintext connection."""
         self._connect()
         self._leader: Server | None = None
-        """Asked instead, where this is a node that follows."""
+        """Connection to the leader, which receives the requests instead if this server is a follower."""
 
     def _connect(self) -> None:
         self.credentials = None if self.shown is None else self.shown.channel
@@ -158,15 +174,15 @@ class Server:
         self.admin = AdminServiceStub(self._channel)
 
     def _renew(self) -> None:
-        """Let the next questions go by another connection if what is shown has changed since this one was made."""
+        """Reconnect if the credentials have changed since this connection was opened."""
         if self.shown is not None:
             self.shown.look()
             if self.shown.channel is not self.credentials:
                 self._leader = None
-                self._connect()  # others may still use the one before, which ends with them
+                self._connect()  # Other threads may still use the old channel, so it is not closed here.
 
     def __enter__(self) -> Self:
-        """Use the connection."""
+        """Register this connection as the source of account names for printed tables."""
         read_names_by(self.names)
         return self
 
@@ -175,119 +191,133 @@ class Server:
         read_names_by(None)
         if isinstance(error, EngineStopped):
             tell_renamed(error, self.named)
-        for one in (self, self._leader):
-            if one is not None:
-                one._channel.close()
+        for server in (self, self._leader):
+            if server is not None:
+                server._channel.close()
 
     def names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
-        """Return the names of accounts, as any replica knows them, by their ids."""
+        """Return account names by id. The read may be stale, so that any replica can serve it."""
         request = GetAccountsRequest(ids=accounts, consistency=STALE)
-        found = (one.state.account for one in self.ask(self.posting.GetAccounts, request).accounts)
-        return {one.id: one.name for one in found if one.name}
+        records = (result.state.account for result in self.ask(self.posting.GetAccounts, request).accounts)
+        return {account.id: account.name for account in records if account.name}
 
     def named(self, name: str) -> list[bytes]:
-        """Return the first few accounts of a name."""
+        """Return the ids of up to three accounts that have the given name."""
         request = ListAccountsRequest(name=name, page_size=3, return_partial_success=True)
-        found = (one.state.account for one in self.ask(self.posting.ListAccounts, request).accounts)
-        return [one.id for one in found if one.name == name]
+        records = (result.state.account for result in self.ask(self.posting.ListAccounts, request).accounts)
+        return [account.id for account in records if account.name == name]
 
     def ask(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
-        """Call a method; ask again within the deadline where a server says that this can help."""
-        deadline, said = time.monotonic() + self.deadline_s, Status()
+        """Call an RPC method, retrying transient failures until the deadline. Raises `EngineStopped`."""
+        deadline, status = time.monotonic() + self.deadline_s, Status()
         while True:
-            asked_s = time.monotonic()
+            sent_s = time.monotonic()
             try:
-                return self._call(self._at_leader(method), request, max(deadline - asked_s, 0.001))
+                return self._call(self._at_leader(method), request, max(deadline - sent_s, 0.001))
             except grpc.RpcError as error:
-                self._leaders.missed(time.monotonic() - asked_s)
-                said = worth_telling(status_of(error), said)
+                self._leaders.missed(time.monotonic() - sent_s)
+                status = worth_telling(status_of(error), status)
                 if self._follow(leader_named(status_of(error))) and time.monotonic() < deadline:
                     continue
                 if status_code(error) not in ASK_AGAIN or time.monotonic() + RETRY_PAUSE_S > deadline:
-                    stopped = self._failure(said)
+                    failure = self._failure(status)
                     self._renew()
-                    raise stopped from error
+                    raise failure from error
                 time.sleep(RETRY_PAUSE_S)
 
     def _call(
         self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request, left_s: float
     ) -> Response:
-        """Call it once; raises `grpc.RpcError`."""
-        return method(request, timeout=left_s, wait_for_ready=self._leader is None)  # else a dead one is waited for
+        """Make one attempt at a call. Raises `grpc.RpcError`."""
+        # Never wait for a crashed leader.
+        return method(request, timeout=left_s, wait_for_ready=self._leader is None)
 
     def _at_leader(
         self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]"
     ) -> "grpc.UnaryUnaryMultiCallable[Request, Response]":
-        """Return the same method of the leader, once a follower has named one."""
+        """Return the leader's version of `method` if a follower has named a leader, and otherwise `method` itself."""
         if self._leader is None:
             return method
         stubs = ((self.posting, self._leader.posting), (self.admin, self._leader.admin))
-        found = (getattr(theirs, rpc) for own, theirs in stubs for rpc, one in vars(own).items() if one is method)
-        return next(found, method)
+        matches = (
+            getattr(leader_stub, rpc)
+            for own_stub, leader_stub in stubs
+            for rpc, candidate in vars(own_stub).items()
+            if candidate is method
+        )
+        return next(matches, method)
 
     def _follow(self, address: str) -> bool:
-        """Ask the leader at this address from now on, or without one this server again; whether it is another one."""
-        before = self._leader  # others may still ask it: its connection ends with them
-        connects_s = self._leaders.patience_s(LEADER_CONNECTS_S, GONE_S)
-        self._leader = Server(address, self.deadline_s, self.shown, connects_s=connects_s) if address else None
-        return bool(address) and (before is None or before.address != address)
+        """Send later requests to the leader at `address`, or to this server if `address` is empty.
+
+        Returns whether `address` names a new leader.
+        """
+        previous = self._leader  # Not closed, because other threads may still use it.
+        connect_timeout_s = self._leaders.patience_s(LEADER_CONNECTS_S, GONE_S)
+        self._leader = Server(address, self.deadline_s, self.shown, connects_s=connect_timeout_s) if address else None
+        return bool(address) and (previous is None or previous.address != address)
 
     @cached_property
     def ledgers(self) -> dict[int, LedgerInfo]:
         """The cluster's ledgers by number."""
-        found = (one for page in pages(self, self.posting.ListLedgers, ListLedgersRequest()) for one in page.ledgers)
-        return {one.ledger: LedgerInfo(one.ledger, one.code, one.scale) for one in found}
+        ledgers = (
+            ledger for page in pages(self, self.posting.ListLedgers, ListLedgersRequest()) for ledger in page.ledgers
+        )
+        return {ledger.ledger: LedgerInfo(ledger.ledger, ledger.code, ledger.scale) for ledger in ledgers}
 
     def forget_ledgers(self) -> None:
-        """Read the ledgers again when they are next asked for."""
+        """Clear the cached ledgers, so that the next access reads them from the server."""
         self.__dict__.pop("ledgers", None)
 
     def ledger(self, code_or_number: str) -> LedgerInfo:
-        """Return the ledger of a code, or of a number; raises `EngineStopped` where there is none."""
-        for one in self.ledgers.values():
-            if code_or_number in (one.code, str(one.number)):
-                return one
-        known = ", ".join(one.code for one in self.ledgers.values())
-        raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {code_or_number}; it has {known}")
+        """Return the ledger with the given code or number. Raises `EngineStopped` if there is no such ledger."""
+        for ledger in self.ledgers.values():
+            if code_or_number in (ledger.code, str(ledger.number)):
+                return ledger
+        codes = ", ".join(ledger.code for ledger in self.ledgers.values())
+        raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {code_or_number}; it has {codes}")
 
     def scale(self, ledger: int) -> int:
-        """Return the decimal places of a ledger's unit; 0 where the ledger is not known (yet) at this server."""
+        """Return a ledger's number of decimal places, or 0 if this server does not know the ledger yet."""
         return self.ledgers[ledger].scale if ledger in self.ledgers else 0
 
     def code(self, ledger: int) -> str:
-        """Return a ledger's code, or its number where it is not known."""
+        """Return a ledger's code, or its number if the ledger is unknown."""
         return self.ledgers[ledger].code if ledger in self.ledgers else str(ledger)
 
     def not_told(self, what: str, fault: Status) -> EngineStopped:
-        """Return how a command ends for which something that it was asked for has a fault."""
+        """Build the error that ends a command because a requested item, described by `subject`, has a fault."""
         code = self.without_group if names_missing_group(fault) else ExitCode.REFUSED
         return EngineStopped(code, f"{what}: {fault_sentence(fault)}")
 
     def _failure(self, fault: Status) -> EngineStopped:
         if names_missing_group(fault):
-            return EngineStopped(self.without_group, f"{self.address} could not tell: {fault.message}")
-        if (known := fault_of(fault)) is not None and known.reason in NOT_YET:
-            return EngineStopped(NOT_YET[known.reason], f"{self.address} answered: {fault.message}")
-        if fault.code in NOT_ANSWERED and (why := tls_mismatch(self.address, self.credentials)):
-            return EngineStopped(ExitCode.UNREACHABLE, why)
+            return EngineStopped(self.without_group, f"{self.address} could not complete the request: {fault.message}")
+        if (engine_fault := fault_of(fault)) is not None and engine_fault.reason in NOT_YET:
+            return EngineStopped(NOT_YET[engine_fault.reason], f"{self.address} answered: {fault.message}")
+        if fault.code in NOT_ANSWERED and (tls_problem := tls_mismatch(self.address, self.credentials)):
+            return EngineStopped(ExitCode.UNREACHABLE, tls_problem)
         if fault.code in NOT_ANSWERED:
-            sentence = (
+            message = (
                 f"{self.address} gave no answer within {self.deadline_s:g} s ({fault.message}); is the cluster up?"
             )
-            return EngineStopped(ExitCode.UNREACHABLE, sentence)
-        words = f"refused: {fault_sentence(fault)}"
+            return EngineStopped(ExitCode.UNREACHABLE, message)
+        problem = f"refused: {fault_sentence(fault)}"
         if fault.code == grpc.StatusCode.UNIMPLEMENTED.value[0]:
-            words = "does not know this: upgrade it, or, if that is a node, name a router"
-        return EngineStopped(ExitCode.REFUSED, f"{self.address} {words}")
+            problem = "does not support this request: upgrade it or, if it is a node, connect to a router"
+        return EngineStopped(ExitCode.REFUSED, f"{self.address} {problem}")
 
 
 def worth_telling(fault: Status, before: Status) -> Status:
-    """Return what to tell of a failed attempt: where gRPC cut it off, what the engine said to an earlier one."""
+    """Return the more informative of the latest attempt's status and the previous status.
+
+    An earlier fault from the engine is preferred to a bare gRPC error, such as an expired deadline.
+    """
     return before if fault_of(fault) is None and fault_of(before) is not None else fault
 
 
 def fault_behind(stopped: EngineStopped) -> Fault | None:
-    """Return the engine's own fault that ended a question; None if it has not said any."""
+    """Return the engine fault that caused a failed request, or None if the engine did not report one."""
     cause = stopped.__cause__
     if isinstance(cause, CallFailed):
         return cause.fault
@@ -295,58 +325,62 @@ def fault_behind(stopped: EngineStopped) -> Fault | None:
 
 
 def leader_named(fault: Status) -> str:
-    """Return the address of the leader that a follower names; empty if it knows none, or something else is wrong."""
-    known = fault_of(fault)
-    return known.leader if known is not None and known.reason == Reason.NOT_LEADER else ""
+    """Return the leader's address from a NOT_LEADER fault. Returns "" for other faults and if the leader is unknown."""
+    engine_fault = fault_of(fault)
+    return engine_fault.leader if engine_fault is not None and engine_fault.reason == Reason.NOT_LEADER else ""
 
 
 def names_missing_group(fault: Status) -> bool:
-    """Whether a fault says which group is away: the cluster is up, and lacks a part."""
-    known = fault_of(fault)
-    return known is not None and known.reason in (Reason.GROUP_UNREACHABLE, Reason.FATE_UNKNOWN, Reason.DEADLINE_PASSED)
+    """Return whether a fault means that the cluster is running but one of its groups is unavailable."""
+    engine_fault = fault_of(fault)
+    return engine_fault is not None and engine_fault.reason in (
+        Reason.GROUP_UNREACHABLE,
+        Reason.FATE_UNKNOWN,
+        Reason.DEADLINE_PASSED,
+    )
 
 
 def status_code(error: grpc.RpcError) -> grpc.StatusCode:
-    """Return the code of a failed call."""
+    """Return the gRPC status code of a failed call."""
     return error.code() if isinstance(error, grpc.Call) else grpc.StatusCode.UNKNOWN
 
 
 def status_of(error: grpc.RpcError) -> Status:
-    """Return the status that a failed call carries; one without details where gRPC itself failed."""
-    failed: Any = error
-    for key, value in failed.trailing_metadata() or ():
+    """Return the status of a failed call. The status has no details if the failure came from gRPC itself."""
+    call: Any = error
+    for key, value in call.trailing_metadata() or ():
         if key == DETAILS_KEY and isinstance(value, bytes):
             return Status.FromString(value)
-    return Status(code=failed.code().value[0], message=failed.details() or "")
+    return Status(code=call.code().value[0], message=call.details() or "")
 
 
 def logged_nothing(fault: Status) -> bool:
-    """Whether the engine says that nothing of the request was logged; without its word the outcome is unknown."""
-    known = fault_of(fault)
-    return known is not None and known.logged is Logged.NO
+    """Return whether the engine confirmed that the request was not logged. Otherwise its outcome is unknown."""
+    engine_fault = fault_of(fault)
+    return engine_fault is not None and engine_fault.logged is Logged.NO
 
 
 def fault_sentence(fault: Status) -> str:
-    """Return what a fault says, with the name of its code."""
+    """Format a fault as its message followed by the name of its status code."""
     names = {code.value[0]: code.name for code in grpc.StatusCode}
     return f"{fault.message} ({names.get(fault.code, fault.code)})"
 
 
 def name_of(enum: Any, number: int) -> str:
-    """Return a member of one of the contract's enums without the prefix that all have; empty for 0, which is none."""
+    """Return the name of a protobuf enum value without the enum's common prefix, or "" for the unspecified value 0."""
     return str(enum.Name(number)).removeprefix(enum.Name(0).removesuffix("UNSPECIFIED")) if number else ""
 
 
-# Questions that end because the caller lacks a role: what only adds to an answer is left out then.
+# Permission errors. Commands omit optional details that the caller is not allowed to read.
 
 
 def is_denied(stopped: EngineStopped) -> bool:
-    """Whether that is why a command would stop."""
+    """Return whether a request failed because the caller is missing a required role."""
     fault = fault_behind(stopped)
     return isinstance(stopped.__cause__, NotAllowed) or (fault is not None and fault.code == PERMISSION_DENIED)
 
 
-# Lists that commands show: read over as many pages as it takes, and never cut off without a word.
+# Paged lists. A command reads as many pages as it needs, and always reports that it truncated a list.
 
 T = TypeVar("T")
 
@@ -354,7 +388,10 @@ PAGE_MAX: Final = 8190
 
 
 def pages(server: Server, method: Any, request: Any, limit: int | None = None) -> Iterator[Any]:
-    """Yield the answers to a list's request, page by page, for `limit` entries and a look at whether more follow."""
+    """Yield the response pages of a list request.
+
+    If `limit` is given, the page size includes one extra entry, which shows whether more entries follow.
+    """
     if limit is not None:
         request.page_size = min(limit + 1, PAGE_MAX)
     while True:
@@ -366,58 +403,64 @@ def pages(server: Server, method: Any, request: Any, limit: int | None = None) -
 
 
 def up_to(limit: int, found: Iterable[T]) -> Iterator[tuple[T, bool]]:
-    """Yield the first `limit` entries, each with whether the list is cut off behind it."""
-    rest = iter(found)
-    for number, one in enumerate(itertools.islice(rest, limit), 1):
-        yield one, number == limit and any(True for _ in rest)
+    """Yield the first `limit` entries, each with a flag that is True if the list is truncated after that entry."""
+    remaining = iter(found)
+    for number, entry in enumerate(itertools.islice(remaining, limit), 1):
+        yield entry, number == limit and any(True for _ in remaining)
 
 
 def first_of(limit: int, found: Iterable[T]) -> tuple[list[T], bool]:
     """Return the first `limit` entries, and whether more follow."""
-    shown = list(up_to(limit, found))
-    return [one for one, _ in shown], any(is_cut_off for _, is_cut_off in shown)
+    flagged = list(up_to(limit, found))
+    return [entry for entry, _ in flagged], any(is_cut_off for _, is_cut_off in flagged)
 
 
 PART: Final = 1000
-"""Entries of a long list that are printed at once, and held in memory."""
+"""Number of entries of a long list that are held in memory and printed together."""
 
 
 class Listing(Generic[T]):
-    """The first `limit` entries of a list that is printed while it is read."""
+    """Streams the first `limit` entries of a list, so that a command can print them while it reads."""
 
     def __init__(self, limit: int, found: Iterable[T]) -> None:
         self._found = up_to(limit, found)
         self.more_follow = False
-        """Whether the list is cut off behind the last entry that was read."""
+        """Whether the list was truncated after the last entry that was read."""
 
     def __iter__(self) -> Iterator[T]:
-        """Yield the entries, each as soon as it is read, once."""
-        for one, is_cut_off in self._found:
+        """Yield each entry as soon as it is read. A listing can be iterated only once."""
+        for entry, is_cut_off in self._found:
             self.more_follow = is_cut_off
-            yield one
+            yield entry
 
     def parts(self) -> Iterator[list[T]]:
-        """Yield the entries, so many at a time as are printed at once; one part without any if there are none."""
-        rest = iter(self)
-        part = list(itertools.islice(rest, PART))
-        yield part
-        while part := list(itertools.islice(rest, PART)):
-            yield part
+        """Yield the entries in chunks of `PRINT_CHUNK_ENTRIES`. An empty list yields one empty chunk."""
+        remaining = iter(self)
+        chunk = list(itertools.islice(remaining, PART))
+        yield chunk
+        while chunk := list(itertools.islice(remaining, PART)):
+            yield chunk
 
     def told(self, tell: Callable[[T], dict[str, object]], read_at: Iterable[ReadPoint] = ()) -> Iterator[Any]:
-        """Yield the entries for programs, marked as by `marked`. read_at: complete once all are read."""
-        held: dict[str, object] | None = None
-        for one in self:
-            if held is not None:
-                yield held
-            held = tell(one)
-        yield from marked([] if held is None else [held], more_follow=self.more_follow, read_at=read_at)
+        """Yield the entries as JSON objects, with the markers of `mark_last_entry` on the last object.
+
+        `read_at` is used only after all entries have been read, so the caller may fill it during iteration.
+        """
+        pending: dict[str, object] | None = None
+        for entry in self:
+            if pending is not None:
+                yield pending
+            pending = tell(entry)
+        yield from marked([] if pending is None else [pending], more_follow=self.more_follow, read_at=read_at)
 
 
 def keep_read_at(points: dict[int, ReadPoint], one: ReadPoint) -> None:
-    """Keep by group the oldest point that an answer is true at: a copy, as a part of a message keeps the whole."""
-    known = points.get(one.group)
-    if known is None or _stale_ms(one) > _stale_ms(known):
+    """Record `point` in `points` if it is the stalest read point seen for its group.
+
+    The point is copied, because a reference to a submessage keeps the entire response in memory.
+    """
+    stalest = points.get(one.group)
+    if stalest is None or _stale_ms(one) > _stale_ms(stalest):
         points[one.group] = ReadPoint()
         points[one.group].CopyFrom(one)
 
@@ -427,12 +470,12 @@ def _stale_ms(point: ReadPoint) -> int:
 
 
 def say_more(limit: int) -> None:
-    """Tell people that more follow than the `limit` entries that they see."""
+    """Print a notice on standard error that the list was truncated at `limit` entries."""
     click.echo(f"more follow: the list was cut off at --limit {limit}, and a higher one shows them", err=True)
 
 
 def say_if_nothing_fits(from_ns: int, to_ns: int, least: int = 0, most: int | None = None) -> None:
-    """Tell people of a range in which nothing can be, which is easily mistaken for nothing being there."""
+    """Warn about an empty time or amount range, because its result is easily mistaken for an absence of data."""
     if to_ns and from_ns >= to_ns:
         click.echo("nothing can be found: --from is not before --to", err=True)
     if most is not None and least > most:
@@ -442,37 +485,37 @@ def say_if_nothing_fits(from_ns: int, to_ns: int, least: int = 0, most: int | No
 def marked(
     entries: Sequence[dict[str, object]], *, more_follow: bool, read_at: Iterable[ReadPoint] = ()
 ) -> list[dict[str, object]]:
-    """Return a list for programs: its last entry says whether more follow, and how old a stale list may be."""
+    """Return JSON list entries, adding `more_follow` and `stale_ms` to the last entry where they apply."""
     age_ms = age_ms_of(read_at)
     marks = ({"more_follow": True} if more_follow else {}) | ({} if age_ms is None else {"stale_ms": age_ms})
     return [*entries[:-1], entries[-1] | marks] if entries and marks else list(entries)
 
 
 def say_age(read_at: Iterable[ReadPoint]) -> None:
-    """Tell people how old an answer is, if it is stale."""
+    """Print the maximum age of a stale response. Prints nothing for a current response."""
     age_ms = age_ms_of(read_at)
     if age_ms is not None:
         click.echo(f"stale: at most {age_ms} ms old")
 
 
 def age_ms_of(read_at: Iterable[ReadPoint]) -> int | None:
-    """Return how old an answer may be that is true at these points; None if it is not stale."""
+    """Return the maximum age of a response that was read at these points, or None if it is not stale."""
     return max((point.stale_ms for point in read_at if point.HasField("stale_ms")), default=None)
 
 
-# How commands name the groups that did not answer: why, what they answered last, and an exit code of its own.
+# Reporting of unavailable groups: the cause, their last known state and a dedicated exit code.
 
 
 def missing_sentence(one: UnreachableGroup) -> str:
-    """Return why a group is missing, and its last figures if there are any."""
+    """Describe why a group is unavailable, with its last known counts if there are any."""
     if not one.HasField("last_heard_ms"):
         return str(one.fault.message)
-    figures = f"accounts {one.last_accounts}, open reservations {one.last_open_reservations}"
-    return f"{one.fault.message} (heard {age_text(one.last_heard_ms)}: log index {one.last_applied_index}, {figures})"
+    counts = f"accounts {one.last_accounts}, open reservations {one.last_open_reservations}"
+    return f"{one.fault.message} (heard {age_text(one.last_heard_ms)}: log index {one.last_applied_index}, {counts})"
 
 
 def missing_json(one: UnreachableGroup) -> dict[str, object]:
-    """Return the same for programs; `last` is null where they never answered."""
+    """Describe an unavailable group as JSON. `last` is null if the group has never responded."""
     last = {
         "heard_ms_ago": one.last_heard_ms,
         "accounts": one.last_accounts,
@@ -487,22 +530,27 @@ def missing_json(one: UnreachableGroup) -> dict[str, object]:
 
 
 def age_text(age_ms: int) -> str:
-    """Say how long ago something was."""
+    """Format an age, such as "5 s ago" or "just now"."""
     return f"{age_ms // 1000} s ago" if age_ms >= 1000 else "just now"
 
 
 def require_complete(missing: Collection[UnreachableGroup], read_at: Iterable[ReadPoint] = ()) -> None:
-    """Raise `EngineStopped` if any group is missing in what was printed. read_at: of what was; a missing group may have
-    a part in it, by a replica that answers without the others."""
+    """Raise `EngineStopped` if the printed result is incomplete because groups were unavailable.
+
+    `read_at` holds the read points of the result. An unavailable group may still have contributed stale data through a
+    replica that responded without a majority.
+    """
     if not missing:
         return
     stale = {point.group: point.HasField("stale_ms") for point in read_at}
-    old = [one.group for one in missing if stale.get(one.group)]
-    silent = [one.group for one in missing if one.group not in old]
-    sentences = [f"{_named(silent)} missing in this answer"] if silent else []
-    if old:
-        sentences.append(f"{_named(old)} told by one replica, without a majority: the newest may lack")
-    if silent or stale.keys() - set(old):
+    stale_groups = [unreachable.group for unreachable in missing if stale.get(unreachable.group)]
+    absent_groups = [unreachable.group for unreachable in missing if unreachable.group not in stale_groups]
+    sentences = [f"{_named(absent_groups)} missing in this answer"] if absent_groups else []
+    if stale_groups:
+        sentences.append(
+            f"{_named(stale_groups)} read from one replica, without a majority: recent changes may be missing"
+        )
+    if absent_groups or stale.keys() - set(stale_groups):
         sentences.append("the rest of it is right")
     raise EngineStopped(ExitCode.INCOMPLETE, "; ".join(sentences))
 

@@ -1,4 +1,4 @@
-"""What the command line shows to a secure cluster: what its options name, else what lies beside cluster.yml."""
+"""Selects the credentials for a secure cluster, from command options or from the files next to cluster.yml."""
 
 import socket
 import ssl
@@ -14,14 +14,14 @@ from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_
 from postingengine.certificates import Shown, chosen, token_credentials
 
 OPERATOR: Final = "operator"
-"""Whose certificate the commands use."""
+"""Name of the client certificate that commands use by default."""
 PROBE_S_MAX: Final = 2.0
 
 
 def own_credentials(config: ClusterConfig) -> grpc.ChannelCredentials | None:
-    """Return the operator's credentials for a cluster; None for one that is not secure. Raises `EngineStopped`."""
-    shown = _own(config)
-    return None if shown is None else shown.channel
+    """Return the operator's gRPC credentials, or None if the cluster is not secure. Raises `EngineStopped`."""
+    identity = _own(config)
+    return None if identity is None else identity.channel
 
 
 def _own(config: ClusterConfig) -> Shown | None:
@@ -31,16 +31,16 @@ def _own(config: ClusterConfig) -> Shown | None:
     try:
         return chosen(None, folder / AUTHORITY_FILE, *files_of(folder, client_name(OPERATOR)))
     except ValueError as error:
-        words = f"{error}; `posting-engine certs` makes it, or name your own by --ca, --cert and --key"
-        raise EngineStopped(ExitCode.USAGE, words) from error
+        message = f"{error}; `posting-engine certs` makes it, or name your own by --ca, --cert and --key"
+        raise EngineStopped(ExitCode.USAGE, message) from error
 
 
 def shown_to(
     server: str | None, folder: Path, ca: Path | None, cert: Path | None, key: Path | None, token: Path | None = None
 ) -> Shown | None:
-    """Return what to show to `server`, or without one to the cluster of a folder; None where it speaks no TLS.
+    """Return the credentials for `server`, or for the cluster in `folder` if `server` is None.
 
-    Raises `EngineStopped`.
+    Returns None if the connection does not use TLS. Raises `EngineStopped`.
     """
     config = _config_asked(server, folder) if ca is None else None
     if not any((token, ca, cert, key)):
@@ -48,7 +48,9 @@ def shown_to(
     ca = ca or _authority_of(config)
     if token is not None:
         if cert is not None or key is not None:
-            raise EngineStopped(ExitCode.USAGE, "--token is for those who have no certificate: leave out one of both")
+            raise EngineStopped(
+                ExitCode.USAGE, "--token cannot be combined with --cert or --key: pass either a token or a certificate"
+            )
         try:
             return Shown(token_credentials(token, ca))
         except ValueError as error:
@@ -60,7 +62,7 @@ def shown_to(
 
 
 def _config_asked(server: str | None, folder: Path) -> ClusterConfig | None:
-    """Return the file of the cluster that is asked; None if the folder has none, or `server` is another cluster's."""
+    """Return the folder's cluster.yml, or None if there is none or `server` belongs to another cluster."""
     path = folder / FILE_NAME
     if not path.exists():
         return None
@@ -69,7 +71,7 @@ def _config_asked(server: str | None, folder: Path) -> ClusterConfig | None:
 
 
 def _authority_of(config: ClusterConfig | None) -> Path | None:
-    """Return whom a cluster trusts; None if that is not known here: then the system's authorities count."""
+    """Return the path of the cluster's CA certificate, or None if the system's trusted CAs must be used instead."""
     if config is None or not isinstance(config.security, SecurityConfig):
         return None
     authority = Path(config.security.folder) / AUTHORITY_FILE
@@ -77,10 +79,10 @@ def _authority_of(config: ClusterConfig | None) -> Path | None:
 
 
 def speaks_tls(address: str) -> bool:
-    """Whether a server that did not answer in plain text would by TLS: to tell a caller what is missing."""
+    """Return whether a server accepts a TLS handshake. Used to explain why a plaintext connection failed."""
     context = ssl.create_default_context()
     context.check_hostname = False
-    context.verify_mode = ssl.CERT_NONE  # nothing is said there
+    context.verify_mode = ssl.CERT_NONE  # Safe, because the probe sends no data.
     try:
         with (
             socket.create_connection(split_address(address), PROBE_S_MAX) as raw,
@@ -92,7 +94,7 @@ def speaks_tls(address: str) -> bool:
 
 
 def _config_if_any(path: Path) -> ClusterConfig | None:
-    """Read the file of a folder that nobody asked for: whatever is wrong with it is no matter then."""
+    """Load a cluster.yml that the user did not explicitly request. Returns None if the file is invalid."""
     try:
         return load_config(path)
     except EngineStopped:
@@ -100,5 +102,7 @@ def _config_if_any(path: Path) -> ClusterConfig | None:
 
 
 def _addresses(config: ClusterConfig) -> set[str]:
-    of_routers = {address for one in config.routers for address in (one.grpc, one.tokens) if address is not None}
-    return of_routers | {one.grpc for group in config.groups for one in group.replicas}
+    router_addresses = {
+        address for router in config.routers for address in (router.grpc, router.tokens) if address is not None
+    }
+    return router_addresses | {replica.grpc for group in config.groups for replica in group.replicas}

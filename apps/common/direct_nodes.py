@@ -1,4 +1,4 @@
-"""The nodes of a cluster.yml asked by this process itself, as a router would: for when no router answers."""
+"""Sends admin requests directly to the nodes in cluster.yml, for use when no router is serving."""
 
 import asyncio
 import threading
@@ -34,12 +34,15 @@ RETRY_PAUSE_S: Final = 0.1
 
 
 class Nodes:
-    """A survey with a loop of its own, used in a `with` statement; may be asked by several threads."""
+    """Runs the router's cluster-wide admin requests in this process, on a private event loop.
+
+    Use it in a `with` statement. Several threads may call it concurrently.
+    """
 
     def __init__(
         self, config: ClusterConfig, deadline_s: float, credentials: grpc.ChannelCredentials | Shown | None = None
     ) -> None:
-        """Each question gets `deadline_s` seconds, repetitions included."""
+        """Prepare the event loop. `deadline_s` is the timeout for each request, including retries."""
         self._config, self._deadline_s = config, deadline_s
         self._shown = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
         self._credentials = None if self._shown is None else self._shown.channel
@@ -48,24 +51,24 @@ class Nodes:
         self._thread = threading.Thread(target=self._loop.run_forever, name="survey", daemon=True)
 
     def __enter__(self) -> "Nodes":
-        """Open the channels; nothing is sent yet."""
+        """Start the event loop and open the channels, without sending any request."""
         self._thread.start()
         self._run(self._open())
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        """Close them."""
+        """Close the channels and stop the event loop."""
         self._run(self._close())
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
         self._loop.close()
 
     def ask(self, rpc: str, request: Message) -> Any:
-        """Answer an rpc of AdminService; raises `EngineStopped`."""
+        """Call an AdminService RPC by name. Raises `EngineStopped`."""
         return self._run(self._asked(self._answers[rpc], request))
 
     def go_by(self, config: ClusterConfig) -> None:
-        """Ask the nodes of a newer file from now on. What is under way may end by the old connections."""
+        """Switch to the nodes of a newer cluster.yml. Requests in progress may finish on the old connections."""
         self._run(self._go_by(config))
 
     async def _go_by(self, config: ClusterConfig) -> None:
@@ -102,7 +105,7 @@ class Nodes:
             "ReadSettings": settings.read,
             "ChangeRoles": partial(settings.ask_any, "ChangeRoles", ChangeRolesResponse),
         }
-        if self._credentials is not None:  # only nodes and routers change another group's log
+        if self._credentials is not None:  # Only nodes and routers may write to another group's log.
             self._answers["AddLedger"] = partial(settings.ask_any, "AddLedger", AddLedgerResponse)
             self._answers["RenameLedger"] = partial(settings.ask_any, "RenameLedger", RenameLedgerResponse)
             self._answers["ReadDays"] = partial(settings.ask_any, "ReadDays", ReadDaysResponse)
@@ -110,14 +113,17 @@ class Nodes:
             self._answers["ChangeCalendar"] = partial(settings.ask_any, "ChangeCalendar", ChangeCalendarResponse)
 
     def _client_of(self, section: GroupConfig) -> GroupClient:
-        """Return a client; in a secure cluster one without links, which are for nodes and routers."""
+        """Return a client for a group.
+
+        In a secure cluster the client uses only gRPC, because the binary transport is reserved for nodes and routers.
+        """
         if self._credentials is None:
             return client_of(self._config, section)
-        return GroupClient(section.group, [one.grpc for one in section.replicas], credentials=self._credentials)
+        return GroupClient(section.group, [replica.grpc for replica in section.replicas], credentials=self._credentials)
 
     async def _close(self) -> None:
-        for one in self._retiring:
-            one.cancel()
+        for task in self._retiring:
+            task.cancel()
         await asyncio.gather(*self._retiring, return_exceptions=True)
         await asyncio.gather(*(client.close() for client in self._clients.values()))
 
@@ -127,22 +133,24 @@ class Nodes:
         while True:
             try:
                 return await answer(request, caller)
-            except CallFailed as failed:
-                if failed.fault.code != UNAVAILABLE:
-                    raise EngineStopped(ExitCode.REFUSED, str(failed)) from failed
+            except CallFailed as error:
+                if error.fault.code != UNAVAILABLE:
+                    raise EngineStopped(ExitCode.REFUSED, str(error)) from error
                 if time.monotonic() + RETRY_PAUSE_S > caller.deadline_s:
-                    raise EngineStopped(ExitCode.UNREACHABLE, await self._why_silent()) from failed
+                    raise EngineStopped(ExitCode.UNREACHABLE, await self._why_silent()) from error
             await asyncio.sleep(RETRY_PAUSE_S)
 
     async def _why_silent(self) -> str:
-        """Say why nobody answered: all of a cluster's nodes speak alike, so one group's tell."""
-        addresses = [one.grpc for one in self._config.groups[0].replicas]
-        told = await asyncio.gather(*(asyncio.to_thread(tls_mismatch, one, self._credentials) for one in addresses))
-        words = f"neither a router nor a node answered within {self._deadline_s:g} s; is the cluster up?"
-        return next(filter(None, told), words)
+        """Explain why no node responded. Probing one group is enough, because all nodes share their TLS settings."""
+        addresses = [replica.grpc for replica in self._config.groups[0].replicas]
+        tls_problems = await asyncio.gather(
+            *(asyncio.to_thread(tls_mismatch, address, self._credentials) for address in addresses)
+        )
+        message = f"neither a router nor a node answered within {self._deadline_s:g} s; is the cluster up?"
+        return next(filter(None, tls_problems), message)
 
     def _renew(self) -> None:
-        """Connect anew if what is shown has changed since."""
+        """Reconnect if the credentials have changed."""
         if self._shown is not None:
             self._shown.look()
             if self._shown.channel is not self._credentials:

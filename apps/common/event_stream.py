@@ -19,59 +19,60 @@ from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscriptionAction
 
 
 def in_time(batches: Iterable[EventBatch], end: Mapping[int, int]) -> Iterator[Event]:
-    """Yield what happened up to a position in each group, as soon as no group can tell of anything earlier.
+    """Merge the groups' events in time order, up to each group's position in `end`.
 
-    Each event's cursor goes on behind it in this order.
+    An event is yielded as soon as no group can still deliver an earlier event. Each event's cursor resumes after that
+    event in the merged order.
     """
     groups = dict[int, _Group]()
     for batch in batches:
-        for group, place in batch.places.items():
-            groups.setdefault(group, _Group(place, end.get(group, 0)))
+        for group, cursor in batch.places.items():
+            groups.setdefault(group, _Group(cursor, end.get(group, 0)))
         if batch.group in groups:
             groups[batch.group].take(batch)
         while True:
-            waiting = [one for one in groups.values() if one.next is not None]
-            first = min(waiting, key=lambda one: one.next_ns, default=None)
-            if first is None or any(one.may_tell_before(first.next_ns) for one in groups.values()):
+            waiting = [buffer for buffer in groups.values() if buffer.next is not None]
+            first = min(waiting, key=lambda buffer: buffer.next_ns, default=None)
+            if first is None or any(buffer.may_tell_before(first.next_ns) for buffer in groups.values()):
                 break
             event = first.pop()
-            event.before = {group: one.place for group, one in groups.items()}
+            event.before = {group: buffer.place for group, buffer in groups.items()}
             yield event
-        if all(one.is_told for one in groups.values()):
+        if all(buffer.is_told for buffer in groups.values()):
             return
 
 
 class _Group:
-    """What one group has told, and is not yielded yet: packed, but for the next event."""
+    """Buffers one group's events until they are yielded. Only the next event is unpacked."""
 
     def __init__(self, place: Place, end: int) -> None:
         self.place = place
-        """Behind all that was yielded."""
+        """The cursor after the last yielded event."""
         self._told, self._end, self._until_ns = place, end, 0
         self._batches = deque[EventBatch]()
         self._events: Iterator[Event] = iter(())
         self.next: Event | None = None
         self.next_ns = 0
-        """When it was booked; no earlier than those before it, whose order is that of the group."""
+        """Booking time of the next event. It never decreases, so that the group's own order is kept."""
 
     @property
     def is_told(self) -> bool:
-        """Whether nothing more is to come up to the end."""
+        """Whether all events up to the end position have been received."""
         return self._told.position >= self._end
 
     def may_tell_before(self, time_ns: int) -> bool:
-        """Whether something earlier than this may be still to come."""
+        """Return whether the group may still deliver an event earlier than `time_ns`."""
         return self.next is None and not self.is_told and self._until_ns < time_ns
 
     def take(self, batch: EventBatch) -> None:
-        """Hold a batch."""
+        """Add a batch to the buffer."""
         self._told, self._until_ns = batch.places[batch.group], max(self._until_ns, batch.as_of)
         self._batches.append(batch)
         if self.next is None:
             self._step()
 
     def pop(self) -> Event:
-        """Return the next event, and step on."""
+        """Remove and return the next event."""
         event = self.next
         if event is None:
             raise IndexError("no event is held")
@@ -92,22 +93,26 @@ class _Group:
 
 
 ACCOUNTS: Final = frozenset({EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT})
-"""The kinds of event that are of an account, and of no transfer."""
+"""The event kinds that describe an account rather than a transfer."""
 
 
 def missing_subscription(server: Server, name: str) -> str:
-    """Return a sentence that says that there is no subscription of that name, and which there are; empty if it is
-    there. Raises `EngineStopped`."""
-    answer = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
-    known = sorted({one.subscription for group in answer.groups for one in group.subscriptions})
-    if name in known:
+    """Return an error message that lists the existing subscriptions if `name` is not among them, or "" if it is.
+
+    Raises `EngineStopped`.
+    """
+    response = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+    names = sorted({cursor.subscription for group in response.groups for cursor in group.subscriptions})
+    if name in names:
         return ""
-    return f"the cluster has no subscription {name}; it has {', '.join(known) or 'none'}"
+    return f"the cluster has no subscription {name}; it has {', '.join(names) or 'none'}"
 
 
 def forget_subscription(server: Server, name: str) -> str:
-    """End a named subscription for good; one that there is not changes nothing. Return what to say where somebody
-    follows under it, and makes it anew. Raises `EngineStopped`."""
+    """Delete a named subscription. Deleting an unknown subscription has no effect.
+
+    Returns a warning if an active consumer will recreate the subscription, and otherwise "". Raises `EngineStopped`.
+    """
     instance = new_id().bytes
 
     def ask(action: SubscriptionAction) -> None:
@@ -120,66 +125,74 @@ def forget_subscription(server: Server, name: str) -> str:
     except EngineStopped as stopped:
         fault = fault_behind(stopped)
         if fault is not None and fault.reason == TAKEN:
-            words = f"An instance follows under {name}, or did a moment ago, and makes it anew"
-            return f"{words}: stop that, and forget it again."
+            warning = f"A consumer is using subscription {name}, or was a moment ago, and will recreate it"
+            return f"{warning}: stop the consumer, then forget the subscription again."
     return ""
 
 
 def client_of(server: Server) -> Client:
-    """Return a client of the same server, which takes over certificates that change while it follows."""
+    """Return a `Client` for the same server, which picks up renewed certificates while it streams events."""
     return Client(server.address, credentials=server.shown, timeout_s=server.deadline_s)
 
 
 def until(
     batches: Iterable[EventBatch], end: Mapping[int, int], patience_s: float, else_said: str
 ) -> Iterator[EventBatch]:
-    """Yield batches until each group has told all up to a position. Raises `EngineStopped`, whose sentence begins with
-    `else_said`, where one that has not tells nothing more for so long."""
-    waited_s, before, asked_s = 0.0, dict[int, int](), monotonic()
+    """Yield batches until every group has reached its position in `end`.
+
+    Raises `EngineStopped`, with a message that starts with `error_prefix`, if the remaining groups make no progress for
+    `timeout_s`.
+    """
+    waited_s, previous, requested_s = 0.0, dict[int, int](), monotonic()
     for batch in batches:
-        waited_s += monotonic() - asked_s
-        behind = {group: at.position for group, at in batch.places.items() if at.position < end.get(group, 0)}
-        if behind != before:
-            waited_s, before = 0.0, behind
+        waited_s += monotonic() - requested_s
+        unfinished = {
+            group: cursor.position for group, cursor in batch.places.items() if cursor.position < end.get(group, 0)
+        }
+        if unfinished != previous:
+            waited_s, previous = 0.0, unfinished
         yield batch
-        if not behind:
+        if not unfinished:
             return
         if waited_s > patience_s:
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{else_said}: group {min(behind)} tells no more events")
-        asked_s = monotonic()
+            raise EngineStopped(ExitCode.UNREACHABLE, f"{else_said}: group {min(unfinished)} stopped sending events")
+        requested_s = monotonic()
 
 
 @contextmanager
 def explained(server: Server) -> Iterator[None]:
-    """Turn what a client raises who follows events into `EngineStopped`."""
+    """Convert a client `Fault` that is raised while reading events into `EngineStopped`."""
     try:
         yield
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.retryable else ExitCode.REFUSED
-        raise EngineStopped(code, f"{server.address} tells no events: {fault}") from fault
+        raise EngineStopped(code, f"cannot read events from {server.address}: {fault}") from fault
 
 
 def events_until_now(
     client: Client, cluster: ClusterReader, begin: Begin, wanted: Wanted, away: list[UnreachableGroup]
 ) -> Generator[Event, None, None]:
-    """Yield events by time, up to those of this moment; before the first, `away` gets the groups that are missing.
-    Raises `EngineStopped` where one falls silent meanwhile, for as long as the cluster's deadline."""
+    """Yield events in time order, up to the current end of each group's journal.
+
+    Unavailable groups are appended to `unavailable` before the first event is yielded. Raises `EngineStopped` if a
+    group then stops responding for the length of the cluster's deadline.
+    """
 
     def ends(*groups: int) -> dict[int, Place]:
-        ledgers = wanted.get("ledgers", ())  # the caller may read no others
+        ledgers = wanted.get("ledgers", ())  # The caller may be allowed to read only these ledgers.
         with closing(client.event_batches(groups=groups, ledgers=ledgers)) as batches:
             return dict(next(batches).places)
 
-    places, patience_s = ends(), cluster.deadline_s
-    for group in [group for group, place in places.items() if place.was_away]:
-        if all(one.group != group for one in cluster.lacking):  # it is only late: asked alone, it is waited for
+    cursors, timeout_s = ends(), cluster.deadline_s
+    for group in [group for group, cursor in cursors.items() if cursor.was_away]:
+        if all(missing.group != group for missing in cluster.lacking):  # The group is only slow, so wait for it alone.
             with suppress(Fault):
-                places |= ends(group)
-    away += [UnreachableGroup(group=group) for group, place in places.items() if place.was_away]
-    end = {group: place.position for group, place in places.items()}
+                cursors |= ends(group)
+    away += [UnreachableGroup(group=group) for group, cursor in cursors.items() if cursor.was_away]
+    end = {group: cursor.position for group, cursor in cursors.items()}
     for group, (position, _) in places_of(begin).items() if isinstance(begin, str) else ():
         if position > end.get(group, position):
-            sentence = f"position {position} is past the end of group {group}, which is at {end[group]}"
-            raise EngineStopped(ExitCode.REFUSED, f"{sentence}; the cursor is of another cluster")
-    with closing(client.event_batches(begin, **Wanted(**wanted, wait_s=patience_s))) as batches:
-        yield from in_time(until(batches, end, patience_s, "not all is shown"), end)
+            message = f"position {position} is past the end of group {group}, which is at {end[group]}"
+            raise EngineStopped(ExitCode.REFUSED, f"{message}; the cursor is of another cluster")
+    with closing(client.event_batches(begin, **Wanted(**wanted, wait_s=timeout_s))) as batches:
+        yield from in_time(until(batches, end, timeout_s, "the output is incomplete"), end)

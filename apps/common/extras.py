@@ -1,4 +1,4 @@
-"""Libraries that an extra installs: the modules that stand on them, and how users get them."""
+"""Imports modules that need an optional dependency, and explains how to install a missing dependency."""
 
 import importlib
 import sys
@@ -9,20 +9,20 @@ from engine.exit_codes import EngineStopped, ExitCode
 
 CHECKOUT: Final = Path(__file__).resolve().parents[2]
 TARGETS: Final = {"kafka": "relay", "nats": "relay", "parquet": "relay"}
-"""Of the Makefile, where they are not named as the extra: one brings what all relays need."""
+"""Makefile targets whose names differ from their extra. The `relay` target installs the extras of all relays."""
 
 
 def import_extra(module: str, extra: str) -> Any:
-    """Import a module; raises `EngineStopped` where its library is not installed."""
+    """Import a module that needs an extra. Raises `EngineStopped` if the dependency is not installed."""
     try:
         return importlib.import_module(module)
     except ImportError as error:
-        words = f"{error.name or error} is not installed: {how_to_install(extra)} installs it"
-        raise EngineStopped(ExitCode.USAGE, words) from error
+        message = f"{error.name or error} is not installed: {how_to_install(extra)} installs it"
+        raise EngineStopped(ExitCode.USAGE, message) from error
 
 
 def how_to_install(extra: str) -> str:
-    """Return the command that brings an extra into this environment: that of a checkout has no pip of its own."""
+    """Return the command that installs an extra. A checkout uses `make`, because its environment has no pip."""
     if Path(sys.prefix).resolve() == CHECKOUT / ".venv":
         return f"`make {TARGETS.get(extra, extra)}` in {CHECKOUT}"
     return f"`pip install 'posting-engine[{extra}]'`"

@@ -1,4 +1,4 @@
-"""What commands print: tables and sentences for people, JSON for programs, failures on standard error."""
+"""Command output: tables and text for people, JSON for programs, and progress on standard error."""
 
 import ast
 import inspect
@@ -24,46 +24,48 @@ from engine.rpc.process.logs import utc_text
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 LINE_CHARACTERS_MAX: Final = 100_000
-"""Room in which a table is measured."""
+"""Line width used to measure a table, large enough that nothing wraps."""
 
 
 def json_option(command: Command) -> Command:
-    """Add `--json` to a command that reads."""
+    """Add the `--json` flag to a command."""
     return click.option("--json", "as_json", is_flag=True, help="Print JSON for programs, not a table.")(command)
 
 
 EXACT_MAX: Final = 1 << 53
-"""From here on jq 1.6 and JavaScript change whole numbers without a word."""
+"""Magnitude from which jq 1.6 and JavaScript silently round integers."""
 
 
 def print_json(value: object) -> None:
-    """Print one JSON document; numbers of minor units stay whole, however large: those that some readers would change
-    stand as text beside, as `balance_text`."""
+    """Print one JSON document, with amounts as exact integers.
+
+    A number that some parsers would round also gets a string field, such as `balance_text` for `balance`.
+    """
     click.echo(plain_json(json.dumps(with_texts(value), indent=2, ensure_ascii=False)))
 
 
 def print_json_list(entries: Iterable[object]) -> None:
-    """Print a list as `print_json` does, each entry as soon as it is there."""
-    before = "["
+    """Print a list in the format of `print_json`, writing each entry as soon as it is available."""
+    separator = "["
     for entry in entries:
-        told = json.dumps(with_texts(entry), indent=2, ensure_ascii=False).replace("\n", "\n  ")
-        click.echo(f"{before}\n  {plain_json(told)}", nl=False)
-        before = ","
-    click.echo("[]" if before == "[" else "\n]")
+        text = json.dumps(with_texts(entry), indent=2, ensure_ascii=False).replace("\n", "\n  ")
+        click.echo(f"{separator}\n  {plain_json(text)}", nl=False)
+        separator = ","
+    click.echo("[]" if separator == "[" else "\n]")
 
 
 def with_texts(value: Any) -> Any:
-    """Return the same with a text beside each large number that has a name."""
+    """Return a copy of a JSON value in which each large integer field has an additional `<name>_text` string."""
     if isinstance(value, list | tuple):
-        return [with_texts(one) for one in value]
+        return [with_texts(item) for item in value]
     if not isinstance(value, dict):
         return value
-    found: dict[Any, Any] = {}
-    for name, one in value.items():
-        found[name] = with_texts(one)
-        if isinstance(one, int) and abs(one) >= EXACT_MAX:
-            found.setdefault(f"{name}_text", str(one))
-    return found
+    result: dict[Any, Any] = {}
+    for name, field in value.items():
+        result[name] = with_texts(field)
+        if isinstance(field, int) and abs(field) >= EXACT_MAX:
+            result.setdefault(f"{name}_text", str(field))
+    return result
 
 
 def say(line: str) -> None:
@@ -72,7 +74,7 @@ def say(line: str) -> None:
 
 
 def say_now(line: str) -> None:
-    """Print one line of a command that runs on for days: when it was said matters."""
+    """Print one line with a UTC timestamp, for long-running commands."""
     say(f"{utc_text(time.time())} {line}")
 
 
@@ -83,13 +85,13 @@ def print_table(
     numbers: Sequence[str] = (),
     above: dict[str, int] | None = None,
 ) -> None:
-    """Print rows under their columns; those named in `numbers` are set flush right.
+    """Print a table. The columns named in `numbers` are right-aligned.
 
-    above: the columns' widths in the part of a long table that stands above this one, empty at first. In a file the
-    columns are named once, unless they change.
+    To print a long table in chunks, pass the same dictionary, initially empty, as `previous_widths` each time. Output
+    to a file then repeats the header only if the columns change.
 
-    On a narrow terminal sentences are folded, and nothing else: an id that is cut in two cannot be copied. Where that
-    is not enough, each cell gets a line of its own.
+    On a narrow terminal only prose cells wrap, because a wrapped id cannot be copied. If the table still does not fit,
+    each cell is printed on its own line.
     """
     cells = [[as_text(cell) for cell in row] for row in with_names(columns, list(rows))]
     console = Console(highlight=False)
@@ -111,22 +113,22 @@ def print_table(
 
 
 def _print_lines(columns: Sequence[str], rows: list[list[str]], numbers: Sequence[str], above: dict[str, int]) -> None:
-    """Print each row in one line, for whoever reads by lines; without the library, which takes a second for 2000."""
+    """Print one line per row, for files and pipes. This avoids Rich, which needs a second per 2000 rows."""
     if list(above) != list(columns):
         above.clear()
         rows = [list(columns), *rows]
-    widths = [max([above.get(name, 0), *(cell_len(row[at]) for row in rows)]) for at, name in enumerate(columns)]
+    widths = [max([above.get(name, 0), *(cell_len(row[index]) for row in rows)]) for index, name in enumerate(columns)]
     above |= zip(columns, widths, strict=True)
 
     def padded(name: str, width: int, cell: str) -> str:
-        room = " " * (width - cell_len(cell))
-        return room + cell if name in numbers else cell + room
+        padding = " " * (width - cell_len(cell))
+        return padding + cell if name in numbers else cell + padding
 
     click.echo("".join("  ".join(map(padded, columns, widths, row)) + "\n" for row in rows), nl=False)
 
 
 def _print_rows(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
-    """Print each cell that is not empty in a line of its own."""
+    """Print each non-empty cell on its own line, labelled with its column name."""
     width = max(map(len, columns))
     for number, row in enumerate(rows):
         if number:
@@ -136,13 +138,13 @@ def _print_rows(console: Console, columns: Sequence[str], rows: Sequence[Sequenc
                 console.out(f"{column:{width}}  {cell}")
 
 
-# How far a long command is, for people who watch it, or read its log later.
+# Progress of long-running commands, for terminals and for logs.
 
 LINE_EVERY_S: Final = 10.0
 
 
 def progress_bar(words: str, what: str = "transfers") -> Progress:
-    """Return a progress bar on standard error; only a terminal shows it. what: is counted."""
+    """Return a progress bar on standard error that counts `unit`. The bar is shown only on a terminal."""
     columns = (TextColumn(words), BarColumn(), MofNCompleteColumn(), TextColumn(what), TimeElapsedColumn())
     console = Console(stderr=True)
     return Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
@@ -150,16 +152,18 @@ def progress_bar(words: str, what: str = "transfers") -> Progress:
 
 @contextmanager
 def progress_told(words: str, total: int | None, what: str = "transfers") -> Iterator[Callable[[int], None]]:
-    """Show a progress bar, or write a line now and then where there is no terminal; yields what to call with how many
-    more are done. total: None if nobody knows."""
-    done, told_s = 0, time.monotonic()
+    """Show a progress bar, or periodic progress lines if standard error is not a terminal.
+
+    Yields a function to call with the number of newly completed items. `total` is None if it is unknown.
+    """
+    done, reported_s = 0, time.monotonic()
 
     def advance(more: int) -> None:
-        nonlocal done, told_s
+        nonlocal done, reported_s
         done += more
         bar.advance(task, more)
-        if bar.disable and time.monotonic() - told_s >= LINE_EVERY_S:
-            told_s = time.monotonic()
+        if bar.disable and time.monotonic() - reported_s >= LINE_EVERY_S:
+            reported_s = time.monotonic()
             click.echo(f"{words}: {done}{'' if total is None else f' of {total}'} {what}", err=True)
 
     with progress_bar(words, what) as bar:
@@ -167,16 +171,16 @@ def progress_told(words: str, total: int | None, what: str = "transfers") -> Ite
         yield advance
 
 
-# What outcomes, faults and exit codes mean: the sentences that stand below them in the source.
+# Descriptions of outcomes, faults and exit codes, which are read from their docstrings in the source.
 
 
 def member_sentences(members: type[Enum]) -> dict[str, str]:
-    """Return the sentences that stand below members in the source, by name: the one place where they are written."""
+    """Return the docstring of each enum member by name, parsed from the enum's source code."""
     (definition,) = ast.parse(inspect.getsource(members)).body
     body = definition.body if isinstance(definition, ast.ClassDef) else []
-    sentences = {}
-    for member, below in itertools.pairwise(body):
-        match member, below:
+    docstrings = {}
+    for member, following in itertools.pairwise(body):
+        match member, following:
             case ast.Assign(targets=[ast.Name(id=name)]), ast.Expr(value=ast.Constant(value=str(text))):
-                sentences[name] = " ".join(text.split())
-    return sentences
+                docstrings[name] = " ".join(text.split())
+    return docstrings

@@ -18,41 +18,53 @@ MOVES = frozenset(
     {TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_COMMIT, TransferKind.TRANSFER_KIND_REVERSE}
 )
 SHARE_PREFIX: Final = b"\xff" * 8 + b"\x02\x00"
-"""Of the ids of share accounts, as `engine.core.split.buckets` makes them: with that come the compiled kernels, and who
-asks what is open should not wait for these."""
+"""Id prefix of share accounts, as defined in `engine.core.split.buckets`.
+
+The value is duplicated because importing that module loads the compiled kernels, which is slow.
+"""
 Pair = tuple[int, int, int]
-"""(lower group, higher group, ledger)."""
+"""Key of a transit balance: (lower group, higher group, ledger)."""
 
 
 class PairState(NamedTuple):
-    """One pair of groups in one ledger, minor units."""
+    """The reconciliation of the transit balances of two groups in one ledger, in minor units."""
 
     groups: tuple[int, int]
     ledger: int
     lower: int | None
-    """Transit balance of the lower group with the higher one: credits less debits. None: the group did not answer."""
+    """The lower group's transit balance with the higher group (credits minus debits), or None if it did not respond."""
     higher: int | None
     on_its_way: int | None
-    """What open chains that are decided will add to the two balances. None: a group or a coordinator did not answer."""
+    """The amount that posted but unfinished transactions will add to the two balances.
+
+    None if a group or a coordinator did not respond.
+    """
     undecided: int | None
-    """Open chains between the two that wait for a decision: they move nothing yet. None: likewise."""
+    """Number of open transactions that the coordinator has not posted, and that have therefore moved no money.
+
+    None if a group or a coordinator did not respond.
+    """
     moves: int | None = 0
-    """Open chains between the two that move money between the buckets of a split account, decided or not. None: a group
-    did not answer."""
+    """Number of open transactions, decided or not, that move money between the buckets of a split account.
+
+    None if a group did not respond.
+    """
     unknown: int = 0
-    """Open chains between the two whose coordinator did not say whether it has posted them."""
+    """Number of open transactions whose coordinator did not report a decision."""
     unexplained: int | None = 0
-    """The part of the difference that no open chain explains: zero, or money is lost or doubled. None: nobody can tell,
-    as a balance or a decision is not known."""
+    """The part of the difference that open transactions do not explain. Non-zero means lost or duplicated money.
+
+    None if a balance or a decision is unknown.
+    """
 
     @property
     def difference(self) -> int | None:
-        """What the two balances add up to; None where one of them is not known."""
+        """The sum of the two transit balances, or None if either is unknown."""
         return None if self.lower is None or self.higher is None else records.signed(self.lower + self.higher)
 
 
 class _Between:
-    """The open chains between two groups."""
+    """Totals of the open cross-group transactions between two groups."""
 
     def __init__(self) -> None:
         self.on_its_way = self.undecided = self.moves = self.unknown = 0
@@ -70,36 +82,40 @@ class _Between:
 def pair_states(
     audits: Iterable[GroupAudit], opened: Iterable[OpenChain], missing: Collection[int] = ()
 ) -> list[PairState]:
-    """Compare every pair. opened: the groups' open chains, with what their coordinators say; missing: groups that did
-    not answer."""
+    """Reconcile the transit balances of every pair of groups.
+
+    `open_transactions` includes each coordinator's decision. `missing` lists the groups that did not respond.
+    """
     balances: dict[Pair, dict[int, int]] = defaultdict(dict)
-    between: dict[Pair, _Between] = defaultdict(_Between)
+    totals: dict[Pair, _Between] = defaultdict(_Between)
     for audit in audits:
-        own = audit.read_at.group
-        for one in audit.transit_balances:
-            balances[_pair(own, one.peer_group, one.ledger)][own] = signed(one.balance)
-    for chain in opened:
-        for pair, amount in _moves(chain).items():
-            between[pair].add(chain, amount)
-    return [_state(pair, balances[pair], between[pair], missing) for pair in sorted(balances.keys() | between.keys())]
+        group = audit.read_at.group
+        for transit in audit.transit_balances:
+            balances[_pair(group, transit.peer_group, transit.ledger)][group] = signed(transit.balance)
+    for transaction in opened:
+        for pair, amount in _moves(transaction).items():
+            totals[pair].add(transaction, amount)
+    return [_state(pair, balances[pair], totals[pair], missing) for pair in sorted(balances.keys() | totals.keys())]
 
 
 def _state(pair: Pair, at: Mapping[int, int], between: _Between, missing: Collection[int]) -> PairState:
     low, high, ledger = pair
     lower, higher = (None if group in missing else at.get(group, 0) for group in (low, high))
     if lower is None or higher is None:
-        # What only the silent group has open, nobody knows of.
+        # Transactions that are open only in the unresponsive group are unknown.
         return PairState((low, high), ledger, lower, higher, None, None, None, between.unknown, None)
-    rest: int | None = records.signed(lower + higher + between.on_its_way)
-    on_its_way: int | None = between.on_its_way
+    unexplained: int | None = records.signed(lower + higher + between.on_its_way)
+    in_flight: int | None = between.on_its_way
     undecided: int | None = between.undecided
     if between.unknown:
-        on_its_way, undecided, rest = None, None, None if rest else 0
-    return PairState((low, high), ledger, lower, higher, on_its_way, undecided, between.moves, between.unknown, rest)
+        in_flight, undecided, unexplained = None, None, None if unexplained else 0
+    return PairState(
+        (low, high), ledger, lower, higher, in_flight, undecided, between.moves, between.unknown, unexplained
+    )
 
 
 def is_move(chain: OpenChain) -> bool:
-    """Whether a chain moves money between the buckets of a split account: no caller asked for it."""
+    """Return whether a transaction is an internal move between the buckets of a split account."""
     return all(_is_share(leg.debit_account) and _is_share(leg.credit_account) for leg in chain.legs)
 
 
@@ -108,18 +124,18 @@ def _is_share(account: bytes) -> bool:
 
 
 def _moves(chain: OpenChain) -> Mapping[Pair, int]:
-    """What the group that has the chain open will add to its transit balances."""
-    found: dict[Pair, int] = defaultdict(int)
+    """Return the amounts that an open transaction will add to the transit balances of the group that listed it."""
+    changes: dict[Pair, int] = defaultdict(int)
     for leg in chain.legs:
         debited, credited = _direction(leg)
         if debited != credited and chain.group in (debited, credited) and leg.kind in MOVES:
             amount = unsigned(leg.amount)
-            found[_pair(debited, credited, leg.ledger)] += amount if chain.group == debited else -amount
-    return found
+            changes[_pair(debited, credited, leg.ledger)] += amount if chain.group == debited else -amount
+    return changes
 
 
 def _direction(leg: OpenLeg) -> tuple[int, int]:
-    """The groups that are debited and credited: a REVERSE keeps its original's account order."""
+    """Return the debited group and the credited group. A REVERSE stores the accounts in its original's order."""
     if leg.kind == TransferKind.TRANSFER_KIND_REVERSE:
         return leg.credit_group, leg.debit_group
     return leg.debit_group, leg.credit_group
@@ -130,22 +146,22 @@ def _pair(one: int, other: int, ledger: int) -> Pair:
 
 
 ReusedPair = tuple[StoredTransfer, StoredTransfer]
-"""Two transfers of one id, that of the lower group first."""
+"""Two transfers that share an id, with the transfer of the lower group first."""
 
 
 def reused_ids(audits: Iterable[GroupAudit]) -> list[ReusedPair]:
-    """Return every pair once: both groups may have found it."""
-    found = [_in_order(pair) for audit in audits for pair in audit.reused_ids]
-    return list({(one.transfer.id, one.group, other.group): (one, other) for one, other in found}.values())
+    """Return the pairs of transfers that share an id, without duplicates, because both groups may report a pair."""
+    pairs = [_in_order(pair) for audit in audits for pair in audit.reused_ids]
+    return list({(first.transfer.id, first.group, second.group): (first, second) for first, second in pairs}.values())
 
 
 def sentence(pairs: list[ReusedPair]) -> str:
-    """Say what is wrong, and what to do."""
-    one, other = pairs[0]
-    among = f", one of {len(pairs)} such ids," if len(pairs) > 1 else ""
+    """Return the error message for reused ids, including the steps to correct them."""
+    first, second = pairs[0]
+    count_note = f", one of {len(pairs)} such ids," if len(pairs) > 1 else ""
     return (
-        f"id {id_text(one.transfer.id)}{among} was used for two transfers, in groups {one.group} and {other.group}: "
-        "reverse the wrong one, and have callers use an id once"
+        f"id {id_text(first.transfer.id)}{count_note} was used for two transfers, "
+        f"in groups {first.group} and {second.group}: reverse the wrong one, and have callers use an id once"
     )
 
 
@@ -159,68 +175,73 @@ CHAINS_MAX: Final = 100_000
 
 
 class Cut(NamedTuple):
-    """What the groups said, all at one moment if `at_rest`."""
+    """The groups' audits and open transactions, which are from one point in time only if `at_rest` is set."""
 
     audits: list[GroupAudit]
     chains: list[OpenChain]
     missing: dict[int, UnreachableGroup]
-    """Groups that did not answer, or of which the server knows nothing."""
+    """The groups that did not respond or that the server does not know."""
     at_rest: bool
-    """No group logged anything while the others were read."""
+    """Whether no group logged anything during the read, and all open transactions were listed."""
 
     @property
     def pairs(self) -> list[PairState]:
-        """Every pair of groups that has had anything to do with each other, as far as those that answered know."""
+        """The reconciliation of each pair of groups for which a responding group reported cross-group activity."""
         return pair_states(self.audits, self.chains, self.missing)
 
     @property
     def reused(self) -> list[ReusedPair]:
-        """Transfers that share an id and no group."""
+        """The pairs of transfers that share an id but have no group in common."""
         return reused_ids(self.audits)
 
 
 def findings(cluster: ClusterReader, cut: Cut, pairs: list[PairState]) -> Iterator[EngineStopped]:
-    """Yield what is wrong with the books, the worst first: each with the exit code of who ends because of it."""
+    """Yield an error, with its exit code, for each accounting problem. The most serious problem comes first."""
     try:
         require_balanced(cut.audits)
     except EngineStopped as unbalanced:
         yield unbalanced
-    wrong = [pair for pair in pairs if pair.unexplained]
-    if wrong and not cut.at_rest:
-        words = "transfers went on while the groups were read: compare them again when there is less traffic"
-        yield EngineStopped(ExitCode.REFUSED, words)
-    elif wrong:
-        first = wrong[0]
-        where = f"groups {first.groups[0]} and {first.groups[1]}, ledger {cluster.code(first.ledger)}"
-        words = f"{where} differ by {first.unexplained}: stop posting, keep their data"
-        yield EngineStopped(ExitCode.CHECK_FAILED, words)
+    mismatched = [pair for pair in pairs if pair.unexplained]
+    if mismatched and not cut.at_rest:
+        message = "transfers went on while the groups were read: compare them again when there is less traffic"
+        yield EngineStopped(ExitCode.REFUSED, message)
+    elif mismatched:
+        first = mismatched[0]
+        location = f"groups {first.groups[0]} and {first.groups[1]}, ledger {cluster.code(first.ledger)}"
+        message = f"{location} differ by {first.unexplained}: stop posting, keep their data"
+        yield EngineStopped(ExitCode.CHECK_FAILED, message)
     if cut.reused:
         yield EngineStopped(ExitCode.CHECK_FAILED, sentence(cut.reused))
 
 
 def fitting_cut(cluster: ClusterReader) -> Cut:
-    """Read until all differences are explained or the groups stand still."""
-    until_s = time.monotonic() + cluster.deadline_s
-    missing = {one.group: one for one in (*cluster.description.unreachable, *cluster.elsewhere)}
+    """Audit the groups repeatedly until all differences are explained or the groups are idle.
+
+    After the deadline or `AUDIT_ATTEMPTS_MAX` attempts, the last snapshot is returned as it is.
+    """
+    deadline_s = time.monotonic() + cluster.deadline_s
+    missing = {group.group: group for group in (*cluster.description.unreachable, *cluster.elsewhere)}
     for _ in range(TRIES_MAX):
-        cut = _read(cluster, missing)
-        if cut.at_rest or time.monotonic() > until_s or not any(pair.unexplained for pair in cut.pairs):
+        snapshot = _read(cluster, missing)
+        if snapshot.at_rest or time.monotonic() > deadline_s or not any(pair.unexplained for pair in snapshot.pairs):
             break
-        missing = cut.missing
+        missing = snapshot.missing
         time.sleep(PAUSE_S)
-    return cut
+    return snapshot
 
 
 def _read(cluster: ClusterReader, missing: dict[int, UnreachableGroup]) -> Cut:
-    """Read the groups that are not missing already; more of them may turn out to be."""
+    """Audit the groups that are not already in `missing`. The result also lists any newly unresponsive groups."""
     groups = [group for group in cluster.groups if group not in missing]
     if not groups:
         return Cut([], [], missing, at_rest=True)
     audits = cluster.audits(groups)
-    silent = cluster.missing
-    opened = cluster.open(CHAINS_MAX, groups, with_holds=False)
-    silent = [*silent, *cluster.missing]
-    before, now = ({one.read_at.group: one.next_position for one in each} for each in (audits, cluster.audits(groups)))
-    silent = [*silent, *cluster.missing]
-    at_rest = before == now and not opened.more_follow
-    return Cut(audits, opened.chains, missing | {one.group: one for one in silent}, at_rest=at_rest)
+    unresponsive = cluster.missing
+    open_items = cluster.open(CHAINS_MAX, groups, with_holds=False)
+    unresponsive = [*unresponsive, *cluster.missing]
+    positions_before, positions_after = (
+        {audit.read_at.group: audit.next_position for audit in reading} for reading in (audits, cluster.audits(groups))
+    )
+    unresponsive = [*unresponsive, *cluster.missing]
+    at_rest = positions_before == positions_after and not open_items.more_follow
+    return Cut(audits, open_items.chains, missing | {entry.group: entry for entry in unresponsive}, at_rest=at_rest)

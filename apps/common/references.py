@@ -7,22 +7,22 @@ from engine.rpc.texts import Worded
 from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
 
 TEXT_PREFIX: Final = "text:"
-"""Before the text of a reference that could be an id as well."""
+"""Prefix that marks a reference as text, for text that could also be parsed as an id."""
 
 
 class Reference(NamedTuple):
-    """A business key, as messages have it: one of the two."""
+    """A business key in the form that requests use: either a 16-byte id or text."""
 
     reference: bytes = b""
     reference_text: str = ""
 
 
 def either_of(read: Reference, typed: str) -> tuple[Reference, ...]:
-    """Return what somebody may mean who looks for a reference that was read so."""
+    """Return the references to search for: the parsed reference, plus its text form if the input could be either."""
     is_text = not read.reference or fault_in(typed, "the reference", REFERENCE_BYTES_MAX)
     return (read,) if is_text else (read, Reference(reference_text=typed))
 
 
 def reference_of(one: Worded) -> str:
-    """Return the reference in an answer as people read it; empty where there is none."""
+    """Format the reference of a transfer or account for display. Returns "" if there is no reference."""
     return one.reference_text or (id_text(one.reference) if one.reference else "")

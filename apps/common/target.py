@@ -16,7 +16,7 @@ from postingengine.certificates import Shown
 
 
 class Target(NamedTuple):
-    """The cluster that a command asks, as its options say."""
+    """The connection options of a command: server or cluster folder, deadline in seconds, and credentials."""
 
     server: str | None
     folder: Path
@@ -27,13 +27,13 @@ class Target(NamedTuple):
     token: Path | None
 
     def shown(self) -> Shown | None:
-        """Return what to show to it (`shown_to`)."""
+        """Return the TLS credentials for the cluster, or None for a plaintext connection."""
         return shown_to(self.server, self.folder, self.ca, self.cert, self.key, self.token)
 
     def credentials(self) -> grpc.ChannelCredentials | None:
-        """Return the same for gRPC."""
-        shown = self.shown()
-        return None if shown is None else shown.channel
+        """Return the gRPC channel credentials for the cluster, or None for a plaintext connection."""
+        identity = self.shown()
+        return None if identity is None else identity.channel
 
     def connect(self, kind: type[Server] = Server) -> Server:
         """Open a connection to the server, or to a router of the folder's cluster."""
@@ -41,7 +41,10 @@ class Target(NamedTuple):
 
     @contextmanager
     def connect_to_read(self) -> Iterator[ReadingServer]:
-        """Likewise, for questions of which living groups can answer their part: at the end it says what was lacking."""
+        """Open a read-only connection that tolerates unavailable groups.
+
+        On exit, raises `EngineStopped` if any result may have been incomplete.
+        """
         address = self.server or router_of(self.folder)
         with ReadingServer(address, self.deadline, self.shown(), without_group=ExitCode.INCOMPLETE) as connection:
             reader_of(connection).wait_for_late()
@@ -50,6 +53,6 @@ class Target(NamedTuple):
 
 
 def router_of(folder: Path) -> str:
-    """Return the address of the first router, or without one of the first node, of a folder's cluster.yml."""
+    """Return the address of the first router in a folder's cluster.yml, or of the first node if it has no router."""
     config = config_of(folder)
     return config.routers[0].grpc if config.routers else config.groups[0].replicas[0].grpc

@@ -8,44 +8,47 @@ from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTr
 
 
 def outcome_of(one: StoredTransfer) -> str:
-    """Return how it ended; empty while that is not decided, or not known."""
+    """Return the name of a transfer's outcome, or "" if the outcome is undecided or unknown."""
     return name_of(Outcome, one.outcome)
 
 
 def is_refused_somewhere(one: StoredTransfer) -> bool:
-    """Whether it was refused for a reason that nobody who answers knows."""
+    """Return whether a transfer was refused for a reason that none of the responding groups knows."""
     return not one.outcome and one.chain_state == ChainState.CHAIN_STATE_REFUSED
 
 
 def reversed_not_told(one: StoredTransfer) -> str:
-    """Say why nobody who answers knows how much of it was reversed; empty where that is known, or it is not decided."""
+    """Explain why a transfer's reversed amount is unknown. Returns "" if it is known or the transfer is undecided."""
     if not one.outcome or one.HasField("reversed"):
         return ""
     return f"not known: group {one.coordinator}, which decides that, does not answer"
 
 
 def kind_of(one: StoredTransfer) -> str:
-    """Return what it does."""
+    """Return the name of a transfer's kind, such as POST or RESERVE."""
     return name_of(TransferKind, one.transfer.kind)
 
 
 def asks_for_all(asked: Transfer) -> bool:
-    """Whether it is for all that is left, whatever that is."""
+    """Return whether a transfer requests the entire remaining amount rather than a fixed amount."""
     return asked.kind == TransferKind.TRANSFER_KIND_RELEASE or unsigned(asked.amount) == AMOUNT_ALL
 
 
 def units_of(one: StoredTransfer) -> int:
-    """Return what it moved, held or gave back, minor units; of what did not take effect what was asked for."""
+    """Return the amount that a transfer moved, reserved or released, in minor units.
+
+    If the transfer did not take effect, return the requested amount.
+    """
     if outcome_of(one) == "POSTED":
         return unsigned(one.moved)
     return AMOUNT_ALL if asks_for_all(one.transfer) else unsigned(one.transfer.amount)
 
 
 def reservation_of(one: StoredTransfer) -> str:
-    """Return how far a reservation is; empty of all else."""
+    """Return the name of a reservation's state, or "" if the transfer is not a reservation."""
     return name_of(ReservationState, one.reservation_state)
 
 
 def chain_of(one: StoredTransfer) -> str:
-    """Return how far its chain is; empty of a transfer that stands alone."""
+    """Return the name of the state of a transfer's chain or cross-group transaction, or "" if it has neither."""
     return name_of(ChainState, one.chain_state)

@@ -27,52 +27,58 @@ from postingengine.v1.types_pb2 import Consistency
 
 
 def waits_text(one: StoredTransfer, life: GetTransferHistoryResponse, time: Callable[[int], str] = time_text) -> str:
-    """Return for whom what is open waits; empty where nothing is. time: how to write one."""
+    """Describe what an open transfer is waiting for, or return "" if it is not open.
+
+    `format_time` formats a timestamp.
+    """
     if life.waits_for:
         return " and ".join(f"group {group}" for group in life.waits_for) + " to decide"
     if one.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
         return ""
     if not one.transfer.timeout_s:
         return "a commit or release"
-    until_ns = one.timestamp + one.transfer.timeout_s * NS_PER_S
-    if until_ns <= time_ns():  # it ends in that moment, but who would say so is away
-        return f"group {one.coordinator} to say how it ended: its time was up at {time(until_ns)}"
-    return f"a commit or release, until {time(until_ns)}"
+    expiry_ns = one.timestamp + one.transfer.timeout_s * NS_PER_S
+    if expiry_ns <= time_ns():  # Expired, but the coordinator has not reported the result.
+        return f"group {one.coordinator} to say how it ended: its time was up at {time(expiry_ns)}"
+    return f"a commit or release, until {time(expiry_ns)}"
 
 
 def refuses(one: TransferEvent) -> bool:
-    """Whether a group was to reserve its part, and refused."""
+    """Return whether an event records that a group refused to prepare its part of a transfer."""
     return one.step == TransferStep.TRANSFER_STEP_RESERVED and bool(one.outcome) and not took_effect(one.outcome)
 
 
 class Funds(NamedTuple):
-    """Of the account that was to pay, minor units."""
+    """The balance and reserved amount of the paying account, in minor units."""
 
     balance: int
     held: int
-    """Of that, by reservations."""
+    """The part of the balance that is reserved."""
 
 
 def funds_at_refusal(
     server: Server, one: StoredTransfer, life: GetTransferHistoryResponse, consistency: Consistency | None
 ) -> Funds | None:
-    """Return what the payer had when a transfer was refused for want of money. None of all else, and where that does
-    not explain it: earlier legs of its chain had spent some, or transfers between groups had secured the rest."""
-    asked, outcome = one.transfer, int(ClientOutcome.INSUFFICIENT_FUNDS)
-    refused = [event for event in life.events if event.transfer_id == asked.id and int(event.outcome) == outcome]
+    """Return the payer's funds at the time that a transfer was refused with INSUFFICIENT_FUNDS.
+
+    Returns None for other outcomes, and if the funds do not explain the refusal. That happens if earlier legs of the
+    chain had spent money, or if cross-group transactions had prepared the remainder.
+    """
+    transfer, outcome = one.transfer, int(ClientOutcome.INSUFFICIENT_FUNDS)
+    refused = [event for event in life.events if event.transfer_id == transfer.id and int(event.outcome) == outcome]
     if int(one.outcome) != outcome or chain_of(one) or not refused:
         return None
-    is_reversal = asked.kind == TransferKind.TRANSFER_KIND_REVERSE
+    is_reversal = transfer.kind == TransferKind.TRANSFER_KIND_REVERSE
     request = GetBalanceAtRequest(
-        account=asked.credit_account if is_reversal else asked.debit_account,
+        account=transfer.credit_account if is_reversal else transfer.debit_account,
         time=min(refused, key=lambda event: event.step).timestamp,
         with_reserved=True,
         consistency=consistency,
     )
     try:
-        found: GetBalanceAtResponse = server.ask(server.posting.GetBalanceAt, request)
-    except EngineStopped:  # its group is away
+        response: GetBalanceAtResponse = server.ask(server.posting.GetBalanceAt, request)
+    except EngineStopped:  # The payer's group is unavailable.
         return None
-    balance, held = signed(found.balance.balance), unsigned(found.balance.debits_reserved)
-    explains = found.balance.HasField("debits_reserved") and balance - held < unsigned(asked.amount)
-    return Funds(balance, held) if explains else None
+    balance, reserved = signed(response.balance.balance), unsigned(response.balance.debits_reserved)
+    explains = response.balance.HasField("debits_reserved") and balance - reserved < unsigned(transfer.amount)
+    return Funds(balance, reserved) if explains else None

@@ -10,19 +10,21 @@ SUMS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_re
 
 
 def require_balanced(groups: list[GroupAudit]) -> None:
-    """Raise `EngineStopped` unless every group says, and its sums show, that debits equal credits.
+    """Raise `EngineStopped` unless every group reports that it is balanced and its debit and credit totals are equal.
 
-    A group without accounts has no sums, and balances: of few accounts all may have been hashed to others.
+    A group without accounts has no totals and counts as balanced, because a few accounts may all hash to other groups.
     """
     for group in groups:
-        sums_equal = all(_difference(one) == 0 for one in group.trial_balances)
+        sums_equal = all(_difference(trial_balance) == 0 for trial_balance in group.trial_balances)
         if not group.balanced or not sums_equal:
-            where = f"group {group.read_at.group} at log index {group.read_at.log_index}"
-            raise EngineStopped(ExitCode.CHECK_FAILED, f"{where} is not balanced: stop posting, keep its data folders")
+            location = f"group {group.read_at.group} at log index {group.read_at.log_index}"
+            raise EngineStopped(
+                ExitCode.CHECK_FAILED, f"{location} is not balanced: stop posting, keep its data folders"
+            )
 
 
 def _sums(one: LedgerTrialBalance) -> dict[str, int]:
-    """Return the sums by name, put together: they may be larger than 128 bits."""
+    """Return the totals by field name, including their carries, because a total may exceed 128 bits."""
     return {name: unsigned(getattr(one, name)) + (getattr(one.carries, name) << 128) for name in SUMS}
 
 

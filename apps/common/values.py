@@ -1,4 +1,4 @@
-"""Values as people write them and as the engine counts them: ids, amounts, times."""
+"""Converts ids, amounts and times between the text that users write and the engine's representation."""
 
 import re
 import uuid
@@ -18,10 +18,10 @@ _DECIMAL: Final = re.compile(r"[0-9]{1,39}")
 
 
 def parse_id(text: str) -> bytes:
-    """Return the 16 bytes that `text` means; raises ValueError with one sentence.
+    """Parse a 16-byte id. Raises ValueError if the text is not an id.
 
-    32 digits are hexadecimal; a shorter or longer run of digits is a decimal number, big-endian in the id. The id of
-    `name:TEXT` is derived from the text alone, the same everywhere and for ever.
+    Exactly 32 digits are read as hexadecimal. Any other number of digits is read as a decimal number and stored
+    big-endian. `name:TEXT` gives a permanent id that depends only on the text.
     """
     if text.startswith(NAME_PREFIX):
         return id_of_name(text.removeprefix(NAME_PREFIX))
@@ -33,34 +33,35 @@ def parse_id(text: str) -> bytes:
 
 
 def id_of_name(name: str) -> bytes:
-    """Derive an id from a name, as the client does; ValueError if it is none."""
+    """Derive an id from a name in the same way as the client. Raises ValueError for an invalid name."""
     return ids.id_of_name(name).bytes
 
 
 def id_text(value: bytes) -> str:
-    """Write an id as people read it: a UUID."""
+    """Format an id as a UUID."""
     return str(uuid.UUID(bytes=value))
 
 
 def _checked(value: bytes) -> bytes:
     if not any(value):
-        raise ValueError("the id of all zeros means none: choose another one")
+        raise ValueError("an id must not be all zeros: choose another id")
     return value
 
 
-# Amounts as people write them, decimal units of a ledger, and as the engine counts them, whole minor units. Exact.
+# Exact conversion between decimal amounts and integer minor units.
 
 AMOUNT_MAX: Final = (1 << 127) - 1
-"""Minor units: what one side of an account can hold."""
+"""The largest total that one side of an account can hold, in minor units."""
 AMOUNT_DIGITS_MAX: Final = len(str(AMOUNT_MAX))
 SHOWN_CHARACTERS_MAX: Final = 50
 
 
 def minor_units(number: Decimal, scale: int) -> int:
-    """Return `number` units as minor units of a ledger of `scale` decimal places; ValueError if it is not whole.
+    """Convert a decimal amount to the minor units of a ledger with `scale` decimal places.
 
-    Computed on the digits, so no context rounds: Decimal's own arithmetic keeps 28 of them by default. None is computed
-    for an amount that is too large anyway, such as 1e10000000.
+    The conversion works on the digits, because Decimal arithmetic rounds to 28 digits by default. A huge amount such as
+    1e10000000 is rejected without being expanded. Raises ValueError if the amount is too large or has too many decimal
+    places.
     """
     sign, digits, exponent = number.as_tuple()
     if not isinstance(exponent, int):
@@ -69,11 +70,11 @@ def minor_units(number: Decimal, scale: int) -> int:
     if not text:
         return 0
     shift = exponent + scale
-    whole, rest = (text[:shift], text[shift:]) if shift < 0 else (text, "")
-    if rest.strip("0"):
+    integer_digits, fraction_digits = (text[:shift], text[shift:]) if shift < 0 else (text, "")
+    if fraction_digits.strip("0"):
         raise ValueError(f"{_shortened(number)} has more than the {scale} decimal places of its ledger")
-    too_long = len(whole) + max(shift, 0) > AMOUNT_DIGITS_MAX
-    units = 0 if too_long else int(whole + "0" * shift or 0)
+    too_long = len(integer_digits) + max(shift, 0) > AMOUNT_DIGITS_MAX
+    units = 0 if too_long else int(integer_digits + "0" * shift or 0)
     if too_long or units > AMOUNT_MAX:
         raise ValueError(f"{_shortened(number)} is more than an account can hold")
     return -units if sign else units
@@ -85,7 +86,7 @@ def _shortened(number: Decimal) -> str:
 
 
 def parse_amount(text: str, scale: int) -> int:
-    """Return the minor units that `text` means, above zero; raises ValueError with one sentence."""
+    """Parse a positive decimal amount into minor units. Raises ValueError if the amount is invalid."""
     try:
         units = minor_units(Decimal(text), scale)
     except InvalidOperation as error:
@@ -96,7 +97,7 @@ def parse_amount(text: str, scale: int) -> int:
 
 
 def amount_or_all(units: int, scale: int) -> str:
-    """Write the same of what was asked for, which may be all that is left."""
+    """Format a requested amount, or return "all" if the request is for the entire remaining amount."""
     return "all" if units == AMOUNT_ALL else amount_text(units, scale)
 
 
@@ -113,7 +114,7 @@ def decimal_places(number: Decimal) -> int:
     return 0 if zeros == len(digits) else max(-exponent - zeros, 0)
 
 
-# Times as people write them, ISO 8601 in UTC, and as the engine counts them, nanoseconds since 1970.
+# Conversion between ISO 8601 times in UTC and nanoseconds since 1970.
 
 __all__ = ["EARLY_DAYS", "EPOCH", "NS_PER_S", "NS_PER_US", "amount_text", "day_start_ns", "parse_time", "time_text"]
 
@@ -121,29 +122,35 @@ TIME_NS_MAX: Final = (1 << 63) - 1
 
 
 def day_start_ns(day: date) -> int:
-    """Return midnight UTC; of a date up to 1970-01-01, its number."""
+    """Return a day's midnight UTC in nanoseconds since 1970. A date up to 1970-01-01 is encoded as its ordinal."""
     if day.toordinal() <= EARLY_DAYS:
         return day.toordinal()
     return (datetime(day.year, day.month, day.day, tzinfo=UTC) - EPOCH) // timedelta(microseconds=1) * NS_PER_US
 
 
 def parse_time(text: str) -> int:
-    """Read a date (its midnight) or a time; without an offset it is UTC. Raises ValueError with one sentence."""
+    """Parse an ISO 8601 date or time into nanoseconds since 1970. Raises ValueError if the text is invalid.
+
+    A date means its midnight, and a time without an offset is UTC.
+    """
     try:
-        moment = datetime.fromisoformat(text)
+        parsed = datetime.fromisoformat(text)
     except ValueError as error:
         raise ValueError(f"{text!r} is not a time: write 2026-01-31 or 2026-01-31T12:00:00") from error
-    if moment.tzinfo is None:
-        if moment.time() == time.min and moment.toordinal() <= EARLY_DAYS:
-            return day_start_ns(moment.date())
-        moment = moment.replace(tzinfo=UTC)
-    time_ns = (moment - EPOCH) // timedelta(microseconds=1) * NS_PER_US
+    if parsed.tzinfo is None:
+        if parsed.time() == time.min and parsed.toordinal() <= EARLY_DAYS:
+            return day_start_ns(parsed.date())
+        parsed = parsed.replace(tzinfo=UTC)
+    time_ns = (parsed - EPOCH) // timedelta(microseconds=1) * NS_PER_US
     if not 0 < time_ns <= TIME_NS_MAX:
         raise ValueError(f"the time {text} is not between 1970 and 2262")
     return time_ns
 
 
 def restored_text(until_ns: int, *, beyond: bool) -> str:
-    """Say what a cluster has that was made of an archive: all of a moment, and beyond it (`archive.beyond`)."""
-    later = ", and of what each group has logged since all that needs nothing lost" if beyond else ""
+    """Describe the data in a cluster that was restored from an archive up to `until_ns`.
+
+    `beyond` means that later records were also restored if they depend on no lost record (see `archive.beyond`).
+    """
+    later = ", plus each group's later records that depend on no lost record" if beyond else ""
     return f"all that was there at {time_text(until_ns)}{later}"

@@ -261,7 +261,7 @@ async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterCon
         await asyncio.to_thread(look_twice)
 
 
-@pytest.mark.parametrize(("shows", "said"), [(False, "speaks TLS, to callers with a certificate"), (True, "hung up")])
+@pytest.mark.parametrize(("shows", "said"), [(False, "requires TLS with a client certificate"), (True, "hung up")])
 async def test_who_asks_the_nodes_is_told_what_is_wrong_with_tls(
     config: ClusterConfig, tmp_path: Path, shows: bool, said: str
 ) -> None:

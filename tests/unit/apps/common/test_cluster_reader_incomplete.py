@@ -8,7 +8,7 @@ from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.types_pb2 import ReadPoint
 
 FRESH, OLD = ReadPoint(group=0), ReadPoint(group=1, stale_ms=9000)
-LACKS = "group 1 is told by one replica, without a majority: the newest may lack"
+LACKS = "group 1 is read from one replica, without a majority: recent changes may be missing"
 
 
 @pytest.mark.parametrize(

@@ -12,4 +12,7 @@ def test_a_server_of_an_earlier_version_is_to_be_upgraded() -> None:
     with serving({}) as address, Server(address, 10.0) as server, pytest.raises(EngineStopped) as stopped:
         server.ask(server.admin.Audit, AuditRequest())
     assert stopped.value.code is ExitCode.REFUSED
-    assert str(stopped.value) == f"{address} does not know this: upgrade it, or, if that is a node, name a router"
+    assert (
+        str(stopped.value)
+        == f"{address} does not support this request: upgrade it or, if it is a node, connect to a router"
+    )

@@ -81,6 +81,6 @@ def test_a_group_that_falls_silent_before_all_is_told_ends_it() -> None:
     end = {0: 5, 1: 8}
     assert len(list(until(batches, end, 3600.0, "not all"))) == len(batches)
     found = list[EventBatch]()
-    with pytest.raises(EngineStopped, match="not all: group 1 tells no more events"):
+    with pytest.raises(EngineStopped, match="not all: group 1 stopped sending events"):
         found.extend(until(batches, end, 0.0, "not all"))
     assert len(found) == 5, "the last mark of the other group came in vain"

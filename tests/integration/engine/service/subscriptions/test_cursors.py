@@ -355,7 +355,7 @@ async def test_a_subscription_that_was_forgotten_keeps_all_its_places_while_even
         async with subscriptions.Subscription(client._run().endpoints, "books") as kept:
             await kept.begin(begin)
             said = await cluster.command("subscriptions", "forget", "books")
-            assert said.startswith("An instance follows under books")
+            assert said.startswith("A consumer is using subscription books")
             kept.worked_on(later)
         listed = json.loads(await cluster.command("subscriptions", "list", "--json"))["subscriptions"]
     assert [(one["group"], one["position"]) for one in listed] == [(0, 2), (1, 1)]
