@@ -1,1 +1,1 @@
-"""Looking at a whole cluster again and again: every part by itself, and what is silent by its last word."""
+"""Polls each process of a cluster independently, and remembers the last state of unresponsive processes."""

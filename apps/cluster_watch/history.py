@@ -1,4 +1,4 @@
-"""What the plots show: one point for each look at the cluster; None, a gap, where somebody was silent."""
+"""Time series for the plots, with one point per poll. None marks a gap where a process was unresponsive."""
 
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
@@ -9,61 +9,61 @@ from apps.cluster_watch.snapshot import Snapshot
 
 POINTS_MAX: Final = 600
 ENDS_S: Final = 300
-"""How far back outcomes are counted."""
+"""Length of the window over which transfer outcomes are counted."""
 WAITED_LOOKS: Final = 5
-"""Over so many looks it is said how long callers waited: few may post between two."""
+"""Number of polls over which latency is computed, because a single interval may contain few requests."""
 LINES_MAX: Final = 8
-"""Groups with a line of their own: more could not be told apart."""
+"""Maximum number of groups with their own plot line. More lines would be indistinguishable."""
 MS_PER_S: Final = 1000
 TRANSFERS: Final = ("post", "reserve", "commit", "release", "reverse")
 DECIDED: Final = ("local", "decide")
-"""The steps by which a group decides a transfer; in all others it follows another group."""
+"""The journal steps in which a group decides a transfer. In other steps it acts as a participant."""
 POSTING: Final = ("PostTransfers", "StreamTransfers")
 
 Pair = tuple[Figures, Figures]
 
 
 class Point(NamedTuple):
-    """Between two looks."""
+    """The rates and latencies measured at one poll. The field names are JSON keys that console.js reads."""
 
     at_s: float
-    """Seconds since 1970."""
+    """Time of the poll, in seconds since 1970."""
     transfers: list[float | None]
-    """That each group decided, a second."""
+    """Transfers decided per second, for each group."""
     refused: list[float | None]
-    """Of all transfers, a second."""
+    """Transfers refused per second, across the cluster."""
     waited: list[float | None]
-    """How long callers waited for an answer, milliseconds: the median, and the 99th percentile."""
+    """Median and 99th percentile of request latency, in milliseconds."""
 
 
 class History:
-    """The last quarter of an hour."""
+    """The plot points of about the last 15 minutes, with recent outcome counts and disk sync latencies."""
 
     def __init__(self) -> None:
         self.points: deque[Point] = deque(maxlen=POINTS_MAX)
         self._seen: deque[Snapshot] = deque(maxlen=WAITED_LOOKS)
         self._ends: deque[tuple[float, Counter[str]]] = deque()
         self.ends_s: float = 0
-        """Over how long `ends` counts: `ENDS_S`, but soon after the first look."""
+        """The time that `outcome_counts` covers. It is shorter than `OUTCOME_WINDOW_S` just after polling starts."""
 
     def add(self, now: Snapshot) -> Point:
-        """Take in another look."""
+        """Record a new snapshot, and return its plot point."""
         before = self._seen[-1] if self._seen else None
         routers = list(_pairs(before, now))
         self._ends.append((now.at_s, _ends(routers)))
         self.ends_s = min(ENDS_S, self.ends_s + (now.at_s - before.at_s if before else 0))
         while self._ends[0][0] < now.at_s - ENDS_S:
             self._ends.popleft()
-        waited = [
-            observed(since, figures, "router_request_seconds", method=method)
-            for since, figures in _pairs(self._seen[0] if self._seen else None, now)
+        latencies = [
+            observed(earlier, metrics, "router_request_seconds", method=method)
+            for earlier, metrics in _pairs(self._seen[0] if self._seen else None, now)
             for method in POSTING
         ]
         point = Point(
             now.at_s,
             [_decided_per_s(before, now, number) for number in range(min(LINES_MAX, len(now.groups)))],
             [_refused_per_s(routers)],
-            [_ms(quantile_of(waited, share)) for share in (0.5, 0.99)],
+            [_ms(quantile_of(latencies, share)) for share in (0.5, 0.99)],
         )
         self._seen.append(now)
         self.points.append(point)
@@ -71,55 +71,68 @@ class History:
 
     @property
     def syncs(self) -> dict[str, float | None]:
-        """How long all but one of a hundred syncs of each replica's disk took of late, milliseconds."""
+        """The recent 99th percentile of disk sync latency for each replica, in milliseconds."""
         if not self._seen:
             return {}
-        since = {one.name: one.figures for one in self._seen[0].processes}
-        replicas = (one for group in self._seen[-1].groups for one in group.replicas)
-        return {one.name: _ms(quantile(since.get(one.name), one.figures, "sync_seconds", 0.99)) for one in replicas}
+        earlier = {process.name: process.figures for process in self._seen[0].processes}
+        replicas = (replica for group in self._seen[-1].groups for replica in group.replicas)
+        return {
+            replica.name: _ms(quantile(earlier.get(replica.name), replica.figures, "sync_seconds", 0.99))
+            for replica in replicas
+        }
 
     @property
     def ends(self) -> list[tuple[str, int]]:
-        """How callers' transfers ended of late, by outcome, the most frequent first. Those that got none are there
-        by the reason: whoever asks again is counted again."""
-        total: Counter[str] = sum((ends for _, ends in self._ends), Counter())
+        """Recent transfer counts by outcome, most frequent first.
+
+        Transfers that received no outcome are counted by fault reason. Each retry is counted separately.
+        """
+        total: Counter[str] = sum((counts for _, counts in self._ends), Counter())
         return total.most_common()
 
 
 def _decided_per_s(before: Snapshot | None, now: Snapshot, number: int) -> float | None:
-    """Return how many transfers a group decides; None unless the replica that leads it told its figures twice."""
+    """Return the transfers that a group decided per second, or None unless both polls have its leader's metrics."""
     group = now.groups[number]
     if before is None or group.figures is None or number >= len(before.groups):
         return None
-    since = next((one.figures for one in before.groups[number].replicas if one.name == group.leader_name), None)
-    if not are_of_one(since, group.figures):
+    earlier = next(
+        (replica.figures for replica in before.groups[number].replicas if replica.name == group.leader_name), None
+    )
+    if not are_of_one(earlier, group.figures):
         return None
-    sorts = [(kind, step) for kind in TRANSFERS for step in DECIDED]
-    return sum(per_s(since, group.figures, "journal_rows_total", kind=kind, step=step) or 0.0 for kind, step in sorts)
+    label_pairs = [(kind, step) for kind in TRANSFERS for step in DECIDED]
+    return sum(
+        per_s(earlier, group.figures, "journal_rows_total", kind=kind, step=step) or 0.0 for kind, step in label_pairs
+    )
 
 
 def _pairs(before: Snapshot | None, now: Snapshot) -> Iterator[Pair]:
-    """Yield what each router told twice."""
-    since = {} if before is None else {one.name: one.figures for one in before.routers}
-    for one in now.routers:
-        if (earlier := since.get(one.name)) is not None and one.figures is not None:
-            yield earlier, one.figures
+    """Yield the earlier and current metrics of each router that responded to both polls."""
+    previous = {} if before is None else {router.name: router.figures for router in before.routers}
+    for router in now.routers:
+        if (earlier := previous.get(router.name)) is not None and router.figures is not None:
+            yield earlier, router.figures
 
 
 def _ends(routers: Iterable[Pair]) -> Counter[str]:
-    found: Counter[str] = Counter()
+    counts: Counter[str] = Counter()
     for before, now in routers:
         for outcome, rate in per_s_by(before, now, "router_transfers_total", "outcome").items():
-            found[outcome] += round(rate * (now.at_s - before.at_s))
+            counts[outcome] += round(rate * (now.at_s - before.at_s))
         for reason, rate in per_s_by(before, now, "router_transfers_unanswered_total", "reason").items():
-            found[f"unanswered: {reason}"] += round(rate * (now.at_s - before.at_s))
-    return found
+            counts[f"unanswered: {reason}"] += round(rate * (now.at_s - before.at_s))
+    return counts
 
 
 def _refused_per_s(routers: Sequence[Pair]) -> float | None:
-    """Return None where no router told its figures twice."""
+    """Return the transfers refused per second, or None if no router responded to both polls."""
     rates = [per_s_by(before, now, "router_transfers_total", "outcome") for before, now in routers]
-    return sum(rate for one in rates for outcome, rate in one.items() if outcome != "posted") if rates else None
+    return (
+        sum(rate for router_rates in rates for outcome, rate in router_rates.items() if outcome != "posted")
+        if rates
+        else None
+    )
 
 
 def _ms(seconds: float | None) -> float | None:

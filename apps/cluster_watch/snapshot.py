@@ -1,4 +1,4 @@
-"""A cluster as it was seen at one moment: what answered, and what is silent, each with the age of its last word."""
+"""The state of a cluster at one poll, including the last known state of each unresponsive process."""
 
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -10,98 +10,100 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupHea
 
 
 class Process(NamedTuple):
-    """A replica or a router."""
+    """The status of a replica or a router at one poll."""
 
     name: str
-    """`replica 0/a` or `router 0`."""
+    """Display name, such as `replica 0/a` or `router 0`."""
     address: str
-    """Of its API."""
+    """Address of the process's gRPC API."""
     fault: str
-    """Why it is silent: one sentence; empty while it answers."""
+    """The reason that the process is unresponsive, or "" if it responds."""
     silent_s: float
-    """For how long, as far as this watch knows; 0 while it answers."""
+    """Seconds for which the process is known to have been unresponsive, or 0 if it responds."""
     heard_s: float | None
-    """How old its last word is; None: nobody ever heard it."""
+    """Seconds since the process last responded, or None if it never has."""
     said: ReplicaDescription | None
-    """What a replica said last of itself; None: nothing yet, or it is a router."""
+    """The replica's last description of itself. None for a router, or for a replica that has never responded."""
     figures: Figures | None
-    """The metrics that it told now; None: it did not, or has no address for them."""
+    """The metrics from this poll, or None if the scrape failed or the process has no metrics address."""
 
     @property
     def role(self) -> str:
-        """Return Raft's role, in small letters, as it last was; empty if that is not known."""
+        """The replica's last known Raft role in lowercase, or "" if it is unknown."""
         return name_of(ReplicaRole, self.said.role).lower() if self.said else ""
 
 
 class Group(NamedTuple):
-    """A group, by the word of its leader, or else of the replica that knows most."""
+    """The status of a group, as reported by its leader or else by its most up-to-date replica."""
 
     number: int
     leader: str
-    """The name of the replica that leads; empty: none that answers."""
+    """Name of the leading replica, or "" if no leader responds."""
     fault: str
-    """Why it cannot post: one sentence; empty while somebody leads it."""
+    """The reason that the group cannot post transfers, or "" if it has a leader."""
     accounts: int | None
-    """None: nobody ever said."""
+    """Number of accounts, or None if the group has never reported it."""
     open_reservations: int | None
     heard_s: float | None
-    """How old these two are; None: nobody ever said."""
+    """Age of `accounts` and `open_reservations` in seconds, or None if the group has never reported them."""
     replicas: tuple[Process, ...]
 
     @property
     def figures(self) -> Figures | None:
-        """The metrics of its leader, which counts what the group does; None: there is a gap."""
-        return next((one.figures for one in self.replicas if self.leader and one.name == self.leader_name), None)
+        """The leader's metrics, which count the group's work, or None if they are unavailable."""
+        return next(
+            (replica.figures for replica in self.replicas if self.leader and replica.name == self.leader_name), None
+        )
 
     @property
     def leader_name(self) -> str:
-        """The leader's name as a process."""
+        """The leader's process name, such as `replica 0/a`."""
         return f"replica {self.number}/{self.leader}"
 
 
 class OpenList(NamedTuple):
-    """What holds funds, each once, oldest first."""
+    """The open cross-group transactions and reservations, merged across groups, oldest first."""
 
     transactions: list[Transaction]
     holds: list[Hold]
     missing: tuple[int, ...]
-    """Groups whose part lacks."""
+    """The groups whose open items could not be read."""
     more_follow: bool
 
 
 class Snapshot(NamedTuple):
-    """All of it."""
+    """The state of the entire cluster at one poll."""
 
     at_s: float
-    """Seconds since 1970."""
+    """Time of the poll, in seconds since 1970."""
     description: DescribeClusterResponse
-    """As the newest answer has it."""
+    """The most recent description of the cluster."""
     groups: tuple[Group, ...]
     routers: tuple[Process, ...]
-    """Those of cluster.yml, or the one that was asked."""
+    """The routers in cluster.yml, or only the server that the user named."""
     heat: list[GroupHeat] | None = None
-    """The hot accounts of the groups that answered; None: nobody asked, or may not know."""
+    """The hot accounts of the responding groups. None if they were not requested or could not be read."""
     opened: OpenList | None = None
-    """Likewise."""
+    """The open transactions and reservations. None if they were not requested or could not be read."""
 
     @property
     def processes(self) -> Iterator[Process]:
-        """Replicas, then routers."""
+        """All replicas, followed by all routers."""
         for group in self.groups:
             yield from group.replicas
         yield from self.routers
 
     @property
     def silent_alone(self) -> list[Process]:
-        """The silent processes, but for replicas of groups that are silent as a whole: these name them."""
-        living = [one for group in self.groups if not group.fault for one in group.replicas]
-        return [one for one in (*living, *self.routers) if one.fault]
+        """The unresponsive processes, except replicas of unavailable groups, which the group's fault already names."""
+        replicas = [replica for group in self.groups if not group.fault for replica in group.replicas]
+        return [process for process in (*replicas, *self.routers) if process.fault]
 
     @property
     def silent(self) -> list[str]:
-        """Name what does not answer, groups first: one sentence each, with the age of its last word."""
-        groups = [_with_age(one.fault, one.heard_s) for one in self.groups if one.fault]
-        return groups + [_with_age(one.fault, one.heard_s) for one in self.silent_alone]
+        """A message for each unavailable group and then each unresponsive process, with the time since last contact."""
+        groups = [_with_age(group.fault, group.heard_s) for group in self.groups if group.fault]
+        return groups + [_with_age(process.fault, process.heard_s) for process in self.silent_alone]
 
 
 def _with_age(fault: str, heard_s: float | None) -> str:

@@ -1,6 +1,7 @@
-"""The reader of whoever looks at a cluster again and again.
+"""Polls a cluster for monitoring tools such as `top` and the console.
 
-It asks every group and every metrics address by itself, all at once; each has a second, whatever the others do.
+Every group and metrics address is queried concurrently with its own one-second timeout, so that an unresponsive process
+cannot delay the others.
 """
 
 import asyncio
@@ -42,22 +43,22 @@ from postingengine.v1.types_pb2 import Ledger
 from router.merge_responses import silence
 from router.replicas import without_leader
 
-# What each part of a cluster said last, so that who is silent has an age and last figures, never a zero.
+# The last known state of each process, so that an unresponsive process shows its last values rather than zeros.
 
 MS_PER_S: Final = 1000
 
 
 class Counted(NamedTuple):
-    """What a group held."""
+    """A group's last reported numbers of accounts and open reservations."""
 
     at_s: float
-    """When it said so, on the monotonic clock, as are all times here."""
+    """Time of the report, on the monotonic clock."""
     accounts: int
     open_reservations: int
 
 
 class Memory:
-    """Of one watch."""
+    """Remembers the last response of each process and group between polls."""
 
     def __init__(self) -> None:
         self._said: dict[str, ReplicaDescription] = {}
@@ -66,58 +67,63 @@ class Memory:
         self._counted: dict[int, Counted] = {}
 
     def take_over(self, told: DescribeClusterResponse) -> None:
-        """Remember what a router heard of whom before this began."""
+        """Import the last known state from a server's description, which may date from before polling started."""
         now_s = time.monotonic()
-        for one in (replica for group in told.groups for replica in group.replicas if replica.HasField("last")):
-            if one.address not in self._heard_s:
-                self._said[one.address] = one.last
-                self._heard_s[one.address] = now_s - one.last_heard_ms / MS_PER_S
-        for silent in told.unreachable:
-            if silent.HasField("last_heard_ms"):
-                at_s = now_s - silent.last_heard_ms / MS_PER_S
-                counted = Counted(at_s, silent.last_accounts, silent.last_open_reservations)
-                self._counted.setdefault(silent.group, counted)
+        for unresponsive in (
+            replica for group in told.groups for replica in group.replicas if replica.HasField("last")
+        ):
+            if unresponsive.address not in self._heard_s:
+                self._said[unresponsive.address] = unresponsive.last
+                self._heard_s[unresponsive.address] = now_s - unresponsive.last_heard_ms / MS_PER_S
+        for unreachable in told.unreachable:
+            if unreachable.HasField("last_heard_ms"):
+                at_s = now_s - unreachable.last_heard_ms / MS_PER_S
+                counts = Counted(at_s, unreachable.last_accounts, unreachable.last_open_reservations)
+                self._counted.setdefault(unreachable.group, counts)
 
     def group(
         self, one: GroupDescription, missing: Iterable[UnreachableGroup], figures: Mapping[str, Figures]
     ) -> Group:
-        """Return a group as it is now. missing: those without a leader; figures: by address, what was told just now."""
-        silent = next((other for other in missing if other.group == one.group), None)
+        """Update and return a group's status.
+
+        `missing` lists the groups without a leader. `scrapes` holds this poll's metrics by address.
+        """
+        unreachable = next((other for other in missing if other.group == one.group), None)
         now_s = time.monotonic()
         if any(replica.version for replica in one.replicas):
             self._counted[one.group] = Counted(now_s, one.accounts, one.open_reservations)
-        counted = self._counted.get(one.group)
+        counts = self._counted.get(one.group)
         return Group(
             one.group,
-            "" if silent else one.leader,
-            silent.fault.message if silent else "",
-            counted and counted.accounts,
-            counted and counted.open_reservations,
-            counted and now_s - counted.at_s,
+            "" if unreachable else one.leader,
+            unreachable.fault.message if unreachable else "",
+            counts and counts.accounts,
+            counts and counts.open_reservations,
+            counts and now_s - counts.at_s,
             tuple(self._replica(one.group, replica, figures) for replica in one.replicas),
         )
 
     def process(
         self, name: str, address: str, metrics: str | None, fault: str, figures: Mapping[str, Figures]
     ) -> Process:
-        """Return a process as it is now. fault: why it gave no answer; empty if it did."""
-        now_s, told = time.monotonic(), figures.get(metrics or "")
-        if told is not None:
-            fault = ""  # who tells its metrics is there, whatever became of the other question
+        """Update and return a process's status. `fault` is the reason that it did not respond, or "" if it did."""
+        now_s, scraped = time.monotonic(), figures.get(metrics or "")
+        if scraped is not None:
+            fault = ""  # A process that serves metrics is alive, even if the other request failed.
         if fault:
             since_s = self._silent_since_s.setdefault(address, self._heard_s.get(address, now_s))
         else:
             since_s = self._heard_s[address] = now_s
             self._silent_since_s.pop(address, None)
-        heard_s = self._heard_s.get(address)
+        last_contact_s = self._heard_s.get(address)
         return Process(
             name,
             address,
             fault,
             now_s - since_s,
-            None if heard_s is None else now_s - heard_s,
+            None if last_contact_s is None else now_s - last_contact_s,
             self._said.get(address),
-            told,
+            scraped,
         )
 
     def _replica(self, group: int, one: ReplicaDescription, figures: Mapping[str, Figures]) -> Process:
@@ -127,45 +133,46 @@ class Memory:
         return self.process(f"replica {group}/{one.replica}", one.address, one.metrics_address, fault, figures)
 
 
-# `GET /metrics` of many processes, all at once; each has a second.
+# Concurrent `GET /metrics` requests, each with its own timeout.
 
 ANSWER_S_MAX: Final = 1.0
 AGAIN_S_MAX: Final = 0.3
-"""For who was just waited for in vain."""
+"""Shorter scrape timeout for an address that failed in the previous poll."""
 ANSWER_BYTES_MAX: Final = 4 << 20
 AT_ONCE: Final = 256
 _LOOKING_UP: Final = ThreadPoolExecutor(AT_ONCE, "names")
-"""For hosts' names. A loop waits at its end for threads of its own, and a resolver may take half a minute."""
+"""Threads for DNS lookups. An event loop waits for its default executor on exit, and a lookup can take 30 seconds."""
 
 
 def scrape(
     addresses: Collection[str], tls: ssl.SSLContext | None = None, silent: Collection[str] = ()
 ) -> dict[str, Figures]:
-    """Return what the processes at these addresses, host:port, tell of themselves; without those that do not answer.
+    """Scrape the metrics at each address (host:port), omitting addresses that do not respond.
 
-    silent: those that were just waited for in vain, and are not waited for as long again."""
+    The addresses in `unresponsive` failed in the previous poll, and get a shorter timeout.
+    """
     return asyncio.run(_scrape(addresses, tls, silent)) if addresses else {}
 
 
 async def _scrape(
     addresses: Collection[str], tls: ssl.SSLContext | None, silent: Collection[str]
 ) -> dict[str, Figures]:
-    room = asyncio.Semaphore(AT_ONCE)
+    permits = asyncio.Semaphore(AT_ONCE)
 
     async def ask(address: str) -> Figures | None:
-        async with room:
+        async with permits:
             try:
-                within_s = AGAIN_S_MAX if address in silent else ANSWER_S_MAX
-                return await asyncio.wait_for(_figures(address, tls), within_s)
+                timeout_s = AGAIN_S_MAX if address in silent else ANSWER_S_MAX
+                return await asyncio.wait_for(_figures(address, tls), timeout_s)
             except (OSError, ValueError, TimeoutError):
                 return None
 
-    found = zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True)
-    return {address: figures for address, figures in found if figures is not None}
+    results = zip(addresses, await asyncio.gather(*map(ask, addresses)), strict=True)
+    return {address: metrics for address, metrics in results if metrics is not None}
 
 
 async def _figures(address: str, tls: ssl.SSLContext | None) -> Figures:
-    """Ask one; raises `OSError`, or ValueError for what is no metrics."""
+    """Scrape one address. Raises `OSError`, or ValueError if the response does not contain metrics."""
     request = _Request(address)
     try:
         await _dial(request, address, tls)
@@ -178,12 +185,12 @@ async def _figures(address: str, tls: ssl.SSLContext | None) -> Figures:
 
 
 async def _dial(request: "_Request", address: str, tls: ssl.SSLContext | None) -> None:
-    """Connect to the first place that a host's name stands for, and that takes it; raises `OSError`."""
+    """Connect to the first of the host's IP addresses that accepts the connection. Raises `OSError`."""
     host, port = split_address(address)
     *others, last = await _places_of(host, port)
-    for place in others:
+    for ip in others:
         try:
-            return await sockets.dial(request, place, port, tls, name=host)
+            return await sockets.dial(request, ip, port, tls, name=host)
         except OSError:
             continue
     return await sockets.dial(request, last, port, tls, name=host)
@@ -193,12 +200,15 @@ async def _places_of(host: str, port: int) -> list[str]:
     try:
         return [str(ip_address(host))]
     except ValueError:
-        look = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
-        return [str(at[0]) for *_, at in await asyncio.get_running_loop().run_in_executor(_LOOKING_UP, look)]
+        resolve = partial(socket.getaddrinfo, host, port, type=socket.SOCK_STREAM)
+        return [
+            str(socket_address[0])
+            for *_, socket_address in await asyncio.get_running_loop().run_in_executor(_LOOKING_UP, resolve)
+        ]
 
 
 class _Request(asyncio.Protocol):
-    """Asks, and puts together what comes until the other side hangs up."""
+    """Sends one `GET /metrics` request, and collects the response until the server closes the connection."""
 
     def __init__(self, address: str) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -206,7 +216,7 @@ class _Request(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
 
     def hang_up(self) -> None:
-        """Wait for nothing more."""
+        """Abort the connection."""
         if self._transport is not None:
             self._transport.abort()
 
@@ -226,112 +236,131 @@ class _Request(asyncio.Protocol):
         if error is None and self._size <= ANSWER_BYTES_MAX:
             self.answer.set_result(b"".join(self._parts))
         else:
-            self.answer.set_exception(error or OSError(f"{self._address} tells too much"))
+            self.answer.set_exception(error or OSError(f"the metrics response from {self._address} is too large"))
 
 
 ANSWER_S: Final = 1.5
-"""Of a question: a silent replica has a second of it, the rest is for putting the answers together."""
+"""Timeout for one admin request: a second for an unresponsive replica, plus time to combine the responses."""
 LOOK_S: Final = 2.0
 QUESTIONS: Final = 8
-"""At a time; one that was given up may still be waiting."""
+"""Number of request threads, including spare threads for abandoned requests that are still waiting."""
 
 Value = TypeVar("Value")
 
 
 class Routers(NamedTuple):
-    """The routers to look at, and how."""
+    """The routers to poll, and the credentials to poll them with."""
 
     metrics: Mapping[str, str | None]
-    """By the address of each one's API, that of its metrics."""
+    """Each router's metrics address, keyed by its API address."""
     shown: Shown | None = None
-    """To a secure cluster."""
+    """The TLS credentials for a secure cluster, or None."""
 
     @property
     def credentials(self) -> grpc.ChannelCredentials | None:
-        """As files have them that were read last."""
+        """The gRPC credentials from the most recently loaded certificate files."""
         return None if self.shown is None else self.shown.channel
 
     @property
     def tls(self) -> ssl.SSLContext | None:
-        """For metrics, replicas' too."""
+        """The TLS context for scraping the metrics of routers and replicas."""
         return None if self.shown is None else self.shown.tls
 
 
 class Written(NamedTuple):
-    """A cluster as its file has it."""
+    """The groups and routers of a cluster, as configured in cluster.yml."""
 
     known: DescribeClusterResponse
-    """What is sure before anybody answers."""
+    """The description to use until a node responds."""
     routers: Routers
 
 
 class Watch:
-    """Looks at one cluster, any number of times; one thread at a time."""
+    """Polls one cluster repeatedly. Only one thread may poll at a time."""
 
     def __init__(self, ask: Ask, written: Written, rewritten: Callable[[], Written | None] = lambda: None) -> None:
-        """ask: as a `ClusterReader` does, within `ANSWER_S`; rewritten: what there is instead since it was last asked,
-        if anything."""
+        """Create a poller that sends admin requests through `call_admin`, which must time out after
+        `REQUEST_TIMEOUT_S`.
+
+        `reload_topology` returns the new topology if cluster.yml has changed since its last call, and otherwise None.
+        """
         self._ask, self._rewritten, (self._known, self._routers) = ask, rewritten, written
         self._described_last: DescribeClusterResponse | None = None
         self._places: dict[str, ReplicaDescription] = {}
         self._add_names(self._known)
         self._memory, self._silent = Memory(), set[str]()
         self._is_first = bool(self._known.groups and self._routers.metrics)
-        """Whether a router may know what was before."""
+        """Whether the next poll is the first, and should query a router for the state from before polling started."""
         self._pool = ThreadPoolExecutor(QUESTIONS, "watch")
 
     def close(self) -> None:
-        """End its threads."""
+        """Shut down the poller's threads."""
         self._pool.shutdown()
 
     def reader(self) -> ClusterReader:
-        """Return one for questions of one's own, to be asked in any thread; it knows who was silent a moment ago."""
+        """Return a reader for additional requests, preloaded with the last poll's description.
+
+        Any thread may use it.
+        """
         reader = ClusterReader(self._ask, ANSWER_S)
         if self._described_last is not None:
             reader.description = self._described_last
         return reader
 
     def look(self, *, hot: int = 0, opened: int = 0) -> Snapshot:
-        """See how the cluster is, within `LOOK_S`; whoever is silent keeps nobody else from being seen.
+        """Poll the cluster, returning within `POLL_TIMEOUT_S` even if some processes are unresponsive.
 
-        hot: how many hot accounts of each group to ask for; opened: how many entries of what is open. 0: none.
+        `hot_accounts_max` is the number of hot accounts to read per group, and `open_items_max` is the number of open
+        transactions and reservations to read. A value of 0 skips that request.
         """
-        if (written := self._rewritten()) is not None:
-            self._known, self._routers = written
+        if (topology := self._rewritten()) is not None:
+            self._known, self._routers = topology
             self._places.clear()
             self._add_names(self._known)
-        until_s = time.monotonic() + LOOK_S
-        describing = self._pool.submit(self._described)
-        if not self._known.groups:  # only a server is known, and it knows where the others are
-            wait([describing])
-        heard = self._pool.submit(self._heard_before) if self._is_first else None
-        serving = self._pool.submit(answering, list(self._routers.metrics), self._routers.credentials)
+        deadline_s = time.monotonic() + LOOK_S
+        description_future = self._pool.submit(self._described)
+        if not self._known.groups:  # The addresses of the other processes must come from the server first.
+            wait([description_future])
+        history_future = self._pool.submit(self._heard_before) if self._is_first else None
+        health_future = self._pool.submit(answering, list(self._routers.metrics), self._routers.credentials)
         addresses = self._metrics_addresses()
-        scraping = self._pool.submit(scrape, addresses, self._routers.tls, self._silent)
-        heat = self._pool.submit(self._heat, hot) if hot else None
-        listed = self._pool.submit(self._opened, opened) if opened else None
-        (description, missing), figures, serves = describing.result(), scraping.result(), serving.result()
+        scrape_future = self._pool.submit(scrape, addresses, self._routers.tls, self._silent)
+        heat_future = self._pool.submit(self._heat, hot) if hot else None
+        open_future = self._pool.submit(self._opened, opened) if opened else None
+        (description, missing), scrapes, is_serving = (
+            description_future.result(),
+            scrape_future.result(),
+            health_future.result(),
+        )
         self._is_first = False
         self._memory.take_over(description)
-        silent = any(one.HasField("fault") for group in description.groups for one in group.replicas)
-        if silent and (told := _answer_of(heard, until_s)) is not None:
-            self._memory.take_over(told)
-        self._silent = {one for one in addresses if one not in figures and one not in self._silent}
+        has_unresponsive = any(replica.HasField("fault") for group in description.groups for replica in group.replicas)
+        if has_unresponsive and (earlier := _answer_of(history_future, deadline_s)) is not None:
+            self._memory.take_over(earlier)
+        self._silent = {endpoint for endpoint in addresses if endpoint not in scrapes and endpoint not in self._silent}
         routers = (
-            (f"router {number}", address, metrics, "" if serves[address] else f"the router at {address} does not serve")
+            (
+                f"router {number}",
+                address,
+                metrics,
+                "" if is_serving[address] else f"the router at {address} does not serve",
+            )
             for number, (address, metrics) in enumerate(self._routers.metrics.items())
         )
         return Snapshot(
             time.time(),
             description,
-            tuple(self._memory.group(one, missing, figures) for one in description.groups),
-            tuple(self._memory.process(*router, figures) for router in routers),
-            _answer_of(heat, until_s),
-            _answer_of(listed, until_s),
+            tuple(self._memory.group(group, missing, scrapes) for group in description.groups),
+            tuple(self._memory.process(*router, scrapes) for router in routers),
+            _answer_of(heat_future, deadline_s),
+            _answer_of(open_future, deadline_s),
         )
 
     def _described(self) -> tuple[DescribeClusterResponse, list[UnreachableGroup]]:
-        """Return how the cluster is, and the groups without a leader; where nobody answers, what was known of it."""
+        """Return the cluster's description and the groups without a leader.
+
+        If no node responds, return the last known topology with every replica marked unresponsive.
+        """
         reader = ClusterReader(self._ask, ANSWER_S)
         try:
             self._known = self._described_last = reader.description
@@ -344,69 +373,72 @@ class Watch:
         return self._known, [*self._known.unreachable, *reader.elsewhere]
 
     def _heard_before(self) -> DescribeClusterResponse:
-        """Ask a router, which may know what those said last who are silent by now."""
+        """Request a router's description, which may include the last state of processes that are now unresponsive."""
         with Server(next(iter(self._routers.metrics)), ANSWER_S, self._routers.credentials) as server:
             return server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
 
     def _add_names(self, described: DescribeClusterResponse) -> None:
-        """Name the replicas of which nobody that answers has a name: those of a group that never did."""
-        for one in (replica for group in described.groups for replica in group.replicas):
-            place = self._places.setdefault(one.address, one)
-            if not one.replica:
-                one.replica, one.metrics_address = place.replica, place.metrics_address
+        """Fill in the names and metrics addresses of replicas whose group has never responded."""
+        for reported in (replica for group in described.groups for replica in group.replicas):
+            remembered = self._places.setdefault(reported.address, reported)
+            if not reported.replica:
+                reported.replica, reported.metrics_address = remembered.replica, remembered.metrics_address
 
     def _heat(self, accounts: int) -> list[GroupHeat]:
         return ClusterReader(self._ask, ANSWER_S).heat(accounts)
 
     def _opened(self, limit: int) -> OpenList:
         reader = ClusterReader(self._ask, ANSWER_S)
-        found = reader.open(limit, [one.group for one in self._known.groups if one.replicas])
-        missing = tuple(one.group for one in reader.missing)
-        return OpenList(transactions_of(found.chains), holds_of(found.reservations), missing, found.more_follow)
+        items = reader.open(limit, [group.group for group in self._known.groups if group.replicas])
+        missing = tuple(group.group for group in reader.missing)
+        return OpenList(transactions_of(items.chains), holds_of(items.reservations), missing, items.more_follow)
 
     def _metrics_addresses(self) -> list[str]:
-        replicas = (one.metrics_address for group in self._known.groups for one in group.replicas)
-        return [one for one in (*replicas, *self._routers.metrics.values()) if one]
+        replicas = (replica.metrics_address for group in self._known.groups for replica in group.replicas)
+        return [address for address in (*replicas, *self._routers.metrics.values()) if address]
 
 
 @contextmanager
 def watching(target: Target) -> Iterator[Watch]:
-    """Watch the cluster that a command's options name: by its server, or else by every node of the folder's
-    cluster.yml, so that no router is needed. What that names later is looked at from then on."""
-    shown = target.shown()
+    """Yield a poller for the cluster that a command's options name.
+
+    The poller uses the named server if there is one. Otherwise it queries the nodes in cluster.yml directly, so that it
+    needs no router, and picks up later changes to that file.
+    """
+    identity = target.shown()
     if target.server is not None:
-        with Server(target.server, ANSWER_S, shown) as server:
-            written = Written(DescribeClusterResponse(), Routers({target.server: None}, shown))
-            yield from _watched(Watch(reader_of(server).ask, written))
+        with Server(target.server, ANSWER_S, identity) as server:
+            topology = Written(DescribeClusterResponse(), Routers({target.server: None}, identity))
+            yield from _watched(Watch(reader_of(server).ask, topology))
         return
     version, config = _version_of(target.folder), config_of(target.folder)
 
     def rewritten() -> Written | None:
         nonlocal version
-        if (now := _version_of(target.folder)) in (version, None):
+        if (current_version := _version_of(target.folder)) in (version, None):
             return None
         try:
             newer, is_secure = config_of(target.folder), target.shown() is not None
-        except EngineStopped:  # somebody is at it
+        except EngineStopped:  # The file is probably being edited.
             return None
-        if is_secure != (shown is not None):
-            what = "is secure by now" if is_secure else "is not secure any more"
-            raise EngineStopped(ExitCode.REFUSED, f"the cluster of {target.folder} {what}: start this again")
-        version = now
+        if is_secure != (identity is not None):
+            change = "is secure by now" if is_secure else "is not secure any more"
+            raise EngineStopped(ExitCode.REFUSED, f"the cluster of {target.folder} {change}: start this again")
+        version = current_version
         nodes.go_by(newer)
-        return _written(newer, shown)
+        return _written(newer, identity)
 
-    with Nodes(config, ANSWER_S, shown) as nodes:
-        yield from _watched(Watch(nodes.ask, _written(config, shown), rewritten))
+    with Nodes(config, ANSWER_S, identity) as nodes:
+        yield from _watched(Watch(nodes.ask, _written(config, identity), rewritten))
 
 
 def _version_of(folder: Path) -> tuple[int, int, int] | None:
-    """Return what changes with a folder's cluster.yml; None while there is none."""
+    """Return the inode, modification time and size of a folder's cluster.yml, or None if it is missing."""
     try:
-        found = (folder / FILE_NAME).stat()
+        stat = (folder / FILE_NAME).stat()
     except OSError:
         return None
-    return found.st_ino, found.st_mtime_ns, found.st_size
+    return stat.st_ino, stat.st_mtime_ns, stat.st_size
 
 
 def _watched(watch: Watch) -> Iterator[Watch]:
@@ -417,40 +449,44 @@ def _watched(watch: Watch) -> Iterator[Watch]:
 
 
 def _written(config: ClusterConfig, shown: Shown | None) -> Written:
-    """Describe a cluster as its file does. shown: to it, if it is secure."""
-    known = DescribeClusterResponse(
+    """Build the topology from cluster.yml. `identity` holds the credentials for a secure cluster."""
+    description = DescribeClusterResponse(
         cluster_id=config.cluster_id,
-        ledgers=[Ledger(ledger=one.ledger, code=one.code, scale=one.scale) for one in config.ledgers],
+        ledgers=[Ledger(ledger=ledger.ledger, code=ledger.code, scale=ledger.scale) for ledger in config.ledgers],
         groups=[
             GroupDescription(
                 group=group.group,
                 replicas=[
-                    ReplicaDescription(replica=one.id, address=one.grpc, metrics_address=metrics_address(one) or "")
-                    for one in group.replicas
+                    ReplicaDescription(
+                        replica=replica.id, address=replica.grpc, metrics_address=metrics_address(replica) or ""
+                    )
+                    for replica in group.replicas
                 ],
             )
             for group in config.groups
         ],
     )
-    return Written(known, Routers({one.grpc: metrics_address(one) for one in config.routers}, shown))
+    return Written(description, Routers({router.grpc: metrics_address(router) for router in config.routers}, shown))
 
 
 def _silenced(known: DescribeClusterResponse) -> DescribeClusterResponse:
-    """Return what was known of a cluster of which nobody answers."""
-    silent = DescribeClusterResponse.FromString(known.SerializeToString())
-    del silent.unreachable[:]
-    for group in silent.groups:
-        for one in group.replicas:
-            place = ReplicaDescription(replica=one.replica, address=one.address, metrics_address=one.metrics_address)
-            one.CopyFrom(place)
-            one.fault.CopyFrom(Status(code=UNAVAILABLE, message=silence(one.address)))
-        fault = without_leader(group.group, {one.address: False for one in group.replicas})
-        silent.unreachable.add(group=group.group, fault=status_of(fault))
-    return silent
+    """Return a copy of a description with every replica marked unresponsive and every group unreachable."""
+    result = DescribeClusterResponse.FromString(known.SerializeToString())
+    del result.unreachable[:]
+    for group in result.groups:
+        for replica in group.replicas:
+            identity = ReplicaDescription(
+                replica=replica.replica, address=replica.address, metrics_address=replica.metrics_address
+            )
+            replica.CopyFrom(identity)
+            replica.fault.CopyFrom(Status(code=UNAVAILABLE, message=silence(replica.address)))
+        fault = without_leader(group.group, {replica.address: False for replica in group.replicas})
+        result.unreachable.add(group=group.group, fault=status_of(fault))
+    return result
 
 
 def _answer_of(asked: "Future[Value] | None", until_s: float) -> Value | None:
-    """Return what was answered by then; None also to who may not know, and where nobody answers."""
+    """Return a future's result, or None if the request was not made, failed or missed `deadline_s`."""
     if asked is None:
         return None
     try:
