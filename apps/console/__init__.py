@@ -1,1 +1,1 @@
-"""The console: pages that show a cluster, and change nothing, to anybody with a browser."""
+"""The console: a read-only web interface that shows a cluster's health, accounts and transfers."""

@@ -1,4 +1,4 @@
-"""The console's pages, and the one stream of events that keeps them fresh."""
+"""The console's routes and page handlers, and the server-sent event stream that updates open pages."""
 
 import asyncio
 import json
@@ -39,22 +39,22 @@ from postingengine.v1.types_pb2 import Consistency, Ledger
 STATIC: Final = Path(__file__).parent / "static"
 STREAMS_MAX: Final = 256
 AUDITED_NS: Final = 3 * NS_PER_S
-"""How old an audit may be that a page shows."""
+"""Maximum age of a cached audit that the Books page may show."""
 HEALTH: Final = (("/", "Health"),)
 PAGES: Final = (*HEALTH, ("/load", "Load"), ("/open", "Open"), ("/books", "Books"), ("/subscriptions", "Subscriptions"))
 STATUS: Final = {ExitCode.REFUSED: 403, ExitCode.UNREACHABLE: 503, ExitCode.INCOMPLETE: 503}
-"""Of pages that say why there is nothing to see."""
+"""The HTTP status of the error page for each exit code."""
 
 Answer = Callable[[Request], Awaitable[Response]]
 
 
 class Console:
-    """Answers browsers."""
+    """The console's web application, which handles all page and event requests."""
 
     def __init__(
         self, live: Live, reader: Callable[[], ClusterReader], servers: Servers, reading: Reading, *, only_health: bool
     ) -> None:
-        """reader: makes one for the books of the cluster."""
+        """Create the application. `reader` returns a new cluster reader for each audit."""
         self._live, self._reader, self._servers, self._only_health = live, reader, servers, only_health
         self._reading = reading
         pages = HEALTH if only_health else PAGES
@@ -64,12 +64,12 @@ class Console:
         self._streams = 0
 
     def close(self) -> None:
-        """End its threads and connections."""
+        """Shut down the console's threads and close its connections."""
         self._reading.close()
         self._servers.close()
 
     def application(self) -> Starlette:
-        """Return it for a server."""
+        """Build the ASGI application."""
         routes: list[Route | Mount] = [
             self._route("/", partial(self._shown, "health")),
             self._route("/now", self._now),
@@ -85,10 +85,10 @@ class Console:
                 self._route("/account/{id}", self._account),
                 self._route("/account/{id}/statement.csv", self._statement),
             ]
-        nowhere = self._answering(_nowhere)
+        not_found = self._answering(_nowhere)
 
         async def elsewhere(request: Request, _: Exception) -> Response:
-            return await nowhere(request)
+            return await not_found(request)
 
         return Starlette(routes=routes, middleware=[Middleware(GZipMiddleware)], exception_handlers={404: elsewhere})
 
@@ -96,19 +96,19 @@ class Console:
         return Route(path, self._answering(answer))
 
     def _answering(self, answer: Answer) -> Answer:
-        """Answer with a page that says why where there is nothing to see."""
+        """Wrap a handler so that it requires a role, and renders its failures as error pages."""
 
         async def page(request: Request) -> Response:
             try:
                 _visitor(request).require_any()
-            except EngineStopped as stranger:  # who has no role is told nothing of the cluster
-                return PlainTextResponse(f"{stranger}\n", STATUS[stranger.code])
+            except EngineStopped as denied:  # A visitor without a role must learn nothing about the cluster.
+                return PlainTextResponse(f"{denied}\n", STATUS[denied.code])
             try:
                 return await answer(request)
-            except NothingFound as nothing:
-                return await self._page(request, "said", heading="Not found", sentence=str(nothing), status=404)
+            except NothingFound as not_found:
+                return await self._page(request, "said", heading="Not found", sentence=str(not_found), status=404)
             except ValueError as error:
-                return await self._page(request, "said", heading="What is that?", sentence=str(error), status=400)
+                return await self._page(request, "said", heading="Invalid request", sentence=str(error), status=400)
             except EngineStopped as stopped:
                 status = STATUS.get(stopped.code, 500)
                 return await self._page(request, "said", heading="No answer", sentence=str(stopped), status=status)
@@ -116,16 +116,18 @@ class Console:
         return page
 
     async def _page(self, request: Request, name: str, status: int = 200, **context: Any) -> Response:
-        moment = await self._live.moment()
-        shown = context_of(self._live, moment, _visitor(request)) | {"here": request.url.path, "query": ""} | context
-        self._know_ledgers(moment)
-        return HTMLResponse(below(request.url.path, self._renderer.page(name, **shown)), status)
+        result = await self._live.moment()
+        variables = (
+            context_of(self._live, result, _visitor(request)) | {"here": request.url.path, "query": ""} | context
+        )
+        self._know_ledgers(result)
+        return HTMLResponse(below(request.url.path, self._renderer.page(name, **variables)), status)
 
     def _know_ledgers(self, moment: Moment | None) -> None:
         if moment is not None:
-            self._renderer.ledgers = {one.ledger: one for one in moment.seen.description.ledgers}
+            self._renderer.ledgers = {ledger.ledger: ledger for ledger in moment.seen.description.ledgers}
 
-    # -- what goes on now
+    # Live pages.
 
     async def _shown(self, name: str, request: Request) -> Response:
         if name != "health":
@@ -133,10 +135,10 @@ class Console:
         return await self._page(request, name)
 
     async def _now(self, request: Request) -> Response:
-        """Tell a page that has just been opened what was before, and what changed since it was made."""
-        moment = await self._live.moment()
-        now = self._markup(moment, _visitor(request))
-        return JSONResponse({"parts": now, "points": [point._asdict() for point in self._live.history.points]})
+        """Return the plot history and the current live fragments to a page that has just loaded."""
+        result = await self._live.moment()
+        fragments = self._markup(result, _visitor(request))
+        return JSONResponse({"parts": fragments, "points": [point._asdict() for point in self._live.history.points]})
 
     def _markup(self, moment: Moment | None, visitor: Visitor) -> dict[str, str]:
         self._know_ledgers(moment)
@@ -144,96 +146,100 @@ class Console:
 
     async def _events(self, request: Request) -> Response:
         if self._streams >= STREAMS_MAX:
-            return PlainTextResponse("Too many look on: close some pages.\n", 503)
+            return PlainTextResponse("Too many console pages are open: close some of them.\n", 503)
         return StreamingResponse(self._told(_visitor(request)), media_type="text/event-stream")
 
     async def _told(self, visitor: Visitor) -> AsyncIterator[str]:
-        """Yield an event for each look: what has changed on any page, and the next point of the plots."""
+        """Yield a server-sent event per poll, with the changed page fragments and the next plot point."""
         self._streams += 1
         try:
-            before: dict[str, str] = {}
-            async for moment in self._live.moments():
-                visitor.require_any()  # whoever lost all roles is told no more
-                now = self._markup(moment, visitor)
-                changed = {name: markup for name, markup in now.items() if before.get(name) != markup}
-                before = now
-                yield f"data: {json.dumps({'parts': changed, 'point': moment.point._asdict()})}\n\n"
+            previous: dict[str, str] = {}
+            async for result in self._live.moments():
+                visitor.require_any()  # End the stream if the visitor has lost all roles.
+                fragments = self._markup(result, visitor)
+                changed = {name: markup for name, markup in fragments.items() if previous.get(name) != markup}
+                previous = fragments
+                yield f"data: {json.dumps({'parts': changed, 'point': result.point._asdict()})}\n\n"
         finally:
             self._streams -= 1
 
-    # -- what was
+    # Pages that are read on request.
 
     async def _books(self, request: Request) -> Response:
         ledgers = _visitor(request).ledgers(Role.AUDIT)
-        found: Books | None = None
+        report: Books | None = None
         if ledgers is None or ledgers:
-            async with self._auditing:  # an audit is work for every group: one at a time, and one for all who ask
+            async with self._auditing:  # Audits load every group, so concurrent visitors share one.
                 if self._audited is None or abs(time.time_ns() - self._audited.at_ns) > AUDITED_NS:
                     self._audited = await asyncio.to_thread(books_of, self._reader())
-                found = self._audited
-        return await self._page(request, "books", books=found if ledgers is None or not found else found.of(ledgers))
+                report = self._audited
+        return await self._page(request, "books", books=report if ledgers is None or not report else report.of(ledgers))
 
     async def _find(self, request: Request) -> Response:
         query = request.query_params.get("q", "").strip()
-        wanted = Wanted.read(query)
-        moment = await self._live.moment()
-        seen = moment and moment.seen
-        server, leaders = self._servers.router(seen), self._servers.leaders(seen)
-        reading, at_ns = partial(self._reading.found, _visitor(request), server, leaders), time.time_ns()
-        found = await asyncio.to_thread(reading, wanted, _freshness(moment))
-        if found.only:
-            return RedirectResponse(found.only.removeprefix("/"), 303)
-        return await self._page(request, "find", query=query, found=found, at_ns=at_ns)
+        search = Wanted.read(query)
+        result = await self._live.moment()
+        snapshot = result and result.seen
+        server, leaders = self._servers.router(snapshot), self._servers.leaders(snapshot)
+        run_search, at_ns = partial(self._reading.found, _visitor(request), server, leaders), time.time_ns()
+        results = await asyncio.to_thread(run_search, search, _freshness(result))
+        if results.only:
+            return RedirectResponse(results.only.removeprefix("/"), 303)
+        return await self._page(request, "find", query=query, found=results, at_ns=at_ns)
 
     async def _transfer(self, request: Request) -> Response:
-        wanted, server, consistency = await self._asked(request)
+        requested_id, server, consistency = await self._asked(request)
         at_ns = time.time_ns()
-        found = await asyncio.to_thread(self._reading.transfer, _visitor(request), server, wanted, consistency)
-        ledger, query = found.life.transfer.transfer.ledger, id_text(wanted)
+        details = await asyncio.to_thread(self._reading.transfer, _visitor(request), server, requested_id, consistency)
+        ledger, query = details.life.transfer.transfer.ledger, id_text(requested_id)
         return await self._page(
-            request, "transfer", wanted=wanted, found=found, ledger=ledger, at_ns=at_ns, query=query
+            request, "transfer", wanted=requested_id, found=details, ledger=ledger, at_ns=at_ns, query=query
         )
 
     async def _account(self, request: Request) -> Response:
         at_ns = time.time_ns()
-        wanted, until_ns, found = await self._account_asked(request)
-        curve, query = balance_curve(found, self._renderer.ledgers), id_text(wanted)
-        about: dict[str, Any] = {"found": found, "until_ns": until_ns, "curve": curve, "at_ns": at_ns}
-        return await self._page(request, "account", wanted=wanted, query=query, **about)
+        requested_id, until_ns, details = await self._account_asked(request)
+        curve, query = balance_curve(details, self._renderer.ledgers), id_text(requested_id)
+        context: dict[str, Any] = {"found": details, "until_ns": until_ns, "curve": curve, "at_ns": at_ns}
+        return await self._page(request, "account", wanted=requested_id, query=query, **context)
 
     async def _statement(self, request: Request) -> Response:
-        wanted, _, found = await self._account_asked(request)
-        if not found.answer or not found.are_lines_told:  # a file without lines would say that there are none
+        requested_id, _, details = await self._account_asked(request)
+        # An empty file would wrongly imply that there are no entries.
+        if not details.answer or not details.are_lines_told:
             raise EngineStopped(ExitCode.INCOMPLETE, "the group of this account did not answer in time: try again")
-        number = found.answer.state.account.ledger
+        number = details.answer.state.account.ledger
         ledger = self._renderer.ledgers.get(number, Ledger(ledger=number, code=str(number)))
-        name = f'attachment; filename="statement-{id_text(wanted)}.csv"'
+        name = f'attachment; filename="statement-{id_text(requested_id)}.csv"'
         return Response(
-            statement_csv(found.lines, ledger), headers={"Content-Disposition": name}, media_type="text/csv"
+            statement_csv(details.lines, ledger), headers={"Content-Disposition": name}, media_type="text/csv"
         )
 
     async def _account_asked(self, request: Request) -> tuple[bytes, int, Account]:
-        """Return the account in the path, until when to show its statement (0: now), and what was read of it."""
-        wanted, server, consistency = await self._asked(request)
+        """Return the account id from the path, the statement's end time (0 means now) and the account's details."""
+        requested_id, server, consistency = await self._asked(request)
         until = request.query_params.get("until", "0")
         if not until.isdecimal() or int(until) > TIME_NS_MAX:
             raise ValueError(f"{until!r} is not a time in nanoseconds since 1970")
-        reading = partial(self._reading.account, _visitor(request), server)
-        return wanted, int(until), await asyncio.to_thread(reading, wanted, int(until), consistency)
+        read_account = partial(self._reading.account, _visitor(request), server)
+        return requested_id, int(until), await asyncio.to_thread(read_account, requested_id, int(until), consistency)
 
     async def _asked(self, request: Request) -> tuple[bytes, Any, Consistency | None]:
-        """Return the id in the path, whom to ask, and how fresh the answer has to be."""
-        moment = await self._live.moment()
-        self._know_ledgers(moment)
-        server = self._servers.router(moment and moment.seen)
-        return parse_id(request.path_params["id"]), server, _freshness(moment)
+        """Return the id from the request's path, the server to query and the read consistency to use."""
+        result = await self._live.moment()
+        self._know_ledgers(result)
+        server = self._servers.router(result and result.seen)
+        return parse_id(request.path_params["id"]), server, _freshness(result)
 
 
 def _freshness(moment: Moment | None) -> Consistency | None:
-    """Return how fresh an answer has to be: while a group is away, what one replica knows is better than nothing. The
-    groups that are left wait for it, too, with whatever is on its way to it."""
-    is_whole = moment is not None and not any(one.fault for one in moment.seen.groups)
-    return None if is_whole else STALE
+    """Return the read consistency for a page: stale reads while any group is unavailable, and otherwise the default.
+
+    Stale reads also apply to the available groups, because they would wait for their in-flight transfers with the
+    unavailable group.
+    """
+    is_healthy = moment is not None and not any(group.fault for group in moment.seen.groups)
+    return None if is_healthy else STALE
 
 
 async def _nowhere(request: Request) -> Response:
@@ -246,7 +252,9 @@ def _visitor(request: Request) -> Visitor:
 
 
 def below(path: str, markup: str) -> str:
-    """Return a page whose links lead on from its own path: a proxy may have the console below a path of another host,
-    and need not say so. `static/console.js` does the same with what comes later."""
+    """Rewrite a page's absolute links as relative links, because a proxy may serve the console under a path prefix.
+
+    `static/console.js` does the same for live updates.
+    """
     root = "../" * (path.count("/") - 1) or "./"
     return markup.replace('="/', f'="{root}')

@@ -1,4 +1,4 @@
-"""The one look at the cluster that all who have a page open share: every other second or so, however many they are."""
+"""Polls the cluster on behalf of all open console pages, so that more visitors cause no more polling."""
 
 import asyncio
 import contextlib
@@ -20,89 +20,89 @@ from postingengine.certificates import Shown
 from postingengine.v1.account_pb2 import Account
 
 LOOK_EVERY_S: Final = 1.5
-"""From beginning to beginning: with the second that a silent part is waited for, it is named within three."""
+"""Interval between poll starts. With the one-second timeout, an outage is shown within three seconds."""
 PAUSE_S_MIN: Final = 0.2
 HOT_ACCOUNTS: Final = 10
 OPENED_MAX: Final = 100
 WATCHED_S: Final = 15.0
-"""For so long after somebody wanted to see accounts, each look is at these, too."""
+"""Polls include hot accounts and open items for this long after a page last requested them."""
 
 LOG: Final = logging.getLogger(__name__)
 
 
 class Moment(NamedTuple):
-    """What there is to show."""
+    """The result of one poll, as shown on the live pages."""
 
     number: int
-    """Grows with each look."""
+    """Sequence number of the poll, starting at 1."""
     seen: Snapshot
     point: Point
     is_whole: bool
-    """Whether it was looked at hot accounts and at what is open, too."""
+    """Whether the poll included hot accounts and open items."""
     accounts: Mapping[bytes, Account]
     """The hot accounts and the parties of open transfers, by id, for their names."""
 
 
 ReadAccounts = Callable[[Snapshot, Set[bytes]], Mapping[bytes, Account]]
-"""Returns those of the given accounts that can be read now. It blocks."""
+"""Returns those of the given accounts that can be read now. The call blocks."""
 
 
 class Live:
-    """Looks while its `run` does."""
+    """Polls the cluster while `run` is active, and shares the latest result with all pages."""
 
     def __init__(self, watch: Watch, *, only_health: bool, read_accounts: ReadAccounts | None = None) -> None:
-        """only_health: ask nothing that is about accounts."""
+        """Create the feed. If `only_health` is set, polls never request account data."""
         self._read_accounts = read_accounts
         self._watch, self._only_health = watch, only_health
         self._thread = ThreadPoolExecutor(1, "look")
-        """Of its own: many who search during an outage must not keep anybody from seeing it."""
+        """A dedicated thread, so that slow searches during an outage cannot delay polling."""
         self.history = History()
         self.now: Moment | None = None
         self.trouble = ""
-        """Why there is nothing new to show: one sentence."""
+        """The reason that the last poll failed, or "" if it succeeded."""
         self._wanted_until_s, self._is_over = 0.0, False
         self._is_wanted, self._looked = asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
-        """Look again and again, until stopped or cancelled."""
+        """Poll the cluster until the feed is stopped or the task is cancelled."""
         while not self._is_over:
             next_s = time.monotonic() + LOOK_EVERY_S
             self._is_wanted.clear()
             await self._look(not self._only_health and time.monotonic() < self._wanted_until_s)
-            looked, self._looked = self._looked, asyncio.Event()
-            looked.set()
+            polled, self._looked = self._looked, asyncio.Event()
+            polled.set()
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._is_wanted.wait(), max(PAUSE_S_MIN, next_s - time.monotonic()))
 
     async def moment(self) -> Moment | None:
-        """Return the last look; None while there was none."""
+        """Return the latest poll result, waiting briefly for the first poll. Returns None if there is no result yet."""
         if self.now is None:
             await self._next()
         return self.now
 
     async def whole_moment(self) -> Moment | None:
-        """Return one with hot accounts and what is open, as far as the cluster tells these."""
+        """Return a poll result that includes hot accounts and open items, if the cluster provides them in time."""
         self._want_all()
-        for _ in range(2):  # the look that is under way may have begun without
+        for _ in range(2):  # The poll in progress may have started without these details.
             if self._only_health or (self.now is not None and self.now.is_whole):
                 break
             await self._next()
         return self.now
 
     def stop(self) -> None:
-        """End all `moments`."""
+        """Stop polling, and end all `stream_results` iterators."""
         self._is_over = True
         self._looked.set()
         self._thread.shutdown(wait=False)
 
     async def moments(self) -> AsyncIterator[Moment]:
-        """Yield the last look, then each new one."""
+        """Yield the latest poll result, and then each new result."""
         while not self._is_over:
             self._want_all()
             if self.now is not None:
                 yield self.now
             while not (await self._next() or self._is_over):
-                pass  # pages say themselves that they get no news
+                pass  # The browser shows its own warning if updates stop.
 
     def _want_all(self) -> None:
         if time.monotonic() > self._wanted_until_s:
@@ -110,80 +110,85 @@ class Live:
         self._wanted_until_s = time.monotonic() + WATCHED_S
 
     async def _next(self) -> bool:
-        """Return once there was another look, or should have been; whether there was."""
+        """Wait for the next poll, and return whether it finished in the expected time."""
         with contextlib.suppress(TimeoutError):
             return await asyncio.wait_for(self._looked.wait(), LOOK_EVERY_S + LOOK_S)
         return False
 
     async def _look(self, is_whole: bool) -> None:
-        hot, opened = (HOT_ACCOUNTS, OPENED_MAX) if is_whole else (0, 0)
+        hot_accounts_max, open_items_max = (HOT_ACCOUNTS, OPENED_MAX) if is_whole else (0, 0)
         try:
-            look = partial(self._watch.look, hot=hot, opened=opened)
-            seen = await asyncio.get_running_loop().run_in_executor(self._thread, look)
-            accounts = await self._accounts_in(seen)
-            self.now = Moment(self.now.number + 1 if self.now else 1, seen, self.history.add(seen), is_whole, accounts)
+            poll = partial(self._watch.look, hot=hot_accounts_max, opened=open_items_max)
+            snapshot = await asyncio.get_running_loop().run_in_executor(self._thread, poll)
+            accounts = await self._accounts_in(snapshot)
+            self.now = Moment(
+                self.now.number + 1 if self.now else 1, snapshot, self.history.add(snapshot), is_whole, accounts
+            )
             self.trouble = ""
         except EngineStopped as stopped:
             self.trouble = str(stopped)
         except Exception:
-            LOG.exception("a look at the cluster failed")
-            self.trouble = "a look at the cluster failed: the console's log says why"
+            LOG.exception("polling the cluster failed")
+            self.trouble = "polling the cluster failed: see the console's log for the cause"
 
     async def _accounts_in(self, seen: Snapshot) -> dict[bytes, Account]:
-        """Return the accounts that a snapshot mentions. One that cannot be read now keeps its last known name."""
+        """Return the accounts that a snapshot mentions.
+
+        An account that cannot be read now keeps its last known name.
+        """
         ids = set(_account_ids(seen))
         if not ids or self._read_accounts is None:
             return {}
-        known = {id: account for id, account in self.now.accounts.items() if id in ids} if self.now else {}
+        accounts = {id: account for id, account in self.now.accounts.items() if id in ids} if self.now else {}
         if not self._is_over:
-            known |= await asyncio.get_running_loop().run_in_executor(self._thread, self._read_accounts, seen, ids)
-        return known
+            accounts |= await asyncio.get_running_loop().run_in_executor(self._thread, self._read_accounts, seen, ids)
+        return accounts
 
 
 def _account_ids(seen: Snapshot) -> Iterator[bytes]:
     yield from (hot.account for group in seen.heat or () for hot in group.accounts)
     if seen.opened is not None:
-        for hold in seen.opened.holds:
-            yield from (hold.own.debit_account, hold.own.credit_account)
+        for reservation in seen.opened.holds:
+            yield from (reservation.own.debit_account, reservation.own.credit_account)
         for leg in (leg for transaction in seen.opened.transactions for leg in transaction.own.legs):
             yield from (leg.debit_account, leg.credit_account)
 
 
-# The console's connections: to whichever router serves, and to the replicas that lead.
+# The console's connections to routers and group leaders.
 
 ANSWER_S: Final = 1.3
-"""Of a question: a page may ask two, one after the other."""
+"""Timeout for one request. It is short because a page may make two requests in sequence."""
 
 
 class Servers:
-    """Opened when first needed, and kept."""
+    """Opens connections to routers and leaders on first use, and reuses them."""
 
     def __init__(self, named: str | None, shown: Shown | None) -> None:
-        """named: the server to ask, whatever others there are."""
+        """Create an empty pool. If `fixed_address` is given, it is used instead of any router."""
         self._named, self._shown = named, shown
         self._open: dict[str, Server] = {}
         self._lock = threading.Lock()
 
     def close(self) -> None:
-        """Disconnect."""
-        for one in self._open.values():
-            one.__exit__(None, None, None)
+        """Close all connections."""
+        for server in self._open.values():
+            server.__exit__(None, None, None)
 
     def router(self, seen: Snapshot | None) -> Server:
-        """Return a connection to a router that serves; raises `EngineStopped` if none does."""
+        """Return a connection to a serving router. Raises `EngineStopped` if no router is serving."""
         if self._named is not None:
             return self._to(self._named)
-        serving = [one.address for one in seen.routers if not one.fault] if seen else []
+        serving = [router.address for router in seen.routers if not router.fault] if seen else []
         if not serving:
-            words = "no router serves: start one to read accounts and transfers; the health of the cluster needs none"
-            raise EngineStopped(ExitCode.UNREACHABLE, words)
+            message = "no router serves: start one to read accounts and transfers; the health of the cluster needs none"
+            raise EngineStopped(ExitCode.UNREACHABLE, message)
         return self._to(serving[0])
 
     def leaders(self, seen: Snapshot | None) -> list[Server]:
         """Return connections to the leaders of all groups that have one."""
         groups = seen.groups if seen else ()
-        leading = ((group.leader_name, one) for group in groups if group.leader for one in group.replicas)
-        return [self._to(one.address) for name, one in leading if one.name == name]
+        candidates = ((group.leader_name, replica) for group in groups if group.leader for replica in group.replicas)
+        return [self._to(replica.address) for name, replica in candidates if replica.name == name]
 
     def read_accounts(self, reading: Reading, seen: Snapshot, ids: Set[bytes]) -> Mapping[bytes, Account]:
         """Read accounts through a router; return none if no router serves."""

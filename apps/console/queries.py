@@ -1,6 +1,6 @@
-"""What the search, and the pages about one account or transfer, ask of the cluster: all at once.
+"""The cluster queries behind the search, account, transfer and Books pages.
 
-What a silent group keeps back is named.
+Independent requests run concurrently. A result is marked as partial if a group does not respond.
 """
 
 import itertools
@@ -45,30 +45,35 @@ from postingengine.v1.statement_pb2 import Entry
 from postingengine.v1.transfer_pb2 import StoredTransfer
 from postingengine.v1.types_pb2 import Consistency
 
-# The end of a statement: servers list entries from the oldest on, so that the time where its last page begins is looked
-# for.
+# Reading the end of a statement. Servers list entries oldest first, so the code searches for a start time that puts the
+# newest entries on the first page.
 
 LINES_MIN: Final = 50
 LINES_MAX: Final = 1000
 SPANS_S: Final = (1, 60, 3600, 86_400, 30 * 86_400)
-"""How far to look back for lines, until there are enough; then to the beginning."""
+"""Successively longer periods to search for enough entries, before searching the entire history."""
 MOMENT_NS: Final = 1000 * NS_PER_US
-"""What was booked within so long is read whole, however much it is."""
+"""Resolution of the search for a start time. All entries within this interval are read, however many there are."""
 
 
 Ask = Callable[[str, ListEntriesRequest, ListEntriesResponse], Callable[[], ListEntriesResponse]]
-"""Asks an rpc; what is returned waits for the answer, which is the third argument where a group keeps it back."""
+"""Starts an RPC and returns a function that waits for the response.
+
+That function returns the third argument instead if a group is unavailable.
+"""
 
 
 class _KeptBack(Exception):
-    """The account's group does not answer."""
+    """Raised internally if the account's group does not respond."""
 
 
 def last_lines(ask: Ask, account: bytes, until_ns: int, consistency: Consistency | None) -> tuple[list[Entry], bool]:
-    """Return a statement's last lines before a time (0: now), oldest first, and whether they are all; none where the
-    account's group does not answer."""
-    end_ns = until_ns or time.time_ns() + NS_PER_S  # the engine's clock may be ahead
-    nothing = ListEntriesResponse()
+    """Return an account's latest entries before `until_ns` (0 means now), and whether they are its entire history.
+
+    The entries are ordered oldest first. The list is empty if the account's group does not respond.
+    """
+    end_ns = until_ns or time.time_ns() + NS_PER_S  # The engine's clock may be ahead.
+    fallback = ListEntriesResponse()
 
     def read(span_ns: int, token: str = "") -> ListEntriesResponse:
         request = ListEntriesRequest(
@@ -79,10 +84,10 @@ def last_lines(ask: Ask, account: bytes, until_ns: int, consistency: Consistency
             page_token=token,
             consistency=consistency,
         )
-        found = ask("ListEntries", request, nothing)()
-        if found is nothing:
+        response = ask("ListEntries", request, fallback)()
+        if response is fallback:
             raise _KeptBack
-        return found
+        return response
 
     try:
         return _last_lines(read, end_ns)
@@ -91,24 +96,26 @@ def last_lines(ask: Ask, account: bytes, until_ns: int, consistency: Consistency
 
 
 def _last_lines(read: Callable[..., ListEntriesResponse], end_ns: int) -> tuple[list[Entry], bool]:
-    few_ns = 0
-    for span_ns in (*(one * NS_PER_S for one in SPANS_S if one * NS_PER_S < end_ns), end_ns):
-        found = read(span_ns)
-        if _are_enough(found):
+    too_short_ns = 0
+    for span_ns in (*(span_s * NS_PER_S for span_s in SPANS_S if span_s * NS_PER_S < end_ns), end_ns):
+        response = read(span_ns)
+        if _are_enough(response):
             break
-        few_ns = span_ns
-    while found.next_page_token and span_ns - few_ns > MOMENT_NS:  # the newest are on a later page: look less far back
-        middle_ns = (few_ns + span_ns) // 2
-        nearer = read(middle_ns)
-        if _are_enough(nearer):
-            found, span_ns = nearer, middle_ns
+        too_short_ns = span_ns
+    while (
+        response.next_page_token and span_ns - too_short_ns > MOMENT_NS
+    ):  # Shorten the period until one page holds it.
+        middle_ns = (too_short_ns + span_ns) // 2
+        shorter = read(middle_ns)
+        if _are_enough(shorter):
+            response, span_ns = shorter, middle_ns
         else:
-            few_ns = middle_ns
-    lines = list(found.entries)
-    while found.next_page_token:
-        found = read(span_ns, found.next_page_token)
-        lines += found.entries
-    return lines, span_ns == end_ns
+            too_short_ns = middle_ns
+    entries = list(response.entries)
+    while response.next_page_token:
+        response = read(span_ns, response.next_page_token)
+        entries += response.entries
+    return entries, span_ns == end_ns
 
 
 def _are_enough(found: ListEntriesResponse) -> bool:
@@ -119,25 +126,25 @@ FOUND_MAX: Final = 100
 SHOWN_LINES: Final = 50
 HOLDS_MAX: Final = 100
 NAMES_S: Final = 0.4
-"""While a group is away, the descriptions of accounts are waited for so long."""
+"""Timeout for reading account names while a group is unavailable."""
 QUESTIONS: Final = 32
-"""At a time, by all who have a page open."""
+"""Maximum number of concurrent cluster requests, across all visitors."""
 
 Answer = TypeVar("Answer", bound=Message)
 
 
 class Wanted(NamedTuple):
-    """What somebody typed into the search box."""
+    """The possible interpretations of a search box's text: an id, references and an account name."""
 
     id: bytes
-    """Empty if it can be none."""
+    """The text as an id, or empty if it is not a valid id."""
     references: tuple[Reference, ...]
     name: str = ""
-    """That an account may have."""
+    """The text as an account name."""
 
     @classmethod
     def read(cls, query: str) -> "Wanted":
-        """Take it for all that it may be; raises ValueError if that is nothing."""
+        """Parse a query into all its interpretations. Raises ValueError if it has none."""
         text = query.removeprefix(TEXT_PREFIX)
         fault = fault_in(text, "what you look for", REFERENCE_BYTES_MAX)
         try:
@@ -150,77 +157,77 @@ class Wanted(NamedTuple):
 
 
 class NothingFound(Exception):
-    """Nobody knows such an id; one sentence."""
+    """Raised if the requested page, account or transfer does not exist. The message is shown to the visitor."""
 
 
 class Found(NamedTuple):
-    """What an id stands for."""
+    """The transfers and accounts that match a search."""
 
     transfers: list[StoredTransfer]
-    """With this id: more than one if two groups posted under it."""
+    """The transfers with the searched id. There are several if the id was reused in different groups."""
     accounts: list[AccountAnswer]
     with_reference: list[StoredTransfer]
     accounts_with_reference: list[AccountAnswer]
     parties: dict[bytes, AccountMessage]
     """The payers and payees of the transfers, by id."""
     is_partial: bool
-    """Whether some of it may lack, as a group did not answer."""
+    """Whether results may be missing because a group did not respond."""
 
     @property
     def is_empty(self) -> bool:
-        """Whether nobody told anything."""
+        """Whether the search matched nothing."""
         return not any(self[:4])
 
     @property
     def only(self) -> str:
-        """Return the path of the page of what was found, if it is one thing."""
+        """The path of the result's page if the search has exactly one result, and otherwise ""."""
         if self.is_partial or self.with_reference or self.accounts_with_reference:
             return ""
-        pages = [f"/transfer/{id_text(one.transfer.id)}" for one in self.transfers[:1]]
-        pages += [f"/account/{id_text(one.state.account.id)}" for one in self.accounts]
+        pages = [f"/transfer/{id_text(stored.transfer.id)}" for stored in self.transfers[:1]]
+        pages += [f"/account/{id_text(account.state.account.id)}" for account in self.accounts]
         return pages[0] if len(pages) == 1 else ""
 
 
 class Account(NamedTuple):
-    """An account with the end of its statement."""
+    """The data for an account's page: its state, open reservations and latest statement entries."""
 
     answer: AccountAnswer | None
     lines: list[Entry]
-    """Oldest first."""
+    """The statement entries that were read, oldest first."""
     are_lines_told: bool
-    """Else there may be others, and none is known."""
+    """Whether the entries could be read. If this is False, an empty `lines` does not mean an empty statement."""
     shown: list[Entry]
-    """The last of them."""
+    """The latest entries of `lines`, which the page displays."""
     earlier_ns: int
-    """Where the page before ends; 0: nothing is earlier."""
+    """End time of the page of earlier entries, or 0 if there are no earlier entries."""
     holds: list[StoredTransfer]
     more_holds: bool
-    """Whether there are more than these, the oldest."""
+    """Whether the account has more open reservations than `holds`, which lists the oldest."""
     others: dict[bytes, AccountMessage]
-    """The accounts on the other side of what is shown, by id, as far as anybody told."""
+    """The counterparty accounts of the displayed entries that could be read, by id."""
     is_partial: bool
 
 
 class Transfer(NamedTuple):
-    """A transfer with its life."""
+    """The data for a transfer's page: its stored records and its history in each group."""
 
     stored: list[StoredTransfer]
     life: GetTransferHistoryResponse
     funds: list[Funds | None]
-    """What the payer of each had, where that explains a refusal."""
+    """For each stored transfer, the payer's funds if they explain a refusal."""
     accounts: dict[bytes, AccountMessage]
-    """Payer and payee by id, as far as anybody told."""
+    """The payer and payee accounts that could be read, by id."""
     is_partial: bool
 
 
 class Reading:
-    """Reads by a server that is given with each question."""
+    """Runs the queries for console pages on a shared thread pool. Each call names the server to use."""
 
     def __init__(self) -> None:
         self._pool = ThreadPoolExecutor(QUESTIONS, "reading")
 
     def close(self) -> None:
-        """End its threads."""
+        """Shut down the thread pool, and cancel queued requests."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     def found(
@@ -231,34 +238,35 @@ class Reading:
         wanted: Wanted,
         consistency: Consistency | None,
     ) -> Found:
-        """Look for whatever has an id or a reference.
+        """Find the transfers and accounts that match an id, a reference or a name.
 
-        leaders: the replicas that lead, for when a group has none: by reference a router finds all, or nothing.
+        If a group is unavailable, references are searched on `leaders` directly, because a router's search by reference
+        needs every group.
         """
-        ask, ids = (
+        calls, ids = (
             _Questions(self._pool, server, visitor, is_partial=consistency is not None),
             [wanted.id] if wanted.id else [],
         )
-        one_transfer = GetTransfersRequest(ids=ids, consistency=consistency)
-        one_account = GetAccountsRequest(ids=ids, consistency=consistency)
-        transfers = [ask("GetTransfers", one_transfer, GetTransfersResponse()) for _ in ids]
-        accounts = [ask("GetAccounts", one_account, GetAccountsResponse()) for _ in ids]
-        so_called = ListAccountsRequest(name=wanted.name, page_size=FOUND_MAX, consistency=consistency)
-        so_called.return_partial_success = ask.is_partial
-        named = ask("ListAccounts", so_called, ListAccountsResponse())
-        referring = _referring([ask], wanted.references, None)
-        if ask.is_partial:
-            each = [_Questions(self._pool, one, visitor) for one in leaders]
-            referring = _referring(each, wanted.references, STALE)
-        stored = [one for answer in transfers for one in ask.stored(answer())]
-        told = [one for answer in accounts for one in ask.known(answer())]
-        # A group of a version without names passes over the one that is sought.
-        told += [one for one in ask.known(named()) if one.state.account.name]
-        known = {one.state.account.id: one for one in told}
-        transfers_shown = [one.transfer for one in (*stored, *referring[0])]
-        sides = {side for one in transfers_shown for side in (one.debit_account, one.credit_account)}
-        parties = readable_by(visitor, self.accounts(server, sides, is_partial=ask.is_partial))
-        return Found(stored, list(known.values()), *referring, parties, ask.is_partial)
+        transfer_request = GetTransfersRequest(ids=ids, consistency=consistency)
+        account_request = GetAccountsRequest(ids=ids, consistency=consistency)
+        transfers = [calls("GetTransfers", transfer_request, GetTransfersResponse()) for _ in ids]
+        accounts = [calls("GetAccounts", account_request, GetAccountsResponse()) for _ in ids]
+        name_request = ListAccountsRequest(name=wanted.name, page_size=FOUND_MAX, consistency=consistency)
+        name_request.return_partial_success = calls.is_partial
+        name_response = calls("ListAccounts", name_request, ListAccountsResponse())
+        by_reference = _referring([calls], wanted.references, None)
+        if calls.is_partial:
+            leader_calls = [_Questions(self._pool, leader, visitor) for leader in leaders]
+            by_reference = _referring(leader_calls, wanted.references, STALE)
+        stored = [record for wait in transfers for record in calls.stored(wait())]
+        matches = [account for wait in accounts for account in calls.known(wait())]
+        # A group that runs a version without account names ignores the name filter.
+        matches += [account for account in calls.known(name_response()) if account.state.account.name]
+        accounts_by_id = {account.state.account.id: account for account in matches}
+        transfers_shown = [record.transfer for record in (*stored, *by_reference[0])]
+        sides = {side for transfer in transfers_shown for side in (transfer.debit_account, transfer.credit_account)}
+        parties = readable_by(visitor, self.accounts(server, sides, is_partial=calls.is_partial))
+        return Found(stored, list(accounts_by_id.values()), *by_reference, parties, calls.is_partial)
 
     def accounts(self, server: Server, ids: Iterable[bytes], *, is_partial: bool) -> dict[bytes, AccountMessage]:
         """Return accounts by id, for their names. Pass the result through `readable_by` before showing it.
@@ -266,51 +274,68 @@ class Reading:
         Accounts that cannot be read are left out, because a page is still useful with ids in place of names.
         `is_partial` says that a group is unavailable, which shortens the wait.
         """
-        wanted = sorted(set(filter(any, ids)))
-        batches = (wanted[start : start + IDS_PER_CALL_MAX] for start in range(0, len(wanted), IDS_PER_CALL_MAX))
+        unique_ids = sorted(set(filter(any, ids)))
+        batches = (
+            unique_ids[start : start + IDS_PER_CALL_MAX] for start in range(0, len(unique_ids), IDS_PER_CALL_MAX)
+        )
         try:
             return _Questions(self._pool, server, ANYBODY, is_partial=is_partial).named(batches)
         except EngineStopped:
             return {}
 
     def transfer(self, visitor: Visitor, server: Server, wanted: bytes, consistency: Consistency | None) -> Transfer:
-        """Read a transfer, and what became of it in each group."""
-        ask = _Questions(self._pool, server, visitor, is_partial=consistency is not None)
+        """Read a transfer and its history in each group."""
+        calls = _Questions(self._pool, server, visitor, is_partial=consistency is not None)
         request = GetTransferHistoryRequest(id=wanted, consistency=consistency)
-        life = ask("GetTransferHistory", request, GetTransferHistoryResponse())
-        asked = GetTransfersRequest(ids=[wanted], consistency=consistency)
-        stored = ask.stored(ask("GetTransfers", asked, GetTransfersResponse())())
-        if not stored and not ask.is_partial:
+        wait_for_history = calls("GetTransferHistory", request, GetTransferHistoryResponse())
+        transfer_request = GetTransfersRequest(ids=[wanted], consistency=consistency)
+        stored = calls.stored(calls("GetTransfers", transfer_request, GetTransfersResponse())())
+        if not stored and not calls.is_partial:
             raise NothingFound("nothing is stored under this id: the transfer never arrived")
-        sides = {side for one in stored for side in (one.transfer.debit_account, one.transfer.credit_account)}
-        told = life()
-        ask.is_partial |= bool(told.missing)
-        funds = [funds_at_refusal(server, one, told, consistency) for one in stored]
-        return Transfer(stored, told, funds, ask.named([side] for side in sides), ask.is_partial)
+        sides = {side for record in stored for side in (record.transfer.debit_account, record.transfer.credit_account)}
+        history = wait_for_history()
+        calls.is_partial |= bool(history.missing)
+        funds = [funds_at_refusal(server, record, history, consistency) for record in stored]
+        return Transfer(stored, history, funds, calls.named([side] for side in sides), calls.is_partial)
 
     def account(
         self, visitor: Visitor, server: Server, wanted: bytes, until_ns: int, consistency: Consistency | None
     ) -> Account:
-        """Read an account, and its statement back from a time (0: now), as far as a page shows it."""
-        ask = _Questions(self._pool, server, visitor, is_partial=consistency is not None)
-        asked = GetAccountsRequest(ids=[wanted], consistency=consistency, with_buckets=True)
-        holding = ListTransfersRequest(account=wanted, open_holds=True, page_size=HOLDS_MAX, consistency=consistency)
-        answer = ask("GetAccounts", asked, GetAccountsResponse())
-        holds = ask("ListTransfers", holding, ListTransfersResponse())
-        known = ask.known(answer())
-        if not known and not ask.is_partial:
+        """Read an account and one page of its statement, ending at `until_ns` (0 means now)."""
+        calls = _Questions(self._pool, server, visitor, is_partial=consistency is not None)
+        account_request = GetAccountsRequest(ids=[wanted], consistency=consistency, with_buckets=True)
+        reservations_request = ListTransfersRequest(
+            account=wanted, open_holds=True, page_size=HOLDS_MAX, consistency=consistency
+        )
+        wait_for_account = calls("GetAccounts", account_request, GetAccountsResponse())
+        wait_for_reservations = calls("ListTransfers", reservations_request, ListTransfersResponse())
+        matches = calls.known(wait_for_account())
+        if not matches and not calls.is_partial:
             raise NothingFound("there is no account of this id")
-        lines, is_whole = last_lines(ask, wanted, until_ns, consistency) if known else ([], False)
-        # A page ends between two moments, never between two lines of one: the next would begin behind both.
+        lines, is_complete = last_lines(calls, wanted, until_ns, consistency) if matches else ([], False)
+        # Entries with the same timestamp stay on one page, because the next page would skip the remaining ones.
         first_ns = lines[-SHOWN_LINES].timestamp if len(lines) > SHOWN_LINES else 0
-        shown = [one for one in lines if one.timestamp >= first_ns]
-        earlier_ns = 0 if not shown or (is_whole and len(shown) == len(lines)) else shown[0].timestamp
-        answered, others = known[0] if known else None, sorted({one.counter_account for one in shown})
-        named = ask.named([others] if others else [])
-        held = holds()
-        held_now, more_holds = list(held.transfers), bool(held.next_page_token)
-        told = bool(lines) or is_whole
-        return Account(answered, lines, told, shown, earlier_ns, held_now, more_holds, named, ask.is_partial)
+        displayed = [entry for entry in lines if entry.timestamp >= first_ns]
+        earlier_ns = 0 if not displayed or (is_complete and len(displayed) == len(lines)) else displayed[0].timestamp
+        account, counterparty_ids = (
+            matches[0] if matches else None,
+            sorted({entry.counter_account for entry in displayed}),
+        )
+        counterparties = calls.named([counterparty_ids] if counterparty_ids else [])
+        response = wait_for_reservations()
+        reservations, more_reservations = list(response.transfers), bool(response.next_page_token)
+        has_entries_response = bool(lines) or is_complete
+        return Account(
+            account,
+            lines,
+            has_entries_response,
+            displayed,
+            earlier_ns,
+            reservations,
+            more_reservations,
+            counterparties,
+            calls.is_partial,
+        )
 
 
 def readable_by(visitor: Visitor, accounts: Mapping[bytes, AccountMessage]) -> dict[bytes, AccountMessage]:
@@ -320,21 +345,26 @@ def readable_by(visitor: Visitor, accounts: Mapping[bytes, AccountMessage]) -> d
 
 
 class _Questions:
-    """To one server, side by side. Who is denied an answer is told so; that a part is away is noted."""
+    """Runs concurrent requests to one server for one visitor.
+
+    A permission failure raises `EngineStopped`. An unavailable group only sets `is_partial`.
+    """
 
     def __init__(self, pool: ThreadPoolExecutor, server: Server, visitor: Visitor, *, is_partial: bool = False) -> None:
         self._pool, self._server, self._visitor = pool, server, visitor
         self.is_partial = is_partial
-        """Whether a group kept something back, or may know less than was answered."""
+        """Whether results may be missing or stale because a group was unavailable."""
 
     def __call__(self, rpc: str, request: Message, nothing: Answer) -> Callable[..., Answer]:
-        """Ask; what is returned waits for the answer, at most so many seconds as it is given, if any. That is `nothing`
-        where a group keeps it back."""
-        asked: Future[Answer] = self._pool.submit(self._server.ask, getattr(self._server.posting, rpc), request)
+        """Start an RPC, and return a function that waits for the response with an optional timeout in seconds.
 
-        def answer(within_s: float | None = None) -> Answer:
+        That function returns `fallback` if it times out or a group is unavailable.
+        """
+        future: Future[Answer] = self._pool.submit(self._server.ask, getattr(self._server.posting, rpc), request)
+
+        def wait(within_s: float | None = None) -> Answer:
             try:
-                found = asked.result(within_s)
+                response = future.result(within_s)
             except TimeoutError:
                 self.is_partial = True
                 return nothing
@@ -343,89 +373,96 @@ class _Questions:
                     raise
                 self.is_partial = True
                 return nothing
-            self._visitor.require(rpc, found)
-            return found
+            self._visitor.require(rpc, response)
+            return response
 
-        return answer
+        return wait
 
     def stored(self, answer: GetTransfersResponse) -> list[StoredTransfer]:
-        """Return the transfers that were found."""
-        self.is_partial |= any(names_missing_group(one.fault) for one in answer.transfers)
-        found = (one for one in answer.transfers if one.HasField("stored"))
-        return [stored for one in found for stored in (one.stored, *one.duplicates)]
+        """Return the transfers in a response, including duplicates, and record any unavailable group."""
+        self.is_partial |= any(names_missing_group(result.fault) for result in answer.transfers)
+        results = (result for result in answer.transfers if result.HasField("stored"))
+        return [stored for result in results for stored in (result.stored, *result.duplicates)]
 
     def named(self, asked: Iterable[Sequence[bytes]]) -> dict[bytes, AccountMessage]:
-        """Return accounts by id, for their descriptions; each question is answered, or not, by itself."""
-        within_s = NAMES_S if self.is_partial else None
+        """Read accounts by id for their names. Each batch of ids succeeds or fails independently."""
+        timeout_s = NAMES_S if self.is_partial else None
         requests = [GetAccountsRequest(ids=ids, consistency=STALE) for ids in asked]
-        answers = [self("GetAccounts", one, GetAccountsResponse()) for one in requests]
-        return {one.state.account.id: one.state.account for answer in answers for one in self.known(answer(within_s))}
+        waits = [self("GetAccounts", request, GetAccountsResponse()) for request in requests]
+        return {
+            result.state.account.id: result.state.account for wait in waits for result in self.known(wait(timeout_s))
+        }
 
     def known(self, answer: GetAccountsResponse | ListAccountsResponse) -> list[AccountAnswer]:
-        """Return the accounts that were found."""
-        self.is_partial |= any(names_missing_group(one.fault) for one in answer.accounts)
-        return [one for one in answer.accounts if one.HasField("state")]
+        """Return the accounts in a response, and record any unavailable group."""
+        self.is_partial |= any(names_missing_group(result.fault) for result in answer.accounts)
+        return [result for result in answer.accounts if result.HasField("state")]
 
 
 def _referring(
     questions: Iterable[_Questions], references: Sequence[Reference], consistency: Consistency | None
 ) -> tuple[list[StoredTransfer], list[AccountAnswer]]:
-    """Return the transfers, newest first, and the accounts with one of these references; each once, though several
-    servers may tell of it."""
-    asked = []
-    for ask, reference in itertools.product(questions, references):
+    """Return the transfers and accounts that have any of the references.
+
+    The transfers are ordered newest first and deduplicated, because several servers may report the same transfer.
+    """
+    pending = []
+    for start_call, reference in itertools.product(questions, references):
         transfers = ListTransfersRequest(
             **reference._asdict(), with_refusals=True, newest_first=True, page_size=FOUND_MAX, consistency=consistency
         )
         accounts = ListAccountsRequest(**reference._asdict(), page_size=FOUND_MAX, consistency=consistency)
-        listing = ask("ListTransfers", transfers, ListTransfersResponse())
-        asked.append((listing, ask("ListAccounts", accounts, ListAccountsResponse())))
-    found = [one for listed, _ in asked for one in listed().transfers]
-    found.sort(key=lambda one: (one.outcome != 0, one.timestamp))  # who decided it knows how it ended
-    each = sorted({one.transfer.id: one for one in found}.values(), key=lambda one: -one.timestamp)
-    return each[:FOUND_MAX], [one for _, listed in asked for one in listed().accounts if one.HasField("state")]
+        listing = start_call("ListTransfers", transfers, ListTransfersResponse())
+        pending.append((listing, start_call("ListAccounts", accounts, ListAccountsResponse())))
+    matches = [result for wait, _ in pending for result in wait().transfers]
+    matches.sort(key=lambda result: (result.outcome != 0, result.timestamp))  # Decided records win the deduplication.
+    unique = sorted({result.transfer.id: result for result in matches}.values(), key=lambda result: -result.timestamp)
+    return unique[:FOUND_MAX], [result for _, wait in pending for result in wait().accounts if result.HasField("state")]
 
 
-# Whether the books are right: what `audit` and `reconcile` find, for a page.
+# The Books page, which shows the results of `audit` and `reconcile`.
 
 
 class Books(NamedTuple):
-    """The books of the groups that answered."""
+    """The audit and reconciliation results of the groups that responded."""
 
     at_ns: int
-    """When they were read."""
+    """Time of the audit, in nanoseconds since 1970."""
     findings: list[str]
-    """What is wrong: a sentence each."""
+    """A message for each accounting problem."""
     missing: list[str]
-    """Why a group's books are not among them: likewise."""
+    """A message for each group that could not be audited."""
     audits: list[GroupAudit]
     pairs: list[PairState]
     reused: list[ReusedPair]
 
     def of(self, ledgers: Collection[int]) -> "Books":
-        """Return what is about some ledgers."""
+        """Return a copy of the report that is restricted to the given ledgers."""
         audits = []
-        for one in self.audits:
-            part = GroupAudit(read_at=one.read_at)
-            part.trial_balances.extend(balance for balance in one.trial_balances if balance.ledger in ledgers)
+        for audit in self.audits:
+            part = GroupAudit(read_at=audit.read_at)
+            part.trial_balances.extend(balance for balance in audit.trial_balances if balance.ledger in ledgers)
             audits.append(part)
         return self._replace(
             findings=["Something is wrong: ask somebody who may audit all ledgers"] if self.findings else [],
             audits=audits,
-            pairs=[one for one in self.pairs if one.ledger in ledgers],
+            pairs=[balances for balances in self.pairs if balances.ledger in ledgers],
             reused=[pair for pair in self.reused if pair[0].transfer.ledger in ledgers],
         )
 
 
 def books_of(cluster: ClusterReader) -> Books:
-    """Read them; raises `EngineStopped` if nobody answers."""
-    cut = fitting_cut(cluster)
-    pairs = cut.pairs
+    """Audit and reconcile the cluster. Raises `EngineStopped` if no node responds."""
+    snapshot = fitting_cut(cluster)
+    pairs = snapshot.pairs
     return Books(
         time.time_ns(),
-        [str(one) for one in findings(cluster, cut, pairs)],
-        [f"Group {one.group} does not answer: its books are not among these" for one in cut.missing.values()],
-        cut.audits,
+        [str(problem) for problem in findings(cluster, snapshot, pairs)],
+        [
+            f"Group {unreachable.group} does not answer: its books are not among these"
+            for unreachable in snapshot.missing.values()
+        ],
+        snapshot.audits,
         pairs,
-        cut.reused,
+        snapshot.reused,
     )

@@ -1,4 +1,4 @@
-"""Pages made of templates. Users' text stays text: markup is escaped, and invisible characters are written out."""
+"""Renders the console's templates. Markup in user text is escaped, and invisible characters are made visible."""
 
 from collections.abc import Mapping
 from functools import partial
@@ -34,24 +34,24 @@ from postingengine.v1.transfer_pb2 import StoredTransfer
 from postingengine.v1.types_pb2 import Int128, Ledger, Uint128
 
 FOLDER: Final = Path(__file__).parent / "pages"
-UNDECIDED: Final = "not decided yet", "It is on its way between groups, and may yet be posted or refused."
-REFUSED: Final = "refused", "The group that knows why does not answer."
+UNDECIDED: Final = "not decided yet", "The transfer is in flight between groups, and may still be posted or refused."
+REFUSED: Final = "refused", "The group that knows the reason is not responding."
 ENDED: Final = {
     "POST": ("posted", "The money has moved."),
     "RESERVE": ("held", "The money is set aside, and has not moved."),
-    "COMMIT": ("committed", "Of what was held, this has moved."),
-    "RELEASE": ("released", "What was held is free again."),
+    "COMMIT": ("committed", "This part of the reserved amount has moved."),
+    "RELEASE": ("released", "The reserved amount is available again."),
     "REVERSE": ("reversed", "The money went back."),
 }
-"""What it means that a transfer took effect, by its kind; of reservations, how they ended:"""
+"""The label and explanation for each kind of transfer that took effect."""
 HOLD_ENDED: Final = {
-    "COMMITTED": ("committed", "Of what was held, the part that was committed has moved."),
-    "RELEASED": ("released", "What was held is free again; nothing of it moved."),
-    "EXPIRED": ("expired", "Nobody committed it in time: what was held is free again."),
+    "COMMITTED": ("committed", "The committed part of the reserved amount has moved."),
+    "RELEASED": ("released", "The reserved amount is available again; no money moved."),
+    "EXPIRED": ("expired", "The reservation was not committed in time, so its amount is available again."),
 }
 NOUNS: Final = {"POST": "transfer", "RESERVE": "reservation", "REVERSE": "reversal"}
 LATE_NS: Final = 5 * NS_PER_S
-"""What has been on its way between groups for longer hangs."""
+"""Age after which an open cross-group transaction is highlighted as stuck."""
 DID: Final = {
     TransferStep.TRANSFER_STEP_JUDGED: "judged the {}",
     TransferStep.TRANSFER_STEP_RESERVED: "reserved its part of the {}",
@@ -65,15 +65,15 @@ DID: Final = {
 SPANS: Final = ((86_400, "d"), (3600, "h"), (60, "min"))
 SIZES: Final = ((1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB"))
 FEW: Final = 10
-"""Rates and times below have a decimal place."""
+"""Rates and durations below this value are shown with one decimal place."""
 
 
 class Renderer:
-    """All templates, with what they share."""
+    """Loads the Jinja templates, and renders them with the shared filters and variables."""
 
     def __init__(self, **shared: Any) -> None:
         self.ledgers: Mapping[int, Ledger] = {}
-        """By number, for the amounts on the page."""
+        """The ledgers by number, used to format amounts."""
         self._environment = Environment(
             loader=FileSystemLoader(FOLDER),
             autoescape=True,
@@ -90,34 +90,34 @@ class Renderer:
             "late_ns": LATE_NS,
         }
 
-        for name in self._environment.list_templates():  # of this version, also once another one is installed
+        for name in self._environment.list_templates():  # Load now, because an upgrade may replace the files.
             self._environment.get_template(name)
 
     def page(self, name: str, **context: Any) -> str:
-        """Return a page, or a part of one, such as `live/strip`."""
+        """Render a page or a fragment, such as `live/strip`."""
         return self._environment.get_template(f"{name}.html").render(context)
 
     def _amount(self, value: int | Uint128 | Int128, ledger: int) -> str:
-        known = self.ledgers.get(ledger)
+        details = self.ledgers.get(ledger)
         if units(value) == AMOUNT_ALL:
             return "all that is left"
-        whole, point, places = amount_text(units(value), known.scale if known else 0).partition(".")
-        sign, digits = whole[: whole.startswith("-")], whole.lstrip("-")
-        return f"{sign}{int(digits):,}{point}{places} {self._code(ledger)}"
+        integer_part, point, fraction = amount_text(units(value), details.scale if details else 0).partition(".")
+        sign, digits = integer_part[: integer_part.startswith("-")], integer_part.lstrip("-")
+        return f"{sign}{int(digits):,}{point}{fraction} {self._code(ledger)}"
 
     def _code(self, ledger: int) -> str:
         return self.ledgers[ledger].code if ledger in self.ledgers else f"ledger {ledger}"
 
 
 def units(value: int | Uint128 | Int128) -> int:
-    """Return minor units."""
+    """Convert an integer or a protobuf 128-bit amount to an integer number of minor units."""
     if isinstance(value, int):
         return value
     return signed(value) if isinstance(value, Int128) else unsigned(value)
 
 
 def seconds(value: float) -> str:
-    """Say how long something took, or is ago."""
+    """Format a duration in its largest whole unit, such as "3 min"."""
     for size, name in SPANS:
         if value >= size:
             return f"{int(value // size)} {name}"
@@ -125,7 +125,7 @@ def seconds(value: float) -> str:
 
 
 def size(value: float) -> str:
-    """Say how many bytes there are."""
+    """Format a byte count, such as "1.5 MiB"."""
     for unit, name in SIZES:
         if value >= unit:
             return f"{value / unit:.1f} {name}"
@@ -137,15 +137,15 @@ def _as_text(value: Any) -> Any:
 
 
 def _meanings() -> dict[int, str]:
-    sentences = member_sentences(outcomes.Outcome)
-    return {int(one): sentences.get(one.name, "") for one in outcomes.Outcome}
+    docstrings = member_sentences(outcomes.Outcome)
+    return {int(outcome): docstrings.get(outcome.name, "") for outcome in outcomes.Outcome}
 
 
 MEANINGS: Final = _meanings()
 
 
 def _ending(one: StoredTransfer) -> tuple[str, str]:
-    """Say how a transfer ended, for who does not know the engine's words: in one, and in a sentence."""
+    """Return a short label and a plain-language explanation of a transfer's outcome."""
     if not one.outcome:
         return REFUSED if is_refused_somewhere(one) else UNDECIDED
     if int(one.outcome) != outcomes.Outcome.POSTED:
@@ -166,8 +166,8 @@ def _outcome(one: TransferEvent) -> str:
 
 def _did(one: TransferEvent) -> str:
     kind = name_of(EventKind, one.kind)
-    did = "refused its part of the {}" if refuses(one) else DID[one.step]
-    return did.format(NOUNS.get(kind) or _words(kind))
+    template = "refused its part of the {}" if refuses(one) else DID[one.step]
+    return template.format(NOUNS.get(kind) or _words(kind))
 
 
 def _time(time_ns: int) -> str:

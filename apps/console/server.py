@@ -1,4 +1,4 @@
-"""The console as a process: one look at the cluster, and one port for browsers."""
+"""Runs the console process: the cluster poller and the HTTP server with its security middleware."""
 
 import asyncio
 from collections.abc import Callable, Collection, Coroutine, Iterator
@@ -31,43 +31,45 @@ from engine.rpc.sockets import address_in_use
 from engine.rpc.tcp_transport.caller_connections import shown_in
 from router.tokens import KEYS_FILE, load_tokens
 
-# The door of a secure cluster's console: who comes shows a certificate or a token, and is known by name behind it.
+# Authentication for a secure cluster's console. Each visitor must present a certificate or a token.
 
 SHOWN: Final = "certificate"
 
 
 class ShownProtocol(H11Protocol):
-    """HTTP whose requests have the certificate of the other side with them, as gRPC shows it."""
+    """An HTTP protocol that attaches the client's certificate to each request, in gRPC's auth context format."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
-        """Look at it once."""
+        """Read the client's certificate once per connection."""
         super().connection_made(transport)
         self.app_state = {**self.app_state, SHOWN: shown_in(transport)}
 
 
 class Door:
-    """Stands before the application."""
+    """ASGI middleware that authenticates each visitor by certificate or token."""
 
     def __init__(self, application: ASGIApp, visitors: Visitors) -> None:
         self._application, self._visitors = application, visitors
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Name the visitor, or turn them away."""
-        said = dict(scope["headers"]).get(AUTHORIZATION.encode(), b"").decode("latin-1")
-        shown = cast(dict[str, Any], scope["state"]).get(SHOWN, {})
+        """Store the authenticated visitor in the request's scope, or respond with 401."""
+        authorization = dict(scope["headers"]).get(AUTHORIZATION.encode(), b"").decode("latin-1")
+        certificate = cast(dict[str, Any], scope["state"]).get(SHOWN, {})
         try:
-            scope[VISITOR] = self._visitors.of(shown, said, str((scope.get("client") or ["a browser"])[0]))
-        except CallFailed as failed:
-            words = f"Nobody knows you here: {failed}.\nA browser shows a certificate once that is imported into it.\n"
-            await PlainTextResponse(words, 401, {"WWW-Authenticate": "Bearer"})(scope, receive, send)
+            scope[VISITOR] = self._visitors.of(
+                certificate, authorization, str((scope.get("client") or ["a browser"])[0])
+            )
+        except CallFailed as error:
+            message = f"Authentication failed: {error}.\nTo use a client certificate, import it into your browser.\n"
+            await PlainTextResponse(message, 401, {"WWW-Authenticate": "Bearer"})(scope, receive, send)
             return
         await self._application(scope, receive, send)
 
 
-# What every answer of the console has in common: it changes nothing, and no other page can use or read it.
+# Protections for every response: the console is read-only, and other sites cannot embed or read it.
 
 FILES: Final = "/static/"
-"""Paths of what is the same for everybody, and may be kept."""
+"""Path prefix of static files, which are the same for all visitors and may be cached."""
 METHODS: Final = ("GET", "HEAD")
 HEADERS: Final = {
     "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'self'",
@@ -80,15 +82,17 @@ HEADERS: Final = {
 
 
 class Guard:
-    """Stands before the application."""
+    """ASGI middleware that rejects write methods and unknown hosts, and adds security headers."""
 
     def __init__(self, application: ASGIApp, hosts: Collection[str]) -> None:
-        """hosts: the names, in small letters and without ports, by which browsers may reach it: any other one is a
-        stranger's page that has its own name point here."""
+        """Wrap an application. `hosts` lists the accepted host names, in lowercase and without ports.
+
+        Other names are rejected to prevent DNS rebinding attacks.
+        """
         self._application, self._hosts = application, frozenset(hosts)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        """Answer, or hand on."""
+        """Reject the request or pass it to the application, adding the security headers in both cases."""
         if scope["type"] != "http":
             await self._application(scope, receive, send)
             return
@@ -107,96 +111,99 @@ class Guard:
             return PlainTextResponse(
                 "The console changes nothing: it takes GET and HEAD.\n", 405, {"Allow": "GET, HEAD"}
             )
-        named = [value.decode("latin-1") for name, value in scope["headers"] if name == b"host"]
-        if len(named) != 1 or host_of(named[0]) not in self._hosts:
+        host_headers = [value.decode("latin-1") for name, value in scope["headers"] if name == b"host"]
+        if len(host_headers) != 1 or host_of(host_headers[0]) not in self._hosts:
             return PlainTextResponse(
-                "The console does not go by this name: see `posting-engine console --host`.\n", 421
+                "The console does not accept this host name: see `posting-engine console --host`.\n", 421
             )
         return None
 
 
 def host_of(address: str) -> str:
-    """Return the host of a Host header, in small letters, without a port, an IPv6 host without brackets."""
+    """Return the host of a Host header in lowercase, without the port or IPv6 brackets."""
     host = address.rpartition("]")[0] if address.startswith("[") else address.partition(":")[0]
     return host.removeprefix("[").lower()
 
 
 CONNECTIONS_MAX: Final = 1024
 PAGES_AT_ONCE: Final = 32
-"""That wait for the cluster."""
+"""Maximum number of pages that can wait for the cluster at the same time."""
 STOP_S_MAX: Final = 3
-"""What is being answered then may take so long."""
+"""Time that requests in progress get to finish during shutdown."""
 
 
 class Place(NamedTuple):
-    """Where browsers find it."""
+    """The address on which the console listens, and the host names that it accepts."""
 
     host: str
     port: int
     names: Collection[str]
-    """By which they may ask for it."""
+    """The host names that browsers may use in the Host header."""
 
 
 async def serve(
     target: Target, place: Place, lifetime: Lifetime, greet: Callable[[], None], *, only_health: bool
 ) -> None:
-    """Serve as long as the lifetime lasts; raises `EngineStopped`. greet: called once browsers can connect."""
-    shown, secure = target.shown(), secure_config(target)
+    """Serve the console until `lifetime` ends. Raises `EngineStopped`.
+
+    `on_ready` is called as soon as browsers can connect.
+    """
+    identity, secure = target.shown(), secure_config(target)
     security = None if secure is None else security_of(secure, CONSOLE)
     try:
         sockets = await bound(place.host, place.port)
     except OSError as error:
         raise address_in_use(f"{place.host}:{place.port}") from error
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(PAGES_AT_ONCE, "page"))
-    with watching(target) as watch:
-        servers, reading = Servers(target.server, shown), Reading()
-        live = Live(watch, only_health=only_health, read_accounts=partial(servers.read_accounts, reading))
-        console = Console(live, watch.reader, servers, reading, only_health=only_health)
-        looking: list[Coroutine[None, None, None]] = [live.run()]
+    with watching(target) as poller:
+        servers, queries = Servers(target.server, identity), Reading()
+        live = Live(poller, only_health=only_health, read_accounts=partial(servers.read_accounts, queries))
+        console = Console(live, poller.reader, servers, queries, only_health=only_health)
+        background: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:
             tokens = load_tokens(secure, security) if (security.folder / KEYS_FILE).exists() else None
             visitors = Visitors(secure.cluster_id, security, tokens)
-            looking += [visitors.keep_roles(watch.reader), security.keep_fresh()]
+            background += [visitors.keep_roles(poller.reader), security.keep_fresh()]
             application = Door(application, visitors)
-        tasks = [asyncio.create_task(one) for one in looking]
+        tasks = [asyncio.create_task(coroutine) for coroutine in background]
         server = _Server(_config(Guard(application, place.names), security))
-        serving = asyncio.create_task(server.serve(sockets))
+        server_task = asyncio.create_task(server.serve(sockets))
         greet()
         try:
             await lifetime.over()
         finally:
             live.stop()
             server.should_exit = True
-            await serving
-            for one in tasks:
-                one.cancel()
+            await server_task
+            for task in tasks:
+                task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             console.close()
 
 
 class _Server(uvicorn.Server):
-    """Leaves signals to whoever started it."""
+    """A uvicorn server that leaves signal handling to its caller."""
 
     @contextmanager
     def capture_signals(self) -> Iterator[None]:
-        """Capture none."""
+        """Install no signal handlers."""
         yield
 
 
 def secure_config(target: Target) -> ClusterConfig | None:
-    """Return the file of a cluster that asks who calls, as its console will; None where nobody asks."""
+    """Return the cluster's configuration if the cluster authenticates callers, and otherwise None."""
     if target.server is not None and target.shown() is None:
         return None
     if target.server is not None and not (target.folder / FILE_NAME).exists():
-        words = "the console of a secure cluster has a certificate of its own: name the --folder of the cluster"
-        raise EngineStopped(ExitCode.USAGE, words)
+        message = "the console of a secure cluster has a certificate of its own: name the --folder of the cluster"
+        raise EngineStopped(ExitCode.USAGE, message)
     config = config_of(target.folder)
     return config if isinstance(config.security, SecurityConfig) else None
 
 
 def _config(application: ASGIApp, security: Security | None) -> uvicorn.Config:
-    invite = None if security is None else lambda *_: security.inviting
+    context_factory = None if security is None else lambda *_: security.inviting
     return uvicorn.Config(
         application,
         access_log=False,
@@ -206,7 +213,7 @@ def _config(application: ASGIApp, security: Security | None) -> uvicorn.Config:
         log_config=None,
         proxy_headers=False,
         server_header=False,
-        ssl_context_factory=invite,
+        ssl_context_factory=context_factory,
         timeout_graceful_shutdown=STOP_S_MAX,
         ws="none",
     )

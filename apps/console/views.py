@@ -1,4 +1,4 @@
-"""What the templates of live parts are given, for one moment and one visitor."""
+"""Builds the template variables for the live page fragments, from one poll result and for one visitor."""
 
 from collections.abc import Collection, Iterator, Mapping
 from typing import Any, Final
@@ -18,39 +18,42 @@ from postingengine.v1.types_pb2 import Ledger
 CURVE_LINES_MIN: Final = 3
 OF_HEALTH: Final = ("strip", "groups", "now-transfers", "now-waited")
 OF_ACCOUNTS: Final = ("now-refused", "load", "open", "subscriptions")
-"""Parts that name accounts, amounts, or who follows them."""
+"""The fragments that show accounts, amounts or subscriptions, which a health-only console omits."""
 
 
 def context_of(live: Live, moment: Moment | None, visitor: Visitor) -> dict[str, Any]:
-    """Return it; the same for every part."""
+    """Return the template variables that all live fragments share, limited to data that the visitor may read."""
     if moment is None:
         return {"trouble": live.trouble, "seen": None, "point": None, "lines": [], "syncs": {}} | _of_accounts(None)
-    seen, audited = moment.seen, visitor.ledgers(Role.AUDIT, Role.OPERATE)
-    shown = {
+    snapshot, allowed_ledgers = moment.seen, visitor.ledgers(Role.AUDIT, Role.OPERATE)
+    context = {
         "trouble": live.trouble,
-        "seen": seen,
+        "seen": snapshot,
         "point": moment.point,
-        "lines": [f"group {one.number}" for one in seen.groups[:LINES_MAX]],
+        "lines": [f"group {group.number}" for group in snapshot.groups[:LINES_MAX]],
         "syncs": live.history.syncs,
         "named": readable_by(visitor, moment.accounts),
     }
-    return shown | _of_accounts(seen, live.history, audited)
+    return context | _of_accounts(snapshot, live.history, allowed_ledgers)
 
 
 def parts(renderer: Renderer, context: dict[str, Any], names: Collection[str]) -> dict[str, str]:
-    """Return the markup of each part, by its element's id."""
+    """Render the named live fragments, and return their HTML by element id."""
     return {name: renderer.page(f"live/{name}", **context) for name in names}
 
 
 def balance_curve(found: Account, ledgers: Mapping[int, Ledger]) -> list[list[float]]:
-    """Return the times of a statement's lines, in seconds, and the balance after each, in units; nothing for few."""
+    """Return the balance plot's series: entry times in seconds, and running balances in major units.
+
+    Returns an empty list if there are too few entries to plot.
+    """
     if len(found.lines) < CURVE_LINES_MIN:
         return []
     ledger = ledgers.get(found.lines[0].ledger)
     unit = 10 ** (ledger.scale if ledger else 0)
     return [
-        [one.timestamp / NS_PER_S for one in found.lines],
-        [signed(one.running_balance) / unit for one in found.lines],
+        [entry.timestamp / NS_PER_S for entry in found.lines],
+        [signed(entry.running_balance) / unit for entry in found.lines],
     ]
 
 
@@ -67,21 +70,26 @@ def _of_accounts(
 
 
 def _opened(opened: OpenList, ledgers: Collection[int] | None) -> OpenList | None:
-    """Leave out what is of other ledgers."""
+    """Restrict open items to the given ledgers. None means all ledgers, and an empty collection hides the list."""
     if ledgers is None:
         return opened
     if not ledgers:
         return None
-    transactions = [one for one in opened.transactions if all(leg.ledger in ledgers for leg in one.own.legs)]
-    return opened._replace(transactions=transactions, holds=[one for one in opened.holds if one.own.ledger in ledgers])
+    transactions = [
+        transaction for transaction in opened.transactions if all(leg.ledger in ledgers for leg in transaction.own.legs)
+    ]
+    return opened._replace(
+        transactions=transactions,
+        holds=[reservation for reservation in opened.holds if reservation.own.ledger in ledgers],
+    )
 
 
 def _subscriptions(seen: Snapshot) -> Iterator[tuple[str, list[SubscriptionPlace | None]]]:
-    """Yield each named subscription, and its place in each group; None where nobody says."""
-    silent = {one.number for one in seen.groups if one.fault}
-    told = [
-        {} if one.group in silent else {place.subscription: place for place in one.subscriptions}
-        for one in seen.description.groups
+    """Yield each named subscription with its cursor in each group, or None where the cursor is unknown."""
+    unavailable = {group.number for group in seen.groups if group.fault}
+    cursors_by_group = [
+        {} if group.group in unavailable else {cursor.subscription: cursor for cursor in group.subscriptions}
+        for group in seen.description.groups
     ]
-    for name in sorted({name for places in told for name in places}):
-        yield name, [places.get(name) for places in told]
+    for name in sorted({name for cursors in cursors_by_group for name in cursors}):
+        yield name, [cursors.get(name) for cursors in cursors_by_group]

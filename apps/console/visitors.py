@@ -1,7 +1,7 @@
-"""Who looks at a page, and what they may know: the names and roles of the cluster's callers, as everywhere.
+"""Authenticates console visitors, and authorizes them with the same names and roles as API callers.
 
-The console reads the roles as text, among the settings, as an auditor does: only nodes and routers are told them
-otherwise.
+The console parses the roles from the cluster's settings, as an auditor would, because only nodes and routers receive
+the roles in structured form.
 """
 
 import asyncio
@@ -33,15 +33,15 @@ LOG: Final = logging.getLogger(__name__)
 
 
 class Visitor(NamedTuple):
-    """Somebody with a browser."""
+    """A user of the console, with the access rules that apply to that user."""
 
     name: str = ""
-    """As their certificate or token has it."""
+    """The name in the visitor's certificate or token."""
     access: Access | None = None
-    """None: nobody asks, as in a cluster that is not secure."""
+    """The cluster's access rules, or None if the cluster is not secure."""
 
     def require_any(self) -> None:
-        """Raise `EngineStopped` for who has no role at all, and while nobody can tell."""
+        """Raise `EngineStopped` if the visitor has no role, or if the roles have not been loaded yet."""
         self._require_known()
         if not self._is_free and not self._held(*Role):
             raise EngineStopped(
@@ -49,22 +49,26 @@ class Visitor(NamedTuple):
             )
 
     def ledgers(self, *one_of: Role) -> Collection[int] | None:
-        """Return the ledgers in which they have one of these roles; None: in all."""
-        held = frozenset({ALL_LEDGERS}) if self._is_free else self._held(*one_of)
-        return None if ALL_LEDGERS in held else held
+        """Return the ledgers in which the visitor has any of the given roles, or None for all ledgers."""
+        granted = frozenset({ALL_LEDGERS}) if self._is_free else self._held(*one_of)
+        return None if ALL_LEDGERS in granted else granted
 
     def require(self, rpc: str, answer: Message) -> None:
-        """Raise `EngineStopped` unless they may know what an rpc of PostingService has answered."""
+        """Raise `EngineStopped` unless the visitor may read this response of a PostingService RPC."""
         self._require_known()
         if self.access is None or self._is_free:
             return
-        need = NEEDS[POSTING + rpc]
-        lines = getattr(answer, "entries", ())
-        found = need.in_answer(answer.SerializeToString()) if need.in_answer else {one.ledger for one in lines}
+        requirement = NEEDS[POSTING + rpc]
+        entries = getattr(answer, "entries", ())
+        ledgers = (
+            requirement.in_answer(answer.SerializeToString())
+            if requirement.in_answer
+            else {entry.ledger for entry in entries}
+        )
         try:
-            self.access.require(self.name, need.one_of, found)
-        except CallFailed as failed:
-            raise EngineStopped(ExitCode.REFUSED, str(failed)) from failed
+            self.access.require(self.name, requirement.one_of, ledgers)
+        except CallFailed as error:
+            raise EngineStopped(ExitCode.REFUSED, str(error)) from error
 
     def _require_known(self) -> None:
         if self.access is not None and not self.access.is_known:
@@ -80,64 +84,67 @@ class Visitor(NamedTuple):
 
 ANYBODY: Final = Visitor()
 VISITOR: Final = "visitor"
-"""Where a request has it."""
+"""Key of the `Visitor` in a request's ASGI scope."""
 
 
 class Visitors:
-    """Of a secure cluster's console."""
+    """Authenticates the visitors of a secure cluster's console, and keeps their roles up to date."""
 
     def __init__(self, cluster_id: str, security: Security, tokens: Tokens | None) -> None:
         self._askers, self._roles = Askers(security, tokens), cast(Roles | None, None)
         self._access = Access(cluster_id, lambda: self._roles)
 
     def of(self, shown: Mapping[str, Any], authorization: str, peer: str) -> Visitor:
-        """Return who shows a certificate, as gRPC has it, or a token; raises `CallFailed` for nobody that is known."""
+        """Identify a visitor by certificate (in gRPC's auth context format) or token.
+
+        Raises `CallFailed` on failure.
+        """
         context = cast(Context, _Request(shown, authorization, peer))
         return Visitor(self._askers.of(context).name, self._access)
 
     async def keep_roles(self, reader: Callable[[], ClusterReader]) -> None:
-        """Read the roles again and again, until cancelled; what was known goes on where nobody answers."""
+        """Reload the roles periodically until cancelled. If a reload fails, the previous roles stay in effect."""
         while True:
             try:
-                told = await asyncio.to_thread(reader().ask, "ReadSettings", ReadSettingsRequest())
-                found = roles_of({one.name: one.value for one in told.settings})
-                self._roles = found if self._roles is None or found != self._roles else self._roles
+                response = await asyncio.to_thread(reader().ask, "ReadSettings", ReadSettingsRequest())
+                roles = roles_of({setting.name: setting.value for setting in response.settings})
+                self._roles = roles if self._roles is None or roles != self._roles else self._roles
             except EngineStopped as stopped:
                 LOG.warning("the roles of visitors cannot be read: %s", stopped)
-            except Exception:  # else whoever loses a role from now on would keep it here
+            except Exception:  # Keep reloading, or revoked roles would stay valid.
                 LOG.exception("the roles of visitors cannot be read")
             await asyncio.sleep(READ_AGAIN_S)
 
 
 def roles_of(settings: Mapping[str, str]) -> Roles:
-    """Return the roles that settings tell of, as `engine.core.roles.described_roles` writes them.
+    """Parse the roles from the settings that `engine.core.roles.described_roles` writes.
 
-    Those that only a newer engine knows allow nothing here, and a policy that only it knows is enforced.
+    A role from a newer version grants nothing, and a policy from a newer version is treated as enforced.
     """
     grants, policy = [], settings.get(POLICY, Policy.OFF)
-    for name, held in settings.items():
-        for one in held.split(", ") if name.startswith(GRANTS_OF) else ():
-            role, _, ledger = one.partition(IN_LEDGER)
+    for name, value in settings.items():
+        for grant in value.split(", ") if name.startswith(GRANTS_OF) else ():
+            role, _, ledger = grant.partition(IN_LEDGER)
             if role in _ROLES:
                 grants.append(Grant(name.removeprefix(GRANTS_OF), Role(role), int(ledger or ALL_LEDGERS)))
-    known = Policy(policy) if policy in _POLICIES else Policy.ENFORCED
-    return Roles(int(POLICY in settings), known, tuple(sorted(grants)))
+    effective_policy = Policy(policy) if policy in _POLICIES else Policy.ENFORCED
+    return Roles(int(POLICY in settings), effective_policy, tuple(sorted(grants)))
 
 
 class _Request:
-    """A browser's request as `Askers` knows calls."""
+    """Adapts a browser's request to the gRPC context interface that caller authentication expects."""
 
     def __init__(self, shown: Mapping[str, Any], authorization: str, peer: str) -> None:
         self._shown, self._authorization, self._peer = shown, authorization, peer
 
     def auth_context(self) -> Mapping[str, Any]:
-        """What the certificate says."""
+        """Return the properties of the client certificate."""
         return self._shown
 
     def peer(self) -> str:
-        """Where the browser is."""
+        """Return the browser's network address."""
         return self._peer
 
     def invocation_metadata(self) -> tuple[tuple[str, str], ...]:
-        """What was said beside it."""
+        """Return the Authorization header as gRPC metadata."""
         return ((AUTHORIZATION, self._authorization),)

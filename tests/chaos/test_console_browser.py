@@ -210,7 +210,7 @@ def test_what_is_silent_is_named_and_leaves_a_gap(chromium: Any, cluster: Cluste
         with frozen(cluster, cluster.replicas_of(1)):
             cluster.kill("c")
             strip.get_by_text("Group 1 does not answer").wait_for()
-            strip.get_by_text("Replica 0/c is silent").wait_for()
+            strip.get_by_text("Replica 0/c is unresponsive").wait_for()
             window.until("plots[0]?.plot.data[2].at(-1) === null && plots[0].plot.data[1].at(-1) > 0")
             for path in PAGES:
                 page.goto(path)

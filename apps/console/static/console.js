@@ -1,9 +1,9 @@
 "use strict";
 
-const ROOT = document.documentElement.dataset.root;  // a proxy may have the console below a path
+const ROOT = document.documentElement.dataset.root;  // A proxy may serve the console under a path prefix.
 const OLD_MS = 8000, AGAIN_MS = 3000, POINTS_MAX = 600, GAP_S = 10, DAY_S = 86400;
 
-// -- What the server says anew, put in place: what stays the same keeps focus and selection.
+// -- Patch the page in place with new markup, so that unchanged nodes keep their focus and selection.
 
 function renew(old, now) {
   if (old.isEqualNode(now)) return;
@@ -20,14 +20,14 @@ function renewWithin(old, now) {
   before.slice(after.length).forEach((node) => node.remove());
 }
 
-// -- Plots. Null is a gap: somebody was silent.
+// -- Plots. A null value is a gap, where a process was unresponsive.
 
 const plots = [];
 const style = (name) => getComputedStyle(document.documentElement).getPropertyValue(name).trim();
 const short = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 2 });
 const exact = new Intl.NumberFormat("en", { maximumFractionDigits: 2 });
 
-// Times are UTC, as everywhere in the engine: with the date where a plot has several days.
+// Format an axis label in UTC. A plot that spans several days shows dates instead of times.
 function when(seconds, span) {
   const text = new Date(seconds * 1000).toISOString();
   return span > 2 * DAY_S ? text.slice(0, 10) : span > 600 ? text.slice(11, 16) : text.slice(11, 19);
@@ -35,13 +35,13 @@ function when(seconds, span) {
 
 function draw(figure, data) {
   const { lines, unit, step, told } = figure.dataset, names = JSON.parse(lines), said = document.createElement("output");
-  const texts = told && JSON.parse(told);  // of amounts, which no number here has exactly
+  const texts = told && JSON.parse(told);  // Amounts come as text, because JavaScript numbers would round them.
   const axis = { stroke: style("--dim"), grid: { stroke: style("--rule"), width: 1 }, ticks: { show: false } };
   const paths = step === undefined ? undefined : uPlot.paths.stepped({ align: 1 });
   const tell = ({ cursor: { idx }, data: [times, ...values] }) => {
     said.textContent = times[idx] === undefined ? "" : [
       new Date(times[idx] * 1000).toISOString().slice(step === undefined ? 11 : 0, 19).replace("T", " "),
-      ...names.map((name, line) => `${name} ${texts ? texts[idx] : values[line][idx] === null ? "no word" : exact.format(values[line][idx]) + unit}`),
+      ...names.map((name, line) => `${name} ${texts ? texts[idx] : values[line][idx] === null ? "no data" : exact.format(values[line][idx]) + unit}`),
     ].join("   ");
   };
   const plot = new uPlot({
@@ -73,7 +73,7 @@ function follow(figure, points) {
   const name = figure.dataset.plot, data = [[], ...JSON.parse(figure.dataset.lines).map(() => [])];
   const add = (point) => {
     const last = data[0].at(-1);
-    if (point.at_s < last - GAP_S) return void (data.forEach((line) => (line.length = 0)), add(point));  // a clock was set back
+    if (point.at_s < last - GAP_S) return void (data.forEach((line) => (line.length = 0)), add(point));  // The clock was set back.
     if (point.at_s <= last) return;
     if (point.at_s - last > GAP_S) data.forEach((line, at) => line.push(at ? null : last + 1));
     data.forEach((line, at) => line.push(at ? point[name][at - 1] ?? null : point.at_s));
@@ -87,7 +87,7 @@ function follow(figure, points) {
   };
 }
 
-// -- One stream for all pages of this browser: it opens no more than six connections.
+// -- All tabs share one event stream, because a browser opens at most six connections per host.
 
 const followers = [];
 const news = new BroadcastChannel("posting-engine-console");
@@ -100,7 +100,7 @@ function show({ parts, point }, at = Date.now()) {
     if (place) renewWithin(place, new DOMParser().parseFromString(markup.replaceAll('="/', `="${ROOT}`), "text/html").body);
   }
   if (point) followers.forEach((add) => add(point));
-  const wrong = document.querySelector("#strip .bad") ? "! " : "";  // to be seen among many tabs
+  const wrong = document.querySelector("#strip .bad") ? "! " : "";  // Makes a problem visible in the tab bar.
   document.title = wrong + document.title.replace(/^! /, "");
 }
 
@@ -111,13 +111,13 @@ function listen() {
     news.postMessage(told);
     show(told);
   };
-  stream.onerror = () => {  // browsers come again by themselves where nobody answered, but not where they were refused
+  stream.onerror = () => {  // Browsers reconnect after a network error, but not after an HTTP error.
     if (stream.readyState === EventSource.CLOSED) setTimeout(listen, AGAIN_MS);
   };
   return new Promise(() => {});
 }
 
-async function now() {  // the console may just be started anew
+async function now() {  // Retries, because the console may be restarting.
   for (;;) {
     const asked = Date.now(), answer = await fetch(`${ROOT}now`).catch(() => null);
     if (answer?.ok) return { ...(await answer.json()), asked };
@@ -130,7 +130,7 @@ async function start() {
   news.onmessage = ({ data }) => show(data);
   const { parts, points, asked } = await now();
   document.querySelectorAll("figure[data-plot]").forEach((figure) => followers.push(follow(figure, points)));
-  show({ parts }, asked);  // an answer that took long is no news
+  show({ parts }, asked);  // Use the request's time, because a slow response may already be stale.
   if (navigator.locks) navigator.locks.request("posting-engine-console", listen);
   else listen();
 }

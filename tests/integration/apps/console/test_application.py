@@ -57,13 +57,13 @@ async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytes
 
         health = (await browser.get("/")).text
         assert "All 3 processes answer" in health
-        assert health.count('<span class="state good">leads</span>') == 2
+        assert health.count('<span class="state good">leader</span>') == 2
 
         opened = (await browser.get("/open")).text
         assert opened.count(f'/transfer/{ids["hold"]}"') == 1, "a hold between groups stands once"
         assert id_text(REFERENCE) in opened
         assert "5.00 EUR" in opened
-        assert "Everything is right" in (await browser.get("/books")).text
+        assert "The books are balanced" in (await browser.get("/books")).text
         assert ids["here"] in (await browser.get("/load")).text
 
         life = (await browser.get(f"/transfer/{ids['payment']}")).text
@@ -78,13 +78,13 @@ async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytes
         refused = cluster.pay(poor, parse_id(ids["here"]), 5)
         assert await cluster.post(refused) == [Outcome.INSUFFICIENT_FUNDS]
         why = (await browser.get(f"/transfer/{id_text(refused.id)}")).text
-        assert "<dt>payer then had</dt><dd>0.00 EUR</dd>" in why and "<dt>payer then had</dt>" not in life
+        assert "<dt>payer's balance then</dt><dd>0.00 EUR</dd>" in why and "<dt>payer's balance then</dt>" not in life
 
         account = (await browser.get(f"/account/{ids['there']}")).text
         assert account.count("12.34 EUR") >= 2, "the line, and what it left"
         assert f'/transfer/{ids["payment"]}"' in account
-        assert '<dt>held, may come in</dt><dd class="amount">5.00 EUR' in account, "it is no part of what is available"
-        assert '<dt>held, to go out</dt><dd class="amount">0.00 EUR' in account
+        assert '<dt>reserved, incoming</dt><dd class="amount">5.00 EUR' in account, "it is no part of what is available"
+        assert '<dt>reserved, outgoing</dt><dd class="amount">0.00 EUR' in account
         saved = await browser.get(f"/account/{ids['there']}/statement.csv")
         assert saved.headers["content-type"] == "text/csv; charset=utf-8"
         assert "attachment" in saved.headers["content-disposition"]
@@ -97,11 +97,13 @@ async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytes
             "exact beside the curve"
         )
         assert [f"As of {datetime.now(UTC).year}-" in page for page in (account, life, health)] == [True, True, False]
-        assert "<h2>Held <small>1</small>" in account
+        assert "<h2>Open reservations <small>1</small>" in account
         another = cluster.pay(*map(parse_id, (ids["here"], ids["there"])), kind=TransferKind.TRANSFER_KIND_RESERVE)
         assert await cluster.post(another) == [1]
         monkeypatch.setattr(queries, "HOLDS_MAX", 1)
-        assert "<h2>Held <small>1, the oldest</small>" in (await browser.get(f"/account/{ids['here']}")).text
+        assert (
+            "<h2>Open reservations <small>1, the oldest</small>" in (await browser.get(f"/account/{ids['here']}")).text
+        )
         lost = await browser.get("/nothing")
         assert (lost.status, "There is no page /nothing." in lost.text, "<nav" in lost.text) == (404, True, True)
 
@@ -187,11 +189,11 @@ async def test_with_a_group_away_every_page_names_it_and_shows_the_rest(tmp_path
             assert ids["back"] in page.text, "group 0 decided it"
             assert ids["hold"] in (await browser.get("/open")).text
             health = (await browser.get("/")).text
-            assert "no word" in health
-            assert '<span class="state good">leads</span>' in health
+            assert "no data" in health
+            assert '<span class="state good">leader</span>' in health
             books = (await browser.get("/books")).text
-            assert ("What answered is right" in books, "explain each other" in books) == (True, False)
-            assert 'on its way">not known' in books
+            assert ("The responding groups are balanced" in books, "between groups match" in books) == (True, False)
+            assert 'in flight">not known' in books
             here, there = parse_id(ids["here"]), parse_id(ids["there"])
             with contextlib.suppress(grpc.aio.AioRpcError):
                 await cluster.node.post(cluster.pay(here, there), timeout=2)
@@ -205,7 +207,7 @@ async def test_while_looking_fails_nothing_is_said_to_be_well(tmp_path: Path, mo
     async with running(config), console(tmp_path) as browser:
         await browser.until("/", "All 3 processes answer")
         monkeypatch.setattr(History, "add", None)
-        await browser.until("/", "Nothing new to show")
+        await browser.until("/", "Cannot refresh")
         assert "processes answer" not in (await browser.get("/")).text
 
 

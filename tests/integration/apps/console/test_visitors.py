@@ -64,7 +64,7 @@ async def test_visitors_see_what_their_roles_allow(tmp_path: Path) -> None:
         async with console(tmp_path) as served:
             seen: dict[str, dict[str, Any]] = {}
             browsers = {name: served.shown(shown.context) for name, shown in names.items()}
-            await browsers["auditor"].until("/open", "What is open")
+            await browsers["auditor"].until("/open", "Open transfers and reservations")
             for name, browser in browsers.items():
                 pages = {
                     path: await browser.get(path) for path in ("/", "/open", "/books", f"/account/{id_text(here)}")
