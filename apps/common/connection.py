@@ -35,6 +35,7 @@ from engine.rpc.faults import (
 from engine.rpc.sockets import GONE_S, open_blocking_channel, open_channel
 from postingengine import NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
+from postingengine.faults import MESSAGE_TOO_LARGE, told_by_error
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.finding_pb2 import ListAccountsRequest
@@ -215,6 +216,7 @@ class Server:
             try:
                 return self._call(self._at_leader(method), request, max(deadline - sent_s, 0.001))
             except grpc.RpcError as error:
+                _raise_if_too_large(self.address, error)
                 self._leaders.missed(time.monotonic() - sent_s)
                 status = worth_telling(status_of(error), status)
                 if self._follow(leader_named(status_of(error))) and time.monotonic() < deadline:
@@ -306,6 +308,17 @@ class Server:
         if fault.code == grpc.StatusCode.UNIMPLEMENTED.value[0]:
             problem = "does not support this request: upgrade it or, if it is a node, connect to a router"
         return EngineStopped(ExitCode.REFUSED, f"{self.address} {problem}")
+
+
+def _raise_if_too_large(address: str, error: Any) -> None:
+    """Raise `EngineStopped` if a call exceeded gRPC's message size limit.
+
+    gRPC reports this limit with the same status code as overload, but a retry would fail in the same way.
+    """
+    status = told_by_error(error)
+    if status.reason == MESSAGE_TOO_LARGE:
+        warning = "; the request may have taken effect" if status.may_be_logged else ""
+        raise EngineStopped(ExitCode.REFUSED, f"{address}: {status.message}{warning}") from error
 
 
 def worth_telling(fault: Status, before: Status) -> Status:

@@ -1,10 +1,13 @@
-"""Tests that a command asks for an upgrade when the server does not implement an RPC."""
+"""Tests the errors for an RPC that the server does not implement, and for a message that is too large."""
+
+from typing import Any
 
 import pytest
 
 from apps.common.connection import Server
 from engine.exit_codes import EngineStopped, ExitCode
-from postingengine.v1.admin_service_pb2 import AuditRequest
+from engine.rpc.sockets import MESSAGE_BYTES_MAX
+from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest, ListOpenResponse
 from tests.support.scripted_admin import serving
 
 
@@ -16,3 +19,36 @@ def test_a_server_of_an_earlier_version_is_to_be_upgraded() -> None:
         str(stopped.value)
         == f"{address} does not support this request: upgrade it or, if it is a node, connect to a router"
     )
+
+
+class CountingServer(Server):
+    """A connection that counts its attempts."""
+
+    attempts = 0
+
+    def _call(self, method: Any, request: Any, timeout_s: float) -> Any:
+        self.attempts += 1
+        return super()._call(method, request, timeout_s)
+
+
+@pytest.mark.parametrize(
+    ("request_bytes", "response_bytes", "may_have_taken_effect"),
+    [
+        pytest.param(MESSAGE_BYTES_MAX, 0, False, id="request above the client's limit"),
+        pytest.param(MESSAGE_BYTES_MAX // 2, 0, False, id="request above the server's limit"),
+        pytest.param(0, MESSAGE_BYTES_MAX, True, id="response above the client's limit"),
+    ],
+)
+def test_a_message_above_the_size_limit_fails_without_a_retry(
+    request_bytes: int, response_bytes: int, may_have_taken_effect: bool
+) -> None:
+    responses = {"ListOpen": ListOpenResponse(next_page_token="x" * response_bytes)}
+    with (
+        serving(responses) as address,
+        CountingServer(address, 10.0) as server,
+        pytest.raises(EngineStopped, match=r"too large for gRPC .*fewer items per call") as stopped,
+    ):
+        server.ask(server.admin.ListOpen, ListOpenRequest(page_token="x" * request_bytes))
+    assert server.attempts == 1
+    assert stopped.value.code is ExitCode.REFUSED
+    assert ("may have taken effect" in str(stopped.value)) == may_have_taken_effect
