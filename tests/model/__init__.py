@@ -1,25 +1,24 @@
-"""An explicit-state model of the cross-group protocol, around the engine's own driver and lifecycles.
+"""An explicit-state model of the cross-group protocol, built around the engine's own driver and state tables.
 
-docs/concepts/groups.md outlines the protocol.
+docs/concepts/groups.md outlines the protocol. Run the model with `python -m tests.model [part of a title]`.
 
-How it stays small, and still covers what a network and dying processes do:
+Four abstractions keep the state space small while covering network faults and crashes:
 
-* A group is a linearizable log: one delivered order is one log record is one atomic step. A crash is invisible, except
-  that an answer is lost; replication is checked elsewhere.
-* Every state that a group ever said stays known for ever. A driver may know, of every group, any one of them or none,
-  and acts on that at any time: loss, delay, repetition, reordering, groups that are down, routers that die at any step,
-  and any number of them at one id, are all interleavings of one successor relation. An order without effect is no step.
-* There is no clock. A deadline may be met at any moment, or never.
-* Healing: from every reachable state all messages are dropped and all routers die. The recovery workers alone, each
-  starting from its own group's record, drive on until nothing is logged any more, once patiently and once with every
-  deadline past.
+1. A group is a linearizable log, so each delivered command is one log record and one atomic step. A crash appears only
+   as a lost response, because replication is checked elsewhere.
+2. Every state that a group ever reported stays available. At any time, a driver may act on any one reported state per
+   group, or on none. One successor relation thus covers loss, delay, duplication, reordering, unavailable groups,
+   router crashes and any number of routers per id. A command without effect is not a step.
+3. There is no clock. A deadline may pass at any moment, or never.
+4. Recovery is checked from every reachable state. All messages are dropped and all routers crash. The recovery workers
+   then run, each from its own group's record, until nothing more is logged. They run once before any deadline and once
+   with every deadline past.
 
-What is the engine's own: the plan and its digest (`engine.core.cross_group.plan`), the lifecycles
-(`engine.core.cross_group.states`), the driver (`engine.core.cross_group.driver`) and the routes of split accounts
-(`engine.core.split.buckets`). What is modelled: a group's accounts, limits and judgement (`ledger.py`, `judge.py`,
-`group.py`); replication, ledgers, closed accounts, `FORCE`, overflow, queues and clocks are not. Each rule is a switch
-(`rules.py`): with all of them on, the scenarios hold; with one off, a planted fault, the shortest trace to the harm is
-printed.
+The model uses the engine's own code for plans and digests (`engine.core.cross_group.plan`), state transitions
+(`engine.core.cross_group.states`), the driver (`engine.core.cross_group.driver`) and the routing of split accounts
+(`engine.core.split.buckets`). It has its own accounts, limits and validation (`ledger.py`, `judge.py`, `group.py`). It
+leaves out replication, ledgers, closed accounts, `FORCE`, overflow, queues and clocks.
 
-    python -m tests.model [part of a title]
+Each protocol rule is a switch in `rules.py`. With all rules on, every scenario satisfies the invariants. Turning one
+off injects a bug, and the model prints the shortest trace to the resulting violation.
 """

@@ -1,4 +1,4 @@
-"""Run the model: `python -m tests.model [part of a title]`. Exit status 1 if any verdict is not as it should be."""
+"""Runs the model: `python -m tests.model [part of a title]`. Exits with 1 if any result is unexpected."""
 
 import sys
 import time
@@ -12,7 +12,7 @@ from tests.model.sums import FAULTY_READINGS, READINGS, explore_sum
 
 
 def main(part: str) -> int:
-    """Explore what must hold, then find what is planted; print what was seen."""
+    """Explore the correct scenarios, then the injected bugs, and print the results."""
     began, wrong, states, steps = time.monotonic(), 0, 0, 0
     for scenario in (*holding(), *splits.holding(), long_storm()):
         if part in scenario.title:

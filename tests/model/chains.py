@@ -1,4 +1,4 @@
-"""What callers of the model ask for: legs with names for accounts, made into the engine's own records and chains."""
+"""Requests for the model, written with account names and converted to the engine's records and transactions."""
 
 import struct
 from typing import NamedTuple
@@ -11,7 +11,7 @@ ALL = AMOUNT_ALL
 
 
 class Leg(NamedTuple):
-    """One transfer, by names."""
+    """One transfer, with accounts identified by name."""
 
     debit: str
     credit: str
@@ -19,33 +19,33 @@ class Leg(NamedTuple):
     kind: Kind = Kind.POST
     flags: Flag = Flag.NONE
     follows: str = ""
-    """The id of the leg that a COMMIT, RELEASE or REVERSE follows."""
+    """The id of the original transfer of a COMMIT, RELEASE or REVERSE."""
     timeout_s: int = 0
-    """RESERVE: 0 never expires; any other may at any moment."""
+    """For a RESERVE, 0 means that it never expires. Any other value means that it may expire at any moment."""
 
 
 class Layout(NamedTuple):
-    """One body under a request's id, laid out one way."""
+    """One variant of a request: its transfers and the plan that assigns them to groups."""
 
     legs: tuple[Leg, ...]
     plan: Plan
     after: str = ""
-    """Only once the chain of this name is on record somewhere: a follower laid out as its original was."""
+    """The request that must be recorded somewhere first, because this layout copies its original transfer's plan."""
     epoch: int = 0
-    """Of the map that it was laid out by: how many accounts were split."""
+    """The version of the split map that produced this layout, counted in split accounts."""
     first: int | None = None
-    """A follower laid out as its original was: the home group of its last credit account."""
+    """For a dependent transfer that copies its original's plan, the home group of its last credit account."""
 
 
 class Request(NamedTuple):
-    """One id that callers use: with more than one layout, by several routers, maps or (by mistake) bodies."""
+    """One transaction id that callers use. It has several layouts if routers, maps or transfer fields differ."""
 
     name: str
     layouts: tuple[Layout, ...]
     leg_ids: tuple[str, ...] = ()
-    """By default name, name.1, name.2, ..."""
+    """The ids of the legs, which default to name, name.1, name.2 and so on."""
     after: tuple[tuple[str, str], ...] = ()
-    """Sent only once these answers were given: (request, outcome of its first leg), or ("frozen", account)."""
+    """Preconditions for sending the request, each (request, outcome of its first leg) or ("frozen", account)."""
 
 
 def request(
@@ -56,7 +56,7 @@ def request(
     leg_ids: tuple[str, ...] = (),
     after: tuple[tuple[str, str], ...] = (),
 ) -> Request:
-    """A request with one layout; the coordinator is the last credit's group unless it follows another's."""
+    """Build a request with one layout. The coordinator defaults to the group of the last credit account."""
     return Request(name, (Layout(legs, plan(sides, decider)),), leg_ids, after)
 
 
@@ -65,7 +65,7 @@ def plan(sides: tuple[tuple[int, int], ...], decider: int | None = None) -> Plan
 
 
 def ids_of(one: Request) -> tuple[str, ...]:
-    """The ids of all legs that any of the layouts has."""
+    """Return the leg ids of a request, enough for its longest layout."""
     if one.leg_ids:
         return one.leg_ids
     legs = max(len(layout.legs) for layout in one.layouts)
@@ -73,7 +73,7 @@ def ids_of(one: Request) -> tuple[str, ...]:
 
 
 def chains_of(one: Request, rules: Rules) -> tuple[Chain, ...]:
-    """The engine's chain of each layout."""
+    """Return the engine's transaction object for each layout of a request."""
     home_first, ids = rules.followers_start_at_home, ids_of(one)
     return tuple(
         chain_of(_rows(ids, layout.legs), layout.plan, layout.first if home_first else None) for layout in one.layouts
@@ -96,14 +96,14 @@ def _row(name: str, leg: Leg, *, linked: bool) -> bytes:
 
 
 class Following(NamedTuple):
-    """Where a leg id stands: the request that it is of, and its number there."""
+    """The location of a leg id: the index of its request and its leg number."""
 
     request: int
     leg: int
 
 
 def index_of_ids(requests: tuple[Request, ...], rules: Rules) -> dict[str, list[Following]]:
-    """Every leg id with the requests that have it (more than one: a leg tried again in another chain)."""
+    """Map each leg id to the requests that use it. A leg that is retried in another chain has more than one."""
     found: dict[str, list[Following]] = {}
     for number, one in enumerate(requests):
         for leg, name in enumerate(ids_of(one)):

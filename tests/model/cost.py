@@ -1,4 +1,4 @@
-"""What the protocol costs: log records of each group for one request, driven by one router that nothing disturbs."""
+"""Counts the log records per group that one request costs when a single router drives it without faults."""
 
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ from tests.model.world import Event, World
 
 
 class Cost(NamedTuple):
-    """Log records, by group, of the last request of a scenario."""
+    """The number of log records per group for the last request of a scenario."""
 
     title: str
     records: tuple[int, ...]
@@ -23,7 +23,7 @@ class Cost(NamedTuple):
 
 
 def costs() -> tuple[Cost, ...]:
-    """The usual cases."""
+    """Return the costs of the common request types."""
     hold = request("hold", Leg("a", "b", 5, scenarios.RESERVE), sides=((A, B),))
     commit = request("commit", Leg("a", "b", 5, scenarios.COMMIT, follows="hold"), sides=((A, B),))
     plain = scenarios.plain("t", "a", "b", 5)
@@ -41,7 +41,7 @@ def costs() -> tuple[Cost, ...]:
 
 
 def cost(title: str, scenario: Scenario) -> Cost:
-    """Drive the requests one after the other; count the records of the last."""
+    """Drive the requests one after the other, and count the log records of the last one."""
     world = World(scenario)
     state, logged = world.start, list[Event]()
     for number, chains in enumerate(world.setup.chains):

@@ -1,15 +1,15 @@
-"""Accounts that go to a new group: no group begins anything by the old placement once they have gone.
+"""Model of the cutover handshake, which checks that no transaction uses the old placement after accounts move.
 
-The source gives accounts to a new group; another group pays between its own accounts and those. All that a group logs
-stays; what its leader merely remembers may be gone at any moment. Every message that was ever sent may arrive at any
-time, again and again; an order without effect is no step.
+The source group gives accounts to a new group, while another group sends payments involving those accounts. Logged
+state is durable, but a leader's memory may be lost at any moment. Any message that was ever sent may arrive at any
+time, repeatedly. A command without effect is not a step.
 
-1. The new group asks the source to await a cut. The source logs that, and names the attempt.
-2. It asks the other group the same. That logs it, begins nothing with the source from there on, and says so once
-   nothing is open.
-3. Only then it asks the source for the cut, by the attempt's name.
-4. Who awaits a cut for long asks the source whether it is over. The source logs the end of the attempt before it says
-   so.
+1. The new group asks the source group to await a cutover. The source group logs this and numbers the attempt.
+2. The new group asks the other group to await it too. That group logs the request, starts no more transactions with the
+   source group, and confirms after none is open.
+3. Only then does the new group ask the source group to cut over, naming the attempt.
+4. A group that has waited too long asks the source group whether the attempt is over. The source group logs the end of
+   the attempt before it responds.
 """
 
 from collections import deque
@@ -17,44 +17,44 @@ from collections.abc import Iterator
 from typing import NamedTuple
 
 ATTEMPTS = 2
-"""That are begun at most."""
+"""The maximum number of cutover attempts in the model."""
 
 
 class Rules(NamedTuple):
-    """Each is a switch: off, it is a planted fault."""
+    """The rules of the cutover handshake. Turning one off injects a bug."""
 
     awaiting_is_logged: bool = True
-    """Whoever leads next finds it."""
+    """A group logs that it awaits a cutover, so that its next leader also knows."""
     source_is_asked_first: bool = True
-    """The other group awaits an attempt that has a name, never an earlier one."""
+    """The source group is asked first, so that the other group awaits a specific numbered attempt."""
     attempts_are_told_apart: bool = True
-    """A cut is for the attempt that it names."""
+    """A cutover request applies only to the attempt that it names."""
     only_what_was_asked_about_is_over: bool = True
-    """An answer ends no await that was logged since."""
+    """An "attempt is over" response does not end a wait that was logged after the question was sent."""
 
 
 class World(NamedTuple):
-    """What two logs say, and every message that was ever sent."""
+    """A model state: the contents of both groups' logs, and every message that was ever sent."""
 
     source_awaits: int = 0
-    """The attempt; 0: none."""
+    """The attempt that the source group awaits, or 0 for none."""
     attempts: int = 0
     is_cut: bool = False
     other_awaits: int = 0
-    """The record's number; 0: none."""
+    """The number of the other group's current wait record, or 0 for none."""
     awaited: int = 0
-    """How often it was logged,"""
+    """The number of wait records that the other group has logged."""
     awaited_for: int = 0
-    """and for which attempt last."""
+    """The attempt that the other group's latest wait record is for."""
     is_open: bool = False
-    """The other group has reserved something that the source is to decide, by the old placement."""
+    """Whether the other group has prepared a transaction under the old placement that the source group must decide."""
     obeys: bool = False
-    """It knows of the cut."""
+    """Whether the other group has applied the cutover."""
     sent: frozenset[tuple[str, int]] = frozenset()
 
 
 def successors(world: World, rules: Rules) -> Iterator[tuple[str, World]]:
-    """All that may happen next."""
+    """Yield every possible next step and its resulting state."""
     yield from _payments(world)
     yield from _new_group(world, rules)
     yield from _other_group(world, rules)
@@ -119,17 +119,17 @@ def _said(world: World, kind: str, number: int) -> World:
 
 
 class Found(NamedTuple):
-    """What a search found."""
+    """The result of exploring the cutover model."""
 
     states: int
     cuts: int
-    """States in which all groups know of a cut."""
+    """The number of states in which all groups have applied the cutover."""
     trace: tuple[str, ...]
-    """The shortest course to a payment that the source would refuse for ever; empty: there is none."""
+    """The shortest trace to a payment that the source group would refuse permanently. Empty if there is none."""
 
 
 def explore_cuts(rules: Rules) -> Found:
-    """Visit every state, up to the first in which something is open by a placement that holds no more."""
+    """Explore all states, stopping at the first that has an open transaction under an outdated placement."""
     came: dict[World, tuple[World, str] | None] = {World(): None}
     waiting = deque(came)
     while waiting:

@@ -1,4 +1,4 @@
-"""Router and recovery worker of the model: the engine's driver, with the planted faults around it."""
+"""The model's router and recovery worker, which wrap the engine's driver with optional injected bugs."""
 
 from collections.abc import Mapping
 
@@ -13,7 +13,7 @@ OVERDUE = Outcome.CHAIN_ABORTED
 
 
 def orders(rules: Rules, own: Chain, states: States, facts: Facts) -> tuple[Order, ...]:
-    """What a driver may send: the engine's `next_steps`, less and more what the planted faults make of it."""
+    """Return the commands that a driver may send: the engine's `next_steps`, modified by any injected bug."""
     if rules is RULES:
         return next_steps(own, states, facts)
     facts = facts._replace(overdue=facts.overdue and (rules.deadline_aborts or not _reserves(states, facts.holder)))
@@ -69,7 +69,7 @@ def _faulty_worker(rules: Rules, at: int, mine: ChainState, overdue: bool) -> li
 
 
 def told(rules: Rules, own: Chain, states: States) -> ChainState | None:
-    """What a caller may be told: the engine's `answer`, or earlier where a rule is off."""
+    """Return the response that a caller may get. It is the engine's own response, unless a rule is off."""
     right = answer(own, states)
     if right and not rules.standoffs_refused and _is_standoff(own, right, states):
         return None
@@ -88,6 +88,6 @@ def told(rules: Rules, own: Chain, states: States) -> ChainState | None:
 
 
 def _is_standoff(own: Chain, right: ChainState, states: States) -> bool:
-    """Whether an answer is told though the coordinator of its plan has another plan of the body on record."""
+    """Return whether the response's coordinator has recorded a different plan for the same transfers."""
     named, decided = right.chain, states.get(right.chain.decider)
     return named.rows == own.rows and decided is not None and decided.chain.digest != named.digest

@@ -1,4 +1,4 @@
-"""Router and recovery worker as processes: each drives one chain from what it knows, and learns from the answers."""
+"""Runs a router or a recovery worker sequentially, driving one transaction and learning from the responses."""
 
 from collections.abc import Callable
 
@@ -9,17 +9,17 @@ from tests.model.drivers import told
 from tests.model.world import Event, State, World, is_for_worker
 
 SCANS_MAX = 16
-"""More than any chain needs: each scan learns of a state, which nobody forgets."""
+"""More rounds than any transaction needs, because each round learns a new state and states are never forgotten."""
 
 Watch = Callable[[Event], None]
 
 
 def ignore(event: Event) -> None:
-    """Watch nothing."""
+    """Discard an event. This is the default observer."""
 
 
 def recovery_worker(world: World, state: State, at: int, *, overdue: bool, watch: Watch = ignore) -> State:
-    """Scan one group's log for what it may not leave to routers, and drive each until there is nothing new."""
+    """Scan a group's log for transactions that need recovery, and drive each until it makes no more progress."""
     for request in range(len(world.setup.requests)):
         logged = state.groups[at].states[request]
         if logged and is_for_worker(logged, at):
@@ -28,7 +28,7 @@ def recovery_worker(world: World, state: State, at: int, *, overdue: bool, watch
 
 
 def router(world: World, state: State, request: int, own: Chain, watch: Watch = ignore) -> tuple[State, bool]:
-    """Drive a caller's chain knowing nothing; the second value says whether the caller has an answer now."""
+    """Drive a transaction from scratch, and return the new state and whether the caller gets a response."""
     state, states = drive(world, state, request, own, {}, ROUTER, watch)
     return state, told(world.rules, own, states) is not None
 
@@ -36,7 +36,7 @@ def router(world: World, state: State, request: int, own: Chain, watch: Watch = 
 def drive(
     world: World, state: State, request: int, own: Chain, states: dict[int, ChainState], facts: Facts, watch: Watch
 ) -> tuple[State, dict[int, ChainState]]:
-    """Send, learn, and send again, until nothing is learned any more."""
+    """Send commands and record the responses until no new state is learned."""
     for _ in range(SCANS_MAX):
         before = dict(states)
         for order in world.orders(own, states, facts):

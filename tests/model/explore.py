@@ -1,4 +1,4 @@
-"""Breadth-first search over a world's states: every invariant in every state, every state healed."""
+"""Breadth-first search of a scenario's states, which checks the invariants and recovery in every state."""
 
 from collections import deque
 from typing import NamedTuple
@@ -13,20 +13,20 @@ HEALING_SHOWN_MAX = 12
 
 
 class Found(NamedTuple):
-    """What a search found."""
+    """The result of exploring a scenario."""
 
     states: int
     steps: int
     answers: dict[str, tuple[str, ...]]
-    """By request, every outcome that some caller may be told: shows that nothing holds for want of happening."""
+    """Every outcome that a caller may receive, per request. It shows that the invariants do not hold vacuously."""
     violation: str
-    """Empty: all invariants hold in all states."""
+    """The violated invariant, or an empty string if all invariants hold in all states."""
     trace: tuple[str, ...]
-    """The shortest course to the violation."""
+    """The shortest sequence of steps that leads to the violation."""
 
 
 def explore(scenario: Scenario) -> Found:
-    """Visit every reachable state, or stop at the first (so the nearest) violation."""
+    """Visit every reachable state, stopping at the first violation, which has the shortest trace."""
     world = World(scenario)
     healing = Healing(world)
     came: dict[State, tuple[State, Event] | None] = {world.start: None}

@@ -1,4 +1,4 @@
-"""Planted faults: each switches one rule off in a scenario where that must do harm (negative controls)."""
+"""Injected bugs (negative controls), each of which turns off one rule in a scenario that needs the rule."""
 
 from typing import NamedTuple
 
@@ -9,7 +9,7 @@ from tests.model.setup import Scenario
 
 
 class Fault(NamedTuple):
-    """A rule that is off ("": a layout that breaks one), and the invariant by which the model is to notice."""
+    """An injected bug and the invariant that must detect it. `rule` is empty if the bug is an illegal layout."""
 
     title: str
     rule: str
@@ -18,18 +18,18 @@ class Fault(NamedTuple):
 
 
 def layout_fault(title: str, scenario: Scenario, invariant: str) -> Fault:
-    """Every rule is on, but somebody laid a chain out as nobody may."""
+    """Build a bug in which a transaction has a layout that no router may produce."""
     return Fault(f"{title}: {scenario.title}", "", scenario._replace(rules=RULES._replace(ids_burned=False)), invariant)
 
 
 def fault(rule: str, scenario: Scenario, invariant: str, *, burns: bool = True) -> Fault:
-    """burns: off for a fault that burned ids would hide from callers."""
+    """Build a bug that turns off one rule. Clear `burns` if recording refused ids would hide the bug."""
     rules = RULES._replace(**{"ids_burned": burns, rule: False})
     return Fault(f"{rule} off: {scenario.title}", rule, scenario._replace(rules=rules), invariant)
 
 
 def planted() -> tuple[Fault, ...]:
-    """Every fault; together they switch off every rule."""
+    """Return all injected bugs, which together turn off every rule."""
     return (
         fault("refusal_told_by_decider", scenarios.three_legs(7), "I3"),
         fault("posted_told_after_credits", scenarios.spend_what_was_announced(), "I6/I10"),

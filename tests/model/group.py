@@ -1,4 +1,4 @@
-"""A group's rules: what one log record does to its accounts and states. The lifecycles are `chains.states`'s own."""
+"""Applies log records to a model group's accounts and states, using the engine's own state transitions."""
 
 from engine.core.cross_group.plan import Chain
 from engine.core.cross_group.required_funds import Taken, needs
@@ -21,10 +21,10 @@ from tests.model.setup import Group, Setup, transit
 
 
 def apply(setup: Setup, at: int, group: Group, request: int, order: Order) -> Group:
-    """One log record of group `at`; the very same object if there is nothing to log."""
+    """Apply one command in group `at`. Return the same group object if nothing is logged."""
     logged = setup.says(group, request)
     if logged and setup.request_of[logged.chain] != request:
-        return group  # the id is a leg of another chain here
+        return group  # In this group, the id belongs to a leg of another chain.
     order = _misread(setup, logged, order)
     if _commits_again(setup, logged, order):
         draft = Draft(list(group.accounts), list(group.states), group.epoch)
@@ -44,7 +44,8 @@ def _log(setup: Setup, at: int, group: Group, request: int, order: Order, before
         judged = judge(setup, at, draft, request, order)
         if judged.reason == SHORT:
             return group
-        if judged.reason or order.step is Step.RESERVE:  # what was tried is not what is logged
+        # Discard the trial effects, because they are not what gets logged.
+        if judged.reason or order.step is Step.RESERVE:
             draft = Draft(list(group.accounts), list(group.states), group.epoch)
     after = next_state(before, order, judged)
     draft.states[request] = after
@@ -53,14 +54,14 @@ def _log(setup: Setup, at: int, group: Group, request: int, order: Order, before
 
 
 def _misread(setup: Setup, logged: ChainState | None, order: Order) -> Order:
-    """A planted fault: the plan that an order names is not compared with the one on record."""
+    """Inject the bug in which a command's plan is not compared with the recorded plan."""
     if setup.rules.plan_checked or logged is None or order.step in JUDGED or order.step is Step.ABORT:
         return order
     return order._replace(chain=logged.chain)
 
 
 def _forgets(setup: Setup, logged: ChainState | None, order: Order) -> bool:
-    """Planted faults: a step is done as if there were no state on record, which should be the answer."""
+    """Return whether an injected bug makes the group ignore its recorded state and run the step again."""
     if logged is None:
         return False
     late = order.step is Step.RESERVE and logged.state is State.RELEASED and not setup.rules.late_reserve_ignored
@@ -68,14 +69,14 @@ def _forgets(setup: Setup, logged: ChainState | None, order: Order) -> bool:
 
 
 def _commits_again(setup: Setup, logged: ChainState | None, order: Order) -> bool:
-    """A planted fault: a repeated COMMIT is done again."""
+    """Return whether an injected bug makes the group apply a repeated COMMIT again."""
     if setup.rules.committed_once or logged is None or order.step is not Step.COMMIT:
         return False
     return logged.state is State.COMMITTED
 
 
 def _serves_its_map(setup: Setup, group: Group, order: Order) -> bool:
-    """A first step waits until the group has opened the bucket; nothing is ever too old."""
+    """Return whether the group accepts the command's split map. A first step needs its bucket; no map is too old."""
     epoch = setup.epoch_of[order.chain]
     if order.step in JUDGED:
         return epoch <= group.epoch or not setup.rules.bucket_must_exist
@@ -83,7 +84,10 @@ def _serves_its_map(setup: Setup, group: Group, order: Order) -> bool:
 
 
 def _knows_its_plan(setup: Setup, group: Group, chain: Chain) -> bool:
-    """A group that knows a follower's original, laid out otherwise, answers with that plan and logs nothing."""
+    """Return False if the group recorded a leg's original transfer under a different plan.
+
+    The group then responds with that plan and logs nothing.
+    """
     for leg in range(chain.legs if setup.rules.originals_plan_asked else 0):
         original = setup.original(chain, leg)
         logged = group.states[original.request] if original else None
@@ -95,7 +99,7 @@ def _knows_its_plan(setup: Setup, group: Group, chain: Chain) -> bool:
 
 
 def _book(setup: Setup, at: int, draft: Draft, before: ChainState | None, after: ChainState, order: Order) -> None:
-    """Let the accounts follow the state. (A decision's own legs were booked while they were judged.)"""
+    """Update the accounts for a state change. The legs of a decision were already booked during validation."""
     if order.step is Step.EXPIRE:
         if at in order.chain.plan.sides[order.leg]:
             hold(draft.accounts, *setup.slots_of(at, order.chain, order.leg), -order.given_back[0])
@@ -115,7 +119,7 @@ def _run_legs(
 
 
 def secure(setup: Setup, at: int, draft: Draft, chain: Chain, amounts: tuple[int, ...], sign: int) -> None:
-    """Reserve (+1) or free (-1) what the chain needs of each account of this group."""
+    """Reserve (+1) or release (-1) the amounts that a transaction needs on this group's accounts."""
     if not setup.rules.legs_in_order:
         for leg in setup.own_legs(at, chain):
             hold(draft.accounts, *setup.slots_of(at, chain, leg), sign * amounts[leg])
@@ -124,13 +128,13 @@ def secure(setup: Setup, at: int, draft: Draft, chain: Chain, amounts: tuple[int
     for slot, (debits, credits) in net(setup, at, chain, amounts).items():
         reserve(draft.accounts, slot, sign * debits, sign * credits)
         unbalanced += debits - credits
-    if unbalanced:  # a hold that spends what an earlier leg brings; the transit account keeps the book balanced
+    if unbalanced:  # A reservation spends an earlier leg's credit. The transit account keeps the ledger balanced.
         slot = setup.slots[at][transit(chain.decider)]
         reserve(draft.accounts, slot, sign * max(-unbalanced, 0), sign * max(unbalanced, 0))
 
 
 def net(setup: Setup, at: int, chain: Chain, amounts: tuple[int, ...]) -> dict[int, tuple[int, int]]:
-    """Per slot, the debits and the credits to reserve."""
+    """Return the debits and credits to reserve for each account slot."""
     legs = [
         (Taken(setup.legs[chain][leg].kind, AMOUNT_ALL if amounts[leg] == ALL else amounts[leg], 0), *slots)
         for leg, slots in ((leg, setup.slots_of(at, chain, leg)) for leg in setup.own_legs(at, chain))
@@ -139,18 +143,18 @@ def net(setup: Setup, at: int, chain: Chain, amounts: tuple[int, ...]) -> dict[i
 
 
 def freeze(group: Group, slot: int) -> Group:
-    """An operator's UPDATE_ACCOUNT."""
+    """Freeze an account, as an operator's UPDATE_ACCOUNT would."""
     frozen = group.accounts[slot]._replace(flags=group.accounts[slot].flags | FROZEN)
     return group._replace(accounts=(*group.accounts[:slot], frozen, *group.accounts[slot + 1 :]))
 
 
 def split(group: Group, epoch: int) -> Group:
-    """A group logs the next split of the directory, and opens its bucket."""
+    """Log the directory's next account split in a group, which opens the group's bucket."""
     return group._replace(epoch=epoch) if epoch == group.epoch + 1 else group
 
 
 def due(setup: Setup, at: int, group: Group) -> list[tuple[int, Order]]:
-    """The holds that this group, being their coordinator, may expire with its next record: (request, order)."""
+    """Return (request, command) for each reservation that this group coordinates and may expire next."""
     return [
         (request, Order(Step.EXPIRE, at, logged.chain, given_back=(one.rest,), leg=leg))
         for request, logged in enumerate(group.states)

@@ -1,5 +1,4 @@
-"""Healing: no router, no message in flight; only recovery workers, each from its own group's record, until nothing
-happens."""
+"""Checks that recovery workers alone, without routers or in-flight messages, resolve every transaction."""
 
 from engine.core.cross_group.plan import Chain
 from tests.model.driving import recovery_worker, router
@@ -8,11 +7,11 @@ from tests.model.invariants import check_rest, require
 from tests.model.world import Event, Groups, State, World
 
 ROUNDS_MAX = 64
-"""More than any chain of the scenarios needs: reached only by recovery workers that chase each other for ever."""
+"""More rounds than any scenario needs. Only recovery workers in a livelock reach this limit."""
 
 
 class Healing:
-    """Heals the states of one world; a state met before heals as it did then."""
+    """Runs recovery from the states of one scenario, skipping states that were already checked."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -20,9 +19,9 @@ class Healing:
         self._healed: set[tuple[Groups, bool]] = set()
 
     def check(self, state: State) -> None:
-        """Heal from here, patiently and impatiently; raise `Violation` unless all is well then.
+        """Run recovery from a state, both before and after the deadlines, and raise `Violation` if it fails.
 
-        What the recovery workers did until then is left in `events`.
+        After a violation, `events` holds the steps that the recovery workers took.
         """
         for overdue in (False, True):
             self.events.clear()
@@ -37,14 +36,13 @@ class Healing:
             following = self._round(state, overdue)
             if following.groups == state.groups and overdue:
                 break
-            overdue |= following.groups == state.groups  # in the end every deadline is past
-            state = following  # a state that the search visits too, and checks
+            overdue |= following.groups == state.groups  # Eventually every deadline passes.
+            state = following  # The search also visits and checks this state.
         check_rest(self.world.setup, state.groups)
         self._check_retries(state)
 
     def _round(self, state: State, overdue: bool) -> State:
-        """Each recovery worker scans its open chains once; coordinators expire what is due; a split that was begun is
-        finished."""
+        """Run one recovery round: finish started splits, expire due reservations and scan each group once."""
         for event in self.world.splits(state):
             if event.epoch <= max(group.epoch for group in state.groups):
                 state = self._log(state, event)
@@ -62,7 +60,7 @@ class Healing:
         return following
 
     def _check_retries(self, state: State) -> None:
-        """I3: now a caller who tries again is answered, whatever was left of the first attempt."""
+        """Check I3: after recovery, a retry gets a response regardless of the state of the first attempt."""
         for request, one in enumerate(self.world.setup.requests):
             owns = self.world.startable(state, request)
             for body in {own.rows for own in owns}:

@@ -1,4 +1,4 @@
-"""What must hold in every state, I1 to I9 of ARCHITECTURE.md as far as the protocol has a part in them."""
+"""The parts of invariants I1 to I9 (ARCHITECTURE.md) that concern the cross-group protocol."""
 
 from engine.core.cross_group.plan import Chain
 from engine.core.cross_group.states import ChainState, State, took_effect
@@ -15,7 +15,7 @@ EFFECTIVE = (State.POSTED, State.COMMITTED, State.HELD)
 
 
 class Violation(Exception):
-    """An invariant does not hold; the text says which, and of what."""
+    """Raised when an invariant is violated. The message names the invariant and the affected object."""
 
 
 def require(condition: bool, text: str) -> None:
@@ -26,7 +26,7 @@ def require(condition: bool, text: str) -> None:
 def check(world: World, state: WorldState) -> None:
     """Raise `Violation` for the first invariant that this state breaks."""
     for at, group in enumerate(state.groups):
-        if (at, group) not in world.checked:  # met before, beside other groups
+        if (at, group) not in world.checked:  # The same group state recurs in many global states.
             _check_group(world.setup, at, group)
             world.checked.add((at, group))
     for request in range(len(world.setup.requests)):
@@ -62,7 +62,7 @@ def _check_limits(setup: Setup, at: int, group: Group) -> None:
 
 
 def _check_ids(setup: Setup, at: int, group: Group) -> None:
-    """I4: within a group, an id is of one chain only that takes effect or may do so."""
+    """Check I4: within a group, an id belongs to at most one transaction that took effect or still may."""
     live = [logged for logged in group.states if logged and logged.state in (State.RESERVED, *EFFECTIVE)]
     ids = [name for logged in live for name in setup.ids[logged.chain]]
     twice = next((name for name in ids if ids.count(name) > 1), "")
@@ -70,7 +70,7 @@ def _check_ids(setup: Setup, at: int, group: Group) -> None:
 
 
 def _check_balances(setup: Setup, at: int, group: Group) -> None:
-    """I7: balances are the sum of the entries, and reserved the sum of what is open, both told by the states alone."""
+    """Check I7: posted and reserved balances equal the sums derived from the transaction states alone."""
     counters = [list(account[:4]) for account in setup.start[at].accounts]
     for logged in group.states:
         if logged and logged.state is State.RESERVED:
@@ -151,7 +151,7 @@ def _check_answers(world: World, state: WorldState, request: int) -> None:
 
 
 def _check_transits(setup: Setup, groups: Groups) -> None:
-    """I9: what the transit accounts of a pair differ by is on its way in a chain that one of the two lists as open."""
+    """Check I9: open transactions explain any difference between two groups' transit accounts."""
     for one in range(len(groups)):
         for other in range(one):
             gap = transit_gap(setup, groups, one, other)
@@ -171,7 +171,7 @@ def _net(account: Account) -> int:
 
 
 def _on_its_way(setup: Setup, groups: Groups, request: int, one: int, other: int) -> int:
-    """What the chain has posted in one of the two groups and lists as open in the other."""
+    """Return the amount that a transaction has posted in one of two groups while it is open in the other."""
     total = 0
     for posted_at, open_at in ((one, other), (other, one)):
         posted, waiting = groups[posted_at].states[request], groups[open_at].states[request]
@@ -190,7 +190,7 @@ def _moved(setup: Setup, logged: ChainState, leg: int, posted_at: int, open_at: 
 
 
 def _check_reversals(setup: Setup, groups: Groups) -> None:
-    """I2: the reversals of an original stay within it."""
+    """Check I2: the reversals of a transfer do not exceed its amount."""
     for chain in setup.legs:
         decided = groups[chain.decider].states[setup.request_of[chain]]
         if decided is None or decided.chain is not chain or not took_effect(decided):
@@ -214,8 +214,7 @@ def _reversed_by(setup: Setup, logged: ChainState, chain: Chain, leg: int) -> in
 
 
 def check_rest(setup: Setup, groups: Groups) -> None:
-    """I7, I8, I9 when recovery workers have nothing left to do: only holds that never expire are open, alike
-    everywhere."""
+    """Check I7, I8 and I9 after recovery: only non-expiring reservations are open, and all groups agree on them."""
     for request in range(len(setup.requests)):
         name = setup.requests[request].name
         for at, logged in _states(groups, request):

@@ -1,4 +1,4 @@
-"""How a group of the model judges the legs of a chain: in order, each on what the earlier ones leave."""
+"""Validates a transaction's legs in a model group, in order, each against the state that earlier legs leave."""
 
 from dataclasses import dataclass
 
@@ -24,14 +24,14 @@ from tests.model.setup import Setup
 
 ACCEPTED = 0
 SHORT = -1
-"""No outcome: a bucket has not enough, which says nothing of its account; nothing is logged."""
+"""Marks an underfunded bucket. It is not an outcome and is not logged, because other buckets may have funds."""
 STEPS = {Kind.COMMIT: Step.COMMIT, Kind.RELEASE: Step.RELEASE}
 NO_HOLD = Hold(State.NONE, 0)
 
 
 @dataclass
 class Draft:
-    """A group while one record is applied."""
+    """A mutable copy of a group's state, used while one record is applied."""
 
     accounts: list[Account]
     states: list[ChainState | None]
@@ -39,9 +39,9 @@ class Draft:
 
 
 def judge(setup: Setup, at: int, draft: Draft, request: int, order: Order) -> Judged:
-    """Judge a chain's legs, and let each that is accepted take effect on the draft.
+    """Validate a transaction's legs, applying each accepted leg to the draft.
 
-    The coordinator runs them for good. At another group the draft shows what its own legs would do, and is thrown away.
+    The coordinator keeps the draft. A participant uses the draft only to try its own legs, and then discards it.
     """
     chain, decides = order.chain, order.step is Step.DECIDE
     asked = tuple(leg.amount for leg in setup.legs[chain])
@@ -62,7 +62,7 @@ def judge(setup: Setup, at: int, draft: Draft, request: int, order: Order) -> Ju
 def _judge_leg(
     setup: Setup, at: int, draft: Draft, request: int, chain: Chain, leg: int, amount: int
 ) -> tuple[int, int, int]:
-    """(reason to refuse, amount, what is left of the hold that it ends)."""
+    """Validate one leg, and return (refusal reason, amount, amount released from the reservation that it ends)."""
     one = setup.legs[chain][leg]
     if leg and _taken(setup, draft, request, setup.ids[chain][leg]):
         return Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, 0, 0
@@ -75,7 +75,7 @@ def _judge_leg(
 
 
 def _taken(setup: Setup, draft: Draft, request: int, name: str) -> bool:
-    """Whether this group has a leg's id on record in another chain."""
+    """Return whether this group has recorded the leg's id in another transaction."""
     others = (draft.states[each.request] for each in setup.by_id.get(name, ()) if each.request != request)
     return any(logged is not None and name in setup.ids[logged.chain] for logged in others)
 
@@ -105,18 +105,19 @@ def _is_bucket(setup: Setup, draft: Draft, name: str) -> bool:
     return setup.rules.short_bucket_waits and draft.epoch >= setup.buckets.get(name, draft.epoch + 1)
 
 
-# ---- followers ----
+# ---- dependent transfers ----
 
 
 def _judge_follower(
     setup: Setup, at: int, draft: Draft, request: int, chain: Chain, leg: int, amount: int
 ) -> tuple[int, int, int]:
-    """The coordinator orders the whole life of what is followed; the other groups only know whether it is there."""
+    """Validate a dependent transfer. The coordinator checks amounts; participants only check the original exists."""
     original = setup.original(chain, leg)
     logged = draft.states[original.request] if original else None
     one, decides = setup.legs[chain][leg], at == chain.decider
     if not decides and at not in chain.plan.sides[leg]:
-        return ACCEPTED, amount, 0  # others know of it; this group may never have heard of the original
+        # This group may never have seen the original transfer, so other groups check it.
+        return ACCEPTED, amount, 0
     if original is None or logged is None or logged.state in REFUSALS or logged.state is State.RELEASED:
         return Outcome.FOLLOWED_MISSING, 0, 0
     if one.kind is Kind.REVERSE:
@@ -149,7 +150,7 @@ def _judge_reversal(
 
 
 def _reversed(setup: Setup, draft: Draft, request: int, original: Following) -> int:
-    """What other requests have reversed of an original, as its coordinator has it on record."""
+    """Return the amount of an original transfer that other requests have reversed, according to its coordinator."""
     return sum(
         logged.amounts[leg]
         for number, logged in enumerate(draft.states)
@@ -163,7 +164,7 @@ def _reversed(setup: Setup, draft: Draft, request: int, original: Following) -> 
 
 
 def run_leg(setup: Setup, at: int, draft: Draft, chain: Chain, leg: int, amount: int, back: int) -> None:
-    """Let one decided leg take effect: on this group's accounts, and on the hold that it follows."""
+    """Apply a decided leg to this group's accounts and to the reservation that it commits or releases."""
     one, here = setup.legs[chain][leg], at in chain.plan.sides[leg]
     slots = setup.slots_of(at, chain, leg) if here else None
     if one.kind in STEPS and (here or at == chain.decider):
@@ -191,7 +192,7 @@ def _end_followed(setup: Setup, at: int, draft: Draft, chain: Chain, leg: int, a
 
 
 def _try_leg(setup: Setup, at: int, draft: Draft, chain: Chain, leg: int, amount: int) -> None:
-    """Show on the draft what later legs of the chain may count with; the hold of a COMMIT is not judged here."""
+    """Apply a leg to the draft so that later legs see its effect. A COMMIT's reservation is not validated here."""
     one, slots = setup.legs[chain][leg], setup.slots_of(at, chain, leg)
     if one.kind is Kind.RESERVE or (one.kind is not Kind.RELEASE and not setup.rules.legs_in_order):
         hold(draft.accounts, *slots, amount)

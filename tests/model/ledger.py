@@ -1,4 +1,4 @@
-"""Accounts of the model: four counters each, limits, and what a leg does to them."""
+"""The model's accounts, with their four balance counters, their limits and the effects of a leg."""
 
 from typing import NamedTuple
 
@@ -12,7 +12,7 @@ NO_LIMIT = 1 << 40
 
 
 class Account(NamedTuple):
-    """What an account has posted and reserved. `flags` may change: a freeze is a log record too."""
+    """An account's posted and reserved totals. `flags` can change, because a freeze is also a log record."""
 
     debits: int = 0
     credits: int = 0
@@ -32,7 +32,7 @@ def post(accounts: list[Account], debit: int, credit: int, amount: int) -> None:
 
 
 def hold(accounts: list[Account], debit: int, credit: int, amount: int) -> None:
-    """Reserve an amount; a negative one is freed."""
+    """Reserve an amount on both accounts. A negative amount releases it."""
     reserve(accounts, debit, amount, 0)
     reserve(accounts, credit, 0, amount)
 
@@ -45,7 +45,7 @@ def reserve(accounts: list[Account], slot: int, debits: int, credits: int) -> No
 
 
 def room_to_debit(account: Account, *, count_reserved: bool = True) -> int:
-    """What may be debited; `NO_LIMIT` if nothing limits it."""
+    """Return the amount that may be debited, or `NO_LIMIT` if the account's debits are unlimited."""
     if not account.flags & DEBITS_LIMITED:
         return NO_LIMIT
     return account.credits - account.debits - (account.debits_reserved if count_reserved else 0)

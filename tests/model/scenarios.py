@@ -1,4 +1,4 @@
-"""The scenarios that must hold: small worlds, each with little money and something to go wrong."""
+"""Small scenarios in which all invariants must hold, each with scarce funds and an opportunity for a race."""
 
 from engine.core.records import AccountFlag, Flag, Kind
 from tests.model.chains import ALL, Layout, Leg, Request, plan, request
@@ -11,12 +11,12 @@ RESERVE, COMMIT, RELEASE, REVERSE = Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kin
 
 
 def funded(amount: int) -> Account:
-    """An account that may spend this and no more."""
+    """Return an account that can spend at most `amount`."""
     return Account(credits=amount, flags=DEBITS_LIMITED)
 
 
 def owing(amount: int) -> Account:
-    """An account that may be credited this and no more."""
+    """Return an account that can be credited at most `amount`."""
     return Account(debits=amount, flags=CREDITS_LIMITED)
 
 
@@ -36,7 +36,7 @@ def two_groups() -> Scenario:
 
 
 def three_legs(funds: int = 10, more: tuple[Request, ...] = ()) -> Scenario:
-    """Every group is another's debtor; C's own legs go both ways."""
+    """Build a three-leg chain over three groups, in which group C is both debited and credited."""
     legs = (Leg("a", "c", 6), Leg("c2", "b", 4), Leg("a", "b", 2))
     chain = request("chain", *legs, sides=((A, C), (C, B), (A, B)))
     accounts = {
@@ -75,7 +75,7 @@ def other_decider_other_body() -> Scenario:
 
 
 def wide_bodies_cross() -> Scenario:
-    """Two bodies over the same three groups, which can each hold one group and wait for the other."""
+    """Build two different chains with one id, each of which can lock one group and wait for the other."""
     one, other = (Leg("a", "c", 5), Leg("c", "b", 2)), (Leg("a", "c", 4), Leg("a", "b", 2))
     layouts = (Layout(one, plan(((A, C), (C, B)))), Layout(other, plan(((A, C), (A, B)))))
     accounts = {(A, "a"): funded(9), (B, "b"): FREE, (C, "c"): funded(0)}
@@ -83,8 +83,7 @@ def wide_bodies_cross() -> Scenario:
 
 
 def wide_body_meets_plain_one() -> Scenario:
-    """The first body's coordinator is none of the second's groups; its debtors are the second's debtor and
-    coordinator."""
+    """Build a chain and a transfer with one id, where the chain's participants are the transfer's two groups."""
     one, other = (Leg("a", "c", 5), Leg("c", "b", 2)), (Leg("a", "c", 5),)
     layouts = (Layout(one, plan(((A, C), (C, B)))), Layout(other, plan(((A, C),))))
     accounts = {(A, "a"): funded(9), (B, "b"): FREE, (C, "c"): funded(0)}
@@ -92,7 +91,7 @@ def wide_body_meets_plain_one() -> Scenario:
 
 
 def bodies_swap_roles() -> Scenario:
-    """The coordinator of either body is a debtor of the other."""
+    """Build two different transfers with one id, each coordinated by the group that the other debits."""
     one, other = (Leg("a", "b", 5),), (Leg("b", "a", 5),)
     layouts = (Layout(one, plan(((A, B),))), Layout(other, plan(((B, A),))))
     return Scenario(
@@ -103,7 +102,7 @@ def bodies_swap_roles() -> Scenario:
 
 
 def two_plans() -> Scenario:
-    """One body laid out by two maps: account s is served by B, or by A and by C."""
+    """Build one chain planned under two split maps, in which account s is served by B, or by A and C."""
     legs = (Leg("u1", "s", 5), Leg("u2", "s", 2))
     layouts = (Layout(legs, plan(((A, B), (C, B)))), Layout(legs, plan(((A, A), (C, C)), B)))
     accounts = {(A, "u1"): funded(9), (C, "u2"): funded(9), (A, "s"): FREE, (B, "s"): FREE, (C, "s"): FREE}
@@ -111,8 +110,10 @@ def two_plans() -> Scenario:
 
 
 def crossing_deciders(*frozen: int) -> Scenario:
-    """One body laid out twice over A and B, as what it follows was in two chains: each plan's coordinator is the
-    other's only reserving group, so that each may have the plan on record that the other decides."""
+    """Build one transfer with two plans, in which each plan's coordinator is the other plan's only participant.
+
+    This happens if the original transfer was in two chains. Each group may then record the plan that the other decides.
+    """
     leg, sides = (Leg("a", "b", 5),), ((A, B),)
     layouts = (Layout(leg, plan(sides)), Layout(leg, plan(sides, A)))
     accounts = {
@@ -123,8 +124,7 @@ def crossing_deciders(*frozen: int) -> Scenario:
 
 
 def served_by_one_group(alone: int, frozen: int | None = None) -> Scenario:
-    """One body laid out over A and B, or, by another map, on one of the two alone; either may refuse what the other
-    would not."""
+    """Build one transfer planned over A and B, or on one group alone, where only one of the groups may refuse it."""
     leg = (Leg("s1", "s2", 5),)
     layouts = (Layout(leg, plan(((A, B),))), Layout(leg, plan(((alone, alone),))))
     flags = {at: FROZEN if at == frozen else AccountFlag.NONE for at in (A, B)}
@@ -135,7 +135,7 @@ def served_by_one_group(alone: int, frozen: int | None = None) -> Scenario:
 
 
 def refused_beside_a_local_one() -> Scenario:
-    """A chain that one group refuses, while another one, which may not have heard of it, has a transfer of its id."""
+    """Build a chain that one group refuses while another group has a local transfer with the same id."""
     one, other = (Leg("a", "b", 5), Leg("c", "b", 2)), (Leg("c", "d", 5),)
     layouts = (Layout(one, plan(((A, B), (C, B)))), Layout(other, plan(((C, C),))))
     accounts = {(A, "a"): funded(0), (B, "b"): FREE, (C, "c"): funded(9), (C, "d"): FREE}
@@ -159,7 +159,7 @@ def passing_through() -> Scenario:
     )
 
 
-# ---- holds ----
+# ---- reservations ----
 
 
 def hold_ends() -> Scenario:
@@ -183,7 +183,9 @@ def hold_contended() -> Scenario:
 
 
 def hold_in_parts() -> Scenario:
-    """The far group may hear of the last COMMIT before the first: what it gives back is the coordinator's to say."""
+    """Build partial COMMITs that reach the participant in any order, so the coordinator must set the released
+    amount.
+    """
     hold = request("hold", Leg("a", "b", 8, RESERVE, timeout_s=9), sides=((A, B),))
     part = Leg("a", "b", 3, COMMIT, Flag.KEEP_REST, follows="hold")
     commits = (
@@ -208,7 +210,7 @@ def hold_rest_is_spendable() -> Scenario:
 
 
 def hold_of_a_middle_leg() -> Scenario:
-    """The COMMIT's accounts are in A and C; what it follows was decided in B. Today's map says: coordinator C."""
+    """Build a COMMIT on accounts in A and C whose reservation B coordinated, although the current map suggests C."""
     hold = request("hold", Leg("a", "c", 6, RESERVE), Leg("a", "b", 2, RESERVE), sides=((A, C), (A, B)))
     leg = (Leg("a", "c", 6, COMMIT, follows="hold"),)
     layouts = (Layout(leg, plan(((C, C),))), Layout(leg, plan(((A, C),), B), "hold", first=C))
@@ -218,7 +220,7 @@ def hold_of_a_middle_leg() -> Scenario:
 
 
 def hold_guessed_to_be_plain() -> Scenario:
-    """A router need not ask first: it lays a COMMIT out as if its original had been alone, and is told otherwise."""
+    """Build a COMMIT whose router guesses that the original was a single transfer, and is then corrected."""
     world = hold_of_a_middle_leg()
     hold, commit = world.requests
     alone, right = commit.layouts
@@ -228,7 +230,7 @@ def hold_guessed_to_be_plain() -> Scenario:
 
 
 def hold_ended_in_a_chain() -> Scenario:
-    """Group C, where the last leg credits, never heard of the hold."""
+    """Build a chain with a COMMIT, whose last leg credits a group that has never seen the reservation."""
     hold = request("hold", Leg("a", "b", 6, RESERVE), sides=((A, B),))
     legs = (Leg("a", "b", 6, COMMIT, follows="hold"), Leg("a", "c", 2))
     layouts = (Layout(legs, plan(((C, C), (C, C)))), Layout(legs, plan(((A, B), (A, C)), B), "hold", first=C))
@@ -245,7 +247,7 @@ def hold_of_two_legs() -> Scenario:
 
 
 def hold_beside_a_post() -> Scenario:
-    """The hold spends what the chain's first leg brings."""
+    """Build a chain whose reservation spends the money that its first leg brings."""
     legs = (Leg("b", "a", 5), Leg("a", "b", 5, RESERVE, timeout_s=9))
     chain = request("chain", *legs, sides=((B, A), (A, B)))
     commit = request("commit", Leg("a", "b", 4, COMMIT, follows="chain.1"), sides=((A, B),), after=(("chain", POSTED),))
@@ -344,14 +346,14 @@ def storm() -> Scenario:
 
 
 def long_storm() -> Scenario:
-    """Storm with a RELEASE besides: too long for every run."""
+    """Add a RELEASE to the `storm` scenario. This takes too long for regular test runs."""
     release = request("release", Leg("a", "c", 0, RELEASE, follows="hold"), sides=((A, C),), after=(("hold", POSTED),))
     world = storm()
     return world._replace(title=f"{world.title}, and a release", requests=(*world.requests, release))
 
 
 def holding() -> tuple[Scenario, ...]:
-    """Every scenario that must hold."""
+    """Return the scenarios in which all invariants must hold."""
     return (
         two_groups(),
         three_legs(7),

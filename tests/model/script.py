@@ -46,11 +46,11 @@ FLAGS = {"keep rest": Flag.KEEP_REST, "balancing": Flag.BALANCING_DEBIT}
 
 
 class ScriptError(AssertionError):
-    """A line of a script cannot be read, or what it expects is not so."""
+    """Raised when a script line cannot be parsed or its expectation fails."""
 
 
 class Script:
-    """A script, read; `play` it."""
+    """A parsed golden script, which `play` runs against the model."""
 
     def __init__(self, path: Path) -> None:
         lines = ((number, line.split("#")[0].strip()) for number, line in enumerate(path.read_text().splitlines(), 1))
@@ -60,7 +60,7 @@ class Script:
         self.world = World(self._scenario(path.stem))
         self.state = self.world.start
 
-    # ---- the world ----
+    # ---- building the scenario ----
 
     def _scenario(self, title: str) -> Scenario:
         accounts: dict[tuple[int, str], Account] = {}
@@ -94,7 +94,7 @@ class Script:
     # ---- playing ----
 
     def play(self) -> None:
-        """Play the script to its end; raise `ScriptError` or `Violation` at the first line that does not hold."""
+        """Run the script, and raise `ScriptError` or `Violation` at the first line that fails."""
         for number, line in self.lines:
             if not line.startswith(("account ", "chain ")):
                 try:
@@ -133,7 +133,7 @@ class Script:
             raise ScriptError("it logged nothing" if not ignored else "it was logged")
         self.state = following
 
-    # ---- expecting ----
+    # ---- expectations ----
 
     def _expect(self, words: list[str]) -> None:
         if words[0] == "answer":

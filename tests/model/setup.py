@@ -1,4 +1,4 @@
-"""One scenario, laid out: what never changes while the model runs."""
+"""The static tables of one scenario, which do not change during a search."""
 
 from typing import NamedTuple
 
@@ -11,36 +11,36 @@ from tests.model.rules import RULES, Rules
 
 
 class Scenario(NamedTuple):
-    """A small world: accounts of groups, what callers ask, and what must never be answered."""
+    """A model scenario: the groups' accounts, the callers' requests and the outcomes that must never occur."""
 
     title: str
     accounts: dict[tuple[int, str], Account]
     requests: tuple[Request, ...]
     groups: int = 2
     must_not: tuple[tuple[str, str], ...] = ()
-    """(request, outcome of a leg): never right here, as the money is there, or the order of time forbids it."""
+    """Forbidden (request, outcome) pairs, which would contradict the available funds or the real-time order."""
     freezes: tuple[tuple[int, str], ...] = ()
-    """Accounts that an operator freezes at any moment, each with a log record of its own."""
+    """Accounts that an operator may freeze at any moment, each in a separate log record."""
     splits: tuple[int, ...] = ()
-    """The home group of each account that is split, in the directory's order: the epochs of the maps."""
+    """The home group of each split account, in directory order. Each split starts a new map epoch."""
     buckets: tuple[tuple[str, int], ...] = ()
-    """(account, epoch): from this epoch on a group knows the account as a bucket, one slice of it."""
+    """(account, epoch) pairs. From that epoch on, a group holds only one bucket of the account."""
     may_wait: tuple[str, ...] = ()
-    """Requests whose callers may be put off with UNAVAILABLE: a bucket is short, and nobody pulls."""
+    """Requests that may get UNAVAILABLE, because a bucket is underfunded and nothing funds it."""
     rules: Rules = RULES
 
 
 class Group(NamedTuple):
-    """What one group's log amounts to: its accounts, and its state for each request's id."""
+    """The state that a group's log produces: its accounts and its recorded state for each request."""
 
     accounts: Accounts
     states: tuple[ChainState | None, ...]
     epoch: int = 0
-    """How many splits it has logged."""
+    """The number of account splits that the group has logged."""
 
 
 class Setup:
-    """A scenario's tables: chains, legs and the slots of accounts, transit accounts included."""
+    """Lookup tables for a scenario's transactions, legs and account slots, including transit accounts."""
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
@@ -63,7 +63,7 @@ class Setup:
         self.start = tuple(self._open(group) for group in range(self.groups))
 
     def _open(self, group: int) -> Group:
-        """The opening book of a group; an account `funding` makes it sum to zero."""
+        """Return a group's initial state, with an extra `funding` account that makes the ledger sum to zero."""
         names = [name for at, name in self.scenario.accounts if at == group]
         accounts = [self.scenario.accounts[group, name] for name in names]
         transits = [transit(other) for other in range(self.groups) if other != group]
@@ -73,7 +73,7 @@ class Setup:
         return Group(opened, (None,) * len(self.requests))
 
     def slots_of(self, group: int, chain: Chain, leg: int) -> tuple[int, int]:
-        """A leg as this group books it: (debited, credited) slots, the far side being the transit account."""
+        """Return the (debited, credited) slots of a leg in this group, using the transit account for a remote side."""
         one, side, slots = self.legs[chain][leg], chain.plan.sides[leg], self.slots[group]
         debit = slots[one.debit] if side.debit == group else slots[transit(side.debit)]
         credit = slots[one.credit] if side.credit == group else slots[transit(side.credit)]
@@ -83,12 +83,12 @@ class Setup:
         return [leg for leg, side in enumerate(chain.plan.sides) if group in side]
 
     def original(self, chain: Chain, leg: int) -> Following | None:
-        """What a leg follows: the first request that has that id."""
+        """Return the location of a leg's original transfer, in the first request that has its id."""
         found = self.by_id.get(self.legs[chain][leg].follows)
         return found[0] if found else None
 
     def says(self, group: Group, request: int) -> ChainState | None:
-        """A group's state for a request's id, which may be a leg of another chain there."""
+        """Return a group's state for a request's id, which may belong to a leg of another chain in that group."""
         if group.states[request]:
             return group.states[request]
         name = self.requests[request].name

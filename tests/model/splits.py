@@ -1,4 +1,4 @@
-"""Scenarios of split accounts: maps of any age, buckets that are short, a rebalancer that works against."""
+"""Scenarios with split accounts, covering stale maps, underfunded buckets and a competing rebalancer."""
 
 from engine.core.records import AccountFlag, Flag
 from engine.core.split.buckets import Placed, side_of
@@ -11,7 +11,7 @@ SIDES = ((A, B), (A, A), (B, B))
 
 
 def maps(splits: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
-    """Where a transfer from s1 (home A) to s2 (home B) runs, by the map of each epoch, as the engine lays it out."""
+    """Return the groups that the engine plans for a transfer from s1 (home A) to s2 (home B) in each map epoch."""
     found = []
     for epoch in range(len(splits) + 1):
         known = {home: number for number, home in reversed(list(enumerate(splits[:epoch], 1)))}
@@ -20,7 +20,7 @@ def maps(splits: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
 
 
 def pair(splits: tuple[int, ...], frozen: int | None = None) -> Scenario:
-    """A transfer from s1 (home A) to s2 (home B), tried by routers with every map; a group may refuse it."""
+    """Build a transfer from s1 (home A) to s2 (home B) that routers send under every map. One group may refuse it."""
     leg = (Leg("s1", "s2", 5),)
     layouts = tuple(Layout(leg, plan((side,)), epoch=epoch) for epoch, side in enumerate(maps(splits)))
     flags = {at: FROZEN if at == frozen else AccountFlag.NONE for at in (A, B)}
@@ -31,7 +31,7 @@ def pair(splits: tuple[int, ...], frozen: int | None = None) -> Scenario:
 
 
 def merged_route() -> Scenario:
-    """s1 split, then merged, then s2 split, and every map obeyed: three routes in one life."""
+    """Build a transfer with three different routes, as if s1 were split and merged, and then s2 were split."""
     leg = (Leg("s1", "s2", 5),)
     routes = ((B, B), (A, B), (A, A))
     layouts = tuple(Layout(leg, plan((side,)), epoch=epoch) for epoch, side in enumerate(routes))
@@ -40,7 +40,7 @@ def merged_route() -> Scenario:
 
 
 def home_first() -> Scenario:
-    """A deposit on s's bucket in A is answered; then s (home B) pays v (C) through a router with the map before."""
+    """Build a deposit on a new bucket of s in A, followed by a payment from s through a router with the old map."""
     deposit = Request("deposit", (Layout((Leg("u", "s", 5),), plan(((A, A),)), epoch=1),))
     leg = (Leg("s", "v", 5),)
     layouts = (Layout(leg, plan(((B, C),))), Layout(leg, plan(((C, C),)), epoch=1))
@@ -59,13 +59,13 @@ def home_first() -> Scenario:
 
 
 def move(name: str, account: str, amount: int, side: tuple[int, int], epoch: int = 0) -> Request:
-    """The rebalancer's own chain: up to this much from one bucket to another."""
+    """Build a rebalancing transfer that moves up to `amount` from one bucket to another."""
     leg = Leg(account, account, amount, flags=Flag.BALANCING_DEBIT)
     return Request(name, (Layout((leg,), plan((side,)), epoch=epoch),))
 
 
 def pulls() -> Scenario:
-    """Eight are there, four in each bucket; a router pulls, the rebalancer moves money away."""
+    """Build a debit of 8 from two buckets of 4, where a router funds one bucket while the rebalancer drains it."""
     debit = request("debit", Leg("s", "u", 8), sides=((A, A),))
     moves = (move("away", "s", 2, (A, B)), move("pull1", "s", 8, (B, A)), move("pull2", "s", 8, (B, A)))
     return Scenario(
@@ -79,7 +79,7 @@ def pulls() -> Scenario:
 
 
 def fees(decider: int = B) -> Scenario:
-    """s3 (home C) pays u (A), which pays s (home B); then s3 and s are split, and every leg runs in A."""
+    """Build a chain from s3 (home C) through u (A) to s (home B), whose legs all run in A after a split."""
     legs = (Leg("s3", "u", 5), Leg("u", "s", 2))
     layouts = (Layout(legs, plan(((C, A), (A, B)))), Layout(legs, plan(((A, A), (A, A)), decider), epoch=1))
     accounts = {(A, "u"): FREE, (A, "s3"): FREE, (A, "s"): FREE, (B, "s"): FREE, (C, "s3"): FREE}
@@ -89,7 +89,7 @@ def fees(decider: int = B) -> Scenario:
 
 
 def reversed_after_split(alone: int | None = None) -> Scenario:
-    """Posted over A and B; then s2 is split. REVERSE goes as its original went (a fault: as a transfer would now)."""
+    """Build a REVERSE after an account split, which must use its original's plan. `alone` injects a wrong plan."""
     t = request("t", Leg("s1", "s2", 5), sides=((A, B),))
     sides = (A, B) if alone is None else (alone, alone)
     leg = (Leg("s1", "s2", 5, REVERSE, follows="t"),)
@@ -101,7 +101,7 @@ def reversed_after_split(alone: int | None = None) -> Scenario:
 
 
 def held_while_split() -> Scenario:
-    """A hold under either map, and a commit under either: only the hold's own plan ends it."""
+    """Build a reservation and a commit under either split map. Only the reservation's own plan may end it."""
     sides = maps((B,))
     hold_leg, leg = (Leg("s1", "s2", 5, RESERVE),), (Leg("s1", "s2", 5, COMMIT, follows="hold"),)
     hold = Request("hold", tuple(Layout(hold_leg, plan((side,)), epoch=at) for at, side in enumerate(sides)))
@@ -118,7 +118,7 @@ def held_while_split() -> Scenario:
 
 
 def holding() -> tuple[Scenario, ...]:
-    """Every scenario of split accounts that must hold."""
+    """Return the split-account scenarios in which all invariants must hold."""
     orders = ((A,), (B,), (A, B), (B, A))
     return (
         *(pair(splits, frozen) for splits in orders for frozen in (None, A, B)),

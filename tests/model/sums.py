@@ -1,8 +1,8 @@
-"""The sum of a split account: when two collections are a true balance, and when they prove a refusal.
+"""Checks when two reads of all buckets give a split account's true balance, and when they justify a refusal.
 
-Two buckets, A and B. A move takes four from B to A in three steps (reserve, post, commit); meanwhile six are deposited
-on A and then withdrawn from B; a reader collects A, B, A, B. What the sum truly was at any time since the reader began
-is known to the model alone.
+There are two buckets, A and B. A rebalancing move takes 4 from B to A in three steps (reserve, post, commit). Meanwhile
+6 is deposited on A and then withdrawn from B, and a reader reads A, B, A, B. Only the model knows the true balances
+since the reader began.
 """
 
 from collections import deque
@@ -13,7 +13,7 @@ MOVED, PAID, ASKED = 4, 6, 8
 
 
 class Bucket(NamedTuple):
-    """One slice: what came from and went to others, and what moves brought, took and hold."""
+    """One bucket's external credits and debits, and the amounts that rebalancing moved in, moved out and reserved."""
 
     credits: int = 0
     debits: int = 0
@@ -21,11 +21,11 @@ class Bucket(NamedTuple):
     moved_out: int = 0
     reserved: int = 0
     moves: int = 0
-    """How many steps of moves it has logged."""
+    """The number of rebalancing steps that the bucket has logged."""
 
 
 class Sum(NamedTuple):
-    """A state: both buckets, how far the move and the payments are, and what the reader has."""
+    """A model state: both buckets, the progress of the move and the payments, and the reads so far."""
 
     a: Bucket
     b: Bucket
@@ -33,7 +33,7 @@ class Sum(NamedTuple):
     payments: int = 0
     reads: tuple[Bucket, ...] = ()
     true_sums: frozenset[int] = frozenset()
-    """What the balance was since the reader began."""
+    """Every value that the true balance has had since the reader began."""
 
 
 START = Sum(Bucket(), Bucket(credits=10))
@@ -44,7 +44,7 @@ def balance(state: Sum) -> int:
 
 
 def successors(state: Sum) -> Iterator[tuple[str, Sum]]:
-    """The next step of the move, of the payments, of the reader."""
+    """Yield the possible next steps of the move, the payments and the reader."""
     yield from _move(state)
     yield from _pay(state)
     if len(state.reads) < 4:
@@ -75,11 +75,11 @@ def _witness(state: Sum) -> Sum:
     return state._replace(true_sums=state.true_sums | {balance(state)}) if state.reads else state
 
 
-# ---- the ways to read ----
+# ---- read strategies, each of which returns a violation or an empty string ----
 
 
 def by_external_counters(state: Sum) -> str:
-    """Whether two collections agree on every bucket's external counters; their sum is the balance."""
+    """Check the strategy that sums the external counters if both passes agree on them."""
     first, second = state.reads[:2], state.reads[2:]
     if any(one[:2] != other[:2] for one, other in zip(first, second, strict=True)):
         return ""
@@ -87,7 +87,7 @@ def by_external_counters(state: Sum) -> str:
 
 
 def by_counters_of_moves(state: Sum) -> str:
-    """A fault: two collections agree on how many moves there were; all that is posted is summed."""
+    """Check the faulty strategy that sums all posted amounts if both passes saw the same number of moves."""
     first, second = state.reads[:2], state.reads[2:]
     if any(one.moves != other.moves for one, other in zip(first, second, strict=True)):
         return ""
@@ -95,13 +95,13 @@ def by_counters_of_moves(state: Sum) -> str:
 
 
 def refused_with_proof(state: Sum) -> str:
-    """Whether credits of the second collection less debits of the first are below the amount."""
+    """Check the strategy that refuses if second-pass credits minus first-pass debits are below the amount."""
     first, second = state.reads[:2], state.reads[2:]
     return _falsely_refused(state, sum(one.credits for one in second) - sum(one.debits for one in first))
 
 
 def refused_by_one_collection(state: Sum) -> str:
-    """A fault: one collection is taken for the truth."""
+    """Check the faulty strategy that refuses based on a single pass over the buckets."""
     return _falsely_refused(state, sum(one.credits - one.debits for one in state.reads[2:]))
 
 
@@ -119,7 +119,7 @@ FAULTY_READINGS = (by_counters_of_moves, refused_by_one_collection)
 
 
 class Reading(NamedTuple):
-    """What a search found."""
+    """The result of exploring one read strategy."""
 
     states: int
     violation: str
@@ -127,7 +127,7 @@ class Reading(NamedTuple):
 
 
 def explore_sum(reading: Callable[[Sum], str]) -> Reading:
-    """Visit every state; judge what each reader that has all four would say."""
+    """Visit every state, and check the read strategy wherever all four reads are complete."""
     came: dict[Sum, tuple[Sum, str] | None] = {START: None}
     waiting = deque([START])
     while waiting:

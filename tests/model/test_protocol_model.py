@@ -1,4 +1,4 @@
-"""The cross-group protocol holds in every reachable state of its scenarios, and every planted fault is found."""
+"""Checks that the cross-group protocol is correct in every reachable state and that every injected bug is found."""
 
 from collections.abc import Callable
 
@@ -26,7 +26,7 @@ def title_of(one: Scenario | Fault) -> str:
 def test_the_protocol_holds(scenario: Scenario) -> None:
     found = explore(scenario)
     assert not found.violation, "\n".join((found.violation, *found.trace))
-    # Nothing holds for want of happening: every request is answered somewhere, and some of each scenario are posted.
+    # Guard against a vacuous pass: every request gets a response in some state, and some request is posted.
     assert all(found.answers[one.name] for one in scenario.requests)
     posted = any("POSTED" in outcome for outcomes in found.answers.values() for outcome in outcomes)
     assert posted or scenario.title in ALWAYS_REFUSED or scenario.title.endswith("refuses")

@@ -1,4 +1,4 @@
-"""The transition system of a scenario: states, and everything that may happen next."""
+"""The transition system of a scenario: its states and their possible next steps."""
 
 from collections.abc import Iterator
 from itertools import product
@@ -16,18 +16,18 @@ from tests.model.setup import Group, Scenario, Setup
 
 Groups = tuple[Group, ...]
 Said = frozenset[tuple[int, ChainState]]
-"""All that groups ever said of one request: (group, state)."""
+"""Every (group, state) pair that was ever reported for one request."""
 
 
 class State(NamedTuple):
-    """The groups' logs, and every answer that was ever given, by request."""
+    """A model state: the groups' states, and every response that was ever sent for each request."""
 
     groups: Groups
     said: tuple[Said, ...]
 
 
 class Event(NamedTuple):
-    """One step: an order for a request's chain; without an order, a freeze of an account, or a split."""
+    """One step of the model: a command for a request's transaction, an account freeze or an account split."""
 
     at: int
     request: int
@@ -37,11 +37,11 @@ class Event(NamedTuple):
 
 
 Answers = frozenset[tuple[int, tuple[Outcome, ...]]]
-"""What callers of one request may have been told: (layout, outcomes of its legs)."""
+"""The responses that callers of one request may have received, as (layout, outcomes of its legs)."""
 
 
 class World:
-    """A scenario that runs."""
+    """The transition system of one scenario, with caches for its computations."""
 
     def __init__(self, scenario: Scenario) -> None:
         self.scenario = scenario
@@ -49,14 +49,14 @@ class World:
         self.rules = scenario.rules
         self.start = State(self.setup.start, tuple(frozenset() for _ in scenario.requests))
         self.checked: set[tuple[int, Group]] = set()
-        """Groups that the invariants of a single group were found to hold for."""
+        """Group states that have already passed the single-group invariants."""
         self._ordered: dict[tuple[Chain, frozenset[tuple[int, ChainState]], Facts], tuple[Order, ...]] = {}
         self._sent: dict[tuple[int, Said, tuple[Chain, ...]], tuple[Order, ...]] = {}
         self._told: dict[tuple[int, Said], Answers] = {}
         self._says: dict[Group, tuple[ChainState | None, ...]] = {}
         self._applied: dict[tuple[int, Group, int, Order], Group] = {}
 
-    # ---- what may be sent, given every answer ever given ----
+    # ---- commands that may be sent, given all responses so far ----
 
     def events(self, state: State) -> Iterator[Event]:
         for request in range(len(self.setup.requests)):
@@ -70,7 +70,7 @@ class World:
         yield from self.splits(state)
 
     def splits(self, state: State) -> Iterator[Event]:
-        """The account's home logs its split first, then the other groups."""
+        """Yield the possible split events. An account's home group logs a split before the other groups do."""
         for epoch, home in enumerate(self.scenario.splits, 1):
             for at in range(len(state.groups)):
                 begun = state.groups[home].epoch >= epoch or not self.rules.home_splits_first
@@ -78,7 +78,7 @@ class World:
                     yield Event(at, 0, None, epoch=epoch)
 
     def sendable(self, state: State, request: int) -> tuple[Order, ...]:
-        """Every order that some router or recovery worker may send, whatever it happens to know of this request."""
+        """Return every command that a router or recovery worker may send for a request, given any knowledge."""
         said, owns = state.said[request], self.startable(state, request)
         key = (request, said, owns)
         if key not in self._sent:
@@ -87,7 +87,7 @@ class World:
         return self._sent[key]
 
     def startable(self, state: State, request: int) -> tuple[Chain, ...]:
-        """The layouts that a router may have in hand."""
+        """Return the layouts of a request that a router may start in this state."""
         one, newest = self.setup.requests[request], max(group.epoch for group in state.groups)
         if not all(self._was_told(state, name, outcome) for name, outcome in one.after):
             return ()
@@ -113,7 +113,7 @@ class World:
                     yield from self.orders(logged.chain, states, Facts(holder, overdue))
 
     def orders(self, own: Chain, states: dict[int, ChainState], facts: Facts) -> tuple[Order, ...]:
-        """What one driver sends, knowing this."""
+        """Return the commands that a driver sends if it knows the given states."""
         key = (own, frozenset(states.items()), facts)
         if key not in self._ordered:
             self._ordered[key] = orders(self.rules, own, states, facts)
@@ -124,7 +124,7 @@ class World:
         return (order[:2], request, self.setup.chains[request].index(order.chain), order[3:])
 
     def answers(self, state: State, request: int) -> Answers:
-        """All that some router may have told a caller."""
+        """Return every response that a router may have sent to a caller of this request."""
         said = state.said[request]
         key = (request, said)
         if key not in self._told:
@@ -138,7 +138,7 @@ class World:
     # ---- one step ----
 
     def after(self, state: State, event: Event) -> State:
-        """The state after an event; the very same object if it has no effect."""
+        """Return the state after an event, or the same state object if the event has no effect."""
         before = state.groups[event.at]
         if event.epoch:
             group = split(before, event.epoch)
@@ -158,20 +158,20 @@ class World:
         return self._applied[key]
 
     def _heard(self, state: State, at: int, group: Group) -> tuple[Said, ...]:
-        """Whatever a group now has on record may be its answer to anybody who asks."""
+        """Add a group's current states to the reported ones, because any driver may query them."""
         return tuple(
             said if logged is None or (at, logged) in said else said | {(at, logged)}
             for said, logged in zip(state.said, self.says(group), strict=True)
         )
 
     def says(self, group: Group) -> tuple[ChainState | None, ...]:
-        """What a group answers, for each request's id."""
+        """Return the state that a group reports for each request's id."""
         if group not in self._says:
             self._says[group] = tuple(self.setup.says(group, request) for request in range(len(self.setup.requests)))
         return self._says[group]
 
     def _forgets(self, order: Order) -> bool:
-        """Planted faults: an answer without a log record."""
+        """Return whether an injected bug makes the group respond to this command without logging it."""
         if order.step is Step.DECIDE:
             return not self.rules.decision_logged
         return order.step is Step.ABORT and not self.rules.tombstone_logged
@@ -190,7 +190,7 @@ class World:
                     yield event, self._answered_only(state, event, event.order)
 
     def say(self, event: Event) -> str:
-        """One step of a trace, in words."""
+        """Format one step of a trace."""
         place = "ABCDEFGH"[event.at]
         if event.epoch:
             return f"split {event.epoch}@{place}"
@@ -204,13 +204,15 @@ class World:
 
 
 def is_for_worker(logged: ChainState, at: int) -> bool:
-    """Whether a group's own log has its recovery worker drive a chain: it is open there, or was refused there, which
-    the coordinator may not have heard."""
+    """Return whether a group's recovery worker must drive a transaction.
+
+    It must if the transaction is open in the group, or if the group refused it and the coordinator may not know.
+    """
     return is_open(logged) or (logged.state is Logged.REFUSED and logged.chain.decider != at)
 
 
 def knowable(said: Said) -> Iterator[dict[int, ChainState]]:
-    """What one driver may know: of each group one of the states that it ever said, or none."""
+    """Yield every view that a driver may have: for each group, one state that it ever reported, or none."""
     by_group: dict[int, list[ChainState]] = {}
     for at, logged in said:
         by_group.setdefault(at, []).append(logged)
