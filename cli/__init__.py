@@ -1,1 +1,1 @@
-"""The command line `posting-engine`: composes everything; nobody imports it."""
+"""The `posting-engine` command line, which parses arguments and prints results. No other package imports it."""

@@ -1,4 +1,4 @@
-"""`python -m cli` is `posting-engine`."""
+"""Runs the `posting-engine` command line as `python -m cli`."""
 
 from cli.main import main
 

@@ -1,4 +1,4 @@
-"""`posting-engine console`: the cluster in a browser."""
+"""The `console` command, which serves a read-only web view of the cluster."""
 
 import asyncio
 from functools import partial
@@ -21,39 +21,43 @@ HEALTH: Final = "health"
 
 
 @click.command()
-@click.option("--listen", default=LISTEN_DEFAULT, show_default=True, help="host:port for browsers.")
-@click.option("--port", type=click.IntRange(1, 65535), help="The port alone, of the host that --listen names.")
-@click.option("--host", "hosts", multiple=True, help="Another name by which browsers reach it; repeat it for more.")
-@click.option("--only", type=click.Choice([HEALTH]), help="Show no account and no amount.")
+@click.option("--listen", default=LISTEN_DEFAULT, show_default=True, help="Address (host:port) to serve browsers on.")
+@click.option("--port", type=click.IntRange(1, 65535), help="Port to serve on, in place of the port in --listen.")
+@click.option("--host", "hosts", multiple=True, help="Additional host name that browsers may use. May be repeated.")
+@click.option("--only", type=click.Choice([HEALTH]), help="Show only cluster health, without accounts or amounts.")
 @partial(server_options, waits=False)
 def console(target: Target, listen: str, port: int | None, hosts: tuple[str, ...], only: str | None) -> None:
-    """Show the cluster in a browser: health, load, books, the life of each transfer. It changes nothing.
+    """Serve a read-only web view of the cluster.
 
-    It asks every node by itself, so that it works while a part of the cluster does not. In a secure cluster visitors
-    show a certificate or token, and see what their roles allow; elsewhere it stays on the loopback. Its own certificate
-    needs the roles read and audit.
+    The console shows health, load, accounts and the history of each transfer. It queries each node directly, so it
+    keeps working while part of the cluster is down.
 
-    `make console` installs what it needs in a checkout, `pip install 'posting-engine[console]'` elsewhere.
+    In a secure cluster, visitors present a certificate or token and see what their roles allow. The console's own
+    certificate needs the read and audit roles. In any other cluster, the console listens only on loopback.
+
+    Install its dependencies with `make console` in a checkout, or with `pip install 'posting-engine[console]'`.
     """
     try:
-        host, port_given = split_address(listen)
+        host, listen_port = split_address(listen)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--listen") from error
-    port = port or port_given
+    port = port or listen_port
     listen = f"{f'[{host}]' if ':' in host else host}:{port}"
-    serving = import_extra("apps.console.server", "console")
-    secure = serving.secure_config(target)
+    console_server = import_extra("apps.console.server", "console")
+    secure = console_server.secure_config(target)
     if secure is None and not is_loopback(host):
-        words = "nobody would ask who looks: the console of a cluster that is not secure stays on the loopback"
-        raise EngineStopped(ExitCode.USAGE, f"{words}; reach it by `ssh -L {port}:127.0.0.1:{port}`")
+        message = (
+            "the cluster is not secure, so visitors cannot be authenticated and the console listens only on loopback"
+        )
+        raise EngineStopped(ExitCode.USAGE, f"{message}; reach it by `ssh -L {port}:127.0.0.1:{port}`")
 
-    def greet() -> None:
+    def print_address() -> None:
         say(f"The console is at {'http' if secure is None else 'https'}://{listen}/. Ctrl-C stops it.")
 
     async def serve() -> None:
         lifetime = Lifetime()
         lifetime.watch_signals()
-        place = serving.Place(host, port, {*LOOPBACK, host.lower(), *(one.lower() for one in hosts)})
-        await serving.serve(target, place, lifetime, greet, only_health=only == HEALTH)
+        endpoint = console_server.Place(host, port, {*LOOPBACK, host.lower(), *(name.lower() for name in hosts)})
+        await console_server.serve(target, endpoint, lifetime, print_address, only_health=only == HEALTH)
 
     asyncio.run(serve())

@@ -1,4 +1,7 @@
-"""The demonstration, step by step. Every step either holds or ends it with one sentence and an exit code."""
+"""The `demo` command, which imports a Beancount ledger while killing leaders and then checks every balance.
+
+A check that fails ends the demo with a message and an exit code.
+"""
 
 import asyncio
 import json
@@ -38,16 +41,14 @@ from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode, require
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription, ReplicaDescription, ReplicaRole
 
-# A cluster for the demonstration: `posting-engine up` in a folder of its own, its leader killed, stopped clean.
-
 ASK_S_MAX: Final = 15.0
 
 
 class DemoCluster:
-    """A running cluster, used in a `with` statement."""
+    """A temporary cluster run by `posting-engine up`. Use it as a context manager."""
 
     def __init__(self, folder: Path, ledgers: tuple[Ledger, ...], shape: Shape, *, secure: bool = False) -> None:
-        """Write a fresh cluster.yml; nothing runs yet."""
+        """Write a new cluster.yml in `folder` without starting any process."""
         self.folder = folder
         self.config: ClusterConfig = write_new_cluster(folder, ledgers, shape)
         if secure:
@@ -56,33 +57,37 @@ class DemoCluster:
         self._up = UpProcess(folder)
 
     def __enter__(self) -> "DemoCluster":
-        """Start it, and wait until it serves."""
+        """Start the cluster and wait until it serves requests."""
         self._up.__enter__()
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        """Stop it."""
+        """Stop the cluster."""
         self.stop()
 
     @property
     def router(self) -> str:
-        """host:port of the router."""
+        """The router's address, as host:port."""
         return str(self._up.state["router"])
 
     def leader_pids(self) -> list[int]:
-        """Return the process id of each group's leader: of those that say they lead, the one of the highest term.
+        """Wait until every group has a leader, and return the leaders' process ids.
 
-        Asks until every group has one; raises `EngineStopped`.
+        If several replicas claim to lead a group, the one with the highest term counts. Raises `EngineStopped` on
+        timeout.
         """
         return [self._leader_pid(group) for group in self._groups_once(_leaders, "without a leader")]
 
     def _leader_pid(self, group: GroupDescription) -> int:
-        name = f"node-{group.group}-{max(_leaders(group), key=lambda one: one.term).replica}"
+        name = f"node-{group.group}-{max(_leaders(group), key=lambda replica: replica.term).replica}"
         (pid,) = (int(node["pid"]) for node in self._up.state["nodes"] if node["name"] == name)
         return pid
 
     def until_caught_up(self) -> None:
-        """Wait until every replica has applied the same log records as its group's others; raises `EngineStopped`."""
+        """Wait until the replicas of each group have applied the same log records.
+
+        Raises `EngineStopped` on timeout.
+        """
         self._groups_once(_is_level, "with replicas that lag")
 
     def _groups_once(self, ready: Callable[[GroupDescription], object], lacking: str) -> list[GroupDescription]:
@@ -90,26 +95,31 @@ class DemoCluster:
         with Server(self.router, ASK_S_MAX, self.credentials) as server:
             while True:
                 groups = server.ask(server.admin.DescribeCluster, DescribeClusterRequest()).groups
-                left = [group.group for group in groups if not ready(group)]
-                if not left:
+                pending_groups = [group.group for group in groups if not ready(group)]
+                if not pending_groups:
                     return list(groups)
                 if time.monotonic() > deadline_s:
-                    raise EngineStopped(ExitCode.FAILED, f"after {READY_S_MAX} s there are groups {lacking}: {left}")
+                    raise EngineStopped(
+                        ExitCode.FAILED, f"after {READY_S_MAX} s there are groups {lacking}: {pending_groups}"
+                    )
                 time.sleep(POLL_PAUSE_S)
 
     def stop(self) -> int:
-        """Stop it with SIGTERM, once; return its exit status."""
+        """Stop the cluster with SIGTERM if it is running, and return the exit status of `up`."""
         return self._up.stop()
 
 
 def _leaders(group: GroupDescription) -> list[ReplicaDescription]:
-    """Return the replicas that say they lead; an old leader may not know yet that there is another."""
-    return [one for one in group.replicas if one.role == ReplicaRole.REPLICA_ROLE_LEADER]
+    """Return the replicas that claim to lead.
+
+    There can be several, because an old leader may not know of its successor.
+    """
+    return [replica for replica in group.replicas if replica.role == ReplicaRole.REPLICA_ROLE_LEADER]
 
 
 def _is_level(group: GroupDescription) -> bool:
-    applied = {one.applied_index for one in group.replicas}
-    return len(applied) == 1 and not any(one.HasField("fault") for one in group.replicas)
+    applied = {replica.applied_index for replica in group.replicas}
+    return len(applied) == 1 and not any(replica.HasField("fault") for replica in group.replicas)
 
 
 EXAMPLE_PROGRAM: Final = "from beancount.scripts.example import main; main()"
@@ -119,44 +129,55 @@ EXAMPLE_ARGUMENTS: Final = (
     "--date-end=2023-01-01",
     "--date-birth=1985-04-01",
 )
-"""Fixed, so that every run imports the same ledger."""
+"""Arguments for Beancount's example generator.
+
+The seed and dates are fixed so that every run imports the same ledger.
+"""
 EXAMPLE_S_MAX: Final = 120
 VERIFY_S_MAX: Final = 300
 TRANSACTIONS_MIN: Final = 1000
 SEARCH_AT: Final = 0.4
-"""The share of transfers after which the leaders are looked up: shortly before they are killed."""
+"""Fraction of acknowledged transfers at which the demo looks up the leaders, shortly before the first kill."""
 KILL_AT: Final = 0.5
 NEXT_KILL: Final = 0.15
-"""Shares of the transfers: when the first leader is killed, and how much later each next one."""
+"""Fraction of the transfers that is acknowledged between one kill and the next.
+
+`FIRST_KILL_FRACTION` times the first.
+"""
 IN_FLIGHT_AT_KILL_MIN: Final = 2
 PACE: Final = Pace(batch_transfers=8, in_flight_batches=16, transfers_per_s=2000, attempt_s=0.1)
-"""Small batches, so that the kill meets some in flight; an attempt shorter than a restart leaves outcomes unknown."""
+"""Pace of the first import.
+
+Batches are small so that several are in flight during a kill. An attempt is shorter than a restart so that some
+outcomes remain unknown and must be retried.
+"""
 SECOND_PACE: Final = Pace()
 
 Say = Callable[[str], None]
 
 
 class Kill(NamedTuple):
-    """One kill of a leader."""
+    """The state of the import at the moment when a group's leader was killed."""
 
     group: int
     in_flight: int
-    """Batches in flight."""
+    """Number of batches in flight at the kill."""
     acknowledged: int
-    """Transfers acknowledged."""
+    """Number of transfers acknowledged before the kill."""
 
 
 class Killing:
-    """Kills the leader of each group, one after the other while batches are in flight. Called with each tally.
+    """Progress callback for the import that kills each group's leader in turn while batches are in flight.
 
-    While the leaders are looked up the import stands still: it must not be over before one is killed.
-    The first dies once half is acknowledged, each next one a little later, after the one before was made up for.
+    The import pauses while the leaders are looked up, so that it cannot finish before the first kill. The first leader
+    is killed after half of the transfers are acknowledged. Each later kill waits until the previous failover is
+    complete.
     """
 
     def __init__(self, leader_pids: Callable[[], list[int]], transfers: int) -> None:
         self.kills: list[Kill] = []
         self.failovers_ms: list[int] = []
-        """From each kill to the first acknowledgement of what was asked after it."""
+        """Milliseconds from each kill to the first acknowledgement of a request sent after that kill."""
         self._leader_pids = leader_pids
         self._search: asyncio.Task[list[int]] | None = None
         self._transfers = transfers
@@ -164,12 +185,12 @@ class Killing:
 
     @property
     def is_over(self) -> bool:
-        """Whether every leader was killed, and made up for."""
-        found = self._search is not None and self._search.done() and self._search.result()
-        return bool(found) and len(self.failovers_ms) == len(found or [])
+        """Whether every leader has been killed and every failover has completed."""
+        leader_pids = self._search is not None and self._search.done() and self._search.result()
+        return bool(leader_pids) and len(self.failovers_ms) == len(leader_pids or [])
 
     def __call__(self, tally: Tally) -> Awaitable[object] | None:
-        """Look at the tally after an answer; return what the import is to wait for."""
+        """Handle the import's progress after a response. Return an awaitable if the import must pause."""
         if self._search is None and tally.acknowledged >= SEARCH_AT * self._transfers:
             self._search = asyncio.create_task(asyncio.to_thread(self._leader_pids))
         if self._search is not None and not self._search.done():
@@ -178,7 +199,7 @@ class Killing:
         return None
 
     def _look(self, tally: Tally) -> None:
-        """Once the leaders are known: kill the next one when its time has come, note when that is made up for."""
+        """Record a completed failover, or kill the next leader if its turn has come."""
         if self._search is None:
             return
         if self._killed_at_s is not None:
@@ -194,7 +215,7 @@ class Killing:
 
 
 class Imported(NamedTuple):
-    """What both imports did, and what the engine holds afterwards."""
+    """The reports of both imports and the engine's balances afterwards."""
 
     first: Report
     second: Report
@@ -202,7 +223,7 @@ class Imported(NamedTuple):
 
 
 def demonstrate(folder: Path, shape: Shape, say: Say, *, secure: bool = False) -> str:
-    """Run it all in an empty folder and return the last line; raises `EngineStopped` where anything does not hold."""
+    """Run the demo in an empty folder and return its summary line. Raises `EngineStopped` if a check fails."""
     ledger = folder / "example.beancount"
     make_example(ledger)
     source = read_source(ledger)
@@ -213,47 +234,47 @@ def demonstrate(folder: Path, shape: Shape, say: Say, *, secure: bool = False) -
     with DemoCluster(folder / "cluster", ledgers, shape, secure=secure) as cluster:
         size = f"{shape.groups} group(s) of {shape.replicas} replica(s), {len(ledgers)} ledgers"
         say(f"a fresh cluster serves at {cluster.router}: {size}")
-        imported, killing = asyncio.run(_import_twice(cluster, source, ledger, say))
+        imported, killer = asyncio.run(_import_twice(cluster, source, ledger, say))
         differences = compare(imported.balances, source.balances)
         require(not differences, ExitCode.CHECK_FAILED, f"{len(differences)} balances differ: {differences[:3]}")
-        say(f"all {len(imported.balances)} accounts hold what Beancount computes")
+        say(f"all {len(imported.balances)} accounts have the balances that Beancount computes")
         with Server(cluster.router, ASK_S_MAX, cluster.credentials) as server:
             reader = reader_of(server)
             require_balanced(reader.audits())
             require_complete(reader.missing)
-            on_their_way = require_reconciled(reader)
-        say(f"audit: debits equal credits in every ledger and group; {on_their_way} chains on their way between groups")
+            open_transactions = require_reconciled(reader)
+        say(f"audit: debits equal credits in every ledger and group; {open_transactions} cross-group transactions open")
         cluster.until_caught_up()
-        require(cluster.stop() == ExitCode.OK, ExitCode.FAILED, "the cluster did not stop clean")
+        require(cluster.stop() == ExitCode.OK, ExitCode.FAILED, "the cluster did not stop cleanly")
     _verify(cluster, say)
-    failover = f", failover {max(killing.failovers_ms)} ms" if shape.replicas > 1 else ""
+    failover = f", failover {max(killer.failovers_ms)} ms" if shape.replicas > 1 else ""
     counts = f"{imported.first.transfers} transfers, {imported.first.accounts} accounts"
     return f"DEMO OK: {counts}, {len(differences)} differences{failover}"
 
 
 def make_example(path: Path) -> None:
-    """Let Beancount's own `bean-example`, a process of its own, write a ledger."""
+    """Generate an example ledger at `path` by running Beancount's `bean-example` in a subprocess."""
     command = [sys.executable, "-I", "-c", EXAMPLE_PROGRAM, *EXAMPLE_ARGUMENTS, "--output", str(path)]
-    done = subprocess.run(
+    process = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, timeout=EXAMPLE_S_MAX, check=False, text=True
     )
-    if done.returncode != 0 or not path.exists():
-        words = f"is Beancount installed? {how_to_install('beancount')} installs it"
-        last = (done.stderr.strip().splitlines() or [""])[-1]
-        raise EngineStopped(ExitCode.USAGE, f"bean-example wrote no ledger ({last}): {words}")
+    if process.returncode != 0 or not path.exists():
+        hint = f"is Beancount installed? {how_to_install('beancount')} installs it"
+        last_line = (process.stderr.strip().splitlines() or [""])[-1]
+        raise EngineStopped(ExitCode.USAGE, f"bean-example wrote no ledger ({last_line}): {hint}")
 
 
 async def _import_twice(cluster: DemoCluster, source: Source, ledger: Path, say: Say) -> tuple[Imported, Killing]:
     with Server(cluster.router, ASK_S_MAX, cluster.credentials) as server:
         ledgers = list(server.ledgers.values())
     async with connect(cluster.router, cluster.credentials) as channel:
-        work = Import(source, ledger, channel, ledgers)
-        killing = Killing(cluster.leader_pids, sum(map(len, work.plan.chains)))
-        first = await work.run(await work.prepare(), PACE, killing)
-        _check_first(first, killing, say)
-        second = await work.run(await work.prepare(), SECOND_PACE, lambda _: None)
+        importer = Import(source, ledger, channel, ledgers)
+        killer = Killing(cluster.leader_pids, sum(map(len, importer.plan.chains)))
+        first = await importer.run(await importer.prepare(), PACE, killer)
+        _check_first(first, killer, say)
+        second = await importer.run(await importer.prepare(), SECOND_PACE, lambda _: None)
         _check_second(second, say)
-        return Imported(first, second, await work.reader.balances()), killing
+        return Imported(first, second, await importer.reader.balances()), killer
 
 
 def _check_first(report: Report, killing: Killing, say: Say) -> None:
@@ -283,30 +304,30 @@ def _check_second(report: Report, say: Say) -> None:
 
 
 def _verify(cluster: DemoCluster, say: Say) -> None:
-    """Verify each stopped replica's folder; replicas at the same log index must have the same hash."""
+    """Verify the folder of each stopped replica, and check that a group's replicas have the same log index and hash."""
     replicas = [(group.group, replica) for group in cluster.config.groups for replica in group.replicas]
     hashes: dict[int, dict[int, str]] = {}
-    with ThreadPoolExecutor(os.cpu_count()) as pool:  # its threads wait, each for a process of its own
+    with ThreadPoolExecutor(os.cpu_count()) as pool:  # Each thread only waits for a `verify` subprocess.
         verified = pool.map(_verified, [replica.folder for _, replica in replicas])
-        for (group, replica), found in zip(replicas, verified, strict=True):
+        for (group, replica), result in zip(replicas, verified, strict=True):
             name = f"{group}-{replica.id}"
-            require(not found.fault, ExitCode.CHECK_FAILED, f"verify of replica {name}: {found.fault}")
-            of_group = hashes.setdefault(group, {})
-            same = of_group.setdefault(found.log_index, found.hash) == found.hash
-            require(same, ExitCode.HASH_DIVERGED, f"replica {name} differs at log index {found.log_index}")
+            require(not result.fault, ExitCode.CHECK_FAILED, f"verify of replica {name}: {result.fault}")
+            hash_by_index = hashes.setdefault(group, {})
+            is_same_hash = hash_by_index.setdefault(result.log_index, result.hash) == result.hash
+            require(is_same_hash, ExitCode.HASH_DIVERGED, f"replica {name} differs at log index {result.log_index}")
             say(
-                f"verify of replica {name}: {found.rows} journal rows up to log index "
-                f"{found.log_index}, every outcome judged again, hash {found.hash[:16]}"
+                f"verify of replica {name}: {result.rows} journal rows up to log index "
+                f"{result.log_index}, every outcome judged again, hash {result.hash[:16]}"
             )
-    level = all(len(of_group) == 1 for of_group in hashes.values())
-    require(level, ExitCode.CHECK_FAILED, "the replicas did not stop at the same log index")
+    is_same_index = all(len(hash_by_index) == 1 for hash_by_index in hashes.values())
+    require(is_same_index, ExitCode.CHECK_FAILED, "the replicas did not stop at the same log index")
 
 
 class Verified(NamedTuple):
-    """What `verify` found in a replica's folder."""
+    """The result of running `verify` on one replica's folder."""
 
     fault: str
-    """Its last words if something does not hold; the rest then means nothing."""
+    """The last line of error output if verification failed. The other fields are then meaningless."""
     log_index: int = 0
     rows: int = 0
     hash: str = ""
@@ -315,18 +336,15 @@ class Verified(NamedTuple):
 def _verified(folder: str) -> Verified:
     command = [sys.executable, "-m", "cli", "verify", folder, "--json"]
     try:
-        done = subprocess.run(
+        process = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, check=False, text=True, timeout=VERIFY_S_MAX
         )
     except subprocess.TimeoutExpired:
         return Verified(f"it did not finish within {VERIFY_S_MAX} s: run it by itself on {folder}")
-    if done.returncode != 0:
-        return Verified((done.stderr.strip().splitlines() or ["it printed nothing"])[-1])
-    found = json.loads(done.stdout)
-    return Verified("", found["log_index"], found["next_position"], found["hash"])
-
-
-# `posting-engine demo`: a real ledger through a cluster that is killed half-way.
+    if process.returncode != 0:
+        return Verified((process.stderr.strip().splitlines() or ["it printed nothing"])[-1])
+    result = json.loads(process.stdout)
+    return Verified("", result["log_index"], result["next_position"], result["hash"])
 
 
 @click.command()
@@ -335,11 +353,13 @@ def _verified(folder: str) -> Verified:
 @secure_option
 @click.option("--keep", is_flag=True, help="Keep the temporary folder afterwards.")
 def demo(groups: int, replicas: int, secure: bool, keep: bool) -> None:
-    """Import a real ledger, kill leaders half-way, and compare every balance with Beancount's own.
+    """Run a failover demo on a temporary cluster.
 
-    Makes a ledger with Beancount's bean-example, imports it into a fresh cluster, kills each group's leader with
-    batches in flight, lets the import finish, imports it all a second time, compares, audits, and verifies the data
-    folders. The last line says DEMO OK; anything that does not hold ends it with one sentence and an exit code.
+    The demo generates a ledger with Beancount's bean-example and imports it into a new cluster. It kills each group's
+    leader while batches are in flight, lets the import finish, and imports everything a second time. It then compares
+    every balance with Beancount's, audits the books and verifies the data folders.
+
+    The last line starts with DEMO OK. A check that fails ends the demo with a message and a nonzero exit code.
     """
     folder = Path(tempfile.mkdtemp(prefix="posting-engine-demo-"))
     try:

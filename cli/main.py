@@ -1,4 +1,4 @@
-"""The command `posting-engine`: finds the command that was asked for, and turns what goes wrong into one sentence."""
+"""Entry point of `posting-engine`: loads the requested command and turns failures into a message and an exit code."""
 
 import importlib
 import os
@@ -63,32 +63,35 @@ COMMANDS: Final = {
     "errors": ("cli.admin.errors", "errors"),
     "warm-up": ("cli.cluster.processes", "warm_up"),
 }
-"""Name -> (module, attribute). Loaded when asked for: `--help` must not wait for the compiled kernels."""
+"""Maps each command name to its module and attribute. Modules load on demand so that commands start quickly."""
 
 
 STOPPED: Final = "Stopped."
 SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
 SERVING: Final = frozenset({"up", "node", "router", "demo"})
-"""Commands whose processes serve: what gRPC writes there becomes sentences of logs (`engine.rpc.process.logs`)."""
+"""Long-running server commands. They convert gRPC's own output into log lines (`engine.rpc.process.logs`)."""
 ERRORS_ONLY: Final = ("GRPC_VERBOSITY", "ERROR")
-"""gRPC writes a line for each attempt to connect by TLS that fails. All other commands say in one why they cannot."""
+"""Environment setting that hides gRPC's message for each failed TLS handshake.
+
+Commands report the cause once instead.
+"""
 
 
 class LazyGroup(click.Group):
-    """A group that imports the module of a command when it is first looked at."""
+    """A click group that imports a command's module only when the command is looked up."""
 
     def __init__(self, **settings: Any) -> None:
-        """The names alone are there from the start: out of them click suggests one for a misspelt one."""
+        """Register a placeholder for each command, because click suggests corrections for typos from these names."""
         super().__init__(**settings)
         self.commands = dict.fromkeys(COMMANDS, click.Command(None))
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the names in the order of the table, which goes from starting a cluster to looking into it."""
+        """Return the command names in the order of `COMMANDS`."""
         return list(COMMANDS)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return one command; None if there is no such name."""
+        """Import and return the command with this name, or return None if the name is unknown."""
         if cmd_name not in COMMANDS:
             return None
         module, attribute = COMMANDS[cmd_name]
@@ -99,10 +102,13 @@ class LazyGroup(click.Group):
 
 @contextmanager
 def _ended_by_ctrl_c() -> Iterator[None]:
-    """Let Ctrl-C end the process at once while modules load: a library that is half loaded may take it for a failure of
-    its own, and there is nothing to undo yet."""
-    hears = threading.current_thread() is threading.main_thread()
-    if not hears or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:  # somebody else's affair
+    """Make Ctrl-C exit the process immediately while a command's modules are being imported.
+
+    A partly imported library may mistake KeyboardInterrupt for a failure of its own, and no work needs cleanup yet.
+    """
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    # The caller manages SIGINT.
+    if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
         yield
         return
     signal.signal(signal.SIGINT, _end)
@@ -120,14 +126,17 @@ def _end(_number: int, _frame: object) -> NoReturn:
 @click.group(cls=LazyGroup, context_settings={"help_option_names": ["-h", "--help"]})
 @click.version_option(package_name="posting-engine")
 def posting_engine() -> None:
-    """A double-entry posting engine: start it, post to it, look into it, check it."""
+    """Run, use and audit a double-entry posting engine.
+
+    Run `posting-engine COMMAND --help` for the options of a command.
+    """
 
 
 def main() -> None:
-    """Run the command line; every failure ends in one sentence and an exit code of `engine.exit_codes`."""
+    """Run the command line. Each expected failure ends with one message and an exit code from `engine.exit_codes`."""
     _exit_on_sigterm_as_first_process()
     if SERVING.isdisjoint(sys.argv[1:2]) or "--reload" in sys.argv:
-        os.environ.setdefault(*ERRORS_ONLY)  # read when gRPC is imported
+        os.environ.setdefault(*ERRORS_ONLY)  # gRPC reads this variable at import time.
     sys.exit(_exit_code())
 
 
@@ -144,15 +153,15 @@ def _exit_on_sigterm_as_first_process() -> None:
 def _exit_code() -> int:
     try:
         posting_engine(standalone_mode=False)
-    except click.exceptions.Exit as ended:
-        return ended.exit_code
-    except click.ClickException as mistake:
-        mistake.show()
+    except click.exceptions.Exit as exit_request:
+        return exit_request.exit_code
+    except click.ClickException as usage_error:
+        usage_error.show()
         return ExitCode.USAGE
     except (click.Abort, KeyboardInterrupt):
         click.echo(STOPPED, err=True)
         return ExitCode.FAILED
-    except EngineStopped as stopped:
-        click.echo(f"posting-engine: {as_text(str(stopped))}", err=True)
-        return stopped.code
+    except EngineStopped as error:
+        click.echo(f"posting-engine: {as_text(str(error))}", err=True)
+        return error.code
     return ExitCode.OK

@@ -30,7 +30,7 @@ Value = TypeVar("Value")
 
 GROUPS_DEFAULT: Final = 2
 GROUPS_MAX: Final = 64
-"""On one machine: each replica has two ports of its own."""
+"""Most groups that a generated single-machine cluster may have. Each replica needs two ports."""
 REPLICAS_DEFAULT: Final = 3
 PORT_MAX: Final = 65_535
 FOLDER_DEFAULT: Final = "data"
@@ -38,23 +38,26 @@ SERVER_VARIABLE: Final = "POSTING_ENGINE_SERVER"
 DEADLINE_S_DEFAULT: Final = USUAL_S
 DEADLINE_S_MAX: Final = 1e6
 SHOWN: Final = {
-    "ca": "Of a secure cluster: its authority's certificate; without it, what lies beside cluster.yml.",
+    "ca": "CA certificate of a secure cluster. Defaults to the one next to cluster.yml.",
     "cert": "Your certificate.",
     "key": "Its key.",
-    "token": "Instead of a certificate: a file with your token.",
+    "token": "File that holds your access token, used instead of a certificate.",
 }
 GRPC_SCHEMES: Final = ("dns:", "ipv4:", "ipv6:", "unix:")
-"""Of addresses that are gRPC's own."""
+"""Prefixes of addresses in gRPC's own syntax, which are passed to gRPC without validation."""
 
 
 class Parsed(click.ParamType[Value]):
-    """A value on the command line, of the name that help shows. `read` raises ValueError with one sentence."""
+    """A click parameter type that converts text with a parser function.
+
+    `name` is the placeholder shown in help. The parser must raise ValueError with a message for the user.
+    """
 
     def __init__(self, name: str, read: Callable[[str], Value]) -> None:
         self.name, self._read = name, read
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Value:
-        """Read the text, or fail with its sentence; a default is no text, and stays as it is."""
+        """Parse the text, or fail with the parser's message. Defaults that are not strings are returned unchanged."""
         try:
             return self._read(value) if isinstance(value, str) else cast(Value, value)
         except ValueError as error:
@@ -62,7 +65,7 @@ class Parsed(click.ParamType[Value]):
 
 
 def _id(text: str) -> bytes:
-    """Read an id, and remember how it was typed."""
+    """Parse an id and record the text that the user typed, so that error messages can repeat it."""
     id, ctx = parse_id(text), click.get_current_context(silent=True)
     if ctx is not None:
         ctx.meta.setdefault(TYPED, {})[id] = text
@@ -75,13 +78,13 @@ def _typed(id: bytes) -> str:
 
 
 def as_typed(id: bytes) -> str:
-    """Return an id for a message: the name that was typed for it, if one was, and the UUID that answers have."""
+    """Format an id for a message: `name:TEXT (UUID)` if the user typed a name, otherwise the UUID alone."""
     typed = _typed(id)
     return f"{typed} ({id_text(id)})" if typed.startswith(NAME_PREFIX) else id_text(id)
 
 
 def name_typed(id: bytes) -> str:
-    """Return the name that was typed for an id; nothing if it was typed otherwise."""
+    """Return TEXT if the user typed this id as `name:TEXT`, otherwise an empty string."""
     typed = _typed(id)
     return normalize("NFC", typed.removeprefix(NAME_PREFIX)) if typed.startswith(NAME_PREFIX) else ""
 
@@ -94,7 +97,7 @@ def _new_ledger(text: str) -> str:
 
 ID: Final = Parsed("id", _id)
 TIME: Final = Parsed("time", parse_time)
-"""Nanoseconds since 1970, UTC."""
+"""Parameter type for a date or time, which it converts to nanoseconds since the Unix epoch."""
 NEW_LEDGER: Final = Parsed("code:scale", _new_ledger)
 
 folder_option = click.option(
@@ -102,19 +105,20 @@ folder_option = click.option(
     type=click.Path(file_okay=False, path_type=Path),
     default=FOLDER_DEFAULT,
     show_default=True,
-    help="The cluster's folder: its cluster.yml, data and logs.",
+    help="Cluster folder, which holds cluster.yml, the data and the logs.",
 )
 new_folder_option = click.option(
     "--to",
     "folder",
     type=click.Path(file_okay=False, path_type=Path),
     required=True,
-    help="The new cluster's folder: its cluster.yml and data. It must be new or empty.",
+    help="Folder for the new cluster's cluster.yml and data. It must be new or empty.",
 )
 plain_option = click.option(
     "--plain",
     is_flag=True,
-    help="Let it speak plain text though the other cluster is secure: whoever reaches it may do everything.",
+    help="Serve without TLS although the source cluster is secure. Anyone who reaches a port can then read "
+    "and post everything, so use it only on an isolated machine.",
 )
 archive_argument = click.argument("archive", type=click.Path(file_okay=False, path_type=Path))
 groups_option = click.option(
@@ -122,42 +126,42 @@ groups_option = click.option(
     type=click.IntRange(1, GROUPS_MAX),
     default=GROUPS_DEFAULT,
     show_default=True,
-    help="Shard groups, where a new cluster.yml is written.",
+    help="Number of shard groups in a new cluster.yml.",
 )
 replicas_option = click.option(
     "--replicas",
     type=click.IntRange(1, len(REPLICA_NAMES)),
     default=REPLICAS_DEFAULT,
     show_default=True,
-    help="Replicas of each group, where a new cluster.yml is written.",
+    help="Number of replicas per group in a new cluster.yml.",
 )
 routers_option = click.option(
     "--routers",
     type=click.IntRange(1, ROUTERS_MAX),
     default=1,
     show_default=True,
-    help="Routers, where a new cluster.yml is written.",
+    help="Number of routers in a new cluster.yml.",
 )
 port_option = click.option(
     "--port",
     type=click.IntRange(1, PORT_MAX),
-    help="The first router's port, where a new cluster.yml is written; without it, any that is free.",
+    help="Port of the first router in a new cluster.yml. Defaults to a free port.",
 )
 ledger_option = click.option(
     "--ledger",
     "ledgers",
     type=NEW_LEDGER,
     multiple=True,
-    help="A ledger of a new cluster.yml, CODE:SCALE, such as EUR:2; repeat it for more.",
+    help="Ledger to define in a new cluster.yml, such as EUR:2. May be repeated.",
 )
 secure_option = click.option(
-    "--secure", is_flag=True, help="Speak TLS on every port, with certificates that are made where they lack."
+    "--secure", is_flag=True, help="Use TLS on every port, and create any missing certificates."
 )
 config_option = click.option(
     "--config",
     "config_path",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="The cluster's file.",
+    help="Path of the cluster's configuration file.",
 )
 
 
@@ -167,7 +171,7 @@ process_config_option = click.option(
     type=click.Path(dir_okay=False, path_type=Path),
     default="cluster.yml",
     show_default=True,
-    help="The cluster's file.",
+    help="Path of the cluster's configuration file.",
 )
 BASES: Final = {"booked": Basis.BASIS_BOOKED, "value": Basis.BASIS_VALUE}
 basis_option = click.option(
@@ -175,35 +179,40 @@ basis_option = click.option(
     type=click.Choice(list(BASES)),
     default="booked",
     show_default=True,
-    help="The clock: when the engine booked it, or the business date.",
+    help="Use the time when the engine booked each transfer (booked), or its effective date (value).",
 )
 stale_option = click.option(
     "--stale",
     "consistency",
     is_flag=True,
     callback=lambda _ctx, _param, is_stale: STALE if is_stale else None,
-    help="Answer from one replica, which may lag behind.",
+    help="Read from a single replica, which may lag behind the leader.",
 )
 
 
 def with_server(command: Command) -> Command:
-    """Give a command a connection as its first argument, of `--server`, the environment, or cluster.yml."""
+    """Add the connection options to a command and pass it an open `Server` as its first argument.
+
+    The address comes from `--server`, the environment or cluster.yml.
+    """
     return _connected(command, Target.connect)
 
 
 def with_router(command: Command) -> Command:
-    """As `with_server`, for a command that needs every group: a node that knows one of several is refused."""
+    """Pass a command a `Server` that reaches every group. A node that serves only one of several groups is rejected."""
     return _connected(command, lambda target: target.connect(AllGroupsServer))
 
 
 def with_server_to_read(command: Command) -> Command:
-    """As `with_server`, for a command that shows what the living groups know."""
+    """Pass a read-only command a `Server` that returns results from the available groups even if others are down."""
     return _connected(command, Target.connect_to_read)
 
 
 def with_cluster(command: Command) -> Command:
-    """Give a command a reader of the whole cluster as its first argument, found as `with_server` finds its own."""
-    return _connected(command, lambda to: cluster_reader(to.server, to.folder, to.deadline, to.credentials()))
+    """Add the connection options to a command and pass it a `ClusterReader` as its first argument."""
+    return _connected(
+        command, lambda target: cluster_reader(target.server, target.folder, target.deadline, target.credentials())
+    )
 
 
 def _connected(command: Command, connect: Callable[[Target], AbstractContextManager[object]]) -> Command:
@@ -216,17 +225,17 @@ def _connected(command: Command, connect: Callable[[Target], AbstractContextMana
 
 
 def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callable[..., Any]:
-    """Give a command the options that say where a cluster serves, and how long to wait for it, as its `target`.
+    """Add the address, credential and deadline options to a command, and pass their values as `target`.
 
-    waits: False of a command that goes on by itself, whoever answers.
+    Set `waits` to False to omit `--deadline` from a command that keeps running while servers are unavailable.
     """
 
     @functools.wraps(command)
-    def aimed(*args: Any, **arguments: Any) -> Any:
-        given = {"deadline": DEADLINE_S_DEFAULT} | arguments
-        if given["token"] is not None and given["server"] is None:
-            given["server"] = token_port_of(given["folder"])
-        target = Target(**{name: given[name] for name in Target._fields})
+    def with_target(*args: Any, **arguments: Any) -> Any:
+        values = {"deadline": DEADLINE_S_DEFAULT} | arguments
+        if values["token"] is not None and values["server"] is None:
+            values["server"] = token_port_of(values["folder"])
+        target = Target(**{name: values[name] for name in Target._fields})
         arguments = {name: value for name, value in arguments.items() if name not in Target._fields}
         return command(*args, target=target, **arguments)
 
@@ -236,21 +245,21 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
         default=DEADLINE_S_DEFAULT,
         callback=_seconds,
         show_default=True,
-        help="Seconds to wait; more than the default also for groups that seem to be silent.",
+        help="Seconds to wait for a response. A value above the default also waits for groups that seem unresponsive.",
     )
     options = (
         click.option(
             "--server",
             envvar=SERVER_VARIABLE,
             callback=_address,
-            help=f"host:port of a router or node. [env: {SERVER_VARIABLE}]",
+            help=f"Address (host:port) of a router or node. [env: {SERVER_VARIABLE}]",
         ),
         click.option(
             "--folder",
             type=click.Path(file_okay=False, path_type=Path),
             default=FOLDER_DEFAULT,
             show_default=True,
-            help="Without --server: ask the router of this folder's cluster.yml.",
+            help="Connect to the router in this folder's cluster.yml, unless --server is given.",
         ),
         *([deadline] if waits else []),
         *(
@@ -258,18 +267,18 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
                 f"--{name}",
                 type=click.Path(dir_okay=False, path_type=Path),
                 envvar=f"POSTING_ENGINE_{name.upper()}",
-                help=f"{what} [env: POSTING_ENGINE_{name.upper()}]",
+                help=f"{help_text} [env: POSTING_ENGINE_{name.upper()}]",
             )
-            for name, what in SHOWN.items()
+            for name, help_text in SHOWN.items()
         ),
     )
     for option in reversed(options):
-        aimed = option(aimed)
-    return aimed
+        with_target = option(with_target)
+    return with_target
 
 
 def _address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
-    """Refuse what gRPC would take for the name of a host, and wait for."""
+    """Reject a malformed `--server` value, because gRPC would treat it as a host name and wait until the deadline."""
     if value and not value.startswith(GRPC_SCHEMES):
         try:
             split_address(value)
@@ -285,47 +294,52 @@ def _seconds(ctx: click.Context, param: click.Parameter, value: float) -> float:
 
 
 def token_port_of(folder: Path) -> str:
-    """Return where a folder's cluster.yml has a router take tokens; raises `EngineStopped`."""
-    found = next((one.tokens for one in config_of(folder).routers if one.tokens), None)
-    if found is None:
-        words = f"no router in {folder / FILE_NAME} takes tokens: give one `tokens: host:port`, or name it by --server"
-        raise EngineStopped(ExitCode.USAGE, words)
-    return found
+    """Return the address of the first router in the folder's cluster.yml that accepts tokens.
 
-
-# Dates on the command line.
+    Raises `EngineStopped` if no router does.
+    """
+    address = next((router.tokens for router in config_of(folder).routers if router.tokens), None)
+    if address is None:
+        message = (
+            f"no router in {folder / FILE_NAME} takes tokens: give one `tokens: host:port`, or name it by --server"
+        )
+        raise EngineStopped(ExitCode.USAGE, message)
+    return address
 
 
 class DateType(click.ParamType[str]):
-    """A date on the command line, as in 2026-12-17."""
+    """A click parameter type for an ISO date, such as 2026-12-17."""
 
     name = "date"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        """Read the text, or fail with its sentence."""
+        """Return the date in ISO format, or fail with a usage error."""
         try:
             return date.fromisoformat(value).isoformat()
         except ValueError:
-            self.fail(f"{value!r} is no date: write it as in 2026-12-17", param, ctx)
+            self.fail(f"{value!r} is not a date: use the format 2026-12-17", param, ctx)
 
 
-# How commands report a refusal: its name and its meaning, in one sentence.
+# Errors for refused requests. Each gives the name of the outcome and its meaning.
 
 
 def refused_transfer(transfer_id: bytes, number: int, more: str = "") -> EngineStopped:
-    """Return what ends a command whose transfer was refused: its id is spent. more: what else is known of why."""
-    words = f"{_words(transfer_id, number)}{f' ({more})' if more else ''}"
-    spent = "keeps the outcome of its first body" if is_conflict(number) else "stays refused"
-    return EngineStopped(ExitCode.REFUSED, f"{words}; this id {spent}: use another for another try")
+    """Build the error for a refused transfer, which also says that the id cannot be reused.
+
+    `outcome` is the outcome's number, and `detail` is any further explanation.
+    """
+    message = f"{_words(transfer_id, number)}{f' ({more})' if more else ''}"
+    id_status = "keeps the outcome of the first request that used it" if is_conflict(number) else "stays refused"
+    return EngineStopped(ExitCode.REFUSED, f"{message}; this id {id_status}: use another for another try")
 
 
 def refused_command(command_id: bytes, number: int) -> EngineStopped:
-    """Return what ends a command about an account that was refused."""
+    """Build the error for a refused request to create or update an account."""
     return EngineStopped(ExitCode.REFUSED, _words(command_id, number))
 
 
 def meaning_of(number: int) -> str:
-    """Say what an outcome means, as part of a sentence."""
+    """Return the explanation of an outcome as a clause: lower case at the start and no final period."""
     meaning = member_sentences(Outcome).get(Outcome(number).name, "see `posting-engine errors outcomes`").rstrip(".")
     return f"{meaning[:1].lower()}{meaning[1:]}"
 

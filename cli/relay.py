@@ -1,4 +1,4 @@
-"""`posting-engine relay`: events carried into other systems."""
+"""The `relay` commands, which export ledger events to PostgreSQL, webhooks, Parquet, Kafka and NATS."""
 
 import re
 from collections.abc import Callable
@@ -30,17 +30,18 @@ from postingengine.v1.admin_service_pb2 import BusinessDay, DescribeClusterReque
 once_option = click.option(
     "--once",
     is_flag=True,
-    help="Carry what has happened by now, and end; an error if either side is away for longer than --deadline.",
+    help="Export the events up to now and exit. Fails if the engine or the target is unavailable for longer "
+    "than --deadline.",
 )
 refusals_option = click.option(
     "--refusals",
     is_flag=True,
-    help="Keep refused transfers, too, in `refusals`; where a relay has begun, those from now on.",
+    help="Also export refused transfers, to `refusals`. An existing relay exports only new refusals.",
 )
 
 
 def schema_option(words: str) -> Callable[[Command], Command]:
-    """Return the option that names a schema of PostgreSQL; `words`: its help."""
+    """Build the `--schema` option, which names a PostgreSQL schema."""
     return click.option("--schema", default="posting_engine", show_default=True, callback=_require_name, help=words)
 
 
@@ -73,7 +74,7 @@ class RedactingGroup(click.Group):
         try:
             return super().invoke(ctx)
         except click.UsageError as error:
-            message = ADDRESS_IN_USAGE_ERROR.sub(lambda found: redact_address(found[0]), error.format_message())
+            message = ADDRESS_IN_USAGE_ERROR.sub(lambda match: redact_address(match[0]), error.format_message())
             if message == error.format_message():
                 raise
             raise click.UsageError(message, error.ctx) from None
@@ -81,94 +82,116 @@ class RedactingGroup(click.Group):
 
 @click.group(cls=RedactingGroup)
 def relay() -> None:
-    """Carry what happens into other systems: each event, whatever fails meanwhile.
+    """Export ledger events to other systems.
 
-    Each group's events keep their order, a transfer before what follows it. Those of different groups, also of one
-    account, may overtake each other by a whole backlog: their `timestamp` orders them.
+    A relay delivers every event, even across crashes and outages. Events from one group stay in order, so a transfer
+    arrives before its commit, release or reversal. Events from different groups may arrive out of order by as much as a
+    whole backlog, even for one account. Sort them by `timestamp`.
 
-    `make relay` installs what they need in a checkout. Elsewhere `pip install 'posting-engine[relay]'` does for
-    PostgreSQL and webhooks, and [kafka], [nats] and [parquet] for the rest.
-    Of several relays with one database, folder, state file or subscription one works, and the others stand by.
+    In a checkout, `make relay` installs the dependencies. Elsewhere, use `pip install 'posting-engine[relay]'` for
+    PostgreSQL and webhooks, and the extras [kafka], [nats] and [parquet] for the other targets.
+
+    If several relays share a database, folder, state file or subscription, one is active and the others stand by.
 
     If URL or SERVERS contains a secret, pass it in POSTING_ENGINE_RELAY_URL instead, because other users can read a
     command line until the relay has started.
 
-    After a restore, relays that had carried more refuse to go on, but those of a subscription do not: its place was
-    restored, too. What callers post again then comes again, as another event with the same transfer id.
+    After a restore, a relay that had exported later events refuses to continue. A relay that uses a subscription does
+    continue, because its cursor was restored too. A transfer that a caller posts again is then delivered as a new event
+    with the same transfer id.
     """
 
 
 @relay.command()
 @address_argument("url")
-@schema_option("Where to keep the tables.")
+@schema_option("Schema in which to keep the tables.")
 @refusals_option
 @once_option
 @with_router
 def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) -> None:
-    """Keep tables of all accounts, transfers and entries in the PostgreSQL database at URL.
+    """Mirror accounts and transfers into PostgreSQL.
 
-    URL is postgresql://USER@HOST/DATABASE; others may see it: keep the password in ~/.pgpass or PGPASSWORD. The tables
-    are made and brought to later versions; each event counts once, and balances equal the engine's. The views
-    `balances` and `movements` have whole units, signs, names, and the business day once that is closed. URL may be
-    a pool's, such as PgBouncer's, in any mode but `statement`.
+    URL has the form postgresql://USER@HOST/DATABASE. Other users may see it, so keep the password in ~/.pgpass or
+    PGPASSWORD. URL may point to a connection pooler, such as PgBouncer, in any mode except `statement`.
+
+    The relay creates and migrates the tables of accounts, transfers and entries. It applies each event exactly once, so
+    the balances equal the engine's. The views `balances` and `movements` show signed amounts in major units, account
+    names, and the business day after that day has closed.
     """
     module = _module("postgres")
 
-    def closed_days() -> list[BusinessDay]:
+    def read_closed_days() -> list[BusinessDay]:
         return list(server.ask(server.admin.ReadDays, ReadDaysRequest()).days.closed)
 
     with stopped_by_sigterm(), client_of(server) as client:
-        _carry(server, client, module.Postgres(url, schema, client, closed_days), 0, once=once, refusals=refusals)
+        _carry(server, client, module.Postgres(url, schema, client, read_closed_days), 0, once=once, refusals=refusals)
 
 
 @relay.command()
 @address_argument("url")
-@schema_option("Where the tables are.")
-@click.option("--since", "since_ns", type=TIME, default=0, help="Compare only transfers booked since this time, UTC.")
+@schema_option("Schema that holds the tables.")
+@click.option("--since", "since_ns", type=TIME, default=0, help="Compare only transfers booked since this time (UTC).")
 @json_option
 @with_router
 def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool) -> None:
-    """Compare what `relay postgres` keeps in the database at URL with the engine, as of the copy's place.
+    """Check a PostgreSQL mirror against the engine.
 
-    Ledgers, accounts with their texts, limits, balances and what is reserved on them, each transfer, and each entry
-    with its number and running balance; neither refusals nor closed days.
+    Compares the tables that `relay postgres` keeps at URL with the engine, as of the mirror's cursor. The check covers
+    ledgers, accounts (texts, limits, balances and reserved amounts), transfers, and entries with their numbers and
+    running balances. It does not cover refusals or closed days.
 
-    The relay, and those who post, may go on meanwhile. Reads all events again, some ten thousand
-    a second, or with --since the newer ones. Ends with CHECK_FAILED if anything differs, and with REFUSED if some
-    accounts are posted to whenever they are looked at.
+    The relay and other traffic may keep running. The command rereads all events at about ten thousand per second, or
+    only the newer ones with --since.
+
+    Exits with CHECK_FAILED if anything differs, and with REFUSED if some accounts change too often to be compared.
     """
     module = _module("postgres_check")
     try:
         with client_of(server) as client:
-            found = module.compare(client, url, schema, server.deadline_s, since_ns)
+            comparison = module.compare(client, url, schema, server.deadline_s, since_ns)
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
         raise EngineStopped(code, f"not all was compared: {fault}") from fault
-    rows = [row for one in found.differences[:DIFFERENCES_SHOWN] for row in _differing(one)]
-    amiss = [(id_text(one.transfer), one.what, one.copy, one.engine) for one in found.rows.shown]
+    rows = [row for difference in comparison.differences[:DIFFERENCES_SHOWN] for row in _differing(difference)]
+    row_differences = [
+        (id_text(mismatch.transfer), mismatch.what, mismatch.copy, mismatch.engine)
+        for mismatch in comparison.rows.shown
+    ]
     if as_json:
-        of_accounts = {"accounts": found.accounts, "different": len(found.differences), "moving": len(found.moving)}
-        of_rows = {"transfers": found.rows.transfers, "different_rows": found.rows.amiss}
-        differing = {"differences": _named("account", rows), "row_differences": _named("of", amiss)}
-        moving_accounts = [id_text(one) for one in found.moving]
-        told = {**of_accounts, "moving_accounts": moving_accounts, **of_rows, "as_of": time_text(found.as_of)}
-        print_json({**told, **differing})
-    elif rows or amiss or found.moving:
+        account_counts = {
+            "accounts": comparison.accounts,
+            "different": len(comparison.differences),
+            "moving": len(comparison.moving),
+        }
+        row_counts = {"transfers": comparison.rows.transfers, "different_rows": comparison.rows.amiss}
+        differing = {"differences": _named("account", rows), "row_differences": _named("of", row_differences)}
+        moving_accounts = [id_text(account) for account in comparison.moving]
+        summary = {
+            **account_counts,
+            "moving_accounts": moving_accounts,
+            **row_counts,
+            "as_of": time_text(comparison.as_of),
+        }
+        print_json({**summary, **differing})
+    elif rows or row_differences or comparison.moving:
         moving = [
-            (id_text(one), "account", "not compared", "posted to whenever it was looked at") for one in found.moving
+            (id_text(account), "account", "not compared", "changed during every attempt")
+            for account in comparison.moving
         ]
-        print_table(["account or transfer", "what", "PostgreSQL", "should be"], rows + amiss + moving)
-    if found.differences or found.rows.amiss:
-        counts = [(len(found.differences), "accounts"), (found.rows.amiss, "rows of transfers and entries")]
-        words = " and ".join(f"{count} {what}" for count, what in counts if count) + " differ"
-        words += f", and {len(found.moving)} accounts could not be compared" if found.moving else ""
-        raise EngineStopped(ExitCode.CHECK_FAILED, f"{words}: drop schema {schema} to have all of it made anew")
-    if found.moving:
-        words = f"{len(found.moving)} accounts were posted to whenever they were looked at; all else is equal"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}: compare again when there is less traffic")
+        print_table(["account or transfer", "what", "PostgreSQL", "should be"], rows + row_differences + moving)
+    if comparison.differences or comparison.rows.amiss:
+        counts = [(len(comparison.differences), "accounts"), (comparison.rows.amiss, "rows of transfers and entries")]
+        message = " and ".join(f"{count} {label}" for count, label in counts if count) + " differ"
+        message += f", and {len(comparison.moving)} accounts could not be compared" if comparison.moving else ""
+        raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}: drop schema {schema} so that the relay rebuilds it")
+    if comparison.moving:
+        message = (
+            f"{len(comparison.moving)} accounts changed during every attempt to compare them; everything else is equal"
+        )
+        raise EngineStopped(ExitCode.REFUSED, f"{message}: compare again when there is less traffic")
     if not as_json:
-        transfers = f"{found.rows.transfers} transfers with their entries"
-        say(f"All {found.accounts} accounts are equal, and all {transfers}, as of {time_text(found.as_of)}.")
+        transfers = f"{comparison.rows.transfers} transfers with their entries"
+        say(f"All {comparison.accounts} accounts are equal, and all {transfers}, as of {time_text(comparison.as_of)}.")
 
 
 def _named(first: str, rows: list[tuple[str, str, str, str]]) -> list[dict[str, str]]:
@@ -176,7 +199,7 @@ def _named(first: str, rows: list[tuple[str, str, str, str]]) -> list[dict[str, 
 
 
 def _differing(one: Any) -> list[tuple[str, str, str, str]]:
-    """Return what is not the same of an account; amounts in minor units."""
+    """Return one table row for each field of an account that differs. Amounts are in minor units."""
     if one.copy is None or one.engine is None:
         copied, engine = ("missing" if side is None else "there" for side in (one.copy, one.engine))
         return [(id_text(one.account), "account", copied, engine)]
@@ -191,30 +214,30 @@ def _shown(value: object) -> str:
     return ",".join(names_of(value)) or "none" if isinstance(value, AccountFlag) else str(value)
 
 
-choosing_option = choosing("Where a first start begins.  [default: now]")
+choosing_option = choosing("Time or cursor to start from on the first run.  [default: now]")
 state_option = click.option(
     "--state",
     type=click.Path(dir_okay=False, path_type=Path),
     default="webhook.state",
     show_default=True,
-    help="The file that remembers the place, and what was refused.",
+    help="File that stores the relay's cursor and the refused events.",
 )
 secret_option = click.option(
     "--secret",
     type=click.Path(dir_okay=False, path_type=Path),
     default="webhook.secret",
     show_default=True,
-    help="The file with the secret that signs, made if missing.",
+    help="File that holds the signing secret. It is created if missing.",
 )
 
 
 def subscription_option(default: str) -> Callable[[Command], Command]:
-    """Return the option that names a place which the engine keeps."""
+    """Build the `--subscription` option, which names a cursor that the engine stores."""
     return click.option(
         "--subscription",
         default=default,
         show_default=True,
-        help="The name under which the engine keeps the place; one relay at a time has it.",
+        help="Name under which the engine stores the cursor. Only one relay at a time can use it.",
     )
 
 
@@ -227,9 +250,9 @@ def subscription_option(default: str) -> Callable[[Command], Command]:
     type=click.IntRange(1),
     default=30,
     show_default=True,
-    help="Before a refused event is put aside; 30 take six minutes.",
+    help="Attempts before a refused event moves to the dead-letter list. 30 attempts take six minutes.",
 )
-@click.option("--subscription", help="Let the engine keep the place by this name: for relays on several machines.")
+@click.option("--subscription", help="Store the cursor in the engine under this name, for relays on several machines.")
 @choosing_option
 @once_option
 @with_router
@@ -243,11 +266,14 @@ def webhook(
     chosen: Chosen,
     once: bool,
 ) -> None:
-    """Send each event to URL, as a CloudEvent in JSON, signed as Standard Webhooks says.
+    """Send events to a webhook.
 
-    A group's arrive in order, at least once: `webhook-id` tells repeats. While URL is away, or answers 408, 429, 502,
-    503 or 504, the relay waits. What gets another answer than 2xx is tried again, then put aside: see `relay dead` and
-    `relay retry`. Redirects are not followed.
+    Each event goes to URL as a CloudEvent in JSON, signed according to Standard Webhooks. A group's events arrive in
+    order and at least once. Use the `webhook-id` header to detect duplicates.
+
+    The relay waits while URL is unreachable or responds with 408, 429, 502, 503 or 504. After any other status except
+    2xx, it retries the event and finally moves it to the dead-letter list: see `relay dead` and `relay retry`.
+    Redirects are not followed.
     """
     module = _module("webhook")
     receiver = _receiver(module, url, secret)
@@ -262,7 +288,10 @@ def webhook(
 def dead(state: Path, as_json: bool) -> None:
     """List the events that a webhook refused."""
     with dead_letters(state) as database:
-        rows = [(time_text(one.at * NS_PER_S), one.id, *named_in(one.body), one.why) for one in letters_in(database)]
+        rows = [
+            (time_text(letter.at * NS_PER_S), letter.id, *named_in(letter.body), letter.why)
+            for letter in letters_in(database)
+        ]
     if as_json:
         names = ("at", "event", "kind", "subject", "why")
         print_json([dict(zip(names, row, strict=True)) for row in rows])
@@ -277,10 +306,13 @@ def dead(state: Path, as_json: bool) -> None:
 @state_option
 @secret_option
 def retry(url: str, state: Path, secret: Path) -> None:
-    """Send the events that a webhook refused to URL again; those that it takes leave the list."""
+    """Resend the events that a webhook refused.
+
+    Each event that URL accepts is removed from the dead-letter list.
+    """
     module = _module("webhook")
     receiver = _receiver(module, url, secret)
-    taken = refused = 0
+    accepted = refused = 0
     with dead_letters(state) as database:
         for letter in letters_in(database):
             try:
@@ -288,15 +320,15 @@ def retry(url: str, state: Path, secret: Path) -> None:
             except SinkRefuses:
                 refused += 1
                 continue
-            except SinkAway as away:
-                raise EngineStopped(ExitCode.UNREACHABLE, f"{away}; {taken} events were taken before") from away
+            except SinkAway as error:
+                raise EngineStopped(ExitCode.UNREACHABLE, f"{error}; {accepted} events were taken before") from error
             with database:
                 database.execute("DELETE FROM dead WHERE number = ?", [letter.number])
-            taken += 1
-    say(f"{taken} events were taken, {refused} refused again.")
+            accepted += 1
+    say(f"{accepted} events were taken, {refused} refused again.")
     if refused:
-        words = f"{receiver.name} refuses {refused} events: `posting-engine relay dead` lists them"
-        raise EngineStopped(ExitCode.REFUSED, words)
+        message = f"{receiver.name} refuses {refused} events: `posting-engine relay dead` lists them"
+        raise EngineStopped(ExitCode.REFUSED, message)
 
 
 @relay.command()
@@ -306,23 +338,28 @@ def retry(url: str, state: Path, secret: Path) -> None:
     type=click.FloatRange(0, DAY_MINUTES),
     default=60,
     show_default=True,
-    help="Minutes after which there are new files, sooner if much happens.",
+    help="Minutes between new files. Heavy traffic produces files sooner.",
 )
 @click.option(
     "--ids",
     type=click.Choice(["uuid", "text"]),
-    help="How ids are written in a new folder: as Parquet's own type, or as text, which Spark wants.  [default: uuid]",
+    help="Id format for a new folder: Parquet's UUID type, or text, which Spark requires.  [default: uuid]",
 )
 @refusals_option
 @once_option
 @with_router
 def parquet(server: Server, files: Path, every: float, ids: str | None, refusals: bool, once: bool) -> None:
-    """Write all transfers and changes of accounts to Parquet files below FOLDER, by ledger and day of booking.
+    """Export transfers and accounts to Parquet files.
 
-    Files are whole, never change, and have each event once; move or delete them as you like. DuckDB reads
-    'FOLDER/transfers/**/*.parquet', pandas FOLDER/transfers, and Spark where the folder began with --ids
-    text. Amounts are minor units, of `ledger_code` with its `scale`; one of 39 digits, which no reader knows, is in
-    `amount_text` alone. Accounts have the `name` and limits that they had when their file was written.
+    Files are written below FOLDER, partitioned by ledger and booking day. Each file appears complete and never changes,
+    and each event appears once. You may move or delete the files.
+
+    DuckDB reads 'FOLDER/transfers/**/*.parquet' and pandas reads FOLDER/transfers. Spark requires a folder that was
+    started with --ids text.
+
+    Amounts are in minor units of `ledger_code`, with `scale` decimal places. An amount of 39 digits appears only in
+    `amount_text`, because no Parquet reader supports such numbers. Accounts show the `name` and limits that they had
+    when the file was written.
     """
     module = _module("parquet", "parquet")
     with stopped_by_sigterm(), client_of(server) as client:
@@ -331,18 +368,20 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
 
 @relay.command()
 @address_argument("servers")
-@click.option("--topic", default="posting-engine", show_default=True, help="The topic, which must be there.")
+@click.option(
+    "--topic", default="posting-engine", show_default=True, help="Topic to publish to. It must already exist."
+)
 @click.option(
     "--order-by",
     type=click.Choice(["account", "reference"]),
     default="account",
     show_default=True,
-    help="The key: events of the same account debited, or reference, share a partition, in each group's order.",
+    help="Partition key: the debit account or the reference. Each group's events stay in order within a partition.",
 )
 @click.option(
     "--properties",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="A file of librdkafka's settings, NAME=VALUE, such as sasl.password.",
+    help="File of librdkafka settings as NAME=VALUE lines, such as sasl.password.",
 )
 @subscription_option("kafka")
 @choosing_option
@@ -358,10 +397,13 @@ def kafka(
     chosen: Chosen,
     once: bool,
 ) -> None:
-    """Send each event to the Kafka brokers at SERVERS (HOST:PORT,...), as a CloudEvent in JSON.
+    """Publish events to Kafka.
 
-    Before it goes on after a failure the relay reads the topic's last messages, and leaves out what is there. Where it
-    may not read, or one lands late, an event comes again: the `id` and `source` of its envelope tell repeats.
+    SERVERS lists the brokers as HOST:PORT,... Each event is a CloudEvent in JSON.
+
+    After a failure, the relay reads the topic's latest messages and skips the events that are already there. An event
+    can still be published twice if the relay may not read the topic or a message arrives late. Use the envelope's `id`
+    and `source` to detect duplicates.
     """
     module = _module("kafka", "kafka")
     sink = module.KafkaSink(servers, topic, properties, by_reference=order_by == "reference")
@@ -374,11 +416,9 @@ def kafka(
     "--subject",
     default="posting-engine",
     show_default=True,
-    help="Events go to SUBJECT.LEDGER.KIND, which a stream must take.",
+    help="Subject prefix. Events go to SUBJECT.LEDGER.KIND, which a stream must capture.",
 )
-@click.option(
-    "--credentials", type=click.Path(dir_okay=False, path_type=Path), help="A file of NATS's, with a user's key."
-)
+@click.option("--credentials", type=click.Path(dir_okay=False, path_type=Path), help="NATS credentials file.")
 @subscription_option("nats")
 @choosing_option
 @once_option
@@ -392,42 +432,48 @@ def nats(
     chosen: Chosen,
     once: bool,
 ) -> None:
-    """Send each event to JetStream of the NATS servers at SERVERS (nats://HOST:PORT,...), as a CloudEvent in JSON.
+    """Publish events to NATS JetStream.
 
-    A group's arrive in order, each once. A stream drops what comes again within its duplicate window, by default two
-    minutes; for longer outages the relay reads its last messages before it goes on, and leaves out what is there.
-    A work-queue or interest stream keeps none to read: there one may come twice after such an outage, with one id.
+    SERVERS has the form nats://HOST:PORT,... Each event is a CloudEvent in JSON. A group's events arrive in order,
+    exactly once.
+
+    A stream drops duplicates within its duplicate window, which defaults to two minutes. After a longer outage, the
+    relay reads the stream's latest messages and skips the events that are already there. A work-queue or interest
+    stream retains no messages to read, so it may then receive an event twice with the same id.
     """
     sink = _module("nats", "nats").NatsSink(servers, subject, credentials)
     _follow(server, sink, subscription, chosen, once=once)
 
 
 def _follow(server: Server, sink: Sink, subscription: str | None, chosen: Chosen, *, once: bool) -> None:
-    """Carry the events chosen into a sink; `subscription`: the name by which the engine keeps the place, if it does."""
-    wanted = _wanted(server, chosen, subscription, once=once)
+    """Relay the selected events to a sink. If `subscription` is set, the engine stores the cursor under that name."""
+    event_filter = _wanted(server, chosen, subscription, once=once)
     try:
         require_there(server, chosen["accounts"])
-    except EngineStopped as stopped:
-        if stopped.code is not ExitCode.UNREACHABLE:
+    except EngineStopped as error:
+        if error.code is not ExitCode.UNREACHABLE:
             raise
-        # else the relay waits for the engine
+        # The engine is unreachable, and the relay will wait for it.
     with stopped_by_sigterm(), client_of(server) as client:
-        _carry(server, client, sink, chosen["begin"], once=once, **wanted)
+        _carry(server, client, sink, chosen["begin"], once=once, **event_filter)
 
 
 def _wanted(server: Server, chosen: Chosen, subscription: str | None, *, once: bool) -> Wanted:
-    """Return which events to ask for. Who names ledgers by code needs the engine for that, and waits for it, but with
-    `once`. Raises `EngineStopped`."""
-    is_told = False
+    """Build the event filter from the command's options.
+
+    Resolving ledger codes requires the engine, so this function waits for it unless `once` is set. Raises
+    `EngineStopped`.
+    """
+    has_warned = False
     while True:
         try:
             return wanted_of(server, chosen, subscription)
-        except EngineStopped as stopped:
-            if once or stopped.code is not ExitCode.UNREACHABLE:
+        except EngineStopped as error:
+            if once or error.code is not ExitCode.UNREACHABLE:
                 raise
-            if not is_told:
-                say_on_stderr(f"{stopped}; waits")
-            is_told = True
+            if not has_warned:
+                say_on_stderr(f"{error}; waits")
+            has_warned = True
         sleep(PAUSE_S_MIN)
 
 
@@ -439,26 +485,29 @@ def _carry(server: Server, client: Client, sink: Sink, begin: Begin, *, once: bo
 
 
 def _cluster_of(server: Server, sink: Sink, subscription: str | None, begins_now: bool) -> str:
-    """Return the id of the cluster; say so if another relay, to another target perhaps, had the subscription before, or
-    if nobody had it, and the relay `begins_now`. Raises `EngineStopped`."""
-    told = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
-    if any(one.subscription == subscription for group in told.groups for one in group.subscriptions):
+    """Return the cluster's id, and warn about a starting point that the user may not expect.
+
+    The warning appears if the subscription already exists, because it may have served another target, or if there is no
+    cursor and the relay `begins_now`. Raises `EngineStopped`.
+    """
+    description = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+    if any(cursor.subscription == subscription for group in description.groups for cursor in group.subscriptions):
         sink.may_have_more = True
-        words = f"goes on where the subscription {subscription} was left"
-        say_on_stderr(f"{words}: for another target than then, name another --subscription")
+        message = f"resuming the existing subscription {subscription}"
+        say_on_stderr(f"{message}: if it served another target, use a different --subscription")
     elif begins_now:
-        say_on_stderr("no place is kept yet: begins with what happens from now on")
-    return str(told.cluster_id)
+        say_on_stderr("no cursor is stored yet: starting with new events")
+    return str(description.cluster_id)
 
 
 def _receiver(module: Any, url: str, secret: Path) -> Any:
-    words, is_new = module.secret_in(secret)
-    receiver = module.Receiver(url, words)
+    signing_secret, is_new = module.secret_in(secret)
+    receiver = module.Receiver(url, signing_secret)
     if is_new:
-        say_on_stderr(f"made a secret in {secret}: the receiver checks signatures by it")
+        say_on_stderr(f"created a signing secret in {secret}: give it to the receiver to verify signatures")
     return receiver
 
 
 def _module(name: str, extra: str = "relay") -> Any:
-    """Import a sink."""
+    """Import a module of `apps.relay`, or explain which optional dependency must be installed."""
     return import_extra(f"apps.relay.{name}", extra)

@@ -1,4 +1,4 @@
-"""References and descriptions as people write and read them."""
+"""Parsing and display of references, descriptions and account names on the command line."""
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
@@ -18,7 +18,7 @@ NO_REFERENCE: Final = Reference()
 
 
 def _reference(typed: str) -> Reference:
-    """Read an id, or else a text."""
+    """Parse a reference as an id if possible, otherwise as text. The prefix `text:` forces text."""
     if not typed.startswith(TEXT_PREFIX):
         with suppress(ValueError):
             return Reference(parse_id(typed))
@@ -40,35 +40,35 @@ def _checked(text: str, what: str, bytes_max: int) -> str:
 
 REFERENCE: Final = Parsed("id|text", _reference)
 SOUGHT: Final = Parsed("id|text", lambda typed: either_of(_reference(typed), typed))
-"""A reference to look for: what could be an id or a text may have been given as either."""
+"""Parameter type for a reference to search for. A value that is valid as both an id and a text matches either form."""
 DESCRIPTION: Final = Parsed("text", lambda typed: _checked(typed, "the description", DESCRIPTION_BYTES_MAX))
 NAME: Final = Parsed("text", lambda typed: _checked(typed.removeprefix(NAME_PREFIX), "the name", NAME_BYTES_MAX))
 
 
 def is_same_text(one: str, other: str) -> bool:
-    """Whether two texts read the same, whatever their Unicode forms."""
+    """Return whether two strings are equal after Unicode normalization."""
     return normalize("NFC", one) == normalize("NFC", other)
 
 
 def reference_option(what: str) -> Callable[[Command], Command]:
-    """Give a command `--reference`; `what`: what its help says of it."""
-    help = f"{what}: an id, or a text; text:2024 where it could be either."
+    """Build the `--reference` option of a command that stores a reference. `help_prefix` starts its help text."""
+    help = f"{what}, as an id or a text. Write text:2024 for a text that looks like an id."
     return click.option("--reference", type=REFERENCE, default=NO_REFERENCE, help=help)
 
 
 def sought_option(what: str) -> Callable[[Command], Command]:
-    """Give a command that searches `--reference`, which may mean several; `what`: what its help says of it."""
-    help = f"{what}: an id, or a text. 2024 finds both; text:2024 only the text."
+    """Build the `--reference` option of a search command. `help_prefix` starts its help text."""
+    help = f"{what}, as an id or a text. 2024 matches both forms; text:2024 matches only the text."
     return click.option("--reference", "references", type=SOUGHT, default=(NO_REFERENCE,), help=help)
 
 
 description_option = click.option(
-    "--description", type=DESCRIPTION, default="", help="For people to read: payee, purpose."
+    "--description", type=DESCRIPTION, default="", help="Free text for people to read, such as the payee or purpose."
 )
 
 
 def texts_json(one: Worded) -> dict[str, object]:
-    """Return reference and description for programs."""
+    """Return the reference and description fields of a record's JSON output."""
     return {
         "reference": one.reference.hex(),
         "reference_text": one.reference_text,
@@ -79,8 +79,8 @@ def texts_json(one: Worded) -> dict[str, object]:
 def with_descriptions(
     columns: Sequence[str], rows: Iterable[Sequence[str]], worded: Iterable[Worded]
 ) -> tuple[list[str], list[list[str]]]:
-    """Return a table with a column of descriptions, if any of its rows has one."""
-    told, found = [list(row) for row in rows], [one.description for one in worded]
-    if not any(found):
-        return list(columns), told
-    return [*columns, "description"], [[*row, text] for row, text in zip(told, found, strict=True)]
+    """Return a table's columns and rows, with a description column added if any record has a description."""
+    table, descriptions = [list(row) for row in rows], [record.description for record in worded]
+    if not any(descriptions):
+        return list(columns), table
+    return [*columns, "description"], [[*row, text] for row, text in zip(table, descriptions, strict=True)]

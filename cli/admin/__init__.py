@@ -1,1 +1,1 @@
-"""Commands for who operates a cluster: what it has, who leads, more groups and ledgers."""
+"""Commands for cluster operators: status, leadership, membership, groups, ledgers and hot accounts."""

@@ -1,4 +1,4 @@
-"""`posting-engine describe`: groups, replicas, leaders, indexes and lag."""
+"""The `describe`, `targets` and `settings` commands, which report a cluster's status and configuration."""
 
 import json
 from collections.abc import Iterator
@@ -74,28 +74,34 @@ FIGURES: Final = (
 @json_option
 @with_cluster
 def describe(cluster: ClusterReader, as_json: bool) -> None:
-    """Show the cluster: each group's replicas with role, term, log indexes and lag, and where their metrics are.
+    """Show groups, replicas, leaders and lag.
 
-    What is not known is left out. Ends with INCOMPLETE where a group has no leader that answers.
+    Lists each replica's role, term, log indexes, lag and metrics address. Unknown values are left blank. Exits with
+    INCOMPLETE if a group has no leader that responds.
     """
-    answer = cluster.description
+    description = cluster.description
     if as_json:
-        print_json(_json(answer, cluster))
+        print_json(_json(description, cluster))
     else:
-        _print(answer, cluster)
-    require_complete(answer.unreachable)
+        _print(description, cluster)
+    require_complete(description.unreachable)
 
 
 def _print(answer: DescribeClusterResponse, cluster: ClusterReader) -> None:
     say(f"cluster {answer.cluster_id}, placement epoch {answer.placement_epoch}")
-    led = {one.group for one in answer.groups} - {one.group for one in answer.unreachable}
-    rows = [_row(group, replica, group.group in led) for group in answer.groups for replica in group.replicas]
+    groups_with_leader = {group.group for group in answer.groups} - {group.group for group in answer.unreachable}
+    rows = [
+        _row(group, replica, group.group in groups_with_leader) for group in answer.groups for replica in group.replicas
+    ]
     print_table(COLUMNS, rows, numbers=COLUMNS[4:-1])
-    known = [group for group in answer.groups if _is_known(group)]
-    for group in known:
+    reported_groups = [group for group in answer.groups if _is_known(group)]
+    for group in reported_groups:
         say(f"group {group.group}: {group.accounts} accounts, {group.open_reservations} open reservations")
-    if known:
-        say("Accounts count with the engine's own, which `audit` leaves out; a reservation between groups, in each.")
+    if reported_groups:
+        say(
+            "Account counts include the engine's own, which `audit` omits. Cross-group reservations count in "
+            "each group."
+        )
     for missing in answer.unreachable:
         say(f"missing: {missing_sentence(missing)}")
     for elsewhere in cluster.elsewhere:
@@ -105,22 +111,22 @@ def _print(answer: DescribeClusterResponse, cluster: ClusterReader) -> None:
             if replica.HasField("last") or (replica.HasField("fault") and _is_known(group)):
                 say(f"note: {_silence(replica)}")
     for group in answer.groups:
-        for said in (*_standbys(group), *_warnings(group)):
-            say(f"note: {said}")
-    for address in (one for one, answers in cluster.routers.items() if not answers):
+        for note in (*_standbys(group), *_warnings(group)):
+            say(f"note: {note}")
+    for address in (router for router, is_serving in cluster.routers.items() if not is_serving):
         say(f"note: the router at {address} does not serve")
     for difference in answer.differences:
-        if not difference.startswith(ADDED_SINCE):  # `up` and `settings` tell of it
+        if not difference.startswith(ADDED_SINCE):  # `up` and `settings` report these differences.
             say(f"note: {difference}")
 
 
 def _is_known(group: GroupDescription) -> bool:
-    """Whether any replica reported what the group holds."""
-    return any(_is_described(one) for one in group.replicas)
+    """Return whether any replica of the group reported its status."""
+    return any(_is_described(replica) for replica in group.replicas)
 
 
 def _is_described(replica: ReplicaDescription) -> bool:
-    """Whether a replica spoke for itself: of its peers, a node knows little."""
+    """Return whether the replica reported its own status. A node knows only a few facts about its peers."""
     return bool(replica.version)
 
 
@@ -131,66 +137,72 @@ def _role(replica: ReplicaDescription) -> str:
 
 
 def _standbys(group: GroupDescription) -> Iterator[str]:
-    """Say how far each standby is."""
-    for replica in (one for one in group.replicas if one.HasField("standby")):
-        place, whose = replica.standby, f"replica {replica.replica} of group {group.group}"
-        if place.has_until:
-            behind = f"{time_text(place.has_until)}, {place.behind_ms / 1000:.1f} s ago"
-            yield f"{whose} has all that was logged until {behind}"
+    """Yield notes on how much of the archive each standby replica has applied."""
+    for replica in (candidate for candidate in group.replicas if candidate.HasField("standby")):
+        progress, replica_name = replica.standby, f"replica {replica.replica} of group {group.group}"
+        if progress.has_until:
+            last_applied = f"{time_text(progress.has_until)}, {progress.behind_ms / 1000:.1f} s ago"
+            yield f"{replica_name} has all that was logged until {last_applied}"
         else:
-            yield f"{whose} has nothing yet of the archive that it follows"
-        if place.stays:
-            yield f"{whose} stays there: {place.stays}"
+            yield f"{replica_name} has not applied any of its archive yet"
+        if progress.stays:
+            yield f"{replica_name} stays there: {progress.stays}"
 
 
 def _silence(replica: ReplicaDescription) -> str:
-    """Say why a replica does not answer, and what its last answer was."""
+    """Describe why a replica is unreachable, and its last known status."""
     if not replica.HasField("last"):
         return str(replica.fault.message)
     last = replica.last
-    was = f"{_role(last)} in term {last.term}, with log index {last.applied_index} applied"
-    return f"{replica.fault.message} (heard {age_text(replica.last_heard_ms)}: {was})"
+    last_status = f"{_role(last)} in term {last.term}, with log index {last.applied_index} applied"
+    return f"{replica.fault.message} (heard {age_text(replica.last_heard_ms)}: {last_status})"
 
 
 def _warnings(group: GroupDescription) -> list[str]:
-    """Return what the replicas of a group say is wrong with them."""
-    found = []
+    """Return warnings about a group: problems that replicas report, lag, mixed versions and voter mismatches."""
+    warnings = []
     for replica in group.replicas:
-        whose = f"replica {replica.replica} of group {group.group}"
-        found += [replica.clock_warning] if replica.clock_warning else []
-        found += [f"{whose}: {one}" for one in (replica.shortage, replica.damage, replica.copying) if one]
-    versions = sorted({one.version for one in group.replicas} - {""})
-    mixed = [f"group {group.group} runs versions {' and '.join(versions)}: end its upgrade"] * (len(versions) > 1)
-    return found + _left_behind(group) + mixed + _without_vote(group) + _vote_without_replica(group)
+        replica_name = f"replica {replica.replica} of group {group.group}"
+        warnings += [replica.clock_warning] if replica.clock_warning else []
+        warnings += [
+            f"{replica_name}: {problem}" for problem in (replica.shortage, replica.damage, replica.copying) if problem
+        ]
+    versions = sorted({member.version for member in group.replicas} - {""})
+    version_warnings = [f"group {group.group} runs versions {' and '.join(versions)}: finish its upgrade"] * (
+        len(versions) > 1
+    )
+    return warnings + _left_behind(group) + version_warnings + _without_vote(group) + _vote_without_replica(group)
 
 
 def _left_behind(group: GroupDescription) -> list[str]:
-    """Name those that answer here and have long not been level with a leader that answers, too."""
-    if not any(one.role == ReplicaRole.REPLICA_ROLE_LEADER for one in group.replicas):
+    """Return a warning for each reachable replica that has lagged behind a reachable leader for too long."""
+    if not any(replica.role == ReplicaRole.REPLICA_ROLE_LEADER for replica in group.replicas):
         return []
     return [
-        f"replica {one.replica} of group {group.group} has been behind its leader for "
-        f"{one.stale_ms // 1000} s: if it gets no further, see to the line between their `peer` addresses"
-        for one in group.replicas
-        if one.stale_ms > BEHIND_MS_MAX and one.role != ReplicaRole.REPLICA_ROLE_LEADER
+        f"replica {replica.replica} of group {group.group} has been behind its leader for "
+        f"{replica.stale_ms // 1000} s: if it makes no progress, check the network between their `peer` addresses"
+        for replica in group.replicas
+        if replica.stale_ms > BEHIND_MS_MAX and replica.role != ReplicaRole.REPLICA_ROLE_LEADER
     ]
 
 
 def _without_vote(group: GroupDescription) -> list[str]:
-    """Name the replicas that decide nothing, by their leader's word. One command is for all: it takes the votes of
-    those whom it leaves out."""
+    """Return a warning for each replica that the leader does not list as a voter.
+
+    The suggested command names every replica, because `replicas` removes the vote of any replica that it omits.
+    """
     voters = voters_of(group)
-    without = [one.replica for one in group.replicas if voters and one.replica not in {"", *voters}]
+    non_voters = [replica.replica for replica in group.replicas if voters and replica.replica not in {"", *voters}]
     return [
         f"replica {name} of group {group.group} has no vote: it gets one by "
-        f"`posting-engine replicas {' '.join([*voters, *without])} --group {group.group}`"
-        for name in without
+        f"`posting-engine replicas {' '.join([*voters, *non_voters])} --group {group.group}`"
+        for name in non_voters
     ]
 
 
 def _vote_without_replica(group: GroupDescription) -> list[str]:
-    """Name those that still decide though cluster.yml has them no longer: the group needs them as if they were down."""
-    names = [one.replica for one in group.replicas]
+    """Return a warning for each voter that is missing from cluster.yml. The quorum counts such a voter as down."""
+    names = [replica.replica for replica in group.replicas]
     others = " ".join(name for name in names if name in voters_of(group))
     return [
         f"replica {voter} of group {group.group} has a vote and is not in cluster.yml: put it back, or run "
@@ -201,47 +213,53 @@ def _vote_without_replica(group: GroupDescription) -> list[str]:
 
 
 def voters_of(group: GroupDescription) -> list[str]:
-    """Return who decides, by the leader's word; nobody where that is not known."""
-    return next((list(one.voters) for one in group.replicas if one.replica == group.leader), [])
+    """Return the group's voters according to its leader, or an empty list if the leader is unknown."""
+    return next((list(replica.voters) for replica in group.replicas if replica.replica == group.leader), [])
 
 
 def _row(group: GroupDescription, replica: ReplicaDescription, led: bool) -> list[str]:
-    """Leave out what nobody said: without a leader, nobody knows how far a replica is behind."""
-    place = [str(group.group), replica.replica, replica.address]
-    figures = dict.fromkeys(FIGURES, "")
+    """Format a replica's table row, leaving unknown values blank. Lag is unknown if the group has no leader."""
+    identity = [str(group.group), replica.replica, replica.address]
+    values = dict.fromkeys(FIGURES, "")
     if replica.HasField("fault"):
         role = OUT_OF_REACH
     elif not _is_described(replica):
-        role, figures["durable_index"] = "", str(replica.durable_index or "")
+        role, values["durable_index"] = "", str(replica.durable_index or "")
     elif replica.role == ReplicaRole.REPLICA_ROLE_UNSPECIFIED:
-        role, figures["applied_index"] = STARTING, str(replica.applied_index)
+        role, values["applied_index"] = STARTING, str(replica.applied_index)
     else:
-        role, figures = _role(replica), {name: str(getattr(replica, name)) for name in FIGURES}
-        figures["lag_records"] = figures["lag_records"] if led else ""
-    shown = ("term", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records")
-    return [*place, role, *(figures[name] for name in shown), figures["read_model_lag"], replica.metrics_address]
+        role, values = _role(replica), {name: str(getattr(replica, name)) for name in FIGURES}
+        values["lag_records"] = values["lag_records"] if led else ""
+    shown_fields = ("term", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records")
+    return [
+        *identity,
+        role,
+        *(values[name] for name in shown_fields),
+        values["read_model_lag"],
+        replica.metrics_address,
+    ]
 
 
 def _json(answer: DescribeClusterResponse, cluster: ClusterReader) -> dict[str, object]:
     return {
         "cluster_id": answer.cluster_id,
         "placement_epoch": answer.placement_epoch,
-        "ledgers": [{"ledger": one.ledger, "code": one.code, "scale": one.scale} for one in answer.ledgers],
+        "ledgers": [{"ledger": ledger.ledger, "code": ledger.code, "scale": ledger.scale} for ledger in answer.ledgers],
         "groups": [_group_json(group) for group in answer.groups],
         "differences": list(answer.differences),
-        "missing": [missing_json(one) for one in answer.unreachable],
+        "missing": [missing_json(unreachable) for unreachable in answer.unreachable],
         "routers": [{"address": address, "serves": serves} for address, serves in cluster.routers.items()],
     }
 
 
 def _group_json(group: GroupDescription) -> dict[str, object]:
-    known = _is_known(group)
+    has_status = _is_known(group)
     return {
         "group": group.group,
         "leader": group.leader,
-        "slots": [[one.first, one.last] for one in group.slots],
-        "accounts": group.accounts if known else None,
-        "open_reservations": group.open_reservations if known else None,
+        "slots": [[slot_range.first, slot_range.last] for slot_range in group.slots],
+        "accounts": group.accounts if has_status else None,
+        "open_reservations": group.open_reservations if has_status else None,
         "replicas": [_replica_json(replica) for replica in group.replicas],
     }
 
@@ -273,14 +291,12 @@ def _standby_json(place: StandbyPlace) -> dict[str, object]:
 
 def _last_json(replica: ReplicaDescription) -> dict[str, object]:
     last = replica.last
-    figures = {"role": _role(last), "term": last.term, "applied_index": last.applied_index}
-    return {"heard_ms_ago": replica.last_heard_ms, **figures}
+    status = {"role": _role(last), "term": last.term, "applied_index": last.applied_index}
+    return {"heard_ms_ago": replica.last_heard_ms, **status}
 
-
-# `posting-engine targets`: where Prometheus finds the metrics of a cluster.
 
 JOB: Final = "posting-engine"
-"""Which the rules of monitoring/alerts.yml ask for, whatever the scrape configuration is called."""
+"""The `job` label that the rules in monitoring/alerts.yml match, whatever the scrape configuration is named."""
 EVERYWHERE: Final = ("0.0.0.0", "::")
 
 Target = dict[str, list[str] | dict[str, str]]
@@ -291,22 +307,25 @@ Target = dict[str, list[str] | dict[str, str]]
 @folder_option
 @config_option
 def targets(file: Path | None, folder: Path, config_path: Path | None) -> None:
-    """Write Prometheus's targets of a cluster, from its cluster.yml: into FILE, or to the terminal.
+    """Write the cluster's Prometheus scrape targets.
 
-    Prometheus reads FILE by `file_sd_configs`, and again when it changes: see monitoring/prometheus.yml. Its labels are
-    cluster, and group and replica, or router; those of a standby have standby, too.
+    Reads cluster.yml and writes the targets to FILE, or prints them if FILE is omitted. Prometheus loads FILE through
+    `file_sd_configs` and reloads it after each change; see monitoring/prometheus.yml.
+
+    Each target has the label `cluster`, and either `group` and `replica` or `router`. A standby's targets also have the
+    label `standby`.
     """
     path = config_path or folder / FILE_NAME
     config = load_config(path)
-    found = list(targets_of(config))
-    if not found:
+    scrape_targets = list(targets_of(config))
+    if not scrape_targets:
         message = f"no process in {path} has a metrics address: give each one, such as metrics: 9100, and restart it"
         raise EngineStopped(ExitCode.CONFIG_INVALID, message)
     if file is None:
-        print_json(found)
+        print_json(scrape_targets)
         return
     try:
-        write_atomically(file, json.dumps(found, indent=2) + "\n")
+        write_atomically(file, json.dumps(scrape_targets, indent=2) + "\n")
     except OSError as error:
         raise EngineStopped(
             ExitCode.USAGE, f"{file} cannot be written ({error.strerror}): name another file"
@@ -314,17 +333,17 @@ def targets(file: Path | None, folder: Path, config_path: Path | None) -> None:
 
 
 def targets_of(config: ClusterConfig) -> Iterator[Target]:
-    """Return a target for each process that serves metrics, as `file_sd_configs` wants them."""
-    common = {"job": JOB, "cluster": config.cluster_id}
-    if config.standby is not None:  # which has the id of the cluster that it follows, and no leader
-        common["standby"] = "yes"
+    """Yield a Prometheus target, in `file_sd_configs` format, for each process that serves metrics."""
+    common_labels = {"job": JOB, "cluster": config.cluster_id}
+    if config.standby is not None:  # A standby has the same cluster id as its primary, and it has no leader.
+        common_labels["standby"] = "yes"
     if isinstance(config.security, SecurityConfig):
-        common["__scheme__"] = "https"
+        common_labels["__scheme__"] = "https"
     for group in config.groups:
         for replica in group.replicas:
-            yield from _target(replica, common | {"group": str(group.group), "replica": replica.id})
+            yield from _target(replica, common_labels | {"group": str(group.group), "replica": replica.id})
     for number, router in enumerate(config.routers):
-        yield from _target(router, common | {"router": str(number)})
+        yield from _target(router, common_labels | {"router": str(number)})
 
 
 def _target(section: ReplicaConfig | RouterConfig, labels: dict[str, str]) -> Iterator[Target]:
@@ -332,33 +351,34 @@ def _target(section: ReplicaConfig | RouterConfig, labels: dict[str, str]) -> It
     if address is None:
         return
     host, port = split_address(address)
-    if host in EVERYWHERE:  # it is reached where its API is
+    if host in EVERYWHERE:  # A wildcard address cannot be scraped, so use the host of the gRPC address.
         address = f"{section.grpc.rpartition(':')[0]}:{port}"
     yield {"targets": [address], "labels": labels}
-
-
-# `posting-engine settings`: what the cluster's log has settled, and how that came about.
 
 
 @click.command()
 @json_option
 @with_cluster
 def settings(cluster: ClusterReader, as_json: bool) -> None:
-    """Show the settings that every replica obeys, who changed them, when, from what to what.
+    """Show the cluster's settings and their history.
 
-    They are in the log. cluster.yml gives a new cluster its first ones, and changes none: what differs is noted.
+    The history shows who changed each setting, when, and from which value. Settings are stored in the replicated log.
+    cluster.yml only supplies the initial values of a new cluster, so the command notes where the file now differs.
     """
-    found, differences = cluster.ask("ReadSettings", ReadSettingsRequest()), cluster.description.differences
+    response, differences = cluster.ask("ReadSettings", ReadSettingsRequest()), cluster.description.differences
     if as_json:
-        print_json(_settings_json(found) | {"differences": list(differences)})
+        print_json(_settings_json(response) | {"differences": list(differences)})
         return
-    print_table(["setting", "value"], [(one.name, one.value) for one in found.settings])
+    print_table(["setting", "value"], [(setting.name, setting.value) for setting in response.settings])
     say("")
-    changes = [one for one in found.history if one.changed_by]
-    for first in (one for one in found.history[:1] if not one.changed_by):
+    changes = [change for change in response.history if change.changed_by]
+    for first in (change for change in response.history[:1] if not change.changed_by):
         say(f"The first settings came from cluster.yml at {time_text(first.timestamp)}.")
     if changes:
-        rows = [(time_text(one.timestamp), one.name, one.before, one.after, one.changed_by) for one in changes]
+        rows = [
+            (time_text(change.timestamp), change.name, change.before, change.after, change.changed_by)
+            for change in changes
+        ]
         print_table(["changed", "setting", "from", "to", "by"], rows)
     for difference in differences:
         say(f"note: {difference}")
@@ -366,17 +386,17 @@ def settings(cluster: ClusterReader, as_json: bool) -> None:
 
 def _settings_json(found: ReadSettingsResponse) -> dict[str, object]:
     return {
-        "settings": {one.name: one.value for one in found.settings},
+        "settings": {setting.name: setting.value for setting in found.settings},
         "history": [
             {
-                "time": time_text(one.timestamp),
-                "by": one.changed_by or None,
-                "setting": one.name,
-                "from": one.before or None,
-                "to": one.after,
-                "log_index": one.log_index,
+                "time": time_text(change.timestamp),
+                "by": change.changed_by or None,
+                "setting": change.name,
+                "from": change.before or None,
+                "to": change.after,
+                "log_index": change.log_index,
             }
-            for one in found.history
+            for change in found.history
         ],
         "group": found.read_at.group,
     }

@@ -1,4 +1,4 @@
-"""`posting-engine errors`: what outcomes, faults and exit codes there are."""
+"""The `errors` command, which lists all outcomes, faults and exit codes with their meanings."""
 
 from enum import Enum, IntEnum
 from typing import Final
@@ -21,16 +21,17 @@ KINDS: Final = ("outcomes", "faults", "exit-codes")
 @click.argument("what", type=click.Choice(["all", *KINDS]), default="all")
 @json_option
 def errors(what: str, as_json: bool) -> None:
-    """List the outcomes of requests, the faults of items and calls, and the exit codes of processes.
+    """List outcomes, faults and exit codes.
 
-    An outcome is final, for ever. A fault is not: after it the outcome is unknown, or nothing was logged.
+    An outcome is the permanent result of a request. A fault is not permanent: after a fault, either the outcome is
+    unknown or nothing was logged.
     """
     tables = {"outcomes": _numbered(Outcome), "faults": _faults(), "exit-codes": _numbered(ExitCode)}
-    chosen = {name: rows for name, rows in tables.items() if what in ("all", name)}
+    selected = {name: rows for name, rows in tables.items() if what in ("all", name)}
     if as_json:
-        print_json(chosen)
+        print_json(selected)
         return
-    for name, rows in chosen.items():
+    for name, rows in selected.items():
         columns = list(rows[0])
         click.echo(f"{name}:")
         print_table(columns, [[str(row[column]) for column in columns] for row in rows], numbers=["number"])
@@ -39,18 +40,18 @@ def errors(what: str, as_json: bool) -> None:
 def _numbered(members: type[IntEnum]) -> list[Row]:
     meanings = member_sentences(members)
     return [
-        {"number": int(one), "name": one.name, "meaning": meanings.get(one.name, _words(one.name))}
-        for one in members
-        if one.name != "UNSPECIFIED"
+        {"number": int(member), "name": member.name, "meaning": meanings.get(member.name, _words(member.name))}
+        for member in members
+        if member.name != "UNSPECIFIED"
     ]
 
 
 def _faults() -> list[Row]:
-    """Return the reasons that ErrorInfo may give: those of an item's field first."""
-    of_items: list[Row] = [
+    """Return a row for each reason that a fault's ErrorInfo can carry, starting with the field validation faults."""
+    field_faults: list[Row] = [
         {"reason": fault.name, "field": field, "meaning": message} for fault, (field, message) in FAULT_TEXTS.items()
     ]
-    return of_items + [
+    return field_faults + [
         {"reason": name, "field": "", "meaning": meaning}
         for members in (ChainFault, Reason)
         for name, meaning in _meanings(members).items()
@@ -59,7 +60,7 @@ def _faults() -> list[Row]:
 
 def _meanings(members: type[Enum]) -> dict[str, str]:
     sentences = member_sentences(members)
-    return {one.name: sentences.get(one.name, _words(one.name)) for one in members}
+    return {member.name: sentences.get(member.name, _words(member.name)) for member in members}
 
 
 def _words(name: str) -> str:

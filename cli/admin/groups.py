@@ -1,4 +1,4 @@
-"""`posting-engine groups`: the shard groups of a cluster, and one more."""
+"""The `groups` commands, which list shard groups, add a group and analyze cross-group traffic."""
 
 import re
 import time
@@ -36,112 +36,118 @@ from postingengine.v1.admin_service_pb2 import (
     UnreachableGroup,
 )
 
-# Which accounts make transfers cross groups, and what would spare that.
+# Analysis of which accounts cause cross-group transfers.
 
 PARTNERS_MAX: Final = 100
-"""More of them than that would make one group's work of what many share: such an account is split."""
+"""An account with more counterparties than this should be split, because placing them all in its group would overload
+that group.
+"""
 
 
 class Crossing(NamedTuple):
-    """What one account has part in."""
+    """Counts of one account's transfers that cross groups. The field names are keys of the JSON output."""
 
     account: bytes
     transfers: int
-    """All of its own."""
+    """Number of transfers that involve the account."""
     crossing: int
-    """Those between groups, but for those that stand with an account named before."""
+    """Number of its cross-group transfers, excluding those already attributed to a higher-ranked account."""
     partners: int
-    """Accounts of other groups with which it has them."""
+    """Number of accounts in other groups that take part in those transfers."""
 
     @property
     def is_split_better(self) -> bool:
-        """Whether a bucket in each group spares more than new accounts beside it."""
+        """Whether splitting the account would help more than placing new counterparties in its group."""
         return self.partners > PARTNERS_MAX
 
 
 class Counted(NamedTuple):
-    """All that was looked at."""
+    """Totals for a sample of transfers, with the accounts that cause the most cross-group traffic."""
 
     transfers: int
     crossing: int
     accounts: list[Crossing]
-    """Those that make most of them cross, first."""
+    """The accounts with the most cross-group transfers, in descending order."""
 
 
 def count(pairs: Iterable[tuple[bytes, bytes]], group_of: Callable[[bytes], int], most: int) -> Counted:
-    """Count transfers, by their accounts; `most`: accounts to tell of."""
-    together = Counter(pairs)
-    apart = {pair: times for pair, times in together.items() if group_of(pair[0]) != group_of(pair[1])}
-    found, left, own = list[Crossing](), dict(apart), _by_account(together)
-    while left and len(found) < most:
-        crossings = _by_account(left)
-        account, crossing = max(crossings.items(), key=lambda one: (one[1], own[one[0]], one[0]))
-        its = [pair for pair in left if account in pair]
-        partners = {one for pair in its for one in pair} - {account}
-        found.append(Crossing(account, own[account], crossing, len(partners)))
-        for pair in its:
-            del left[pair]
-    return Counted(together.total(), sum(apart.values()), found)
+    """Count the cross-group transfers among (debit, credit) pairs, and rank up to `accounts_max` accounts by them."""
+    pair_counts = Counter(pairs)
+    cross_group_counts = {
+        pair: transfer_count for pair, transfer_count in pair_counts.items() if group_of(pair[0]) != group_of(pair[1])
+    }
+    ranking, unattributed, totals = list[Crossing](), dict(cross_group_counts), _by_account(pair_counts)
+    while unattributed and len(ranking) < most:
+        crossings = _by_account(unattributed)
+        account, crossing = max(crossings.items(), key=lambda entry: (entry[1], totals[entry[0]], entry[0]))
+        account_pairs = [pair for pair in unattributed if account in pair]
+        partners = {member for pair in account_pairs for member in pair} - {account}
+        ranking.append(Crossing(account, totals[account], crossing, len(partners)))
+        for pair in account_pairs:
+            del unattributed[pair]
+    return Counted(pair_counts.total(), sum(cross_group_counts.values()), ranking)
 
 
 def _by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
-    found = Counter[bytes]()
-    for pair, times in pairs.items():
+    counts = Counter[bytes]()
+    for pair, transfer_count in pairs.items():
         for account in set(pair):
-            found[account] += times
-    return found
+            counts[account] += transfer_count
+    return counts
 
 
-# One more shard group in a cluster.yml: its section is written where the others are, and all else stays as it is.
+# Adding a group to cluster.yml. The new section follows the last group, and the rest of the file is unchanged.
 
 PORTS_A_REPLICA: Final = 4
 _PORT: Final = re.compile(r":[ \t]*(\d+)")
 _GROUPS: Final = re.compile(r"^groups:[ \t]*(#.*)?$", re.MULTILINE)
 _NEXT_KEY: Final = re.compile(r"^[^\s#-]", re.MULTILINE)
 _BETWEEN: Final = re.compile(r"(\n[ \t]*(#.*)?)*\n?$")
-"""Blank lines and comments before a key belong to it."""
+"""Matches the blank lines and comments before the next key, which belong to that key."""
 
 
 def add_group(path: Path, splits: int, replicas: int) -> int:
-    """Write a new group into a cluster's file; return its number: `write_group`, with the next one."""
+    """Append a group with the next free number to cluster.yml, and return that number."""
     group = len(load_config(path).groups)
     write_group(path, group, replicas, splits)
     return group
 
 
 def write_group(path: Path, group: int, replicas: int, splits: int | None = None) -> None:
-    """Write one more group, on free ports of this machine behind those that it has, into a cluster's file.
+    """Append a group to cluster.yml, using free local ports above those already in the file.
 
-    splits: the group whose accounts it takes a half of; None: it has some. Raises `EngineStopped`, the file as it was.
+    `splits` is the source group, half of whose accounts the new group takes over. Pass None if the group already has
+    accounts. If `EngineStopped` is raised, the file is unchanged.
     """
     config, text = load_config(path), path.read_text()
-    taken = {int(number) for number in _PORT.findall(text)}  # nobody may listen there at this moment
-    last = split_address(config.groups[-1].replicas[-1].grpc)[1]
-    while last + 1 in taken:
-        last += 1
-    addresses = map(loopback, free_ports(PORTS_A_REPLICA * replicas, taken, after=last))
+    # A configured port is reserved even if no process listens on it now.
+    used_ports = {int(number) for number in _PORT.findall(text)}
+    last_port = split_address(config.groups[-1].replicas[-1].grpc)[1]
+    while last_port + 1 in used_ports:
+        last_port += 1
+    addresses = map(loopback, free_ports(PORTS_A_REPLICA * replicas, used_ports, after=last_port))
     section = group_lines(group, replicas, addresses, splits)
-    new = _inserted(text, section)
-    if new is None or not _is_added(config, new, path):
-        words = f"{path} is not written as `posting-engine init` does: put this into its groups yourself"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{words}:\n{section}")
-    write_atomically(path, new)
+    new_text = _inserted(text, section)
+    if new_text is None or not _is_added(config, new_text, path):
+        message = f"{path} does not have the layout that `posting-engine init` writes: add this to its groups yourself"
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}:\n{section}")
+    write_atomically(path, new_text)
 
 
 def _inserted(text: str, section: str) -> str | None:
-    """Return the file with a section behind its last group; None where that cannot be found."""
-    begins = _GROUPS.search(text)
-    if begins is None:
+    """Return the file's text with `section` inserted after the last group, or None if it has no `groups:` block."""
+    groups_key = _GROUPS.search(text)
+    if groups_key is None:
         return None
-    following = _NEXT_KEY.search(text, begins.end())
-    end = len(text) if following is None else following.start()
-    between = _BETWEEN.search(text, begins.end(), end)
-    end = end if between is None else between.start()
+    next_key = _NEXT_KEY.search(text, groups_key.end())
+    end = len(text) if next_key is None else next_key.start()
+    gap = _BETWEEN.search(text, groups_key.end(), end)
+    end = end if gap is None else gap.start()
     return f"{text[:end]}\n{section}{text[end:] or chr(10)}"
 
 
 def _is_added(before: ClusterConfig, text: str, path: Path) -> bool:
-    """Whether a text says what the file did, and one group more."""
+    """Return whether `text` parses to the configuration `before` plus exactly one group."""
     try:
         after = parse_config(text.encode(), folder=folder_of(path), name=str(path))
     except EngineStopped:
@@ -157,29 +163,34 @@ NUMBERS: Final = ("transfers", "crossing", "with accounts")
 
 @click.group()
 def groups() -> None:
-    """List the shard groups, or add one to the running cluster."""
+    """List, add and analyze shard groups."""
 
 
 @groups.command("list")
 @json_option
 @with_cluster
 def listed(cluster: ClusterReader, as_json: bool) -> None:
-    """Show how many accounts each group has, and its share of all places for them."""
-    found, silent = cluster.description.groups, {one.group for one in cluster.lacking}
-    counts = [None if one.group in silent else one.accounts for one in found]
+    """Show each group's number of accounts and slots.
+
+    A slot is a share of the account id space, so the slots show which share of all accounts a group owns.
+    """
+    descriptions, unavailable = cluster.description.groups, {group.group for group in cluster.lacking}
+    counts = [None if group.group in unavailable else group.accounts for group in descriptions]
     if as_json:
-        told = zip(found, counts, strict=True)
-        print_json([{"group": one.group, "accounts": accounts, "slots": _slots(one)} for one, accounts in told])
+        with_counts = zip(descriptions, counts, strict=True)
+        print_json(
+            [{"group": group.group, "accounts": accounts, "slots": _slots(group)} for group, accounts in with_counts]
+        )
     else:
         rows = [
-            (str(one.group), "" if accounts is None else str(accounts), str(_slots(one)))
-            for one, accounts in zip(found, counts, strict=True)
+            (str(group.group), "" if accounts is None else str(accounts), str(_slots(group)))
+            for group, accounts in zip(descriptions, counts, strict=True)
         ]
         print_table(["group", "accounts", "slots"], rows, numbers=["group", "accounts", "slots"])
-        for one in found:
-            for replica in one.replicas:
+        for group in descriptions:
+            for replica in group.replicas:
                 if replica.copying:
-                    say(f"replica {replica.replica} of group {one.group} {replica.copying}")
+                    say(f"replica {replica.replica} of group {group.group} {replica.copying}")
     require_complete(cluster.lacking)
 
 
@@ -187,16 +198,23 @@ def listed(cluster: ClusterReader, as_json: bool) -> None:
 @click.option(
     "--replicas",
     type=click.IntRange(1, len(REPLICA_NAMES)),
-    help="Replicas of the new group; without it, as many as the one that it splits has.",
+    help="Number of replicas in the new group. Defaults to that of the source group.",
 )
-@click.option("--split", type=click.IntRange(0), help="The group to take accounts of; without it, the one with most.")
+@click.option(
+    "--split",
+    type=click.IntRange(0),
+    help="Source group to take accounts from. Defaults to the group with the most accounts.",
+)
 @server_options
 def add(target: Target, replicas: int | None, split: int | None) -> None:
-    """Add a group to the running cluster: it takes over half of another one's accounts while both serve.
+    """Add a shard group to the running cluster.
 
-    Its section goes into the folder's cluster.yml, with ports of this machine: correct them first if its replicas run
-    elsewhere. Then `posting-engine up --reload`; without `up`, give each router and node the new file, then the signal
-    SIGUSR1, and start the new group's. It takes the accounts once all know it.
+    The new group takes over half of the source group's accounts while both keep serving.
+
+    This command adds the group to the folder's cluster.yml with ports on this machine. Edit the addresses if the
+    replicas run elsewhere. Then run `posting-engine up --reload`. Without `up`, give every router and node the new
+    file, send each the signal SIGUSR1, and start the new group's nodes. The group takes over its accounts after every
+    process knows about it.
     """
     config = config_of(target.folder)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
@@ -210,59 +228,71 @@ def add(target: Target, replicas: int | None, split: int | None) -> None:
 
 
 @groups.command()
-@click.option("--from", "begin", type=TIME, help="Look at transfers since then.  [default: an hour ago]")
-@click.option("--transfers", "most", type=click.IntRange(1), default=100_000, show_default=True, help="At most.")
+@click.option("--from", "begin", type=TIME, help="Analyze transfers since this time.  [default: an hour ago]")
+@click.option(
+    "--transfers",
+    "most",
+    type=click.IntRange(1),
+    default=100_000,
+    show_default=True,
+    help="Maximum number of transfers to analyze.",
+)
 @json_option
 @with_server
 def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
-    """Say which accounts make transfers cross groups, where they cost three times as much, and what would spare that.
+    """Find accounts that cause cross-group transfers.
 
-    Accounts stay where they are. New ones can be made to live with another one, by the clients' `ids_near`; one that
-    pays many is better split.
+    A cross-group transfer costs about three times as much as a local one. Existing accounts cannot move, but the
+    clients' `ids_near` creates ids in the same group as another account. An account with many counterparties should be
+    split instead.
     """
     begin = time.time_ns() - HOUR_NS if begin is None else begin
-    kinds, away = [EventKind.POST, EventKind.RESERVE], list[UnreachableGroup]()
+    kinds, unreachable_groups = [EventKind.POST, EventKind.RESERVE], list[UnreachableGroup]()
     cluster = reader_of(server).wait_for_late()
     with explained(server), client_of(server) as client:
-        with closing(events_until_now(client, cluster, begin, Wanted(kinds=kinds), away)) as told:
-            pairs = [(bytes(one.debit), bytes(one.credit)) for one in islice(told, most)]
-        counted = _count(client, pairs, _places(server))
+        with closing(events_until_now(client, cluster, begin, Wanted(kinds=kinds), unreachable_groups)) as events:
+            pairs = [(bytes(event.debit), bytes(event.credit)) for event in islice(events, most)]
+        summary = _count(client, pairs, _places(server))
     if as_json:
-        print_json({**counted._asdict(), "accounts": [_crossing_json(one) for one in counted.accounts]})
+        print_json({**summary._asdict(), "accounts": [_crossing_json(stats) for stats in summary.accounts]})
     else:
-        rows = [(id_text(one.account), *map(str, one[1:]), _advice(one)) for one in counted.accounts]
+        rows = [(id_text(stats.account), *map(str, stats[1:]), _advice(stats)) for stats in summary.accounts]
         print_table(["account", "transfers", "crossing", "with accounts", "advice"], rows, numbers=NUMBERS)
         say(
-            f"of {counted.transfers} transfers since {time_text(begin)}, {counted.crossing} were between accounts"
+            f"of {summary.transfers} transfers since {time_text(begin)}, {summary.crossing} were between accounts"
             " that live in different groups now"
         )
-    require_complete(away)
+    require_complete(unreachable_groups)
 
 
 def _count(client: Client, pairs: list[tuple[bytes, bytes]], group_of: Callable[[bytes], int]) -> Counted:
-    """Count without the transfers of split accounts, which cross no groups."""
+    """Count cross-group transfers, ignoring those of split accounts because they stay within one group."""
     busiest = Counter(account for pair in pairs if group_of(pair[0]) != group_of(pair[1]) for account in pair)
-    asked = [account for account, _ in busiest.most_common(IDS_MAX)]
+    account_ids = [account for account, _ in busiest.most_common(IDS_MAX)]
     try:
-        states = client.accounts(asked) if asked else []
+        states = client.accounts(account_ids) if account_ids else []
     except Unavailable as fault:
         raise EngineStopped(ExitCode.UNREACHABLE, f"which accounts are split is not known: {fault}") from fault
-    split = {bytes(one.id) for one in states if one is not None and AccountFlag.BUCKET in one.flags}
-    counted = count([one for one in pairs if split.isdisjoint(one)], group_of, ACCOUNTS_MAX)
-    return counted._replace(transfers=len(pairs))
+    split_ids = {bytes(state.id) for state in states if state is not None and AccountFlag.BUCKET in state.flags}
+    summary = count([pair for pair in pairs if split_ids.isdisjoint(pair)], group_of, ACCOUNTS_MAX)
+    return summary._replace(transfers=len(pairs))
 
 
 def _places(server: Server) -> Callable[[bytes], int]:
-    """Return what tells the group of an account."""
+    """Return a function that maps an account id to the group that owns it."""
     compile_in_sight()
     from engine.core.placement import slot_of
 
-    settings = {one.name: one.value for one in server.ask(server.admin.ReadSettings, ReadSettingsRequest()).settings}
-    seed, placed_by = int(settings["hash_seed"]), int(settings["placement_hash"])
-    described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
-    parts = [(one.group, part) for one in described.groups for part in one.slots]
-    owners = {slot: group for group, part in parts for slot in range(part.first, part.last + 1)}
-    return cache(lambda account: owners.get(slot_of(account, seed, placed_by), -1))
+    settings = {
+        setting.name: setting.value for setting in server.ask(server.admin.ReadSettings, ReadSettingsRequest()).settings
+    }
+    seed, placement_hash = int(settings["hash_seed"]), int(settings["placement_hash"])
+    cluster = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+    slot_ranges = [
+        (description.group, slot_range) for description in cluster.groups for slot_range in description.slots
+    ]
+    owners = {slot: group for group, slot_range in slot_ranges for slot in range(slot_range.first, slot_range.last + 1)}
+    return cache(lambda account: owners.get(slot_of(account, seed, placement_hash), -1))
 
 
 def _advice(one: Crossing) -> str:
@@ -274,28 +304,32 @@ def _crossing_json(one: Crossing) -> dict[str, object]:
 
 
 def _source(config: ClusterConfig, cluster: ClusterReader, wanted: int | None) -> int:
-    """Return the group to split; raises `EngineStopped` if none may be now."""
-    described = {one.group: one for one in cluster.description.groups}
+    """Return the source group for resharding. Raises `EngineStopped` if no group can be added now."""
+    described = {group.group: group for group in cluster.description.groups}
     if cluster.lacking:
         raise unfinished("no group is added", cluster.lacking)
     if cluster.description.cluster_id != config.cluster_id:
-        raise EngineStopped(ExitCode.CLUSTER_MISMATCH, "the server is of another cluster than the folder's cluster.yml")
+        raise EngineStopped(
+            ExitCode.CLUSTER_MISMATCH, "the server belongs to another cluster than the folder's cluster.yml"
+        )
     if not config.routers:
-        words = "only routers know which group has an account: add one to cluster.yml, and let callers use it"
-        raise EngineStopped(ExitCode.REFUSED, words)
+        message = "only routers know which group has an account: add one to cluster.yml, and let callers use it"
+        raise EngineStopped(ExitCode.REFUSED, message)
     if config.standby is not None:
         raise EngineStopped(
             ExitCode.REFUSED, "a standby has the groups of the cluster that it follows: promote it first"
         )
-    waiting = [one.group for one in config.groups if one.group not in described or not described[one.group].slots]
-    if waiting:
-        words = f"group {waiting[0]} of cluster.yml has no accounts yet: wait until `groups list` shows some"
-        raise EngineStopped(ExitCode.REFUSED, words)
+    empty_groups = [
+        group.group for group in config.groups if group.group not in described or not described[group.group].slots
+    ]
+    if empty_groups:
+        message = f"group {empty_groups[0]} of cluster.yml has no accounts yet: wait until `groups list` shows some"
+        raise EngineStopped(ExitCode.REFUSED, message)
     if wanted is not None and wanted not in described:
-        known = ", ".join(map(str, described))
-        raise EngineStopped(ExitCode.USAGE, f"the cluster has no group {wanted}; it has {known}")
-    return max(described.values(), key=lambda one: one.accounts).group if wanted is None else wanted
+        group_list = ", ".join(map(str, described))
+        raise EngineStopped(ExitCode.USAGE, f"the cluster has no group {wanted}; it has {group_list}")
+    return max(described.values(), key=lambda group: group.accounts).group if wanted is None else wanted
 
 
 def _slots(group: GroupDescription) -> int:
-    return sum(one.last - one.first + 1 for one in group.slots)
+    return sum(slot_range.last - slot_range.first + 1 for slot_range in group.slots)

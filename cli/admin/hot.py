@@ -1,4 +1,4 @@
-"""`posting-engine hot`: the accounts that take most of each group's work, and which of them to split."""
+"""The `hot`, `split` and `merge` commands, which find hot accounts and spread them across groups."""
 
 from typing import Final
 
@@ -30,25 +30,29 @@ COLUMNS: Final = ("group", "account", "share %", "transfers/s", "debits", "credi
     type=click.IntRange(1, ACCOUNTS_MAX),
     default=10,
     show_default=True,
-    help="Accounts of each group at most.",
+    help="Maximum number of accounts to show per group.",
 )
 @json_option
 @with_cluster
 def hot(cluster: ClusterReader, limit: int, as_json: bool) -> None:
-    """List the accounts that take most of each group's work, as its leader counted it, and what to do about them.
+    """List the busiest accounts of each group.
 
-    The counts are estimates over the last window. hot_accounts in cluster.yml says which accounts count as hot.
-    Ends with INCOMPLETE where a group does not answer.
+    Each account comes with advice on whether to split it. The counts are the leader's estimates for the last window.
+    `hot_accounts` in cluster.yml sets the thresholds for a hot account.
+
+    Exits with INCOMPLETE if a group does not respond.
     """
     groups = cluster.heat(limit)
     if as_json:
         print_json([*map(_json, groups), *map(_missing_json, cluster.missing)])
     else:
-        print_table(COLUMNS, [_row(group, one) for group in groups for one in group.accounts], numbers=COLUMNS[2:-1])
+        print_table(
+            COLUMNS, [_row(group, account) for group in groups for account in group.accounts], numbers=COLUMNS[2:-1]
+        )
         for group in groups:
             say(_summary(group))
-        for one in cluster.missing:
-            say(f"missing: {missing_sentence(one)}")
+        for unreachable in cluster.missing:
+            say(f"missing: {missing_sentence(unreachable)}")
     require_complete(cluster.missing)
 
 
@@ -76,12 +80,12 @@ def _json(group: GroupHeat) -> dict[str, object]:
         "window_ns": group.window_ns,
         "transfers": group.transfers,
         "crossing": group.crossing,
-        "accounts": [_account_json(one) for one in group.accounts],
+        "accounts": [_account_json(account) for account in group.accounts],
     }
 
 
 def _missing_json(one: UnreachableGroup) -> dict[str, object]:
-    """Give the keys of a group that answered, without figures."""
+    """Build the JSON entry of an unreachable group. It has the same keys as other groups, with empty values."""
     return {**dict.fromkeys(_json(GroupHeat())), **missing_json(one), "accounts": []}
 
 
@@ -99,39 +103,38 @@ def _account_json(one: HotAccount) -> dict[str, object]:
     }
 
 
-# `posting-engine split`: spread a hot account over all groups, under load and for ever.
-
-
 @click.command()
 @click.argument("account", type=ID)
-@click.option("--buckets", type=click.IntRange(0), help="One for each group, which is the default.")
+@click.option(
+    "--buckets",
+    type=click.IntRange(0),
+    help="Number of buckets. It must equal the number of groups, which is the default.",
+)
 @json_option
 @with_server
 def split(server: Server, account: bytes, buckets: int | None, as_json: bool) -> None:
-    """Split an account into one bucket in each group.
+    """Split a hot account into one bucket per group.
 
-    From then on a transfer with it runs wholly in the group of its other account. A split cannot be undone; `merge`
-    moves the money back to the account's home group.
+    Afterwards, each transfer with this account runs entirely in the group of the other account. A split cannot be
+    undone, but `merge` moves the money back to the account's home group.
     """
     if buckets is None:
-        described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
-        buckets = sum(bool(one.slots) for one in described.groups)  # one that is being added has none yet
-    answer = server.ask(server.admin.SplitAccount, SplitAccountRequest(account=account, buckets=buckets))
+        description = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+        # A group that is still being added has no slots.
+        buckets = sum(bool(group.slots) for group in description.groups)
+    response = server.ask(server.admin.SplitAccount, SplitAccountRequest(account=account, buckets=buckets))
     if as_json:
         print_json(
             {
                 "account": id_text(account),
-                "epoch": answer.epoch,
-                "home": answer.home,
-                "groups": list(answer.groups),
+                "epoch": response.epoch,
+                "home": response.home,
+                "groups": list(response.groups),
             }
         )
         return
-    groups = ", ".join(map(str, answer.groups))
-    click.echo(f"{id_text(account)} is split: it has buckets in groups {groups}; its home is group {answer.home}")
-
-
-# `posting-engine merge`: bring the money of a split account home.
+    groups = ", ".join(map(str, response.groups))
+    click.echo(f"{id_text(account)} is split: it has buckets in groups {groups}; its home is group {response.home}")
 
 
 @click.command()
@@ -139,16 +142,16 @@ def split(server: Server, account: bytes, buckets: int | None, as_json: bool) ->
 @json_option
 @with_server
 def merge(server: Server, account: bytes, as_json: bool) -> None:
-    """Move the money of a split account from its other buckets to its home group.
+    """Move a split account's money to its home group.
 
-    Waits, within the deadline, for reservations there to end. The account stays split: later credits stay in the
-    buckets that receive them.
+    Waits, up to --deadline, for reservations on the other buckets to end. The account stays split, so later credits
+    remain in the buckets that receive them.
     """
-    answer = server.ask(server.admin.MergeAccount, MergeAccountRequest(account=account))
-    moved = unsigned(answer.moved)
+    response = server.ask(server.admin.MergeAccount, MergeAccountRequest(account=account))
+    moved = unsigned(response.moved)
     if as_json:
-        print_json({"account": id_text(account), "home": answer.home, "moved": moved, "moves": answer.moves})
+        print_json({"account": id_text(account), "home": response.home, "moved": moved, "moves": response.moves})
         return
     ledger = ledger_of(server, account)
     text = f"{amount_text(moved, server.scale(ledger))} {server.code(ledger)}"
-    click.echo(f"{id_text(account)}: {text} were moved to its home, group {answer.home}, in {answer.moves} moves")
+    click.echo(f"{id_text(account)}: {text} were moved to its home, group {response.home}, in {response.moves} moves")

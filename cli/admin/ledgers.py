@@ -1,4 +1,4 @@
-"""`posting-engine ledgers`: the cluster's currencies and assets, and new ones."""
+"""The `ledgers` commands, which list, add and rename the cluster's currencies and assets."""
 
 import getpass
 import socket
@@ -29,43 +29,47 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from postingengine.v1.types_pb2 import Ledger as LedgerMessage
 
-# Adding a ledger to a running cluster: who asks for it, and what to say where a group is away.
-
 
 def operator() -> str:
-    """Return this user and machine, as far as the system knows them, for the history of the settings."""
+    """Return `user@host` for the current process, to record in the settings history."""
     try:
         user = getpass.getuser()
-    except (KeyError, OSError):  # as in containers
+    except (KeyError, OSError):  # A container's user id may have no name.
         user = "somebody"
     return f"{user}@{socket.gethostname()}".encode()[:CHANGED_BY_BYTES_MAX].decode(errors="ignore")
 
 
 def add_request(ledger: Ledger, by: str | None = None) -> AddLedgerRequest:
-    """Return the request for a ledger, whose number may be 0: the next one."""
+    """Build the request that adds a ledger. Ledger number 0 selects the next free number."""
     changed_by = operator() if by is None else by
     return AddLedgerRequest(code=ledger.code, scale=ledger.scale, ledger=ledger.ledger, changed_by=changed_by)
 
 
 def require_in_use(answer: AddLedgerResponse) -> None:
-    """Raise `EngineStopped` if some group does not know the ledger yet."""
+    """Raise `EngineStopped` if any group has not yet stored the new ledger."""
     if not answer.in_use:
         raise unfinished(f"{answer.ledger.code} is not in use yet", answer.unreachable)
 
 
 def unfinished(words: str, missing: Sequence[UnreachableGroup], then: str = "repeat this command") -> EngineStopped:
-    """Return what names the groups that are away, and why; of a standby, all of which refuses, what to do."""
-    faults = [fault_of(one.fault) for one in missing]
-    if standing_by := [one for one in faults if one is not None and one.reason == Reason.STANDBY]:
-        return EngineStopped(ExitCode.REFUSED, standing_by[0].message)
-    whose = "; ".join(map(missing_sentence, missing))
-    return EngineStopped(ExitCode.INCOMPLETE, f"{words}: {whose}; then {then}, which finishes the work")
+    """Build the error for a change that did not reach every group. It names those groups and the next step.
+
+    A standby refuses all changes, so its own message is returned instead.
+    """
+    faults = [fault_of(group.fault) for group in missing]
+    if standby_faults := [fault for fault in faults if fault is not None and fault.reason == Reason.STANDBY]:
+        return EngineStopped(ExitCode.REFUSED, standby_faults[0].message)
+    details = "; ".join(map(missing_sentence, missing))
+    return EngineStopped(ExitCode.INCOMPLETE, f"{words}: {details}; then {then}, which finishes the work")
 
 
 NUMBER_MAX: Final = (1 << 32) - 1
 
 by_option = click.option(
-    "--by", default=operator, show_default="you and this machine", help="Who asks, for `posting-engine settings`."
+    "--by",
+    default=operator,
+    show_default="your user and host",
+    help="Name to record as the author of this change, as shown by `posting-engine settings`.",
 )
 
 
@@ -74,7 +78,10 @@ by_option = click.option(
 @server_options
 @click.pass_context
 def ledgers(ctx: click.Context, target: Target, as_json: bool) -> None:
-    """List the ledgers with their code and scale, or add one."""
+    """List, add and rename ledgers.
+
+    Without a subcommand, lists each ledger's number, code and scale.
+    """
     if ctx.invoked_subcommand is None:
         with target.connect() as connection:
             _list(connection, as_json)
@@ -82,43 +89,47 @@ def ledgers(ctx: click.Context, target: Target, as_json: bool) -> None:
     for name in ctx.params:
         if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:
             option = "--json" if name == "as_json" else f"--{name}"
-            raise click.UsageError(f"write {option} behind {ctx.invoked_subcommand!r}, not before it")
+            raise click.UsageError(f"write {option} after {ctx.invoked_subcommand!r}, not before it")
 
 
 def _list(server: Server, as_json: bool) -> None:
-    known = sorted(server.ledgers.values())
+    all_ledgers = sorted(server.ledgers.values())
     if as_json:
-        print_json([{"ledger": one.number, "code": one.code, "scale": one.scale} for one in known])
+        print_json([{"ledger": ledger.number, "code": ledger.code, "scale": ledger.scale} for ledger in all_ledgers])
         return
-    rows = [(str(one.number), one.code, str(one.scale)) for one in known]
+    rows = [(str(ledger.number), ledger.code, str(ledger.scale)) for ledger in all_ledgers]
     print_table(["ledger", "code", "scale"], rows, numbers=["ledger", "scale"])
 
 
 @ledgers.command()
 @click.argument("ledger", type=NEW_LEDGER, nargs=-1, required=True)
-@click.option("--number", type=click.IntRange(1, NUMBER_MAX), help="The ledger's number; without it, the next one.")
+@click.option(
+    "--number", type=click.IntRange(1, NUMBER_MAX), help="Number of the new ledger. Defaults to the next free number."
+)
 @by_option
 @json_option
 @with_cluster
 def add(cluster: ClusterReader, ledger: tuple[str, ...], number: int | None, by: str, as_json: bool) -> None:
-    """Add a currency or asset to the running cluster, such as GBP:2.
+    """Add a currency or asset to the running cluster.
 
-    LEDGER is CODE:SCALE. The scale, how many decimal places a whole unit has, is for ever, and so is the ledger. Every
-    group has to answer. Repeating the command changes nothing, or finishes what was begun.
+    LEDGER has the form CODE:SCALE, where the scale is the number of decimal places. A ledger cannot be removed, and its
+    scale cannot change. Every group must respond. Repeating the command is safe and completes an interrupted attempt.
+
+    Example: `posting-engine ledgers add GBP:2`
     """
-    wanted = parse_ledgers(ledger)
-    if number is not None and len(wanted) > 1:
+    new_ledgers = parse_ledgers(ledger)
+    if number is not None and len(new_ledgers) > 1:
         raise click.UsageError("--number is for one ledger")
     added = []
-    for one in wanted:
-        answer = cluster.ask("AddLedger", add_request(msgspec.structs.replace(one, ledger=number or 0), by))
-        added.append(_json(answer) | {"in_use": answer.in_use})
-        if as_json and (len(added) == len(wanted) or not answer.in_use):
+    for new_ledger in new_ledgers:
+        response = cluster.ask("AddLedger", add_request(msgspec.structs.replace(new_ledger, ledger=number or 0), by))
+        added.append(_json(response) | {"in_use": response.in_use})
+        if as_json and (len(added) == len(new_ledgers) or not response.in_use):
             print_json(added)
-        require_in_use(answer)
+        require_in_use(response)
         if not as_json:
-            say(_sentence(answer.ledger))
-            say(f"for cluster.yml: {ledger_entry(Ledger(answer.ledger.ledger, one.code, one.scale))}")
+            say(_sentence(response.ledger))
+            say(f"for cluster.yml: {ledger_entry(Ledger(response.ledger.ledger, new_ledger.code, new_ledger.scale))}")
 
 
 @ledgers.command()
@@ -128,19 +139,25 @@ def add(cluster: ClusterReader, ledger: tuple[str, ...], number: int | None, by:
 @json_option
 @with_cluster
 def rename(cluster: ClusterReader, ledger: str, code: str, by: str, as_json: bool) -> None:
-    """Give LEDGER, a number or code, another CODE: nothing that is booked refers to it."""
-    known = cluster.description.ledgers
-    number = next((one.ledger for one in known if ledger in (one.code, str(one.ledger))), None)
+    """Change a ledger's code.
+
+    LEDGER is the ledger's number or current code. Accounts and transfers are unaffected, because they refer to the
+    ledger by number.
+    """
+    all_ledgers = cluster.description.ledgers
+    number = next(
+        (candidate.ledger for candidate in all_ledgers if ledger in (candidate.code, str(candidate.ledger))), None
+    )
     if number is None:
-        codes = ", ".join(one.code for one in known)
+        codes = ", ".join(candidate.code for candidate in all_ledgers)
         raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {ledger}; it has {codes}")
-    answer = cluster.ask("RenameLedger", RenameLedgerRequest(ledger=number, code=code, changed_by=by))
+    response = cluster.ask("RenameLedger", RenameLedgerRequest(ledger=number, code=code, changed_by=by))
     if as_json:
-        print_json(_json(answer))
-    if answer.unreachable:
-        raise unfinished(f"some groups may still have ledger {number} under its old code", answer.unreachable)
+        print_json(_json(response))
+    if response.unreachable:
+        raise unfinished(f"some groups may still have ledger {number} under its old code", response.unreachable)
     if not as_json:
-        say(_sentence(answer.ledger))
+        say(_sentence(response.ledger))
 
 
 def _sentence(one: LedgerMessage) -> str:
@@ -152,5 +169,5 @@ def _json(answer: AddLedgerResponse | RenameLedgerResponse) -> dict[str, object]
         "ledger": answer.ledger.ledger,
         "code": answer.ledger.code,
         "scale": answer.ledger.scale,
-        "missing": [missing_json(one) for one in answer.unreachable],
+        "missing": [missing_json(unreachable) for unreachable in answer.unreachable],
     }

@@ -1,4 +1,4 @@
-"""`posting-engine replicas`: choose which replicas decide in a group."""
+"""The `replicas`, `lead` and `replace` commands, which change a group's voters, its leader or a lost data folder."""
 
 import errno
 import shutil
@@ -40,23 +40,28 @@ SAY_EVERY_S: Final = 1.0
 
 @click.command()
 @click.argument("replicas", nargs=-1, required=True)
-@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="The group.")
+@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="Number of the group.")
 @with_server
 def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
-    """Let REPLICAS, and no others, elect their group's leader and acknowledge what it logs.
+    """Set the voting replicas of a group.
 
-    Each is in cluster.yml already, and its node runs. It gets a vote once it has what the leader has, and others lose
-    theirs one by one, while the group serves. Interrupted, or ended early, it goes on when it is run again. Refused
-    where too few of REPLICAS are up, or have room.
+    Afterwards, exactly REPLICAS elect the group's leader and acknowledge its writes. Each must already be in
+    cluster.yml, and its node must be running. A new voter gets its vote after it has caught up, and the others lose
+    theirs one at a time while the group keeps serving.
+
+    If the command is interrupted, run it again to continue. It is refused if too few of REPLICAS are up and have disk
+    space.
+
+    Example: `posting-engine replicas a b d --group 0`
     """
     _require_majority(server, group)
     request = ChangeReplicasRequest(group=group, replicas=replicas)
     voters: tuple[str, ...] = ()
-    waiting = Waiting(group, server.deadline_s)
+    waiter = Waiting(group, server.deadline_s)
     while True:
         change = server.ask(server.admin.ChangeReplicas, request)
         if tuple(change.replicas) != voters:
-            voters, waiting.moved_s = tuple(change.replicas), time.monotonic()
+            voters, waiter.moved_s = tuple(change.replicas), time.monotonic()
             if change.waits_for and set(voters) != set(replicas):
                 say(f"group {group} is decided by {', '.join(voters)}")
         if not change.waits_for:
@@ -64,13 +69,13 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
             if len(voters) == 2:
                 say("note: two replicas are no better than one, as both must acknowledge")
             return
-        if not waiting.goes_on(change.waits_for):
-            message = f"group {group} waits for {change.waits_for}: see to that, then run this command again"
+        if not waiter.goes_on(change.waits_for):
+            message = f"group {group} waits for {change.waits_for}: fix that, then run this command again"
             raise EngineStopped(ExitCode.REFUSED, message)
 
 
 class Waiting:
-    """Between two questions to a leader: says what its group waits for, as long as that changes."""
+    """Paces the polling of a leader, prints what the group is waiting for, and detects a lack of progress."""
 
     def __init__(self, group: int, deadline_s: float) -> None:
         self._group, self._deadline_s = group, deadline_s
@@ -79,7 +84,9 @@ class Waiting:
         self._say_at_s = self.moved_s
 
     def goes_on(self, waits_for: str) -> bool:
-        """Pause, unless nothing has changed for as long as the deadline."""
+        """Sleep until the next poll and return True, or return False if `waits_for` has not changed within the
+        deadline.
+        """
         now_s = time.monotonic()
         if waits_for != self._waits_for:
             self._waits_for, self.moved_s = waits_for, now_s
@@ -93,29 +100,33 @@ class Waiting:
 
 
 def _require_majority(server: Server, group: int) -> None:
-    """Raise `EngineStopped` where it is in vain to wait for a leader. All else that is refused, the leader refuses."""
-    described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
-    for missing in described.unreachable:
-        if missing.group == group and group in without_majority(described):
+    """Raise `EngineStopped` if the group has no majority, because waiting for a leader would then be pointless.
+
+    The leader performs all other checks.
+    """
+    description = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
+    for missing in description.unreachable:
+        if missing.group == group and group in without_majority(description):
             raise EngineStopped(ExitCode.UNREACHABLE, f"nothing is changed: {missing_sentence(missing)}")
 
 
-# `posting-engine lead`: let another replica lead its group.
-
 SILENT: Final = (" to be up", " to answer")
-"""How `waits_for` ends where the leader does not hear the replica."""
+"""Endings of `waits_for` that mean that the leader cannot reach the replica."""
 
 
 @click.command()
 @click.argument("replica")
-@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="The group.")
+@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="Number of the group.")
 @with_server
 def lead(server: Server, replica: str, group: int) -> None:
-    """Let REPLICA lead its group, before its leader's machine is worked on for example.
+    """Transfer a group's leadership to a replica.
 
-    It takes over within milliseconds once it can serve. Until then the present leader leads on, and this command says
-    what it waits for. It ends when that has not changed for as long as --deadline. Refused where REPLICA is down, or
-    has a full disk, a wrong clock or damage while another one has not.
+    Use it, for example, before maintenance on the leader's machine. REPLICA takes over within milliseconds after it is
+    ready to serve. Until then, the current leader keeps serving and the command prints what it is waiting for. The
+    command gives up if nothing changes for --deadline seconds.
+
+    The transfer is refused if REPLICA is down. It is also refused if REPLICA has a full disk, a wrong clock or damaged
+    data while another replica is healthy.
     """
     _require_majority(server, group)
     hand_over(server, replica, group, is_starting=False)
@@ -123,22 +134,26 @@ def lead(server: Server, replica: str, group: int) -> None:
 
 
 def hand_over(server: Server, replica: str, group: int, *, is_starting: bool = True) -> None:
-    """Return once a replica leads its group; raise `EngineStopped` (REFUSED) where nothing brings it nearer to that.
-    is_starting: it is waited for also while its leader does not hear it."""
+    """Transfer leadership to `replica` and wait until it leads. Raises `EngineStopped` (REFUSED) if progress stops.
+
+    If `is_starting` is set, keep waiting while the leader cannot reach the replica.
+    """
     request = TransferLeadershipRequest(group=group, replica=replica)
-    waiting = Waiting(group, server.deadline_s)
-    while (told := server.ask(server.admin.TransferLeadership, request)).leader != replica:
-        if told.waits_for.endswith(SILENT) and not is_starting:
-            words = f"replica {replica} of group {group} did not take over, as replica {told.leader}, which leads on"
-            raise EngineStopped(ExitCode.REFUSED, f"{words}, does not hear it: start it, or see `describe`")
-        if not waiting.goes_on(told.waits_for):
-            who = f"replica {told.leader} leads on" if told.leader else "nobody is known to lead"
-            why = f"the group waits for {told.waits_for}" if told.waits_for else "look at both with `describe`"
-            message = f"replica {replica} of group {group} did not take over, and {who}: {why}"
+    waiter = Waiting(group, server.deadline_s)
+    while (response := server.ask(server.admin.TransferLeadership, request)).leader != replica:
+        if response.waits_for.endswith(SILENT) and not is_starting:
+            problem = (
+                f"replica {replica} of group {group} did not take over, as replica {response.leader}, which leads on"
+            )
+            raise EngineStopped(ExitCode.REFUSED, f"{problem}, does not hear it: start it, or see `describe`")
+        if not waiter.goes_on(response.waits_for):
+            leader_status = f"replica {response.leader} leads on" if response.leader else "no leader is known"
+            reason = (
+                f"the group waits for {response.waits_for}" if response.waits_for else "look at both with `describe`"
+            )
+            message = f"replica {replica} of group {group} did not take over, and {leader_status}: {reason}"
             raise EngineStopped(ExitCode.REFUSED, message)
 
-
-# `posting-engine replace`: make an empty data folder the successor of a lost replica's.
 
 OTHERS_S_MAX: Final = 2.0
 
@@ -146,44 +161,50 @@ OTHERS_S_MAX: Final = 2.0
 @click.command()
 @folder_option
 @process_config_option
-@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="The group.")
+@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="Number of the group.")
 @click.option("--replica", required=True, help="The replica whose data folder is lost.")
 def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
-    """Make the empty data folder of a replica the successor of the one that was lost.
+    """Replace a replica's lost data folder.
 
-    Only where the old folder is gone for good, and the group's other replicas are there. The replica then joins as a
-    learner and gets everything from the leader; until it has it all, it neither votes nor counts. A folder that holds
-    anything is refused, unless it is what a start left there that ended with DATA_MISSING. Refused, too, where the
-    others say that they could never elect a leader without it. The old folder is void once the successor has run
-    beside a leader.
+    Prepares the replica's empty folder as the successor of the lost one. Use it only if the old folder is permanently
+    gone and the group's other replicas are available. The old folder can never be used again after the successor has
+    contacted a leader.
+
+    The replica then joins as a learner and copies everything from the leader. It neither votes nor counts toward the
+    quorum until it has caught up.
+
+    The command refuses a folder that is not empty, unless it holds only the leftovers of a start that exited with
+    DATA_MISSING. It also refuses if the other replicas report that they cannot elect a leader without this one.
     """
     config_path = _file_meant(folder, config_path)
     config = load_config(config_path)
     section = replica_config(config, group, replica)
-    replicas = tuple(one.id for one in group_config(config, group).replicas)
+    replicas = tuple(member.id for member in group_config(config, group).replicas)
     if len(replicas) == 1:
-        message = f"group {group} has one replica: nothing can stand in for its data, restore the folder from a backup"
+        message = (
+            f"group {group} has one replica: no other copy of its data exists, so restore the folder from a backup"
+        )
         raise EngineStopped(ExitCode.REFUSED, message)
     folder = Path(section.folder)
     if is_listening(section.grpc):
-        words = f"replica {replica} of group {group} runs, at {section.grpc}, and has its data"
-        mend = "to give it another disk, stop it, and name an empty folder there in cluster.yml; then run this again"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}: nothing is to be replaced; {mend}")
-    held = folder_contents(folder)
-    if held and not _is_unused(folder):
-        words = f"{folder} holds data of a replica, which starts with it as it is: if it was found damaged"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}, name an empty folder in {config_path}, then run this again")
+        problem = f"replica {replica} of group {group} runs, at {section.grpc}, and has its data"
+        remedy = "to give it another disk, stop it, and name an empty folder there in cluster.yml; then run this again"
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}: nothing is to be replaced; {remedy}")
+    contents = folder_contents(folder)
+    if contents and not _is_unused(folder):
+        problem = f"{folder} holds data of a replica, which starts with it as it is: if it was found damaged"
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}, name an empty folder in {config_path}, then run this again")
     _require_electors(group, replica, _others(config, group, replica))
-    for one in held:
-        shutil.rmtree(one) if one.is_dir() else one.unlink()
-    # Imported here: `--help` must not wait for the compiled kernels.
+    for entry in contents:
+        shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
+    # Imported late so that `--help` does not load the compiled kernels.
     from engine.replication.raft.boot import Placement, prepare_replacement
     from engine.service.group_log import LOG_FOLDER
 
     try:
         (folder / LOG_FOLDER).mkdir(parents=True)
     except FileExistsError as error:
-        message = f"somebody else prepares {folder} at this moment: let one of you go on"
+        message = f"another process is preparing {folder}: let it finish"
         raise EngineStopped(ExitCode.REFUSED, message) from error
     prepare_replacement(Placement(config.cluster_id, group, replica, replicas), folder / LOG_FOLDER)
     click.echo(f"{folder} stands in for the lost folder of replica {replica}: start the node now.")
@@ -191,44 +212,55 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
 
 
 def _others(config: ClusterConfig, group: int, replica: str) -> list[ReplicaDescription]:
-    """Return what the other replicas of a group say of themselves, as far as they answer who asks from here."""
+    """Return the status that the group's other replicas report, omitting those that cannot be reached from here."""
     try:
         credentials = own_credentials(config)
-    except EngineStopped:  # a node's machine needs no operator's certificate
+    except EngineStopped:  # A node's machine may have no operator certificate.
         return []
-    addresses = [one.grpc for one in group_config(config, group).replicas if one.id != replica]
+    addresses = [member.grpc for member in group_config(config, group).replicas if member.id != replica]
     with ExitStack() as stack:
-        stubs = [AdminServiceStub(stack.enter_context(open_blocking_channel(one, credentials))) for one in addresses]
-        asked = [one.DescribeCluster.future(DescribeClusterRequest(), timeout=OTHERS_S_MAX) for one in stubs]
-        said = {address: one.result() for address, one in zip(addresses, asked, strict=True) if not one.exception()}
-    return own_words(group, {address: one for address, one in said.items() if one.cluster_id == config.cluster_id})
+        stubs = [
+            AdminServiceStub(stack.enter_context(open_blocking_channel(address, credentials))) for address in addresses
+        ]
+        calls = [stub.DescribeCluster.future(DescribeClusterRequest(), timeout=OTHERS_S_MAX) for stub in stubs]
+        responses = {
+            address: call.result() for address, call in zip(addresses, calls, strict=True) if not call.exception()
+        }
+    return own_words(
+        group,
+        {address: response for address, response in responses.items() if response.cluster_id == config.cluster_id},
+    )
 
 
 def _require_electors(group: int, replica: str, others: list[ReplicaDescription]) -> None:
-    """Raise `EngineStopped` where no leader can ever give a successor its data."""
-    if any(one.role == ReplicaRole.REPLICA_ROLE_LEADER for one in others):
+    """Raise `EngineStopped` if the remaining replicas could never elect a leader to fill the successor."""
+    if any(other.role == ReplicaRole.REPLICA_ROLE_LEADER for other in others):
         return
     voters, empty = electors(others)
-    left = [one for one in voters if one not in {replica, *empty}]
-    if voters and 2 * len(left) <= len(voters):
-        words = f"of {', '.join(voters)}, which vote in group {group}, no majority has its data without {replica}"
-        mend = "bring its folder back, or `restore` a backup"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}, so no leader could fill a successor: {mend}")
+    intact_voters = [voter for voter in voters if voter not in {replica, *empty}]
+    if voters and 2 * len(intact_voters) <= len(voters):
+        problem = f"of {', '.join(voters)}, which vote in group {group}, no majority has its data without {replica}"
+        remedy = "bring its folder back, or `restore` a backup"
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}, so no leader could fill a successor: {remedy}")
 
 
 def _file_meant(folder: Path, config_path: Path) -> Path:
-    """Return the file that is named. Where none is, that of the usual folder, as for other commands, if `up` runs it or
-    there is no other: a checkout has an example at the usual place of --config, with the same data folders."""
+    """Choose the cluster.yml to use from `--config` and `--folder`.
+
+    An explicit option wins. Otherwise the default folder's file is used if `up` is running it or the default `--config`
+    file does not exist. The order matters because a checkout has an example ./cluster.yml that names the same data
+    folders.
+    """
     context = click.get_current_context()
     if context.get_parameter_source("config_path") is not ParameterSource.DEFAULT:
         return config_path
-    is_named = context.get_parameter_source("folder") is not ParameterSource.DEFAULT
-    is_meant = (folder / FILE_NAME).exists() and (not config_path.exists() or supervisor_of(folder / LOGS_FOLDER))
-    return folder / FILE_NAME if is_named or is_meant else config_path
+    is_folder_explicit = context.get_parameter_source("folder") is not ParameterSource.DEFAULT
+    prefers_folder = (folder / FILE_NAME).exists() and (not config_path.exists() or supervisor_of(folder / LOGS_FOLDER))
+    return folder / FILE_NAME if is_folder_explicit or prefers_folder else config_path
 
 
 def is_listening(address: str) -> bool:
-    """Whether somebody listens at an address of this machine; of another one's nothing is known here."""
+    """Return whether a process listens on a local address. The result is False for another machine's address."""
     host, port = split_address(address)
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -240,7 +272,7 @@ def is_listening(address: str) -> bool:
 
 
 def _is_unused(folder: Path) -> bool:
-    """Whether a folder has only what a start leaves that the other replicas refuse: no vote, no record, no row."""
+    """Return whether a folder holds only the leftovers of a refused start: no vote, no log record and no row."""
     from engine.replication.inspection import is_unused
     from engine.service.group_log import LOG_FOLDER
     from engine.storage.folder import IDENTITY_FILE, open_existing

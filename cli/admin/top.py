@@ -1,4 +1,4 @@
-"""`posting-engine top`: a cluster at a glance, again and again."""
+"""The `top` command, a live terminal view of a cluster's load and health."""
 
 import contextlib
 import time
@@ -26,31 +26,31 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import as_text
 from postingengine.amounts import unsigned
 
-# What `top` tells of one look at a cluster. None stands for what nobody said, never 0.
+# The structs below are also the JSON output, so their field names are public. None means unknown, never zero.
 
 WAITED: tuple[str, str] = ("median", "99th percentile")
 
 
 class Replica(msgspec.Struct):
-    """One replica of a group."""
+    """The status of one replica, as `top` shows it."""
 
     group: int
     replica: str
     address: str
     role: str
-    """As it last was; empty: nobody knows."""
+    """The replica's last known role, or empty if unknown."""
     behind: int | None
-    """Log records that it has yet to apply."""
+    """Number of log records that the replica has not yet applied."""
     sync_ms: float | None
-    """How long nearly all syncs of its disk took of late."""
+    """Recent tail latency of the replica's disk syncs."""
     silent: str
-    """Why it does not answer; empty while it does."""
+    """Why the replica does not respond, or empty if it does."""
     heard_s: float | None
-    """How old its last word is."""
+    """Seconds since the replica's last response."""
 
 
 class GroupGlance(msgspec.Struct):
-    """One group."""
+    """The leader, load and size of one group, as `top` shows them."""
 
     group: int
     leader: str
@@ -62,7 +62,7 @@ class GroupGlance(msgspec.Struct):
 
 
 class Router(msgspec.Struct):
-    """One router."""
+    """The address and reachability of one router, as `top` shows them."""
 
     address: str
     silent: str
@@ -70,7 +70,7 @@ class Router(msgspec.Struct):
 
 
 class Hot(msgspec.Struct):
-    """An account that takes much of its group's work."""
+    """An account that causes a large share of its group's transfers."""
 
     group: int
     account: str
@@ -79,7 +79,7 @@ class Hot(msgspec.Struct):
 
 
 class OnItsWay(msgspec.Struct):
-    """A transfer between groups that is not at its end."""
+    """A cross-group transaction that has not finished in every group."""
 
     id: str
     open_in: list[int]
@@ -88,7 +88,7 @@ class OnItsWay(msgspec.Struct):
 
 
 class Held(msgspec.Struct):
-    """A reservation."""
+    """An open reservation and its remaining amount, as `top` shows them."""
 
     id: str
     debit_account: str
@@ -99,19 +99,19 @@ class Held(msgspec.Struct):
 
 
 class Glance(msgspec.Struct):
-    """All of it."""
+    """Everything that `top` shows about the cluster at one point in time."""
 
     time: str
     cluster_id: str
     silent: list[str]
-    """A sentence for each group and process that does not answer, with the age of its last word."""
+    """One message per unresponsive group or process, including the time since its last response."""
     transfers_per_s: float | None
-    """That the groups which answer decided."""
+    """Transfers decided per second, summed over the groups that respond."""
     refused_per_s: float | None
     waited_ms: dict[str, float | None]
-    """How long callers waited for answers to posts."""
+    """Latency of posting requests as seen by callers, by percentile."""
     outcomes: dict[str, int]
-    """How transfers ended since this began to look, at most five minutes ago."""
+    """Number of transfers per outcome since `top` started, covering at most the last five minutes."""
     groups: list[GroupGlance]
     replicas: list[Replica]
     routers: list[Router]
@@ -119,32 +119,32 @@ class Glance(msgspec.Struct):
     on_its_way: list[OnItsWay]
     holds: list[Held]
     more_open: bool
-    """Whether more is on its way or held than the oldest, which are listed."""
+    """Whether there are more open transactions or reservations than those listed, which are the oldest."""
     not_told: list[str] = []
-    """What nobody told in time, or may tell you: it lacks in the lists above."""
+    """Names of the lists that are incomplete, because a request timed out or the caller lacks the role."""
 
 
 def glance_at(seen: Snapshot, history: History) -> Glance:
-    """Put together what a look shows, with the rates since the looks before, which `history` has."""
+    """Build the overview from the latest snapshot and the rates in `history`."""
     point = history.points[-1]
-    rates = dict(zip((one.number for one in seen.groups), point.transfers, strict=False))
-    known = [rate for rate in rates.values() if rate is not None]
-    opened = seen.opened
+    rates = dict(zip((group.number for group in seen.groups), point.transfers, strict=False))
+    known_rates = [rate for rate in rates.values() if rate is not None]
+    open_items = seen.opened
     return Glance(
         time=time_text(int(seen.at_s) * NS_PER_S),
         cluster_id=seen.description.cluster_id,
         silent=seen.silent,
-        transfers_per_s=sum(known) if known else None,
+        transfers_per_s=sum(known_rates) if known_rates else None,
         refused_per_s=point.refused[0],
         waited_ms=dict(zip(WAITED, point.waited, strict=True)),
         outcomes=dict(history.ends),
-        groups=[_group(one, rates.get(one.number)) for one in seen.groups],
-        replicas=[_replica(group, one, history.syncs) for group in seen.groups for one in group.replicas],
-        routers=[Router(one.address, one.fault, _rounded(one.heard_s)) for one in seen.routers],
-        hot=sorted(_hot(seen), key=lambda one: -one.transfers_per_s),
-        on_its_way=[_on_its_way(one) for one in opened.transactions] if opened else [],
-        holds=[_hold(one, seen) for one in opened.holds] if opened else [],
-        more_open=bool(opened and opened.more_follow),
+        groups=[_group(group, rates.get(group.number)) for group in seen.groups],
+        replicas=[_replica(group, replica, history.syncs) for group in seen.groups for replica in group.replicas],
+        routers=[Router(router.address, router.fault, _rounded(router.heard_s)) for router in seen.routers],
+        hot=sorted(_hot(seen), key=lambda account: -account.transfers_per_s),
+        on_its_way=[_on_its_way(transaction) for transaction in open_items.transactions] if open_items else [],
+        holds=[_hold(reservation, seen) for reservation in open_items.holds] if open_items else [],
+        more_open=bool(open_items and open_items.more_follow),
         not_told=list(_not_told(seen)),
     )
 
@@ -164,16 +164,16 @@ def _group(one: Group, rate: float | None) -> GroupGlance:
 
 
 def _replica(group: Group, one: Process, syncs: dict[str, float | None]) -> Replica:
-    behind = None if one.fault or one.said is None or not group.leader else one.said.lag_records
+    lag = None if one.fault or one.said is None or not group.leader else one.said.lag_records
     name = one.name.rpartition("/")[2]
     sync_ms = syncs.get(one.name)
-    return Replica(group.number, name, one.address, one.role, behind, sync_ms, one.fault, _rounded(one.heard_s))
+    return Replica(group.number, name, one.address, one.role, lag, sync_ms, one.fault, _rounded(one.heard_s))
 
 
 def _hot(seen: Snapshot) -> Iterator[Hot]:
     for group in seen.heat or ():
-        for one in group.accounts:
-            yield Hot(group.group, id_text(one.account), one.share_percent, one.transfers_per_s)
+        for account in group.accounts:
+            yield Hot(group.group, id_text(account.account), account.share_percent, account.transfers_per_s)
 
 
 def _on_its_way(one: Transaction) -> OnItsWay:
@@ -181,88 +181,97 @@ def _on_its_way(one: Transaction) -> OnItsWay:
 
 
 def _hold(held: Hold, seen: Snapshot) -> Held:
-    one = held.own
-    ledger = next((each for each in seen.description.ledgers if each.ledger == one.ledger), None)
-    code, scale = (ledger.code, ledger.scale) if ledger else (str(one.ledger), 0)
-    left = amount_text(unsigned(one.remaining), scale)
-    accounts = id_text(one.debit_account), id_text(one.credit_account)
-    return Held(id_text(one.id), *accounts, code, left, one.age_ns // NS_PER_S)
+    record = held.own
+    ledger = next((candidate for candidate in seen.description.ledgers if candidate.ledger == record.ledger), None)
+    code, scale = (ledger.code, ledger.scale) if ledger else (str(record.ledger), 0)
+    remaining = amount_text(unsigned(record.remaining), scale)
+    accounts = id_text(record.debit_account), id_text(record.credit_account)
+    return Held(id_text(record.id), *accounts, code, remaining, record.age_ns // NS_PER_S)
 
 
 def _rounded(seconds: float | None) -> float | None:
     return None if seconds is None else round(seconds, 1)
 
 
-# Draws a glance: what is silent first, then rates, groups, and what an operator may have to look after.
+# Rendering. Unresponsive processes come first, then rates, groups and the lists that may need attention.
 
 ROWS_MAX: Final = 5
-"""Of what there may be thousands of."""
+"""Number of rows shown from each list that can have thousands of entries."""
 NOT_COUNTED: Final = (
-    "not known: routers tell them at the `metrics` addresses of cluster.yml, which --server does not name"
+    "not known: routers report them at the `metrics` addresses of cluster.yml, which --server does not name"
 )
 UNKNOWN: Final = "-"
 
 
 def drawn(glance: Glance) -> RenderableType:
-    """Return what to show in a terminal."""
+    """Render the overview for a terminal."""
     head = Text.assemble(("posting-engine", "bold"), f"  cluster {glance.cluster_id[:8]}  {glance.time}")
-    silent = [Text(as_text(sentence), style="bold red") for sentence in glance.silent]
+    warnings = [Text(as_text(sentence), style="bold red") for sentence in glance.silent]
     return RichGroup(
         head,
-        *(silent or [Text("Everything answers.", style="green")]),
+        *(warnings or [Text("Everything answers.", style="green")]),
         *([Text(f"Not known: {', '.join(glance.not_told)}.", style="yellow")] if glance.not_told else []),
         Text(),
         _rates(glance),
         Text(),
         _table(
             ("group", "transfers/s", "accounts", "holds", "replica", "role", "behind", "sync ms", ""),
-            [_replica_line(glance, one) for one in glance.replicas],
+            [_replica_line(glance, replica) for replica in glance.replicas],
         ),
         *_listed(
             "hot accounts",
             ("group", "account", "share %", "transfers/s"),
-            [(str(one.group), one.account, str(one.share_percent), str(one.transfers_per_s)) for one in glance.hot],
+            [
+                (str(account.group), account.account, str(account.share_percent), str(account.transfers_per_s))
+                for account in glance.hot
+            ],
         ),
         *_listed(
             "on their way between groups",
             ("id", "open in", "waits for", "age s"),
-            [(one.id, _numbers(one.open_in), _numbers(one.waits_for), str(one.age_s)) for one in glance.on_its_way],
+            [
+                (transaction.id, _numbers(transaction.open_in), _numbers(transaction.waits_for), str(transaction.age_s))
+                for transaction in glance.on_its_way
+            ],
         ),
         *_listed(
             "reservations, oldest first",
             ("id", "left", "age s"),
-            [(one.id, f"{one.left} {one.ledger}", str(one.age_s)) for one in glance.holds],
+            [
+                (reservation.id, f"{reservation.left} {reservation.ledger}", str(reservation.age_s))
+                for reservation in glance.holds
+            ],
             more_follow=glance.more_open,
         ),
     )
 
 
 def _rates(glance: Glance) -> RenderableType:
-    waited = ", ".join(
+    latencies = ", ".join(
         f"{name} {_number(value, 1)}{' ms' if value else ''}" for name, value in glance.waited_ms.items()
     )
-    ends = ", ".join(f"{outcome} {count}" for outcome, count in glance.outcomes.items())
+    outcomes = ", ".join(f"{outcome} {count}" for outcome, count in glance.outcomes.items())
     rates = f"{_number(glance.transfers_per_s)} transfers/s, {_number(glance.refused_per_s)} refused/s"
-    none = "none yet" if glance.refused_per_s is not None else NOT_COUNTED
-    return RichGroup(Text(f"{rates}; callers wait: {waited}"), Text(f"outcomes: {ends or none}"))
+    placeholder = "none yet" if glance.refused_per_s is not None else NOT_COUNTED
+    return RichGroup(Text(f"{rates}; callers wait: {latencies}"), Text(f"outcomes: {outcomes or placeholder}"))
 
 
 def _replica_line(glance: Glance, one: Replica) -> Sequence[str]:
-    """Write a replica; what is about its group stands in the row of the first."""
-    group = next(each for each in glance.groups if each.group == one.group)
-    is_first = next(each for each in glance.replicas if each.group == one.group) is one
+    """Format a replica's row. Values of the whole group appear only in the row of its first replica."""
+    group = next(candidate for candidate in glance.groups if candidate.group == one.group)
+    is_first = next(candidate for candidate in glance.replicas if candidate.group == one.group) is one
     counts = ("" if count is None else str(count) for count in (group.accounts, group.open_reservations))
-    whole = (str(one.group), _number(group.transfers_per_s), *(count or UNKNOWN for count in counts))
+    group_cells = (str(one.group), _number(group.transfers_per_s), *(count or UNKNOWN for count in counts))
     age = UNKNOWN if one.heard_s is None else age_text(int(one.heard_s * 1000))
-    behind = UNKNOWN if one.behind is None else str(one.behind)
+    lag = UNKNOWN if one.behind is None else str(one.behind)
     state = f"silent: {age}" if one.silent else ""
-    return (*(whole if is_first else [""] * 4), one.replica, one.role, behind, _number(one.sync_ms, 1), state)
+    return (*(group_cells if is_first else [""] * 4), one.replica, one.role, lag, _number(one.sync_ms, 1), state)
 
 
 def _listed(
     title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], *, more_follow: bool = False
 ) -> Iterable[RenderableType]:
-    """Draw the first rows; `more_follow`: not all have been read."""
+    """Render a titled table of the first `ROWS_MAX` rows. `more_follow` means that `rows` is itself incomplete."""
     if not rows:
         return
     more = f" ({'over ' if more_follow else ''}{len(rows) - ROWS_MAX} more)" if len(rows) > ROWS_MAX else ""
@@ -291,53 +300,60 @@ HOT_ACCOUNTS: Final = 5
 OPENED_MAX: Final = 100
 EVERY_S_DEFAULT: Final = 2.0
 LINE_CHARACTERS: Final = 400
-"""Of what is not written to a terminal."""
+"""Line width for output that does not go to a terminal."""
 ONCE_S: Final = 1.0
-"""Rates need two looks: those of `--once` begin so far apart, or further where somebody is silent."""
+"""Minimum time between the two samples that `--once` needs to compute rates."""
 
 
 @click.command()
-@click.option("--once", is_flag=True, help="Look for a second, print that, and end.")
+@click.option("--once", is_flag=True, help="Sample for one second, print the result and exit.")
 @click.option(
     "--every",
     type=click.FloatRange(0.5, 3600),
     default=EVERY_S_DEFAULT,
     show_default=True,
-    help="Seconds from look to look.",
+    help="Seconds between refreshes.",
 )
-@click.option("--json", "as_json", is_flag=True, help="Print JSON, once.")
+@click.option("--json", "as_json", is_flag=True, help="Print one sample as JSON and exit.")
 @server_options
 def top(target: Target, once: bool, every: float, as_json: bool) -> None:
-    """Show rates, latencies, refusals, groups, hot accounts and what is open, until Ctrl-C.
+    """Watch the cluster's load and health live.
 
-    Whatever is silent is named, with the age of its last word, and the rest is shown; it ends with INCOMPLETE then.
+    Shows rates, latencies, refusals, groups, hot accounts, open transactions and reservations until Ctrl-C.
+
+    Unresponsive groups and processes are listed with the time since their last response, and the rest is still shown.
+    The command then exits with INCOMPLETE.
     """
     console, history = Console(highlight=False), History()
-    if not console.is_terminal:  # whoever reads it by lines must find each row whole
+    if not console.is_terminal:  # Do not wrap rows, because scripts read them line by line.
         console = Console(highlight=False, width=LINE_CHARACTERS)
     with watching(target) as watch:
         if once or as_json or not console.is_terminal:
-            began_s = time.monotonic()
+            start_s = time.monotonic()
             _look(watch, history)
-            time.sleep(max(0.0, began_s + ONCE_S - time.monotonic()))
-            last = _look(watch, history)
+            time.sleep(max(0.0, start_s + ONCE_S - time.monotonic()))
+            overview = _look(watch, history)
             if as_json:
-                print_json(msgspec.to_builtins(last))
+                print_json(msgspec.to_builtins(overview))
             else:
-                console.print(drawn(last))
+                console.print(drawn(overview))
         else:
-            last = _look(watch, history)
-            with contextlib.suppress(KeyboardInterrupt), Live(drawn(last), console=console, screen=True) as live:
+            overview = _look(watch, history)
+            with contextlib.suppress(KeyboardInterrupt), Live(drawn(overview), console=console, screen=True) as live:
                 while True:
                     time.sleep(every)
-                    last = _look(watch, history)
-                    live.update(drawn(last), refresh=True)
-    if last.silent:
-        parts = "a part of the cluster is" if len(last.silent) == 1 else f"{len(last.silent)} parts of the cluster are"
+                    overview = _look(watch, history)
+                    live.update(drawn(overview), refresh=True)
+    if overview.silent:
+        parts = (
+            "a part of the cluster is"
+            if len(overview.silent) == 1
+            else f"{len(overview.silent)} parts of the cluster are"
+        )
         raise EngineStopped(ExitCode.INCOMPLETE, f"{parts} silent; the rest is shown")
 
 
 def _look(watch: Watch, history: History) -> Glance:
-    seen = watch.look(hot=HOT_ACCOUNTS, opened=OPENED_MAX)
-    history.add(seen)
-    return glance_at(seen, history)
+    snapshot = watch.look(hot=HOT_ACCOUNTS, opened=OPENED_MAX)
+    history.add(snapshot)
+    return glance_at(snapshot, history)

@@ -1,1 +1,1 @@
-"""Commands that copy a cluster's journals, make clusters of them, and check data folders."""
+"""Commands for backup, restore, standby clusters and offline verification of data folders."""

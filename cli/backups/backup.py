@@ -1,4 +1,4 @@
-"""`posting-engine backup`: copy what a running cluster has logged into an archive."""
+"""The `backup` command, which copies a running cluster's journals into an archive."""
 
 import asyncio
 import shutil
@@ -44,51 +44,60 @@ KEEP_DAYS_MAX: Final = 36_500
 FOLLOW_EVERY_S: Final = 2.0
 CERTIFICATES_EVERY_S: Final = 10.0
 REREAD_BYTES: Final = 16 << 20
-"""Of old files, between two copies."""
+"""Bytes of existing archive files that `--follow` rechecks between two copies."""
 TRIED_AGAIN: Final = frozenset({ExitCode.UNREACHABLE, ExitCode.REFUSED})
-"""Once it follows: replicas may come back."""
+"""Failures that `--follow` retries after its first successful copy, because replicas may come back."""
 NOT_BEGUN: Final = frozenset({ExitCode.DISK_FULL, ExitCode.UNREACHABLE})
-"""An archive begins with whole journals: the one before it needs less room, and fewer replicas."""
+"""Failures of a new archive after which the backup extends the previous archive instead.
+
+A new archive starts with complete journals, so it needs more disk space and more available replicas.
+"""
 
 
 @click.command()
 @archive_argument
-@click.option("--follow", is_flag=True, help="Go on, a few seconds behind the cluster, until Ctrl-C.")
-@click.option("--check", is_flag=True, help="Then read all of ARCHIVE again, and say what is damaged.")
+@click.option("--follow", is_flag=True, help="Keep copying, a few seconds behind the cluster, until Ctrl-C.")
+@click.option("--check", is_flag=True, help="After copying, reread all of ARCHIVE and report any damage.")
 @click.option(
     "--keep",
     "keep_days",
     type=click.IntRange(1, KEEP_DAYS_MAX),
-    help="ARCHIVE holds several: begin another one every so many days, and remove those that ended as long ago.",
+    help="Keep several archives in ARCHIVE. Start a new one after this many days, and permanently delete "
+    "those that ended that long ago.",
 )
 @server_options
 def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: int | None) -> None:
-    """Copy everything that the cluster has logged into the folder ARCHIVE, while it runs.
+    """Back up a running cluster to an archive.
 
-    Run again, it copies what is new. It reads from followers, and checks each byte as it is written; until it ends, the
-    archive is what it was. With --follow it also reads the old files again, slowly. `restore` makes a new cluster of
-    it, as of any moment. It must reach the nodes themselves, and needs the role `audit`.
+    Copies everything that the cluster has logged into the folder ARCHIVE. A later run copies only the new data.
+    `restore` can then create a cluster as of any time that the archive covers.
+
+    The command reads from followers and checks every byte as it writes. The archive keeps its previous contents until
+    the copy completes. With --follow, the command also slowly rechecks the existing files.
+
+    It needs the role `audit` and must be able to reach the nodes directly.
     """
     if follow and check:
-        raise click.UsageError("--follow checks all the time: leave --check out")
+        raise click.UsageError("--follow checks the archive continuously: leave --check out")
     if follow and keep_days:
-        raise click.UsageError("--follow goes on with one archive: leave --keep out")
-    for one in archives_in(archive) if keep_days else (archive,):  # now: the cluster and the kernels may take long
-        words = f"another backup writes to {one}: let it end, or name another folder"
-        require(not is_written(one), ExitCode.FOLDER_IN_USE, words)
-    shown = target.shown()
-    credentials = partial(_credentials, target, shown)
+        raise click.UsageError("--follow writes to a single archive: leave --keep out")
+    # Check first, because the next steps can be slow.
+    for path in archives_in(archive) if keep_days else (archive,):
+        message = f"another backup writes to {path}: let it end, or name another folder"
+        require(not is_written(path), ExitCode.FOLDER_IN_USE, message)
+    certificate = target.shown()
+    credentials = partial(_credentials, target, certificate)
 
     def describe() -> DescribeClusterResponse:
         with cluster_reader(target.server, target.folder, target.deadline, credentials()) as reader:
-            described = reader.description
+            description = reader.description
             if reader.elsewhere:
                 raise EngineStopped(ExitCode.INCOMPLETE, reader.elsewhere[0].fault.message)
-            return described
+            return description
 
-    described = _with_groups(describe, target.deadline)
+    description = _with_groups(describe, target.deadline)
     compile_in_sight()
-    # Imported here: `--help` must not wait for the compiled kernels.
+    # Imported late so that `--help` does not load the compiled kernels.
     from cli.backups.journal_copy import Copier
     from engine.storage.archive.reader import reread
     from engine.storage.archive.writer import open_archive
@@ -97,47 +106,49 @@ def backup(target: Target, archive: Path, follow: bool, check: bool, keep_days: 
     if keep_days:
         archive = archive_to_add_to(folder, keep_ns, now_ns)
 
-    def copied_into(archive: Path) -> "Copied":
+    def copy_into(archive: Path) -> "Copied":
         with open_archive(
-            archive, described.cluster_id, secure=shown is not None or described.has_certificates
-        ) as opened:
+            archive, description.cluster_id, secure=certificate is not None or description.has_certificates
+        ) as writer:
 
             async def run() -> "Copied":
-                copier = Copier(described, describe, target.deadline, credentials)
+                copier = Copier(description, describe, target.deadline, credentials)
                 try:
-                    return await (_follow(copier, opened, describe) if follow else copier.copy(opened))
+                    return await (_follow(copier, writer, describe) if follow else copier.copy(writer))
                 finally:
                     await copier.close()
 
-            copied = asyncio.run(run())
+            result = asyncio.run(run())
             if check:
-                say(f"All of its {sum(reread(archive, copied.manifest)) / 1e6:,.1f} MB are what was written.")
-        say(_sentence(archive, copied))
-        return copied
+                say(f"All {sum(reread(archive, result.manifest)) / 1e6:,.1f} MB of the archive are intact.")
+        say(_sentence(archive, result))
+        return result
 
-    def remove() -> None:
+    def remove_expired() -> None:
         for old in remove_old(folder, keep_ns, now_ns) if keep_days else ():
             say(f"{old} was removed: it ended {keep_days} days ago.")
 
     try:
-        copied = copied_into(archive)
-    except EngineStopped as stopped:
-        former = before(folder, archive) if keep_days and stopped.code in NOT_BEGUN else None
-        if former is None:
+        result = copy_into(archive)
+    except EngineStopped as error:
+        previous_archive = before(folder, archive) if keep_days and error.code in NOT_BEGUN else None
+        if previous_archive is None:
             raise
-        copied_into(former)
-        remove()  # which may make the room that the next one needs
-        raise EngineStopped(stopped.code, f"no other archive could be begun yet: {stopped}") from stopped
-    if warning := shortfall(copied):
+        copy_into(previous_archive)
+        remove_expired()  # This may free the space that the new archive needs.
+        raise EngineStopped(error.code, f"a new archive could not be started yet: {error}") from error
+    if warning := shortfall(result):
         raise EngineStopped(ExitCode.INCOMPLETE, warning)
-    remove()
+    remove_expired()
 
 
 def _credentials(target: Target, shown: Shown | None) -> grpc.ChannelCredentials | None:
-    """As their files are by now: who follows may do so for longer than a certificate lasts, or than its cluster takes
-    plain text."""
+    """Load the current TLS credentials, or return None for a plaintext connection.
+
+    The files are read again on each call, because `--follow` may outlive a certificate or the cluster's switch to TLS.
+    """
     if shown is None:
-        with suppress(EngineStopped):  # who has none is told so by whom it asks
+        with suppress(EngineStopped):  # If credentials are required, the server's error says so.
             return target.credentials()
         return None
     shown.look()
@@ -147,56 +158,62 @@ def _credentials(target: Target, shown: Shown | None) -> grpc.ChannelCredentials
 async def _follow(
     copier: "Copier", archive: "ArchiveWriter", describe: Callable[[], DescribeClusterResponse]
 ) -> "Copied":
-    """Copy again and again; once that has worked, only a failure that no replica can mend ends it."""
-    told, damaged = "", ""
+    """Copy new data in a loop. After the first success, only a failure that no replica can resolve ends the loop."""
+    last_status, damage = "", ""
     rereading: Iterator[int] = iter(())
-    look_at_s = 0.0
+    next_tls_check_s = 0.0
     while True:
-        if time.monotonic() >= look_at_s:
+        if time.monotonic() >= next_tls_check_s:
             await asyncio.to_thread(note_certificates, archive.folder, describe)
-            look_at_s = time.monotonic() + CERTIFICATES_EVERY_S
+            next_tls_check_s = time.monotonic() + CERTIFICATES_EVERY_S
         try:
-            copied = await copier.copy(archive)
-            now = shortfall(copied) or f"Following into {archive.folder}. Ctrl-C ends it."
-            is_led = not copied.without_leader
-        except EngineStopped as stopped:
-            if not told or stopped.code not in TRIED_AGAIN:
+            result = await copier.copy(archive)
+            status = shortfall(result) or f"Following into {archive.folder}. Ctrl-C ends it."
+            has_leaders = not result.without_leader
+        except EngineStopped as error:
+            if not last_status or error.code not in TRIED_AGAIN:
                 raise
-            now, is_led = f"{stopped}; trying again", False
-        if not is_led:
+            status, has_leaders = f"{error}; trying again", False
+        if not has_leaders:
             try:
                 await copier.look_again()
-            except EngineStopped as stopped:  # it knows why, as where a certificate is wanted by now
-                now = f"the archive falls behind, as {stopped}; trying again"
-        if now != told:
-            say_now(now)
-            told = now
-        if not damaged:
-            rereading, damaged = await asyncio.to_thread(_reread_some, archive, rereading)
-            if damaged:
-                say_now(damaged)
+            # This error gives the cause, such as a certificate that is now required.
+            except EngineStopped as error:
+                status = f"the archive falls behind, as {error}; trying again"
+        if status != last_status:
+            say_now(status)
+            last_status = status
+        if not damage:
+            rereading, damage = await asyncio.to_thread(_reread_some, archive, rereading)
+            if damage:
+                say_now(damage)
         await asyncio.sleep(FOLLOW_EVERY_S)
 
 
 def note_certificates(archive: Path, describe: Callable[[], DescribeClusterResponse]) -> None:
-    """A cluster may be switched over while it is followed in plain text: what is made of it from then on is closed."""
-    with suppress(EngineStopped):  # whoever copies next says what is wrong
+    """Mark the archive as secure if its cluster has switched to TLS, so that restored copies also require
+    certificates.
+    """
+    with suppress(EngineStopped):  # The next copy reports any error.
         if not is_secure(archive) and describe().has_certificates:
             note_secure(archive)
 
 
 def _reread_some(archive: "ArchiveWriter", rereading: Iterator[int]) -> tuple[Iterator[int], str]:
-    """Read the archive on where it was left, or from the start; return how to go on, and what is damaged."""
+    """Recheck the next `REREAD_BYTES` of the archive, starting over at the end.
+
+    Returns the iterator to continue with and a description of any damage.
+    """
     from engine.storage.archive.reader import reread
 
-    left = REREAD_BYTES
+    remaining_bytes = REREAD_BYTES
     try:
-        while left > 0:
+        while remaining_bytes > 0:
             if (size := next(rereading, None)) is None:
                 return reread(archive.folder, archive.manifest), ""
-            left -= size
-    except EngineStopped as damaged:
-        return iter(()), f"{damaged}; what is new is still added"
+            remaining_bytes -= size
+    except EngineStopped as error:
+        return iter(()), f"{error}; what is new is still added"
     return rereading, ""
 
 
@@ -208,52 +225,57 @@ def _sentence(archive: Path, copied: "Copied") -> str:
 
 
 def shortfall(copied: "Copied") -> str:
-    """Return why the archive does not reach up to now; empty if it does."""
+    """Explain why the archive does not reach the present, or return an empty string if it does."""
     manifest = copied.manifest
     if copied.without_leader:
-        group, why = next(iter(copied.without_leader.items()))
-        return f"nobody leads group {group}, of which the archive has no more than its replicas could send: {why}"
-    if (whole_ns := manifest.whole_at(manifest.last_ns)) < manifest.last_ns:
-        clocks = "the clocks of some groups are too far apart (`describe` tells which)"
-        return f"{clocks}, so that no moment after {time_text(whole_ns)} can be restored yet"
+        group, reason = next(iter(copied.without_leader.items()))
+        return (
+            f"group {group} has no leader, so the archive has only the records that its replicas could send: {reason}"
+        )
+    if (consistent_ns := manifest.whole_at(manifest.last_ns)) < manifest.last_ns:
+        problem = "the clocks of some groups are too far apart (`describe` tells which)"
+        return f"{problem}, so that no moment after {time_text(consistent_ns)} can be restored yet"
     return ""
 
 
-# Archives of which one folder keeps several (`engine.storage.archive.manifest`), begun and removed by age.
+# Rotation by age of the archives in one folder (`engine.storage.archive.manifest`).
 
 LEAVING: Final = ".leaving"
-"""Added to the name of an archive that is being removed: what is left of one goes with the next."""
+"""Suffix given to an archive while it is being deleted. The next cleanup removes any leftovers with this suffix."""
 
 
 def archive_to_add_to(folder: Path, keep_ns: int, now_ns: int) -> Path:
-    """Return the newest archive, or where to begin the next once that one was begun `keep_ns` ago."""
-    words = f"{folder} is one archive, and --keep needs a folder for several: name another one"
-    require(not is_archive(folder), ExitCode.REFUSED, words)
-    newest, begun_ns = next(reversed(archives_in(folder).items()), (None, 0))
-    if newest is not None and now_ns - begun_ns < keep_ns:
+    """Return the newest archive, or the path for a new one if the newest was started at least `keep_ns` ago."""
+    message = f"{folder} is one archive, and --keep needs a folder for several: name another one"
+    require(not is_archive(folder), ExitCode.REFUSED, message)
+    newest, started_ns = next(reversed(archives_in(folder).items()), (None, 0))
+    if newest is not None and now_ns - started_ns < keep_ns:
         return newest
     return folder / time.strftime(NAME, time.gmtime(now_ns // NS_PER_S))
 
 
 def before(folder: Path, archive: Path) -> Path | None:
-    """Return the newest whole archive, to go on with where another one could not be begun, which makes room; None if
-    there is no other. Raises `EngineStopped`."""
-    whole = newest_archive(folder)
-    if whole in (folder, archive):
+    """Delete a new archive that could not be completed, and return the newest complete archive to extend instead.
+
+    Returns None, and deletes nothing, if there is no other archive. Raises `EngineStopped`.
+    """
+    complete_archive = newest_archive(folder)
+    if complete_archive in (folder, archive):
         return None
     with explained(folder):
         if archive.exists():
             shutil.rmtree(archive.rename(archive.with_name(archive.name + LEAVING)))
-    return whole
+    return complete_archive
 
 
 def remove_old(folder: Path, keep_ns: int, now_ns: int) -> list[Path]:
-    """Remove archives to which nothing was added for `keep_ns`, but never the newest whole one; return which.
+    """Delete the archives that ended at least `keep_ns` ago, and return their paths.
 
-    Raises `EngineStopped`."""
+    The newest complete archive is always kept. Raises `EngineStopped`.
+    """
     with explained(folder):
-        for left in folder.glob(f"*{LEAVING}"):
-            shutil.rmtree(left)
+        for leftover in folder.glob(f"*{LEAVING}"):
+            shutil.rmtree(leftover)
         newest, removed = newest_archive(folder), []
         for path in archives_in(folder):
             if path < newest and _last_ns(path) <= now_ns - keep_ns:
@@ -264,7 +286,10 @@ def remove_old(folder: Path, keep_ns: int, now_ns: int) -> list[Path]:
 
 
 def _last_ns(archive: Path) -> int:
-    """Return up to when an archive reaches; one that cannot be read is kept, for somebody to look at."""
+    """Return the time at which an archive ends.
+
+    An unreadable archive gets a far-future time, so it is kept for inspection.
+    """
     try:
         return read_manifest(archive).last_ns
     except EngineStopped:
@@ -272,9 +297,11 @@ def _last_ns(archive: Path) -> int:
 
 
 def _with_groups(describe: Callable[[], DescribeClusterResponse], within_s: float) -> DescribeClusterResponse:
-    """Describe a cluster once it knows its groups: it may be started at the same time as its backup."""
-    described, until_s = describe(), time.monotonic() + within_s
-    while not any(one.slots for one in described.groups) and time.monotonic() < until_s:
+    """Describe the cluster, waiting until its groups have slots, because it may have started together with the
+    backup.
+    """
+    description, deadline_s = describe(), time.monotonic() + within_s
+    while not any(group.slots for group in description.groups) and time.monotonic() < deadline_s:
         time.sleep(JUST_STARTED_S)
-        described = describe()
-    return described
+        description = describe()
+    return description

@@ -1,4 +1,4 @@
-"""`posting-engine restore`: make a new cluster of an archive."""
+"""The `restore` command, which creates a new cluster from a backup archive."""
 
 import secrets
 from pathlib import Path
@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 @click.command()
 @archive_argument
 @new_folder_option
-@click.option("--at", "at_ns", type=TIME, help="As of this time, UTC; without it, the last moment of the archive.")
+@click.option("--at", "at_ns", type=TIME, help="Restore as of this time (UTC). Defaults to the end of the archive.")
 @replicas_option
 @routers_option
 @port_option
@@ -40,15 +40,19 @@ if TYPE_CHECKING:
 def restore(
     archive: Path, folder: Path, at_ns: int | None, replicas: int, routers: int, port: int | None, plain: bool
 ) -> None:
-    """Make a new cluster of what `backup` put into the folder ARCHIVE.
+    """Create a new cluster from a backup archive.
 
-    It has an id of its own, so that the old cluster's processes and files never mix with it. What was acknowledged
-    later than the moment restored is not in it: callers send it again with the same ids. Start the cluster with
-    `posting-engine up --folder FOLDER`; where the old one was secure, make certificates first.
+    ARCHIVE is a folder that `backup` wrote. The new cluster gets its own id, so it never mixes with the old cluster's
+    processes and files.
+
+    Writes that were acknowledged after the restored time are missing. Callers must send them again with the same ids.
+
+    Start the cluster with `posting-engine up --folder FOLDER`. If the old cluster was secure, create certificates
+    first.
     """
     folder = folder.resolve()
     compile_in_sight()
-    # Imported here: `--help` must not wait for the compiled kernels.
+    # Imported late so that `--help` does not load the compiled kernels.
     from engine.storage.archive.manifest import (
         newest_archive,
         read_manifest,
@@ -60,25 +64,27 @@ def restore(
     tails = read_tails(archive, manifest)
     until_ns = _moment(archive, with_tails(manifest, tails), at_ns)
     manifest = manifest.serving_at(until_ns)
-    beyond = at_ns is None and any(one.group in tails for one in manifest.groups)
-    with staged_cluster(folder, archive) as made:
+    beyond = at_ns is None and any(group.group in tails for group in manifest.groups)
+    with staged_cluster(folder, archive) as staging:
         shape = Shape(len(manifest.groups), replicas, routers, port)
-        secure = _fill(made, archive, manifest, until_ns, shape, tails, beyond=beyond, plain=plain)
+        secure = _fill(staging, archive, manifest, until_ns, shape, tails, beyond=beyond, plain=plain)
     say(f"{folder} holds a new cluster with {restored_text(until_ns, beyond=beyond)}.")
     say_how_to_start(folder, secure=secure)
 
 
 def _moment(archive: Path, manifest: "Manifest", at_ns: int | None) -> int:
-    """Return the moment to restore: the one asked for, or the last before it that is whole over all groups."""
+    """Return the time to restore to: the requested time, or the last earlier time that is consistent across all
+    groups.
+    """
     first_ns, last_ns = manifest.first_ns, manifest.last_ns
     require(
         bool(manifest.groups), ExitCode.DATA_MISSING, f"{archive} is empty: its first backup did not end, run it again"
     )
     until_ns = manifest.whole_at(last_ns if at_ns is None else at_ns)
     if not first_ns <= until_ns <= last_ns:
-        first = time_text(-(-first_ns // NS_PER_US) * NS_PER_US)  # which writes no more than microseconds
-        words = f"{archive} can be restored as of {first} to {time_text(manifest.whole_at(last_ns))}"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}: name a moment between the two")
+        first = time_text(-(-first_ns // NS_PER_US) * NS_PER_US)  # Round up, because times print in microseconds.
+        problem = f"{archive} can be restored as of {first} to {time_text(manifest.whole_at(last_ns))}"
+        raise EngineStopped(ExitCode.REFUSED, f"{problem}: name a moment between the two")
     return until_ns
 
 
@@ -93,19 +99,19 @@ def _fill(
     beyond: bool,
     plain: bool,
 ) -> bool:
-    """Make the data folders of all replicas, and the file that names them; whether the old cluster was secure."""
+    """Create every replica's data folder and the new cluster.yml. Return whether the old cluster was secure."""
     from engine.service.restore import restore as restore_groups
 
-    groups, cluster_id = tuple(one.group for one in manifest.groups), secrets.token_hex(16)
+    groups, cluster_id = tuple(group.group for group in manifest.groups), secrets.token_hex(16)
     layout = {
         group: {name: folder / folder_of_replica(group, name) for name in REPLICA_NAMES[: shape.replicas]}
         for group in groups
     }
 
-    def tell(line: str) -> None:
+    def print_progress(line: str) -> None:
         click.echo(line, err=True)
 
-    settings = restore_groups(archive, manifest, until_ns, cluster_id, layout, tell, tails, beyond=beyond)
+    settings = restore_groups(archive, manifest, until_ns, cluster_id, layout, print_progress, tails, beyond=beyond)
     text = new_cluster_text(settings.ledgers, shape, Known(cluster_id, settings.hash_seed, groups))
     secure = was_secure(archive, settings)
     write_durably(folder / FILE_NAME, (with_section(text) if secure and not plain else text).encode())

@@ -1,4 +1,4 @@
-"""`posting-engine verify`: check a stopped replica's data folder, offline, from its first record."""
+"""The `verify` command, which checks a stopped replica's data folder or a backup archive offline."""
 
 import contextlib
 import fcntl
@@ -18,28 +18,28 @@ if TYPE_CHECKING:
     from engine.storage.verify.report import Noted, Report
 
 
-# Looking into a data folder that cannot be written, such as a backup, though it is locked by a file to write to.
+# Opening a data folder locks a file for writing, so a read-only copy is opened through a folder of symbolic links.
 
 LOCK_FILE: Final = "lock"
 
 
 @contextlib.contextmanager
 def lockable(folder: Path) -> Iterator[Path]:
-    """Give a folder that can be locked: this one, or links to all that it holds.
+    """Yield a lockable view of `folder`: the folder itself if it is writable, otherwise a temporary folder of symlinks.
 
-    Raises `EngineStopped` where another process has it open. Failures name the folder itself.
+    Raises `EngineStopped` if another process has the folder open. Error messages name the original folder.
     """
     if not folder.is_dir() or _is_writable(folder):
         yield folder
         return
     with TemporaryDirectory(prefix="posting-engine-") as links, _held(folder):
-        for one in folder.iterdir():
-            if one.name != LOCK_FILE:
-                (Path(links) / one.name).symlink_to(one.resolve())
+        for entry in folder.iterdir():
+            if entry.name != LOCK_FILE:
+                (Path(links) / entry.name).symlink_to(entry.resolve())
         try:
             yield Path(links)
-        except EngineStopped as stopped:
-            raise EngineStopped(stopped.code, str(stopped).replace(links, str(folder))) from stopped
+        except EngineStopped as error:
+            raise EngineStopped(error.code, str(error).replace(links, str(folder))) from error
 
 
 def _is_writable(folder: Path) -> bool:
@@ -49,15 +49,15 @@ def _is_writable(folder: Path) -> bool:
 
 @contextlib.contextmanager
 def _held(folder: Path) -> Iterator[None]:
-    """Hold the folder's own lock, which asks for no more than to read it, as long as there is one."""
-    with contextlib.ExitStack() as held:
+    """Hold the folder's lock through a read-only file descriptor, if the folder has a lock file."""
+    with contextlib.ExitStack() as stack:
         if (folder / LOCK_FILE).exists():
-            file = held.enter_context((folder / LOCK_FILE).open("rb"))
+            file = stack.enter_context((folder / LOCK_FILE).open("rb"))
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
-                words = f"another process has {folder} open: stop it, or use another folder"
-                raise EngineStopped(ExitCode.FOLDER_IN_USE, words) from error
+                message = f"another process has {folder} open: stop it, or use another folder"
+                raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
         yield
 
 
@@ -69,24 +69,27 @@ HASH_DIGITS: Final = 64
 @click.option(
     "--head",
     metavar="LOG_INDEX:HASH",
-    help="A state hash noted earlier, as `audit` shows it: the journal must still contain it.",
+    help="Check that the journal still contains this state hash, recorded earlier from `audit`.",
 )
 @click.option(
     "--outcomes/--no-outcomes",
     default=True,
-    help="Judge every outcome again by the plain rules: about 50 µs and 2 KB of memory a transfer.",
+    help="Recompute every outcome from the rules, at about 50 µs and 2 KB of memory per transfer. With "
+    "--no-outcomes, hashes and balances are still checked, but a wrong decision is not found.",
 )
 @json_option
 def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> None:
-    """Check a replica's data folder: hashes, every outcome, every balance, every index, every record of its log.
+    """Check a data folder or an archive offline.
 
-    FOLDER is the one that cluster.yml names for the replica, which no process may have open, or a copy of it, which may
-    be read-only; or an archive that `backup` made. Nothing is changed. Ends with DATA_DAMAGED for bytes that are not
-    what they were, with CHECK_FAILED for anything that does not follow from the journal.
+    Checks the hashes, outcomes, balances, indexes and log records without changing anything. FOLDER is a replica's data
+    folder that no process has open, a copy of one (which may be read-only), or an archive that `backup` wrote.
+
+    Exits with DATA_DAMAGED if stored bytes are corrupt, and with CHECK_FAILED if any data does not follow from the
+    journal.
     """
-    noted = _noted(head) if head else None
+    expected_head = _noted(head) if head else None
     compile_in_sight()
-    # Imported here: `--help` must not wait for the compiled kernels.
+    # Imported late so that `--help` does not load the compiled kernels.
     from engine.replication.inspection import inspect_log
     from engine.service.group_log import LOG_FOLDER
     from engine.storage.archive.manifest import (
@@ -98,13 +101,13 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
 
     folder = newest_archive(folder)
     if is_archive(folder):
-        if noted is not None:
-            words = "an archive has several groups: `restore` it, and give --head with the folder of one replica"
-            raise click.BadParameter(words)
+        if expected_head is not None:
+            message = "an archive has several groups: `restore` it, and give --head with the folder of one replica"
+            raise click.BadParameter(message)
         _verify_archive(folder, outcomes, as_json)
         return
     with lockable(folder) as opened:
-        report = verify_folder(opened, noted=noted, outcomes=outcomes)
+        report = verify_folder(opened, noted=expected_head, outcomes=outcomes)
         has_log = not (opened / STANDBY_FILE).exists()
         log = inspect_log(opened / LOG_FOLDER, report.own_log_index) if has_log else None
     if as_json:
@@ -112,7 +115,7 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
         return
     click.echo(report.sentence())
     if log is None:
-        click.echo("it is a standby's, which has no log")
+        click.echo("the folder belongs to a standby, which has no log")
     else:
         click.echo(f"the log's records {log.first_index} to {log.last_index} are sound, up to term {log.term}")
 
@@ -123,10 +126,10 @@ def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:
     reports = verify_archive(archive, outcomes=outcomes)
     require(bool(reports), ExitCode.DATA_MISSING, f"{archive} is empty: its first backup did not end, run it again")
     if as_json:
-        print_json([one._asdict() for one in reports])
+        print_json([report._asdict() for report in reports])
         return
-    for one in reports:
-        click.echo(one.sentence())
+    for report in reports:
+        click.echo(report.sentence())
 
 
 def _noted(text: str) -> "Noted":
@@ -155,5 +158,5 @@ def _json(report: "Report") -> dict[str, object]:
         "id_runs_position": report.id_runs_position,
         "views_position": report.views_position,
         "elapsed_s": round(report.elapsed_s, 3),
-        "ledgers": [one._asdict() for one in report.ledgers],
+        "ledgers": [ledger._asdict() for ledger in report.ledgers],
     }

@@ -1,1 +1,1 @@
-"""A cluster on this machine: its file, its processes, and the supervisor that looks after them."""
+"""Commands that run a cluster on this machine, and the supervisor that starts, restarts and upgrades its processes."""

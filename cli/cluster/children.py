@@ -1,4 +1,4 @@
-"""One process of a cluster on this machine: started with its environment, again when it falls, and stopped clean."""
+"""Supervises one node or router process: starts it, restarts it after a crash and stops it gracefully."""
 
 import asyncio
 import contextlib
@@ -14,20 +14,26 @@ from engine.exit_codes import ExitCode
 from engine.rpc.process.new_groups import READ_AGAIN
 
 _OLD_LISTENER: Final = {"GRPC_EXPERIMENTS": "-event_engine_listener"}
-"""gRPC's newer way to accept connections hands each message through two more threads: a post woke twice as many, and
-cost a router a fifth more. Versions from 1.86 on do not know the name."""
+"""Environment setting that disables gRPC's EventEngine listener in grpcio 1.85.
+
+That listener passes each message through two more threads, which doubled the wakeups per post and cost a router a fifth
+more CPU. Versions from 1.86 on do not recognize the setting.
+"""
 SERVER_ENVIRONMENT: Final = {
-    # glibc would map and unmap every message of 1 MiB; kept in the heap, a gRPC call costs half.
+    # By default glibc maps and unmaps memory for every 1 MiB message. Keeping it in the heap halves the cost of a gRPC
+    # call.
     "MALLOC_MMAP_THRESHOLD_": str(16 << 20),
     "MALLOC_TRIM_THRESHOLD_": str(64 << 20),
     **(_OLD_LISTENER if version("grpcio").startswith("1.85.") else {}),
 }
-"""What suits nodes and routers, where the supervisor's own environment does not say otherwise."""
+"""Default environment variables for nodes and routers. The supervisor's own environment overrides them."""
 BACK_OFF_S_MIN: Final = 0.1
 BACK_OFF_S_MAX: Final = 10.0
 LOOK_S: Final = 0.05
 STEADY_S: Final = 30.0
-"""A process that ran this long starts again at once: callers may wait for it."""
+"""A process that ran this long before it crashed is restarted without back-off, because callers may be waiting
+for it.
+"""
 
 LAST_WORDS_BYTES_MAX: Final = 4096
 
@@ -46,11 +52,14 @@ STAYS_DOWN: Final = frozenset(
         ExitCode.MAP_FULL,
     }
 )
-"""Another start would end the same way or make it worse: these need an operator."""
+"""Exit codes that need an operator, because a restart would fail in the same way or make the problem worse."""
 
 
 class Process(Protocol):
-    """A process that runs, as `asyncio` has it: `returncode` is None until it has ended."""
+    """The part of `asyncio.subprocess.Process` that the supervisor uses.
+
+    `returncode` is None while the process runs.
+    """
 
     @property
     def pid(self) -> int:
@@ -58,28 +67,31 @@ class Process(Protocol):
 
     @property
     def returncode(self) -> int | None:
-        """The exit status; negative: the signal that ended it."""
+        """The exit status, or the negated signal number if a signal ended the process."""
 
     async def wait(self) -> int:
-        """Return the exit status once it has ended."""
+        """Wait for the process to exit and return its exit status."""
 
     def send_signal(self, number: int, /) -> None:
-        """Send a signal."""
+        """Send a signal to the process."""
 
 
 Launch = Callable[[list[str], Path], Awaitable[Process]]
-"""Starts a command whose output is added to a file; raises `OSError` where that is not possible now."""
+"""Starts a command and appends its output to a file. Raises `OSError` if the process cannot be started."""
 
 Report = Callable[["Child", int], None]
-"""Called when a process has ended unasked, with its exit status (negative: the signal that killed it)."""
+"""Called when a process exits unexpectedly, with its exit status or the negated number of the fatal signal."""
 Started = Callable[[], None]
-"""Called each time the process has been started: it has another `pid`."""
+"""Called after each start of a process, when it has a new `pid`."""
 Mended = Callable[["Child", ExitCode], Awaitable[bool]]
-"""Waits until what keeps a process down is mended; False if nobody can tell."""
+"""Waits until the cause of a fatal exit is repaired. Returns False if a repair cannot be detected."""
 
 
 class Child:
-    """A supervised process. `pid` is None while it does not run; `gave_up` is set once it will not be started again."""
+    """A supervised node or router process.
+
+    `pid` is None while the process is not running. `gave_up` holds the exit code while the process stays down.
+    """
 
     def __init__(
         self,
@@ -93,9 +105,12 @@ class Child:
         launch: Launch | None = None,
         mended: Mended | None = None,
     ) -> None:
-        """Describe one process; `group` is None for a router, `address` is where it serves the API, `metrics` where it
-        tells of itself. `launch` starts `command`: as a program if it is not given. Without `mended` it stays down for
-        good once it does."""
+        """Describe a process without starting it.
+
+        `group` is None for a router. `address` and `metrics` are its API and metrics addresses. `launch` starts
+        `command`, by default as a program. Without `wait_for_repair`, a process that exits with a fatal code is never
+        restarted.
+        """
         self.name = name
         self.command = command
         self.group = group
@@ -112,29 +127,32 @@ class Child:
 
     @property
     def pid(self) -> int | None:
-        """The process id, or None while it does not run."""
+        """The process id, or None while the process is not running."""
         running = self._process is not None and self._process.returncode is None
         return self._process.pid if self._process is not None and running else None
 
     @property
     def is_frozen(self) -> bool:
-        """Whether a signal has stopped it: then no patience gets an answer. Known where there is a /proc."""
+        """Whether the process is suspended by a signal, so that it cannot respond. Always False without /proc."""
         try:
             return Path(f"/proc/{self.pid}/stat").read_text().rpartition(")")[2].split()[0] == "T"
         except OSError:
             return False
 
     def start(self, fell: Report, started: Started = lambda: None, *, after: int | None = None) -> None:
-        """Start it, and again whenever it falls, with growing pauses, until it is stopped or given up.
+        """Start the process, and restart it with exponential back-off after each crash until it is stopped or fails
+        fatally.
 
-        after: the process of a router whose place it takes.
+        `after` is the pid of a running router that this process replaces.
         """
         self._after = after
         self._task = asyncio.create_task(self._keep_running(fell, started), name=self.name)
 
     async def until_followed(self, successor: "Child", deadline_s: float) -> bool:
-        """Wait until its successor serves, and has ended it; not once that one has fallen, nor beyond the deadline.
-        Return whether it has; else this one runs on."""
+        """Wait until `successor` serves and has shut this process down, and return whether that happened.
+
+        The wait ends early if the successor crashes or `deadline_s` passes. This process then keeps running.
+        """
         self._stopping.set()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(deadline_s):
@@ -145,28 +163,32 @@ class Child:
         return self.pid is None
 
     async def stop(self, deadline_s: float) -> bool:
-        """Ask it to stop and wait; kill it at the deadline. Return whether it ended by itself, and well, or before."""
+        """Send SIGTERM and wait, killing the process after `deadline_s`.
+
+        Returns whether the process exited cleanly or was not running.
+        """
         self._stopping.set()
-        ran = self.pid is not None
+        was_running = self.pid is not None
         if self._task is None:
             return True
         self._signal(signal.SIGTERM)
-        self._signal(signal.SIGCONT)  # one that is frozen hears it only then
+        self._signal(signal.SIGCONT)  # A suspended process handles SIGTERM only after it resumes.
         done, _ = await asyncio.wait({self._task}, timeout=deadline_s)
         if not done:
             self._signal(signal.SIGKILL)
             await self._task
-        # A process that was just starting has no handler yet, and nothing to finish.
-        return not ran or self._status in (ExitCode.OK, -signal.SIGTERM)
+        # A process that was still starting has no SIGTERM handler and no work to finish, so dying by the signal is
+        # clean.
+        return not was_running or self._status in (ExitCode.OK, -signal.SIGTERM)
 
     def read_again(self) -> None:
-        """Ask it to look for new groups in cluster.yml."""
+        """Signal the process to look for new groups in cluster.yml."""
         self._signal(READ_AGAIN)
 
     async def _keep_running(self, fell: Report, started: Started) -> None:
         pause_s = BACK_OFF_S_MIN
         while not self._stopping.is_set():
-            began = time.monotonic()
+            start_s = time.monotonic()
             self._status = await self._run_once(started)
             if self._stopping.is_set():
                 return
@@ -177,37 +199,37 @@ class Child:
                 if not await self._until_mended(self.gave_up):
                     return
                 self.gave_up = None
-            was_steady = time.monotonic() - began > STEADY_S
+            was_steady = time.monotonic() - start_s > STEADY_S
             pause_s = 0.0 if was_steady else min(max(2 * pause_s, BACK_OFF_S_MIN), BACK_OFF_S_MAX)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
             self.restarts += 1
 
     async def _until_mended(self, code: ExitCode) -> bool:
-        """Wait until it can be started again; False if it shall not."""
+        """Wait until the cause of a fatal exit is repaired. Return False if the process must not be restarted."""
         if self._mended is None:
             return False
-        waits = asyncio.ensure_future(self._mended(self, code))
-        stops = asyncio.create_task(self._stopping.wait())
+        repair_task = asyncio.ensure_future(self._mended(self, code))
+        stop_task = asyncio.create_task(self._stopping.wait())
         try:
-            await asyncio.wait({waits, stops}, return_when=asyncio.FIRST_COMPLETED)
-            return waits.done() and waits.result() and not stops.done()
+            await asyncio.wait({repair_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
+            return repair_task.done() and repair_task.result() and not stop_task.done()
         finally:
-            waits.cancel()
-            stops.cancel()
+            repair_task.cancel()
+            stop_task.cancel()
 
     async def _run_once(self, started: Started) -> int:
-        """Start the process and return its exit status; negative: the signal that ended it."""
-        command, after, self._after = self.command, self._after, None
-        if after is not None:
-            command = [command[0], "--after", str(after), *command[1:]]
+        """Run the process until it exits, and return its exit status or the negated number of the fatal signal."""
+        command, predecessor_pid, self._after = self.command, self._after, None
+        if predecessor_pid is not None:
+            command = [command[0], "--after", str(predecessor_pid), *command[1:]]
         launching, stopping = asyncio.ensure_future(self._launch(command, self.log)), self._stopping.wait()
         try:
             if not await _before(launching, stopping):
-                return int(ExitCode.OK)  # there is nothing to end yet
+                return int(ExitCode.OK)  # No process exists yet.
             self._process = launching.result()
         except OSError as error:
-            with contextlib.suppress(OSError), self.log.open("a") as log:  # the reason may be a full disk
+            with contextlib.suppress(OSError), self.log.open("a") as log:  # The disk may be full.
                 log.write(f"{error}\n")
             return int(ExitCode.FAILED)
         started()
@@ -220,7 +242,7 @@ class Child:
             self._process.send_signal(number)
 
     def last_words(self) -> str:
-        """Return the last line of its log, for a report of why it fell."""
+        """Return the last line of the process's log, to explain why it exited."""
         try:
             with self.log.open("rb") as log:
                 log.seek(max(log.seek(0, os.SEEK_END) - LAST_WORDS_BYTES_MAX, 0))
@@ -231,19 +253,19 @@ class Child:
 
 
 async def _before(work: "asyncio.Future[Process]", stopping: Coroutine[None, None, bool]) -> bool:
-    """Wait for work, unless something else comes first: then it is cancelled."""
-    stops = asyncio.ensure_future(stopping)
-    both: set[asyncio.Future[Any]] = {work, stops}
+    """Wait for `work` and return True, or cancel it and return False if `stopping` completes first."""
+    stop_task = asyncio.ensure_future(stopping)
+    tasks: set[asyncio.Future[Any]] = {work, stop_task}
     try:
-        await asyncio.wait(both, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         return work.done()
     finally:
-        stops.cancel()
+        stop_task.cancel()
         work.cancel()
 
 
 async def execute(command: list[str], log: Path) -> Process:
-    """Start a program, its output added to `log`."""
+    """Start a program and append its output to `log`."""
     with log.open("ab") as output:
         return await asyncio.create_subprocess_exec(
             *command,
@@ -251,6 +273,6 @@ async def execute(command: list[str], log: Path) -> Process:
             stdout=output,
             stderr=output,
             env={**SERVER_ENVIRONMENT, **os.environ},
-            # Ctrl-C in a terminal goes to every process of its session: only the supervisor shall act on it.
+            # Ctrl-C signals every process in the terminal's session, but only the supervisor should act on it.
             start_new_session=True,
         )

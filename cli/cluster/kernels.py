@@ -1,5 +1,6 @@
-"""The first start on a machine compiles the kernels, if no wheel brought their machine code: seen, once, and in time of
-its own.
+"""Compiles the Numba kernels before the first start, unless the wheel already contained their machine code.
+
+Compilation is a separate step so that it shows progress, runs only once and does not count toward startup timeouts.
 """
 
 import compileall
@@ -26,9 +27,6 @@ from apps.common.child_process import end_with_parent
 from engine.core.machine_code import ENGINE, is_complete, is_writable, mark, place
 from engine.exit_codes import ExitCode, require
 
-# Ending with the process that started this one, however that ends (prctl(2); elsewhere than on Linux: not at all).
-
-
 _PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "postingengine")
 _SHARES: Final = (
     ("engine.core.kernel.steps", "engine.core.kernel.step_replay"),
@@ -42,38 +40,40 @@ _SHARES: Final = (
         "engine.storage.views.tail",
     ),
 )
-"""The modules whose entry points take nearly all of the time, for two processes. More would not be faster: each
-compiles anew what its modules have in common with those of the others."""
+"""The modules that dominate compile time, divided between two worker processes.
+
+More workers would not be faster, because each one recompiles the functions that its modules share with the others.
+"""
 SAY_EVERY_S: Final = 10.0
 _KEPT: Final = re.compile(r"^@_?(?:entry|kept)\(", re.MULTILINE)
-"""A function whose machine code is kept, in a source."""
+"""Matches the decorator of a function whose machine code is cached, in order to count such functions."""
 _QUOTA: Final = Path("/sys/fs/cgroup/cpu.max")
 
 Announce = Callable[[str], None]
 _IS_LOADED: Final = threading.Event()
-"""Set where this process, and so its forks, has all the code that it needs."""
+"""Set after this process, and therefore each of its forks, has loaded all the code that it needs."""
 
 
 def compile_in_sight() -> None:
-    """Compile what is missing, and tell of it on standard error."""
-    compile_once(lambda sentence: click.echo(sentence, err=True))
+    """Compile any missing kernels, and print the progress to standard error."""
+    compile_once(lambda message: click.echo(message, err=True))
 
 
 def keep_loaded() -> None:
-    """Have this process and its forks go by the code that it has loaded, whatever is installed over it meanwhile."""
+    """Make this process and its forks keep the kernels already loaded, even if a new version is installed meanwhile."""
     _IS_LOADED.set()
 
 
 def compile_once(announce: Announce) -> None:
-    """Compile what is missing, however long it takes; return at once if nothing is."""
+    """Compile any missing kernels, without a time limit. Returns immediately if the cache is complete."""
     if _IS_LOADED.is_set():
         return
-    # Processes started from here must look where this one does.
+    # Child processes must use the same cache folder.
     os.environ["NUMBA_CACHE_DIR"] = str(place())
     if is_complete():
         return
-    where = f"the folder {place()} for machine code cannot be written: name another one with NUMBA_CACHE_DIR"
-    require(is_writable(place()), ExitCode.FAILED, where)
+    message = f"the folder {place()} for machine code cannot be written: name another one with NUMBA_CACHE_DIR"
+    require(is_writable(place()), ExitCode.FAILED, message)
     with _alone(announce):
         if not is_complete():
             _compile_all(announce)
@@ -81,7 +81,10 @@ def compile_once(announce: Announce) -> None:
 
 @contextmanager
 def _alone(announce: Announce) -> Iterator[None]:
-    """Let one process compile; the others wait for it. Its end, however it comes, lets the next one go on."""
+    """Hold the compile lock, waiting while another process compiles.
+
+    The lock is released even if its holder crashes.
+    """
     with (place() / "compiling").open("a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -92,62 +95,68 @@ def _alone(announce: Announce) -> Iterator[None]:
 
 
 def _compile_all(announce: Announce) -> None:
-    began, total = time.monotonic(), sum(len(_KEPT.findall(path.read_text())) for path in ENGINE.rglob("*.py"))
+    start_s, total = time.monotonic(), sum(len(_KEPT.findall(path.read_text())) for path in ENGINE.rglob("*.py"))
     workers = min(processors(), len(_SHARES))
     announce(
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
         "processor came with it. It takes a minute or two, more where processors are slow or busy."
     )
     shares = [sum(_SHARES[first::workers], ()) for first in range(workers)]
-    # Whoever stops this process, or kills it, need not wait for these: as daemons they end with it.
-    left = [
-        multiprocessing.get_context("spawn").Process(target=_share, args=(os.getpid(), one), daemon=True)
-        for one in shares
+    # The workers are daemons, so stopping or killing this process does not wait for them.
+    running = [
+        multiprocessing.get_context("spawn").Process(target=_share, args=(os.getpid(), share), daemon=True)
+        for share in shares
     ]
-    for one in left:
-        one.start()
-    while left:
-        ended = wait([one.sentinel for one in left], SAY_EVERY_S)
-        left = [one for one in left if one.sentinel not in ended]
-        made = {path.name.rpartition("-")[0] for path in place().rglob("*.nbi")}  # the line behind it changes
-        announce(f"{min(len(made), total)} of {total} functions compiled after {time.monotonic() - began:.0f} s")
-    _load_all()  # compiles what no share had
-    announce(f"{total} of {total} functions compiled after {time.monotonic() - began:.0f} s")
+    for worker in running:
+        worker.start()
+    while running:
+        ended = wait([worker.sentinel for worker in running], SAY_EVERY_S)
+        running = [worker for worker in running if worker.sentinel not in ended]
+        compiled = {path.name.rpartition("-")[0] for path in place().rglob("*.nbi")}  # Drop the line number.
+        announce(f"{min(len(compiled), total)} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
+    _load_all()  # Compiles the modules that no worker had.
+    announce(f"{total} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
     (place() / mark()).touch()
 
 
 def copy_into(folder: Path, announce: Announce) -> None:
-    """Copy the machine code of this engine into an empty folder, for a wheel; what is missing is compiled before."""
+    """Copy this version's compiled kernels into an empty folder for a wheel, compiling any that are missing first."""
     compile_once(announce)
     _load_all()
-    # Numba's functions know where their code lies; beside it is that of earlier sources.
+    # Ask each Numba function for its cache path, because the cache folder also holds code from earlier sources.
     modules = [module for name, module in sys.modules.items() if name.startswith("engine.")]
-    caches = [getattr(one, "_cache", None) for module in modules for one in vars(module).values()]
-    for used in {str(path) for one in caches if (path := getattr(one, "cache_path", None))}:
-        shutil.copytree(used, folder / Path(used).relative_to(place()))
+    caches = [getattr(member, "_cache", None) for module in modules for member in vars(module).values()]
+    for cache_path in {str(path) for cache in caches if (path := getattr(cache, "cache_path", None))}:
+        shutil.copytree(cache_path, folder / Path(cache_path).relative_to(place()))
     (folder / mark()).touch()
 
 
 def write_byte_code() -> None:
-    """Interpreters do not write it where PYTHONDONTWRITEBYTECODE is set: each start would take a quarter longer."""
+    """Compile the Python sources to byte code.
+
+    Otherwise each start takes a quarter longer if PYTHONDONTWRITEBYTECODE is set.
+    """
     for package in _PACKAGES:
         for folder in importlib.import_module(package).__path__:
             compileall.compile_dir(folder, quiet=2)
 
 
 def processors(quota: Path = _QUOTA) -> int:
-    """Return how many processors this process may keep busy, at least one: a container's share, not the machine's."""
+    """Return the number of CPUs that this process may use, at least 1. A container's CPU quota is respected."""
     allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     try:
         time_us, period_us = quota.read_text().split()
         return max(1, min(allowed, int(time_us) // int(period_us)))
-    except (OSError, ValueError):  # no group of control, or "max": no bound
+    except (OSError, ValueError):  # There is no cgroup, or its quota is "max".
         return allowed
 
 
 def _share(parent: int, modules: Iterable[str]) -> None:
-    """Compile a part. What fails here fails again, and is told, in the process that needs it."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # of a terminal: the parent hears it, too
+    """Compile `modules` in a worker process.
+
+    A failure recurs, and is reported, in the process that needs the module.
+    """
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
     end_with_parent(parent)
     _load(modules)
 

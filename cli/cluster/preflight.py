@@ -1,4 +1,4 @@
-"""What stands in the way of restarting a cluster by a cluster.yml: for its supervisor, and for `upgrade --check`."""
+"""Checks whether a running cluster can safely restart with a new cluster.yml, for `up --reload` and `upgrade`."""
 
 import asyncio
 import contextlib
@@ -28,11 +28,17 @@ TO_TLS: Final = {
     PlainText.ACCEPTED: "`security: {plain: accepted}`",
     PlainText.REFUSED: "`security: {}`",
 }
-"""The steps from plain text to TLS, as cluster.yml has them. Processes reach each other over one step at most."""
+"""The steps from plain text to TLS, in order, as written in cluster.yml.
+
+Processes can connect only if at most one step apart.
+"""
 
 
 def obstacles(config: ClusterConfig, running: Running, started: Iterable[GroupConfig]) -> Iterator[str]:
-    """Say what can be seen on this machine; `started`: the groups whose replicas would be."""
+    """Yield each problem, visible from this machine, that would break a restart.
+
+    `restarting_groups` are the groups whose replicas would be started.
+    """
     yield from _moved(config, running)
     yield from _lacking_room(config, started)
     yield from _lacking_certificates(config)
@@ -41,66 +47,85 @@ def obstacles(config: ClusterConfig, running: Running, started: Iterable[GroupCo
 
 
 def left_out(config: ClusterConfig, described: DescribeClusterResponse) -> Iterator[str]:
-    """Name the groups with accounts, and the replicas with a vote, that a file lacks."""
-    named = {group.group: [one.id for one in group.replicas] for group in config.groups}
+    """Yield a problem for each group with accounts, and each voting replica, that is missing from cluster.yml."""
+    configured_ids = {group.group: [replica.id for replica in group.replicas] for group in config.groups}
     for group in described.groups if described.cluster_id == config.cluster_id else ():
         voters = voters_of(group) or electors(group.replicas).voters
-        if group.group not in named:
+        if group.group not in configured_ids:
             if group.slots:
                 yield f"cluster.yml lacks group {group.group}, which has accounts: put its section back"
-        elif lacking := [one for one in voters if one not in named[group.group]]:
-            able = {*voters, *(one.replica for one in group.replicas if one.version)}
-            kept = " ".join([one for one in named[group.group] if one in able] or named[group.group])
-            words = f"cluster.yml lacks {' and '.join(lacking)} of group {group.group}, who can still vote"
-            yield f"{words}: put that back, or first run `posting-engine replicas {kept} --group {group.group}`"
+        elif missing_voters := [voter for voter in voters if voter not in configured_ids[group.group]]:
+            eligible = {*voters, *(replica.replica for replica in group.replicas if replica.version)}
+            remaining = " ".join(
+                [replica_id for replica_id in configured_ids[group.group] if replica_id in eligible]
+                or configured_ids[group.group]
+            )
+            problem = f"cluster.yml lacks {' and '.join(missing_voters)} of group {group.group}, who can still vote"
+            yield f"{problem}: put that back, or first run `posting-engine replicas {remaining} --group {group.group}`"
 
 
 async def why_needed(
     group: int, replica: str, addresses: Collection[str], credentials: grpc.ChannelCredentials | None, within_s: float
 ) -> str:
-    """Say so if a leader among these says, for so long, that its group would stop without a replica."""
-    until_s = time.monotonic() + within_s
-    while any(await asyncio.gather(*(holds(one, credentials, NEEDS + replica) for one in addresses))):
-        if time.monotonic() > until_s:
-            words = f"group {group} would stop without replica {replica}, as too few others keep up with its leader"
-            return f"{words}: see `posting-engine describe`"
+    """Wait up to `timeout_s` until the group can spare a replica. Return a problem if it cannot, otherwise "".
+
+    The group's leader, which is among `addresses`, reports whether it would lose its majority without the replica.
+    """
+    deadline_s = time.monotonic() + within_s
+    while any(await asyncio.gather(*(holds(address, credentials, NEEDS + replica) for address in addresses))):
+        if time.monotonic() > deadline_s:
+            problem = f"group {group} would stop without replica {replica}, as too few others keep up with its leader"
+            return f"{problem}: see `posting-engine describe`"
         await asyncio.sleep(LOOK_S)
     return ""
 
 
 def router_addresses(config: ClusterConfig) -> set[str]:
-    """Return all at which the routers of a file listen."""
-    named = (address for one in config.routers for address in (one.grpc, one.link, one.tokens, metrics_address(one)))
-    return set(filter(None, named))
+    """Return every address on which the routers in cluster.yml listen."""
+    addresses = (
+        address
+        for router in config.routers
+        for address in (router.grpc, router.link, router.tokens, metrics_address(router))
+    )
+    return set(filter(None, addresses))
 
 
 def step_of(config: ClusterConfig) -> int:
-    """Return the place of a file in `TO_TLS`."""
+    """Return the configuration's step on the way to TLS, as an index into `TLS_MIGRATION_STEPS`."""
     return list(TO_TLS).index(config.security.plain if isinstance(config.security, SecurityConfig) else None)
 
 
 def _moved(config: ClusterConfig, running: Running) -> Iterator[str]:
-    """Several running replicas of a group: the first one to go by the file would look for the others where they are not
-    yet, and they for it where it is no more."""
+    """Yield a problem for each group in which more than one running replica changes its address.
+
+    The first replica to restart would look for the others at their new addresses, while they look for it at its old
+    one.
+    """
     for group in config.groups:
-        runs = running.replicas_of(group)
-        moved = [now.id for now, was in runs if was.has_served and (now.grpc, now.peer) != (was.grpc, was.peer)]
+        pairs = running.replicas_of(group)
+        moved = [
+            configured.id
+            for configured, current in pairs
+            if current.has_served and (configured.grpc, configured.peer) != (current.grpc, current.peer)
+        ]
         if len(moved) > 1:
-            words = f"replicas {' and '.join(moved)} of group {group.group} have other addresses in cluster.yml"
-            mend = "change one replica's with each reload, or stop `up` and start it again"
-            yield f"{words}, and would not find each other meanwhile: {mend}"
+            problem = f"replicas {' and '.join(moved)} of group {group.group} have other addresses in cluster.yml"
+            remedy = "change one replica's with each reload, or stop `up` and start it again"
+            yield f"{problem}, and would not find each other meanwhile: {remedy}"
 
 
 def _lacking_room(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Iterator[str]:
-    """Replicas that would take no writes, or not start, while one is taken away that their group needs instead."""
+    """Yield a problem for each replica with too little disk space, because it could not cover for a restarting peer."""
     for group in groups:
         for replica in group.replicas:
             folder = Path(replica.folder).absolute()
-            with contextlib.suppress(OSError):  # its start says what is wrong with it
-                free = disk_bytes_free(next(one for one in (folder, *folder.parents) if one.exists()))
-                if free < config.limits.disk_free_bytes_min:
-                    words = f"replica {replica.id} of group {group.group} has {free >> 20} MiB left for {folder}"
-                    yield f"{words}: free some space, or lower `disk_free_bytes_min`"
+            with contextlib.suppress(OSError):  # The replica reports an unusable folder when it starts.
+                free_bytes = disk_bytes_free(next(path for path in (folder, *folder.parents) if path.exists()))
+                if free_bytes < config.limits.disk_free_bytes_min:
+                    problem = (
+                        f"replica {replica.id} of group {group.group} has {free_bytes >> 20} MiB left for {folder}"
+                    )
+                    yield f"{problem}: free some space, or lower `disk_free_bytes_min`"
 
 
 def _lacking_certificates(config: ClusterConfig) -> Iterator[str]:
@@ -108,28 +133,32 @@ def _lacking_certificates(config: ClusterConfig) -> Iterator[str]:
     for name in (*map(router_name, range(len(config.routers))), *nodes):
         try:
             security_of(config, name)
-        except EngineStopped as wrong:
-            yield str(wrong)
+        except EngineStopped as error:
+            yield str(error)
 
 
 def _out_of_step(config: ClusterConfig, running: Running) -> Iterator[str]:
-    """Processes that would not speak with one that goes by the file. One that was started again has read the file by
-    itself, as it was then."""
-    wanted, steps = step_of(config), list(TO_TLS.values())
-    for one in running.processes:
-        if abs(wanted - one.step) > 1 and one.has_served and not one.restarts:
-            words = f"{one.name} runs with {steps[one.step]}, and would not reach one with {steps[wanted]}"
-            mend = f"first reload with {steps[one.step + 1 if wanted > one.step else one.step - 1]}"
-            yield f"{words}: {mend}, or stop `up` and start it again"
+    """Yield a problem for each process that is more than one TLS step away from the new configuration.
+
+    Restarted processes are skipped, because they reread cluster.yml and their step is unknown.
+    """
+    target_step, steps = step_of(config), list(TO_TLS.values())
+    for process in running.processes:
+        if abs(target_step - process.step) > 1 and process.has_served and not process.restarts:
+            problem = (
+                f"{process.name} runs with {steps[process.step]}, and would not reach one with {steps[target_step]}"
+            )
+            remedy = f"first reload with {steps[process.step + 1 if target_step > process.step else process.step - 1]}"
+            yield f"{problem}: {remedy}, or stop `up` and start it again"
 
 
 def _misplaced(config: ClusterConfig, running: Running) -> Iterator[str]:
-    """Replicas that would be stopped for a folder without their data, and routers for an address that is taken."""
+    """Yield a problem for each replica whose new folder has no data, and each new router address that is in use."""
     for group in config.groups if config.standby is None else ():
-        for now, was in running.replicas_of(group):
-            if has_data(Path(was.folder)) and not has_data(Path(now.folder)):
-                words = f"{was.name} has its data in {was.folder}, and none in {now.folder}"
-                yield f"{words}: correct its folder in cluster.yml"
+        for configured, current in running.replicas_of(group):
+            if has_data(Path(current.folder)) and not has_data(Path(configured.folder)):
+                problem = f"{current.name} has its data in {current.folder}, and none in {configured.folder}"
+                yield f"{problem}: correct its folder in cluster.yml"
     if running.router_addresses is not None:
         for address in sorted(router_addresses(config).difference(running.router_addresses)):
             host, port = split_address(address)

@@ -1,4 +1,4 @@
-"""`posting-engine node`, `router` and `warm-up`: one process each."""
+"""The `node` and `router` commands, which each run one server process, and the `warm-up` command."""
 
 import signal
 from pathlib import Path
@@ -15,14 +15,17 @@ from engine.rpc.process.new_groups import READ_AGAIN
 
 @click.command()
 @process_config_option
-@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="The group.")
+@click.option("--group", type=click.IntRange(0), default=0, show_default=True, help="Number of the group.")
 @click.option("--replica", required=True, help="The replica's name in that group.")
 def node(config_path: Path, group: int, replica: str) -> None:
-    """Run one replica in the foreground. SIGTERM lets it finish what it admitted, and stops it clean."""
+    """Run one replica in the foreground.
+
+    On SIGTERM, the replica finishes the requests that it has admitted and shuts down cleanly.
+    """
     signal.signal(READ_AGAIN, signal.SIG_IGN)
     config = load_config(config_path)
     compile_in_sight()
-    # Imported here: `--help` must not wait for the compiled kernels.
+    # Imported late so that `--help` does not load the compiled kernels.
     from engine.rpc.process.process import run_process
     from engine.service.node import run_node
     from router.direct_post_metrics import LeadersFigures
@@ -33,26 +36,33 @@ def node(config_path: Path, group: int, replica: str) -> None:
     run_process(run_node(config, group, replica, LeadersFigures(), config_path))
 
 
-# `posting-engine router`: one router process.
-
-
 @click.command()
 @process_config_option
-@click.option("--number", type=click.IntRange(0), default=0, show_default=True, help="Which router of the file.")
+@click.option(
+    "--number",
+    type=click.IntRange(0),
+    default=0,
+    show_default=True,
+    help="Index of the router in cluster.yml, starting at 0.",
+)
 @click.option(
     "--after",
     type=click.IntRange(1),
     metavar="PROCESS",
-    help="The id of the same router's process that runs: takes its place, and ends it, without a pause for callers.",
+    help="Process id of a running instance of this router. The new process takes over and stops it without "
+    "interrupting callers.",
 )
 def router(config_path: Path, number: int, after: int | None) -> None:
-    """Run one router in the foreground. It holds no state: SIGTERM stops it clean, and killing it loses nothing."""
+    """Run one router in the foreground.
+
+    SIGTERM shuts the router down cleanly. A router holds no state, so killing it loses nothing.
+    """
     signal.signal(READ_AGAIN, signal.SIG_IGN)
     config = load_config(config_path)
     if number >= len(config.routers):
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{config_path} lists {len(config.routers)} routers, no {number}")
     compile_in_sight()
-    # Imported here: `--help` must not wait for the compiled kernels.
+    # Imported late so that `--help` does not load the compiled kernels.
     from engine.rpc.process.process import run_process
     from router.server import run_router
 
@@ -62,14 +72,12 @@ def router(config_path: Path, number: int, after: int | None) -> None:
     run_process(run_router(config, config.routers[number], after, config_path))
 
 
-# `posting-engine warm-up`: compile the kernels before the first start, and for others than the one who installs.
-
-
 @click.command(name="warm-up")
 def warm_up() -> None:
-    """Compile the kernels into their cache, and the Python code into byte code.
+    """Compile the kernels before the first start.
 
-    The first start compiles what no wheel brought along, which takes a minute or more; this command does it beforehand.
+    Without this command, the first start compiles any kernels that the wheel did not include, which takes a minute or
+    more. The command also compiles the Python sources to byte code.
     """
     compile_in_sight()
     write_byte_code()

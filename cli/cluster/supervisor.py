@@ -1,4 +1,17 @@
-"""A whole cluster on this machine: every node and router of `cluster.yml` as a supervised process."""
+"""Runs every node and router of a cluster.yml on this machine as a supervised process.
+
+A process that crashes is restarted. A replica that exits with a fatal code stays down until the supervisor detects that
+an operator has repaired the cause.
+
+A reload applies a changed cluster.yml, or a newly installed version, while the cluster keeps serving:
+
+1. Check the new file, and refuse it if the cluster could not serve with it.
+2. If the file only adds groups, signal the running processes to reread it instead of restarting them.
+3. Start the new processes and restart the others one at a time, routers first and leaders last.
+4. Stop the processes that the file no longer lists.
+
+The reload stops at the first process that does not come back, and the remaining processes keep running unchanged.
+"""
 
 import asyncio
 import contextlib
@@ -42,14 +55,14 @@ from engine.storage.environment import disk_bytes_free
 from engine.storage.files import write_durably
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 
-# What keeps a replica down, and whether an operator has mended it since: then `up` starts it again by itself.
+# Detection of repairs, after which `up` restarts a replica that had exited with a fatal code.
 
 MENDED_LOOK_S: Final = 1.0
 LOG_FOLDER: Final = "log"
 
 
 class Place(NamedTuple):
-    """A replica, by the file that describes it."""
+    """Identifies a replica by its cluster.yml, group and name."""
 
     config_path: Path
     group: int
@@ -57,7 +70,7 @@ class Place(NamedTuple):
 
 
 Look = Callable[[Path, ClusterConfig, ReplicaConfig], object]
-"""What an operator would change; None while nothing there would let the replica start."""
+"""Returns a fingerprint of the state that an operator would repair, or None while the replica still cannot start."""
 
 
 def _successor(_: Path, __: ClusterConfig, replica: ReplicaConfig) -> object:
@@ -71,16 +84,16 @@ def _room(_: Path, config: ClusterConfig, replica: ReplicaConfig) -> object:
 
 def _files(config_path: Path, config: ClusterConfig, _: ReplicaConfig) -> object:
     certificates = Path(config.security.folder).glob("*") if isinstance(config.security, SecurityConfig) else ()
-    return {(found.st_ino, found.st_mtime_ns) for found in map(Path.stat, (config_path, *certificates))}
+    return {(stat.st_ino, stat.st_mtime_ns) for stat in map(Path.stat, (config_path, *certificates))}
 
 
 class Way(NamedTuple):
-    """How a replica is mended."""
+    """Describes how to detect that the cause of one fatal exit code has been repaired."""
 
     words: str
     look: Look
     is_news: bool = True
-    """Whether what is seen at the first look is what the replica ended with, and mends nothing."""
+    """Whether the fingerprint must differ from its first value, which is the state in which the replica failed."""
 
 
 _REPLACED: Final = Way("its folder was replaced", _successor)
@@ -89,32 +102,32 @@ WAYS: Final = {
     ExitCode.CONFIG_INVALID: _EDITED,
     ExitCode.MAP_FULL: _EDITED,
     ExitCode.DISK_FULL: Way("there is room again", _room, is_news=False),
-    # Not once a folder is copied back: it would look whole too early.
+    # These require `replace`. Copying a folder back is not detected, because it would look complete too early.
     ExitCode.CLUSTER_MISMATCH: _REPLACED,
     ExitCode.DATA_DAMAGED: _REPLACED,
     ExitCode.DATA_MISSING: _REPLACED,
     ExitCode.SYNC_FAILED: _REPLACED,
     ExitCode.HASH_DIVERGED: _REPLACED,
 }
-"""By the code with which it ended; after any other one somebody must start it."""
+"""The repair check for each exit code. After any other fatal code, an operator must start the replica."""
 
 
 async def until_mended(place: Place, code: ExitCode) -> str | None:
-    """Return in a few words what was mended, once it is; None if that cannot be seen."""
-    way = WAYS.get(code)
-    if way is None:
+    """Wait for a repair and return a short description of it. Returns None if this exit code has no repair check."""
+    check = WAYS.get(code)
+    if check is None:
         return None
-    before = await asyncio.to_thread(_seen, way.look, place) if way.is_news else None
+    previous = await asyncio.to_thread(_seen, check.look, place) if check.is_news else None
     while True:
         await asyncio.sleep(MENDED_LOOK_S)
-        now = await asyncio.to_thread(_seen, way.look, place)
-        if now is not None and now != before:
-            return way.words
-        before = now
+        current = await asyncio.to_thread(_seen, check.look, place)
+        if current is not None and current != previous:
+            return check.words
+        previous = current
 
 
 def _seen(look: Look, place: Place) -> object:
-    """Look by the file as it is now: a lost replica may get another folder."""
+    """Run a repair probe against the current cluster.yml, because a lost replica may have been given another folder."""
     try:
         config = load_config(place.config_path)
         return look(place.config_path, config, replica_config(config, place.group, place.replica))
@@ -122,51 +135,57 @@ def _seen(look: Look, place: Place) -> object:
         return None
 
 
-# Which groups of a cluster have served with data. One that has lost all of it must not begin again as an empty ledger,
-# which would post anew what was acknowledged.
+# The supervisor records which groups have served with data. A group that has lost all of its data must not start again
+# as an empty ledger, because it would post acknowledged transfers a second time.
 
 BEGUN_FILE: Final = "groups-begun.json"
-"""In the cluster's folder, beside its logs."""
+"""Name of the file in the cluster's folder that lists the bootstrapped groups."""
 
 
 class Begun(msgspec.Struct, frozen=True):
-    """What the file holds."""
+    """The contents of groups-begun.json: the groups of a cluster that have served with data."""
 
     cluster_id: str
     groups: tuple[int, ...]
 
 
 def note_begun(logs: Path, config: ClusterConfig, serving: Iterable[int]) -> None:
-    """Remember the groups that serve, where their data can be seen from here; without a place to write it, go on."""
-    path, before = logs.parent / BEGUN_FILE, _begun(logs, config)
+    """Record the serving groups whose data is on this machine. A failure to write the record is ignored."""
+    path, recorded = logs.parent / BEGUN_FILE, _begun(logs, config)
     serving = set(serving)
-    now = [one.group for one in config.groups if one.group in before or (one.group in serving and _has_data(one))]
-    if set(now) != before:
+    groups = [
+        group.group
+        for group in config.groups
+        if group.group in recorded or (group.group in serving and _has_data(group))
+    ]
+    if set(groups) != recorded:
         with contextlib.suppress(OSError, EngineStopped):
-            write_durably(path, msgspec.json.encode(Begun(config.cluster_id, tuple(now))))
+            write_durably(path, msgspec.json.encode(Begun(config.cluster_id, tuple(groups))))
 
 
 def lost_data(logs: Path, config: ClusterConfig, group: int | None = None) -> EngineStopped | None:
-    """Say which groups, or whether this one, had data of which nothing is left; None if there is none. A standby gets
-    its data from its archive again."""
-    begun = set[int]() if config.standby is not None else _begun(logs, config)
-    wanted = begun if group is None else begun & {group}
-    lost = [one for one in config.groups if one.group in wanted and not _has_data(one)]
+    """Return an error if a bootstrapped group has lost all of its data, otherwise None.
+
+    If `group` is given, only that group is checked. A standby is exempt, because it reloads its data from the archive.
+    """
+    bootstrapped = set[int]() if config.standby is not None else _begun(logs, config)
+    checked = bootstrapped if group is None else bootstrapped & {group}
+    lost = [section for section in config.groups if section.group in checked and not _has_data(section)]
     if not lost:
         return None
-    numbers = " and ".join(str(one.group) for one in lost)
-    folders = ", ".join(replica.folder for one in lost for replica in one.replicas)
-    words = f"all data of group {numbers} is gone, which was in {folders}"
-    mend = "mount the disk again, or restore a backup; for a new, empty cluster name another --folder"
-    return EngineStopped(ExitCode.DATA_MISSING, f"{words}: {mend}")
+    numbers = " and ".join(str(section.group) for section in lost)
+    folders = ", ".join(replica.folder for section in lost for replica in section.replicas)
+    problem = f"all data of group {numbers} is gone, which was in {folders}"
+    remedy = "mount the disk again, or restore a backup; for a new, empty cluster name another --folder"
+    return EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
 
 
 def _begun(logs: Path, config: ClusterConfig) -> set[int]:
     try:
-        found = msgspec.json.decode((logs.parent / BEGUN_FILE).read_bytes(), type=Begun)
-    except (OSError, msgspec.DecodeError):  # of an earlier version, or it could not be written
+        record = msgspec.json.decode((logs.parent / BEGUN_FILE).read_bytes(), type=Begun)
+    except (OSError, msgspec.DecodeError):  # An older version ran, or the file could not be written.
         return set()
-    return set(found.groups) if found.cluster_id == config.cluster_id else set()
+    return set(record.groups) if record.cluster_id == config.cluster_id else set()
 
 
 def _has_data(group: GroupConfig) -> bool:
@@ -174,36 +193,40 @@ def _has_data(group: GroupConfig) -> bool:
 
 
 READY_S_MAX: Final = 120
-"""From start to serving, when all is compiled."""
+"""Timeout for a process to start serving, once the kernels are compiled."""
 START_S_MAX: Final = 3600
-"""The same of a node that has not ended meanwhile: a store of a thousand million transfers takes it minutes."""
+"""Extended startup timeout for a node that is still loading, because a store of a billion transfers takes minutes."""
 LEADERLESS_S_MAX: Final = 5.0
-"""The next restart waits for a replica to get what it missed, unless for so long nobody leads its group, of whom it
-would get that: as while ports change from plain text to TLS."""
+"""How long a reload waits for a restarted replica to catch up while its group has no leader.
+
+A group can be without a leader while its ports change from plain text to TLS, for example.
+"""
 START_PACE_S: Final = 1.0
-"""So long at most a new process has the processors before the next one starts: callers need them, too."""
+"""Longest wait for a new process before the next one starts. Starts are staggered to leave CPU time for callers."""
 LOOK_S: Final = 0.1
-"""How often to look whether a process that does not serve will be started again."""
+"""How often to check whether a process that is not yet serving has failed fatally."""
 RELOAD: Final = READ_AGAIN
 KNOWS_S_MAX: Final = 5.0
-"""A process that does not know a new group by then is restarted, and reads of it so; one that does not answer
-is down."""
+"""Timeout for a health check of a busy process.
+
+A process that does not know a new group by then is restarted, and one that does not respond counts as down.
+"""
 SPARED_S_MAX: Final = 30.0
-"""So long a reload waits for a group to do without the replica that is next."""
+"""How long a reload waits until a group can spare the next replica to restart."""
 TELL_AGAIN_S: Final = 2.0
 STOP_SLACK_S: Final = 10
-"""Beyond the time that a process may take to drain."""
+"""Time that a process gets to stop, in addition to its drain timeout."""
 
 DESCRIBE_S_MAX: Final = 5.0
-"""The cluster may be stopped meanwhile, and waits for this."""
+"""Timeout for the supervisor's own status requests. It is short because a shutdown waits for them."""
 LISTENS_S_MAX: Final = 1.0
-"""To find out whether a process of this machine listens."""
+"""Timeout for checking whether a local process accepts connections."""
 
 Announce = Callable[[str], None]
 
 
 class Supervisor:
-    """Runs a cluster until it is told to stop."""
+    """Starts, restarts, reloads and stops all processes of a cluster on this machine."""
 
     def __init__(
         self,
@@ -213,23 +236,26 @@ class Supervisor:
         announce: Announce,
         hosts: Mapping[str, Host] = MappingProxyType({}),
     ) -> None:
-        """`logs` is the folder of the processes' outputs; `announce` gets one sentence for each event; `hosts`: of
-        processes, by name, that are to run elsewhere than here."""
+        """Prepare the cluster's processes without starting them.
+
+        `logs` is the folder for their output. `announce` receives one message per event. `hosts` maps the names of
+        processes that run in another environment, such as a network namespace, to that environment.
+        """
         logs.mkdir(parents=True, exist_ok=True)
         self.config, self.credentials = config, own_credentials(config)
         self._fork_servers = ForkServers(logs, hosts)
         self._announce = announce
         self._config_path, self._logs = config_path, logs
         self._steps = WeakKeyDictionary[Child, int]()
-        """Of each process the step towards TLS that it was first started with."""
+        """The TLS migration step with which each process was first started."""
         self._router_addresses = set[str]()
-        """All that any of its routers was to listen at."""
+        """Every address that any router has been configured to listen on."""
         self.nodes, self.routers = self._children_of(config)
         self._reloading: asyncio.Task[None] | None = None
         self._reload_again = False
         self._reloaded = Reloaded(os.getpid(), begun_ns=0, loads_anew=True)
         self._serving: set[Child] = set()
-        """Those that have served once."""
+        """The processes that have served at least once."""
         self._over = asyncio.Event()
         self._failure: EngineStopped | None = None
         self._tell: Callable[[str], None] | None = None
@@ -237,85 +263,89 @@ class Supervisor:
         self._replicas = _replicas_of(config)
 
     def _children_of(self, config: ClusterConfig) -> tuple[list[Child], list[Child]]:
-        """Describe the nodes and the routers of a file; nothing is started."""
-        launch_of = self._fork_servers.launch
-        nodes = list(_nodes(config, self._config_path, self._logs, launch_of, self._mended))
-        routers = list(_routers(config, self._config_path, self._logs, launch_of))
+        """Build the nodes and routers of a configuration without starting them."""
+        get_launcher = self._fork_servers.launch
+        nodes = list(_nodes(config, self._config_path, self._logs, get_launcher, self._mended))
+        routers = list(_routers(config, self._config_path, self._logs, get_launcher))
         self._steps.update(dict.fromkeys((*nodes, *routers), step_of(config)))
         self._router_addresses |= router_addresses(config)
         return nodes, routers
 
     @property
     def children(self) -> list[Child]:
-        """Nodes, then routers."""
+        """All supervised processes: first the nodes, then the routers."""
         return [*self.nodes, *self.routers]
 
     def start(self) -> None:
-        """Start every process; returns at once."""
+        """Start every process without waiting for it to serve."""
         for child in self.children:
             child.start(self._fell, self._changed)
 
     async def until_ready(self) -> bool:
-        """Wait until every process serves, but for those that stay down, or take long: a group does without a minority
-        of replicas, and a cluster without some routers.
+        """Wait until the cluster serves. Return False if a stop was requested first.
 
-        False if told to stop before; `EngineStopped` for a failure.
+        The wait skips processes that stay down or start slowly, because a group needs only a majority of its replicas
+        and a cluster only one router. Raises `EngineStopped` if too few processes serve.
         """
         serving = asyncio.create_task(self._all_serve())
-        over = asyncio.create_task(self._over.wait())
-        until_s = time.monotonic() + START_S_MAX
+        stop_task = asyncio.create_task(self._over.wait())
+        deadline_s = time.monotonic() + START_S_MAX
         while True:
-            await asyncio.wait({serving, over}, timeout=READY_S_MAX, return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait({serving, stop_task}, timeout=READY_S_MAX, return_when=asyncio.FIRST_COMPLETED)
             ready = serving.done()
             starting = ", ".join(child.name for child in self.silent if _still_starts(child))
-            if ready or self._over.is_set() or self._is_led or not starting or time.monotonic() > until_s:
+            if ready or self._over.is_set() or self._is_led or not starting or time.monotonic() > deadline_s:
                 break
             self._announce(f"still starting, as a large store takes minutes: {starting}")
         serving.cancel()
-        over.cancel()
+        stop_task.cancel()
         if not ready and not self._over.is_set() and self._is_led:
             return True
         if not ready and not self._over.is_set():
-            silent = ", ".join(child.name for child in self.children if child.gave_up is not None)
-            down = f" ({silent} stayed down, and a group needs a majority of its replicas)" if silent else ""
-            words = f"not every process serves after {READY_S_MAX} s{down}: see {self.children[0].log.parent}"
-            raise EngineStopped(ExitCode.UNREACHABLE, words)
+            down_names = ", ".join(child.name for child in self.children if child.gave_up is not None)
+            detail = f" ({down_names} stayed down, and a group needs a majority of its replicas)" if down_names else ""
+            message = f"not every process serves after {READY_S_MAX} s{detail}: see {self.children[0].log.parent}"
+            raise EngineStopped(ExitCode.UNREACHABLE, message)
         return ready
 
     @property
     def silent(self) -> list[Child]:
-        """Those that stay down, or have never served."""
+        """The processes that stay down or have never served."""
         return [child for child in self.children if child.gave_up is not None or child not in self._serving]
 
     @property
     def serving_groups(self) -> set[int]:
-        """Those of which a node serves, or did until a moment ago."""
-        silent = self.silent
-        return {child.group for child in self.nodes if child.group is not None and child not in silent}
+        """The groups that have at least one node that has served and has not failed fatally."""
+        unavailable = self.silent
+        return {child.group for child in self.nodes if child.group is not None and child not in unavailable}
 
     @property
     def _is_led(self) -> bool:
-        """Whether a router serves, and a majority of each group."""
-        silent = set(self.silent)
+        """Whether a majority of each group serves, and at least one router if any is configured."""
+        unavailable = set(self.silent)
 
-        def serve(children: list[Child]) -> int:
-            return sum(child not in silent for child in children)
+        def count_serving(children: list[Child]) -> int:
+            return sum(child not in unavailable for child in children)
 
-        groups = [[node for node in self.nodes if node.group == one.group] for one in self.config.groups]
-        return all(2 * serve(nodes) > len(nodes) for nodes in groups) and (not self.routers or serve(self.routers) > 0)
+        groups = [[node for node in self.nodes if node.group == section.group] for section in self.config.groups]
+        return all(2 * count_serving(nodes) > len(nodes) for nodes in groups) and (
+            not self.routers or count_serving(self.routers) > 0
+        )
 
     async def _all_serve(self) -> bool:
         await asyncio.gather(*(self._settle(child, START_S_MAX) for child in self.children))
         return True
 
     async def _settle(self, child: Child, within_s: float | None = None) -> None:
-        """Wait until a process serves, or stays down, or takes too long: without `within_s`, as long as one may take
-        that still starts."""
-        settled, begun_s = asyncio.ensure_future(until_settled(child, self.credentials)), time.monotonic()
+        """Wait until a process serves, fails fatally or times out.
+
+        Without `timeout_s`, the wait is extended for as long as the node is still loading its store.
+        """
+        settled, start_s = asyncio.ensure_future(until_settled(child, self.credentials)), time.monotonic()
         try:
             while not settled.done():
                 await asyncio.wait({settled}, timeout=READY_S_MAX if within_s is None else within_s)
-                if within_s is not None or not _still_starts(child) or time.monotonic() - begun_s > START_S_MAX:
+                if within_s is not None or not _still_starts(child) or time.monotonic() - start_s > START_S_MAX:
                     break
             if settled.done() and settled.result():
                 self._serving.add(child)
@@ -323,40 +353,48 @@ class Supervisor:
             settled.cancel()
 
     async def until_over(self) -> None:
-        """Wait until `request_stop`, or until no node has a process left, before all served also one group's or the
-        routers; raises `EngineStopped` for the latter."""
+        """Wait until `request_stop` is called or the cluster has failed. A failure raises `EngineStopped`.
+
+        The cluster has failed if every node stays down. During startup, it has also failed if all nodes of one group or
+        all routers stay down.
+        """
         await self._over.wait()
         if self._failure is not None:
             raise self._failure
 
     async def _catch_up(self, child: Child) -> None:
-        """Wait until a replica that serves has what its group has, as long as it runs and somebody leads that."""
+        """Wait until a restarted replica has caught up. The wait ends early if it fails or its group has no leader."""
         if child.group is None or child not in self._serving:
             return
-        group = [one for one in self.nodes if one.group == child.group]
-        caught_up, begun_s = (
+        peers = [node for node in self.nodes if node.group == child.group]
+        caught_up, start_s = (
             asyncio.ensure_future(until_serving(child.address, self.credentials, CAUGHT_UP)),
             time.monotonic(),
         )
-        led_s = begun_s
-        self._note(doing=f"{child.name} gets what it has missed")
+        leader_seen_s = start_s
+        self._note(doing=f"{child.name} is catching up")
         try:
-            while not caught_up.done() and time.monotonic() < min(led_s + LEADERLESS_S_MAX, begun_s + START_S_MAX):
+            while not caught_up.done() and time.monotonic() < min(
+                leader_seen_s + LEADERLESS_S_MAX, start_s + START_S_MAX
+            ):
                 await asyncio.wait({caught_up}, timeout=LOOK_S)
-                # Its peers may refuse it only once it serves.
+                # Its peers may reject it only after it has started serving.
                 if child.gave_up is not None or (self._logs / HALT_FILE).exists():
                     return
-                if not child.is_frozen and any(await asyncio.gather(*(self._holds(one, LEADS) for one in group))):
-                    led_s = time.monotonic()
+                if not child.is_frozen and any(await asyncio.gather(*(self._holds(node, LEADS) for node in peers))):
+                    leader_seen_s = time.monotonic()
         finally:
             caught_up.cancel()
 
     def request_stop(self) -> None:
-        """End `until_over`; for signal handlers."""
+        """Make `wait_until_stopped` return. Signal handlers may call this."""
         self._over.set()
 
     def reload_soon(self) -> None:
-        """Go by cluster.yml as it is now; for signal handlers. Once at a time: asked meanwhile, it is done again."""
+        """Schedule a reload of cluster.yml. Signal handlers may call this.
+
+        Reloads run one at a time. A request during a reload causes another one afterwards.
+        """
         self._reload_again = True
         if self._reloading is None or self._reloading.done():
             self._reloading = asyncio.get_running_loop().create_task(self._reload())
@@ -368,101 +406,110 @@ class Supervisor:
                 config = load_config(self._config_path)
                 await self._require_fit(config)
                 self.credentials = own_credentials(config)
-            except EngineStopped as wrong:
-                said = fault = f"the cluster runs on as it was: {wrong}"
+            except EngineStopped as error:
+                message = fault = f"the running cluster is unchanged: {error}"
                 is_refused = True
             else:
                 fault = await self._fault_going_by(config)
-                said = fault or f"all processes go by {self._config_path} as it is now"
+                message = fault or f"all processes use the current {self._config_path}"
             if not self._reload_again:
                 forget_halt(self._logs)
-            self._announce(said)
+            self._announce(message)
             self._note(begun_ns=begun_ns, fault=fault, is_refused=is_refused, doing="")
 
     async def _fault_going_by(self, config: ClusterConfig) -> str:
-        """Go by a file; return what did not go as it should."""
+        """Apply a configuration and return a description of what failed, or an empty string on success."""
         try:
             failed = await self._go_by(config)
         except EngineStopped as halted:
             return str(halted)
         if failed is not None:
-            words = f"{failed.name} does not serve by {self._config_path} as it is now"
-            return f"{words}, so all not restarted yet run on as they were: see {failed.log}"
-        silent = ", ".join(child.name for child in self.silent)
-        return silent and f"all go by {self._config_path} but {silent}, which cannot serve: see {self._logs}"
+            problem = f"{failed.name} does not serve with the current {self._config_path}"
+            return f"{problem}, so the remaining processes were not restarted: see {failed.log}"
+        down_names = ", ".join(child.name for child in self.silent)
+        return down_names and (
+            f"all processes use {self._config_path} except {down_names}, which cannot serve: see {self._logs}"
+        )
 
     async def _require_fit(self, config: ClusterConfig) -> None:
-        """Refuse a file by which the cluster would not serve as it does."""
-        kept = len(self.config.groups) if only_adds_groups(self.config, config) else 0
+        """Raise `EngineStopped` if the cluster could not keep serving with this configuration."""
+        unchanged_groups = len(self.config.groups) if only_adds_groups(self.config, config) else 0
         running = self._running()
-        obstacle = next(obstacles(config, running, config.groups[kept:]), "")
-        is_short = not {one.name for one in self.nodes} <= _replicas_of(config).keys()
-        if not obstacle and is_short and running.processes:
-            with contextlib.suppress(EngineStopped):  # a new file may be just what lets them answer
+        obstacle = next(obstacles(config, running, config.groups[unchanged_groups:]), "")
+        omits_nodes = not {node.name for node in self.nodes} <= _replicas_of(config).keys()
+        if not obstacle and omits_nodes and running.processes:
+            with contextlib.suppress(EngineStopped):  # The new file may be the fix for nodes that do not respond.
                 obstacle = "; ".join(left_out(config, await asyncio.to_thread(self._described)))
         require(not obstacle, ExitCode.REFUSED, obstacle)
 
     def _described(self) -> DescribeClusterResponse:
-        """Ask the nodes themselves: no router need be up."""
-        from apps.common.direct_nodes import Nodes  # here: few reloads need all that a router does
+        """Fetch the cluster's description directly from the nodes, because the routers may be down."""
+        from apps.common.direct_nodes import Nodes  # Imported late because few reloads need the router's code.
 
         with Nodes(self.config, DESCRIBE_S_MAX, self.credentials) as nodes:
             return ClusterReader(nodes.ask, DESCRIBE_S_MAX).description
 
     def _running(self) -> Running:
         processes = list[Runs]()
-        for child in (one for one in self.children if one.pid is not None):
-            runs = Runs(child.name, child.address, self._steps[child], child in self._serving, child.restarts)
+        for child in (candidate for candidate in self.children if candidate.pid is not None):
+            process = Runs(child.name, child.address, self._steps[child], child in self._serving, child.restarts)
             if (replica := self._replicas.get(child.name)) is not None:
-                place = {"peer": replica.peer, "folder": str(Path(replica.folder).absolute())}
-                runs = msgspec.structs.replace(runs, group=child.group, replica=replica.id, **place)
-            processes.append(runs)
-        is_known = not any(one.restarts for one in self.routers)
-        return Running(tuple(processes), tuple(sorted(self._router_addresses)) if is_known else None)
+                locations = {"peer": replica.peer, "folder": str(Path(replica.folder).absolute())}
+                process = msgspec.structs.replace(process, group=child.group, replica=replica.id, **locations)
+            processes.append(process)
+        are_addresses_known = not any(router.restarts for router in self.routers)
+        return Running(tuple(processes), tuple(sorted(self._router_addresses)) if are_addresses_known else None)
 
     async def _go_by(self, config: ClusterConfig) -> Child | None:
-        """Start what the file names anew, and restart all else one by one, what is down first, so that no caller misses
-        it; what it names no longer ends. Return the process that served before and does not now, if there is one: what
-        ends it may end the others, too, which are left as they are. Likewise one that is down, where its group would
-        stop without the next one.
+        """Apply a configuration with a rolling restart, so that callers are not interrupted.
 
-        Where the file has new groups, and is else as it was, who hears of them need not be restarted."""
+        New processes are started, existing ones are restarted one at a time (those that are down first), and those no
+        longer listed are stopped. If the file only adds groups, processes that reread it are not restarted.
+
+        Returns None on success. Otherwise the restart stops, and the result is the process that caused this: either one
+        that served before and no longer does, because the others might fail in the same way, or one that is down and
+        leaves its group unable to spare the next replica.
+        """
         informed = await self._inform(config) if only_adds_groups(self.config, config) else set()
-        if not informed:  # all is restarted: with what is installed by now
+        if not informed:  # Everything restarts, with the version installed now.
             self._fork_servers.renew()
         nodes, routers = self._children_of(config)
         self.config, self._replicas = config, self._replicas | _replicas_of(config)
         running = {child.name: child for child in self.children}
         new = [child for child in (*routers, *nodes) if child.name not in running]
-        # Routers before new nodes, whose start would take the processors that callers wait for.
-        for group, named in ((self.routers, routers), (self.nodes, nodes)):
-            for child in (one for one in named if one in new):
+        # Routers go first, because starting new nodes would take CPU time from waiting callers.
+        for group, configured in ((self.routers, routers), (self.nodes, nodes)):
+            for child in (candidate for candidate in configured if candidate in new):
                 group.append(child)
                 child.start(self._fell, self._changed)
                 await self._settle(child, START_PACE_S)
-            known = [child for child in named if child not in new and child.name not in informed]
-            while known:
-                child = await self._next_of(known, running)
-                kept = [one for one in self.nodes if one not in new and any(one.name == each.name for each in nodes)]
-                if (lacking := await self._lacking_without(running[child.name], kept)) is not None:
-                    return lacking
+            to_restart = [child for child in configured if child not in new and child.name not in informed]
+            while to_restart:
+                child = await self._next_of(to_restart, running)
+                retained_nodes = [
+                    node
+                    for node in self.nodes
+                    if node not in new and any(node.name == configured_node.name for configured_node in nodes)
+                ]
+                if (down_replica := await self._lacking_without(running[child.name], retained_nodes)) is not None:
+                    return down_replica
                 await self._begin_restart(child)
-                known.remove(child)
-                before = running.pop(child.name)
-                has_served = before.pid is not None and before in self._serving
-                group[group.index(before)] = child
-                if not await self._replace(before, child):
-                    group[group.index(child)] = before
+                to_restart.remove(child)
+                old_child = running.pop(child.name)
+                has_served = old_child.pid is not None and old_child in self._serving
+                group[group.index(old_child)] = child
+                if not await self._replace(old_child, child):
+                    group[group.index(child)] = old_child
                     self._changed()
                     return child
                 await self._settle(child)
                 await self._catch_up(child)
                 if has_served and child in self.silent:
                     return child
-        for child in new:  # their groups know them only now
+        for child in new:  # Their groups know them only after the restarts.
             await self._settle(child)
-        for child in (one for name, one in running.items() if name not in informed):
-            self._note(doing=f"{child.name} is being stopped: cluster.yml names it no longer")
+        for child in (leftover for name, leftover in running.items() if name not in informed):
+            self._note(doing=f"{child.name} is being stopped: cluster.yml no longer lists it")
             await child.stop(self._stop_s)
             (self.routers if child.group is None else self.nodes).remove(child)
         if not informed:
@@ -471,46 +518,57 @@ class Supervisor:
         return None
 
     async def _begin_restart(self, child: Child) -> None:
-        """Raises `EngineStopped` where the reload is to end before it."""
+        """Wait until the group can spare `child`, and record its restart.
+
+        Raises `EngineStopped` if the reload must stop.
+        """
         if child.group is not None:
-            peers = [one for one in self.nodes if one.group == child.group and one.pid is not None]
-            addresses, replica = [one.address for one in peers if not one.is_frozen], self._replicas[child.name].id
-            needed = await why_needed(child.group, replica, addresses, self.credentials, SPARED_S_MAX)
-            require(not needed, ExitCode.REFUSED, f"{needed}; all not restarted yet run on as they were")
-        words = f"interrupted before {child.name}: all not restarted yet run on as they were"
-        require(not (self._logs / HALT_FILE).exists(), ExitCode.INCOMPLETE, words)
+            peers = [node for node in self.nodes if node.group == child.group and node.pid is not None]
+            addresses, replica = [node.address for node in peers if not node.is_frozen], self._replicas[child.name].id
+            problem = await why_needed(child.group, replica, addresses, self.credentials, SPARED_S_MAX)
+            require(not problem, ExitCode.REFUSED, f"{problem}; the remaining processes were not restarted")
+        message = f"interrupted before {child.name}: the remaining processes were not restarted"
+        require(not (self._logs / HALT_FILE).exists(), ExitCode.INCOMPLETE, message)
         self._note(doing=f"{child.name} is being restarted")
 
     async def _inform(self, config: ClusterConfig) -> set[str]:
-        """Have all that serves read the file again; return the names of those that know its groups now."""
-        asked = [child for child in self.children if child in self._serving and child.pid is not None]
-        for child in asked:
+        """Signal the serving processes to reread cluster.yml, and return the names of those that now know all its
+        groups.
+        """
+        signaled = [child for child in self.children if child in self._serving and child.pid is not None]
+        for child in signaled:
             child.read_again()
-        answers = await asyncio.gather(*(self._holds_soon(child, knows(config)) for child in asked))
-        return {child.name for child, answer in zip(asked, answers, strict=True) if answer}
+        results = await asyncio.gather(*(self._holds_soon(child, knows(config)) for child in signaled))
+        return {child.name for child, knows_groups in zip(signaled, results, strict=True) if knows_groups}
 
     async def _next_of(self, known: Sequence[Child], running: Mapping[str, Child]) -> Child:
-        """Return which process to restart next: one that is down or frozen, else one that leads no group, and of
-        those one that is behind. So each group gets another leader once, and not with each of its replicas."""
-        answer = await asyncio.gather(*(self._holds(running[one.name]) for one in known))
-        if not all(answer):
-            return known[answer.index(False)]
-        following = [one for one in known if not await self._holds(running[one.name], LEADS)]
-        behind = [one for one in following if not await self._holds(running[one.name], CAUGHT_UP)]
-        return (behind or following or known)[0]
+        """Choose the next process to restart: an unresponsive one first, then a lagging follower, any follower, and a
+        leader last.
+
+        This order changes each group's leader only once.
+        """
+        is_serving = await asyncio.gather(*(self._holds(running[candidate.name]) for candidate in known))
+        if not all(is_serving):
+            return known[is_serving.index(False)]
+        followers = [candidate for candidate in known if not await self._holds(running[candidate.name], LEADS)]
+        lagging = [candidate for candidate in followers if not await self._holds(running[candidate.name], CAUGHT_UP)]
+        return (lagging or followers or known)[0]
 
     async def _lacking_without(self, child: Child, nodes: Iterable[Child]) -> Child | None:
-        """Return a replica that is down, if for that its group has a majority only with this one. Groups of one or two
-        never do without any."""
-        group = [one for one in nodes if one.group == child.group]
-        if len(group) <= 2:
+        """If restarting `child` would cost its group the majority, return a replica that is down. Otherwise return
+        None.
+
+        Groups of one or two replicas are exempt, because they can never spare a replica.
+        """
+        peers = [node for node in nodes if node.group == child.group]
+        if len(peers) <= 2:
             return None
-        answer = await asyncio.gather(*map(self._holds_soon, group))
-        down = [one for one, serves in zip(group, answer, strict=True) if not serves]
-        return down[0] if child not in down and len(group) - len(down) == len(group) // 2 + 1 else None
+        results = await asyncio.gather(*map(self._holds_soon, peers))
+        down = [node for node, serves in zip(peers, results, strict=True) if not serves]
+        return down[0] if child not in down and len(peers) - len(down) == len(peers) // 2 + 1 else None
 
     async def _holds_soon(self, child: Child, what: str = "") -> bool:
-        """The same as `_holds`, with patience for a process that is busy."""
+        """Return whether a process passes a health check, retrying for a few seconds in case it is busy."""
         if child.pid is not None and not child.is_frozen:
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(until_serving(child.address, self.credentials, what), KNOWS_S_MAX)
@@ -518,28 +576,30 @@ class Supervisor:
         return False
 
     async def _holds(self, child: Child, what: str = "") -> bool:
-        """Ask a process whether it serves, or whether something else holds."""
+        """Run one health check of a process. The default `condition` is that it serves."""
         return child.pid is not None and not child.is_frozen and await holds(child.address, self.credentials, what)
 
     async def _replace(self, before: Child, child: Child) -> bool:
-        """Start a process in the place of another one. A router's serves before the other one ends: there may be no
-        second router, and callers would wait for as long as a process takes to start. Return whether it is in its
-        place: a router that does not start leaves the other one there."""
+        """Replace a process with a new one, and return whether the new one took over.
+
+        A new router starts serving before the old one stops, because it may be the only router and callers would
+        otherwise wait for its start. If the new router fails to start, the old one keeps running.
+        """
         if child.group is not None or before.pid is None:
             await before.stop(self._stop_s)
             child.start(self._fell, self._changed)
             return True
         try:
             child.start(self._fell, self._changed, after=before.pid)
-            has_followed = await before.until_followed(child, READY_S_MAX)
-        except BaseException:  # all is stopped, and this one is in nobody's list any more
+            has_taken_over = await before.until_followed(child, READY_S_MAX)
+        except BaseException:  # The cluster is stopping, and no list holds the old router any more.
             await before.stop(self._stop_s)
             raise
-        await (before if has_followed else child).stop(self._stop_s)
-        return has_followed
+        await (before if has_taken_over else child).stop(self._stop_s)
+        return has_taken_over
 
     def note_reloads(self) -> None:
-        """Let `up --reload` know that it will be told."""
+        """Write the initial state file, which shows `up --reload` that this supervisor reports its progress."""
         forget_halt(self._logs)
         self._note()
 
@@ -552,7 +612,7 @@ class Supervisor:
         return self.config.limits.drain_ms_max / 1000 + STOP_SLACK_S
 
     async def stop(self) -> bool:
-        """Stop routers, then nodes. Return whether all of them ended by themselves."""
+        """Stop the routers and then the nodes. Return whether all of them exited cleanly."""
         if self._reloading is not None:
             self._reloading.cancel()
             await asyncio.wait({self._reloading})
@@ -561,28 +621,28 @@ class Supervisor:
         return all(clean)
 
     def keep_told(self, tell: Callable[[str], None]) -> None:
-        """Call `tell` with the ready text now, and again whenever a process fell or was started: its id is another."""
+        """Call `publish` with the ready file's text now, and again whenever a process exits or starts."""
         self._tell = tell
         self._changed()
 
     def _changed(self) -> None:
-        """Tell the ready text; what cannot be written now, on a full disk for example, is told again later."""
+        """Publish the current process state. If the write fails, for example on a full disk, it is retried later."""
         if self._tell is None:
             return
         self._note()
-        before, self._untold = self._untold, None
-        if before is not None:
-            before.cancel()
+        pending_retry, self._untold = self._untold, None
+        if pending_retry is not None:
+            pending_retry.cancel()
         try:
             self._tell(self.ready_text())
         except OSError as error:
             self._untold = asyncio.get_running_loop().call_later(TELL_AGAIN_S, self._changed)
-            if before is None:
-                words = f"the ready file cannot be written ({error.strerror})"
-                self._announce(f"{words}: the cluster runs on, and this is tried again")
+            if pending_retry is None:
+                problem = f"the ready file cannot be written ({error.strerror})"
+                self._announce(f"{problem}: the cluster runs on, and this is tried again")
 
     def ready_text(self) -> str:
-        """Return what the ready file holds: where everything serves, and its process ids, as JSON."""
+        """Return the ready file's JSON, which lists the address and process id of every process."""
         return json.dumps(
             {
                 "cluster_id": self.config.cluster_id,
@@ -595,51 +655,57 @@ class Supervisor:
         )
 
     def _fell(self, child: Child, status: int) -> None:
-        ended = f"was killed by {signal.Signals(-status).name}" if status < 0 else f"ended with {_status_name(status)}"
-        words = f": {child.last_words()}" if status > 0 and child.last_words() else ""
+        exit_text = (
+            f"was killed by {signal.Signals(-status).name}" if status < 0 else f"ended with {_status_name(status)}"
+        )
+        detail = f": {child.last_words()}" if status > 0 and child.last_words() else ""
         if (
             child.gave_up is None
             and child.group is not None
             and (lost := lost_data(self._logs, self.config, child.group))
         ):
-            child.gave_up, words = lost.code, f": {lost}"
+            child.gave_up, detail = lost.code, f": {lost}"
         self._changed()
         if child.gave_up is None:
-            self._announce(f"{child.name} {ended}{words}; it is started again")
+            self._announce(f"{child.name} {exit_text}{detail}; it is started again")
             return
-        until = "that is mended" if child.group is not None and child.gave_up in WAYS else "you act and start again"
+        until = "the cause is fixed" if child.group is not None and child.gave_up in WAYS else "you act and start again"
         if child.group is not None and WAYS.get(child.gave_up) is _REPLACED:
             until += ": it starts once it is replaced, or, with its folder back, by `posting-engine up --reload`"
-        self._announce(f"{child.name} {ended}{words}; it stays down until {until}")
-        alike = [other for other in self.children if other.group == child.group]
-        if self._tell is not None and child.group is not None:  # one group is away, and the others serve on
-            alike = self.nodes
-        # What was only added to a cluster that runs, or cannot go by a new file, ends nothing else.
-        needed = self._tell is None or (child.group is not None and not self._serving.isdisjoint(alike))
-        # One disk may be that of all, who start again once it has room.
-        waits = self._tell is not None and any(other.gave_up is ExitCode.DISK_FULL for other in alike)
-        if needed and not waits and all(other.gave_up is not None for other in alike):
-            self._failure = EngineStopped(child.gave_up, f"no process is left like {child.name}, which {ended}{words}")
+        self._announce(f"{child.name} {exit_text}{detail}; it stays down until {until}")
+        peers = [other for other in self.children if other.group == child.group]
+        # One group is unavailable, but the others keep serving.
+        if self._tell is not None and child.group is not None:
+            peers = self.nodes
+        # The failure of a process that was just added, or that cannot use a new file, does not stop the cluster.
+        is_essential = self._tell is None or (child.group is not None and not self._serving.isdisjoint(peers))
+        # All replicas may share one disk, and they restart after it has space again.
+        awaits_disk_space = self._tell is not None and any(other.gave_up is ExitCode.DISK_FULL for other in peers)
+        if is_essential and not awaits_disk_space and all(other.gave_up is not None for other in peers):
+            self._failure = EngineStopped(
+                child.gave_up,
+                f"all processes of the same kind are down; the last was {child.name}, which {exit_text}{detail}",
+            )
             self._over.set()
 
     async def _mended(self, child: Child, code: ExitCode) -> bool:
-        """Wait until a replica can be started again; False if that takes another start of all."""
+        """Wait until a replica's failure is repaired. Return False if a repair cannot be detected."""
         replica = self._replicas[child.name]
-        place = Place(self._config_path, child.group or 0, replica.id)
-        if (what := await until_mended(place, code)) is None:
+        locator = Place(self._config_path, child.group or 0, replica.id)
+        if (repair := await until_mended(locator, code)) is None:
             return False
-        with contextlib.suppress(EngineStopped, KeyError):  # who was replaced may have moved
+        with contextlib.suppress(EngineStopped, KeyError):  # A replaced replica may have new addresses.
             self._replicas[child.name] = replica = _replicas_of(load_config(self._config_path))[child.name]
             child.address, child.metrics = replica.grpc, metrics_address(replica)
-        self._announce(f"{child.name} is started again: {what}")
+        self._announce(f"{child.name} is started again: {repair}")
         return True
 
 
 async def run(supervisor: Supervisor, tell: Callable[[str], None], greet: Callable[[], None]) -> bool:
-    """Start; once all serves, `tell` the ready text, now and at each change, and `greet`; stop at SIGTERM or SIGINT.
-    At RELOAD go by cluster.yml as it is then.
+    """Run the cluster until SIGTERM or SIGINT, and return whether every process stopped cleanly.
 
-    Return whether all stopped clean.
+    After the cluster serves, `on_ready` is called once, and `publish` receives the ready file's text then and after
+    each change. The signal `RELOAD_SIGNAL` reloads cluster.yml.
     """
     loop = asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -658,8 +724,7 @@ async def run(supervisor: Supervisor, tell: Callable[[str], None], greet: Callab
 
 
 def _still_starts(child: Child) -> bool:
-    """Whether this is a node that runs, has not ended since it was first started, and does not listen yet: that comes
-    once its store is loaded. Who listens and is not known to serve has something else."""
+    """Return whether a node is still loading its store: it runs, has never been restarted and does not listen yet."""
     if child.group is None or child.pid is None or child.restarts:
         return False
     try:
@@ -670,7 +735,7 @@ def _still_starts(child: Child) -> bool:
 
 
 async def until_settled(child: Child, credentials: grpc.ChannelCredentials | None = None) -> bool:
-    """Wait until a process serves, or is known to stay down; return whether it serves."""
+    """Wait until a process either serves or has failed fatally, and return whether it serves."""
     serving = asyncio.create_task(until_serving(child.address, credentials))
     try:
         while not serving.done() and child.gave_up is None:
@@ -686,8 +751,8 @@ def _nodes(
     for group in config.groups:
         for replica in group.replicas:
             name = _node_name(group.group, replica)
-            place = ["--group", str(group.group), "--replica", replica.id]
-            command = ["node", "--config", str(config_path), *place]
+            identity_options = ["--group", str(group.group), "--replica", replica.id]
+            command = ["node", "--config", str(config_path), *identity_options]
             log, metrics, address = logs / f"{name}.log", metrics_address(replica), replica.grpc
             yield Child(
                 name,
@@ -712,7 +777,7 @@ def _routers(
 
 
 def _replicas_of(config: ClusterConfig) -> dict[str, ReplicaConfig]:
-    """Return the file's replicas by the names of their nodes."""
+    """Map the process name of each node to its replica's configuration."""
     return {_node_name(group.group, replica): replica for group in config.groups for replica in group.replicas}
 
 
@@ -726,9 +791,9 @@ def _node_name(group: int, replica: ReplicaConfig) -> str:
 
 def _description(child: Child, replica: ReplicaConfig | None = None) -> dict[str, object]:
     metrics = {} if child.metrics is None else {"metrics": child.metrics}
-    place: dict[str, object] = {}
+    replica_fields: dict[str, object] = {}
     if replica is not None:
-        place = {"group": child.group, "replica": replica.id, "peer": replica.peer, "folder": replica.folder}
+        replica_fields = {"group": child.group, "replica": replica.id, "peer": replica.peer, "folder": replica.folder}
     return {
         "name": child.name,
         "address": child.address,
@@ -736,10 +801,10 @@ def _description(child: Child, replica: ReplicaConfig | None = None) -> dict[str
         "restarts": child.restarts,
         **({} if child.gave_up is None else {"stays_down": child.gave_up.name}),
         **metrics,
-        **place,
+        **replica_fields,
     }
 
 
 def _status_name(status: int) -> str:
-    known = status in ExitCode.__members__.values()
-    return f"{status} ({ExitCode(status).name})" if known else str(status)
+    is_exit_code = status in ExitCode.__members__.values()
+    return f"{status} ({ExitCode(status).name})" if is_exit_code else str(status)

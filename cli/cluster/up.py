@@ -1,4 +1,6 @@
-"""`posting-engine up`: a whole cluster on this machine, supervised."""
+"""The `up` command, which runs a supervised cluster on this machine, and the `init` command, which writes its
+cluster.yml.
+"""
 
 import asyncio
 import contextlib
@@ -62,9 +64,9 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 
 LOGS_FOLDER: Final = "logs"
 RELOAD_S_MAX: Final = 2.0 * READY_S_MAX
-"""For each process."""
+"""Time per process that `up --reload` waits for the reload to finish."""
 PROCESSES_FILE: Final = "processes.json"
-"""Among the logs: what `--ready-file` has."""
+"""File in the logs folder that has the same contents as `--ready-file`."""
 
 
 @click.command()
@@ -79,21 +81,22 @@ PROCESSES_FILE: Final = "processes.json"
 @click.option(
     "--ready-file",
     type=click.Path(dir_okay=False, path_type=Path),
-    help="Have this file (JSON: addresses, process ids) while everything serves; it is written anew at each change.",
+    help="Keep this JSON file of addresses and process ids while the cluster serves. It is rewritten after "
+    "each change.",
 )
 @click.option(
     "--hosts",
     "hosts_file",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
     hidden=True,
-    help="JSON: where processes run that are not to run here (`cli.cluster.fork_server.client`).",
+    help="JSON file that assigns processes to other environments (`cli.cluster.fork_server.client`).",
 )
 @click.option(
     "--reload",
     "reloads",
     is_flag=True,
-    help="Let the `up` that runs this folder go by cluster.yml as it is now, and wait until it does: it restarts one "
-    "process after the other.",
+    help="Make the running `up` of this folder apply the current cluster.yml, and wait until it has. "
+    "Processes restart one at a time.",
 )
 def up(
     folder: Path,
@@ -108,32 +111,38 @@ def up(
     hosts_file: Path | None,
     reloads: bool,
 ) -> None:
-    """Start every node and router of a cluster on this machine, and keep them running.
+    """Run a whole cluster on this machine.
 
-    Without --config the folder's cluster.yml is used, or a new one is written. A process that falls is started again,
-    unless its exit code says that this needs you (`posting-engine errors`). Ctrl-C or SIGTERM stops the cluster clean.
+    Starts every node and router and keeps them running. Without --config, the command uses the folder's cluster.yml, or
+    writes a new one if there is none.
+
+    A process that crashes is restarted, unless its exit code calls for an operator (see `posting-engine errors`).
+    Ctrl-C or SIGTERM shuts the cluster down cleanly.
+
+    Example: `posting-engine up --folder data --ledger EUR:2`
     """
     if reloads:
         reload_cluster(folder, secure=secure)
         return
-    early = list[int]()
-    signal.signal(RELOAD, lambda number, _: early.append(number))  # it would end this process until `run` hears it
+    early_reloads = list[int]()
+    # Otherwise an early reload would kill this process.
+    signal.signal(RELOAD, lambda number, _: early_reloads.append(number))
     path, config = _config(folder, config_path, Shape(groups, replicas, routers, port), ledgers)
     logs = folder / LOGS_FOLDER
 
     hosts = {}
     if hosts_file is not None:
         hosts = read_hosts(hosts_file)
-        end_with_parent(os.getppid())  # who made the hosts takes them away
+        end_with_parent(os.getppid())  # The parent created the hosts and will remove them.
 
-    def tell(text: str) -> None:
+    def publish(text: str) -> None:
         note_begun(logs, supervisor.config, supervisor.serving_groups)
         for path in filter(None, (logs / PROCESSES_FILE, ready_file)):
             write_atomically(path, text)
 
-    def greet() -> None:
+    def on_ready() -> None:
         _greet(supervisor, path)
-        if early:
+        if early_reloads:
             supervisor.reload_soon()
 
     address = (config.routers or config.groups[0].replicas)[0].grpc
@@ -144,27 +153,27 @@ def up(
             raise lost
         if secure:
             config = secure_cluster(path)
-        compile_once(lambda sentence: _say(sentence, err=True))
+        compile_once(lambda message: _say(message, err=True))
         supervisor = Supervisor(config, path, logs, _announce, hosts)
-        if not asyncio.run(run(supervisor, tell, greet)):
+        if not asyncio.run(run(supervisor, publish, on_ready)):
             raise EngineStopped(ExitCode.FAILED, f"not every process stopped clean: see {logs}")
     _say("Stopped clean.")
 
 
 def _require_not_half_promoted(folder: Path, config: ClusterConfig) -> None:
-    """Until a promotion has given a folder to the new cluster, the standby may follow on."""
+    """Refuse to start a standby if an interrupted promotion has already given any data folder the new cluster id."""
     if config.standby is not None and (folder / PROMOTING_FILE).exists():
-        from engine.storage.folder import read_identity  # here: `--help` must not wait for the compiled kernels
+        from engine.storage.folder import read_identity  # Imported late because it loads the kernels.
 
-        found = (read_identity(Path(one.folder)) for group in config.groups for one in group.replicas)
-        if any(one is not None and one.cluster_id != config.cluster_id for one in found):
-            words = f"a promotion of {folder} was interrupted: end it by `posting-engine promote --folder {folder}`"
-            raise EngineStopped(ExitCode.REFUSED, words)
+        identities = (read_identity(Path(replica.folder)) for group in config.groups for replica in group.replicas)
+        if any(identity is not None and identity.cluster_id != config.cluster_id for identity in identities):
+            message = f"a promotion of {folder} was interrupted: end it by `posting-engine promote --folder {folder}`"
+            raise EngineStopped(ExitCode.REFUSED, message)
 
 
 @contextlib.contextmanager
 def _there_while_serving(ready_file: Path | None) -> Iterator[None]:
-    """Remove it before and behind: whoever waits for it would take one of an earlier run for this one's."""
+    """Delete the ready file before and after a run, so that a waiting script never sees the file of an earlier run."""
 
     def remove() -> None:
         with contextlib.suppress(OSError):
@@ -179,37 +188,40 @@ def _there_while_serving(ready_file: Path | None) -> Iterator[None]:
 
 
 def reload_cluster(folder: Path, *, secure: bool = False) -> None:
-    """Have new replicas' certificates made, if asked for, and the supervisor restart what is to be restarted."""
+    """Make the running supervisor apply cluster.yml, and wait for it.
+
+    With `secure`, first create missing certificates.
+    """
     logs = folder / LOGS_FOLDER
-    process = supervisor_of(logs)
-    if process is None:
+    pid = supervisor_of(logs)
+    if pid is None:
         raise EngineStopped(ExitCode.UNREACHABLE, f"no `posting-engine up` runs the cluster of {folder}: start it")
-    config = load_config(folder / FILE_NAME)  # what is wrong with it is told here
+    config = load_config(folder / FILE_NAME)  # Reports an invalid file before the supervisor is signaled.
     if secure and not isinstance(config.security, SecurityConfig):
-        words = "a cluster that runs is made secure in three steps: see `posting-engine certs --help`"
-        raise EngineStopped(ExitCode.REFUSED, f"{words}, or stop `up` and start it again with --secure")
+        message = "a cluster that runs is made secure in three steps: see `posting-engine certs --help`"
+        raise EngineStopped(ExitCode.REFUSED, f"{message}, or stop `up` and start it again with --secure")
     if secure:
         config = secure_cluster(folder / FILE_NAME)
     _require_named(config, logs)
-    asked_ns, is_told = time.monotonic_ns(), tells_of_reloads(logs, process)
+    requested_ns, reports_progress = time.monotonic_ns(), tells_of_reloads(logs, pid)
     forget_halt(logs)
-    os.kill(process, RELOAD)
-    if not is_told:
-        _say(f"Process {process}, which runs the cluster, says when all go by {folder / FILE_NAME}.")
+    os.kill(pid, RELOAD)
+    if not reports_progress:
+        _say(f"The supervisor, process {pid}, will print a message when all processes use {folder / FILE_NAME}.")
         return
     processes = sum(len(group.replicas) for group in config.groups) + len(config.routers)
-    _say(f"{processes} processes take up the file one after the other; for new groups alone none is restarted.")
-    wait = partial(until_reloaded, logs, process, asked_ns, RELOAD_S_MAX * (processes + 1), partial(_say, err=True))
+    _say(f"{processes} processes will apply the file one at a time. If it only adds groups, none is restarted.")
+    wait = partial(until_reloaded, logs, pid, requested_ns, RELOAD_S_MAX * (processes + 1), partial(_say, err=True))
     try:
         with _interrupted_by_sigterm():
             wait()
-    except KeyboardInterrupt:  # which reaches this command, and not who restarts
+    except KeyboardInterrupt:  # Ctrl-C reaches this command, not the supervisor.
         with contextlib.suppress(OSError):
             (logs / HALT_FILE).touch()
         _say("Waiting for the process that is being restarted; no other one will be.", err=True)
         wait()
         forget_halt(logs)
-    _say(f"All go by {folder / FILE_NAME}.")
+    _say(f"All processes use {folder / FILE_NAME}.")
 
 
 @contextlib.contextmanager
@@ -217,23 +229,25 @@ def _interrupted_by_sigterm() -> Iterator[None]:
     if threading.current_thread() is not threading.main_thread():
         yield
         return
-    before = signal.signal(signal.SIGTERM, signal.default_int_handler)
+    previous_handler = signal.signal(signal.SIGTERM, signal.default_int_handler)
     try:
         yield
     finally:
-        signal.signal(signal.SIGTERM, before)
+        signal.signal(signal.SIGTERM, previous_handler)
 
 
 def _require_named(config: ClusterConfig, logs: Path) -> None:
-    """Raise `EngineStopped` for a file that lacks what the running cluster needs: those processes would end."""
+    """Raise `EngineStopped` if cluster.yml omits a group or voter that the cluster needs, because a reload would stop
+    it.
+    """
     try:
         address = json.loads((logs / PROCESSES_FILE).read_text())["router"]
         with Server(address, DESCRIBE_S_MAX, own_credentials(config)) as server:
-            described = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
+            description = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
     except (OSError, ValueError, EngineStopped):
-        return  # a new file may be just what lets it answer
-    if lacking := "; ".join(left_out(config, described)):
-        raise EngineStopped(ExitCode.REFUSED, f"{lacking}; the cluster runs on as it was")
+        return  # The new file may be the fix for a cluster that does not respond.
+    if problems := "; ".join(left_out(config, description)):
+        raise EngineStopped(ExitCode.REFUSED, f"{problems}; the running cluster is unchanged")
 
 
 def _announce(event: str) -> None:
@@ -241,7 +255,7 @@ def _announce(event: str) -> None:
 
 
 def _say(sentence: str, *, err: bool = False) -> None:
-    """Print a line if that is possible: a full disk, or a reader that has gone, ends no cluster."""
+    """Print a line, ignoring errors, because a full disk or a closed pipe must not stop the cluster."""
     with contextlib.suppress(OSError):
         click.echo(sentence, err=err)
 
@@ -251,17 +265,19 @@ def _config(
 ) -> tuple[Path, ClusterConfig]:
     if config_path is not None:
         return config_path, load_config(config_path)
-    wanted = parse_ledgers(ledgers)
-    config = open_or_make(folder, wanted or DEFAULT_LEDGERS, shape)
-    there = {(one.code, one.scale) for one in config.ledgers}
-    if new := [f"{one.code}:{one.scale}" for one in wanted if (one.code, one.scale) not in there]:
-        words = f"--ledger is for a new cluster.yml, and {folder / FILE_NAME} is there already"
-        _say(f"note: {words}: once it serves, `posting-engine ledgers add {' '.join(new)}`", err=True)
+    requested = parse_ledgers(ledgers)
+    config = open_or_make(folder, requested or DEFAULT_LEDGERS, shape)
+    existing = {(ledger.code, ledger.scale) for ledger in config.ledgers}
+    if new_ledgers := [
+        f"{ledger.code}:{ledger.scale}" for ledger in requested if (ledger.code, ledger.scale) not in existing
+    ]:
+        message = f"--ledger is for a new cluster.yml, and {folder / FILE_NAME} is there already"
+        _say(f"note: {message}: once it serves, `posting-engine ledgers add {' '.join(new_ledgers)}`", err=True)
     return folder / FILE_NAME, config
 
 
 def _greet(supervisor: Supervisor, path: Path) -> None:
-    """Say that the cluster serves, and where its settings are not those of the file."""
+    """Print that the cluster is serving, then any differences between its settings and cluster.yml."""
     _say(_greeting(supervisor, path))
     asyncio.get_running_loop().run_in_executor(
         None, _tell_differences, _server_of(supervisor).address, supervisor.credentials
@@ -275,23 +291,22 @@ def _tell_differences(address: str, credentials: grpc.ChannelCredentials | None 
 
 
 def _server_of(supervisor: Supervisor) -> Child:
-    children, silent = supervisor.routers or supervisor.nodes, supervisor.silent
-    return next((one for one in children if one not in silent), children[0])
+    children, unavailable = supervisor.routers or supervisor.nodes, supervisor.silent
+    return next((child for child in children if child not in unavailable), children[0])
 
 
 def _greeting(supervisor: Supervisor, path: Path) -> str:
-    silent = supervisor.silent
-    nodes, routers = ([one for one in part if one not in silent] for part in (supervisor.nodes, supervisor.routers))
+    unavailable = supervisor.silent
+    nodes, routers = (
+        [process for process in part if process not in unavailable] for part in (supervisor.nodes, supervisor.routers)
+    )
     counts = f"{_count(len(nodes), 'node')} and {_count(len(routers), 'router')}"
-    without = f", without {', '.join(child.name for child in silent)}" if silent else ""
-    return f"Serving at {_server_of(supervisor).address}: {counts} of {path}{without}. Ctrl-C stops them."
+    suffix = f", without {', '.join(child.name for child in unavailable)}" if unavailable else ""
+    return f"Serving at {_server_of(supervisor).address}: {counts} of {path}{suffix}. Ctrl-C stops them."
 
 
 def _count(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
-
-
-# `posting-engine init`: write a cluster.yml.
 
 
 @click.command()
@@ -302,9 +317,10 @@ def _count(number: int, noun: str) -> str:
 @port_option
 @ledger_option
 def init(folder: Path, groups: int, replicas: int, routers: int, port: int | None, ledgers: tuple[str, ...]) -> None:
-    """Write a cluster.yml for this machine: free ports, a cluster id of its own, the ledgers asked for.
+    """Write a cluster.yml for this machine.
 
-    Nothing is overwritten. Start the cluster with `posting-engine up --folder FOLDER`.
+    The file gets free ports, a new cluster id and the ledgers that you name. An existing file is never overwritten.
+    Start the cluster with `posting-engine up --folder FOLDER`.
     """
     write_new_cluster(folder, parse_ledgers(ledgers) or DEFAULT_LEDGERS, Shape(groups, replicas, routers, port))
     click.echo(f"Wrote {folder / FILE_NAME}. Start it with: posting-engine up --folder {folder}")

@@ -1,4 +1,4 @@
-"""`posting-engine up` as a process of a command that wants a cluster for itself."""
+"""Runs `posting-engine up` as a subprocess, for commands that need a temporary cluster."""
 
 import json
 import signal
@@ -18,28 +18,28 @@ POLL_PAUSE_S: Final = 0.05
 
 
 class UpProcess:
-    """Runs a folder's cluster in a `with` statement."""
+    """A context manager that runs a folder's cluster in a `posting-engine up` subprocess."""
 
     def __init__(self, folder: Path, *options: str) -> None:
-        """Nothing runs yet. What `up` prints goes to up.txt in the folder."""
+        """Prepare the command without starting it. The output of `up` goes to up.txt in the folder."""
         self._ready_file, self._output = folder / "ready.json", folder / "up.txt"
-        words = ["--folder", str(folder), "--ready-file", str(self._ready_file), *options]
-        self._command = [sys.executable, "-m", "cli", "up", *words]
+        arguments = ["--folder", str(folder), "--ready-file", str(self._ready_file), *options]
+        self._command = [sys.executable, "-m", "cli", "up", *arguments]
         self.state: dict[str, Any] = {}
-        """What the ready file said first."""
+        """The contents of the ready file when the cluster first served."""
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Self:
-        """Start it, and wait until it serves; raises `EngineStopped`."""
-        compile_in_sight()  # it may take longer than a cluster may to start
-        self._ready_file.unlink(missing_ok=True)  # of an earlier run
+        """Start the cluster and wait until it serves. Raises `EngineStopped` if it does not."""
+        compile_in_sight()  # Compiling can take longer than the startup timeout.
+        self._ready_file.unlink(missing_ok=True)  # It may be left from an earlier run.
         with self._output.open("wb") as output:
             self._process = subprocess.Popen(
                 self._command,
                 stdin=subprocess.DEVNULL,
                 stdout=output,
                 stderr=output,
-                start_new_session=True,  # Ctrl-C is for who started it, who stops it
+                start_new_session=True,  # The caller handles Ctrl-C and then stops the cluster.
             )
         try:
             self.state = self._wait_until_ready()
@@ -49,11 +49,11 @@ class UpProcess:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
-        """Stop it."""
+        """Stop the cluster."""
         self.stop()
 
     def stop(self) -> int:
-        """Stop it with SIGTERM, once; return its exit status."""
+        """Stop the cluster with SIGTERM if it is running, and return the exit status of `up`."""
         if self._process is None:
             return ExitCode.OK
         process, self._process = self._process, None
@@ -68,10 +68,10 @@ class UpProcess:
     def _wait_until_ready(self) -> dict[str, Any]:
         deadline_s = time.monotonic() + READY_S_MAX
         while not self._ready_file.exists():
-            ended = self._process is None or self._process.poll() is not None
-            if ended or time.monotonic() > deadline_s:
-                words = self._output.read_text(errors="replace").strip().splitlines() or ["it printed nothing"]
-                raise EngineStopped(ExitCode.FAILED, f"the cluster did not start: {words[-1]}")
+            has_exited = self._process is None or self._process.poll() is not None
+            if has_exited or time.monotonic() > deadline_s:
+                lines = self._output.read_text(errors="replace").strip().splitlines() or ["it printed nothing"]
+                raise EngineStopped(ExitCode.FAILED, f"the cluster did not start: {lines[-1]}")
             time.sleep(POLL_PAUSE_S)
         state: dict[str, Any] = json.loads(self._ready_file.read_text())
         return state

@@ -1,4 +1,7 @@
-"""The one `up` of a folder: which process it is, what it runs, and whether it goes by a changed cluster.yml."""
+"""The lock and state files through which other commands find a folder's supervisor and follow its reloads.
+
+During an upgrade, an older `up` and a newer command share these files, so their names and fields must not change.
+"""
 
 import contextlib
 import fcntl
@@ -19,17 +22,18 @@ from engine.rpc.sockets import address_in_use
 LOCK_FILE: Final = "up.lock"
 _PROMOTED: Final = " under `promote`"
 PROMOTING_FILE: Final = "promoting"
-"""In a standby's folder, from the start of a promotion to its end."""
+"""Marker file that exists in a standby's folder while a promotion is in progress."""
 FREE_S_MAX: Final = 5.0
-"""What a killed supervisor has left ends sooner."""
+"""How long to wait for the cluster's port to become free. The processes of a killed supervisor exit sooner."""
 LOOK_S: Final = 0.1
 
 
 @contextlib.contextmanager
 def only_supervisor(logs: Path, address: str | None) -> Iterator[None]:
-    """Hold the folder of a cluster's logs, made if missing; raises `EngineStopped` if another supervisor holds it.
+    """Hold the supervisor lock in the logs folder, creating the folder if needed.
 
-    address: where the cluster serves, for whoever finds it running; None of `promote`, which nobody is to signal.
+    `address` is where the cluster serves, and is stored for other commands. `promote` passes None, because it must not
+    receive reload signals. Raises `EngineStopped` if another process holds the lock.
     """
     try:
         logs.mkdir(parents=True, exist_ok=True)
@@ -37,16 +41,16 @@ def only_supervisor(logs: Path, address: str | None) -> Iterator[None]:
     except OSError as error:
         raise EngineStopped(ExitCode.FAILED, f"{logs} cannot be written: {error.strerror}") from error
     with file:
-        # A file system may have no locks: the store guards each data folder besides.
+        # Some file systems have no locks. The store also protects each data folder.
         with contextlib.suppress(OSError):
             try:
                 fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
             except BlockingIOError as error:
                 file.seek(0)
-                words = f"the cluster of {logs.parent} is running already{file.read()}: use it, or stop it first"
-                if _PROMOTED in words:
-                    words = f"{logs.parent} is being promoted at this moment: wait until that has ended"
-                raise EngineStopped(ExitCode.FOLDER_IN_USE, words) from error
+                message = f"the cluster of {logs.parent} is running already{file.read()}: use it, or stop it first"
+                if _PROMOTED in message:
+                    message = f"{logs.parent} is being promoted at this moment: wait until that has ended"
+                raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
             file.truncate(0)
             file.write(_PROMOTED if address is None else f" at {address}, by process {os.getpid()}")
             file.flush()
@@ -54,44 +58,46 @@ def only_supervisor(logs: Path, address: str | None) -> Iterator[None]:
 
 
 def until_free(address: str) -> None:
-    """Return once nobody listens where the cluster is to serve; raises `EngineStopped` (ADDRESS_IN_USE), or its callers
-    would pay in another cluster."""
+    """Wait until no process listens on the cluster's address, because callers could otherwise reach another cluster.
+
+    Raises `EngineStopped` (ADDRESS_IN_USE) on timeout.
+    """
     host, port = split_address(address)
-    until_s = time.monotonic() + FREE_S_MAX
+    deadline_s = time.monotonic() + FREE_S_MAX
     while not is_free(port, host):
-        if time.monotonic() > until_s:
+        if time.monotonic() > deadline_s:
             raise address_in_use(address)
         time.sleep(LOOK_S)
 
 
 def supervisor_of(logs: Path) -> int | None:
-    """Return the process id of who holds the folder of a cluster's logs; None if nobody does."""
+    """Return the process id of the supervisor that holds the lock in `logs`, or None if there is none."""
     try:
         with (logs / LOCK_FILE).open() as file:
             try:
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                found = re.search(r"by process (\d+)$", file.read())
-                return int(found[1]) if found else None
-    except OSError:  # nothing was started there yet
+                match = re.search(r"by process (\d+)$", file.read())
+                return int(match[1]) if match else None
+    except OSError:  # No cluster has been started there.
         pass
     return None
 
 
-# How `up --reload` hears from the supervisor that all processes go by cluster.yml: a small file beside their logs.
+# The supervisor reports the progress of reloads to `up --reload` through a small file in the logs folder.
 
 RELOADED_FILE: Final = "up.reloaded"
 HALT_FILE: Final = "up.halt"
-"""While it is there, a reload restarts no further process."""
+"""Marker file that stops a reload from restarting any more processes."""
 
 
 class Runs(msgspec.Struct, frozen=True):
-    """A process, as it was started."""
+    """A running node or router, with the configuration that it was started with."""
 
     name: str
     grpc: str
     step: int
-    """Towards TLS, at its first start."""
+    """The TLS migration step with which the process was first started."""
     has_served: bool
     restarts: int
     group: int | None = None
@@ -101,92 +107,97 @@ class Runs(msgspec.Struct, frozen=True):
 
 
 class Running(msgspec.Struct, frozen=True):
-    """What a new file is held against."""
+    """The processes that a supervisor runs, against which a new cluster.yml is checked."""
 
     processes: tuple[Runs, ...] = ()
     router_addresses: tuple[str, ...] | None = None
-    """All that routers were to listen at; None where one was started again, by whatever the file said then."""
+    """Every address configured for a router.
+
+    None if a router has restarted, because it then reread cluster.yml itself.
+    """
 
     def replicas_of(self, group: GroupConfig) -> list[tuple[ReplicaConfig, Runs]]:
-        """Return those of a group that run, each as the file has it and as it was started."""
-        runs = {one.replica: one for one in self.processes if one.group == group.group}
-        return [(one, runs[one.id]) for one in group.replicas if one.id in runs]
+        """Return (new configuration, running process) for each replica of the group that is running."""
+        by_replica = {process.replica: process for process in self.processes if process.group == group.group}
+        return [(replica, by_replica[replica.id]) for replica in group.replicas if replica.id in by_replica]
 
 
 class Reloaded(msgspec.Struct, frozen=True):
-    """The last reload that ended."""
+    """The supervisor's state file: the result of the last finished reload and the progress of the current one."""
 
     process: int
-    """The supervisor's."""
+    """The supervisor's process id."""
     begun_ns: int
-    """By the machine's monotonic clock; 0: none yet."""
+    """Start of the last finished reload on the machine's monotonic clock, or 0 if there was none."""
     fault: str = ""
-    """What did not go as it should."""
+    """The reload's error message, or empty if it succeeded."""
     is_refused: bool = False
-    """Whether that was seen before anything was done."""
+    """Whether the reload was refused before it changed anything."""
     doing: str = ""
-    """What a later one, which has not ended, is at."""
+    """The current step of a reload in progress."""
     loads_anew: bool = False
-    """Whether the supervisor restarts processes with what is installed by then: earlier versions do not."""
+    """Whether the supervisor restarts processes with the currently installed code. Older versions do not."""
     running: Running = Running()
-    """As it is now."""
+    """The processes that are running now."""
 
 
 def write_atomically(path: Path, text: str) -> None:
-    """Put a file in place whole: a reader that polls for it never sees a part."""
-    part = path.with_name(path.name + ".part")
-    part.write_text(text)
-    part.replace(path)
+    """Write a file through a rename, so that a reader never sees partial contents."""
+    temporary = path.with_name(path.name + ".part")
+    temporary.write_text(text)
+    temporary.replace(path)
 
 
 def note_reloaded(logs: Path, reloaded: Reloaded) -> None:
-    """For the supervisor. On a full disk nothing is noted."""
+    """Write the supervisor's state file. A failure, such as a full disk, is ignored."""
     with contextlib.suppress(OSError):
         write_atomically(logs / RELOADED_FILE, msgspec.json.encode(reloaded).decode())
 
 
 def forget_halt(logs: Path) -> None:
-    """Let reloads go to their end again."""
+    """Delete the halt marker, so that reloads run to completion again."""
     with contextlib.suppress(OSError):
         (logs / HALT_FILE).unlink()
 
 
 def tells_of_reloads(logs: Path, process: int) -> bool:
-    """Whether a supervisor notes its reloads: one that runs since before an upgrade may not."""
-    noted = _noted(logs)
-    return noted is not None and noted.process == process
+    """Return whether the supervisor writes a state file. A supervisor from an older version may not."""
+    state = _noted(logs)
+    return state is not None and state.process == process
 
 
 def loads_anew(logs: Path, process: int) -> bool:
-    """Whether a supervisor can upgrade its processes."""
-    noted = _noted(logs)
-    return noted is not None and noted.process == process and noted.loads_anew
+    """Return whether the supervisor restarts processes with newly installed code, which an upgrade requires."""
+    state = _noted(logs)
+    return state is not None and state.process == process and state.loads_anew
 
 
 def running_of(logs: Path, process: int) -> Running:
-    """Return what a supervisor runs, as far as it says."""
-    noted = _noted(logs)
-    return noted.running if noted is not None and noted.process == process else Running()
+    """Return the processes that the supervisor reports as running. The result is empty if it reports none."""
+    state = _noted(logs)
+    return state.running if state is not None and state.process == process else Running()
 
 
 def until_reloaded(
     logs: Path, process: int, asked_ns: int, seconds: float, tell: Callable[[str], None] = lambda _: None
 ) -> None:
-    """Wait for a reload that began after `asked_ns` to end, and `tell` what it is at; raises `EngineStopped` where not
-    all went well."""
-    until_s, told = time.monotonic() + seconds, ""
-    while (noted := _noted(logs)) is None or noted.process != process or noted.begun_ns < asked_ns:
-        if noted is not None and noted.doing not in {"", told}:
-            tell(told := noted.doing)
+    """Wait for a reload that started after `requested_ns` to finish, passing each step to `report_progress`.
+
+    Raises `EngineStopped` if the reload fails, the supervisor exits or the wait times out.
+    """
+    deadline_s, last_step = time.monotonic() + seconds, ""
+    while (state := _noted(logs)) is None or state.process != process or state.begun_ns < asked_ns:
+        if state is not None and state.doing not in {"", last_step}:
+            tell(last_step := state.doing)
         if supervisor_of(logs) != process:
             raise EngineStopped(
                 ExitCode.UNREACHABLE, "the `posting-engine up` that ran the cluster has ended: start it"
             )
-        if time.monotonic() > until_s:
+        if time.monotonic() > deadline_s:
             raise EngineStopped(ExitCode.UNREACHABLE, f"process {process} still restarts the others: see its terminal")
         time.sleep(LOOK_S)
-    if noted.fault:
-        raise EngineStopped(ExitCode.REFUSED if noted.is_refused else ExitCode.INCOMPLETE, noted.fault)
+    if state.fault:
+        raise EngineStopped(ExitCode.REFUSED if state.is_refused else ExitCode.INCOMPLETE, state.fault)
 
 
 def _noted(logs: Path) -> Reloaded | None:
@@ -196,30 +207,30 @@ def _noted(logs: Path) -> Reloaded | None:
         return None
 
 
-# The processes of a cluster that `up` runs on this machine, as the system shows them.
+# Finding a supervisor's nodes and routers through /proc.
 
 _PROCESSES: Final = Path("/proc")
-# To the end: a secure one's process for the log has the same title, and "(log)" behind it.
+# The patterns are anchored at the end, because a secure process has a log helper with the same title plus "(log)".
 _NODE: Final = re.compile(r"^posting-engine node .*--group (\d+) --replica (\S+)\s*$")
 _ROUTER: Final = re.compile(r"^posting-engine router .*--number (\d+)\s*$")
 
 
 def serving_processes(supervisor: int) -> dict[str, int]:
-    """Return the nodes and routers below the process of `up`, by name, with their process ids."""
+    """Map the name of each node and router that descends from the supervisor to its process id."""
     parents, names = dict[int, int](), dict[int, str]()
     for folder in _PROCESSES.iterdir():
         if not folder.name.isdecimal():
             continue
         try:
             stat, command = (folder / "stat").read_text(), (folder / "cmdline").read_bytes()
-        except OSError:  # it has just ended
+        except OSError:  # The process has just exited.
             continue
-        # Its name stands in brackets, and may hold anything; then come its state and its parent.
+        # The name is in parentheses and may contain any character. The state and the parent's id follow it.
         parents[int(folder.name)] = int(stat.rpartition(")")[2].split()[1])
-        words = command.replace(b"\0", b" ").decode(errors="replace")
-        if node := _NODE.match(words):
+        title = command.replace(b"\0", b" ").decode(errors="replace")
+        if node := _NODE.match(title):
             names[int(folder.name)] = f"node {node[1]}/{node[2]}"
-        elif router := _ROUTER.match(words):
+        elif router := _ROUTER.match(title):
             names[int(folder.name)] = f"router {router[1]}"
     return {name: process for process, name in names.items() if _is_below(process, supervisor, parents)}
 

@@ -1,1 +1,1 @@
-"""The business day: closing it, and its report."""
+"""Commands that close business days and report on them."""

@@ -1,4 +1,4 @@
-"""`posting-engine day`: the business days of a cluster, closed one after another."""
+"""The `day` commands, which list, close and report business days and set the business calendar."""
 
 import re
 import time
@@ -32,38 +32,42 @@ from postingengine.v1.admin_service_pb2 import (
 from postingengine.v1.day_report_pb2 import ReportDayRequest
 
 SHOWN: Final = 10
-"""Closed days that are listed for people: the last ones."""
+"""Number of most recent closed days that `day list` shows in its table."""
 LOOKS_S: Final = 60.0
-"""So often `--auto` reads the calendar again, which somebody may have changed."""
+"""How often `--auto` rereads the calendar, which an operator may have changed."""
 TRIES_AGAIN_S: Final = 5.0
 BEHIND_NS: Final = NS_PER_S // 10
-"""So long after its end `--auto` closes a day: the cluster's clock may be a little behind."""
+"""Delay between a day's cutoff and its automatic close, in case the cluster's clock is slightly behind."""
 _TIME: Final = re.compile(r"([01]\d|2[0-4]):([0-5]\d)")
 
 by_option = click.option(
-    "--by", default=operator, show_default="you and this machine", help="Who asks, for `posting-engine settings`."
+    "--by",
+    default=operator,
+    show_default="your user and host",
+    help="Name to record as the author of this change, as shown by `posting-engine settings`.",
 )
 
 
 class EndType(click.ParamType[int]):
-    """The time at which business days end; the value is minutes behind midnight."""
+    """A click parameter type for the daily cutoff time, which it converts to minutes after midnight."""
 
     name = "hh:mm"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
-        """Read the text, or fail with its sentence."""
-        found = _TIME.fullmatch(str(value))
-        ends = int(found[1]) * 60 + int(found[2]) if found else 0
-        if not 0 < ends <= MIDNIGHT:
-            self.fail(f"{value!r} is no end of a day: write 00:01 to 24:00", param, ctx)
-        return ends
+        """Parse HH:MM, or fail with a usage error."""
+        match = _TIME.fullmatch(str(value))
+        minutes = int(match[1]) * 60 + int(match[2]) if match else 0
+        if not 0 < minutes <= MIDNIGHT:
+            self.fail(f"{value!r} is not a cutoff time: use 00:01 to 24:00", param, ctx)
+        return minutes
 
 
 @click.group()
 def day() -> None:
-    """Close business days: what is booked belongs to one of them, for ever.
+    """Close and report business days.
 
-    A transfer whose --effective date lies in a closed day is refused, unless it is flagged --late.
+    Every booking belongs permanently to one business day. A transfer whose --effective date lies in a closed day is
+    refused unless it is posted with --late.
     """
 
 
@@ -71,85 +75,97 @@ def day() -> None:
 @json_option
 @with_cluster
 def list_them(cluster: ClusterReader, as_json: bool) -> None:
-    """List the last closed days, and the one to close next."""
-    found = cluster.ask("ReadDays", ReadDaysRequest()).days
+    """List recent closed days and the next to close."""
+    days = cluster.ask("ReadDays", ReadDaysRequest()).days
     if as_json:
-        print_json(_json(found))
+        print_json(_json(days))
     else:
-        rows = [(one.date, time_text(one.cut + 1), "closed") for one in found.closed[-SHOWN:]]
-        ended = found.next.cut + BEHIND_NS < time.time_ns()
-        print_table(["day", "until", "state"], [*rows, (found.next.date, time_text(found.next.cut + 1), _state(ended))])
+        rows = [(closed_day.date, time_text(closed_day.cut + 1), "closed") for closed_day in days.closed[-SHOWN:]]
+        has_ended = days.next.cut + BEHIND_NS < time.time_ns()
+        print_table(
+            ["day", "until", "state"], [*rows, (days.next.date, time_text(days.next.cut + 1), _state(has_ended))]
+        )
         say("")
-        say(_calendar_text(found.calendar))
-    require_complete(found.unreachable)
+        say(_calendar_text(days.calendar))
+    require_complete(days.unreachable)
 
 
 @day.command()
 @click.argument("date", type=DateType(), required=False)
-@click.option("--auto", is_flag=True, help="Close each day as it ends, until this is stopped.")
+@click.option("--auto", is_flag=True, help="Keep running, and close each day as it ends.")
 @by_option
 @json_option
 @with_cluster
 def close(cluster: ClusterReader, date: str | None, auto: bool, by: str, as_json: bool) -> None:
-    """Close the business day DATE in every group.
+    """Close a business day in every group.
 
-    What was booked until its end belongs to it, and no more. Repeating the command changes nothing, or finishes what
-    was begun while a group was away.
+    The day DATE contains exactly the bookings made up to its cutoff, and it cannot be reopened. Repeating the command
+    is safe, and completes a close that missed an unavailable group.
+
+    Example: `posting-engine day close 2026-12-17`
     """
     if (date is None) != auto:
         raise click.UsageError("Name the DATE to close, or use --auto.")
     while auto:
         close_next(cluster, by, as_json=as_json)
-    found = cluster.ask("CloseDay", CloseDayRequest(date=date, changed_by=by)).days
-    closed = next(one for one in found.closed if one.date == date)
-    _tell(closed, found, as_json=as_json)
-    if found.unreachable:
-        raise unfinished(f"some groups may still book into {date}", found.unreachable)
+    days = cluster.ask("CloseDay", CloseDayRequest(date=date, changed_by=by)).days
+    closed = next(candidate for candidate in days.closed if candidate.date == date)
+    _tell(closed, days, as_json=as_json)
+    if days.unreachable:
+        raise unfinished(f"some groups may still book into {date}", days.unreachable)
 
 
 @day.command()
 @click.argument("date", type=DateType())
-@click.option("--known-at", type=DateType(), help="Restate it: what was booked until the end of this later day, too.")
-@click.option("--csv", "form", flag_value="csv", help="Print the trial balance for spreadsheets.")
-@click.option("--html", "form", flag_value="html", help="Print a page to keep, or to print: --html > day.html")
+@click.option(
+    "--known-at",
+    type=DateType(),
+    help="Restate the report with backdated transfers booked up to the end of this later day.",
+)
+@click.option("--csv", "form", flag_value="csv", help="Print the trial balance as CSV.")
+@click.option(
+    "--html", "form", flag_value="html", help="Print the report as a self-contained HTML page, as in --html > day.html."
+)
 @json_option
 @server_options
 def report(target: Target, date: str, known_at: str | None, form: str | None, as_json: bool) -> None:
-    """Report the closed business day DATE: it is the same whenever it is asked for.
+    """Print the report of a closed business day.
 
-    Balances by ledger and account code, what was moved, refused and late, what did not match with banks' statements,
-    and the state hashes of the cut. It takes longer the more was posted since.
+    The report of DATE never changes. It shows balances by ledger and account code, counts of posted and refused
+    transfers, late transfers, items not matched with bank statements, and each group's state hash at the cutoff.
+
+    The command takes longer the more has been posted since that day.
     """
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         cluster.require_all_groups()
-        answer = cluster.ask("ReportDay", ReportDayRequest(date=date, known_at=known_at or ""))
-        ledgers = {one.ledger: one for one in cluster.description.ledgers}
-    found = report_of(date, known_at or date, answer.groups, ledgers)
-    if of_banks := [one for one in found.ledgers.values() if is_of_statements(one.code)]:
+        response = cluster.ask("ReportDay", ReportDayRequest(date=date, known_at=known_at or ""))
+        ledgers = {ledger.ledger: ledger for ledger in cluster.description.ledgers}
+    day_report = report_of(date, known_at or date, response.groups, ledgers)
+    if statement_ledgers := [ledger for ledger in day_report.ledgers.values() if is_of_statements(ledger.code)]:
         with target.connect() as server, client_of(server) as client:
-            unmatched = unmatched_at(server, client, of_banks, day_of(date), found.groups[0].cut)
-        found = found._replace(unmatched=unmatched)
+            unmatched = unmatched_at(server, client, statement_ledgers, day_of(date), day_report.groups[0].cut)
+        day_report = day_report._replace(unmatched=unmatched)
     if as_json:
-        print_json(report_json(found))
+        print_json(report_json(day_report))
     elif form == "csv":
-        click.echo(report_csv(found), nl=False)
+        click.echo(report_csv(day_report), nl=False)
     else:
-        with target.connect():  # late transfers have accounts, and these have names
+        with target.connect():  # The connection resolves the account names of late transfers.
             if form == "html":
-                click.echo(report_page(found), nl=False)
+                click.echo(report_page(day_report), nl=False)
             else:
-                print_report(found)
-    if not found.is_even:
+                print_report(day_report)
+    if not day_report.is_even:
         raise EngineStopped(
             ExitCode.CHECK_FAILED, "debits and credits of the day differ: run `posting-engine reconcile`"
         )
 
 
 @day.command()
-@click.option("--zone", help="The time zone, such as Europe/Berlin.")
-@click.option("--ends", type=EndType(), help="When business days end there, such as 18:00; 24:00 is midnight.")
-@click.option("--weekend", help="Weekdays without business, such as sat,sun; '' for none.")
-@click.option("--holidays", help="All dates without business, such as 2026-12-25,2026-12-26; '' for none.")
+@click.option("--zone", help="Time zone of the calendar, such as Europe/Berlin.")
+@click.option("--ends", type=EndType(), help="Daily cutoff time in that zone, such as 18:00. 24:00 is midnight.")
+@click.option("--weekend", help="Non-business weekdays, such as sat,sun. Use '' for none.")
+@click.option("--holidays", help="Complete list of holidays, such as 2026-12-25,2026-12-26. Use '' for none.")
 @by_option
 @json_option
 @with_cluster
@@ -162,65 +178,72 @@ def calendar(
     by: str,
     as_json: bool,
 ) -> None:
-    """Show when business days end, or change it from the day on that is closed next.
+    """Show or change the business calendar.
 
-    Days without business belong to the next business day. Where accounts have limits over time, what counts today
-    stays; a calendar is refused by which it would be another month now, or a day that is over.
+    A change applies from the next day to be closed. Weekends and holidays belong to the following business day.
+
+    Amounts already counted toward today's velocity limits stay counted. If accounts have such limits, a calendar is
+    refused if it would put the present in another month, or in a day that has already ended.
     """
-    found = cluster.ask("ReadDays", ReadDaysRequest()).days
-    wanted = BusinessCalendar(
-        time_zone=found.calendar.time_zone if zone is None else zone,
-        ends=ends or found.calendar.ends,
-        weekend=found.calendar.weekend if weekend is None else _weekdays(weekend),
-        holidays=found.calendar.holidays if holidays is None else _listed(holidays),
+    days = cluster.ask("ReadDays", ReadDaysRequest()).days
+    new_calendar = BusinessCalendar(
+        time_zone=days.calendar.time_zone if zone is None else zone,
+        ends=ends or days.calendar.ends,
+        weekend=days.calendar.weekend if weekend is None else _weekdays(weekend),
+        holidays=days.calendar.holidays if holidays is None else _listed(holidays),
     )
-    if wanted != found.calendar or (zone, ends, weekend, holidays) != (None,) * 4:  # a repeat finishes a change
-        found = cluster.ask("ChangeCalendar", ChangeCalendarRequest(calendar=wanted, changed_by=by)).days
+    # Repeating a change completes it.
+    if new_calendar != days.calendar or (zone, ends, weekend, holidays) != (None,) * 4:
+        days = cluster.ask("ChangeCalendar", ChangeCalendarRequest(calendar=new_calendar, changed_by=by)).days
     if as_json:
-        print_json(_json(found))
+        print_json(_json(days))
     else:
-        say(_calendar_text(found.calendar))
-    if found.unreachable:
-        again = f"`posting-engine day calendar --zone {wanted.time_zone}`"
-        raise unfinished("some groups may still have another calendar", found.unreachable, f"run {again}")
+        say(_calendar_text(days.calendar))
+    if days.unreachable:
+        retry_command = f"`posting-engine day calendar --zone {new_calendar.time_zone}`"
+        raise unfinished("some groups may still have another calendar", days.unreachable, f"run {retry_command}")
 
 
 def close_next(cluster: ClusterReader, by: str, *, as_json: bool) -> None:
-    """Wait for a while, or close the next day if it has ended. What passes by itself is tried again; raises
-    `EngineStopped` for what needs an operator."""
+    """Close the next day if it has ended, otherwise sleep for a while. The caller repeats this in a loop.
+
+    Transient failures are printed and left for the next call. Raises `EngineStopped` for a failure that needs an
+    operator.
+    """
     days = BusinessDays()
     try:
         days = cluster.ask("ReadDays", ReadDaysRequest()).days
-        left_s = (days.next.cut + BEHIND_NS - time.time_ns()) / NS_PER_S
-        if left_s > 0:
-            time.sleep(min(left_s, LOOKS_S))
+        remaining_s = (days.next.cut + BEHIND_NS - time.time_ns()) / NS_PER_S
+        if remaining_s > 0:
+            time.sleep(min(remaining_s, LOOKS_S))
             return
-        found = cluster.ask("CloseDay", CloseDayRequest(date=days.next.date, changed_by=by)).days
-    except EngineStopped as stopped:
-        if not _passes(stopped, days):
+        updated_days = cluster.ask("CloseDay", CloseDayRequest(date=days.next.date, changed_by=by)).days
+    except EngineStopped as error:
+        if not _passes(error, days):
             raise
-        click.echo(f"{stopped}; trying again", err=True)
+        click.echo(f"{error}; trying again", err=True)
         time.sleep(TRIES_AGAIN_S)
         return
-    _tell(days.next, found, as_json=as_json)
-    if found.unreachable:
-        whose = "; ".join(map(missing_sentence, found.unreachable))
+    _tell(days.next, updated_days, as_json=as_json)
+    if updated_days.unreachable:
+        details = "; ".join(map(missing_sentence, updated_days.unreachable))
         click.echo(
-            f"some groups may still book into {days.next.date}: {whose}; closing the next day ends that", err=True
+            f"some groups may still book into {days.next.date}: {details}; closing the next day ends that", err=True
         )
 
 
 def _passes(stopped: EngineStopped, days: BusinessDays) -> bool:
-    """Whether a day can be closed a little later although nobody does anything about it."""
+    """Return whether a failure to close a day will clear without an operator's help."""
     fault = fault_behind(stopped)
-    if fault is not None and fault.reason == Reason.DAY_NOT_NEXT:  # this clock is ahead, or somebody else was quicker
-        return not days.closed or days.next.cut > days.closed[-1].cut  # else the calendar must be changed
+    # This clock is ahead, or another caller closed it.
+    if fault is not None and fault.reason == Reason.DAY_NOT_NEXT:
+        return not days.closed or days.next.cut > days.closed[-1].cut  # Otherwise the calendar must be changed.
     return stopped.code == ExitCode.UNREACHABLE or (fault is not None and fault.code in PASSING)
 
 
 def _tell(closed: BusinessDay, found: BusinessDays, *, as_json: bool) -> None:
     if as_json:
-        missing = [missing_json(one) for one in found.unreachable]
+        missing = [missing_json(unreachable) for unreachable in found.unreachable]
         print_json({"day": closed.date, "until": time_text(closed.cut + 1), "missing": missing})
     else:
         say(f"{closed.date} is closed: it went until {time_text(closed.cut + 1)}")
@@ -231,33 +254,33 @@ def _state(ended: bool) -> str:
 
 
 def _calendar_text(calendar: BusinessCalendar) -> str:
-    free = [WEEKDAYS[one - 1] for one in calendar.weekend] + list(calendar.holidays)
-    without = f"; no business on {', '.join(free)}" if free else ""
-    return f"Business days end at {calendar.ends // 60:02}:{calendar.ends % 60:02}, {calendar.time_zone}{without}."
+    days_off = [WEEKDAYS[weekday - 1] for weekday in calendar.weekend] + list(calendar.holidays)
+    suffix = f"; no business on {', '.join(days_off)}" if days_off else ""
+    return f"Business days end at {calendar.ends // 60:02}:{calendar.ends % 60:02}, {calendar.time_zone}{suffix}."
 
 
 def _listed(text: str) -> list[str]:
-    return [one for one in re.split(r"[\s,]+", text) if one]
+    return [item for item in re.split(r"[\s,]+", text) if item]
 
 
 def _weekdays(text: str) -> list[int]:
-    known = [one.lower() for one in WEEKDAYS]
-    found = _listed(text)
-    if unknown := [one for one in found if one[:3].lower() not in known]:
-        raise click.BadParameter(f"{unknown[0]!r} is no weekday: write {','.join(known)}", param_hint="--weekend")
-    return [known.index(one[:3].lower()) + 1 for one in found]
+    valid_names = [name.lower() for name in WEEKDAYS]
+    names = _listed(text)
+    if unknown := [name for name in names if name[:3].lower() not in valid_names]:
+        raise click.BadParameter(f"{unknown[0]!r} is no weekday: write {','.join(valid_names)}", param_hint="--weekend")
+    return [valid_names.index(name[:3].lower()) + 1 for name in names]
 
 
 def _json(found: BusinessDays) -> dict[str, object]:
     calendar = found.calendar
     return {
-        "closed": [{"day": one.date, "until": time_text(one.cut + 1)} for one in found.closed],
+        "closed": [{"day": closed_day.date, "until": time_text(closed_day.cut + 1)} for closed_day in found.closed],
         "next": {"day": found.next.date, "until": time_text(found.next.cut + 1)},
         "calendar": {
             "zone": calendar.time_zone,
             "ends": f"{calendar.ends // 60:02}:{calendar.ends % 60:02}",
-            "weekend": [WEEKDAYS[one - 1].lower() for one in calendar.weekend],
+            "weekend": [WEEKDAYS[weekday - 1].lower() for weekday in calendar.weekend],
             "holidays": list(calendar.holidays),
         },
-        "missing": [missing_json(one) for one in found.unreachable],
+        "missing": [missing_json(unreachable) for unreachable in found.unreachable],
     }

@@ -1,5 +1,7 @@
-"""What was open between accounts and their banks' statements when a business day ended: out of lines and entries that
-were booked by then, and so the same for ever."""
+"""Computes the items that were unmatched between accounts and their bank statements at a business day's cutoff.
+
+Only statement lines and entries booked before the cutoff are used, so the result never changes.
+"""
 
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
@@ -21,47 +23,50 @@ from postingengine import Client, Side
 from postingengine.v1.types_pb2 import Ledger
 
 AGES: Final = {"0-1": 1, "2-7": 7, "8-30": 30}
-"""Days, with the most of them."""
+"""Maps each age column to its maximum age in days."""
 OLDEST: Final = "31 or more"
 COLUMNS: Final = ("account", "ledger", "unmatched", *AGES, OLDEST, "amount")
-"""Ages are of unmatched items, and the amount is the sum of what they differ by, whichever side has more."""
+"""Table columns. The amount is the sum of the absolute differences of the unmatched items."""
 
 
 class Unmatched(NamedTuple):
-    """One account with statements."""
+    """The unmatched items of one account that has bank statements."""
 
     account: bytes
     ledger: Ledger
-    """Of the statements."""
+    """The ledger that stores the account's statement lines."""
     ages: Mapping[str, int]
-    """How many items were open, by age in days."""
+    """Number of unmatched items in each age column."""
     amount: int
-    """Minor units."""
+    """Sum of the items' absolute differences, in minor units."""
 
     @property
     def currency(self) -> str:
-        """The code of the account's own ledger."""
+        """The code of the account's own ledger, as opposed to its statement ledger."""
         return self.ledger.code.removesuffix(LEDGER_SUFFIX)
 
 
 def unmatched_at(server: Server, client: Client, ledgers: Iterable[Ledger], day: date, cut_ns: int) -> list[Unmatched]:
-    """Match each account that had statements when a day ended, as it was then; raises `EngineStopped`. Who may not read
-    accounts is told so, and gets none."""
+    """Match every account that had statements at the cutoff, and return its unmatched items as of that time.
+
+    If the caller may not read accounts, print a note and return an empty list. Raises `EngineStopped` for other
+    failures.
+    """
     try:
         return _unmatched_at(server, client, ledgers, day, cut_ns)
-    except EngineStopped as stopped:
-        if not is_denied(stopped):
+    except EngineStopped as error:
+        if not is_denied(error):
             raise
-        click.echo("what did not match with banks' statements is left out: that needs the role read", err=True)
+        click.echo("unmatched bank statement items are left out, because they require the role read", err=True)
         return []
 
 
 def _unmatched_at(server: Server, client: Client, ledgers: Iterable[Ledger], day: date, cut_ns: int) -> list[Unmatched]:
-    found = []
+    summaries = []
     with faults_told(server):
         for ledger in ledgers:
-            for books, comes_in in _books_of(server, client, ledger, cut_ns):
-                lines, entries = books.lines(), Entries(comes_in=comes_in)
+            for books, money_in_side in _books_of(server, client, ledger, cut_ns):
+                lines, entries = books.lines(), Entries(comes_in=money_in_side)
                 for page in books.entries():
                     entries.extend(page)
                 accepted, until = books.accepted(), told_until(books.numbers())
@@ -69,39 +74,41 @@ def _unmatched_at(server: Server, client: Client, ledgers: Iterable[Ledger], day
                 decision = decide(lines, entries, accepted=accepted, told_until=until, gone=gone, since=since)
                 matched = Matched(lines, entries, decision, ledger.scale)
                 if lines:
-                    found.append(_unmatched(books.account, ledger, matched, day))
-    return sorted(found, key=lambda one: (one.ledger.code, one.account))
+                    summaries.append(_unmatched(books.account, ledger, matched, day))
+    return sorted(summaries, key=lambda summary: (summary.ledger.code, summary.account))
 
 
 def _books_of(server: Server, client: Client, ledger: Ledger, cut_ns: int) -> Iterator[tuple[Books, Side]]:
-    """Yield the books of all accounts that have statements in a ledger, and the sides on which money comes in."""
+    """Yield the matching records of each account with statements in a ledger, and the side on which it receives
+    money.
+    """
     read = partial(server.ask, server.posting.ListEntries)
-    for one in client.find_accounts(ledger=ledger.ledger, with_kept=True):
-        books = Books(client, bytes(one.reference), read, until_ns=cut_ns)
-        if one.id == books.statements and one.created_at <= cut_ns:
+    for account in client.find_accounts(ledger=ledger.ledger, with_kept=True):
+        books = Books(client, bytes(account.reference), read, until_ns=cut_ns)
+        if account.id == books.statements and account.created_at <= cut_ns:
             yield books, books.kept_side() or Side.DEBIT
 
 
 def _unmatched(account: bytes, ledger: Ledger, matched: Matched, day: date) -> Unmatched:
     items = list(matched.decision.items())
-    counts = Counter(age_of((day - matched.day(one)).days) for one in items)
+    counts = Counter(age_of((day - matched.day(item)).days) for item in items)
     ages = {age: counts[age] for age in (*AGES, OLDEST)}
-    return Unmatched(account, ledger, ages, sum(abs(one.difference) for one in items))
+    return Unmatched(account, ledger, ages, sum(abs(item.difference) for item in items))
 
 
 def age_of(days: int) -> str:
-    """Return which column an item of so many days is in."""
-    return next((name for name, most in AGES.items() if days <= most), OLDEST)
+    """Return the name of the age column for an item that is `days` old."""
+    return next((name for name, days_max in AGES.items() if days <= days_max), OLDEST)
 
 
 def unmatched_cells(one: Unmatched) -> tuple[str, ...]:
-    """Write an account's open items."""
+    """Format an account's unmatched items as a table row."""
     counts = one.ages.values()
     amount = amount_text(one.amount, one.ledger.scale)
     return id_text(one.account), one.currency, str(sum(counts)), *map(str, counts), amount
 
 
 def unmatched_json(one: Unmatched) -> dict[str, object]:
-    """Return them for programs."""
+    """Convert an account's unmatched items to JSON output."""
     account, currency, _, *_, amount = unmatched_cells(one)
     return {"account": account, "ledger": currency, "unmatched": dict(one.ages), "amount": amount}

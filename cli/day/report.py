@@ -1,4 +1,4 @@
-"""The report of a closed business day: all groups' parts as one, which never changes, as text, JSON and CSV."""
+"""Combines the groups' data for a closed business day into one report, and formats it as text, JSON, CSV or HTML."""
 
 import csv
 import io
@@ -24,14 +24,14 @@ from postingengine.v1.types_pb2 import Ledger
 
 COLUMNS: Final = ("ledger", "code", "opening", "debits", "credits", "closing")
 SHOWN: Final = 20
-"""Late transfers that people are shown; the other forms have all that the groups name."""
+"""Number of late transfers in the text report. The other formats list all that the groups returned."""
 AGES: Final = {0: "0-1", 2: "2-7", 8: "8-30"}
-"""Days, by the least of them; what is older has no most."""
+"""Maps the minimum age in days of each reservation age range to its label. The oldest range has no upper bound."""
 _PER_MILLE: Final = 1000
 
 
 class Line(NamedTuple):
-    """One account code of a ledger, in minor units; balances are credits less debits."""
+    """The trial balance of one account code in one ledger, in minor units. Balances are credits minus debits."""
 
     ledger: Ledger
     code: int
@@ -43,72 +43,72 @@ class Line(NamedTuple):
 
 
 class Report(NamedTuple):
-    """A business day."""
+    """The report of one closed business day, combined from all groups."""
 
     date: str
     known_at: str
-    """Until the end of which later bookings are told; the day itself: none are."""
+    """The last day whose backdated bookings are included. It equals `date` unless the report is restated."""
     groups: Sequence[GroupDay]
-    """Those there were."""
+    """The data of each group that existed on that day."""
     lines: Sequence[Line]
-    """By ledger and code."""
+    """The trial balance, sorted by ledger and account code."""
     kinds: Mapping[str, int]
-    """How many transfers of each kind took effect, and how many reservations expired."""
+    """Number of posted transfers of each kind, and of expired reservations."""
     refused: Mapping[str, int]
-    """By reason, the most frequent first."""
+    """Number of refused transfers per reason, most frequent first."""
     late: Sequence[LateTransfer]
     later: Sequence[LateTransfer]
     late_count: int
     later_count: int
     reserved: Mapping[str, int]
-    """How many reservations were open at the day's end, by their age in days."""
+    """Number of reservations open at the cutoff, per age range."""
     ledgers: Mapping[int, Ledger]
     duplicates: int | None
-    """Transfers that came again, and moved nothing; None: no group counted them."""
+    """Number of duplicate requests that moved no money, or None if no group counted them."""
     duplicates_partial: bool
-    """Whether some were not counted, as a leader was of an older version."""
+    """Whether `duplicates` is only a lower bound, because a leader changed or ran an older version."""
     is_even: bool
-    """Whether each ledger sums to zero, and nothing is lost between the groups."""
+    """Whether each ledger sums to zero and the transit balances between groups cancel out."""
     unmatched: Sequence[Unmatched] = ()
-    """What was open between accounts and their banks' statements."""
+    """The items that were not matched with bank statements at the cutoff."""
 
     @property
     def posted(self) -> int:
-        """Transfers that took effect."""
+        """Number of transfers that were posted, excluding expired reservations."""
         return sum(count for kind, count in self.kinds.items() if kind != _EXPIRED)
 
     @property
     def approval(self) -> str:
-        """Of all transfers those that took effect, in per cent, rounded down to a tenth; empty without any."""
-        asked = self.posted + sum(self.refused.values())
-        return amount_text(self.posted * _PER_MILLE // asked, 1) if asked else ""
+        """Percentage of transfers that were posted, rounded down to one decimal. Empty if there were no transfers."""
+        total = self.posted + sum(self.refused.values())
+        return amount_text(self.posted * _PER_MILLE // total, 1) if total else ""
 
 
 _EXPIRED: Final = "EXPIRED"
 
 
 def report_of(date: str, known_at: str, groups: Sequence[GroupDay], today: Mapping[int, Ledger]) -> Report:
-    """Join the groups' parts.
+    """Combine the groups' data for a day into one report.
 
-    today: the ledgers as they are now, for groups that do not tell how they were. Of groups that closed the day before
-    and behind a change, the first one has the word.
+    `current_ledgers` is the fallback for groups that do not report the ledgers as of that day. If groups closed the day
+    on both sides of a ledger change, the first group's version is used.
 
-    What `match` keeps of banks' statements is no business of the day: it is neither counted nor in the trial balance,
-    and must be even all the same.
+    The ledgers in which `match` stores bank statements are left out of the counts and the trial balance, because they
+    are not business activity. They must still balance.
     """
-    ledgers = {**today, **{one.ledger: one for group in reversed(groups) for one in group.ledgers}}
-    of_banks = {number for number, one in ledgers.items() if is_of_statements(one.code)}
+    ledgers = {**today, **{ledger.ledger: ledger for group in reversed(groups) for ledger in group.ledgers}}
+    statement_ledgers = {number for number, ledger in ledgers.items() if is_of_statements(ledger.code)}
     kinds, refused = Counter[str](), Counter[str]()
-    for one in (one for group in groups for one in group.counts):
-        count = one.count - sum(part.count for part in one.ledgers if part.ledger in of_banks)
+    for tally in (one for group in groups for one in group.counts):
+        count = tally.count - sum(part.count for part in tally.ledgers if part.ledger in statement_ledgers)
         if not count:
             continue
-        kind = TransferKind.Name(one.kind).removeprefix("TRANSFER_KIND_") if one.kind else _EXPIRED
-        if one.outcome == Outcome.OUTCOME_POSTED:
+        kind = TransferKind.Name(tally.kind).removeprefix("TRANSFER_KIND_") if tally.kind else _EXPIRED
+        if tally.outcome == Outcome.OUTCOME_POSTED:
             kinds[kind] += count
         else:
-            refused[Outcome.Name(one.outcome).removeprefix("OUTCOME_")] += count
-    counted = [group.duplicates for group in groups if group.HasField("duplicates")]
+            refused[Outcome.Name(tally.outcome).removeprefix("OUTCOME_")] += count
+    duplicate_counts = [group.duplicates for group in groups if group.HasField("duplicates")]
     sums = defaultdict[tuple[int, bool], int](int)
     lines = [line for group in groups for line in group.lines]
     for line in lines:
@@ -117,51 +117,54 @@ def report_of(date: str, known_at: str, groups: Sequence[GroupDay], today: Mappi
         date,
         known_at,
         [group for group in groups if group.state_hash],
-        _lines((one for one in lines if not one.in_transit and one.ledger not in of_banks), ledgers),
+        _lines(
+            (day_line for day_line in lines if not day_line.in_transit and day_line.ledger not in statement_ledgers),
+            ledgers,
+        ),
         dict(sorted(kinds.items())),
-        dict(sorted(refused.items(), key=lambda one: (-one[1], one[0]))),
-        _in_order(one for group in groups for one in group.late),
-        _in_order(one for group in groups for one in group.later),
+        dict(sorted(refused.items(), key=lambda entry: (-entry[1], entry[0]))),
+        _in_order(transfer for group in groups for transfer in group.late),
+        _in_order(transfer for group in groups for transfer in group.later),
         sum(group.late_count for group in groups),
         sum(group.later_count for group in groups),
-        _ages(one for group in groups for one in group.open_reservations),
+        _ages(age for group in groups for age in group.open_reservations),
         ledgers,
-        sum(counted) if counted else None,
-        any(group.duplicates_partial for group in groups) or 0 < len(counted) < len(groups),
+        sum(duplicate_counts) if duplicate_counts else None,
+        any(group.duplicates_partial for group in groups) or 0 < len(duplicate_counts) < len(groups),
         not any(sums.values()),
     )
 
 
 def _lines(lines: Iterable[DayLine], ledgers: Mapping[int, Ledger]) -> list[Line]:
     sums = defaultdict[tuple[int, int], list[int]](lambda: [0] * 5)
-    for one in lines:
+    for line in lines:
         added = (
-            *map(unsigned, (one.debits, one.credits)),
-            *map(signed, (one.opening, one.closing, one.later)),
+            *map(unsigned, (line.debits, line.credits)),
+            *map(signed, (line.opening, line.closing, line.later)),
         )
-        sums[one.ledger, one.code] = [
-            before + more for before, more in zip(sums[one.ledger, one.code], added, strict=True)
+        sums[line.ledger, line.code] = [
+            total + amount for total, amount in zip(sums[line.ledger, line.code], added, strict=True)
         ]
     return [
         Line(ledgers[ledger], code, opening, debits, credits_, closing, later)
         for (ledger, code), (debits, credits_, opening, closing, later) in sorted(sums.items())
-        if debits or credits_ or opening or closing or later  # else only groups that gave each other accounts have it
+        if debits or credits_ or opening or closing or later  # An all-zero line is only an effect of resharding.
     ]
 
 
 def _ages(found: Iterable[ReservationAge]) -> dict[str, int]:
     counts = Counter[int]()
-    for one in found:
-        counts[one.days] += one.count
+    for age in found:
+        counts[age.days] += age.count
     return {AGES.get(days, f"{days} or more"): count for days, count in sorted(counts.items())}
 
 
 def _in_order(found: Iterable[LateTransfer]) -> list[LateTransfer]:
-    return sorted(found, key=lambda one: (one.timestamp, one.id))
+    return sorted(found, key=lambda transfer: (transfer.timestamp, transfer.id))
 
 
 def print_report(report: Report) -> None:
-    """Print it for people."""
+    """Print the report as text."""
     say(f"{report.date}, {period(report)}")
     say("")
     print_table(COLUMNS, map(cells, report.lines), numbers=COLUMNS[1:])
@@ -172,11 +175,15 @@ def print_report(report: Report) -> None:
         say("")
         say(f"restated as known at the end of {report.known_at}:")
         print_table(RESTATED_COLUMNS, restated_cells(report), numbers=RESTATED_COLUMNS[1:])
-    for title, found, count in listed(report):
+    for title, transfers, count in listed(report):
         say("")
         say(f"{title}: {count}")
-        if found:
-            print_table(LATE_COLUMNS, [late_cells(one, report.ledgers) for one in found[:SHOWN]], numbers=["amount"])
+        if transfers:
+            print_table(
+                LATE_COLUMNS,
+                [late_cells(transfer, report.ledgers) for transfer in transfers[:SHOWN]],
+                numbers=["amount"],
+            )
         if count > SHOWN:
             say(f"... and {count - SHOWN} more: --json has them")
     if report.unmatched:
@@ -188,49 +195,51 @@ def print_report(report: Report) -> None:
 
 
 def period(report: Report) -> str:
-    """Say from when to when it went."""
+    """Describe the start and end times of the reported day."""
     begin, end = report.groups[0].begin, time_text(report.groups[0].cut + 1)
     return f"from {time_text(begin + 1)} to {end}" if begin else f"from the beginning to {end}"
 
 
 def cells(line: Line) -> tuple[str, ...]:
-    """Write a line in units of its ledger."""
+    """Format a trial balance line as table cells, in major units."""
     scale = line.ledger.scale
-    return line.ledger.code, str(line.code), *(amount_text(one, scale) for one in line[2:6])
+    return line.ledger.code, str(line.code), *(amount_text(amount, scale) for amount in line[2:6])
 
 
 def figures(report: Report) -> list[str]:
-    """Say what was asked for, and how that ended."""
+    """Return the report's summary lines: transfer counts, duplicates, approval rate and open reservations."""
     kinds = ", ".join(f"{count} {kind}" for kind, count in report.kinds.items()) or "none"
     refused = ", ".join(f"{count} {reason}" for reason, count in report.refused.items()) or "none"
     rate = f"{report.approval} % of the transfers took effect" if report.approval else "nothing was asked for"
-    even = "debits equal credits" if report.is_even else "DEBITS AND CREDITS DIFFER: run `posting-engine reconcile`"
+    balance_status = (
+        "debits equal credits" if report.is_even else "DEBITS AND CREDITS DIFFER: run `posting-engine reconcile`"
+    )
     ages = ", ".join(f"{count} for {days} days" for days, count in report.reserved.items()) or "none"
     reserved = f"open reservations at its end: {ages}"
-    return [f"took effect: {kinds}", f"refused: {refused}", _duplicates(report), f"{rate}; {even}", reserved]
+    return [f"took effect: {kinds}", f"refused: {refused}", _duplicates(report), f"{rate}; {balance_status}", reserved]
 
 
 def _duplicates(report: Report) -> str:
     if report.duplicates is None:
         return "suppressed duplicates: not counted, as an older version ran"
-    least = "at least " if report.duplicates_partial else ""
-    why = ", as the leader changed, or an older version ran" if least else ""
-    return f"suppressed duplicates: {least}{report.duplicates}{why}"
+    prefix = "at least " if report.duplicates_partial else ""
+    reason = ", as the leader changed, or an older version ran" if prefix else ""
+    return f"suppressed duplicates: {prefix}{report.duplicates}{reason}"
 
 
 def listed(report: Report) -> list[tuple[str, Sequence[LateTransfer], int]]:
-    """Return what is late, each with its title and how many there are."""
-    found = [("booked in this day, dated before it", report.late, report.late_count)]
+    """Return (title, transfers, total count) for each list of backdated transfers in the report."""
+    sections = [("booked in this day, dated before it", report.late, report.late_count)]
     if report.known_at != report.date:
         title = f"booked later, until the end of {report.known_at}, and dated in this day or before"
-        found.append((title, report.later, report.later_count))
-    return found
+        sections.append((title, report.later, report.later_count))
+    return sections
 
 
 def restated_cells(report: Report) -> list[tuple[str, ...]]:
-    """Write the balances that later bookings change."""
+    """Format a table row for each balance that later backdated bookings changed."""
     return [
-        (line.ledger.code, str(line.code), *(amount_text(one, line.ledger.scale) for one in sums))
+        (line.ledger.code, str(line.code), *(amount_text(amount, line.ledger.scale) for amount in sums))
         for line in report.lines
         if line.later
         for sums in [(line.closing, line.closing + line.later, line.later)]
@@ -244,7 +253,7 @@ CUT_COLUMNS: Final = ("group", "closed by log record", "state hash")
 
 
 def late_cells(one: LateTransfer, ledgers: Mapping[int, Ledger]) -> tuple[str, ...]:
-    """Write a late transfer. A reversal names the accounts as its original does, and moves the other way."""
+    """Format a late transfer as a table row. A reversal's accounts are swapped to show the direction of the money."""
     ledger, sides = ledgers[one.ledger], (one.debit_account, one.credit_account)
     debit, credit = reversed(sides) if one.kind == TransferKind.TRANSFER_KIND_REVERSE else sides
     return (
@@ -259,22 +268,22 @@ def late_cells(one: LateTransfer, ledgers: Mapping[int, Ledger]) -> tuple[str, .
 
 
 def cut_cells(group: GroupDay) -> tuple[str, ...]:
-    """Write by what a group's part is known again."""
+    """Format the log index and state hash that identify a group's state at the cutoff."""
     return str(group.group), str(group.log_index), group.state_hash.hex()
 
 
 def report_json(report: Report) -> dict[str, object]:
-    """Return it for programs."""
+    """Convert the report to JSON output."""
     restated = {
         "known_at": report.known_at,
-        "differences": [dict(zip(RESTATED_COLUMNS, one, strict=True)) for one in restated_cells(report)],
-        "transfers": [_late_json(one, report.ledgers) for one in report.later],
+        "differences": [dict(zip(RESTATED_COLUMNS, row, strict=True)) for row in restated_cells(report)],
+        "transfers": [_late_json(transfer, report.ledgers) for transfer in report.later],
         "count": report.later_count,
     }
     unmatched: dict[str, object] = (
-        {"unmatched": [unmatched_json(one) for one in report.unmatched]} if report.unmatched else {}
+        {"unmatched": [unmatched_json(summary) for summary in report.unmatched]} if report.unmatched else {}
     )
-    found: dict[str, object] = {
+    fields: dict[str, object] = {
         "day": report.date,
         "from": time_text(report.groups[0].begin + 1) if report.groups[0].begin else None,
         "until": time_text(report.groups[0].cut + 1),
@@ -286,13 +295,16 @@ def report_json(report: Report) -> dict[str, object]:
         "duplicates": report.duplicates,
         "duplicates_partial": report.duplicates_partial,
         "open_reservations": report.reserved,
-        "late": {"transfers": [_late_json(one, report.ledgers) for one in report.late], "count": report.late_count},
+        "late": {
+            "transfers": [_late_json(transfer, report.ledgers) for transfer in report.late],
+            "count": report.late_count,
+        },
         "restated": restated if report.known_at != report.date else None,
         "groups": [
-            dict(zip(("group", "log_index", "state_hash"), cut_cells(one), strict=True)) for one in report.groups
+            dict(zip(("group", "log_index", "state_hash"), cut_cells(group), strict=True)) for group in report.groups
         ],
     }
-    return found | unmatched
+    return fields | unmatched
 
 
 def _line_json(line: Line) -> dict[str, object]:
@@ -304,20 +316,22 @@ def _late_json(one: LateTransfer, ledgers: Mapping[int, Ledger]) -> dict[str, ob
 
 
 def report_csv(report: Report) -> str:
-    """Write the trial balance for spreadsheets. The day's duplicates are in the first line alone, so that the column
-    adds up to them."""
-    written = io.StringIO(newline="")
-    rows = csv.writer(written)
+    """Format the trial balance as CSV.
+
+    The day's duplicate count appears only in the first row, so that the column's sum is correct.
+    """
+    buffer = io.StringIO(newline="")
+    writer = csv.writer(buffer)
     is_restated = report.known_at != report.date
-    rows.writerow(("day", *COLUMNS, "duplicates", *["restated"] * is_restated))
-    for place, line in enumerate(report.lines):
+    writer.writerow(("day", *COLUMNS, "duplicates", *["restated"] * is_restated))
+    for index, line in enumerate(report.lines):
         restated = [amount_text(line.closing + line.later, line.ledger.scale)] * is_restated
         ledger, *numbers = cells(line)
-        rows.writerow((report.date, as_cell(ledger), *numbers, None if place else report.duplicates, *restated))
-    return written.getvalue()
+        writer.writerow((report.date, as_cell(ledger), *numbers, None if index else report.duplicates, *restated))
+    return buffer.getvalue()
 
 
-# The report of a closed business day as one page to print and keep: in the console's style, with nothing to load.
+# The HTML report is one self-contained page that uses the console's style sheet.
 
 STYLE: Final = Path(__file__).parents[2] / "apps" / "console" / "static" / "console.css"
 PRINTED: Final = """
@@ -329,7 +343,7 @@ NUMBERS: Final = frozenset(
     ["code", "opening", "debits", "credits", "closing", "amount", "restated", "difference", *UNMATCHED_COLUMNS[2:]]
 )
 WIDTH: Final = 1000
-"""Of the longest bar."""
+"""Width of the longest bar, in SVG units."""
 _BAR: Final = (
     f'<svg viewBox="0 0 {WIDTH} 10" preserveAspectRatio="none">'
     '<rect width="{}" height="10" fill="var(--line-1)"/></svg>'
@@ -337,7 +351,7 @@ _BAR: Final = (
 
 
 def report_page(report: Report) -> str:
-    """Return the page."""
+    """Render the report as a self-contained HTML page."""
     title = f"Business day {report.date}"
     parts = [
         f"<h1>{_text(title)} <small>{_text(period(report))}</small></h1>",
@@ -352,8 +366,8 @@ def report_page(report: Report) -> str:
                 f"Restated as known at the end of {report.known_at}", _table(RESTATED_COLUMNS, restated_cells(report))
             )
         )
-    for heading, found, count in listed(report):
-        rows = [late_cells(one, report.ledgers) for one in found]
+    for heading, transfers, count in listed(report):
+        rows = [late_cells(transfer, report.ledgers) for transfer in transfers]
         parts.append(_section(f"{heading}: {count}", _table(LATE_COLUMNS, rows) if rows else ""))
     if report.unmatched:
         parts.append(_section(UNMATCHED, _table(UNMATCHED_COLUMNS, map(unmatched_cells, report.unmatched))))
@@ -371,16 +385,16 @@ def _section(heading: str, content: str) -> str:
 
 def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     classes = [' class="n"' if column in NUMBERS else "" for column in columns]
-    head = "".join(f"<th{which}>{_text(column)}</th>" for which, column in zip(classes, columns, strict=True))
+    head = "".join(f"<th{style}>{_text(column)}</th>" for style, column in zip(classes, columns, strict=True))
     body = "".join(
-        f"<tr>{''.join(f'<td{which}>{_text(cell)}</td>' for which, cell in zip(classes, row, strict=True))}</tr>\n"
+        f"<tr>{''.join(f'<td{style}>{_text(cell)}</td>' for style, cell in zip(classes, row, strict=True))}</tr>\n"
         for row in with_names(columns, list(rows))
     )
     return f"<table><thead><tr>{head}</tr></thead><tbody>\n{body}</tbody></table>"
 
 
 def _ledgers(report: Report) -> list[Ledger]:
-    """Return the ledgers in which something moved."""
+    """Return the ledgers that had any debit or credit during the day."""
     return [*{line.ledger.ledger: line.ledger for line in report.lines if line.debits or line.credits}.values()]
 
 
@@ -395,12 +409,12 @@ def _counted(counts: Mapping[str, int]) -> str:
 
 
 def _bars(values: Sequence[tuple[str, str, int]]) -> str:
-    """Draw a bar for each (name, value as text, value), the longest as wide as there is room."""
-    most = max((value for _, _, value in values), default=0) or 1
+    """Render a bar chart of (name, formatted value, value) rows, scaled so that the largest value fills the width."""
+    largest = max((value for _, _, value in values), default=0) or 1
     rows = "".join(
-        f'<tr><td>{_text(name)}</td><td class="n">{_text(told)}</td>'
-        f"<td>{_BAR.format(value * WIDTH // most)}</td></tr>\n"
-        for name, told, value in values
+        f'<tr><td>{_text(name)}</td><td class="n">{_text(label)}</td>'
+        f"<td>{_BAR.format(value * WIDTH // largest)}</td></tr>\n"
+        for name, label, value in values
     )
     return f'<table class="bars"><tbody>\n{rows}</tbody></table>'
 

@@ -1,7 +1,7 @@
-"""What a wheel of the server holds beside the packages that `pyproject.toml` lists; among it machine code.
+"""Hatch build hook that adds the launcher package and the precompiled kernels to the server's wheel.
 
-That is of use where Python, Numba and the kind of processor are those of the build; elsewhere the first start compiles.
-`HATCH_BUILD_NO_HOOKS` must not be set; `POSTING_ENGINE_NOT_COMPILED=1` leaves the machine code out.
+The compiled kernels are used only if Python, Numba and the processor type match the build. Otherwise the first start
+compiles them. `HATCH_BUILD_NO_HOOKS` must not be set. Set `POSTING_ENGINE_NOT_COMPILED=1` to omit the kernels.
 """
 
 import os
@@ -25,11 +25,11 @@ copy_into(Path(sys.argv[1]), lambda line: print(line, flush=True))
 
 
 class Wheel(BuildHookInterface[Any]):
-    """Called by hatchling."""
+    """The hook that hatchling calls before and after it builds a wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
-        """Add the package that is imported, the line that lets services import the client, and machine code."""
-        if version == "editable":  # finds both where they are
+        """Add the launcher package, the `.pth` file that makes the client importable, and the compiled kernels."""
+        if version == "editable":  # An editable install uses the files in the checkout.
             return
         build_data["force_include"] |= {
             str(HERE / PACKAGE): PACKAGE,
@@ -39,20 +39,25 @@ class Wheel(BuildHookInterface[Any]):
             build_data["force_include"][self._compiled()] = f"{PACKAGE}/engine/machine_code"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
-        """Remove the machine code that the wheel has by now."""
+        """Delete the temporary folder of compiled kernels after the wheel is built."""
         if self._folder is not None:
             self._folder.cleanup()
 
     _folder: tempfile.TemporaryDirectory[str] | None = None
 
     def _compiled(self) -> str:
-        """Return the folder of the machine code; whatever fails, the wheel is of use without."""
+        """Compile the kernels into a temporary folder and return its path.
+
+        A failure only prints a warning, because the wheel works without compiled kernels.
+        """
         self._folder = tempfile.TemporaryDirectory()
         environment = {
             **os.environ,
             "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "client"), *sys.path]),
         }
-        done = subprocess.run([sys.executable, "-P", "-c", COPY, self._folder.name], env=environment, check=False)
-        if done.returncode:
-            self.app.display_warning("The kernels could not be compiled here: the first start will do it.")
+        process = subprocess.run([sys.executable, "-P", "-c", COPY, self._folder.name], env=environment, check=False)
+        if process.returncode:
+            self.app.display_warning(
+                "The kernels could not be compiled, so the server will compile them on its first start."
+            )
         return self._folder.name

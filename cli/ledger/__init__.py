@@ -1,1 +1,1 @@
-"""Commands about accounts and transfers: to make and post them, to find them, and to check that they add up."""
+"""Commands that create accounts, post and search transfers, and check that the books balance."""

@@ -1,4 +1,4 @@
-"""`posting-engine accounts`: create, show and update accounts."""
+"""The `accounts` and `balance` commands, and the account lookups and formatting that other commands share."""
 
 import secrets
 import time
@@ -83,10 +83,13 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.statement_pb2 import PostedBalance
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
-# Accounts as commands show them: amounts in units of their ledger, flags by name.
+# Tables show amounts in major units of the account's ledger, and flags by name.
 
 RESERVED: Final = ("reserved out", "reserved in")
-"""Apart: a limit check takes one of them off, and the other one is not there yet."""
+"""Column titles for reserved debits and credits.
+
+They are separate because only the outgoing side reduces the available amount.
+"""
 COLUMNS: Final = ("account", "ledger", "balance", "available", "debits", "credits", *RESERVED, "limits", "version")
 BUCKET_COLUMNS: Final = ("bucket of", "group", "balance", "available", *RESERVED, "moved in", "moving out")
 UNDER_WAY: Final = "is on its way between groups, and may yet be posted or given back: `posting-engine open` lists it"
@@ -96,36 +99,40 @@ NUMBERS: Final = ("balance", "available", "debits", "credits", *RESERVED, "versi
 def read_accounts(
     server: Server, ids: Iterable[bytes], *, consistency: Consistency | None = None, buckets: bool = False
 ) -> list[AccountAnswer]:
-    """Read accounts, linearizable unless a stale answer will do; `EngineStopped` for the first that there is not.
+    """Read accounts. The read is linearizable unless `consistency` allows a stale result.
 
-    Those whose group is away have a fault: `require_all` says so once the others are shown.
+    Raises `EngineStopped` for the first account that does not exist. An account whose group is unavailable is returned
+    with a fault, so that the caller can print the others before it calls `require_all_available`.
     """
     request = GetAccountsRequest(ids=ids, consistency=consistency, with_buckets=buckets)
     answers = list(server.ask(server.posting.GetAccounts, request).accounts)
-    for wanted, answer in zip(request.ids, answers, strict=True):
+    for account_id, answer in zip(request.ids, answers, strict=True):
         if answer.HasField("fault") and not names_missing_group(answer.fault):
-            raise server.not_told(f"account {as_typed(wanted)}", answer.fault)
+            raise server.not_told(f"account {as_typed(account_id)}", answer.fault)
     return answers
 
 
 def require_all(server: Server, answers: Iterable[AccountAnswer]) -> None:
-    """Raise `EngineStopped` if the group of any account is away."""
+    """Raise `EngineStopped` if any account could not be read because its group is unavailable."""
     faults = [answer.fault for answer in answers if answer.HasField("fault")]
     if faults:
-        whose = "an account is" if len(faults) == 1 else f"{len(faults)} accounts are"
-        why = "; ".join(dict.fromkeys(one.message for one in faults))
-        raise EngineStopped(server.without_group, f"{whose} missing in this answer: {why}")
+        subject = "an account is" if len(faults) == 1 else f"{len(faults)} accounts are"
+        reasons = "; ".join(dict.fromkeys(fault.message for fault in faults))
+        raise EngineStopped(server.without_group, f"{subject} missing in this answer: {reasons}")
 
 
 def require_there(server: Server, ids: Collection[bytes]) -> None:
-    """Raise `EngineStopped` for the first account that there is not; one whose group is away may be there."""
+    """Raise `EngineStopped` for the first account that does not exist.
+
+    Accounts in unavailable groups are not checked.
+    """
     if not ids:
         return
     answers = server.ask(server.posting.GetAccounts, GetAccountsRequest(ids=ids, consistency=STALE)).accounts
     unknown = [id for id, answer in zip(ids, answers, strict=True) if _is_unknown(answer)]
-    if unknown:  # they may be new, and the replica behind
-        found = server.ask(server.posting.GetAccounts, GetAccountsRequest(ids=unknown)).accounts
-        for id, answer in zip(unknown, found, strict=True):
+    if unknown:  # The accounts may be new and the replica may lag, so confirm with a linearizable read.
+        current_answers = server.ask(server.posting.GetAccounts, GetAccountsRequest(ids=unknown)).accounts
+        for id, answer in zip(unknown, current_answers, strict=True):
             if _is_unknown(answer):
                 raise server.not_told(f"account {as_typed(id)}", answer.fault)
 
@@ -136,40 +143,46 @@ def _is_unknown(answer: AccountAnswer) -> bool:
 
 
 def ledger_of(server: Server, account: bytes) -> int:
-    """Return the number of an account's ledger: it never changes, so that no transfer under way need be waited for."""
+    """Return the number of an account's ledger.
+
+    A stale read is enough because the ledger never changes, and it avoids waiting for transfers in flight.
+    """
     request = GetAccountsRequest(ids=[account], consistency=STALE)
     (answer,) = server.ask(server.posting.GetAccounts, request).accounts
     if answer.HasField("fault") and not names_missing_group(answer.fault):
-        (answer,) = read_accounts(server, [account])  # it may be new, and the replica behind
+        (answer,) = read_accounts(server, [account])  # The account may be new and the replica may lag.
     require_all(server, [answer])
     return answer.state.account.ledger
 
 
 def print_accounts(server: Server, answers: Iterable[AccountAnswer], *, as_json: bool) -> None:
-    """Print accounts as a table, or as JSON with whole minor units; then raise `EngineStopped` if some are missing."""
-    found = list(answers)
-    shown = [answer for answer in found if not answer.HasField("fault")]
+    """Print accounts as a table, or as JSON in minor units. Then raise `EngineStopped` if any were unavailable."""
+    all_answers = list(answers)
+    available = [answer for answer in all_answers if not answer.HasField("fault")]
     if as_json:
-        print_json([account_json(server, answer) for answer in shown])
-    elif shown:
-        _print_table(server, shown)
-        say_age(answer.read_at for answer in shown)
-    require_all(server, found)
+        print_json([account_json(server, answer) for answer in available])
+    elif available:
+        _print_table(server, available)
+        say_age(answer.read_at for answer in available)
+    require_all(server, all_answers)
 
 
 def _print_table(server: Server, shown: Sequence[AccountAnswer], above: dict[str, int] | None = None) -> None:
-    accounts, columns = [one.state.account for one in shown], list(COLUMNS)
+    accounts, columns = [answer.state.account for answer in shown], list(COLUMNS)
     rows = [list(_row(server, answer.state)) for answer in shown]
-    codes, references = [str(one.code or "") for one in accounts], [reference_of(one) for one in accounts]
-    left = {
-        name: [_left_today(server, one.state, side) for one in shown]
+    codes, references = (
+        [str(account.code or "") for account in accounts],
+        [reference_of(account) for account in accounts],
+    )
+    remaining_limits = {
+        name: [_left_today(server, answer.state, side) for answer in shown]
         for name, side in (("left today", "debit"), ("room today", "credit"))
     }
-    for name, told in (*left.items(), ("code", codes), ("reference", references)):
-        if any(told):
-            columns, rows = [*columns, name], [[*row, value] for row, value in zip(rows, told, strict=True)]
-    print_table(*with_descriptions(columns, rows, accounts), numbers=(*NUMBERS, *left), above=above)
-    buckets = [_bucket_row(server, answer, one) for answer in shown for one in answer.buckets]
+    for name, values in (*remaining_limits.items(), ("code", codes), ("reference", references)):
+        if any(values):
+            columns, rows = [*columns, name], [[*row, value] for row, value in zip(rows, values, strict=True)]
+    print_table(*with_descriptions(columns, rows, accounts), numbers=(*NUMBERS, *remaining_limits), above=above)
+    buckets = [_bucket_row(server, answer, bucket) for answer in shown for bucket in answer.buckets]
     if buckets:
         print_table(BUCKET_COLUMNS, buckets, numbers=BUCKET_COLUMNS[1:])
     for answer in shown:
@@ -181,53 +194,62 @@ def _print_table(server: Server, shown: Sequence[AccountAnswer], above: dict[str
 
 
 def _left_today(server: Server, state: AccountState, side: str) -> str:
-    told: Allowance = getattr(state.balances, f"{side}_allowance")
-    if not told.HasField("left_today"):
+    allowance: Allowance = getattr(state.balances, f"{side}_allowance")
+    if not allowance.HasField("left_today"):
         return ""
-    return amount_text(unsigned(told.left_today), server.scale(state.account.ledger))
+    return amount_text(unsigned(allowance.left_today), server.scale(state.account.ledger))
 
 
 def _used_up(state: AccountState) -> Iterator[str]:
-    """Say until when, where limits over time leave nothing today. Where a limit is zero, waiting frees nothing."""
-    for side, way in WAYS.items():
-        told: Allowance = getattr(state.balances, f"{side}_allowance")
-        if told.HasField("left_today") and not unsigned(told.left_today) and all(_limits(state.account, side).values()):
-            is_month = told.HasField("left_this_month") and not unsigned(told.left_this_month)
-            until = time_text(told.next_month_at if is_month else told.next_day_at)
-            yield f"Nothing more may {way} {shown(state.account.id, state.account.name)} until {until}."
+    """Yield a message for each side whose velocity limit is exhausted, with the time at which it resets.
+
+    A limit of zero yields no message, because waiting would not help.
+    """
+    for side, direction in WAYS.items():
+        allowance: Allowance = getattr(state.balances, f"{side}_allowance")
+        if (
+            allowance.HasField("left_today")
+            and not unsigned(allowance.left_today)
+            and all(_limits(state.account, side).values())
+        ):
+            is_month = allowance.HasField("left_this_month") and not unsigned(allowance.left_this_month)
+            until = time_text(allowance.next_month_at if is_month else allowance.next_day_at)
+            yield f"Nothing more may {direction} {shown(state.account.id, state.account.name)} until {until}."
 
 
 def _limits_json(state: AccountState, side: str) -> dict[str, object] | None:
-    limits, told = _limits(state.account, side), getattr(state.balances, f"{side}_allowance")
+    limits, allowance = _limits(state.account, side), getattr(state.balances, f"{side}_allowance")
     if not limits:
         return None
     amounts = ("left_today", "left_this_month", "spent_today", "spent_this_month")
     return {
         **{name: limits.get(name) for name in SPANS},
-        **{name: unsigned(getattr(told, name)) if told.HasField(name) else None for name in amounts},
-        "next_day_at": time_text(told.next_day_at),
-        "next_month_at": time_text(told.next_month_at),
-        "counts_from": time_text(told.counts_from) if told.counts_from else None,
+        **{name: unsigned(getattr(allowance, name)) if allowance.HasField(name) else None for name in amounts},
+        "next_day_at": time_text(allowance.next_day_at),
+        "next_month_at": time_text(allowance.next_month_at),
+        "counts_from": time_text(allowance.counts_from) if allowance.counts_from else None,
     }
 
 
 def what_is_left(server: Server, outcome: int, debit: bytes, credit: bytes) -> str:
-    """Say what the limit over time leaves now that refused a transfer, and when more is free; nothing of other
-    outcomes, or where the account cannot be read."""
+    """Describe how much remains of the velocity limit that refused a transfer, and when the limit resets.
+
+    Returns an empty string for other outcomes, or if the account cannot be read.
+    """
     if outcome not in LIMITED_SIDES:
         return ""
     account = debit if LIMITED_SIDES[outcome] == "debit" else credit
     try:
-        (found,) = read_accounts(server, [account])
-        state = account_state(found.state, found.read_at, server.scale(found.state.account.ledger))
-    except EngineStopped:  # who may post need not be allowed to read
+        (answer,) = read_accounts(server, [account])
+        state = account_state(answer.state, answer.read_at, server.scale(answer.state.account.ledger))
+    except EngineStopped:  # The caller may be allowed to post but not to read.
         return ""
-    left = left_after(outcome, state)
-    return "" if left is None else left.said(as_typed(account), time_text)
+    remaining = left_after(outcome, state)
+    return "" if remaining is None else remaining.said(as_typed(account), time_text)
 
 
 def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
-    """Return everything about an account; amounts are minor units."""
+    """Convert an account and its balances to JSON output, with amounts in minor units."""
     state, balances = answer.state, answer.state.balances
     return {
         "id": id_text(state.account.id),
@@ -252,7 +274,7 @@ def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
         "credits_under_way": unsigned(balances.credits_under_way) if balances.HasField("credits_under_way") else None,
         "balance": signed(balances.balance),
         "available": signed(balances.available),
-        "buckets": [_bucket_json(one) for one in answer.buckets],
+        "buckets": [_bucket_json(bucket) for bucket in answer.buckets],
         "read_at": {
             "group": answer.read_at.group,
             "log_index": answer.read_at.log_index,
@@ -263,7 +285,7 @@ def account_json(server: Server, answer: AccountAnswer) -> dict[str, object]:
 
 
 def _under_way(balances: Balances) -> int:
-    """Return what transfers on their way between groups have reserved, which a stale read does not wait for."""
+    """Return the amount reserved by open cross-group transactions, which a stale read does not wait for."""
     return unsigned(balances.debits_under_way) + unsigned(balances.credits_under_way)
 
 
@@ -298,7 +320,7 @@ def _row(server: Server, state: AccountState) -> list[str]:
     scale, balances = server.scale(state.account.ledger), state.balances
     limit = unsigned(state.account.overdraft_limit)
     limits = [*flag_names(state.account.flags), *([f"overdraft {amount_text(limit, scale)}"] if limit else [])]
-    limits += [f"{name} {amount_text(most, scale)}" for name, most in limits_over_time(state.account).items()]
+    limits += [f"{name} {amount_text(maximum, scale)}" for name, maximum in limits_over_time(state.account).items()]
     if state.account.limits_time_zone not in ("", BUSINESS_DAYS):
         limits.append(f"days in {state.account.limits_time_zone}")
     return [
@@ -320,50 +342,56 @@ LIMITS: Final = {
 }
 CODE_MAX: Final = (1 << 16) - 1
 VERSIONS_BACK_MAX: Final = 100
-"""An update that is sent again behind more changes than these is not recognised."""
+"""How many earlier account versions a retried update tries. A retry after more changes than this is not recognized."""
 
 
 def _limit_options(command: Callable[..., Any]) -> Callable[..., Any]:
-    """Add the options of limits over time; `_limits_typed` reads them."""
+    """Add the velocity limit options to a command. `_parse_velocity_limits` reads their values."""
     zone_help = (
         "Count calendar days and months in this zone, such as Europe/Berlin, or business days with `business`. "
         "Default for a first limit: the zone of `day calendar`."
     )
     command = click.option("--limits-time-zone", metavar="ZONE", default="", help=zone_help)(command)
-    for side, way in reversed(WAYS.items()):
+    for side, direction in reversed(WAYS.items()):
         for name, span in reversed(SPANS.items()):
-            said = f"The most that may {way} it in {span}, or `none`."
-            command = click.option(f"--{limit_name(side, name)}", f"{side}_{name}", metavar="AMOUNT", help=said)(
+            help_text = f"Largest amount that may {direction} the account in {span}, or `none`."
+            command = click.option(f"--{limit_name(side, name)}", f"{side}_{name}", metavar="AMOUNT", help=help_text)(
                 command
             )
     return command
 
 
 def _limits_typed(typed: Mapping[str, str | None], side: str, scale: int) -> Limits | None:
-    named = {
+    amounts = {
         name: uint128(NO_LIMIT if text == "none" else _amount(text, scale, limit_name(side, name)))
         for name in SPANS
         if (text := typed[f"{side}_{name}"]) is not None
     }
-    return Limits(**named) if named else None
+    return Limits(**amounts) if amounts else None
 
 
 @click.group()
 def accounts() -> None:
-    """Create, show and update accounts."""
+    """Create, find and update accounts."""
 
 
 @accounts.command()
 @click.argument("account", type=ID)
-@click.option("--ledger", required=True, help="The ledger's code or number.")
-@click.option("--limit", type=click.Choice(list(LIMITS)), help="The side that must not exceed the other.")
-@click.option("--overdraft", help="How far below zero a limited account may go, in units of the ledger.")
+@click.option("--ledger", required=True, help="Code or number of the account's ledger.")
+@click.option(
+    "--limit",
+    type=click.Choice(list(LIMITS)),
+    help="Side that must not exceed the other. `debits` keeps the balance from going below zero.",
+)
+@click.option("--overdraft", help="How far below zero a limited account may go, in major units.")
 @_limit_options
-@click.option("--code", type=click.IntRange(0, CODE_MAX), default=0, help="Chart of accounts, as you define it.")
-@reference_option("Your business key")
+@click.option(
+    "--code", type=click.IntRange(0, CODE_MAX), default=0, help="Account code from your own chart of accounts."
+)
+@reference_option("Your business reference")
 @description_option
-@click.option("--name", type=NAME, help="What people call it. Without it, the TEXT of name:TEXT.")
-@click.option("--frozen", is_flag=True, help="Create it frozen.")
+@click.option("--name", type=NAME, help="Display name. Defaults to TEXT if ACCOUNT is name:TEXT.")
+@click.option("--frozen", is_flag=True, help="Create the account frozen.")
 @json_option
 @with_server
 def create(
@@ -383,34 +411,36 @@ def create(
 ) -> None:
     """Create an account.
 
-    ACCOUNT is its id: a UUID, 32 hexadecimal digits, a decimal number, or name:TEXT. Creating the same account again
-    changes nothing and gives the same answer.
+    ACCOUNT is the account's id: a UUID, 32 hexadecimal digits, a decimal number, or name:TEXT. Creating the same
+    account again changes nothing and returns the same result.
+
+    Example: `posting-engine accounts create name:alice --ledger EUR --limit debits`
     """
-    known = server.ledger(ledger)
+    ledger_info = server.ledger(ledger)
     flags = [LIMITS[limit]] if limit else []
-    asked = Account(
+    new_account = Account(
         id=account,
-        ledger=known.number,
+        ledger=ledger_info.number,
         code=code,
         flags=[*flags, AccountFlag.ACCOUNT_FLAG_FROZEN] if frozen else flags,
-        overdraft_limit=uint128(_amount(overdraft, known.scale)),
+        overdraft_limit=uint128(_amount(overdraft, ledger_info.scale)),
         **reference._asdict(),
         description=description,
         name=name_typed(account) if name is None else name,
-        debit_limits=_limits_typed(limits, "debit", known.scale),
-        credit_limits=_limits_typed(limits, "credit", known.scale),
+        debit_limits=_limits_typed(limits, "debit", ledger_info.scale),
+        credit_limits=_limits_typed(limits, "credit", ledger_info.scale),
         limits_time_zone=limits_time_zone,
     )
-    answer = server.ask(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[asked]))
-    _tell(answer.results[0], asked, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
+    answer = server.ask(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[new_account]))
+    _tell(answer.results[0], new_account, Outcome.OUTCOME_ACCOUNT_CREATED, as_json=as_json)
     if not as_json:
-        _say_counting(server, account, asked)
+        _say_counting(server, account, new_account)
     if name and answer.results[0].replayed:
-        with suppress(EngineStopped):  # who may create need not be allowed to read
-            (found,) = read_accounts(server, [account])
-            if (own := found.state.account.name) and not is_same_text(own, name):
-                words = f"The account was there already, and its name is {own}, not {name}"
-                click.echo(as_text(f"{words}: `posting-engine accounts update --name` renames it."), err=True)
+        with suppress(EngineStopped):  # The caller may be allowed to create accounts but not to read them.
+            (existing,) = read_accounts(server, [account])
+            if (stored_name := existing.state.account.name) and not is_same_text(stored_name, name):
+                message = f"The account was there already, and its name is {stored_name}, not {name}"
+                click.echo(as_text(f"{message}: `posting-engine accounts update --name` renames it."), err=True)
 
 
 @accounts.command()
@@ -419,17 +449,27 @@ def create(
 @json_option
 @with_server_to_read
 def show(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None, as_json: bool) -> None:
-    """Show accounts by id, with what they hold."""
+    """Show accounts and their balances by id."""
     print_accounts(server, read_accounts(server, ids, consistency=consistency), as_json=as_json)
 
 
 @accounts.command(name="list")
-@click.option("--ledger", help="Only of this ledger, by code or number.")
-@click.option("--code", "codes", type=click.IntRange(0, CODE_MAX), multiple=True, help="Only of this code.")
-@sought_option("Only with this business key")
-@click.option("--name", default="", help="Only of this name; 'Assets:*' finds all that begin so.")
-@click.option("--all", "with_kept", is_flag=True, help="Also accounts that commands made for themselves.")
-@click.option("--limit", type=click.IntRange(1), default=1000, show_default=True, help="Accounts at most.")
+@click.option("--ledger", help="Show only accounts in this ledger (code or number).")
+@click.option(
+    "--code",
+    "codes",
+    type=click.IntRange(0, CODE_MAX),
+    multiple=True,
+    help="Show only accounts with this code. May be repeated.",
+)
+@sought_option("Show only accounts with this reference")
+@click.option("--name", default="", help="Show only accounts with this name. 'Assets:*' matches a prefix.")
+@click.option(
+    "--all", "with_kept", is_flag=True, help="Include the internal accounts that commands create for their own use."
+)
+@click.option(
+    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of accounts to show."
+)
 @stale_option
 @json_option
 @with_server_to_read
@@ -444,14 +484,14 @@ def list_accounts(
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
-    """Find accounts by ledger, code, reference or name, with what they hold."""
-    number, missing, read_at = server.ledger(ledger).number if ledger else 0, set[int](), dict[int, ReadPoint]()
-    absent: list[AccountAnswer] = []
+    """Find accounts by ledger, code, reference or name."""
+    ledger_number, missing, read_at = server.ledger(ledger).number if ledger else 0, set[int](), dict[int, ReadPoint]()
+    unavailable: list[AccountAnswer] = []
 
-    def listed() -> Iterator[AccountAnswer]:
+    def iter_accounts() -> Iterator[AccountAnswer]:
         for reference in references:
             request = ListAccountsRequest(
-                ledger=number,
+                ledger=ledger_number,
                 codes=codes,
                 **reference._asdict(),
                 name=name.removeprefix(NAME_PREFIX),
@@ -461,45 +501,58 @@ def list_accounts(
             )
             for page in pages(server, server.posting.ListAccounts, request, limit):
                 missing.update(page.missing)
-                absent.extend(AccountAnswer(fault=one.fault) for one in page.accounts if one.HasField("fault"))
-                # A group of a version without names passes over the one that is sought.
-                sought = (one for one in page.accounts if one.state.account.name or not request.name)
-                yield from (one for one in sought if not one.HasField("fault"))
+                unavailable.extend(
+                    AccountAnswer(fault=answer.fault) for answer in page.accounts if answer.HasField("fault")
+                )
+                # A group that runs a version without account names ignores the name filter.
+                matches = (answer for answer in page.accounts if answer.state.account.name or not request.name)
+                yield from (answer for answer in matches if not answer.HasField("fault"))
 
-    def told(one: AccountAnswer) -> dict[str, object]:
+    def to_json(one: AccountAnswer) -> dict[str, object]:
         keep_read_at(read_at, one.read_at)
         return account_json(server, one)
 
-    found = Listing(limit, listed())
+    listing = Listing(limit, iter_accounts())
     if as_json:
-        print_json_list(found.told(told))
+        print_json_list(listing.told(to_json))
     else:
         widths = dict[str, int]()
-        for part in found.parts():
-            for one in part:
-                keep_read_at(read_at, one.read_at)
+        for part in listing.parts():
+            for answer in part:
+                keep_read_at(read_at, answer.read_at)
             if part:
                 _print_table(server, part, widths)
-            elif not absent:
+            elif not unavailable:
                 say("No account was found in the groups that answered." if missing else "No account was found.")
                 if name:
-                    say("A name is found whole, or by its beginning and a *, with its capitals as they are.")
+                    say("A name must match exactly, including case. End it with * to match a prefix.")
         say_age(read_at.values())
-    if found.more_follow:
+    if listing.more_follow:
         say_more(limit)
-        missing.update(one.group for one in reader_of(server).description.unreachable)  # some were not asked
-    require_all(server, absent)
+        # The search stopped before it reached every group.
+        missing.update(unreachable.group for unreachable in reader_of(server).description.unreachable)
+    require_all(server, unavailable)
     require_complete([UnreachableGroup(group=group) for group in sorted(missing)], read_at.values())
 
 
 @accounts.command()
 @click.argument("account", type=ID)
-@click.option("--overdraft", help="The overdraft limit from now on, in units of the ledger.")
+@click.option("--overdraft", help="New overdraft limit, in major units.")
 @_limit_options
-@click.option("--freeze/--thaw", "frozen", default=None, help="Freeze or thaw it.")
-@click.option("--close", "closed", is_flag=True, help="Close it, for ever; only at zero and with nothing reserved.")
-@click.option("--name", type=NAME, help="What people call it from now on; its id stays. '' for none.")
-@click.option("--id", "update_id", type=ID, help="The update's own id, for a retry. Default: a new one, printed.")
+@click.option("--freeze/--thaw", "frozen", default=None, help="Freeze or unfreeze the account.")
+@click.option(
+    "--close",
+    "closed",
+    is_flag=True,
+    help="Close the account permanently. Its balance must be zero, with nothing reserved.",
+)
+@click.option("--name", type=NAME, help="New display name, or '' to remove it. The account's id does not change.")
+@click.option(
+    "--id",
+    "update_id",
+    type=ID,
+    help="Idempotency key of this update, for retries. Defaults to a new id, which is printed.",
+)
 @json_option
 @with_server
 def update(
@@ -514,16 +567,19 @@ def update(
     as_json: bool,
     **limits: str | None,
 ) -> None:
-    """Change an account's limits or name, freeze, thaw or close it; what is not named stays as it is.
+    """Change an account's limits, name or status.
 
-    The account is read first, and the change is refused if another change comes in between.
+    Settings that you do not name stay unchanged. The command reads the account first, and the update is refused if
+    another change happens in between.
+
+    Example: `posting-engine accounts update name:alice --overdraft 100`
     """
-    (found,) = read_accounts(server, [account])
-    require_all(server, [found])
-    state = found.state
+    (answer,) = read_accounts(server, [account])
+    require_all(server, [answer])
+    state = answer.state
     was_frozen = AccountFlag.ACCOUNT_FLAG_FROZEN in state.account.flags
     limit, scale = state.account.overdraft_limit, server.scale(state.account.ledger)
-    asked = AccountUpdate(
+    account_update = AccountUpdate(
         id=update_id or secrets.token_bytes(16),
         account=account,
         ledger=state.account.ledger,
@@ -536,35 +592,36 @@ def update(
         credit_limits=_limits_typed(limits, "credit", scale),
         limits_time_zone=limits_time_zone,
     )
-    # A retry has read a later version than the first try did. Its id is on record then, and nothing can take effect.
+    # A retry reads a later version than the first attempt did, so try earlier versions until one matches the stored
+    # request. This is safe because the id is already recorded, so no attempt can take effect.
     for version in range(state.version, 0, -1)[:VERSIONS_BACK_MAX]:
-        asked.expected_version = version
-        (result,) = server.ask(server.posting.UpdateAccounts, UpdateAccountsRequest(updates=[asked])).results
+        account_update.expected_version = version
+        (result,) = server.ask(server.posting.UpdateAccounts, UpdateAccountsRequest(updates=[account_update])).results
         if result.outcome != Outcome.OUTCOME_ID_REUSED_WITH_DIFFERENT_EXPECTED_VERSION:
             break
-    _tell(result, asked, Outcome.OUTCOME_ACCOUNT_UPDATED, as_json=as_json)
+    _tell(result, account_update, Outcome.OUTCOME_ACCOUNT_UPDATED, as_json=as_json)
     if not as_json:
-        _say_counting(server, account, asked)
+        _say_counting(server, account, account_update)
 
 
 def _say_counting(server: Server, account: bytes, command: Account | AccountUpdate) -> None:
-    """Say from when, and by which days, the day and month limits that a command has set count payments."""
+    """Print when the new daily and monthly limits start counting payments, and which calendar they use."""
     sides = [side for side in WAYS if command.limits_time_zone or _limits(command, side).keys() - {"payment_max"}]
     if not sides:
         return
-    with suppress(EngineStopped):  # the caller may be allowed to change accounts but not to read them
-        (found,) = read_accounts(server, [account])
-        zone = found.state.account.limits_time_zone
+    with suppress(EngineStopped):  # The caller may be allowed to change accounts but not to read them.
+        (answer,) = read_accounts(server, [account])
+        zone = answer.state.account.limits_time_zone
         days = "business days" if zone == BUSINESS_DAYS else f"calendar days in {zone}"
         for side in sides:
-            allowance: Allowance = getattr(found.state.balances, f"{side}_allowance")
+            allowance: Allowance = getattr(answer.state.balances, f"{side}_allowance")
             if allowance.counts_from and allowance.HasField("left_today"):
                 since = time_text(allowance.counts_from)
                 say(f"The {side} limits count payments from {since} on, by {days}. Earlier payments are not counted.")
 
 
 def _amount(text: str | None, scale: int, option: str = "overdraft") -> int:
-    """Read a limit, which may be zero."""
+    """Parse the amount of a limit into minor units. Unlike a transfer amount, it may be zero."""
     if text is None or (text.strip("0.") == "" and ("0" in text or option == "overdraft")):
         return 0
     try:
@@ -574,7 +631,7 @@ def _amount(text: str | None, scale: int, option: str = "overdraft") -> int:
 
 
 def _tell(result: AccountResult, asked: Account | AccountUpdate, wanted: Outcome, *, as_json: bool) -> None:
-    """Print the outcome; raise `EngineStopped` for anything but the one wanted."""
+    """Print the outcome of an account request. Raises `EngineStopped` unless it is the expected outcome."""
     if result.HasField("fault"):
         code = ExitCode.UNREACHABLE if names_missing_group(result.fault) else ExitCode.REFUSED
         raise EngineStopped(code, fault_sentence(result.fault))
@@ -597,15 +654,17 @@ def _tell(result: AccountResult, asked: Account | AccountUpdate, wanted: Outcome
         raise refused_command(asked.id, result.outcome)
 
 
-# `posting-engine balance`: what accounts hold, now or at a time.
-
-
 @click.command()
 @click.argument("accounts", type=ID, nargs=-1, required=True)
-@click.option("--at", "time_ns", type=TIME, help="As of this date (when it begins) or time, UTC; default: now.")
+@click.option(
+    "--at",
+    "time_ns",
+    type=TIME,
+    help="Show balances as of this time, or the start of this date (UTC). Defaults to now.",
+)
 @basis_option
 @stale_option
-@click.option("--buckets", is_flag=True, help="Show the buckets of split accounts, too.")
+@click.option("--buckets", is_flag=True, help="Also show the buckets of split accounts.")
 @json_option
 @with_server_to_read
 def balance(
@@ -617,10 +676,13 @@ def balance(
     buckets: bool,
     as_json: bool,
 ) -> None:
-    """Show what accounts hold.
+    """Show account balances, now or at a past time.
 
-    A balance is credits less debits. Available is what a limit check may spend; it counts reservations and overdraft.
-    Left today, and room today, are what limits over time still let leave an account, and reach it.
+    The balance is credits minus debits. "Available" is the amount that the account can spend, after reservations and
+    including its overdraft. "Left today" and "room today" are the amounts that velocity limits still allow to leave and
+    to reach the account.
+
+    Example: `posting-engine balance name:alice --at 2026-12-01`
     """
     if time_ns is None:
         print_accounts(
@@ -631,7 +693,7 @@ def balance(
         (account, ledger_of(server, account), _at(server, account, time_ns, basis, consistency)) for account in accounts
     ]
     if as_json:
-        print_json([_json(account, ledger, found, time_ns, basis) for account, ledger, found in rows])
+        print_json([_json(account, ledger, response, time_ns, basis) for account, ledger, response in rows])
         return
     print_table(
         ["account", "ledger", "at", "balance", "debits", "credits", *RESERVED],
@@ -640,16 +702,19 @@ def balance(
                 id_text(account),
                 server.code(ledger),
                 time_text(time_ns),
-                amount_text(signed(found.balance.balance), server.scale(ledger)),
-                amount_text(unsigned(found.balance.debits_posted), server.scale(ledger)),
-                amount_text(unsigned(found.balance.credits_posted), server.scale(ledger)),
-                *("" if held is None else amount_text(held, server.scale(ledger)) for held in _held(found.balance)),
+                amount_text(signed(response.balance.balance), server.scale(ledger)),
+                amount_text(unsigned(response.balance.debits_posted), server.scale(ledger)),
+                amount_text(unsigned(response.balance.credits_posted), server.scale(ledger)),
+                *(
+                    "" if reserved is None else amount_text(reserved, server.scale(ledger))
+                    for reserved in _held(response.balance)
+                ),
             )
-            for account, ledger, found in rows
+            for account, ledger, response in rows
         ],
         numbers=["balance", "debits", "credits", *RESERVED],
     )
-    say_age(found.read_at for _, _, found in rows)
+    say_age(response.read_at for _, _, response in rows)
     if time_ns > time.time_ns():
         click.echo("so far: that time is yet to come")
 
@@ -657,7 +722,7 @@ def balance(
 def _at(
     server: Server, account: bytes, time_ns: int, basis: str, consistency: Consistency | None
 ) -> GetBalanceAtResponse:
-    # The contract includes the time itself; as of a time means before it, so that a date is the state when it begins.
+    # The API includes the given instant. Subtract 1 ns so that a date means the balance at the start of that day.
     request = GetBalanceAtRequest(
         account=account,
         basis=BASES[basis],
@@ -669,7 +734,7 @@ def _at(
 
 
 def _held(balance: PostedBalance) -> tuple[int | None, int | None]:
-    """Return what reservations held then of debits and credits; None where that is not known."""
+    """Return the reserved debits and credits of a historical balance, or None for both if they are unknown."""
     if not balance.HasField("debits_reserved"):
         return None, None
     return unsigned(balance.debits_reserved), unsigned(balance.credits_reserved)

@@ -1,4 +1,4 @@
-"""`posting-engine audit`: each group's trial balance and state hash."""
+"""The `audit` command, which prints each group's trial balance and state hash."""
 
 from typing import Final
 
@@ -29,22 +29,28 @@ COLUMNS: Final = (
 @json_option
 @with_cluster
 def audit(cluster: ClusterReader, as_json: bool) -> None:
-    """Check that the books add up: per group and ledger, debits equal credits, at one log index.
+    """Check that debits equal credits.
 
-    Ends with CHECK_FAILED where they do not, with INCOMPLETE where a group does not answer.
+    Prints a trial balance for each group and ledger. Each group is read at a single log index.
+
+    Exits with CHECK_FAILED if a ledger does not balance, and with INCOMPLETE if a group does not respond.
     """
     groups = cluster.audits()
     if as_json:
         print_json([*map(_json, groups), *map(_missing_json, cluster.missing)])
     else:
-        rows = [_row(cluster, group.read_at.group, one) for group in groups for one in group.trial_balances]
+        rows = [
+            _row(cluster, group.read_at.group, trial_balance)
+            for group in groups
+            for trial_balance in group.trial_balances
+        ]
         print_table(COLUMNS, rows, numbers=COLUMNS[2:])
         for group in groups:
-            words = "balanced" if group.balanced else "NOT BALANCED"
-            place = f"group {group.read_at.group} at log index {group.read_at.log_index} of {group.replica}"
-            say(f"{place}: {words}, state hash {group.state_hash.hex()}")
-        for one in cluster.missing:
-            say(f"missing: {missing_sentence(one)}")
+            status = "balanced" if group.balanced else "NOT BALANCED"
+            source = f"group {group.read_at.group} at log index {group.read_at.log_index} of {group.replica}"
+            say(f"{source}: {status}, state hash {group.state_hash.hex()}")
+        for unreachable in cluster.missing:
+            say(f"missing: {missing_sentence(unreachable)}")
     require_balanced(groups)
     require_complete(cluster.missing)
 
@@ -71,19 +77,19 @@ def _json(group: GroupAudit) -> dict[str, object]:
         "state_hash": group.state_hash.hex(),
         "ledgers": [
             {
-                "ledger": one.ledger,
-                "accounts": one.accounts,
-                **_sums(one),
+                "ledger": trial_balance.ledger,
+                "accounts": trial_balance.accounts,
+                **_sums(trial_balance),
             }
-            for one in group.trial_balances
+            for trial_balance in group.trial_balances
         ],
         "transit": [
-            {"peer_group": one.peer_group, "ledger": one.ledger, "balance": signed(one.balance)}
-            for one in group.transit_balances
+            {"peer_group": transit.peer_group, "ledger": transit.ledger, "balance": signed(transit.balance)}
+            for transit in group.transit_balances
         ],
     }
 
 
 def _missing_json(one: UnreachableGroup) -> dict[str, object]:
-    """Give the keys of a group that answered, without figures."""
+    """Build the JSON entry of an unreachable group. It has the same keys as other groups, with empty values."""
     return {**dict.fromkeys(_json(GroupAudit())), "ledgers": [], "transit": [], **missing_json(one)}

@@ -1,4 +1,4 @@
-"""What commands that follow events share: the options that choose events, and the client that is told of them."""
+"""The event filter options that the `events` and `relay` commands share."""
 
 import functools
 from collections.abc import Callable
@@ -14,11 +14,9 @@ from postingengine import EventKind
 from postingengine.events import places_of
 from postingengine.following import Wanted
 
-# Events of several groups as one list: by time, and the same whenever it is asked for.
-
 
 def _begin(text: str) -> str | int:
-    """Read a time, or a cursor as `--json` shows it."""
+    """Parse a `--from` value, which is either a time or a cursor printed by `--json`."""
     with suppress(ValueError):
         places_of(text)
         return text
@@ -29,7 +27,7 @@ def _begin(text: str) -> str | int:
 
 
 class Chosen(TypedDict):
-    """The options that choose events, as they were given."""
+    """The values of the event filter options, before ledger codes are resolved."""
 
     begin: str | int | None
     accounts: tuple[bytes, ...]
@@ -40,41 +38,59 @@ class Chosen(TypedDict):
 
 
 def choosing(begin: str) -> Callable[[Command], Command]:
-    """Give a command the options that choose events, as its `chosen`; `begin`: what its help says of --from."""
-    kinds = click.Choice([one.name.lower().replace("_", "-") for one in EventKind], case_sensitive=False)
+    """Build a decorator that adds the event filter options to a command and passes their values as `chosen`.
+
+    `from_help` is the help text of `--from`.
+    """
+    kinds = click.Choice([kind.name.lower().replace("_", "-") for kind in EventKind], case_sensitive=False)
     options = (
         click.option("--from", "begin", type=Parsed("time|cursor", _begin), help=begin),
-        click.option("--account", "accounts", type=ID, multiple=True, help="Only of this account; repeat it for more."),
-        click.option("--ledger", "ledgers", multiple=True, help="Only of this ledger, by code; repeat it for more."),
-        click.option("--kind", "kinds", type=kinds, multiple=True, help="Only of this kind; repeat it for more."),
-        click.option("--refusals", is_flag=True, help="Tell refusals too."),
         click.option(
-            "--balances", is_flag=True, help="Tell what both accounts held after each transfer; not for bulk."
+            "--account",
+            "accounts",
+            type=ID,
+            multiple=True,
+            help="Include only events of this account. May be repeated.",
+        ),
+        click.option(
+            "--ledger",
+            "ledgers",
+            multiple=True,
+            help="Include only events in the ledger with this code. May be repeated.",
+        ),
+        click.option(
+            "--kind", "kinds", type=kinds, multiple=True, help="Include only events of this kind. May be repeated."
+        ),
+        click.option("--refusals", is_flag=True, help="Include refused requests."),
+        click.option(
+            "--balances",
+            is_flag=True,
+            help="Include both accounts' balances after each transfer. Too slow for bulk exports.",
         ),
     )
 
-    def given_to(command: Any) -> Any:
+    def add_options(command: Any) -> Any:
         @functools.wraps(command)
         def chosen(*args: Any, **arguments: Any) -> Any:
-            given = {name: arguments.pop(name) for name in Chosen.__annotations__}
-            return command(*args, chosen=given, **arguments)
+            values = {name: arguments.pop(name) for name in Chosen.__annotations__}
+            return command(*args, chosen=values, **arguments)
 
         for option in reversed(options):
             chosen = option(chosen)
         return chosen
 
-    return given_to
+    return add_options
 
 
 def wanted_of(server: Server, chosen: Chosen, subscription: str | None) -> Wanted:
-    """Return what a client asks for; `subscription`: the name by which the engine keeps the place, if it does."""
-    wanted = Wanted(
-        ledgers=[server.ledger(one).number for one in chosen["ledgers"]],
-        kinds=[EventKind[one.upper().replace("-", "_")] for one in chosen["kinds"]],
+    """Convert the filter options to the client's arguments. `subscription` names a cursor that the engine stores."""
+    event_filter = Wanted(
+        ledgers=[server.ledger(ledger).number for ledger in chosen["ledgers"]],
+        kinds=[EventKind[kind.upper().replace("-", "_")] for kind in chosen["kinds"]],
         accounts=chosen["accounts"],
         refusals=chosen["refusals"],
         balances=chosen["balances"],
     )
     if subscription is not None:
-        wanted["subscription"] = subscription
-    return wanted
+        event_filter["subscription"] = subscription
+    return event_filter

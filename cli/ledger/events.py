@@ -1,4 +1,4 @@
-"""`posting-engine events`: what happened, and what happens."""
+"""The `events` and `subscriptions` commands, which read the event stream and manage its stored cursors."""
 
 import itertools
 import json
@@ -37,12 +37,31 @@ LIMIT_DEFAULT: Final = 1000
 
 
 @click.command()
-@click.option("--follow", is_flag=True, help="Go on as things happen, until Ctrl-C; without --from, from now on.")
-@choosing("Begin at a date or time, UTC, or behind a cursor.")
-@click.option("--limit", type=click.IntRange(1), help="Events at most.  [default: 1000, with --follow no limit]")
-@click.option("--code", "codes", type=click.IntRange(0, 0xFFFF), multiple=True, help="Only of this code.")
-@click.option("--subscription", help="With --follow: go on where this name was left; one instance at a time is told.")
-@click.option("--forget", metavar="NAME", help="End a subscription for good, and show nothing.")
+@click.option(
+    "--follow", is_flag=True, help="Keep printing new events until Ctrl-C. Starts now unless --from is given."
+)
+@choosing("Start at this date or time (UTC), or after this cursor.")
+@click.option(
+    "--limit",
+    type=click.IntRange(1),
+    help="Maximum number of events to show.  [default: 1000, or no limit with --follow]",
+)
+@click.option(
+    "--code",
+    "codes",
+    type=click.IntRange(0, 0xFFFF),
+    multiple=True,
+    help="Include only events with this code. May be repeated.",
+)
+@click.option(
+    "--subscription",
+    help="With --follow, resume from the cursor stored under this name. Only one consumer at a time receives events.",
+)
+@click.option(
+    "--forget",
+    metavar="NAME",
+    help="Delete this subscription and show no events. Its next consumer may miss or repeat events.",
+)
 @json_option
 @with_server
 def events(
@@ -55,38 +74,42 @@ def events(
     subscription: str | None,
     forget: str | None,
 ) -> None:
-    """Show what happened, from the first event on and by time, or what happens, as each group tells it; each transfer
-    once.
+    """Show past events or follow new ones.
 
-    A reversal has the accounts of the transfer that it reverses: its money goes back. With --json each event is a line,
-    with the cursor that goes on behind it.
+    Without --follow, events are sorted by time and start with the first. With --follow, they appear as each group
+    delivers them. Each transfer appears once.
+
+    A reversal shows the accounts of the original transfer, although its money moves in the opposite direction. With
+    --json, each event is one line and includes the cursor from which to resume after it.
+
+    Example: `posting-engine events --follow --account name:alice`
     """
     if forget is not None:
         missing = missing_subscription(server, forget)
-        followed = forget_subscription(server, forget)  # some groups may be away, and have it
-        if followed or missing:
-            say(followed or f"Nothing is forgotten: {missing}.")
+        in_use_message = forget_subscription(server, forget)  # An unavailable group may still have the subscription.
+        if in_use_message or missing:
+            say(in_use_message or f"Nothing is forgotten: {missing}.")
         return
     if subscription is not None and not follow:
-        raise click.UsageError("--subscription goes with --follow")
-    asked = wanted_of(server, chosen, subscription)
-    asked["codes"] = codes
+        raise click.UsageError("--subscription requires --follow")
+    event_filter = wanted_of(server, chosen, subscription)
+    event_filter["codes"] = codes
     require_there(server, chosen["accounts"])
     begin = 0 if chosen["begin"] is None and not follow else chosen["begin"]
     cluster = reader_of(server) if follow else reader_of(server).wait_for_late()
-    away, names = cluster.elsewhere, None if as_json else _Names(server)
-    for one in away if follow else ():
-        click.echo(f"some events are not told: {one.fault.message}", err=True)
+    unreachable_groups, names = cluster.elsewhere, None if as_json else _Names(server)
+    for unreachable in unreachable_groups if follow else ():
+        click.echo(f"some events are not shown: {unreachable.fault.message}", err=True)
     with (
         explained(server),
         client_of(server) as client,
         closing(
-            _followed(client, begin, asked, limit, names)
+            _followed(client, begin, event_filter, limit, names)
             if follow
-            else events_until_now(client, cluster, begin, asked, away)
-        ) as told,
+            else events_until_now(client, cluster, begin, event_filter, unreachable_groups)
+        ) as stream,
     ):
-        for event, more_follow in _limited(told, limit, names, follow=follow):
+        for event, more_follow in _limited(stream, limit, names, follow=follow):
             if names is None:
                 line = json.dumps(*with_texts(marked([_json(event)], more_follow=more_follow)), ensure_ascii=False)
                 click.echo(plain_json(line))
@@ -95,19 +118,19 @@ def events(
             if more_follow:
                 say_more(limit or LIMIT_DEFAULT)
                 break
-    require_complete(away)
+    require_complete(unreachable_groups)
 
 
 class _Names(dict[bytes, str]):
-    """What the accounts of the events that are shown next are called now."""
+    """Maps account ids to current names for the next batch of events to print."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
 
     def read(self, events: Iterable[Event]) -> None:
-        """Ask for all at once, in place of those before."""
+        """Replace the cached names with those of the accounts in `events`, using one bulk lookup."""
         self.clear()
-        self.update(names_of((id for one in events for id in _accounts(one) if id != NO_ID), self._server.names))
+        self.update(names_of((id for event in events for id in _accounts(event) if id != NO_ID), self._server.names))
 
 
 def _accounts(event: Event) -> tuple[bytes, ...]:
@@ -117,8 +140,7 @@ def _accounts(event: Event) -> tuple[bytes, ...]:
 def _followed(
     client: Client, begin: Begin, wanted: Wanted, limit: int | None, names: _Names | None
 ) -> Generator[Event, None, None]:
-    """Yield events as they happen. Each is worked on once it was shown: the last one, too, behind which no other is
-    asked for."""
+    """Yield live events, and acknowledge each one after it has been printed, including the last one before `limit`."""
     numbers = itertools.count(1)
     with closing(client.event_batches(begin, **wanted)) as batches:
         for batch in batches:
@@ -135,63 +157,66 @@ def _followed(
 def _limited(
     told: Iterator[Event], limit: int | None, names: _Names | None, *, follow: bool
 ) -> Iterator[tuple[Event, bool]]:
-    """Yield events, each with whether more follow that are not shown: who follows is not kept waiting for the next."""
+    """Yield each event with a flag that is true if the limit hides later events.
+
+    With `follow` the flag is always false, because looking ahead would delay each event until the next one arrives.
+    """
     if follow:
         yield from ((event, False) for event in told)
         return
-    found, is_full = up_to(limit or LIMIT_DEFAULT, told), True
+    limited, is_full = up_to(limit or LIMIT_DEFAULT, told), True
     while is_full:
-        part, failure = list[tuple[Event, bool]](), None
+        batch, failure = list[tuple[Event, bool]](), None
         try:
-            part.extend(itertools.islice(found, IDS_PER_CALL_MAX))
-        except (Fault, EngineStopped) as error:  # what was told before it is shown first
+            batch.extend(itertools.islice(limited, IDS_PER_CALL_MAX))
+        except (Fault, EngineStopped) as error:  # Print the events received so far before raising.
             failure = error
         if names is not None:
-            names.read(event for event, _ in part)
-        yield from part
+            names.read(event for event, _ in batch)
+        yield from batch
         if failure is not None:
             raise failure
-        is_full = len(part) == IDS_PER_CALL_MAX
+        is_full = len(batch) == IDS_PER_CALL_MAX
 
 
 def _line(server: Server, event: Event, names: Mapping[bytes, str] | None = None) -> str:
-    """Write an event for people."""
-    words = [time_text(event.timestamp), event.kind.name]
+    """Format an event as one line of text."""
+    parts = [time_text(event.timestamp), event.kind.name]
     if event.kind is EventKind.SETTINGS:
-        return " ".join([*words, f"of group {event.group}: {event.description or 'changed'}"])
-    if event.ledger not in server.ledgers:  # it was added since they were read
+        return " ".join([*parts, f"of group {event.group}: {event.description or 'changed'}"])
+    if event.ledger not in server.ledgers:  # The ledger was added after the ledgers were cached.
         server.forget_ledgers()
     if event.kind in ACCOUNTS:
-        words += [id_text(event.account), _standing(server, event)]
-        words += [f"by {event.asked_by}"] if event.asked_by else []
+        parts += [id_text(event.account), _standing(server, event)]
+        parts += [f"by {event.asked_by}"] if event.asked_by else []
     else:
         amount = amount_or_all(event.amount, server.scale(event.ledger))
-        words += [amount, server.code(event.ledger), f"{id_text(event.debit)} -> {id_text(event.credit)}"]
-        words.append(f"id {id_text(event.id)}")
-        held = [amount_text(one, server.scale(event.ledger)) for one in balances_of(event).values()]
-        words += [f"balances {' and '.join(held)}"] if held else []
-    if names and not names.keys().isdisjoint(_accounts(event)):  # behind the ids, which scripts look for
-        words.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _accounts(event))})")
-    words += [one for one in (event.reference.text, event.description) if one]
+        parts += [amount, server.code(event.ledger), f"{id_text(event.debit)} -> {id_text(event.credit)}"]
+        parts.append(f"id {id_text(event.id)}")
+        balances = [amount_text(balance, server.scale(event.ledger)) for balance in balances_of(event).values()]
+        parts += [f"balances {' and '.join(balances)}"] if balances else []
+    if names and not names.keys().isdisjoint(_accounts(event)):  # Names come after the ids, which scripts parse.
+        parts.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _accounts(event))})")
+    parts += [text for text in (event.reference.text, event.description) if text]
     if not event.posted:
-        words.append(event.outcome.name)
-    return " ".join(words)
+        parts.append(event.outcome.name)
+    return " ".join(parts)
 
 
 def _standing(server: Server, event: Event) -> str:
-    """Say what an account's own event made of it: what an update leaves as it was is told too."""
+    """Describe an account's status and limits after an account event, including settings that did not change."""
     flags = AccountFlag(event.flags)
-    marks = [one.name.lower() for one in (AccountFlag.FROZEN, AccountFlag.CLOSED) if one in flags and one.name]
+    statuses = [flag.name.lower() for flag in (AccountFlag.FROZEN, AccountFlag.CLOSED) if flag in flags and flag.name]
     scale = server.scale(event.ledger)
     limits = [f"overdraft limit {amount_text(event.amount, scale)} {server.code(event.ledger)}"]
-    if event.kind is EventKind.CREATE_ACCOUNT:  # an update has them as its description
+    if event.kind is EventKind.CREATE_ACCOUNT:  # An update already lists its limits in its description.
         limits += [
-            f"{limit_name(side.removesuffix('_limits'), name)} {amount_text(most, scale)}"
-            for side, named in limits_named(event).items()
-            for name, most in named.items()
-            if most is not None
+            f"{limit_name(side.removesuffix('_limits'), name)} {amount_text(maximum, scale)}"
+            for side, side_limits in limits_named(event).items()
+            for name, maximum in side_limits.items()
+            if maximum is not None
         ]
-    return ", ".join([" and ".join(marks) or "open", *limits])
+    return ", ".join([" and ".join(statuses) or "open", *limits])
 
 
 def _json(event: Event) -> dict[str, object]:
@@ -226,32 +251,31 @@ def _id(value: bytes) -> str:
     return "" if value == NO_ID else id_text(value)
 
 
-# `posting-engine subscriptions`: who follows the events by a name that the engine keeps, and how far it is.
-
 COLUMNS = ("subscription", "group", "events behind", "worked on until")
 
 
 @click.group()
 def subscriptions() -> None:
-    """See how far named subscriptions are, or end one."""
+    """List or delete named event subscriptions."""
 
 
 @subscriptions.command("list")
 @json_option
 @with_cluster
 def list_them(cluster: ClusterReader, as_json: bool) -> None:
-    """List the named subscriptions, and how many journal positions each one is behind in each group.
+    """List subscriptions and how far each one lags.
 
-    Ends with INCOMPLETE where a group has no leader that answers.
+    The lag is counted in journal positions, per group. Exits with INCOMPLETE if a group has no leader that responds.
     """
-    answer = cluster.description
-    places = _places(answer)
+    description = cluster.description
+    cursors = _places(description)
     if as_json:
-        missing = [missing_json(one) for one in cluster.lacking]
-        print_json({"subscriptions": [_subscriptions_json(*one) for one in places], "missing": missing})
-    elif places:
+        missing = [missing_json(unreachable) for unreachable in cluster.lacking]
+        print_json({"subscriptions": [_subscriptions_json(*entry) for entry in cursors], "missing": missing})
+    elif cursors:
         rows = [
-            (one.subscription, str(group), str(one.behind), _until(one) or "the beginning") for group, one in places
+            (cursor.subscription, str(group), str(cursor.behind), _until(cursor) or "the beginning")
+            for group, cursor in cursors
         ]
         print_table(COLUMNS, rows, numbers=COLUMNS[1:3])
     else:
@@ -263,7 +287,10 @@ def list_them(cluster: ClusterReader, as_json: bool) -> None:
 @click.argument("name")
 @with_server
 def forget(server: Server, name: str) -> None:
-    """End a subscription for good: whoever follows under NAME next begins anew."""
+    """Delete a subscription and its cursor.
+
+    The next consumer that uses NAME starts without a cursor, so it may miss or repeat events.
+    """
     missing = missing_subscription(server, name)
     if missing:
         raise EngineStopped(ExitCode.REFUSED, missing)
@@ -271,9 +298,9 @@ def forget(server: Server, name: str) -> None:
 
 
 def _places(answer: DescribeClusterResponse) -> list[tuple[int, SubscriptionPlace]]:
-    """Return each subscription's place in each group, by name."""
-    found = [(group.group, one) for group in answer.groups for one in group.subscriptions]
-    return sorted(found, key=lambda each: (each[1].subscription, each[0]))
+    """Return (group, cursor) for each subscription in each group, sorted by subscription name and group."""
+    cursors = [(group.group, cursor) for group in answer.groups for cursor in group.subscriptions]
+    return sorted(cursors, key=lambda entry: (entry[1].subscription, entry[0]))
 
 
 def _until(one: SubscriptionPlace) -> str:

@@ -1,4 +1,4 @@
-"""`posting-engine open`: what holds funds: transfers between groups that are on their way, and reservations."""
+"""The `open` and `reservations` commands, which list open reservations and cross-group transactions."""
 
 from collections.abc import Iterable
 from typing import Final
@@ -70,57 +70,65 @@ CHAIN_COLUMNS: Final = (
     "reference",
 )
 ALL: Final = "all left"
-"""Of a COMMIT that takes whatever its reservation has when it is decided."""
+"""Amount shown for a commit that takes whatever remains of its reservation."""
 
 
 @click.command(name="open")
-@click.option("--limit", type=click.IntRange(1), default=1000, show_default=True, help="Entries at most.")
+@click.option(
+    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of entries to show."
+)
 @json_option
 @with_cluster
 def open_reservations(cluster: ClusterReader, limit: int, as_json: bool) -> None:
-    """List what is open, oldest first: transfers on their way between groups, reservations with what is left of them.
+    """List open reservations and cross-group transfers.
 
-    Ends with INCOMPLETE where a group does not answer.
+    Entries are listed oldest first, and each reservation shows its remaining amount. Exits with INCOMPLETE if a group
+    does not respond.
     """
-    found = cluster.open(limit)
-    if found.more_follow:
+    open_items = cluster.open(limit)
+    if open_items.more_follow:
         say_more(limit)
     if as_json:
-        missing = [{"missing": missing_json(one)} for one in cluster.missing]
-        told = [*map(_chain_json, transactions_of(found.chains)), *map(_json, holds_of(found.reservations))]
-        print_json([*marked(told, more_follow=found.more_follow), *missing])
+        missing = [{"missing": missing_json(unreachable)} for unreachable in cluster.missing]
+        entries = [
+            *map(_chain_json, transactions_of(open_items.chains)),
+            *map(_json, holds_of(open_items.reservations)),
+        ]
+        print_json([*marked(entries, more_follow=open_items.more_follow), *missing])
     else:
-        if found.chains:
-            rows = [row for one in transactions_of(found.chains) for row in _chain_rows(cluster, one)]
-            legs = [leg for one in transactions_of(found.chains) for leg in one.own.legs]
+        if open_items.chains:
+            rows = [
+                row for transaction in transactions_of(open_items.chains) for row in _chain_rows(cluster, transaction)
+            ]
+            legs = [leg for transaction in transactions_of(open_items.chains) for leg in transaction.own.legs]
             print_table(*with_descriptions(CHAIN_COLUMNS, rows, legs), numbers=["amount", "age s"])
-        if found.reservations:
-            held = list(holds_of(found.reservations))
-            rows = [_row(cluster, one) for one in held]
-            shown = with_descriptions(RESERVATION_COLUMNS, rows, [one.own for one in held])
-            print_table(*shown, numbers=["amount", "committed", "left", "age s"])
-        if not found.chains and not found.reservations:
+        if open_items.reservations:
+            reservations = list(holds_of(open_items.reservations))
+            rows = [_row(cluster, reservation) for reservation in reservations]
+            table = with_descriptions(RESERVATION_COLUMNS, rows, [reservation.own for reservation in reservations])
+            print_table(*table, numbers=["amount", "committed", "left", "age s"])
+        if not open_items.chains and not open_items.reservations:
             say("Nothing is open in the groups that answered." if cluster.missing else "Nothing is open.")
-        for one in cluster.missing:
-            say(f"missing: {missing_sentence(one)}")
+        for unreachable in cluster.missing:
+            say(f"missing: {missing_sentence(unreachable)}")
     require_complete(cluster.missing)
 
 
 def _row(cluster: ClusterReader, held: Hold) -> list[str]:
-    one, scale = held.own, cluster.scale(held.own.ledger)
+    record, scale = held.own, cluster.scale(held.own.ledger)
     return [
-        id_text(one.id),
-        id_text(one.debit_account),
-        id_text(one.credit_account),
-        cluster.code(one.ledger),
-        amount_text(unsigned(one.amount), scale),
-        amount_text(committed_of(one), scale),
-        amount_text(unsigned(one.remaining), scale),
+        id_text(record.id),
+        id_text(record.debit_account),
+        id_text(record.credit_account),
+        cluster.code(record.ledger),
+        amount_text(unsigned(record.amount), scale),
+        amount_text(committed_of(record), scale),
+        amount_text(unsigned(record.remaining), scale),
         _numbers(held.groups),
-        str(one.age_ns // NS_PER_S),
-        _expiry(one),
-        str(one.code),
-        reference_of(one),
+        str(record.age_ns // NS_PER_S),
+        _expiry(record),
+        str(record.code),
+        reference_of(record),
     ]
 
 
@@ -131,23 +139,23 @@ def _expiry(one: OpenReservation) -> str:
 
 
 def _chain_rows(cluster: ClusterReader, transaction: Transaction) -> list[list[str]]:
-    """Write one row for each leg; what is true of all stands in the first."""
-    chain = transaction.own
-    ours = is_move(chain)
-    whole = [
-        str(chain.decider),
+    """Format one table row per leg. Values that apply to the whole transaction appear only in the first row."""
+    record = transaction.own
+    is_bucket_move = is_move(record)
+    shared_cells = [
+        str(record.decider),
         DECISIONS[transaction.state],
         _numbers(transaction.open_in),
         _numbers(transaction.waits_for),
-        str(chain.age_ns // NS_PER_S),
+        str(record.age_ns // NS_PER_S),
     ]
     rows = [
-        _leg_row(cluster, leg, "between buckets" if ours else name_of(TransferKind, leg.kind).lower())
-        for leg in chain.legs
+        _leg_row(cluster, leg, "between buckets" if is_bucket_move else name_of(TransferKind, leg.kind).lower())
+        for leg in record.legs
     ]
     return [
-        [*row, *(whole if not number else [""] * len(whole)), str(leg.code), reference_of(leg)]
-        for number, (row, leg) in enumerate(zip(rows, chain.legs, strict=True))
+        [*row, *(shared_cells if not number else [""] * len(shared_cells)), str(leg.code), reference_of(leg)]
+        for number, (row, leg) in enumerate(zip(rows, record.legs, strict=True))
     ]
 
 
@@ -169,42 +177,42 @@ def _numbers(groups: Iterable[int]) -> str:
 
 
 def _json(held: Hold) -> dict[str, object]:
-    one = held.own
+    record = held.own
     return {
-        "id": id_text(one.id),
-        "debit_account": id_text(one.debit_account),
-        "credit_account": id_text(one.credit_account),
-        "ledger": one.ledger,
-        "amount": unsigned(one.amount),
-        "committed": committed_of(one),
-        "remaining": unsigned(one.remaining),
-        "timestamp": time_text(one.timestamp),
-        "deadline": time_text(one.deadline),
-        "is_over": is_over(one),
-        "age_ns": one.age_ns,
-        "group": one.group,
+        "id": id_text(record.id),
+        "debit_account": id_text(record.debit_account),
+        "credit_account": id_text(record.credit_account),
+        "ledger": record.ledger,
+        "amount": unsigned(record.amount),
+        "committed": committed_of(record),
+        "remaining": unsigned(record.remaining),
+        "timestamp": time_text(record.timestamp),
+        "deadline": time_text(record.deadline),
+        "is_over": is_over(record),
+        "age_ns": record.age_ns,
+        "group": record.group,
         "groups": held.groups,
-        "decider": one.decider,
-        "position": one.position,
-        "code": one.code,
-        **texts_json(one),
+        "decider": record.decider,
+        "position": record.position,
+        "code": record.code,
+        **texts_json(record),
     }
 
 
 def _chain_json(transaction: Transaction) -> dict[str, object]:
-    one, state = transaction.own, transaction.state
+    record, state = transaction.own, transaction.state
     return {
-        "chain": id_text(one.id),
-        "group": one.group,
-        "decider": one.decider,
+        "chain": id_text(record.id),
+        "group": record.group,
+        "decider": record.decider,
         "decision": name_of(ChainState, state) or None,
-        "groups": list(one.groups),
+        "groups": list(record.groups),
         "open_in": transaction.open_in,
         "waits_for": transaction.waits_for,
-        "timestamp": time_text(one.timestamp),
-        "deadline": time_text(one.deadline),
-        "age_ns": one.age_ns,
-        "position": one.position,
+        "timestamp": time_text(record.timestamp),
+        "deadline": time_text(record.deadline),
+        "age_ns": record.age_ns,
+        "position": record.position,
         "legs": [
             {
                 "id": id_text(leg.id),
@@ -218,50 +226,61 @@ def _chain_json(transaction: Transaction) -> dict[str, object]:
                 "code": leg.code,
                 **texts_json(leg),
             }
-            for leg in one.legs
+            for leg in record.legs
         ],
     }
 
-
-# `posting-engine holds`: an account's open reservations.
 
 COLUMNS = ("reservation", "debit", "credit", "amount", "left", "ledger", "made", "expires", "reference", "code")
 
 
 @click.command()
 @click.argument("account", type=ID)
-@click.option("--limit", type=click.IntRange(1), default=1000, show_default=True, help="Reservations at most.")
+@click.option(
+    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of reservations to show."
+)
 @stale_option
 @json_option
 @with_server_to_read
 def holds(server: Server, account: bytes, limit: int, consistency: Consistency | None, as_json: bool) -> None:
-    """Show what is reserved on an account, on either side, oldest first."""
+    """List an account's open reservations.
+
+    Reservations on both the debit and the credit side are listed, oldest first.
+    """
     request = ListTransfersRequest(account=account, open_holds=True, consistency=consistency)
-    found, more_follow, read_at = found_transfers(server, request, limit)
+    reservations, more_follow, read_at = found_transfers(server, request, limit)
     if more_follow:
         say_more(limit)
     if as_json:
-        print_json(marked([transfer_json(one) for one in found], more_follow=more_follow, read_at=read_at))
+        print_json(
+            marked(
+                [transfer_json(reservation) for reservation in reservations], more_follow=more_follow, read_at=read_at
+            )
+        )
         return
-    if found:
-        shown = with_descriptions(COLUMNS, [_hold_row(server, one) for one in found], [one.transfer for one in found])
-        print_table(*shown, numbers=["amount", "left"])
+    if reservations:
+        table = with_descriptions(
+            COLUMNS,
+            [_hold_row(server, reservation) for reservation in reservations],
+            [reservation.transfer for reservation in reservations],
+        )
+        print_table(*table, numbers=["amount", "left"])
     else:
         say("Nothing is reserved on this account.")
     say_age(read_at)
 
 
 def _hold_row(server: Server, one: StoredTransfer) -> list[str]:
-    asked, scale = one.transfer, server.scale(one.transfer.ledger)
+    transfer, scale = one.transfer, server.scale(one.transfer.ledger)
     return [
-        id_text(asked.id),
-        id_text(asked.debit_account),
-        id_text(asked.credit_account),
+        id_text(transfer.id),
+        id_text(transfer.debit_account),
+        id_text(transfer.credit_account),
         amount_text(unsigned(one.moved), scale),
         amount_text(unsigned(one.remaining), scale),
-        server.code(asked.ledger),
+        server.code(transfer.ledger),
         time_text(one.timestamp),
-        time_text(one.timestamp + asked.timeout_s * NS_PER_S) if asked.timeout_s else "never",
-        reference_of(asked),
-        str(asked.code or ""),
+        time_text(one.timestamp + transfer.timeout_s * NS_PER_S) if transfer.timeout_s else "never",
+        reference_of(transfer),
+        str(transfer.code or ""),
     ]

@@ -1,4 +1,4 @@
-"""`posting-engine post`: one transfer."""
+"""The `post` command, which submits a single transfer."""
 
 import re
 import time
@@ -46,14 +46,14 @@ NEGATIVE: Final = re.compile(r"-[0-9.]+")
 
 
 class _WithAmount(click.Command):
-    """Takes a negative amount for what it is, not for an option."""
+    """A command that reports a negative amount as such, where click would report an unknown option."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Refuse a negative number with a sentence of its own."""
+        """Reject negative numbers with an explanation, then parse the arguments as usual."""
         for text in args:
             if NEGATIVE.fullmatch(text):
-                words = f"{text} is negative: to move money back, swap DEBIT and CREDIT, or use --reverse"
-                raise click.BadParameter(words, ctx=ctx, param_hint="AMOUNT")
+                message = f"{text} is negative: to move money back, swap DEBIT and CREDIT, or use --reverse"
+                raise click.BadParameter(message, ctx=ctx, param_hint="AMOUNT")
         return super().parse_args(ctx, args)
 
 
@@ -61,29 +61,44 @@ class _WithAmount(click.Command):
 @click.argument("debit", type=ID)
 @click.argument("credit", type=ID)
 @click.argument("amount")
-@click.option("--id", "transfer_id", type=ID, help="The idempotency key. Default: a new one, printed.")
-@click.option("--reserve", is_flag=True, help="Hold the amount instead of posting it.")
+@click.option("--id", "transfer_id", type=ID, help="Idempotency key. Defaults to a new id, which is printed.")
+@click.option("--reserve", is_flag=True, help="Reserve the amount instead of posting it.")
 @click.option(
     "--timeout",
     type=click.IntRange(0, TIMEOUT_S_MAX),
     default=0,
-    help="With --reserve: expires after these seconds; 0: never.",
+    help="With --reserve, seconds until the reservation expires. 0 means never.",
 )
-@click.option("--commit", type=ID, help="Commit this reservation, AMOUNT of it or `all`.")
-@click.option("--release", type=ID, help="Release this reservation; AMOUNT is 0.")
-@click.option("--reverse", type=ID, help="Reverse AMOUNT of this transfer; DEBIT and CREDIT are those of the transfer.")
-@click.option("--keep-rest", is_flag=True, help="With --commit: what is left stays reserved.")
-@click.option("--force", is_flag=True, help="Post even where a limit forbids it, for what has happened already.")
+@click.option("--commit", type=ID, help="Commit AMOUNT of this reservation. AMOUNT may be `all`.")
+@click.option("--release", type=ID, help="Release this reservation. AMOUNT must be 0.")
+@click.option(
+    "--reverse", type=ID, help="Reverse AMOUNT of this transfer. Give DEBIT and CREDIT as in the original transfer."
+)
+@click.option("--keep-rest", is_flag=True, help="With --commit, keep the remaining amount reserved.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Skip the balance limit and the payment, day and month limits. The account can be overdrawn without "
+    "bound, so use it only for a payment that has already happened elsewhere.",
+)
 @click.option(
     "--limit-exempt",
     is_flag=True,
-    help="Skip payment, day and month limits, and do not count it in them. For the bank's own fees and interest.",
+    help="Skip the payment, day and month limits, and do not count this transfer toward them. The customer "
+    "can then exceed them, so use it only for the bank's own postings, such as fees.",
 )
-@click.option("--effective", "effective_at_ns", type=TIME, default=0, help="The business date or time, UTC.")
-@click.option("--late", is_flag=True, help="Post even where --effective lies in a business day that is closed.")
-@click.option("--code", type=click.IntRange(0, CODE_MAX), default=0, help="The reason, as you define it.")
-@click.option("--ledger", "code_or_number", help="The accounts' ledger, for who may post there and not read.")
-@reference_option("Your business key")
+@click.option("--effective", "effective_at_ns", type=TIME, default=0, help="Effective (value) date or time, in UTC.")
+@click.option(
+    "--late",
+    is_flag=True,
+    help="Allow --effective to lie in a closed business day. This changes that day's value-dated balances and "
+    "interest, but not its report.",
+)
+@click.option(
+    "--code", type=click.IntRange(0, CODE_MAX), default=0, help="Transfer code, with a meaning that you define."
+)
+@click.option("--ledger", "code_or_number", help="Ledger of the accounts. Needed only if you may post but not read.")
+@reference_option("Your business reference")
 @description_option
 @json_option
 @with_server
@@ -107,16 +122,20 @@ def post(
     as_json: bool,
     **followed: bytes | None,
 ) -> None:
-    """Move AMOUNT, in units of their ledger, from the account DEBIT to the account CREDIT.
+    """Post a transfer between two accounts.
 
-    After a failure, post again with the --id that was printed: the money moves once, whatever happened before.
+    Moves AMOUNT, in major units of the accounts' ledger, from the account DEBIT to the account CREDIT. After a failure,
+    run the command again with the --id that it printed. The money moves only once, whatever happened to the first
+    attempt.
+
+    Example: `posting-engine post name:alice name:bob 12.50`
     """
     try:
         ledger = _ledger(server, debit) if code_or_number is None else server.ledger(code_or_number)
-    except EngineStopped as stopped:
-        raise EngineStopped(stopped.code, f"nothing was sent: {stopped}") from stopped
-    kind, follows = _kind(reserve, followed)
-    asked = Transfer(
+    except EngineStopped as error:
+        raise EngineStopped(error.code, f"nothing was sent: {error}") from error
+    kind, original_id = _kind(reserve, followed)
+    transfer = Transfer(
         id=transfer_id or new_id_bytes(),
         debit_account=debit,
         credit_account=credit,
@@ -124,7 +143,7 @@ def post(
         ledger=ledger.number,
         kind=kind,
         flags=_flags(keep_rest, force, late, limit_exempt),
-        followed=follows,
+        followed=original_id,
         **reference._asdict(),
         description=description,
         code=code,
@@ -132,60 +151,69 @@ def post(
         effective_at=effective_at_ns,
     )
     if transfer_id is None and not as_json:
-        click.echo(f"id {id_text(asked.id)}", err=True)
-    result = _posted(server, asked)
-    _tell(result, asked.id, asked.kind, as_json=as_json)
+        click.echo(f"id {id_text(transfer.id)}", err=True)
+    result = _posted(server, transfer)
+    _tell(result, transfer.id, transfer.kind, as_json=as_json)
     if result.outcome != Outcome.OUTCOME_POSTED:
-        raise refused_transfer(asked.id, result.outcome, what_is_left(server, result.outcome, debit, credit))
+        raise refused_transfer(transfer.id, result.outcome, what_is_left(server, result.outcome, debit, credit))
 
 
 def _ledger(server: Server, account: bytes) -> LedgerInfo:
-    """Return the ledger of an account; who may not read is asked for it, where there are several."""
+    """Return an account's ledger.
+
+    If the caller may not read accounts, return the cluster's only ledger, or raise `EngineStopped` if there are
+    several.
+    """
     try:
         return server.ledgers[ledger_of(server, account)]
-    except EngineStopped as stopped:
-        if not is_denied(stopped):
+    except EngineStopped as error:
+        if not is_denied(error):
             raise
         first, *others = server.ledgers.values()
         if others:
-            words = f"who may post and not read says in which ledger, such as --ledger {first.code}"
-            raise EngineStopped(ExitCode.REFUSED, words) from stopped
+            message = f"you may not read accounts, so name their ledger, such as --ledger {first.code}"
+            raise EngineStopped(ExitCode.REFUSED, message) from error
         return first
 
 
 def _posted(server: Server, asked: Transfer) -> TransferResult:
-    """Post it, again if need be until the deadline; raises `EngineStopped`, which says whether money may have moved."""
-    request, until_s = PostTransfersRequest(transfers=[asked]), time.monotonic() + server.deadline_s
-    may_be_logged, said = False, Status()
+    """Post a transfer, retrying transient faults until the deadline.
+
+    Raises `EngineStopped` with a message that says whether the money may have moved.
+    """
+    request, deadline_s = PostTransfersRequest(transfers=[asked]), time.monotonic() + server.deadline_s
+    may_be_logged, reported_fault = False, Status()
     while True:
-        left_s = max(until_s - time.monotonic(), RETRY_PAUSE_S)
+        remaining_s = max(deadline_s - time.monotonic(), RETRY_PAUSE_S)
         try:
-            result = server.posting.PostTransfers(request, timeout=left_s, wait_for_ready=True).results[0]
+            result = server.posting.PostTransfers(request, timeout=remaining_s, wait_for_ready=True).results[0]
         except grpc.RpcError as error:
             fault = status_of(error)
         else:
             if not result.HasField("fault"):
                 return result
             fault = result.fault
-        said = worth_telling(fault, said)
+        reported_fault = worth_telling(fault, reported_fault)
         may_be_logged |= fault.code in PASSING and not logged_nothing(fault)
-        if fault.code not in PASSING or time.monotonic() + RETRY_PAUSE_S > until_s:
+        if fault.code not in PASSING or time.monotonic() + RETRY_PAUSE_S > deadline_s:
             break
         time.sleep(RETRY_PAUSE_S)
     if not may_be_logged:
-        code = ExitCode.UNREACHABLE if said.code in PASSING else ExitCode.REFUSED
-        raise EngineStopped(code, f"nothing was posted: {fault_sentence(said)}")
-    words = f"the money may have moved: post it again with --id {id_text(asked.id)}, and it moves once"
-    raise EngineStopped(ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {fault_sentence(said)}; {words}")
+        code = ExitCode.UNREACHABLE if reported_fault.code in PASSING else ExitCode.REFUSED
+        raise EngineStopped(code, f"nothing was posted: {fault_sentence(reported_fault)}")
+    advice = f"the money may have moved: post it again with --id {id_text(asked.id)}, and it moves once"
+    raise EngineStopped(
+        ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {fault_sentence(reported_fault)}; {advice}"
+    )
 
 
 def _kind(reserve: bool, followed: dict[str, bytes | None]) -> tuple[TransferKind, bytes]:
-    """Return the kind and the followed id of at most one of the options that say so."""
-    named = [(FOLLOWER_KINDS[name], value) for name, value in followed.items() if value is not None]
-    if len(named) + reserve > 1:
-        raise click.UsageError("Name one of --reserve, --commit, --release and --reverse.")
-    if named:
-        return named[0]
+    """Return the transfer kind that the options select, and the original transfer's id (empty if there is none)."""
+    selected = [(FOLLOWER_KINDS[name], value) for name, value in followed.items() if value is not None]
+    if len(selected) + reserve > 1:
+        raise click.UsageError("Use only one of --reserve, --commit, --release and --reverse.")
+    if selected:
+        return selected[0]
     return (TransferKind.TRANSFER_KIND_RESERVE if reserve else TransferKind.TRANSFER_KIND_POST), b""
 
 
@@ -209,19 +237,19 @@ def _flags(keep_rest: bool, force: bool, late: bool, limit_exempt: bool) -> list
         TransferFlag.TRANSFER_FLAG_LATE: late,
         TransferFlag.TRANSFER_FLAG_LIMIT_EXEMPT: limit_exempt,
     }
-    return [flag for flag, wanted in flags.items() if wanted]
+    return [flag for flag, is_set in flags.items() if is_set]
 
 
 def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_json: bool) -> None:
-    """Print the outcome."""
+    """Print a transfer's outcome as text or JSON."""
     name = name_of(Outcome, result.outcome)
-    is_hold = kind == TransferKind.TRANSFER_KIND_RESERVE and result.outcome == Outcome.OUTCOME_POSTED
+    is_reserved = kind == TransferKind.TRANSFER_KIND_RESERVE and result.outcome == Outcome.OUTCOME_POSTED
     if as_json:
         print_json(
             {
                 "id": id_text(transfer_id),
                 "outcome": name,
-                "reserved": is_hold,
+                "reserved": is_reserved,
                 "replayed": result.replayed,
                 "in_flight": result.in_flight,
                 "timestamp": time_text(result.timestamp),
@@ -231,5 +259,5 @@ def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_
         )
     else:
         click.echo(
-            f"{id_text(transfer_id)}: {'RESERVED' if is_hold else name}{' (replayed)' if result.replayed else ''}"
+            f"{id_text(transfer_id)}: {'RESERVED' if is_reserved else name}{' (replayed)' if result.replayed else ''}"
         )

@@ -1,4 +1,11 @@
-"""`posting-engine reconcile`: do the groups' books explain each other?"""
+"""The `reconcile` command, which checks that the transit balances of all groups agree (invariant I9).
+
+For each ledger and pair of groups, the two transit balances must sum to zero. The only exception is a cross-group
+transaction that its coordinator has posted but one of the two groups has not yet applied. Balances are compared modulo
+2^128.
+
+The command also reports ids that callers used for two transfers in different groups, which no single group can detect.
+"""
 
 from collections.abc import Iterable
 from typing import Final
@@ -14,47 +21,38 @@ from apps.common.values import amount_text, id_text
 from cli.options import with_cluster
 from postingengine.amounts import unsigned
 
-# Whether the groups' transit balances explain each other: what is on its way, and what of it has arrived (I9).
-#
-# For each pair of groups and ledger the two transit balances add up to zero, but for chains that their coordinator has
-# posted and one of the two has not yet: of those its balance lacks what they move between the two. Balances count
-# modulo 2^128.
-
-
-# Ids that callers used for two transfers which no single group knows: what `posting-engine reconcile` says of them.
-
 REUSED_COLUMNS: Final = ("reused id", "group", "kind", "debit", "credit", "moved", "ledger")
 
 
 def rows(cluster: ClusterReader, pairs: Iterable[ReusedPair]) -> list[list[str]]:
-    """Return the rows of a table: two for each pair."""
+    """Format two table rows for each pair of transfers that share an id."""
     return [
         [
-            id_text(one.transfer.id),
-            str(one.group),
-            kind_of(one),
-            id_text(one.transfer.debit_account),
-            id_text(one.transfer.credit_account),
-            amount_text(unsigned(one.moved), cluster.scale(one.transfer.ledger)),
-            cluster.code(one.transfer.ledger),
+            id_text(stored.transfer.id),
+            str(stored.group),
+            kind_of(stored),
+            id_text(stored.transfer.debit_account),
+            id_text(stored.transfer.credit_account),
+            amount_text(unsigned(stored.moved), cluster.scale(stored.transfer.ledger)),
+            cluster.code(stored.transfer.ledger),
         ]
         for pair in pairs
-        for one in pair
+        for stored in pair
     ]
 
 
 def reused_json(pair: ReusedPair) -> dict[str, object]:
-    """Return the same for programs; amounts are minor units."""
+    """Convert a pair of transfers that share an id to JSON output, with amounts in minor units."""
     transfers = [
         {
-            "group": one.group,
-            "kind": kind_of(one),
-            "debit_account": id_text(one.transfer.debit_account),
-            "credit_account": id_text(one.transfer.credit_account),
-            "ledger": one.transfer.ledger,
-            "moved": unsigned(one.moved),
+            "group": stored.group,
+            "kind": kind_of(stored),
+            "debit_account": id_text(stored.transfer.debit_account),
+            "credit_account": id_text(stored.transfer.credit_account),
+            "ledger": stored.transfer.ledger,
+            "moved": unsigned(stored.moved),
         }
-        for one in pair
+        for stored in pair
     ]
     return {"id": id_text(pair[0].transfer.id), "transfers": transfers}
 
@@ -78,59 +76,63 @@ NOT_KNOWN: Final = "?"
 @json_option
 @with_cluster
 def reconcile(cluster: ClusterReader, as_json: bool) -> None:
-    """Compare the transit balances of all pairs of groups with the chains that are open between them.
+    """Check that the groups agree with each other.
 
-    Transit is what a group's accounts paid to those of the other one, less what they got: the two add up to zero, but
-    for what is on its way.
+    A group's transit balance is what its accounts paid to another group's accounts, minus what they received. The
+    transit balances of two groups must sum to zero, apart from open cross-group transactions.
 
-    Names the ids that callers used for two transfers which no single group knows, until one of the two is reversed.
+    The command also lists each id that callers used for two transfers in different groups, until one of the two is
+    reversed.
 
-    Ends with CHECK_FAILED where a difference is not explained or an id was used twice, with INCOMPLETE where a group
-    does not answer: then only the others are compared. While transfers go on, the groups are read until they fit
-    together or stand still; ends with REFUSED if neither happens.
+    Exits with CHECK_FAILED if a difference is unexplained or an id was used twice. Exits with INCOMPLETE if a group
+    does not respond; the other groups are still compared. Under traffic, the groups are reread until their balances
+    agree or stop changing, and the command exits with REFUSED if neither happens.
     """
-    cut = fitting_cut(cluster)
-    pairs = cut.pairs
+    snapshot = fitting_cut(cluster)
+    pairs = snapshot.pairs
     if as_json:
-        found = {
+        result = {
             "pairs": [_json(pair) for pair in pairs],
-            "open_chains": len(cut.chains),
-            "at_rest": cut.at_rest,
-            "reused_ids": [reused_json(pair) for pair in cut.reused],
-            "missing": [missing_json(one) for one in cut.missing.values()],
+            "open_chains": len(snapshot.chains),
+            "at_rest": snapshot.at_rest,
+            "reused_ids": [reused_json(pair) for pair in snapshot.reused],
+            "missing": [missing_json(unreachable) for unreachable in snapshot.missing.values()],
         }
-        print_json(found)
+        print_json(result)
     else:
-        _print(cluster, cut, pairs)
-    _require_explained(cluster, cut, pairs)
-    require_complete(cut.missing.values())
+        _print(cluster, snapshot, pairs)
+    _require_explained(cluster, snapshot, pairs)
+    require_complete(snapshot.missing.values())
 
 
 def _print(cluster: ClusterReader, cut: Cut, pairs: list[PairState]) -> None:
     if pairs:
         print_table(COLUMNS, [_row(cluster, pair) for pair in pairs], numbers=COLUMNS[1:])
-    wrong = sum(1 for pair in pairs if pair.unexplained)
-    unknown = sum(1 for pair in pairs if pair.unexplained is None)
-    more = f"; {unknown} pairs could not be compared" if unknown else ""
-    where = " in the groups that answered" if cut.missing else ""
-    say(f"{len(cut.chains)} open chains{where}; {wrong} differences not explained{more}")
+    unexplained_count = sum(1 for pair in pairs if pair.unexplained)
+    uncompared_count = sum(1 for pair in pairs if pair.unexplained is None)
+    suffix = f"; {uncompared_count} pairs could not be compared" if uncompared_count else ""
+    scope = " in the groups that answered" if cut.missing else ""
+    say(f"{len(cut.chains)} open chains{scope}; {unexplained_count} differences not explained{suffix}")
     if cut.reused:
         print_table(REUSED_COLUMNS, rows(cluster, cut.reused), numbers=("moved",))
-    for one in cut.missing.values():
-        say(f"missing: {missing_sentence(one)}")
+    for unreachable in cut.missing.values():
+        say(f"missing: {missing_sentence(unreachable)}")
 
 
 def require_reconciled(cluster: ClusterReader) -> int:
-    """Raise `EngineStopped` unless every difference between groups is explained; return how many chains are open."""
-    cut = fitting_cut(cluster)
-    _require_explained(cluster, cut, cut.pairs)
-    require_complete(cut.missing.values())
-    return len(cut.chains)
+    """Raise `EngineStopped` if the groups' transit balances disagree.
+
+    Return the number of open cross-group transactions.
+    """
+    snapshot = fitting_cut(cluster)
+    _require_explained(cluster, snapshot, snapshot.pairs)
+    require_complete(snapshot.missing.values())
+    return len(snapshot.chains)
 
 
 def _require_explained(cluster: ClusterReader, cut: Cut, pairs: list[PairState]) -> None:
-    for found in findings(cluster, cut, pairs):
-        raise found
+    for error in findings(cluster, cut, pairs):
+        raise error
 
 
 def _row(cluster: ClusterReader, pair: PairState) -> list[str]:

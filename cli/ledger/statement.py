@@ -1,4 +1,4 @@
-"""`posting-engine statement`: an account's entries with the running balance."""
+"""The `statement` command, which lists an account's entries with the running balance."""
 
 from collections.abc import Iterator
 from typing import Final
@@ -24,9 +24,13 @@ COLUMNS: Final = ("debit", "credit", "balance", "other account", "kind", "transf
 @click.command()
 @click.argument("account", type=ID)
 @basis_option
-@click.option("--from", "from_ns", type=TIME, default=0, help="The first date or time shown, UTC.")
-@click.option("--to", "to_ns", type=TIME, default=0, help="The first date or time no longer shown, UTC.")
-@click.option("--limit", type=click.IntRange(1), default=1000, show_default=True, help="Lines at most.")
+@click.option(
+    "--from", "from_ns", type=TIME, default=0, help="Start of the period (inclusive), as a date or time in UTC."
+)
+@click.option("--to", "to_ns", type=TIME, default=0, help="End of the period (exclusive), as a date or time in UTC.")
+@click.option(
+    "--limit", type=click.IntRange(1), default=1000, show_default=True, help="Maximum number of entries to show."
+)
 @stale_option
 @json_option
 @with_server_to_read
@@ -40,7 +44,12 @@ def statement(
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
-    """Show an account's entries, oldest first, with the running balance (credits less debits)."""
+    """Show an account's entries and running balance.
+
+    Entries are listed oldest first. The balance is credits minus debits.
+
+    Example: `posting-engine statement name:alice --from 2026-12-01`
+    """
     request = ListEntriesRequest(
         account=account,
         basis=BASES[basis],
@@ -51,24 +60,24 @@ def statement(
     say_if_nothing_fits(from_ns, to_ns)
     read_at = dict[int, ReadPoint]()
 
-    def listed() -> Iterator[Entry]:
+    def iter_entries() -> Iterator[Entry]:
         for page in pages(server, server.posting.ListEntries, request, limit):
             keep_read_at(read_at, page.read_at)
             yield from page.entries
 
-    found = Listing(limit, listed())
+    listing = Listing(limit, iter_entries())
     if as_json:
-        print_json_list(found.told(_json, read_at.values()))
+        print_json_list(listing.told(_json, read_at.values()))
     else:
         columns, widths = ["date" if basis == "value" else "booked", *COLUMNS], dict[str, int]()
         scale: int | None = None
-        for entries in found.parts():
+        for entries in listing.parts():
             if scale is None:
                 scale = server.scale(ledger_of(server, account))
-            shown = with_descriptions(columns, [_row(entry, scale, basis) for entry in entries], entries)
-            print_table(*shown, numbers=["debit", "credit", "balance"], above=widths)
+            table = with_descriptions(columns, [_row(entry, scale, basis) for entry in entries], entries)
+            print_table(*table, numbers=["debit", "credit", "balance"], above=widths)
         say_age(read_at.values())
-    if found.more_follow:
+    if listing.more_follow:
         say_more(limit)
 
 

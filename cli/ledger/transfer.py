@@ -1,4 +1,4 @@
-"""`posting-engine transfer`: what became of transfers, and how."""
+"""The `transfer` command, which shows a transfer's outcome and the steps that each group took."""
 
 from typing import Final
 
@@ -41,10 +41,8 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
 from postingengine.v1.types_pb2 import Consistency, Int128, Uint128
 
-# The life of a transfer as commands show it: what each group did, who asked, what followed.
-
 OLDER: Final = grpc.StatusCode.UNIMPLEMENTED
-"""What a server says that lacks the call."""
+"""The gRPC status that an older server returns for an RPC that it does not have."""
 COLUMNS: Final = (
     "when",
     "group",
@@ -61,45 +59,52 @@ COLUMNS: Final = (
 
 
 def life_of(server: Server, one: StoredTransfer, consistency: Consistency | None) -> GetTransferHistoryResponse | None:
-    """Return the life of a transfer; None where the server is of a version that does not tell it."""
+    """Fetch a transfer's history, or return None if the server is too old to provide it."""
     request = GetTransferHistoryRequest(id=one.transfer.id, consistency=consistency, with_repeats=True)
     try:
-        found: GetTransferHistoryResponse = server.ask(server.posting.GetTransferHistory, request)
-        return found
-    except EngineStopped as stopped:
-        if isinstance(stopped.__cause__, grpc.RpcError) and status_code(stopped.__cause__) is OLDER:
+        history: GetTransferHistoryResponse = server.ask(server.posting.GetTransferHistory, request)
+        return history
+    except EngineStopped as error:
+        if isinstance(error.__cause__, grpc.RpcError) and status_code(error.__cause__) is OLDER:
             return None
         raise
 
 
 def asked_text(one: StoredTransfer, life: GetTransferHistoryResponse) -> str:
-    """Return who asked for a transfer, and when the engine first heard of it; empty where that is not known. Of two
-    with one id, each group that has stored one knows its own."""
-    named = [event for event in life.events if event.transfer_id == one.transfer.id and event.asked_by]
-    own = [event for event in named if event.group == one.group] or named
-    if not own:
+    """Describe who requested a transfer and when the engine first received it, or return "" if that is unknown.
+
+    If two transfers share an id, the events of the group that stored this transfer are used.
+    """
+    with_caller = [event for event in life.events if event.transfer_id == one.transfer.id and event.asked_by]
+    own_events = [event for event in with_caller if event.group == one.group] or with_caller
+    if not own_events:
         return ""
-    first = min(own, key=lambda one: one.asked_at)
+    first = min(own_events, key=lambda event: event.asked_at)
     return f"{first.asked_by}, first at {time_text(first.asked_at)}"
 
 
 def proofs(life: GetTransferHistoryResponse) -> list[tuple[str, str]]:
-    """Return, by group, what proves its part offline: each block of a journal vouches for all before it."""
-    last = {one.group: one for one in sorted(life.events, key=lambda one: one.log_index) if one.block_hash}
+    """Return a table row per group with the `verify` arguments that prove the transfer's steps offline.
+
+    The last block is enough, because each journal block's hash covers all earlier blocks.
+    """
+    last_event_by_group = {
+        event.group: event for event in sorted(life.events, key=lambda event: event.log_index) if event.block_hash
+    }
     return [
-        (f"proof of group {group}", f"verify --head {one.log_index}:{one.block_hash.hex()}")
-        for group, one in sorted(last.items())
+        (f"proof of group {group}", f"verify --head {event.log_index}:{event.block_hash.hex()}")
+        for group, event in sorted(last_event_by_group.items())
     ]
 
 
 def print_life(server: Server, life: GetTransferHistoryResponse) -> None:
-    """Print one line for each step."""
+    """Print a transfer's history as a table with one row per step."""
     scale = server.scale(life.transfer.transfer.ledger)
     columns: tuple[str, ...] = COLUMNS
-    rows = [_row(one, scale) for one in life.events]
-    if any(one.description != life.transfer.transfer.description for one in life.events):
+    rows = [_row(event, scale) for event in life.events]
+    if any(event.description != life.transfer.transfer.description for event in life.events):
         columns = (*COLUMNS, "description")
-        rows = [[*row, one.description] for row, one in zip(rows, life.events, strict=True)]
+        rows = [[*row, event.description] for row, event in zip(rows, life.events, strict=True)]
     print_table(columns, rows, numbers=["amount", "debit balance", "credit balance", "log index"])
     for account in _split_among(server, life.transfer.transfer):
         say(f"{id_text(account)} is split: its balances here are those of its bucket in the group")
@@ -108,26 +113,26 @@ def print_life(server: Server, life: GetTransferHistoryResponse) -> None:
 
 
 def _split_among(server: Server, one: Transfer) -> list[bytes]:
-    """Return which accounts of a transfer are split, as far as one replica knows."""
-    asked = GetAccountsRequest(ids=sorted({one.debit_account, one.credit_account}), consistency=STALE)
-    found = server.ask(server.posting.GetAccounts, asked).accounts
-    return [answer.state.account.id for answer in found if ACCOUNT_FLAG_BUCKET in answer.state.account.flags]
+    """Return the ids of the transfer's accounts that are split, according to a stale read."""
+    request = GetAccountsRequest(ids=sorted({one.debit_account, one.credit_account}), consistency=STALE)
+    answers = server.ask(server.posting.GetAccounts, request).accounts
+    return [answer.state.account.id for answer in answers if ACCOUNT_FLAG_BUCKET in answer.state.account.flags]
 
 
 def life_json(life: GetTransferHistoryResponse) -> dict[str, object]:
-    """Return the same for programs; amounts are minor units."""
-    events = [_json(one) for one in life.events]
+    """Convert a transfer's history to JSON output, with amounts in minor units."""
+    events = [_json(event) for event in life.events]
     return {"waits_for": list(life.waits_for), "history": events, "missing": list(life.missing)}
 
 
 def _is_of_all(one: TransferEvent) -> bool:
-    """Whether it is for all that was left, as far as the group had counted that."""
+    """Return whether a step applies to the whole remainder of a reservation instead of a stated amount."""
     amount = unsigned(one.amount)
     return amount == AMOUNT_ALL or (not amount and one.kind == EventKind.EVENT_KIND_RELEASE)
 
 
 def _row(one: TransferEvent, scale: int) -> list[str]:
-    def balance(field: str, value: Int128) -> str:
+    def format_balance(field: str, value: Int128) -> str:
         return amount_text(signed(value), scale) if one.HasField(field) else ""
 
     return [
@@ -137,8 +142,8 @@ def _row(one: TransferEvent, scale: int) -> list[str]:
         "refused" if refuses(one) else name_of(TransferStep, one.step).lower().replace("_", " "),
         "all" if _is_of_all(one) else amount_text(unsigned(one.amount), scale),
         name_of(Outcome, one.outcome),
-        balance("debit_balance", one.debit_balance),
-        balance("credit_balance", one.credit_balance),
+        format_balance("debit_balance", one.debit_balance),
+        format_balance("credit_balance", one.credit_balance),
         one.asked_by,
         id_text(one.transfer_id),
         str(one.log_index),
@@ -166,9 +171,6 @@ def _json(one: TransferEvent) -> dict[str, object]:
     }
 
 
-# What an account had when it could not pay: for whoever is asked about it later.
-
-
 NOT_DECIDED: Final = "none yet: it is on its way between groups"
 NOT_TOLD: Final = "refused; the group that knows why does not answer"
 
@@ -179,88 +181,99 @@ NOT_TOLD: Final = "refused; the group that knows why does not answer"
 @json_option
 @with_server_to_read
 def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | None, as_json: bool) -> None:
-    """Show transfers: what was asked for, how it ended, what is left of it; then its life, step by step.
+    """Show transfers by id, with their history.
 
-    Ends with REFUSED where nothing is stored under an id: the transfer never arrived, and may be posted. Ends with
-    INCOMPLETE where a group does not answer.
+    Prints each transfer's request, outcome and remaining amount, followed by the steps that each group took.
+
+    Exits with REFUSED if nothing is stored under an id, which means that the transfer never arrived and can be posted.
+    Exits with INCOMPLETE if a group does not respond.
     """
     request = GetTransfersRequest(ids=ids, consistency=consistency)
     response = server.ask(server.posting.GetTransfers, request)
     answers = list(response.transfers)
-    if any(names_missing_group(answer.fault) for answer in answers):  # what the others know is better than nothing
+    # Fall back to what the available groups know.
+    if any(names_missing_group(answer.fault) for answer in answers):
         answers = list(
             server.ask(server.posting.GetTransfers, GetTransfersRequest(ids=ids, consistency=STALE)).transfers
         )
-    stored = [one for answer in answers if answer.HasField("stored") for one in (answer.stored, *answer.duplicates)]
-    lives = [life_of(server, one, consistency) for one in stored]
+    stored = [
+        record for answer in answers if answer.HasField("stored") for record in (answer.stored, *answer.duplicates)
+    ]
+    histories = [life_of(server, record, consistency) for record in stored]
     funds = [
-        funds_at_refusal(server, one, life, consistency) if life else None
-        for one, life in zip(stored, lives, strict=True)
+        funds_at_refusal(server, record, history, consistency) if history else None
+        for record, history in zip(stored, histories, strict=True)
     ]
     if as_json:
-        told = zip(stored, lives, funds, strict=True)
+        details = zip(stored, histories, funds, strict=True)
         print_json(
             [
-                transfer_json(one) | {"payer_then": had._asdict() if had else None} | (life_json(life) if life else {})
-                for one, life, had in told
+                transfer_json(record)
+                | {"payer_then": payer_funds._asdict() if payer_funds else None}
+                | (life_json(history) if history else {})
+                for record, history, payer_funds in details
             ]
         )
     else:
-        for number, (one, life, had) in enumerate(zip(stored, lives, funds, strict=True)):
+        for number, (record, history, payer_funds) in enumerate(zip(stored, histories, funds, strict=True)):
             if number:
                 click.echo()
-            lived = list[tuple[str, str]]()
-            if life:
-                lived = [("asked by", asked_text(one, life)), ("waits for", waits_text(one, life)), *proofs(life)]
-            rows = [row for row in (*_rows(server, one, had), *lived) if row[1]]
-            print_table(["transfer", id_text(one.transfer.id)], rows)
-            if life:
+            history_rows = list[tuple[str, str]]()
+            if history:
+                history_rows = [
+                    ("asked by", asked_text(record, history)),
+                    ("waits for", waits_text(record, history)),
+                    *proofs(history),
+                ]
+            rows = [row for row in (*_rows(server, record, payer_funds), *history_rows) if row[1]]
+            print_table(["transfer", id_text(record.transfer.id)], rows)
+            if history:
                 click.echo()
-                print_life(server, life)
+                print_life(server, history)
         say_age(response.read_at)
-    for wanted, answer in zip(ids, answers, strict=True):
+    for transfer_id, answer in zip(ids, answers, strict=True):
         if answer.HasField("fault"):
-            raise server.not_told(f"transfer {as_typed(wanted)}", answer.fault)
-    missing = sorted({group for life in lives if life for group in life.missing})
+            raise server.not_told(f"transfer {as_typed(transfer_id)}", answer.fault)
+    missing = sorted({group for history in histories if history for group in history.missing})
     require_complete([UnreachableGroup(group=group) for group in missing])
 
 
 def _rows(server: Server, one: StoredTransfer, had: Funds | None) -> list[tuple[str, str]]:
-    """Return names and values; an empty one has nothing to say."""
-    asked, held = one.transfer, reservation_of(one)
-    moved = "held" if held else "given back" if kind_of(one) == "RELEASE" else "moved"
+    """Return (label, value) rows that describe a transfer. The caller omits rows with an empty value."""
+    request, reservation_state = one.transfer, reservation_of(one)
+    moved_label = "held" if reservation_state else "given back" if kind_of(one) == "RELEASE" else "moved"
 
-    def units(value: int) -> str:
-        return f"{amount_text(value, server.scale(asked.ledger))} {server.code(asked.ledger)}"
+    def format_units(value: int) -> str:
+        return f"{amount_text(value, server.scale(request.ledger))} {server.code(request.ledger)}"
 
-    def amount(value: Uint128) -> str:
-        return units(unsigned(value))
+    def format_amount(value: Uint128) -> str:
+        return format_units(unsigned(value))
 
     return [
         (
             "outcome",
             "RESERVED"
-            if held and outcome_of(one) == "POSTED"
+            if reservation_state and outcome_of(one) == "POSTED"
             else outcome_of(one) or (NOT_TOLD if is_refused_somewhere(one) else NOT_DECIDED),
         ),
         ("which means", "" if outcome_of(one) in ("", "POSTED") else meaning_of(one.outcome)),
-        ("payer then had", f"{units(had.balance)}, of which {units(had.held)} was held" if had else ""),
+        ("payer then had", f"{format_units(had.balance)}, of which {format_units(had.held)} was held" if had else ""),
         ("kind", kind_of(one)),
-        ("debit", id_text(asked.debit_account)),
-        ("credit", id_text(asked.credit_account)),
-        ("amount", "all that was left" if asks_for_all(asked) else amount(asked.amount)),
-        (moved, amount(one.moved) if one.outcome else ""),
-        ("reversed", amount(one.reversed) if unsigned(one.reversed) else reversed_not_told(one)),
-        ("reservation", held.lower()),
-        ("committed", amount(one.committed) if held and one.HasField("committed") else ""),
-        ("given back", amount(one.given_back) if one.HasField("given_back") else ""),
-        ("left", amount(one.remaining) if held else ""),
-        ("follows", id_if_any(asked.followed)),
+        ("debit", id_text(request.debit_account)),
+        ("credit", id_text(request.credit_account)),
+        ("amount", "all that was left" if asks_for_all(request) else format_amount(request.amount)),
+        (moved_label, format_amount(one.moved) if one.outcome else ""),
+        ("reversed", format_amount(one.reversed) if unsigned(one.reversed) else reversed_not_told(one)),
+        ("reservation", reservation_state.lower()),
+        ("committed", format_amount(one.committed) if reservation_state and one.HasField("committed") else ""),
+        ("given back", format_amount(one.given_back) if one.HasField("given_back") else ""),
+        ("left", format_amount(one.remaining) if reservation_state else ""),
+        ("follows", id_if_any(request.followed)),
         ("flags", ", ".join(flags_of(one))),
         ("booked" if one.outcome else "asked for", time_text(one.timestamp)),
-        ("effective", time_text(asked.effective_at)),
-        ("reference", reference_of(asked)),
-        ("description", asked.description),
-        ("code", str(asked.code or "")),
+        ("effective", time_text(request.effective_at)),
+        ("reference", reference_of(request)),
+        ("description", request.description),
+        ("code", str(request.code or "")),
         ("chain", f"{chain_of(one).lower()}, of which this is leg {one.leg + 1}" if chain_of(one) else ""),
     ]

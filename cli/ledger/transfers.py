@@ -1,4 +1,4 @@
-"""Transfers as commands find and show them."""
+"""The `transfers` command, and the transfer search and formatting that other commands share."""
 
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
@@ -45,41 +45,41 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint, Uint128
 def found_transfers(
     server: Server, request: ListTransfersRequest, limit: int
 ) -> tuple[list[StoredTransfer], bool, list[ReadPoint]]:
-    """Return up to `limit` transfers, whether more follow, and what that is true at."""
+    """Return up to `limit` matching transfers, whether more exist, and the read point of each group."""
     read_at = list[ReadPoint]()
 
-    def listed() -> Iterator[StoredTransfer]:
+    def iter_transfers() -> Iterator[StoredTransfer]:
         for page in pages(server, server.posting.ListTransfers, request, limit):
             read_at.extend(page.read_at)
             yield from page.transfers
 
-    return *first_of(limit, listed()), read_at
+    return *first_of(limit, iter_transfers()), read_at
 
 
 def transfer_json(one: StoredTransfer) -> dict[str, object]:
-    """Return the same for programs; amounts are minor units."""
-    asked = one.transfer
+    """Convert a stored transfer to JSON output, with amounts in minor units."""
+    request = one.transfer
     return {
-        "id": id_text(asked.id),
+        "id": id_text(request.id),
         "outcome": outcome_of(one) or None,
         "kind": kind_of(one),
-        "debit_account": id_text(asked.debit_account),
-        "credit_account": id_text(asked.credit_account),
-        "ledger": asked.ledger,
-        "amount": unsigned(asked.amount),
+        "debit_account": id_text(request.debit_account),
+        "credit_account": id_text(request.credit_account),
+        "ledger": request.ledger,
+        "amount": unsigned(request.amount),
         "moved": unsigned(one.moved) if one.outcome or is_refused_somewhere(one) else None,
         "reversed": unsigned(one.reversed) if one.HasField("reversed") else None,
         "reservation": reservation_of(one) or None,
         "committed": unsigned(one.committed) if one.HasField("committed") else None,
         "given_back": unsigned(one.given_back) if one.HasField("given_back") else None,
         "remaining": unsigned(one.remaining),
-        "followed": asked.followed.hex(),
+        "followed": request.followed.hex(),
         "flags": flags_of(one),
-        "timeout_s": asked.timeout_s,
+        "timeout_s": request.timeout_s,
         "timestamp": time_text(one.timestamp),
-        "effective_at": time_text(asked.effective_at),
-        **texts_json(asked),
-        "code": asked.code,
+        "effective_at": time_text(request.effective_at),
+        **texts_json(request),
+        "code": request.code,
         "chain": chain_of(one) or None,
         "leg": one.leg,
         "group": one.group,
@@ -88,87 +88,90 @@ def transfer_json(one: StoredTransfer) -> dict[str, object]:
 
 
 def flags_of(one: StoredTransfer) -> list[str]:
-    """Return its flags by name."""
+    """Return the names of a transfer's flags."""
     return [name_of(TransferFlag, flag) for flag in one.transfer.flags]
 
 
 def id_if_any(value: bytes) -> str:
-    """Return an id as text; empty where there is none."""
+    """Format an id, or return an empty string if the id is empty."""
     return id_text(value) if value else ""
 
 
-# A search for transfers that answers while a group is away: with what the others have, and what is on its way.
+# While a group is unavailable, a search returns the other groups' transfers and their open cross-group transactions.
 
 
 class Search(NamedTuple):
-    """What was found."""
+    """The transfers that a search found, and which parts of the cluster it could not read."""
 
     transfers: list[StoredTransfer]
     more_follow: bool
     missing: list[int]
-    """The groups whose part lacks, or that have not said how something ended."""
+    """Groups whose transfers are missing from the result, or whose decision on a transfer is unknown."""
     not_told: str
-    """Why nobody told all that is on its way; empty if that is among what was found, or nothing is."""
+    """Why some open cross-group transactions could not be listed. Empty if none are missing."""
     read_at: list[ReadPoint]
 
 
 def search_each(server: Server, request: ListTransfersRequest, references: Sequence[Reference], limit: int) -> Search:
     """Find up to `limit` transfers that have any of these references. Raises `EngineStopped`."""
-    found = list[Search]()
+    results = list[Search]()
     for reference in references:
-        asked = ListTransfersRequest(**reference._asdict())
-        asked.MergeFrom(request)
-        found.append(search(server, asked, limit))
-    transfers = [transfer for one in found for transfer in one.transfers]
-    if len(found) > 1:
-        transfers.sort(key=lambda one: one.timestamp, reverse=request.newest_first)
+        reference_request = ListTransfersRequest(**reference._asdict())
+        reference_request.MergeFrom(request)
+        results.append(search(server, reference_request, limit))
+    transfers = [transfer for result in results for transfer in result.transfers]
+    if len(results) > 1:
+        transfers.sort(key=lambda transfer: transfer.timestamp, reverse=request.newest_first)
     return Search(
         transfers[:limit],
-        any(one.more_follow for one in found) or len(transfers) > limit,
-        sorted({group for one in found for group in one.missing}),
-        "; ".join(dict.fromkeys(one.not_told for one in found if one.not_told)),
-        [point for one in found for point in one.read_at],
+        any(result.more_follow for result in results) or len(transfers) > limit,
+        sorted({group for result in results for group in result.missing}),
+        "; ".join(dict.fromkeys(result.not_told for result in results if result.not_told)),
+        [point for result in results for point in result.read_at],
     )
 
 
 def search(server: Server, request: ListTransfersRequest, limit: int) -> Search:
-    """Find up to `limit` transfers. Raises `EngineStopped`."""
+    """Find up to `limit` transfers, including undecided cross-group transfers. Raises `EngineStopped`."""
     request.return_partial_success = True
-    read = list[ListTransfersResponse]()
+    responses = list[ListTransfersResponse]()
 
-    def found() -> Iterator[StoredTransfer]:
+    def iter_transfers() -> Iterator[StoredTransfer]:
         for page in pages(server, server.posting.ListTransfers, request, limit):
-            read.append(page)
+            responses.append(page)
             yield from page.transfers
 
-    transfers, more_follow = first_of(limit, found())
-    missing, read_at = {group for page in read for group in page.missing}, [at for page in read for at in page.read_at]
+    transfers, more_follow = first_of(limit, iter_transfers())
+    missing, read_at = (
+        {group for page in responses for group in page.missing},
+        [point for page in responses for point in page.read_at],
+    )
     is_stale = request.consistency.WhichOneof("level") == "stale"
-    if not (missing or is_stale or any(page.undecided for page in read)):
+    if not (missing or is_stale or any(page.undecided for page in responses)):
         return Search(transfers, more_follow, [], "", read_at)
     groups, cluster = sorted({point.group for point in read_at}), reader_of(server)
     try:
         transactions = transactions_of(cluster.open(limit, groups, with_holds=False).chains) if groups else []
-    except EngineStopped as stopped:  # a role for it may lack
-        return Search(transfers, more_follow, sorted(missing), str(stopped), read_at)
-    not_told = "; ".join(map(missing_sentence, cluster.missing))
-    known = {one.transfer.id for one in transfers}
+    except EngineStopped as error:  # The caller may not have the role to list open transactions.
+        return Search(transfers, more_follow, sorted(missing), str(error), read_at)
+    in_transit_error = "; ".join(map(missing_sentence, cluster.missing))
+    listed_ids = {stored.transfer.id for stored in transfers}
     for transaction in transactions:
-        under_way = [one for one in _transfers_of(transaction, request) if one.transfer.id not in known]
-        transfers += under_way
-        if any(not one.outcome for one in under_way):
+        in_transit = [stored for stored in _transfers_of(transaction, request) if stored.transfer.id not in listed_ids]
+        transfers += in_transit
+        if any(not stored.outcome for stored in in_transit):
             missing |= set(transaction.waits_for) - set(groups)
-    transfers.sort(key=lambda one: one.timestamp, reverse=request.newest_first)
-    return Search(transfers[:limit], more_follow or len(transfers) > limit, sorted(missing), not_told, read_at)
+    transfers.sort(key=lambda stored: stored.timestamp, reverse=request.newest_first)
+    return Search(transfers[:limit], more_follow or len(transfers) > limit, sorted(missing), in_transit_error, read_at)
 
 
 def _transfers_of(transaction: Transaction, request: ListTransfersRequest) -> Iterator[StoredTransfer]:
-    """Yield those of the transfers on their way that are looked for."""
-    chain = transaction.own
-    if transaction.state == ChainState.CHAIN_STATE_REFUSED or not _is_in_time(chain.timestamp, request):
+    """Yield the legs of an open cross-group transaction that match the request, as stored transfers."""
+    record = transaction.own
+    if transaction.state == ChainState.CHAIN_STATE_REFUSED or not _is_in_time(record.timestamp, request):
         return
     is_posted = transaction.state == ChainState.CHAIN_STATE_POSTED
-    for number, leg in enumerate(chain.legs):
+    for number, leg in enumerate(record.legs):
         if _is_wanted(leg, request):
             yield StoredTransfer(
                 transfer=Transfer(
@@ -185,12 +188,12 @@ def _transfers_of(transaction: Transaction, request: ListTransfersRequest) -> It
                 ),
                 moved=leg.amount if is_posted else None,
                 outcome=Outcome.OUTCOME_POSTED if is_posted else None,
-                timestamp=chain.timestamp,
-                group=chain.group,
-                position=chain.position,
+                timestamp=record.timestamp,
+                group=record.group,
+                position=record.position,
                 leg=number,
                 chain_state=transaction.state or ChainState.CHAIN_STATE_OPEN,
-                coordinator=chain.decider,
+                coordinator=record.decider,
             )
 
 
@@ -201,7 +204,7 @@ def _is_in_time(timestamp: int, request: ListTransfersRequest) -> bool:
 def _is_wanted(leg: OpenLeg, request: ListTransfersRequest) -> bool:
     amount = unsigned(leg.amount)
     sides = {EntrySide.ENTRY_SIDE_DEBIT: leg.debit_account, EntrySide.ENTRY_SIDE_CREDIT: leg.credit_account}
-    if leg.kind == TransferKind.TRANSFER_KIND_REVERSE:  # its money goes back
+    if leg.kind == TransferKind.TRANSFER_KIND_REVERSE:  # A reversal moves money in the opposite direction.
         sides = dict(zip(sides, reversed(sides.values()), strict=True))
     accounts = [sides[request.side]] if request.side else list(sides.values())
     return (
@@ -212,7 +215,7 @@ def _is_wanted(leg: OpenLeg, request: ListTransfersRequest) -> bool:
         and (not request.kinds or leg.kind in request.kinds)
         and (not request.codes or leg.code in request.codes)
         and (
-            amount in (0, AMOUNT_ALL)  # its coordinator has not said how much that is
+            amount in (0, AMOUNT_ALL)  # The coordinator has not yet decided the amount.
             or (
                 unsigned(request.amount_min) <= amount
                 and (not request.HasField("amount_max") or amount <= unsigned(request.amount_max))
@@ -220,8 +223,6 @@ def _is_wanted(leg: OpenLeg, request: ListTransfersRequest) -> bool:
         )
     )
 
-
-# `posting-engine transfers`: find transfers by reference or account.
 
 KINDS = ("post", "reserve", "commit", "release", "reverse")
 SIDES = {"debit": EntrySide.ENTRY_SIDE_DEBIT, "credit": EntrySide.ENTRY_SIDE_CREDIT}
@@ -234,19 +235,33 @@ NO_NAME = (
 
 
 @click.command()
-@sought_option("Only with this business key")
-@click.option("--account", type=ID, help="Only of this account.")
-@click.option("--side", type=click.Choice(list(SIDES)), help="Only where the account is on this side.")
-@click.option("--kind", "kinds", type=click.Choice(KINDS), multiple=True, help="Only of this kind.")
-@click.option("--code", "codes", type=click.IntRange(0, 0xFFFF), multiple=True, help="Only of this code.")
-@click.option("--ledger", help="Only of this ledger, by code or number.")
-@click.option("--from", "from_ns", type=TIME, default=0, help="The first date or time of booking shown, UTC.")
-@click.option("--to", "to_ns", type=TIME, default=0, help="The first date or time no longer shown, UTC.")
-@click.option("--min", "least", help="The least amount, in units of the ledger.")
-@click.option("--max", "most", help="The greatest amount, in units of the ledger.")
-@click.option("--refusals", is_flag=True, help="Show refusals too.")
-@click.option("--newest", is_flag=True, help="Begin with the newest.")
-@click.option("--limit", type=click.IntRange(1), default=50, show_default=True, help="Transfers at most.")
+@sought_option("Show only transfers with this reference")
+@click.option("--account", type=ID, help="Show only transfers of this account.")
+@click.option("--side", type=click.Choice(list(SIDES)), help="Show only transfers that have --account on this side.")
+@click.option(
+    "--kind",
+    "kinds",
+    type=click.Choice(KINDS),
+    multiple=True,
+    help="Show only transfers of this kind. May be repeated.",
+)
+@click.option(
+    "--code",
+    "codes",
+    type=click.IntRange(0, 0xFFFF),
+    multiple=True,
+    help="Show only transfers with this code. May be repeated.",
+)
+@click.option("--ledger", help="Show only transfers in this ledger (code or number).")
+@click.option("--from", "from_ns", type=TIME, default=0, help="Earliest booking date or time (inclusive), in UTC.")
+@click.option("--to", "to_ns", type=TIME, default=0, help="Latest booking date or time (exclusive), in UTC.")
+@click.option("--min", "least", help="Minimum amount, in major units.")
+@click.option("--max", "most", help="Maximum amount, in major units.")
+@click.option("--refusals", is_flag=True, help="Include refused transfers.")
+@click.option("--newest", is_flag=True, help="List the newest transfers first.")
+@click.option(
+    "--limit", type=click.IntRange(1), default=50, show_default=True, help="Maximum number of transfers to show."
+)
 @stale_option
 @json_option
 @with_server_to_read
@@ -268,51 +283,56 @@ def transfers(
     consistency: Consistency | None,
     as_json: bool,
 ) -> None:
-    """Find the transfers with a reference, or of an account, oldest first.
+    """Find transfers by reference or account.
 
-    A reversal is listed with the accounts of the transfer that it reverses; --side says where its money went.
+    Transfers are listed oldest first. A reversal shows the accounts of the original transfer, but --side matches the
+    direction in which its money moved.
+
+    Example: `posting-engine transfers --account name:alice --newest`
     """
     if account is None and side is not None:
-        raise click.UsageError("--side goes with --account")
+        raise click.UsageError("--side requires --account")
     if account is None and not any(references[0]):
         raise click.UsageError(NO_NAME)
-    number = server.ledger(ledger).number if ledger else 0
-    if (least or most) and not number:
+    ledger_number = server.ledger(ledger).number if ledger else 0
+    if (least or most) and not ledger_number:
         if account is None:
-            raise click.UsageError("name the --ledger whose units --min and --max count")
-        number = ledger_of(server, account)
+            raise click.UsageError("--min and --max require --ledger or --account, to determine the currency")
+        ledger_number = ledger_of(server, account)
     request = ListTransfersRequest(
         account=account or b"",
-        ledger=number,
+        ledger=ledger_number,
         side=SIDES[side] if side else None,
-        kinds=[f"TRANSFER_KIND_{one.upper()}" for one in kinds],
+        kinds=[f"TRANSFER_KIND_{kind.upper()}" for kind in kinds],
         codes=codes,
         from_time=from_ns,
         to_time=to_ns,
-        amount_min=_amount(server, number, least, "--min"),
-        amount_max=_amount(server, number, most, "--max"),
+        amount_min=_amount(server, ledger_number, least, "--min"),
+        amount_max=_amount(server, ledger_number, most, "--max"),
         with_refusals=refusals,
         newest_first=newest,
         consistency=consistency,
     )
-    most_units = unsigned(request.amount_max) if most else None
-    say_if_nothing_fits(from_ns, to_ns, unsigned(request.amount_min), most_units)
-    found, more_follow, missing, not_told, read_at = search_each(server, request, references, limit)
+    amount_max = unsigned(request.amount_max) if most else None
+    say_if_nothing_fits(from_ns, to_ns, unsigned(request.amount_min), amount_max)
+    matches, more_follow, missing, in_transit_error, read_at = search_each(server, request, references, limit)
     if more_follow:
         say_more(limit)
     if as_json:
-        print_json(marked([transfer_json(one) for one in found], more_follow=more_follow, read_at=read_at))
-    elif found:
-        shown = with_descriptions(COLUMNS, [_row(server, one) for one in found], [one.transfer for one in found])
-        print_table(*shown, numbers=["amount"])
+        print_json(marked([transfer_json(stored) for stored in matches], more_follow=more_follow, read_at=read_at))
+    elif matches:
+        table = with_descriptions(
+            COLUMNS, [_row(server, stored) for stored in matches], [stored.transfer for stored in matches]
+        )
+        print_table(*table, numbers=["amount"])
     elif missing:
         say("No transfer was found in the groups that answered.")
     else:
         say("No transfer was found." if refusals else "No transfer was found; --refusals looks among refusals too.")
     if not as_json:
         say_age(read_at)
-    if not_told:
-        click.echo(f"what is on its way between groups is not shown: {not_told}", err=True)
+    if in_transit_error:
+        click.echo(f"open cross-group transfers are not shown: {in_transit_error}", err=True)
     require_complete([UnreachableGroup(group=group) for group in missing], read_at)
 
 
@@ -324,27 +344,27 @@ def _amount(server: Server, ledger: int, text: str | None, option: str) -> Uint1
 
 
 def _row(server: Server, one: StoredTransfer) -> list[str]:
-    asked, units = one.transfer, units_of(one)
+    request, units = one.transfer, units_of(one)
     return [
         time_text(one.timestamp),
         kind_of(one),
-        id_text(asked.debit_account),
-        id_text(asked.credit_account),
-        amount_or_all(units, server.scale(asked.ledger)),
-        server.code(asked.ledger),
+        id_text(request.debit_account),
+        id_text(request.credit_account),
+        amount_or_all(units, server.scale(request.ledger)),
+        server.code(request.ledger),
         _ended(server, one),
-        id_text(asked.id),
-        reference_of(asked),
-        str(asked.code or ""),
+        id_text(request.id),
+        reference_of(request),
+        str(request.code or ""),
     ]
 
 
 def _ended(server: Server, one: StoredTransfer) -> str:
-    """Say what became of it; of a reservation, how much was committed."""
-    held = reservation_of(one)
-    if not held:
+    """Format a transfer's outcome, or a reservation's state and committed amount."""
+    reservation_state = reservation_of(one)
+    if not reservation_state:
         return outcome_of(one) or ("refused" if is_refused_somewhere(one) else "not decided")
     committed = amount_text(unsigned(one.committed), server.scale(one.transfer.ledger))
-    if held == "OPEN":
+    if reservation_state == "OPEN":
         return f"RESERVED, {committed} committed" if unsigned(one.committed) else "RESERVED"
-    return f"{held} {committed}" if held == "COMMITTED" else held
+    return f"{reservation_state} {committed}" if reservation_state == "COMMITTED" else reservation_state

@@ -1,1 +1,1 @@
-"""Commands that encrypt a cluster, and say who may do what in it."""
+"""Commands that manage a cluster's TLS certificates and access roles."""

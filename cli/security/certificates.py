@@ -1,4 +1,4 @@
-"""Making the certificates of a whole cluster: an authority, one for each process, and some for callers."""
+"""Creates, renews and revokes a cluster's certificate authority and its process and client certificates."""
 
 import contextlib
 import fcntl
@@ -39,14 +39,14 @@ from engine.storage.files import sync_descriptor
 AUTHORITY_KEY: Final = "ca.key"
 AUTHORITY_DAYS: Final = 3650
 CLOCKS_APART: Final = timedelta(hours=1)
-"""A certificate is valid from so long before it was made: other machines' clocks may be behind."""
+"""How far a certificate's validity is backdated, because other machines' clocks may be behind."""
 RENEWED_BEFORE: Final = timedelta(days=30)
 LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
 COMMON_NAME_CHARACTERS_MAX: Final = 64
 EARLIER: Final = ".earlier"
-"""Ends the name of the file with the certificates that newer ones took the place of, and that count still."""
+"""Suffix of the file that holds a name's replaced certificates that have not yet expired."""
 REVOKED: Final = ".revoked"
-"""Likewise of the one that was revoked last."""
+"""Suffix of the file that holds a name's most recently revoked certificate."""
 OTHERS_S_MAX: Final = 60.0
 LOOK_S: Final = 0.02
 SECRET_MODE: Final = 0o600
@@ -54,68 +54,70 @@ PUBLIC_MODE: Final = 0o644
 
 
 class Wanted(NamedTuple):
-    """A certificate to be made."""
+    """The identity and host names for which a certificate is to be issued."""
 
     name: str
-    """As `engine.rpc.security.certificates` has it."""
+    """The identity, such as node/0/a, in the format of `engine.rpc.security.certificates`."""
     hosts: tuple[str, ...] = ()
-    """At which others reach it; none for a mere caller."""
+    """The host names and addresses at which the process serves. Empty for a client."""
 
 
 class Authority(NamedTuple):
-    """What signs."""
+    """The certificate authority's certificate and signing key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
 def processes_of(config: ClusterConfig, hosts: Sequence[str] = ()) -> Iterator[Wanted]:
-    """Yield what the nodes, routers and console of a cluster need; `hosts`: by which they are reached beside their
-    addresses."""
+    """Yield a certificate specification for each node and router and for the console.
+
+    `hosts` lists additional names by which they are reached.
+    """
     for group in config.groups:
-        for one in group.replicas:
-            addresses = (one.peer, one.grpc, one.link, one.callers, metrics_address(one))
-            yield Wanted(node_name(group.group, one.id), _hosts(addresses, hosts))
+        for replica in group.replicas:
+            addresses = (replica.peer, replica.grpc, replica.link, replica.callers, metrics_address(replica))
+            yield Wanted(node_name(group.group, replica.id), _hosts(addresses, hosts))
     for number, router in enumerate(config.routers):
-        served_at = (router.grpc, router.link, metrics_address(router), router.tokens)
-        yield Wanted(router_name(number), _hosts(served_at, hosts))
+        router_addresses = (router.grpc, router.link, metrics_address(router), router.tokens)
+        yield Wanted(router_name(number), _hosts(router_addresses, hosts))
     yield Wanted(CONSOLE, _hosts((), (*LOOPBACK, *hosts)))
 
 
 def callers(names: Iterable[str]) -> Iterator[Wanted]:
-    """Yield what callers of these names need."""
+    """Yield a client certificate specification for each name."""
     return (Wanted(client_name(name)) for name in names)
 
 
 def make(folder: Path, cluster_id: str, wanted: Iterable[Wanted], days: int, *, renew: bool = False) -> list[Path]:
-    """Make the certificates that are not there or will expire soon, or all if `renew`, and before them an authority if
-    there is none.
+    """Issue the certificates that are missing, outdated or about to expire, or all of them if `renew` is set.
 
-    Return the files of the certificates made; raises `EngineStopped`.
+    A certificate authority is created first if there is none. Returns the paths of the new certificates. Raises
+    `EngineStopped`.
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
         with _alone_in(folder):
-            missing = [one for one in wanted if renew or _lacks(folder, cluster_id, one)]
+            missing = [spec for spec in wanted if renew or _lacks(folder, cluster_id, spec)]
             if not missing:
                 return []
             authority = authority_in(folder, cluster_id)
-            return [_make_one(folder, cluster_id, one, authority, days) for one in missing]
+            return [_make_one(folder, cluster_id, spec, authority, days) for spec in missing]
     except OSError as error:
         raise EngineStopped(ExitCode.FAILED, f"{error.filename} cannot be written ({error.strerror})") from error
 
 
 @contextlib.contextmanager
 def _alone_in(folder: Path) -> Iterator[None]:
-    """Wait for other commands that change these files: each reads what it writes anew. Raises `EngineStopped`."""
-    until_s = time.monotonic() + OTHERS_S_MAX
+    """Lock the certificate folder, because commands read and rewrite its files. Raises `EngineStopped` on timeout."""
+    deadline_s = time.monotonic() + OTHERS_S_MAX
     with contextlib.ExitStack() as stack:
-        with contextlib.suppress(OSError):  # a file system may have no locks
+        with contextlib.suppress(OSError):  # Some file systems have no locks.
             descriptor = os.open(folder, os.O_RDONLY)
             stack.callback(os.close, descriptor)
             while not _is_locked_now(descriptor):
-                words = f"another command changes the certificates in {folder}: end that, then run this again"
-                require(time.monotonic() < until_s, ExitCode.FOLDER_IN_USE, words)
+                message = f"another command changes the certificates in {folder}: end that, then run this again"
+                require(time.monotonic() < deadline_s, ExitCode.FOLDER_IN_USE, message)
                 time.sleep(LOOK_S)
         yield
 
@@ -129,49 +131,52 @@ def _is_locked_now(descriptor: int) -> bool:
 
 
 def clients_in(folder: Path) -> list[str]:
-    """Return the names of callers that have a certificate in a folder, as `--client` takes them."""
+    """Return the names of the clients that have a certificate in the folder, in the form that `--client` takes."""
     stem = client_name("").replace("/", "-")
-    return sorted(one.stem.removeprefix(stem) for one in folder.glob(f"{stem}*.pem"))
+    return sorted(path.stem.removeprefix(stem) for path in folder.glob(f"{stem}*.pem"))
 
 
 def request(folder: Path, cluster_id: str, wanted: Iterable[Wanted], *, renew: bool = False) -> list[Path]:
-    """Make requests that the company's own authority signs, and keys where there are none; return the requests.
+    """Write signing requests for an external certificate authority, creating missing keys, and return their paths.
 
-    What is signed and will not expire soon needs none, unless `renew`. Raises `EngineStopped`.
+    A certificate that is not about to expire is skipped unless `renew` is set. Raises `EngineStopped`.
     """
-    made = []
+    paths = []
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for one in wanted:
-            cert, key_file = files_of(folder, one.name)
+        for spec in wanted:
+            cert, key_file = files_of(folder, spec.name)
             if cert.exists() and key_file.exists() and not renew and not _expires_soon(cert):
                 continue
             key = _key_in(key_file) if key_file.exists() else ec.generate_private_key(ec.SECP256R1())
-            asked = x509.CertificateSigningRequestBuilder().subject_name(_subject(one.name))
-            for extension, critical in _extensions(cluster_id, one):
-                asked = asked.add_extension(extension, critical)
+            builder = x509.CertificateSigningRequestBuilder().subject_name(_subject(spec.name))
+            for extension, critical in _extensions(cluster_id, spec):
+                builder = builder.add_extension(extension, critical)
             if not key_file.exists():
                 write(key_file, _secret(key), SECRET_MODE)
-            made.append(write(cert.with_suffix(".csr"), asked.sign(key, SHA256()).public_bytes(Encoding.PEM)))
+            paths.append(write(cert.with_suffix(".csr"), builder.sign(key, SHA256()).public_bytes(Encoding.PEM)))
     except OSError as error:
         raise EngineStopped(ExitCode.FAILED, f"{error.filename} cannot be written ({error.strerror})") from error
-    return made
+    return paths
 
 
 def write(path: Path, data: bytes, mode: int = PUBLIC_MODE) -> Path:
-    """Put a file in place whole, never readable by more than `mode` says."""
-    part = path.with_name(path.name + ".part")
-    part.unlink(missing_ok=True)
-    with os.fdopen(os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
+    """Write a file atomically and sync it. Its permissions never exceed `mode`, even while it is being written."""
+    temporary = path.with_name(path.name + ".part")
+    temporary.unlink(missing_ok=True)
+    with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
         file.write(data)
         file.flush()
-        sync_descriptor(file.fileno(), part)
-    part.replace(path)
+        sync_descriptor(file.fileno(), temporary)
+    temporary.replace(path)
     return path
 
 
 def _lacks(folder: Path, cluster_id: str, wanted: Wanted) -> bool:
-    """Whether a certificate is to be made. Those that another authority signed are renewed by whoever has its key."""
+    """Return whether a certificate must be issued.
+
+    An existing one is renewed only if the authority's key is present.
+    """
     cert, key = files_of(folder, wanted.name)
     if not cert.exists() or not key.exists():
         return True
@@ -185,15 +190,14 @@ def _lacks(folder: Path, cluster_id: str, wanted: Wanted) -> bool:
 
 
 def _names(cert: Path, cluster_id: str, wanted: Wanted) -> bool:
-    """Whether a certificate is of this cluster, whose id a promoted standby changes, and names all hosts at which its
-    process is reached by now."""
-    is_own = uri_of(cluster_id, wanted.name) in (str(one.value) for one in _named_in(cert))
+    """Return whether a certificate names the current cluster id, which promotion changes, and all required hosts."""
+    is_own = uri_of(cluster_id, wanted.name) in (str(name.value) for name in _named_in(cert))
     return is_own and {*map(_host, wanted.hosts)} <= {*map(_host, _hosts_in(cert))}
 
 
 def _hosts_in(cert: Path) -> tuple[str, ...]:
-    """Return the hosts that a certificate names; nothing if there is none that can be read."""
-    return tuple(str(one.value) for one in _named_in(cert) if isinstance(one, x509.DNSName | x509.IPAddress))
+    """Return the hosts that a certificate names, or an empty tuple if it cannot be read."""
+    return tuple(str(name.value) for name in _named_in(cert) if isinstance(name, x509.DNSName | x509.IPAddress))
 
 
 def _named_in(cert: Path) -> Iterable[x509.GeneralName]:
@@ -205,32 +209,35 @@ def _named_in(cert: Path) -> Iterable[x509.GeneralName]:
 
 
 def _has_key(cert: Path, key: Path) -> bool:
-    """Whether a key is that of a certificate: where making both ended half-way, it is not."""
+    """Return whether a private key matches a certificate.
+
+    It may not if an earlier run was interrupted between the two.
+    """
     try:
-        known = load_pem_private_key(key.read_bytes(), None).public_key()
-        return bool(x509.load_pem_x509_certificate(cert.read_bytes()).public_key() == known)
+        public_key = load_pem_private_key(key.read_bytes(), None).public_key()
+        return bool(x509.load_pem_x509_certificate(cert.read_bytes()).public_key() == public_key)
     except (OSError, ValueError, TypeError):
-        return True  # whoever reads it next says what is wrong
+        return True  # The process that loads the files reports the error.
 
 
 def _expires_soon(cert: Path) -> bool:
     try:
         expires = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     except (OSError, ValueError):
-        return False  # likewise
+        return False  # The process that loads the file reports the error.
     return expires - datetime.now(UTC) < RENEWED_BEFORE
 
 
 def _is_trusted(folder: Path, cert: Path) -> bool:
-    """Whether one of the authorities in the folder has signed a certificate."""
+    """Return whether one of the folder's certificate authorities signed the certificate."""
     try:
-        shown = x509.load_pem_x509_certificate(cert.read_bytes())
-        known = x509.load_pem_x509_certificates((folder / AUTHORITY_FILE).read_bytes())
+        certificate = x509.load_pem_x509_certificate(cert.read_bytes())
+        authorities = x509.load_pem_x509_certificates((folder / AUTHORITY_FILE).read_bytes())
     except (OSError, ValueError):
-        return True  # likewise
-    for one in known:
+        return True  # The process that loads the files reports the error.
+    for authority in authorities:
         try:
-            shown.verify_directly_issued_by(one)
+            certificate.verify_directly_issued_by(authority)
         except (ValueError, TypeError, InvalidSignature):
             continue
         return True
@@ -241,42 +248,44 @@ def _key_in(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(path.read_bytes(), None)
     except (ValueError, TypeError) as error:
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{path} is no private key without a password") from error
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{path} is not an unencrypted private key") from error
     if not isinstance(key, ec.EllipticCurvePrivateKey):
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{path} is no key that this made: make the request yourself")
+        raise EngineStopped(
+            ExitCode.CONFIG_INVALID, f"{path} is not an elliptic-curve key: create the request yourself"
+        )
     return key
 
 
 def _hosts(addresses: Iterable[str | None], more: Sequence[str]) -> tuple[str, ...]:
-    found = [split_address(address)[0] for address in addresses if address is not None]
-    local = LOOPBACK if any(host in LOOPBACK for host in found) else ()
-    return tuple(dict.fromkeys([*found, *local, *more]))
+    hosts = [split_address(address)[0] for address in addresses if address is not None]
+    local = LOOPBACK if any(host in LOOPBACK for host in hosts) else ()
+    return tuple(dict.fromkeys([*hosts, *local, *more]))
 
 
 def authority_in(folder: Path, cluster_id: str) -> Authority:
-    """Read the authority, or make one; raises `EngineStopped`."""
+    """Load the folder's certificate authority, or create one if there is none. Raises `EngineStopped`."""
     cert_file, key_file = folder / AUTHORITY_FILE, folder / AUTHORITY_KEY
     if cert_file.exists():
         try:
             key = load_pem_private_key(key_file.read_bytes(), None)
             certificate = x509.load_pem_x509_certificate(cert_file.read_bytes())
         except (OSError, ValueError, TypeError) as error:
-            words = f"{cert_file} is there, and its key {key_file} cannot be read: bring it here"
+            problem = f"{cert_file} is there, and its key {key_file} cannot be read: bring it here"
             raise EngineStopped(
-                ExitCode.CONFIG_INVALID, f"{words}, or make requests for whoever has it by --requests"
+                ExitCode.CONFIG_INVALID, f"{problem}, or use --requests to create signing requests for its owner"
             ) from error
         if not isinstance(key, ec.EllipticCurvePrivateKey):
-            raise EngineStopped(ExitCode.CONFIG_INVALID, f"{key_file} is no key that this made: use --requests")
+            raise EngineStopped(ExitCode.CONFIG_INVALID, f"{key_file} is not an elliptic-curve key: use --requests")
         if certificate.public_key() != key.public_key():
-            words = f"{key_file} is not the key of the first authority in {cert_file}"
-            raise EngineStopped(ExitCode.CONFIG_INVALID, f"{words}: put that first, or use --requests")
+            problem = f"{key_file} is not the key of the first authority in {cert_file}"
+            raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}: put that first, or use --requests")
         return Authority(certificate, key)
     if key_file.exists():
-        words = f"{key_file} is there, and its certificate {cert_file} is not: bring that here"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{words}, or remove the key to have another authority made")
+        problem = f"{key_file} is there, and its certificate {cert_file} is not: bring that here"
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}, or remove the key to have another authority made")
     if any(folder.glob("*.csr")):
-        words = f"requests in {folder} wait for your own authority, whose {AUTHORITY_FILE} is not there yet"
-        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{words}: put it there, or remove them to have one made here")
+        problem = f"requests in {folder} wait for your own authority, whose {AUTHORITY_FILE} is not there yet"
+        raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}: put it there, or remove them to have one made here")
     key = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"posting-engine {cluster_id}")])
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
@@ -294,29 +303,37 @@ def authority_in(folder: Path, cluster_id: str) -> Authority:
 def _make_one(folder: Path, cluster_id: str, wanted: Wanted, authority: Authority, days: int) -> Path:
     key = ec.generate_private_key(ec.SECP256R1())
     cert_file, key_file = files_of(folder, wanted.name)
-    if wanted.hosts:  # by some that it had, such as a balancer's, it may still be reached
+    if wanted.hosts:  # Keep the old certificate's hosts, such as a load balancer's, which may still be in use.
         wanted = wanted._replace(hosts=tuple(dict.fromkeys((*wanted.hosts, *_hosts_in(cert_file)))))
     _keep(cert_file)
     issuer, signer = authority.certificate.subject, authority.key
-    built = _builder(_subject(wanted.name), issuer, key.public_key(), signer.public_key(), days)
+    builder = _builder(_subject(wanted.name), issuer, key.public_key(), signer.public_key(), days)
     for extension, critical in _extensions(cluster_id, wanted):
-        built = built.add_extension(extension, critical)
+        builder = builder.add_extension(extension, critical)
     write(key_file, _secret(key), SECRET_MODE)
-    return write(cert_file, built.sign(signer, SHA256()).public_bytes(Encoding.PEM))
+    return write(cert_file, builder.sign(signer, SHA256()).public_bytes(Encoding.PEM))
 
 
 def _keep(cert_file: Path) -> None:
-    """Keep a certificate that is about to be replaced: who revokes its name means it, too, until it expires."""
-    if counting := list({one.serial_number: one for one in issued(cert_file)}.values()):
-        write(cert_file.with_suffix(EARLIER), b"".join(one.public_bytes(Encoding.PEM) for one in counting))
+    """Archive a certificate that is about to be replaced, so that revoking its name also revokes it until it
+    expires.
+    """
+    if unexpired := list({certificate.serial_number: certificate for certificate in issued(cert_file)}.values()):
+        write(
+            cert_file.with_suffix(EARLIER),
+            b"".join(certificate.public_bytes(Encoding.PEM) for certificate in unexpired),
+        )
 
 
 def issued(cert_file: Path) -> Iterator[x509.Certificate]:
-    """Yield the certificates of a name that have not expired, those before the one in its file included."""
+    """Yield the unexpired certificates of one identity, including those that have been replaced."""
     for file in (cert_file, cert_file.with_suffix(EARLIER)):
-        with contextlib.suppress(FileNotFoundError, ValueError):  # of what cannot be read, nobody can say its number
-            found = x509.load_pem_x509_certificates(file.read_bytes())
-            yield from (one for one in found if one.not_valid_after_utc > datetime.now(UTC))
+        # An unreadable file has no serial number to revoke.
+        with contextlib.suppress(FileNotFoundError, ValueError):
+            certificates = x509.load_pem_x509_certificates(file.read_bytes())
+            yield from (
+                certificate for certificate in certificates if certificate.not_valid_after_utc > datetime.now(UTC)
+            )
 
 
 def _builder(
@@ -341,7 +358,7 @@ def _builder(
 
 
 def _extensions(cluster_id: str, wanted: Wanted) -> Iterator[tuple[x509.ExtensionType, bool]]:
-    """Yield what says whose it is and what for, each with whether it is critical."""
+    """Yield the X.509 extensions that state a certificate's identity and uses, each with its critical flag."""
     uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if wanted.hosts else [])]
     uri = x509.UniformResourceIdentifier(uri_of(cluster_id, wanted.name))
     yield x509.SubjectAlternativeName([uri, *map(_host, wanted.hosts)]), False
@@ -354,7 +371,7 @@ def _host(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
-        # As resolvers and TLS know names with letters beyond ASCII.
+        # DNS and TLS require non-ASCII names in IDNA encoding.
         return x509.DNSName(host if host.isascii() else host.encode("idna").decode())
 
 
@@ -367,12 +384,14 @@ def _secret(key: ec.EllipticCurvePrivateKey) -> bytes:
     return secret
 
 
-# Revoking certificates that `posting-engine certs` made: a list that the authority signs, for all machines.
+# Revocation uses a list that the authority signs and that is copied to every machine.
 
 
 def revoke(folder: Path, cluster_id: str, names: Iterable[str]) -> Path:
-    """Add certificates, by their names, to the list of those that count no longer, and set them aside, so that new ones
-    can be made; return the list. Raises `EngineStopped`."""
+    """Add the named certificates to the revocation list and return its path.
+
+    Their files are renamed so that new certificates can be issued. Raises `EngineStopped`.
+    """
     require(folder.is_dir(), ExitCode.USAGE, f"there are no certificates in {folder}: name the --folder that has them")
     with _alone_in(folder):
         return _revoke(folder, cluster_id, [files_of(folder, name)[0] for name in dict.fromkeys(names)])
@@ -381,31 +400,38 @@ def revoke(folder: Path, cluster_id: str, names: Iterable[str]) -> Path:
 def _revoke(folder: Path, cluster_id: str, files: Sequence[Path]) -> Path:
     path, authority = folder / REVOKED_FILE, authority_in(folder, cluster_id)
     now = datetime.now(UTC)
-    # What was set aside is meant by who says it again, as where the list was lost.
-    files = [aside if not one.exists() and (aside := one.with_suffix(REVOKED)).exists() else one for one in files]
+    # Revoking a name again uses its renamed file, for example to rebuild a lost list.
+    files = [
+        revoked_file
+        if not cert_file.exists() and (revoked_file := cert_file.with_suffix(REVOKED)).exists()
+        else cert_file
+        for cert_file in files
+    ]
     try:
-        listed = list(x509.load_pem_x509_crl(path.read_bytes())) if path.exists() else []
-        serials = {x509.load_pem_x509_certificate(one.read_bytes()).serial_number for one in files}
-        serials |= {each.serial_number for one in files for each in issued(one)}
-        listed += [
+        entries = list(x509.load_pem_x509_crl(path.read_bytes())) if path.exists() else []
+        serials = {x509.load_pem_x509_certificate(cert_file.read_bytes()).serial_number for cert_file in files}
+        serials |= {certificate.serial_number for cert_file in files for certificate in issued(cert_file)}
+        entries += [
             x509.RevokedCertificateBuilder().serial_number(one).revocation_date(now - CLOCKS_APART).build()
-            for one in sorted(serials - {one.serial_number for one in listed})
+            for one in sorted(serials - {one.serial_number for one in entries})
         ]
-        building = (
+        builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(authority.certificate.subject)
             .last_update(now - CLOCKS_APART)
             .next_update(now + timedelta(days=AUTHORITY_DAYS))
         )
-        for one in listed:
-            building = building.add_revoked_certificate(one)
-        write(path, building.sign(authority.key, SHA256()).public_bytes(Encoding.PEM))
+        for entry in entries:
+            builder = builder.add_revoked_certificate(entry)
+        write(path, builder.sign(authority.key, SHA256()).public_bytes(Encoding.PEM))
         for file in files:
             file.replace(file.with_suffix(REVOKED))
             file.with_suffix(EARLIER).unlink(missing_ok=True)
     except OSError as error:
-        words = f"{error.filename} cannot be read or written ({error.strerror})"
-        raise EngineStopped(ExitCode.USAGE, f"{words}: name one as the file is called, such as client/shop") from error
+        problem = f"{error.filename} cannot be read or written ({error.strerror})"
+        raise EngineStopped(
+            ExitCode.USAGE, f"{problem}: name one as the file is called, such as client/shop"
+        ) from error
     except ValueError as error:
         raise EngineStopped(ExitCode.USAGE, f"{path}, or a certificate that it should name, is damaged") from error
     return path

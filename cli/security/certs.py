@@ -1,4 +1,4 @@
-"""`posting-engine certs`: an authority, and certificates for a whole cluster."""
+"""The `certs` command, and helpers that enable TLS in cluster.yml and keep copies of a secure cluster secure."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -17,9 +17,6 @@ from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import AUTHORITY_FILE
 
-# Making a cluster secure: the section in its cluster.yml, and what certificates lack; and keeping one closed that is
-# made of a secure one's data.
-
 DAYS: Final = 365
 _SECTION: Final = (
     "\n# TLS with certificates on both sides, on every port: `posting-engine certs` makes them.\nsecurity: {}\n"
@@ -27,9 +24,11 @@ _SECTION: Final = (
 
 
 def secure_cluster(path: Path) -> ClusterConfig:
-    """Write the section `security` into a cluster's file unless it is there, make what certificates lack, and return
-    what the file says then; raises `EngineStopped`."""
-    # Imported here: whoever has certificates made elsewhere does without the library.
+    """Add a `security` section to cluster.yml if it has none, create missing certificates and return the configuration.
+
+    Raises `EngineStopped`.
+    """
+    # Imported late so that users who create certificates elsewhere do not need the cryptography library.
     from cli.security.certificates import callers, make, processes_of
 
     config = load_config(path)
@@ -38,14 +37,16 @@ def secure_cluster(path: Path) -> ClusterConfig:
         config = parse_config(text.encode(), folder=folder_of(path), name=str(path))
         write_atomically(path, text)
     if isinstance(config.security, SecurityConfig):
-        wanted = [*processes_of(config), *callers([OPERATOR])]
-        make(Path(config.security.folder), config.cluster_id, wanted, DAYS)
+        specs = [*processes_of(config), *callers([OPERATOR])]
+        make(Path(config.security.folder), config.cluster_id, specs, DAYS)
     return config
 
 
 def certify_new_groups(config: ClusterConfig, folder: Path) -> None:
-    """Make the certificates of replicas that a secure cluster's file has got, or say how to get them: the authority's
-    key is best kept elsewhere."""
+    """Create certificates for the replicas just added to a secure cluster.
+
+    If that fails, for example because the authority's key is kept elsewhere, print how to get them.
+    """
     if isinstance(config.security, SecurityConfig):
         try:
             secure_cluster(folder / FILE_NAME)
@@ -54,31 +55,33 @@ def certify_new_groups(config: ClusterConfig, folder: Path) -> None:
 
 
 def with_section(text: str) -> str:
-    """Return the text of a cluster.yml that has no section `security` with one."""
+    """Return the text of a cluster.yml with a `security` section appended."""
     return text.rstrip("\n") + "\n" + _SECTION
 
 
 def was_secure(archive: Path | None, settings: Settings) -> bool:
-    """Whether a cluster whose data another one is made of proved who calls: its ports spoke TLS, or it went by roles,
-    which nobody could grant without. archive: None where it is lost."""
+    """Return whether the cluster that is being copied authenticated its callers.
+
+    That is the case if it used TLS, or used roles, which require TLS. `archive` is None if the archive is lost.
+    """
     from engine.storage.archive.manifest import is_secure
 
     return settings.roles.policy is not Policy.OFF or (archive is not None and is_secure(archive))
 
 
 def say_how_to_start(folder: Path, *, secure: bool) -> None:
-    """End a command that made a cluster of another one's data, by what its file says. secure: that one was."""
+    """Print how to start a restored or standby cluster. `secure` says whether its source cluster was secure."""
     start, section = f"posting-engine up --folder {folder}", load_config(folder / FILE_NAME).security
-    is_closed = isinstance(section, SecurityConfig) and section.plain is PlainText.REFUSED
-    if secure and not is_closed:
-        words = "This cluster takes plain text, though the one that it is made of had certificates"
-        warning = f"{words}: whoever reaches its ports may read and post everything, whatever `roles list` says."
+    requires_tls = isinstance(section, SecurityConfig) and section.plain is PlainText.REFUSED
+    if secure and not requires_tls:
+        problem = "This cluster takes plain text, although its source cluster required certificates"
+        warning = f"{problem}: anyone who reaches its ports can read and post everything, whatever `roles list` says."
         click.echo(f"warning: {warning}", err=True)
     if not isinstance(section, SecurityConfig):
         say(f"Start it with: {start}")
         return
-    needs = "It was secure, and nobody gets in" if is_closed else "It does not start"
-    say(f"{needs} before it has certificates of its own. Make them, for each caller, too:")
+    prefix = "It was secure, and nobody gets in" if requires_tls else "It does not start"
+    say(f"{prefix} before it has certificates of its own. Make them, for each caller, too:")
     say(f"  posting-engine certs --folder {folder} --client NAME")
     say(f"Then start it with: {start}")
 
@@ -88,13 +91,36 @@ DAYS_MAX: Final = 3650
 
 @click.command()
 @folder_option
-@click.option("--config", "config_path", type=click.Path(dir_okay=False, path_type=Path), help="The cluster's file.")
-@click.option("--client", "clients", multiple=True, metavar="NAME", help="Also one for a caller; repeat it for more.")
-@click.option("--host", "hosts", multiple=True, help="Another name or address by which the cluster is reached.")
-@click.option("--days", type=click.IntRange(1, DAYS_MAX), default=DAYS, show_default=True, help="Until they expire.")
-@click.option("--renew", is_flag=True, help="Make all anew, not only what will expire within 30 days.")
-@click.option("--revoke", "revoked", multiple=True, metavar="NAME", help="Revoke one, such as client/shop or node/0/a.")
-@click.option("--requests", is_flag=True, help="Make keys, and requests for an authority of your own to sign.")
+@click.option(
+    "--config",
+    "config_path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Path of the cluster's configuration file.",
+)
+@click.option(
+    "--client",
+    "clients",
+    multiple=True,
+    metavar="NAME",
+    help="Also create a certificate for this client. May be repeated.",
+)
+@click.option("--host", "hosts", multiple=True, help="Additional host name or address of the cluster. May be repeated.")
+@click.option(
+    "--days",
+    type=click.IntRange(1, DAYS_MAX),
+    default=DAYS,
+    show_default=True,
+    help="Validity of new certificates, in days.",
+)
+@click.option("--renew", is_flag=True, help="Reissue all certificates, not only those that expire within 30 days.")
+@click.option(
+    "--revoke",
+    "revoked",
+    multiple=True,
+    metavar="NAME",
+    help="Revoke this certificate, such as client/shop or node/0/a. May be repeated.",
+)
+@click.option("--requests", is_flag=True, help="Create keys and signing requests for your own certificate authority.")
 def certs(
     folder: Path,
     config_path: Path | None,
@@ -105,22 +131,23 @@ def certs(
     revoked: tuple[str, ...],
     requests: bool,
 ) -> None:
-    """Make the certificates of a cluster: for each node and router, for the commands, and for callers.
+    """Create, renew or revoke TLS certificates.
 
-    They go to the folder that `security` in cluster.yml names, else to `certificates` beside it. Each machine needs
-    ca.pem, and the .pem and .key files of its own processes. Keep ca.key away from all of them.
+    Creates certificates for each node and router, for the command line, and for the clients that you name. Prometheus
+    also needs a client certificate to read the metrics.
 
-    Prometheus is a caller, too: it needs a certificate for the metrics.
+    The files go to the folder that `security` in cluster.yml names, by default `certificates` next to that file. Each
+    machine needs ca.pem, and the .pem and .key files of its own processes. Keep ca.key off all of these machines.
 
-    To switch a running cluster over, write `security: {plain: preferred}` into cluster.yml and restart one process
-    after the other, likewise with `{plain: accepted}`, and with `{}` once all callers speak TLS.
+    To switch a running cluster to TLS, write `security: {plain: preferred}` into cluster.yml and restart the processes
+    one at a time. Repeat this with `{plain: accepted}`, and finally with `{}` after all clients use TLS.
 
-    Running processes take over changed files by themselves. To exchange the authority, first let every ca.pem hold the
-    old one and the new one, then exchange the other files, then take the old one out.
+    Running processes load changed files automatically. To replace the authority, first put both the old and the new one
+    into every ca.pem, then replace the other files, and then remove the old authority.
 
-    Put revoked.pem on every machine as soon as you have revoked a certificate.
+    After you revoke a certificate, copy revoked.pem to every machine immediately.
     """
-    # Imported here: `--help` must not wait for it.
+    # Imported late so that `--help` does not load the cryptography library.
     from cli.security.certificates import callers, clients_in, make, processes_of, request
 
     for name in clients:
@@ -129,37 +156,44 @@ def certs(
     config = config_of(folder) if config_path is None else load_config(config_path)
     path = folder / FILE_NAME if config_path is None else config_path
     section = config.security if isinstance(config.security, SecurityConfig) else None
-    place = path.parent / SecurityConfig().folder if section is None else Path(section.folder)
+    certificate_folder = path.parent / SecurityConfig().folder if section is None else Path(section.folder)
     if revoked:
         from cli.security.certificates import revoke
 
-        listed = revoke(place, config.cluster_id, revoked)
-        click.echo(f"{', '.join(revoked)} counts no longer where {listed} is: copy it to every machine.")
-        if shut_out := [one.name for one in (*processes_of(config), *callers([OPERATOR])) if one.name in revoked]:
+        revocation_list = revoke(certificate_folder, config.cluster_id, revoked)
+        click.echo(
+            f"{', '.join(revoked)} is revoked on machines that have {revocation_list}: copy it to every machine."
+        )
+        if own_revoked := [spec.name for spec in (*processes_of(config), *callers([OPERATOR])) if spec.name in revoked]:
             click.echo(
-                f"The cluster refuses its own {', '.join(shut_out)} until `posting-engine certs` has made it anew."
+                f"The cluster refuses its own {', '.join(own_revoked)} until `posting-engine certs` has reissued it."
             )
         return
-    wanted = [*processes_of(config, hosts), *callers([OPERATOR, *clients])]
-    others = [one for one in callers(clients_in(place)) if one not in wanted]  # of callers made earlier
+    specs = [*processes_of(config, hosts), *callers([OPERATOR, *clients])]
+    existing_clients = [
+        spec for spec in callers(clients_in(certificate_folder)) if spec not in specs
+    ]  # Renew these too.
     if requests:
-        made = request(place, config.cluster_id, [*wanted, *others], renew=renew)
+        paths = request(certificate_folder, config.cluster_id, [*specs, *existing_clients], renew=renew)
         advice = (
             f"have them signed with all of their names, as .pem beside them and the authority's own {AUTHORITY_FILE}"
         )
     else:
-        made = make(place, config.cluster_id, [*wanted, *others], days, renew=renew)
-        advice = f"keep {place / 'ca.key'} to yourself"
-    click.echo("\n".join(_said(made, advice, path if section is None else None)))
+        paths = make(certificate_folder, config.cluster_id, [*specs, *existing_clients], days, renew=renew)
+        advice = f"keep {certificate_folder / 'ca.key'} to yourself"
+    click.echo("\n".join(_said(paths, advice, path if section is None else None)))
 
 
 def _said(made: list[Path], advice: str, plain: Path | None) -> Iterator[str]:
-    """Yield what was done, and what is left to do; `plain`: the file of a cluster that does not speak TLS yet."""
+    """Yield messages about the files created and the next steps.
+
+    `plain` is the cluster.yml if it does not enable TLS yet.
+    """
     if made:
-        what = made[0].name if len(made) == 1 else f"{len(made)} files"
-        yield f"Made {what} in {made[0].parent}: {advice}."
+        subject = made[0].name if len(made) == 1 else f"{len(made)} files"
+        yield f"Made {subject} in {made[0].parent}: {advice}."
     else:
-        yield "Nothing was made: all of it is there, for 30 days at least."
+        yield "Nothing was made: all certificates exist and are valid for at least 30 days."
     if plain is not None:
         yield f"Write `security: {{}}` into {plain}, stop all of its processes, then start them again."
         yield "`certs --help` tells how to switch over a cluster that must not stop."

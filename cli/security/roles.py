@@ -1,4 +1,4 @@
-"""`posting-engine roles`: who may do what in a secure cluster."""
+"""The `roles` commands, which control what each caller may do in a secure cluster."""
 
 from collections.abc import Iterable
 from contextlib import suppress
@@ -26,33 +26,33 @@ from postingengine.v1.types_pb2 import Ledger
 
 ME: Final = "me"
 SETTING: Final = "roles"
-"""The policy's name among the settings; that of a caller's roles begins with it."""
+"""Name of the setting that stores the role policy. The names of the per-caller role settings start with it."""
 _OF: Final = f"{SETTING} of "
 
-role_argument = click.argument("role", type=click.Choice([str(one) for one in Role]), nargs=-1, required=True)
+role_argument = click.argument("role", type=click.Choice([str(item) for item in Role]), nargs=-1, required=True)
 ledger_option = click.option(
     "--ledger",
     "ledgers",
     multiple=True,
-    help="Only in this ledger, a number or code; repeat it for more. Without it, in all.",
+    help="Limit the role to this ledger (code or number). May be repeated. Defaults to all ledgers.",
 )
 
 
 @click.group()
 def roles() -> None:
-    """List, grant and revoke roles, and have them enforced.
+    """List, grant, revoke and enforce roles.
 
     \b
     read      balances, statements, transfers, events
     post      transfers
-    force     transfers that skip limits; needs post, too
+    force     transfers that skip limits (also needs post)
     accounts  open, change, freeze and close accounts
     operate   split accounts, move leadership, add ledgers, close days
-    audit     audits, what is open, settings, backups
+    audit     audits, open items, settings, backups
     admin     grant and revoke roles
 
-    Begin with `roles grant me admin`, grant what your services need, try them by `roles policy trial`, and
-    end with `roles policy enforced`.
+    Start with `roles grant me admin`, then grant the roles that your services need. Test them with
+    `roles policy trial`, and finish with `roles policy enforced`.
     """
 
 
@@ -60,22 +60,28 @@ def roles() -> None:
 @json_option
 @with_cluster
 def list_roles(cluster: ClusterReader, as_json: bool) -> None:
-    """List who has which roles, and who changed them when."""
-    found = cluster.ask("ReadSettings", ReadSettingsRequest())
-    held = {one.name: one.value for one in found.settings if one.name == SETTING or one.name.startswith(_OF)}
-    policy = held.pop(SETTING, str(Policy.OFF))
-    changes = [one for one in found.history if one.name == SETTING or one.name.startswith(_OF)]
-    own = uri_of(cluster.description.cluster_id, "")
-    callers = {name.removeprefix(_OF).removeprefix(own): value for name, value in held.items()}
+    """List each caller's roles and the change history."""
+    response = cluster.ask("ReadSettings", ReadSettingsRequest())
+    role_settings = {
+        setting.name: setting.value
+        for setting in response.settings
+        if setting.name == SETTING or setting.name.startswith(_OF)
+    }
+    policy = role_settings.pop(SETTING, str(Policy.OFF))
+    changes = [change for change in response.history if change.name == SETTING or change.name.startswith(_OF)]
+    cluster_prefix = uri_of(cluster.description.cluster_id, "")
+    callers = {name.removeprefix(_OF).removeprefix(cluster_prefix): value for name, value in role_settings.items()}
     if as_json:
-        print_json({"policy": policy, "roles": callers, "history": [_json(one, own) for one in changes]})
+        print_json(
+            {"policy": policy, "roles": callers, "history": [_json(change, cluster_prefix) for change in changes]}
+        )
         return
     say(f"The policy is {policy}.")
     _say_exceptions(cluster)
     print_table(["caller", "roles"], list(callers.items()))
     if changes:
         say("")
-        rows = [tuple(str(value or "") for value in _json(one, own).values()) for one in changes]
+        rows = [tuple(str(value or "") for value in _json(change, cluster_prefix).values()) for change in changes]
         print_table(["changed", "of", "from", "to", "by"], rows)
 
 
@@ -88,8 +94,10 @@ def list_roles(cluster: ClusterReader, as_json: bool) -> None:
 def grant(cluster: ClusterReader, name: str, role: tuple[str, ...], ledgers: tuple[str, ...], as_json: bool) -> None:
     """Grant roles to a caller.
 
-    NAME is what its certificate says, a URI or DNS name; `client/shop` is what `posting-engine certs --client shop`
-    made, and `me` is whoever runs this.
+    NAME is the URI or DNS name in the caller's certificate. Use `client/shop` for the certificate from `posting-engine
+    certs --client shop`, and `me` for yourself.
+
+    Example: `posting-engine roles grant client/shop read post`
     """
     _change(cluster, ChangeRolesRequest(grant=_grants(cluster, name, role, ledgers)), as_json)
 
@@ -101,33 +109,41 @@ def grant(cluster: ClusterReader, name: str, role: tuple[str, ...], ledgers: tup
 @json_option
 @with_cluster
 def revoke(cluster: ClusterReader, name: str, role: tuple[str, ...], ledgers: tuple[str, ...], as_json: bool) -> None:
-    """Revoke roles that a caller was granted, in the same words."""
+    """Revoke roles from a caller.
+
+    Give NAME, ROLE and --ledger exactly as they were granted.
+    """
     grants = _grants(cluster, name, role, ledgers)
-    answer = _change(cluster, ChangeRolesRequest(revoke=grants), as_json)
-    named = {one.name for one in grants}
-    for one in answer.grants:
-        if one.name in named and one.role in role and (not ledgers or not one.ledger):
-            how = f"repeat this with --ledger {one.ledger}" if one.ledger else "repeat this without --ledger"
-            where = f"in ledger {one.ledger}" if one.ledger else "in all ledgers"
-            raise EngineStopped(ExitCode.REFUSED, f"{name} still has the role {one.role}, granted {where}: {how}")
-    if name != ME and named.isdisjoint(one.name for one in answer.grants):
-        with suppress(EngineStopped):  # what was asked for is done
-            changed = {one.name for one in cluster.ask("ReadSettings", ReadSettingsRequest()).history}
-            if changed.isdisjoint(_OF + one for one in named):
-                words = (
+    response = _change(cluster, ChangeRolesRequest(revoke=grants), as_json)
+    caller_names = {role_grant.name for role_grant in grants}
+    for remaining in response.grants:
+        if remaining.name in caller_names and remaining.role in role and (not ledgers or not remaining.ledger):
+            remedy = (
+                f"repeat this with --ledger {remaining.ledger}" if remaining.ledger else "repeat this without --ledger"
+            )
+            scope = f"in ledger {remaining.ledger}" if remaining.ledger else "in all ledgers"
+            raise EngineStopped(
+                ExitCode.REFUSED, f"{name} still has the role {remaining.role}, granted {scope}: {remedy}"
+            )
+    if name != ME and caller_names.isdisjoint(role_grant.name for role_grant in response.grants):
+        with suppress(EngineStopped):  # The revocation has already succeeded.
+            changed = {change.name for change in cluster.ask("ReadSettings", ReadSettingsRequest()).history}
+            if changed.isdisjoint(_OF + caller for caller in caller_names):
+                message = (
                     f"nothing was taken, as no role of {name} is on record: `posting-engine roles list` has the names"
                 )
-                click.echo(f"warning: {words}", err=True)
+                click.echo(f"warning: {message}", err=True)
 
 
 @roles.command()
-@click.argument("policy", type=click.Choice([str(one) for one in Policy]))
+@click.argument("policy", type=click.Choice([str(item) for item in Policy]))
 @json_option
 @with_cluster
 def policy(cluster: ClusterReader, policy: str, as_json: bool) -> None:
-    """Say what becomes of a call whose caller lacks the role.
+    """Set how strictly roles are enforced.
 
-    off: nobody asks. trial: it is served, logged and counted. enforced: it is denied.
+    With `off`, roles are not checked. With `trial`, a call that lacks a role is served, but logged and counted. With
+    `enforced`, it is denied.
     """
     _change(cluster, ChangeRolesRequest(policy=policy), as_json)
     if policy == Policy.ENFORCED and not as_json:
@@ -135,49 +151,51 @@ def policy(cluster: ClusterReader, policy: str, as_json: bool) -> None:
 
 
 def _say_exceptions(cluster: ClusterReader) -> None:
-    """Say where the policy does not hold."""
+    """Print each reported configuration difference that keeps the role policy from applying."""
     for difference in cluster.description.differences:
         if "roles" in difference:
             say(f"But {difference}")
 
 
 def _grants(cluster: ClusterReader, name: str, roles: tuple[str, ...], ledgers: tuple[str, ...]) -> list[RoleGrant]:
-    """Return the grants that a command's words mean; raises `EngineStopped`."""
+    """Build the role grants that the command's arguments describe. Raises `EngineStopped` for invalid arguments."""
     if not name.strip():
         raise EngineStopped(ExitCode.USAGE, f"name a caller, or write `{ME}` for yourself")
-    known = cluster.description
-    caller = "" if name == ME else uri_of(known.cluster_id, name) if name.startswith(client_name("")) else name
-    whole = next((one for one in roles if one not in PER_LEDGER), None)
-    if ledgers and whole is not None:
-        raise EngineStopped(ExitCode.USAGE, f"{whole} is for the whole cluster: leave out --ledger")
-    numbers = [_number(known.ledgers, ledger) for ledger in ledgers] or [ALL_LEDGERS]
-    return [RoleGrant(name=caller, role=one, ledger=number) for number in numbers for one in roles]
+    description = cluster.description
+    caller = "" if name == ME else uri_of(description.cluster_id, name) if name.startswith(client_name("")) else name
+    cluster_wide_role = next((role for role in roles if role not in PER_LEDGER), None)
+    if ledgers and cluster_wide_role is not None:
+        raise EngineStopped(ExitCode.USAGE, f"{cluster_wide_role} is for the whole cluster: leave out --ledger")
+    numbers = [_number(description.ledgers, ledger) for ledger in ledgers] or [ALL_LEDGERS]
+    return [RoleGrant(name=caller, role=role, ledger=number) for number in numbers for role in roles]
 
 
 def _number(known: Iterable[Ledger], ledger: str) -> int:
-    for one in known:
-        if ledger in (one.code, str(one.ledger)):
-            return one.ledger
-    codes = ", ".join(one.code for one in known)
+    for candidate in known:
+        if ledger in (candidate.code, str(candidate.ledger)):
+            return candidate.ledger
+    codes = ", ".join(candidate.code for candidate in known)
     raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {ledger}; it has {codes}")
 
 
 def _change(cluster: ClusterReader, request: ChangeRolesRequest, as_json: bool) -> ChangeRolesResponse:
-    answer: ChangeRolesResponse = cluster.ask("ChangeRoles", request)
+    response: ChangeRolesResponse = cluster.ask("ChangeRoles", request)
     if as_json:
-        grants = [{"name": one.name, "role": one.role, "ledger": one.ledger or None} for one in answer.grants]
-        missing = [missing_json(one) for one in answer.unreachable]
-        print_json({"policy": answer.policy, "grants": grants, "missing": missing})
-    if answer.unreachable:
-        raise unfinished("some groups may still go by the old roles", answer.unreachable)
+        grants = [
+            {"name": role_grant.name, "role": role_grant.role, "ledger": role_grant.ledger or None}
+            for role_grant in response.grants
+        ]
+        missing = [missing_json(unreachable) for unreachable in response.unreachable]
+        print_json({"policy": response.policy, "grants": grants, "missing": missing})
+    if response.unreachable:
+        raise unfinished("some groups may still use the old roles", response.unreachable)
     if not as_json:
-        count = len(answer.grants)
-        say(
-            f"{count} role{' is' if count == 1 else 's are'} granted, and the policy is {answer.policy}, in every group"
-        )
-        if answer.policy == Policy.OFF:
-            say("nobody is asked for roles yet: `posting-engine roles policy trial` shows who would lack one")
-    return answer
+        count = len(response.grants)
+        granted = "1 role is" if count == 1 else f"{count} roles are"
+        say(f"{granted} granted, and the policy is {response.policy}, in every group")
+        if response.policy == Policy.OFF:
+            say("roles are not checked yet: `posting-engine roles policy trial` shows which callers would be denied")
+    return response
 
 
 def _json(one: SettingChange, own: str) -> dict[str, Any]:

@@ -79,7 +79,7 @@ def test_a_group_that_lost_its_majority_goes_on_in_a_new_cluster(cluster: Cluste
     cluster.kill("a")
     done = run("backup", str(archive), "--server", cluster.router, "--deadline", "5")
     assert done.returncode == ExitCode.INCOMPLETE, done.stderr
-    assert "nobody leads group 0" in done.stderr
+    assert "group 0 has no leader, so the archive" in done.stderr
     with restored(archive, tmp_path / "restored") as new, Client(new.router) as client:
         until_nothing_is_open(new)
         assert [client.balance(account).posted for account in ACCOUNTS] == was
@@ -115,7 +115,7 @@ def test_an_archive_that_follows_goes_on_once_a_group_has_its_majority_again(clu
 
     until_archived(time.time_ns())
     cluster.kill("a")
-    until_said(cluster, "nobody leads group 0")
+    until_said(cluster, "group 0 has no leader, so the archive")
     cluster.start("a")
     until_archived(time.time_ns())
 

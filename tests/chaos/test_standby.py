@@ -59,7 +59,7 @@ def test_a_standby_follows_and_takes_over(cluster: Cluster, tmp_path: Path) -> N
         assert promoted.returncode == 0, promoted.stderr
         assert "What was acknowledged later is missing" in promoted.stdout
         again = run("promote", "--folder", str(folder))
-        assert (again.returncode, "is no standby's" in again.stderr) == (ExitCode.REFUSED, True)
+        assert (again.returncode, "is not a standby's" in again.stderr) == (ExitCode.REFUSED, True)
 
         standby = Cluster.of(folder)
         standby.start(*standby.nodes, "router")

@@ -27,7 +27,7 @@ def test_a_replaced_replica_is_started_by_itself(tmp_path: Path) -> None:
         shutil.rmtree(lost["folder"])
         with contextlib.suppress(ProcessLookupError):  # it ends by itself, too
             os.kill(lost["pid"], signal.SIGKILL)
-        up.wait_for(lambda: "it stays down until that is mended" in up.output.read_text())
+        up.wait_for(lambda: "it stays down until the cause is fixed" in up.output.read_text())
         assert run("accounts", "create", "name:b", "--ledger", "EUR", *server).returncode == 0
 
         shutil.rmtree(lost["folder"], ignore_errors=True)

@@ -1,2 +1,4 @@
-"""Nodes and routers of one machine as forks of one process that has loaded everything: each starts in a tenth of the
-time, and shares the memory of what it does not change."""
+"""Starts nodes and routers by forking one process that has already imported all their code.
+
+A forked process starts in a tenth of the time, and shares the memory pages that it does not modify.
+"""

@@ -1,4 +1,4 @@
-"""`python -m cli.cluster.fork_server PARENT`: standard input is its starter's socket, PARENT the starter's id."""
+"""Runs the fork server as `python -m cli.cluster.fork_server PARENT_PID`. Standard input is the control socket."""
 
 import sys
 

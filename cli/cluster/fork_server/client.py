@@ -1,4 +1,4 @@
-"""The fork server as those see it who want processes of it."""
+"""The supervisor's side of the fork server: starts the server, requests processes and waits for them to exit."""
 
 import asyncio
 import contextlib
@@ -19,16 +19,16 @@ from cli.cluster.children import SERVER_ENVIRONMENT, Launch
 from engine.exit_codes import ExitCode, require
 from engine.rpc.process.logs import rename_if_full
 
-# What the fork server is asked for.
+# The request format. An older supervisor may send it to a newer fork server, so its fields must not change.
 
 REQUEST_BYTES_MAX: Final = 65_536
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A process to be forked: the arguments of `posting-engine`, and the file that its output is added to.
+    """A request to fork a process that runs `posting-engine` with `arguments` and appends its output to `output`.
 
-    `errors` is the file for its standard error, if that is another one. `environment` is put over that of the fork
-    server; too late for what is read when a program is loaded.
+    `errors` is a separate file for standard error, if any. `environment` is applied on top of the fork server's own,
+    which is too late for variables that are read at import time.
     """
 
     arguments: list[str]
@@ -38,43 +38,49 @@ class Request(msgspec.Struct, frozen=True):
 
 
 ONE_THREAD: Final = {"OPENBLAS_NUM_THREADS": "1"}
-"""NumPy's linear algebra would start threads when it is imported; the engine has none."""
+"""Stops NumPy's linear algebra library, which the engine does not use, from starting threads at import time."""
 ASK_S_MAX: Final = 10.0
-"""The fork server takes so long to make room for a request only if it has been stopped."""
+"""Timeout for sending a request. It expires only if the fork server is suspended."""
 END_S_MAX: Final = 10.0
 
 
 class ForkServer:
-    """Starts `python -m cli.cluster.fork_server` when it is first asked, and again should it have ended."""
+    """A handle to a fork server process, which is started on the first request and again if it has exited."""
 
     def __init__(
         self, output: Path, before: Sequence[str] = (), environment: Mapping[str, str] = MappingProxyType({})
     ) -> None:
-        """`output`: the file that gets the last words of the fork server itself; `before`: words before its command;
-        `environment`: what it has more of than this process."""
+        """Configure the fork server without starting it.
+
+        `output` receives the fork server's own output. `command_prefix` goes before its command line, and `environment`
+        is added to this process's variables.
+        """
         self._output, self._before, self._environment = output, before, environment
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket | None = None
 
     def ask(self, request: Request) -> socket.socket:
-        """Ask for a process. Returns the socket on which a line with its id comes, then one with its exit status.
+        """Request a process. Return a socket that delivers one line with its pid and later one with its exit status.
 
-        Both lines are missing if the fork server itself ends: then so does the process, by SIGTERM.
+        If the fork server exits, the socket closes without these lines and the process receives SIGTERM.
         """
         message = msgspec.json.encode(request)
         require(len(message) <= REQUEST_BYTES_MAX, ExitCode.USAGE, "the paths of a process are too long: shorten them")
-        ours, theirs = socket.socketpair()
-        with theirs:
+        local_end, remote_end = socket.socketpair()
+        with remote_end:
             try:
-                self._send(message, theirs)
+                self._send(message, remote_end)
             except OSError:
-                ours.close()
+                local_end.close()
                 raise
-        return ours
+        return local_end
 
     def _send(self, message: bytes, theirs: socket.socket) -> None:
-        """Send a request; to a new fork server if the one that was there has ended, or takes nothing any more. Whatever
-        else is wrong, as without memory, is no reason to end it: so would all that it has started."""
+        """Send a request, starting a new fork server if the current one has exited or stopped reading.
+
+        Other errors, such as a lack of memory, do not restart the fork server, because that would end all of its
+        processes.
+        """
         try:
             socket.send_fds(self._running(), [message], [theirs.fileno()])
         except (ConnectionError, TimeoutError):
@@ -82,7 +88,7 @@ class ForkServer:
             socket.send_fds(self._running(), [message], [theirs.fileno()])
 
     def close(self) -> None:
-        """End the fork server; what it forked gets SIGTERM, if it still runs."""
+        """Stop the fork server. Any of its processes that are still running receive SIGTERM."""
         if self._control is not None:
             self._control.close()
         if self._process is not None:
@@ -92,23 +98,23 @@ class ForkServer:
     def _running(self) -> socket.socket:
         if self._control is None:
             rename_if_full(self._output)
-            self._control, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+            self._control, remote_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
             self._control.settimeout(ASK_S_MAX)
-            with theirs, self._output.open("ab") as output:
+            with remote_end, self._output.open("ab") as output:
                 self._process = subprocess.Popen(
                     [*self._before, sys.executable, "-m", "cli.cluster.fork_server", str(os.getpid())],
-                    stdin=theirs.fileno(),
+                    stdin=remote_end.fileno(),
                     stdout=output,
                     stderr=output,
                     env={**SERVER_ENVIRONMENT, **ONE_THREAD, **os.environ, **self._environment},
-                    # Ctrl-C in a terminal goes to every process of its session: only the supervisor shall act on it.
+                    # Ctrl-C signals every process in the terminal's session, but only the supervisor should act on it.
                     start_new_session=True,
                 )
         return self._control
 
 
 def _end(process: "subprocess.Popen[bytes]") -> None:
-    """End a fork server, which may still be loading."""
+    """Terminate a fork server, and kill it if it does not exit in time."""
     process.terminate()
     try:
         process.wait(END_S_MAX)
@@ -117,26 +123,27 @@ def _end(process: "subprocess.Popen[bytes]") -> None:
         process.wait()
 
 
-# One process that the fork server has made, as a supervisor awaits it.
-
 LOOK_S: Final = 0.02
 GONE_S_MAX: Final = 60.0
 FORKED_S_MAX: Final = 300.0
-"""The first fork waits until everything is loaded."""
+"""Timeout for a fork. It is long because the first fork waits until the server has imported everything."""
 _NOT_STARTED: Final = "the fork server started no process: see fork-server.log"
 
 
 class Forked:
-    """As much of `asyncio.subprocess.Process` as a supervisor needs. `returncode` is None until `wait` has returned."""
+    """A process created by the fork server, with the part of `asyncio.subprocess.Process` that the supervisor needs.
+
+    `returncode` is None until `wait` has returned.
+    """
 
     def __init__(self, pid: int, reader: asyncio.StreamReader, connection: asyncio.StreamWriter) -> None:
-        """`told` brings the exit status, or ends where the fork server ended."""
+        """Wrap a forked process. `reader` delivers its exit status, or end of file if the fork server exits."""
         self.pid = pid
         self.returncode: int | None = None
         self._reader, self._connection = reader, connection
 
     async def wait(self) -> int:
-        """Return the exit status; negative: the signal that ended it."""
+        """Wait for the process to exit, and return its exit status or the negated number of the fatal signal."""
         line = await self._reader.readline()
         if not line:
             await _until_gone(self.pid)
@@ -145,29 +152,29 @@ class Forked:
         return self.returncode
 
     def send_signal(self, number: int) -> None:
-        """Send a signal; nothing happens if the process has ended."""
+        """Send a signal to the process, unless it has exited."""
         if self.returncode is None:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(self.pid, number)
 
 
 async def fork(server: ForkServer, arguments: list[str], output: Path) -> Forked:
-    """Have `posting-engine` run with these arguments, its output added to a file.
+    """Fork a process that runs `posting-engine` with these arguments and appends its output to a file.
 
-    Raises `ConnectionError` if the fork server ends before it has forked, or takes too long: why is in its own output.
+    Raises `ConnectionError` if the fork server exits or times out before forking. Its log then has the reason.
     """
     request = Request(arguments, str(output.absolute()))
     try:
-        asked = server.ask(request)
+        channel = server.ask(request)
     except OSError as error:
         raise ConnectionError(_NOT_STARTED) from error
-    reader, connection = await asyncio.open_connection(sock=asked)
+    reader, connection = await asyncio.open_connection(sock=channel)
     line = b""
     try:
         with contextlib.suppress(TimeoutError):
             line = await asyncio.wait_for(reader.readline(), FORKED_S_MAX)
     except asyncio.CancelledError:
-        connection.close()  # by which the fork server knows that nobody wants it any more
+        connection.close()  # Tells the fork server that the process is no longer wanted.
         raise
     if not line:
         connection.close()
@@ -176,7 +183,7 @@ async def fork(server: ForkServer, arguments: list[str], output: Path) -> Forked
 
 
 async def _until_gone(pid: int) -> None:
-    """Wait for the end of a process that is not ours, and end it at the deadline: its folder must be free again."""
+    """Wait for a process that is not our child to exit, and kill it on timeout, so that its data folder is released."""
     for _ in range(round(GONE_S_MAX / LOOK_S)):
         try:
             os.kill(pid, 0)
@@ -187,21 +194,18 @@ async def _until_gone(pid: int) -> None:
         os.kill(pid, signal.SIGKILL)
 
 
-# Fork servers for processes that do not all run on one host: each host has one of its own.
-
-
 class Host(msgspec.Struct, frozen=True):
-    """Where a process runs: words before its command, such as those that enter a namespace, and its environment."""
+    """The environment in which a process runs: a command prefix, for example to enter a namespace, and variables."""
 
     before: list[str] = []
     environment: dict[str, str] = {}
 
 
 class ForkServers:
-    """One for all processes without a host of their own, and one for each other process."""
+    """The fork servers of a cluster: one shared server, plus one for each process that has its own `Host`."""
 
     def __init__(self, logs: Path, hosts: Mapping[str, Host]) -> None:
-        """`logs`: the folder of their own outputs; `hosts`: by the names of processes."""
+        """Set up the fork servers. `logs` is the folder for their output, and `hosts` is keyed by process name."""
         self._logs, self._hosts = logs, hosts
         self._earlier: list[ForkServer] = []
         self._begin()
@@ -214,26 +218,26 @@ class ForkServers:
         }
 
     def renew(self) -> None:
-        """Let others start what is launched from now on: they load what is installed by now."""
+        """Use new fork servers for all later launches, so that those run the currently installed code."""
         self._earlier += (self._common, *self._others.values())
         self._begin()
 
     def leave_earlier(self) -> None:
-        """End those before them, of which nothing runs any more: whatever still does would end, too."""
-        for one in self._earlier:
-            one.close()
+        """Stop the fork servers that `renew` retired. Any of their processes that are still running also stop."""
+        for server in self._earlier:
+            server.close()
         self._earlier.clear()
 
     def launch(self, name: str) -> Launch:
-        """Return what starts the process of a name."""
+        """Return the function that launches the process with this name."""
         return partial(fork, self._others.get(name, self._common))
 
     def close(self) -> None:
-        """End them."""
-        for one in (*self._earlier, self._common, *self._others.values()):
-            one.close()
+        """Stop all fork servers."""
+        for server in (*self._earlier, self._common, *self._others.values()):
+            server.close()
 
 
 def read_hosts(path: Path) -> dict[str, Host]:
-    """Read a file of hosts."""
+    """Read the `--hosts` file, which maps process names to their environments."""
     return msgspec.json.decode(path.read_bytes(), type=dict[str, Host])

@@ -1,7 +1,7 @@
-"""The fork server: loads what nodes and routers need, once, then forks one for each request and tells how it ended.
+"""The fork server, which imports the node and router code once, forks a process per request and reports its exit.
 
-It has one thread and no connection but its own, so that a fork is a whole process: what runs threads or gRPC is
-imported here, and started in the forks only.
+The server has one thread and no other connections, because a fork copies only the calling thread. Modules that use
+threads or gRPC are imported here but started only in the forks.
 """
 
 import contextlib
@@ -26,7 +26,10 @@ THREADS: Final = Path("/proc/self/task")
 
 
 def serve(parent: int) -> bool:
-    """Fork processes until the parent closes its socket. True in a fork, whose request is then in `sys.argv`."""
+    """Fork processes until the parent closes the control socket, then return False.
+
+    In a forked child, return True with the request's arguments in `sys.argv`.
+    """
     end_with_parent(parent)
     setproctitle("posting-engine fork-server")
     _load()
@@ -35,8 +38,10 @@ def serve(parent: int) -> bool:
 
 
 def _load() -> None:
-    """Import what processes would import, and leave it out of their collections, which would copy its pages. One that
-    is started after an upgrade must not have some of its modules from before that, and others from behind it."""
+    """Import everything that nodes and routers need, and freeze the garbage collector so that forks share those pages.
+
+    Importing up front also prevents a process from mixing modules from before and after an upgrade.
+    """
     import engine.service.node  # noqa: F401
     import router.direct_post_metrics
     import router.server  # noqa: F401
@@ -45,13 +50,22 @@ def _load() -> None:
     keep_loaded()
     gc.collect()
     gc.freeze()
-    one = not THREADS.exists() or len(list(THREADS.iterdir())) == 1
-    require(one, ExitCode.FAILED, "the fork server has threads, which its forks would lack: report this as a defect")
+    is_single_threaded = not THREADS.exists() or len(list(THREADS.iterdir())) == 1
+    require(
+        is_single_threaded,
+        ExitCode.FAILED,
+        "the fork server has threads, which its forks would lack: report this as a defect",
+    )
 
 
 class _Server:
+    """The fork server's event loop, which handles fork requests and reaps exited children."""
+
     def __init__(self, control: socket.socket) -> None:
-        """`control` brings requests, each with the socket on which its process is told of."""
+        """Set up the event loop.
+
+        Each request on `control` carries a socket for reporting the pid and the exit status.
+        """
         self._control, self._pid = control, os.getpid()
         self._channels: dict[int, socket.socket] = {}
         self._awake, self._waker = socket.socketpair()
@@ -64,7 +78,7 @@ class _Server:
         signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
 
     def run(self) -> bool:
-        """Serve. True in a fork, False when the parent is gone."""
+        """Handle events. Return True in a forked child, and False when the parent is gone."""
         while True:
             for key, _ in self._selector.select():
                 is_fork = key.data()
@@ -72,16 +86,17 @@ class _Server:
                     return bool(is_fork)
 
     def _fork(self) -> bool | None:
-        """Fork for one request. True in the fork; False if there is nobody to ask any more."""
+        """Handle one request. Return True in the child, False if the parent is gone, and None to keep serving."""
         message, sockets, _, _ = socket.recv_fds(self._control, REQUEST_BYTES_MAX, 1)
         if not message:
             return False
-        if not sockets:  # there was no file left for it: who asked hears that nobody is there
+        if not sockets:  # No file descriptor was free, so the requester sees its socket close.
             return None
         request, channel = msgspec.json.decode(message, type=Request), socket.socket(fileno=sockets[0])
         try:
             pid = os.fork()
-        except OSError as error:  # as without memory: whoever runs would end with this process, and must not
+        # For example, out of memory. Keep serving, because exiting would end every child.
+        except OSError as error:
             channel.close()
             with contextlib.suppress(OSError):
                 sys.stderr.write(f"no process could be started: {error.strerror}\n")
@@ -97,7 +112,7 @@ class _Server:
         return None
 
     def _reap(self) -> None:
-        """Tell how each process ended that has ended."""
+        """Collect the children that have exited, and report each exit status."""
         self._awake.recv(4096)
         while self._channels:
             pid, status = os.waitpid(-1, os.WNOHANG)
@@ -107,20 +122,20 @@ class _Server:
                 _tell(channel, os.waitstatus_to_exitcode(status))
 
     def _become(self, request: Request) -> None:
-        """Leave the fork server behind: its sockets, its signals, its session and its output."""
+        """Detach a new child from the fork server's sockets, signals, session and output, and apply the request."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self._selector.close()
-        for one in (self._awake, self._waker, *self._channels.values()):
-            one.close()
+        for inherited in (self._awake, self._waker, *self._channels.values()):
+            inherited.close()
         os.setsid()
-        # Descriptor 0 is the fork server's socket: its object must not close what stands there from now on.
+        # Descriptor 0 is about to be replaced, so the control socket's object must not close it.
         self._control.detach()
         log_file.rename_if_full(Path(request.output))
         for number, path in enumerate((os.devnull, request.output, request.errors or request.output)):
-            opened = log_file.open_log(Path(path))
-            os.dup2(opened, number)
-            os.close(opened)
+            descriptor = log_file.open_log(Path(path))
+            os.dup2(descriptor, number)
+            os.close(descriptor)
         if request.errors is None:
             log_file.OWN.keep(Path(request.output))
         os.environ.update(request.environment)
@@ -130,7 +145,7 @@ class _Server:
 
 
 def _tell(channel: socket.socket, number: int) -> bool:
-    """Write one line; False if whoever started the process is gone by now."""
+    """Send a number as one line. Return False if the requester has disconnected."""
     try:
         channel.sendall(b"%d\n" % number)
     except OSError:

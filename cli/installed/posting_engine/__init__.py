@@ -1,7 +1,8 @@
-"""The one name that the server has among installed packages: its own stay inside, for its own processes only.
+"""Launcher for the installed server, and the only top-level package that the server installs.
 
-They are imported as `engine`, `router` and `cli`, names that a service's folders may have, too. So they are no packages
-of the environment, and come first on the path of the processes that `posting-engine` starts.
+The server's packages are named `engine`, `router` and `cli`, which could clash with an application's own packages. They
+are therefore installed inside this package, and only processes that `posting-engine` starts put them on the import
+path.
 """
 
 import os
@@ -11,15 +12,15 @@ from typing import Final
 
 _HERE: Final = Path(__file__).parent
 ROOT: Final = _HERE if (_HERE / "engine").is_dir() else _HERE.parents[2]
-"""The folder with `engine`, `router`, `cli` and `client`: this one where it is installed, else that of the checkout."""
+"""Folder that holds `engine`, `router`, `cli` and `client`: this package if installed, otherwise the checkout."""
 
 
 def main() -> None:
-    """Run `posting-engine`."""
-    own = [str(ROOT), str(ROOT / "client")]
-    sys.path[:0] = own
-    # For the processes that it starts: these folders first, and no look at the folder where they are started.
-    os.environ["PYTHONPATH"] = os.pathsep.join([*own, *filter(None, [os.environ.get("PYTHONPATH")])])
+    """Put the server's packages on the import path and run the command line."""
+    package_paths = [str(ROOT), str(ROOT / "client")]
+    sys.path[:0] = package_paths
+    # Child processes search these folders first, and never their working directory.
+    os.environ["PYTHONPATH"] = os.pathsep.join([*package_paths, *filter(None, [os.environ.get("PYTHONPATH")])])
     os.environ["PYTHONSAFEPATH"] = "1"
     try:
         from cli.main import main as run

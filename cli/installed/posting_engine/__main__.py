@@ -1,4 +1,4 @@
-"""`python -m posting_engine` is `posting-engine`."""
+"""Runs the `posting-engine` command line as `python -m posting_engine`."""
 
 from . import main
 

@@ -41,7 +41,7 @@ def test_a_days_report_goes_without_what_may_not_be_read(capsys: pytest.CaptureF
         client = cast(Client, SimpleNamespace(find_accounts=raising(error)))
         if fault is DENIED:
             assert unmatched_at(server, client, OF_BANKS, SOME_DAY, 5) == []
-            assert "is left out: that needs the role read" in capsys.readouterr().err
+            assert "are left out, because they require the role read" in capsys.readouterr().err
         else:
             with pytest.raises(EngineStopped, match="starting"):
                 unmatched_at(server, client, OF_BANKS, SOME_DAY, 5)

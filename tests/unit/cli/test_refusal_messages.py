@@ -23,7 +23,7 @@ def test_a_refusal_says_why_and_that_its_id_is_spent() -> None:
 def test_a_conflict_does_not_say_that_the_first_body_was_refused() -> None:
     told = str(refused_transfer(ID, Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT))
     assert "another amount" in told and told.endswith(
-        "keeps the outcome of its first body: use another for another try"
+        "keeps the outcome of the first request that used it: use another for another try"
     )
 
 

@@ -85,7 +85,7 @@ def test_a_replica_that_is_starting_is_no_follower() -> None:
     (row,) = (line.split() for line in printed.splitlines() if line.startswith("1 "))
     assert row == ["1", "a", "h1:1", "starting", "15"]
     assert "group 1: 3 accounts, 0 open reservations" in printed
-    assert "with the engine's own, which `audit` leaves out" in printed, "or the two counts seem to differ"
+    assert "include the engine's own, which `audit` omits" in printed, "or the two counts seem to differ"
 
 
 def test_without_a_leader_nobody_knows_how_far_a_follower_is_behind() -> None:

@@ -84,7 +84,7 @@ def hook(posting_engine: Engine, client: Client, receiver: Receiver, tmp_path: P
 
 def test_events_arrive_once_in_order_with_all_that_the_api_says(hook: Hook, receiver: Receiver) -> None:
     hook.pay(1, 2, (1 << 70) + 1)
-    assert "made a secret" in hook.once()
+    assert "created a signing secret" in hook.once()
     assert receiver.secret.stat().st_mode & 0o077 == 0, "nobody else reads the secret"
     hook.pay(4)
     hook.once()
@@ -102,7 +102,7 @@ def test_events_arrive_once_in_order_with_all_that_the_api_says(hook: Hook, rece
 
 def test_a_relay_whose_state_is_lost_says_that_it_begins_now(hook: Hook, receiver: Receiver, tmp_path: Path) -> None:
     asked = [*hook.command[:5], "--secret", str(receiver.secret), "--state", str(tmp_path / "new"), "--once"]
-    said = ["no place is kept yet: begins with what happens from now on" in run(*asked).output for _ in range(2)]
+    said = ["no cursor is stored yet: starting with new events" in run(*asked).output for _ in range(2)]
     assert (said, receiver.taken) == ([True, False], [])
 
 
@@ -295,7 +295,7 @@ def test_a_relay_on_another_machine_goes_on_where_one_ended(hook: Hook, receiver
         hook.pay(amount)
         own_file = ["--state", str(tmp_path / f"state-{amount}")]
         done = run(*hook.command, "--once", "--subscription", name, *own_file)
-        said.append(f"goes on where the subscription {name} was left" in done.output)
+        said.append(f"resuming the existing subscription {name}" in done.output)
     assert said == [False, True, True]
     assert amounts(receiver.taken) == [1, 2, 3]
 
@@ -303,13 +303,13 @@ def test_a_relay_on_another_machine_goes_on_where_one_ended(hook: Hook, receiver
 def test_a_relay_that_is_given_a_subscription_later_misses_nothing(hook: Hook, receiver: Receiver) -> None:
     asked = [one for one in hook.command if one not in ("--from", "2020-01-01")]
     name = f"later {hook.account}"
-    assert "begins with what happens from now on" in run(*asked, "--once").output
+    assert "starting with new events" in run(*asked, "--once").output
     for amount, options in enumerate(([], ["--subscription", name], ["--subscription", name]), 1):
         hook.pay(amount)
-        assert "from now on" not in run(*asked, "--once", *options).output
+        assert "new events" not in run(*asked, "--once", *options).output
     assert amounts(receiver.taken) == [1, 2, 3]
     assert (
-        "begins with what happens from now on"
+        "starting with new events"
         in run(*asked, "--once", "--subscription", f"{name}, too", "--state", f"{hook.files[1]}-2").output
     )
 

@@ -459,8 +459,8 @@ async def test_a_file_by_which_a_node_does_not_start_takes_no_majority_down(
     while not said:
         await asyncio.sleep(0.01)
     assert did == ["router-0", "node-0-a", "node-0-b"]
-    assert "node-0-b does not serve by" in said[0]
-    assert "all not restarted yet run on as they were" in said[0]
+    assert "node-0-b does not serve with" in said[0]
+    assert "the remaining processes were not restarted" in said[0]
     assert len(one.nodes) == 6
 
 
@@ -509,7 +509,7 @@ async def test_a_reload_restarts_a_frozen_replica_before_those_that_its_group_ne
 ) -> None:
     did, said = await reloaded(tmp_path, monkeypatch, frozen="c")
     assert (did[:4], len(did)) == (["router-0", "node-0-c", "node-0-a", "node-0-b"], 7)
-    assert said.startswith("all processes go by")
+    assert said.startswith("all processes use")
 
 
 async def test_a_reload_restarts_nobody_whom_a_leader_needs_though_all_answer(
@@ -561,7 +561,7 @@ async def test_a_reload_takes_no_majority_from_a_group_whose_replica_stays_down(
 ) -> None:
     did, said = await reloaded(tmp_path, monkeypatch, lost="c")
     assert did == ["router-0", "node-0-c"]
-    assert said.startswith("node-0-c does not serve by")
+    assert said.startswith("node-0-c does not serve with")
 
 
 @pytest.mark.parametrize(("folder", "started"), [("1b", 0), ("elsewhere", 7)])
@@ -572,7 +572,7 @@ async def test_a_reload_restarts_nothing_while_a_disk_is_full(
     monkeypatch.setattr(preflight, "disk_bytes_free", lambda path: 3 << 20 if path.name == folder else 1 << 40)
     did, said = await reloaded(tmp_path, monkeypatch)
     assert len(did) == started
-    assert ("runs on as it was: replica b of group 1 has 3 MiB left" in said) == (not started)
+    assert ("cluster is unchanged: replica b of group 1 has 3 MiB left" in said) == (not started)
 
 
 async def test_a_frozen_process_is_neither_asked_nor_waited_for(tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def test_of_two_operators_who_replace_a_replica_at_once_one_is_refused(
     monkeypatch.setattr(Path, "iterdir", lambda _: iter(()))  # the other one had not begun when this one looked
     late = CliRunner().invoke(command, asked)
     assert isinstance(late.exception, EngineStopped) and late.exception.code == ExitCode.REFUSED, late.output
-    assert "somebody else prepares" in str(late.exception)
+    assert "another process is preparing" in str(late.exception)
     monkeypatch.undo()
     assert {one: one.read_bytes() for one in folder.rglob("*") if one.is_file()} == before
 

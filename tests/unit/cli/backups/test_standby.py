@@ -79,7 +79,7 @@ def test_a_standby_is_verified_without_a_log_and_a_cluster_with_one(machine: Sta
     for name in "ab":
         checked = asked("verify", tmp_path / "standby" / "group-0" / name)
         assert checked.exit_code == 0, str(checked.exception)
-        assert "it is a standby's, which has no log" in checked.output
+        assert "the folder belongs to a standby, which has no log" in checked.output
     promoted(tmp_path / "standby")
     for name in "ab":
         assert "the log's records" in asked("verify", tmp_path / "standby" / "group-0" / name).output
@@ -102,7 +102,7 @@ def test_a_cluster_that_lives_is_not_replaced_unasked(
     monkeypatch.setattr(promote_command, "time", SimpleNamespace(sleep=sleep, **clock))
     grows = ends_ago_s < 60
     if grows:
-        assert "the other cluster lives" in refused(tmp_path / "standby", ExitCode.REFUSED)
+        assert "the primary cluster is alive" in refused(tmp_path / "standby", ExitCode.REFUSED)
         assert not (tmp_path / "standby" / PROMOTING_FILE).exists()
         if ends_ago_s < 0:
             done = asked("promote", "--folder", tmp_path / "standby", "--yes")
@@ -165,7 +165,7 @@ def test_a_promotion_that_was_given_up_does_not_settle_the_moment_of_a_later_one
     path = tmp_path / "standby" / "cluster.yml"
     text = path.read_text()
     path.write_text(text.replace("cluster_id: ", "'cluster_id': "))
-    assert "cannot be changed by itself" in refused(tmp_path / "standby", ExitCode.CONFIG_INVALID)
+    assert "cannot be edited automatically" in refused(tmp_path / "standby", ExitCode.CONFIG_INVALID)
     assert (tmp_path / "standby" / PROMOTING_FILE).exists()
     path.write_text(text)
     go_on(machine, tmp_path / "archive", len(RECORDS))
@@ -391,7 +391,7 @@ def test_whoever_wants_plain_text_is_told_what_that_means(machine: StateMachine,
     open_archive(archive, CLUSTER, secure=True).__exit__(None, None, None)
     words = [command, "--folder", folder] if command == "promote" else [command, archive, "--to", folder]
     done = asked(*words, "--plain")
-    assert "whoever reaches its ports may read and post everything, whatever `roles list` says" in done.output
+    assert "anyone who reaches its ports can read and post everything, whatever `roles list` says" in done.output
     assert own_credentials(load_config(folder / "cluster.yml")) is None
 
 
@@ -399,7 +399,7 @@ def test_a_standby_that_is_half_switched_is_not_called_closed(machine: StateMach
     path = tmp_path / "standby/cluster.yml"
     path.write_text(f"{path.read_text()}\nsecurity: {{plain: accepted}}\n")
     said = asked("promote", "--folder", path.parent).output
-    assert ("may read and post everything" in said, "nobody gets in" in said) == (True, False)
+    assert ("can read and post everything" in said, "nobody gets in" in said) == (True, False)
 
 
 @pytest.mark.parametrize("has_certificates", [False, True])

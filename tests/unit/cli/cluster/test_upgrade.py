@@ -46,7 +46,7 @@ SILENT: dict[str, Any] = {"version": ""}
         (group({}, {}, {}, {}, SILENT), ""),
         (group({}, {}, SILENT), "would stop with one more replica down, as c is silent: start that first"),
         (group({}, SILENT, SILENT, leader=""), "has no majority, as b and c are silent"),
-        (group({}, {}, {}, leader=""), "nobody leads group 0"),
+        (group({}, {}, {}, leader=""), "group 0 has no leader"),
         (group({}, {"damage": "a block is damaged"}, {}), "`posting-engine replace --group 0 --replica b`"),
         (group(*[{"standby": {}}] * 3, leader=""), ""),
         (group({}, *[{**SILENT, "replica": "", "address": f"h:{port}"} for port in (1, 2)]), "h:1 and h:2 are silent"),
@@ -109,7 +109,7 @@ def test_an_upgrade_says_what_it_waits_for(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(upgrade, "_group", lambda *_: GroupDescription())
     monkeypatch.setattr(upgrade, "_until_restarted", never_restarted)
     target = Target(None, tmp_path, 0.0, None, None, None, None)
-    with pytest.raises(EngineStopped, match="for replica a of group 0 to run anew"):
+    with pytest.raises(EngineStopped, match="for replica a of group 0 to start again"):
         upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["true"], "1.3")
 
 

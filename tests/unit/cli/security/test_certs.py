@@ -119,7 +119,8 @@ def test_a_revoked_certificate_is_listed_and_can_be_made_anew(tmp_path: Path, co
     folder = tmp_path / "certificates"
     before = {name: (folder / f"{name}.pem").read_bytes() for name in ("client-shop", "node-0-a")}
     for name in ("client/shop", "node/0/a"):
-        assert f"{name} counts no longer where {folder / 'revoked.pem'} is" in certs(tmp_path, "--revoke", name).output
+        output = certs(tmp_path, "--revoke", name).output
+        assert f"{name} is revoked on machines that have {folder / 'revoked.pem'}" in output
     listed = {one.serial_number for one in x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())}
     assert listed == {x509.load_pem_x509_certificate(one).serial_number for one in before.values()}
     assert "Made 2 files" in certs(tmp_path, "--client", "shop").output

@@ -298,6 +298,6 @@ async def test_commands_need_no_more_than_what_they_do_and_name_the_narrowest_gr
     posted = await asked(config, posts, "post", *names, "0.01", "--ledger", "EUR")
     assert "POSTED" in posted.output, str(posted.exception)
     denied = await asked(config, posts, "post", *names, "0.01")
-    assert "says in which ledger, such as --ledger EUR" in str(denied.exception)
+    assert "name their ledger, such as --ledger EUR" in str(denied.exception)
     denied = await asked(config, posts, "accounts", "show", names[0])
     assert f"`posting-engine roles grant client/{posts} read --ledger LEDGER`" in str(denied.exception)
