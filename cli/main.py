@@ -14,58 +14,78 @@ import click
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.formatting import as_text
 
-COMMANDS: Final = {
-    "init": ("cli.cluster.up", "init"),
-    "certs": ("cli.security.certs", "certs"),
-    "up": ("cli.cluster.up", "up"),
-    "node": ("cli.cluster.processes", "node"),
-    "router": ("cli.cluster.processes", "router"),
-    "probe": ("cli.probe", "probe"),
-    "ledgers": ("cli.admin.ledgers", "ledgers"),
-    "groups": ("cli.admin.groups", "groups"),
-    "roles": ("cli.security.roles", "roles"),
-    "settings": ("cli.admin.describe", "settings"),
-    "accounts": ("cli.ledger.accounts", "accounts"),
-    "post": ("cli.ledger.post", "post"),
-    "transfer": ("cli.ledger.transfer", "transfer"),
-    "transfers": ("cli.ledger.transfers", "transfers"),
-    "holds": ("cli.ledger.open", "holds"),
-    "balance": ("cli.ledger.accounts", "balance"),
-    "statement": ("cli.ledger.statement", "statement"),
-    "events": ("cli.ledger.events", "events"),
-    "subscriptions": ("cli.ledger.events", "subscriptions"),
-    "relay": ("cli.relay", "relay"),
-    "open": ("cli.ledger.open", "open_reservations"),
-    "console": ("cli.console", "console"),
-    "describe": ("cli.admin.describe", "describe"),
-    "top": ("cli.admin.top", "top"),
-    "hot": ("cli.admin.hot", "hot"),
-    "split": ("cli.admin.hot", "split"),
-    "merge": ("cli.admin.hot", "merge"),
-    "day": ("cli.day.day", "day"),
-    "job": ("cli.jobs.job", "job"),
-    "audit": ("cli.ledger.audit", "audit"),
-    "reconcile": ("cli.ledger.reconcile", "reconcile"),
-    "match": ("cli.matching.match", "match"),
-    "backup": ("cli.backups.backup", "backup"),
-    "restore": ("cli.backups.restore", "restore"),
-    "standby": ("cli.backups.standby", "standby"),
-    "promote": ("cli.backups.standby", "promote"),
-    "upgrade": ("cli.cluster.upgrade", "upgrade"),
-    "lead": ("cli.admin.replicas", "lead"),
-    "replicas": ("cli.admin.replicas", "replicas"),
-    "replace": ("cli.admin.replicas", "replace"),
-    "verify": ("cli.backups.verify", "verify"),
-    "import": ("cli.import_ledger", "import_ledger"),
-    "demo": ("cli.demo", "demo"),
-    "chaos": ("cli.chaos.command", "chaos"),
-    "targets": ("cli.admin.describe", "targets"),
-    "errors": ("cli.admin.errors", "errors"),
-    "warm-up": ("cli.cluster.processes", "warm_up"),
+COMMANDS_BY_TASK: Final = {
+    "Start a cluster": {
+        "demo": ("cli.demo", "demo"),
+        "init": ("cli.cluster.up", "init"),
+        "up": ("cli.cluster.up", "up"),
+        "node": ("cli.cluster.processes", "node"),
+        "router": ("cli.cluster.processes", "router"),
+        "warm-up": ("cli.cluster.processes", "warm_up"),
+    },
+    "Accounts and transfers": {
+        "ledgers": ("cli.admin.ledgers", "ledgers"),
+        "accounts": ("cli.ledger.accounts", "accounts"),
+        "post": ("cli.ledger.post", "post"),
+        "balance": ("cli.ledger.accounts", "balance"),
+        "statement": ("cli.ledger.statement", "statement"),
+        "transfer": ("cli.ledger.transfer", "transfer"),
+        "transfers": ("cli.ledger.transfers", "transfers"),
+        "holds": ("cli.ledger.open", "holds"),
+        "open": ("cli.ledger.open", "open_reservations"),
+    },
+    "Daily operations": {
+        "day": ("cli.day.day", "day"),
+        "job": ("cli.jobs.job", "job"),
+        "match": ("cli.matching.match", "match"),
+    },
+    "Import and export": {
+        "import": ("cli.import_ledger", "import_ledger"),
+        "events": ("cli.ledger.events", "events"),
+        "subscriptions": ("cli.ledger.events", "subscriptions"),
+        "relay": ("cli.relay", "relay"),
+    },
+    "Check the books": {
+        "audit": ("cli.ledger.audit", "audit"),
+        "reconcile": ("cli.ledger.reconcile", "reconcile"),
+        "verify": ("cli.backups.verify", "verify"),
+    },
+    "Monitor": {
+        "describe": ("cli.admin.describe", "describe"),
+        "top": ("cli.admin.top", "top"),
+        "console": ("cli.console", "console"),
+        "hot": ("cli.admin.hot", "hot"),
+        "settings": ("cli.admin.describe", "settings"),
+        "targets": ("cli.admin.describe", "targets"),
+        "probe": ("cli.probe", "probe"),
+    },
+    "Scale and maintain": {
+        "groups": ("cli.admin.groups", "groups"),
+        "split": ("cli.admin.hot", "split"),
+        "merge": ("cli.admin.hot", "merge"),
+        "replicas": ("cli.admin.replicas", "replicas"),
+        "lead": ("cli.admin.replicas", "lead"),
+        "replace": ("cli.admin.replicas", "replace"),
+        "upgrade": ("cli.cluster.upgrade", "upgrade"),
+    },
+    "Backup and recovery": {
+        "backup": ("cli.backups.backup", "backup"),
+        "restore": ("cli.backups.restore", "restore"),
+        "standby": ("cli.backups.standby", "standby"),
+        "promote": ("cli.backups.standby", "promote"),
+    },
+    "Security": {
+        "certs": ("cli.security.certs", "certs"),
+        "roles": ("cli.security.roles", "roles"),
+    },
+    "Test and troubleshoot": {
+        "chaos": ("cli.chaos.command", "chaos"),
+        "errors": ("cli.admin.errors", "errors"),
+    },
 }
+"""The sections of `posting-engine --help`, each with its commands."""
+COMMANDS: Final = {name: location for section in COMMANDS_BY_TASK.values() for name, location in section.items()}
 """Maps each command name to its module and attribute. Modules load on demand so that commands start quickly."""
-
-
 STOPPED: Final = "Stopped."
 SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
@@ -99,6 +119,17 @@ class LazyGroup(click.Group):
             command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 
+    def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        """List the commands by task. On a narrow terminal a summary wraps instead of being cut off."""
+        for task, names in COMMANDS_BY_TASK.items():
+            rows = []
+            for name in names:
+                command = self.get_command(ctx, name)
+                assert command is not None
+                rows.append((name, command.get_short_help_str(limit=sys.maxsize)))
+            with formatter.section(task):
+                formatter.write_dl(rows)
+
 
 @contextmanager
 def _ended_by_ctrl_c() -> Iterator[None]:
@@ -128,7 +159,7 @@ def _end(_number: int, _frame: object) -> NoReturn:
 def posting_engine() -> None:
     """Run, use and audit a double-entry posting engine.
 
-    Run `posting-engine COMMAND --help` for the options of a command.
+    Add --help to any command to see its options.
     """
 
 

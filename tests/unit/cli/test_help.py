@@ -1,6 +1,9 @@
 """Tests that every command and option has help text, and that usage errors produce a one-sentence message."""
 
+import functools
 import json
+import re
+import sys
 from collections.abc import Iterator
 
 import click
@@ -25,6 +28,12 @@ def commands(command: click.Command, path: tuple[str, ...] = ()) -> Iterator[tup
 ALL = list(commands(posting_engine))
 
 
+@functools.cache
+def help_at_80_columns(*path: str) -> str:
+    """Return a command's help as an 80-column terminal shows it, where click leaves a margin of two columns."""
+    return CliRunner().invoke(posting_engine, [*path, "--help"], terminal_width=78).output
+
+
 @pytest.mark.parametrize(("path", "command"), ALL, ids=[" ".join(path) for path, _ in ALL])
 def test_a_command_and_each_of_its_options_has_help(path: tuple[str, ...], command: click.Command) -> None:
     shown = CliRunner().invoke(posting_engine, [*path, "--help"])
@@ -33,6 +42,24 @@ def test_a_command_and_each_of_its_options_has_help(path: tuple[str, ...], comma
     for parameter in command.params:
         if isinstance(parameter, click.Option) and not parameter.hidden:
             assert parameter.help, f"{parameter.name} has no help"
+
+
+@pytest.mark.parametrize(("path", "command"), ALL[1:], ids=[" ".join(path) for path, _ in ALL[1:]])
+def test_a_summary_is_listed_in_full_on_one_line_of_80_columns(path: tuple[str, ...], command: click.Command) -> None:
+    summary = command.get_short_help_str(limit=sys.maxsize)
+    assert len(summary) <= 55, summary
+    lines = help_at_80_columns(*path[:-1]).splitlines()
+    (row,) = (line for line in lines if line.endswith(f"  {summary}"))
+    assert path[-1] in row.removesuffix(summary).replace(",", " ").split()
+    assert len(row) <= 80
+
+
+def test_the_main_help_groups_the_commands_by_task() -> None:
+    sections = dict(re.findall(r"^(\w[\w ]+):\n((?:  .*\n)+)", help_at_80_columns(), re.MULTILINE))
+    del sections["Options"]
+    listed = {task: re.findall(r"^  ([\w-]+)", rows, re.MULTILINE) for task, rows in sections.items()}
+    assert listed["Backup and recovery"] == ["backup", "restore", "standby", "promote"]
+    assert [name for names in listed.values() for name in names] == list(COMMANDS)
 
 
 def test_each_state_of_a_match_is_explained() -> None:
