@@ -86,6 +86,8 @@ COMMANDS_BY_TASK: Final = {
 """The sections of `posting-engine --help`, each with its commands."""
 COMMANDS: Final = {name: location for section in COMMANDS_BY_TASK.values() for name, location in section.items()}
 """Maps each command name to its module and attribute. Modules load on demand so that commands start quickly."""
+ALIASES: Final = {"reservations": "holds", "pending": "open", "set-voters": "replicas"}
+"""Maps a clearer name to each command whose original name misleads. Both names work."""
 STOPPED: Final = "Stopped."
 SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
@@ -104,17 +106,18 @@ class LazyGroup(click.Group):
     def __init__(self, **settings: Any) -> None:
         """Register a placeholder for each command, because click suggests corrections for typos from these names."""
         super().__init__(**settings)
-        self.commands = dict.fromkeys(COMMANDS, click.Command(None))
+        self.commands = dict.fromkeys([*COMMANDS, *ALIASES], click.Command(None))
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        """Return the command names in the order of `COMMANDS`."""
-        return list(COMMANDS)
+        """Return the command names in the order of `COMMANDS`, followed by the aliases."""
+        return [*COMMANDS, *ALIASES]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
-        """Import and return the command with this name, or return None if the name is unknown."""
-        if cmd_name not in COMMANDS:
+        """Import and return the command with this name or alias, or return None if there is none."""
+        name = ALIASES.get(cmd_name, cmd_name)
+        if name not in COMMANDS:
             return None
-        module, attribute = COMMANDS[cmd_name]
+        module, attribute = COMMANDS[name]
         with _ended_by_ctrl_c():
             command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
@@ -126,7 +129,8 @@ class LazyGroup(click.Group):
             for name in names:
                 command = self.get_command(ctx, name)
                 assert command is not None
-                rows.append((name, command.get_short_help_str(limit=sys.maxsize)))
+                aliases = [alias for alias, original in ALIASES.items() if original == name]
+                rows.append((", ".join([name, *aliases]), command.get_short_help_str(limit=sys.maxsize)))
             with formatter.section(task):
                 formatter.write_dl(rows)
 

@@ -52,6 +52,8 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
     If the command is interrupted, run it again to continue. It is refused if too few of REPLICAS are up and have disk
     space.
 
+    `set-voters` is an alias of `replicas`.
+
     Example: `posting-engine replicas a b d --group 0`
     """
     _require_majority(server, group)

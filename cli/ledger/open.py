@@ -84,6 +84,8 @@ def open_reservations(cluster: ClusterReader, limit: int, as_json: bool) -> None
 
     Entries are listed oldest first, and each reservation shows its remaining amount. Exits with INCOMPLETE if a group
     does not respond.
+
+    `pending` is an alias of `open`.
     """
     open_items = cluster.open(limit)
     if open_items.more_follow:
@@ -245,7 +247,7 @@ COLUMNS = ("reservation", "debit", "credit", "amount", "left", "ledger", "made",
 def holds(server: Server, account: bytes, limit: int, consistency: Consistency | None, as_json: bool) -> None:
     """List an account's open reservations.
 
-    Reservations on both the debit and the credit side are listed, oldest first.
+    Reservations on both the debit and the credit side are listed, oldest first. `reservations` is an alias of `holds`.
     """
     request = ListTransfersRequest(account=account, open_holds=True, consistency=consistency)
     reservations, more_follow, read_at = found_transfers(server, request, limit)

@@ -62,6 +62,16 @@ def test_the_main_help_groups_the_commands_by_task() -> None:
     assert [name for names in listed.values() for name in names] == list(COMMANDS)
 
 
+@pytest.mark.parametrize(
+    ("alias", "name"), [("reservations", "holds"), ("pending", "open"), ("set-voters", "replicas")]
+)
+def test_an_alias_is_the_same_command_and_is_listed_with_it(alias: str, name: str) -> None:
+    by_path = dict(ALL)
+    assert by_path[alias,] is by_path[name,]
+    assert help_at_80_columns(alias).startswith(f"Usage: posting-engine {alias} [OPTIONS]")
+    assert f"  {name}, {alias}  " in help_at_80_columns()
+
+
 def test_each_state_of_a_match_is_explained() -> None:
     shown = CliRunner().invoke(posting_engine, ["match", "files", "--help"]).output.splitlines()
     for state in State:
