@@ -81,10 +81,9 @@ def list_them(cluster: ClusterReader, as_json: bool) -> None:
         print_json(_json(days))
     else:
         rows = [(closed_day.date, time_text(closed_day.cut + 1), "closed") for closed_day in days.closed[-SHOWN:]]
-        has_ended = days.next.cut + BEHIND_NS < time.time_ns()
-        print_table(
-            ["day", "until", "state"], [*rows, (days.next.date, time_text(days.next.cut + 1), _state(has_ended))]
-        )
+        cutoff = _format_next_cutoff(days)
+        has_ended = cutoff is not None and days.next.cut + BEHIND_NS < time.time_ns()
+        print_table(["day", "until", "state"], [*rows, (days.next.date, cutoff or "unknown", _state(has_ended))])
         say("")
         say(_calendar_text(days.calendar))
     require_complete(days.unreachable)
@@ -249,6 +248,11 @@ def _tell(closed: BusinessDay, found: BusinessDays, *, as_json: bool) -> None:
         say(f"{closed.date} is closed: it went until {time_text(closed.cut + 1)}")
 
 
+def _format_next_cutoff(days: BusinessDays) -> str | None:
+    """Format the next day's cutoff. Return None if the server sent 0 because it does not know the time zone."""
+    return time_text(days.next.cut + 1) if days.next.cut else None
+
+
 def _state(ended: bool) -> str:
     return "to be closed" if ended else "open"
 
@@ -275,7 +279,7 @@ def _json(found: BusinessDays) -> dict[str, object]:
     calendar = found.calendar
     return {
         "closed": [{"day": closed_day.date, "until": time_text(closed_day.cut + 1)} for closed_day in found.closed],
-        "next": {"day": found.next.date, "until": time_text(found.next.cut + 1)},
+        "next": {"day": found.next.date, "until": _format_next_cutoff(found)},
         "calendar": {
             "zone": calendar.time_zone,
             "ends": f"{calendar.ends // 60:02}:{calendar.ends % 60:02}",
