@@ -143,7 +143,7 @@ def test_a_backup_that_waits_for_a_silent_group_is_not_taken_for_the_end_of_all(
     with open_archive(tmp_path / "archive", CLUSTER) if is_followed else nullcontext():
         monkeypatch.setattr("engine.storage.archive.manifest.read_manifest", manifest)
         monkeypatch.setattr("engine.storage.archive.tail.read_tail", lambda *_: None if is_led else ())
-        with pytest.raises(EngineStopped, match="lives") if waits_s is None else nullcontext():
+        with pytest.raises(EngineStopped, match="is alive") if waits_s is None else nullcontext():
             promote_command._require_lost(tmp_path / "archive")
     assert waits_s is None or slept[0] == pytest.approx(waits_s, abs=1)
 

@@ -64,7 +64,7 @@ def test_what_would_be_refused_is_said_with_its_reason(described: DescribeCluste
     assert ["callers wait" in one for one in notes] == [True] * (len(described.groups[0].replicas) < 3)
 
 
-@pytest.mark.parametrize(("runs", "said"), [("1.2", "runs version 1.2, and this"), ("", "runs an older version")])
+@pytest.mark.parametrize(("runs", "said"), [("1.2", "runs version 1.2, but this"), ("", "runs an older version")])
 def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str) -> None:
     target = Target(None, tmp_path, 0.3, None, None, None, None)
     with serving({"DescribeCluster": DescribeClusterResponse(router_version=runs)}) as address:
