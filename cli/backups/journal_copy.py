@@ -115,7 +115,7 @@ class Copier:
             await self._begin_added(archive)
             located = await self._added(new_groups)
             unreachable = new_groups - {description.group for description in located}
-            failed |= {one: _unreachable(f"group {one} was added, and does not answer") for one in unreachable}
+            failed |= {group: _unreachable(f"group {group} was added, and does not answer") for group in unreachable}
             failed |= await self._copy_groups(archive, located)
         await self._begin_added(archive)
         never_copied = [

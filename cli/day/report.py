@@ -99,7 +99,7 @@ def report_of(date: str, known_at: str, groups: Sequence[GroupDay], today: Mappi
     ledgers = {**today, **{ledger.ledger: ledger for group in reversed(groups) for ledger in group.ledgers}}
     statement_ledgers = {number for number, ledger in ledgers.items() if is_of_statements(ledger.code)}
     kinds, refused = Counter[str](), Counter[str]()
-    for tally in (one for group in groups for one in group.counts):
+    for tally in (entry for group in groups for entry in group.counts):
         count = tally.count - sum(part.count for part in tally.ledgers if part.ledger in statement_ledgers)
         if not count:
             continue

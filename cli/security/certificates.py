@@ -412,8 +412,8 @@ def _revoke(folder: Path, cluster_id: str, files: Sequence[Path]) -> Path:
         serials = {x509.load_pem_x509_certificate(cert_file.read_bytes()).serial_number for cert_file in files}
         serials |= {certificate.serial_number for cert_file in files for certificate in issued(cert_file)}
         entries += [
-            x509.RevokedCertificateBuilder().serial_number(one).revocation_date(now - CLOCKS_APART).build()
-            for one in sorted(serials - {one.serial_number for one in entries})
+            x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now - CLOCKS_APART).build()
+            for serial in sorted(serials - {entry.serial_number for entry in entries})
         ]
         builder = (
             x509.CertificateRevocationListBuilder()
