@@ -1,1 +1,1 @@
-"""What every server process has: logs, metrics, traces, signals, and its end."""
+"""Infrastructure shared by all server processes: logs, metrics, traces, signals and shutdown."""

@@ -1,4 +1,4 @@
-"""JSON logs: one object a line on stderr, its time in UTC, with what it is about where that applies."""
+"""JSON logging to stderr, one object per line with a UTC time, plus log rotation and rate limiting."""
 
 import contextlib
 import fcntl
@@ -19,33 +19,36 @@ from setproctitle import getproctitle, setproctitle
 from engine.formatting import plain_json
 from postingengine.certificates import why_by_grpc
 
-# The file that gets the output of a process of `up`, kept within bounds: a full one is renamed, and a new one begins.
+# Rotation of the log files of processes started by `up`. A full file is renamed and a new file is opened.
 #
-# Each process does so for itself, so that no line comes between two files. It happens before a line is written, never
-# behind: what a process said last stands in the newest file.
+# Each process rotates its own log, so that no line is lost between two files. Rotation happens before a line is
+# written, never after, so that a process's last message is always in the newest file.
 
 BYTES_MAX: Final = 10 << 20
-"""A file that has so many is full."""
+"""Size at which a log file is rotated."""
 OLD_FILES_MAX: Final = 5
-"""Beside the newest one: `node-0-a.log.1`, which was full last, to `.5`."""
+"""Number of rotated files to keep, from `node-0-a.log.1` (the most recent) to `node-0-a.log.5`."""
 STDOUT: Final = 1
 STDERR: Final = 2
 
 
 class LogFile:
-    """The log file of a process. One that nobody keeps, as of a process that runs by itself, is left alone."""
+    """Rotates the log file of a process. It does nothing until a path is set, as in a process started without `up`."""
 
     def __init__(self) -> None:
         self._path: Path | None = None
 
     def keep(self, path: Path) -> None:
-        """Keep the file within its bounds to which this process writes from now on."""
+        """Enable rotation for `path`, the file to which this process writes."""
         self._path = path
 
     def make_room(self, output: TextIO | int) -> None:
-        """Have a stream, or a descriptor, that writes to the file write to a new one if that is full, or if another
-        process of the same log, or an operator, has renamed it; standard output and error go along. Where that cannot
-        be, all stays as it is until the next line."""
+        """Point `output` to a new log file if the current file is full or was renamed by another process or an
+        operator.
+
+        Standard output and standard error follow if they write to the same file. If rotation fails, it is retried at
+        the next line.
+        """
         if self._path is None:
             return
         with contextlib.suppress(OSError):
@@ -57,24 +60,26 @@ class LogFile:
 
 
 OWN: Final = LogFile()
-"""Of this process."""
+"""The log file of this process."""
 
 
 def open_log(path: Path) -> int:
-    """Open a log file to add to it, made if missing; return its descriptor."""
+    """Open a log file for appending, creating it if needed, and return its descriptor."""
     return os.open(path, os.O_RDWR | os.O_APPEND | os.O_CREAT, 0o666)
 
 
 def rename_if_full(path: Path) -> None:
-    """Give a full file the number 1, and each older one the next; the oldest goes. Where that cannot be, or another
-    process is at it, it stays."""
+    """Rotate a full log file: rename it to `.1`, shift the older files up by one and drop the oldest.
+
+    Does nothing if rotation fails or another process is rotating the file.
+    """
     with contextlib.suppress(OSError):
         if path.stat().st_size < BYTES_MAX:
             return
         descriptor = open_log(path)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if _is_at(path, descriptor):  # no other process was quicker
+            if _is_at(path, descriptor):  # No other process rotated the file first.
                 _rename(path)
         finally:
             os.close(descriptor)
@@ -88,7 +93,7 @@ def _rename(path: Path) -> None:
 
 
 def _is_at(path: Path, descriptor: int) -> bool:
-    """Whether a descriptor writes to the file that has this name now."""
+    """Return whether `descriptor` refers to the file that is currently at `path`."""
     try:
         return os.path.samestat(path.stat(), os.fstat(descriptor))
     except FileNotFoundError:
@@ -96,20 +101,20 @@ def _is_at(path: Path, descriptor: int) -> bool:
 
 
 def _follow(path: Path, descriptor: int) -> None:
-    before, newest = os.fstat(descriptor), open_log(path)
+    old_status, new_descriptor = os.fstat(descriptor), open_log(path)
     try:
-        for one in {descriptor, STDOUT, STDERR}:
-            if os.path.samestat(os.fstat(one), before):
-                os.dup2(newest, one, inheritable=os.get_inheritable(one))
+        for candidate in {descriptor, STDOUT, STDERR}:
+            if os.path.samestat(os.fstat(candidate), old_status):
+                os.dup2(new_descriptor, candidate, inheritable=os.get_inheritable(candidate))
     finally:
-        os.close(newest)
+        os.close(new_descriptor)
 
 
 FIELDS: Final = (
     *("cluster", "group", "replica", "term", "log_index", "position", "transfer_id", "address", "seconds"),
     *("caller", "reason", "silent_group", "trace_id", "withheld"),
 )
-"""What `extra=` may carry into a line."""
+"""The keys of `extra=` that are copied into a log line."""
 
 
 class JsonFormatter(logging.Formatter):
@@ -120,7 +125,7 @@ class JsonFormatter(logging.Formatter):
         self._common = common
 
     def format(self, record: logging.LogRecord) -> str:
-        """Return the line, without its end."""
+        """Return the record as JSON, without a trailing newline."""
         line: dict[str, object] = {
             "time": utc_text(record.created),
             "level": record.levelname.lower(),
@@ -135,21 +140,21 @@ class JsonFormatter(logging.Formatter):
 
 
 def utc_text(seconds: float) -> str:
-    """Write a time, seconds since 1970, to the millisecond."""
+    """Format seconds since 1970 as an ISO 8601 UTC time with milliseconds."""
     return datetime.fromtimestamp(seconds, UTC).replace(tzinfo=None).isoformat(timespec="milliseconds") + "Z"
 
 
 class LogHandler(logging.StreamHandler[TextIO]):
-    """Writes lines to stderr, and sees to the room of the file behind it."""
+    """Writes log lines to stderr and rotates the underlying file."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        """Write one line."""
+        """Rotate the log file if needed, then write the record."""
         OWN.make_room(self.stream)
         super().emit(record)
 
 
 def set_up_logs(common: dict[str, object], level: int = logging.INFO) -> None:
-    """Send every log of this process to stderr as JSON; `common` (group, replica) goes into each line."""
+    """Send all logging of this process to stderr as JSON. The `common` fields, such as group, appear in every line."""
     handler = LogHandler(sys.stderr)
     handler.setFormatter(JsonFormatter(common))
     root = logging.getLogger()
@@ -157,22 +162,22 @@ def set_up_logs(common: dict[str, object], level: int = logging.INFO) -> None:
     root.setLevel(level)
 
 
-# How many lines a log gets of what may happen thousands of times a second.
+# Rate limiting for log lines about events that can occur thousands of times per second.
 
 LINES_MAX: Final = 10
 WINDOW_S: Final = 10.0
 
 
 class Ration:
-    """Lets `lines_max` lines pass in any `window_s`, and counts the others."""
+    """Allows at most `lines_max` log lines in any `window_s` seconds, and counts the suppressed lines."""
 
     def __init__(self, lines_max: int = LINES_MAX, window_s: float = WINDOW_S) -> None:
         self._passed_s, self._window_s = deque[float](maxlen=lines_max), window_s
         self.withheld = 0
-        """Since the last line that passed."""
+        """Number of lines suppressed since the count was last taken."""
 
     def allows(self, now_s: float | None = None) -> bool:
-        """Whether one more line may pass, at a time on the monotonic clock; without one, now."""
+        """Return whether another line may be logged at the monotonic time `now_s`, which defaults to now."""
         now_s = time.monotonic() if now_s is None else now_s
         if len(self._passed_s) == self._passed_s.maxlen and now_s - self._passed_s[0] < self._window_s:
             self.withheld += 1
@@ -181,81 +186,81 @@ class Ration:
         return True
 
     def take_withheld(self) -> int:
-        """Return how many were withheld, and begin to count anew."""
+        """Return the number of suppressed lines and reset the count."""
         withheld, self.withheld = self.withheld, 0
         return withheld
 
 
-# Connections that came to nothing: why, once in a while, however many there are.
+# Rate-limited logging of refused connections.
 
 LOG: Final = logging.getLogger(__name__)
 
 TELL_AGAIN_S: Final = 60.0
-"""The same reason is not logged more often."""
+"""Minimum interval between log lines about the same reason for refusing a connection."""
 
 
 class Refused:
-    """Logs the reasons for which a process refuses connections: a few dozen different ones at most."""
+    """Logs why connections were refused, at a limited rate per reason. There are at most a few dozen reasons."""
 
     def __init__(self) -> None:
         self._told_s: dict[str, float] = {}
         self._untold: dict[str, int] = {}
-        """How many connections were refused for a reason since that was logged."""
+        """Number of connections refused for each reason since that reason was last logged."""
 
     def tell(self, reason: str, whose: str = "") -> None:
-        """Log why a connection was refused, and whose where that is known, unless the reason was said just now: then it
-        is counted."""
+        """Log why a connection was refused, and the peer if it is known. A recently logged reason is only counted."""
         now_s = time.monotonic()
         if now_s - self._told_s.get(reason, -TELL_AGAIN_S) < TELL_AGAIN_S:
             self._untold[reason] = self._untold.get(reason, 0) + 1
             return
         self._told_s[reason] = now_s
-        untold = self._untold.pop(reason, 0)
-        more = f" ({untold} more since this was said)" if untold else ""
-        LOG.warning("a connection was refused: %s%s%s", reason, whose and f", which {whose} showed", more)
+        suppressed_count = self._untold.pop(reason, 0)
+        suffix = f" ({suppressed_count} more since this was last logged)" if suppressed_count else ""
+        LOG.warning("a connection was refused: %s%s%s", reason, whose and f", presented by {whose}", suffix)
 
 
 REFUSED: Final = Refused()
-"""Of this process."""
+"""The log of refused connections for this process."""
 
 
-# What compiled libraries write to stderr, made fit for a server's log.
+# Filtering of the output that native libraries write to stderr.
 #
-# gRPC writes a line of its own about each handshake that fails, as often as somebody tries. Another process reads what
-# comes there, and says it in a sentence, now and then; all else it hands on. It outlives this one, so that what a
-# library says of its own end is not lost: a thread would be gone by then.
+# gRPC writes a line for every failed handshake. A child process reads that output, replaces those lines with
+# rate-limited warnings and forwards everything else. The filter is a process rather than a thread because it must
+# outlive the server to record a library's crash message.
 
 STDIN: Final = 0
 FIRST_OTHER: Final = 3
 READ_BYTES: Final = 1 << 16
 LINE_BYTES_MAX: Final = 1 << 16
-"""What is longer is handed on in parts."""
+"""A line longer than this is forwarded in pieces."""
 HANDSHAKE: Final = b"] Handshake failed with error "
-"""In gRPC's line, behind the place in its source."""
+"""The text that identifies gRPC's log line about a failed handshake. It follows the source location."""
 
 
 def narrate() -> None:
-    """Have what libraries write to stderr read from now on; Python's own goes there as before.
+    """Route the stderr output of native libraries through a filter process. Python's own output bypasses the filter.
 
-    To be called behind `set_up_logs`, and before there are threads.
+    Call this after `set_up_logs` and before any thread starts, because it forks.
     """
-    reads, writes = os.pipe()
+    read_end, write_end = os.pipe()
     if os.fork() == 0:
-        _read_to_the_end(reads)
-    os.close(reads)
-    os.set_blocking(writes, False)  # a library may write while it holds what others wait for: it rather loses a line
+        _read_to_the_end(read_end)
+    os.close(read_end)
+    # Drop a line rather than block, because a library may write while it holds a lock.
+    os.set_blocking(write_end, False)
     sys.stderr.flush()
-    own = os.dup(STDERR)
-    os.dup2(writes, STDERR)
-    os.close(writes)
-    sys.stderr = os.fdopen(own, "w", buffering=1, errors="backslashreplace")
+    original_stderr = os.dup(STDERR)
+    os.dup2(write_end, STDERR)
+    os.close(write_end)
+    sys.stderr = os.fdopen(original_stderr, "w", buffering=1, errors="backslashreplace")
     for handler in logging.getLogger().handlers:
         if isinstance(handler, logging.StreamHandler):
             handler.setStream(sys.stderr)
 
 
 def retell(line: bytes) -> bytes:
-    """Return what to write of a line; nothing of what is logged instead."""
+    """Return a native log line unchanged, or log a failed handshake as a warning and return empty bytes."""
     if HANDSHAKE not in line:
         return line
     REFUSED.tell(why_by_grpc(line.decode(errors="replace")))
@@ -263,14 +268,16 @@ def retell(line: bytes) -> bytes:
 
 
 def _read_to_the_end(reads: int) -> NoReturn:
-    """Be the reader, until nobody can write any more."""
+    """Run the filter process until every writer has closed the pipe, then exit."""
     status = 1
     try:
-        for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-            signal.signal(number, signal.SIG_IGN)  # the last words come behind them
+        for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
+            signal.signal(signal_number, signal.SIG_IGN)  # The server's last output follows these signals.
         os.dup2(reads, STDIN)
-        newest = max(int(one.name) for one in Path("/proc/self/fd").iterdir())  # where a billion may be allowed
-        os.closerange(FIRST_OTHER, newest + 1)
+        highest_descriptor = max(
+            int(one.name) for one in Path("/proc/self/fd").iterdir()
+        )  # The limit can be a billion.
+        os.closerange(FIRST_OTHER, highest_descriptor + 1)
         setproctitle(f"{getproctitle()} (log)")
         _retell_all()
         status = 0
@@ -279,19 +286,19 @@ def _read_to_the_end(reads: int) -> NoReturn:
 
 
 def _retell_all() -> None:
-    rest = b""
-    while read := os.read(STDIN, READ_BYTES):
-        *lines, rest = (rest + read).split(b"\n")
+    partial_line = b""
+    while chunk := os.read(STDIN, READ_BYTES):
+        *lines, partial_line = (partial_line + chunk).split(b"\n")
         for line in lines:
             _write(retell(line + b"\n"))
-        if len(rest) > LINE_BYTES_MAX:
-            _write(rest)
-            rest = b""
-    _write(rest)
+        if len(partial_line) > LINE_BYTES_MAX:
+            _write(partial_line)
+            partial_line = b""
+    _write(partial_line)
 
 
 def _write(data: bytes) -> None:
-    """Write all of it, as far as there is room on the disk."""
+    """Write all of `data` to stderr, ignoring errors such as a full disk."""
     OWN.make_room(STDERR)
     try:
         while data:

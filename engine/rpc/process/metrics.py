@@ -1,7 +1,7 @@
-"""Metrics over HTTP, in Prometheus's text format: `GET /metrics`, one answer a connection.
+"""Serves Prometheus metrics at `GET /metrics`, with one response per connection.
 
-Served on the event loop of the process itself, and asked for now and then: so there is no thread and no
-framework, and whatever is not that one request is refused.
+Scrapes are infrequent, so the server runs on the process's event loop without a thread or a web framework. It rejects
+every other request.
 """
 
 import asyncio
@@ -29,7 +29,7 @@ from engine.rpc.security.certificates import Security
 
 PREFIX: Final = "posting_engine_"
 OPEN_METRICS: Final = b"application/openmetrics-text"
-"""In the request of whoever takes it."""
+"""The media type that a scraper includes in its request if it accepts OpenMetrics."""
 REQUEST_S_MAX: Final = 5.0
 REQUEST_BYTES_MAX: Final = 8192
 CONNECTIONS_MAX: Final = 16
@@ -37,21 +37,21 @@ CONNECTIONS_MAX: Final = 16
 logger = logging.getLogger(__name__)
 
 Collect = Callable[[], Awaitable[Iterable[Metric]]]
-"""Returns the metrics of the process; may raise TimeoutError."""
+"""A function that collects the metrics of the process. It may raise TimeoutError."""
 
 
 def gauge(name: str, help_text: str, value: float) -> Metric:
-    """Return one figure that goes up and down."""
+    """Build a gauge metric with a single value."""
     return GaugeMetricFamily(PREFIX + name, help_text, value=value)
 
 
 def counter(name: str, help_text: str, value: float) -> Metric:
-    """Return one count since the process started."""
+    """Build a counter metric with a single value, counted since the process started."""
     return CounterMetricFamily(PREFIX + name, help_text, value=value)
 
 
 class MetricsServer:
-    """One listener; `address` is host:port."""
+    """The HTTP server for `/metrics`. `address` has the form host:port."""
 
     def __init__(self, address: str, collect: Collect, security: Security | None = None) -> None:
         self._address, self._collect, self._security = address, collect, security
@@ -59,14 +59,14 @@ class MetricsServer:
         self._connections = 0
 
     async def start(self, *, joins: bool = False) -> None:
-        """Listen; raises `EngineStopped(ADDRESS_IN_USE)`. joins: as for `sockets.listen`."""
+        """Start listening. Raises `EngineStopped(ADDRESS_IN_USE)`. `joins` shares the port, as in `sockets.listen`."""
         host, port = split_address(self._address)
         tls, takes_plain = (None, True) if self._security is None else self._security.port
         self._server = await sockets.listen(self._connection, host, port, tls, takes_plain=takes_plain, joins=joins)
         logger.info("metrics are served at %s", self._address)
 
     async def stop(self) -> None:
-        """Listen no more."""
+        """Stop listening."""
         if self._server is not None:
             self._server.close()
             await self._server.wait_closed()
@@ -81,7 +81,7 @@ class MetricsServer:
                 writer.write(await self._answer(await reader.readuntil(b"\r\n\r\n")))
                 await writer.drain()
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
-            logger.debug("a request for metrics was not a whole one")
+            logger.debug("a metrics request was incomplete")
         finally:
             self._connections -= 1
             writer.close()
@@ -90,16 +90,16 @@ class MetricsServer:
 
     async def _answer(self, request: bytes) -> bytes:
         if self._connections > CONNECTIONS_MAX:
-            return _response("503 Service Unavailable", b"too many ask for metrics at a time\n")
+            return _response("503 Service Unavailable", b"too many concurrent metrics requests; retry later\n")
         method, _, rest = request.partition(b" ")
         path = rest.partition(b" ")[0].partition(b"?")[0]
         if method != b"GET" or path != b"/metrics":
-            return _response("404 Not Found", b"there is only GET /metrics\n")
-        takes_traces = OPEN_METRICS in request
+            return _response("404 Not Found", b"only GET /metrics is supported\n")
+        accepts_open_metrics = OPEN_METRICS in request
         try:
-            told = [*await self._collect(), *self._of_certificate()]
-            content_type = CONTENT_TYPE_LATEST if takes_traces else CONTENT_TYPE_PLAIN_0_0_4
-            return _response("200 OK", exposition(told, with_traces=takes_traces), content_type)
+            metrics = [*await self._collect(), *self._of_certificate()]
+            content_type = CONTENT_TYPE_LATEST if accepts_open_metrics else CONTENT_TYPE_PLAIN_0_0_4
+            return _response("200 OK", exposition(metrics, with_traces=accepts_open_metrics), content_type)
         except Exception:
             logger.exception("the metrics could not be collected")
             return _response("500 Internal Server Error", b"the metrics could not be collected: see the log\n")
@@ -107,19 +107,21 @@ class MetricsServer:
     def _of_certificate(self) -> Iterable[Metric]:
         if self._security is not None:
             left_s = self._security.expires_s - time.time()
-            yield gauge("certificate_expires_seconds", "Until the certificate of this process expires.", left_s)
+            yield gauge("certificate_expires_seconds", "Seconds until the certificate of this process expires.", left_s)
 
 
 def exposition(metrics: Iterable[Metric], *, with_traces: bool = False) -> bytes:
-    """Return metrics in Prometheus's text format, with those of the process: memory, processor time, open files; or in
-    OpenMetrics, in which histograms name traces as examples."""
+    """Render metrics in Prometheus's text format, adding the process's memory, CPU time and open files.
+
+    If `with_traces` is true, the format is OpenMetrics, in which histograms carry trace ids as exemplars.
+    """
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
     registry.register(_Collected(list(metrics)))
     if not with_traces:
         return generate_latest(registry)
-    told: bytes = open_metrics(registry)  # type: ignore[no-untyped-call]
-    return told
+    rendered: bytes = open_metrics(registry)  # type: ignore[no-untyped-call]
+    return rendered
 
 
 class _Collected(Collector):
@@ -143,7 +145,7 @@ def _response(status: str, body: bytes, content_type: str = "text/plain; charset
 # A histogram of durations, written by one thread and read by any.
 
 BOUNDS_S: Final = (0.0001, 0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 5.0)
-"""Upper bounds of the buckets; what is longer than the last is in one more."""
+"""Upper bounds of the histogram buckets. Longer durations fall into a final `+Inf` bucket."""
 _BOUNDS: Final = (*map(str, BOUNDS_S), "+Inf")
 
 
@@ -161,16 +163,16 @@ class Histogram:
         self.sum_s += seconds
 
     def exemplify(self, seconds: float, trace_id: str) -> None:
-        """Keep the trace of a duration that was counted: one for each bucket, the latest."""
+        """Store a trace as the exemplar of the bucket for `seconds`, replacing the previous exemplar."""
         bound = _BOUNDS[bisect_left(BOUNDS_S, seconds)]
         self._exemplars[bound] = Exemplar({"trace_id": trace_id}, seconds, time.time())
 
     def cumulative(self) -> list[tuple[str, float]]:
-        """Return (upper bound, how many were within it), ascending, as Prometheus has it."""
+        """Return (upper bound, cumulative count) pairs in ascending order, as Prometheus expects."""
         return list(zip(_BOUNDS, map(float, accumulate(self._counts)), strict=True))
 
     def buckets(self) -> list[tuple[str, float] | tuple[str, float, Exemplar]]:
-        """Return the same, with the traces that there are."""
+        """Return the cumulative buckets, each with its exemplar if it has one."""
         return [
             (bound, count, self._exemplars[bound]) if bound in self._exemplars else (bound, count)
             for bound, count in self.cumulative()
@@ -178,27 +180,27 @@ class Histogram:
 
 
 def histogram_metric(name: str, help_text: str, times: Mapping[str, Histogram], *, label: str = "") -> Metric:
-    """Return histograms as one metric, by the value of its label; without a label there is one, of no value."""
+    """Combine histograms, keyed by label value, into one metric. Without `label`, pass a single histogram."""
     metric = HistogramMetricFamily(name, help_text, labels=[label] if label else [])
     for value, histogram in times.items():
         metric.add_metric([value] if label else [], buckets=histogram.buckets(), sum_value=histogram.sum_s)
     return metric
 
 
-# Counting equal words of many rows at once, for figures of what was posted.
+# Vectorized counting of equal values, for metrics about posted transfers.
 
 _FREQUENT_MAX: Final = 8
-"""So many different words are looked for one by one: mostly there is one."""
+"""Number of distinct values that are counted by scanning before the rest is sorted. Most batches have only one."""
 
 
 def word_counts(words: npt.NDArray[np.uint64]) -> list[tuple[int, int]]:
-    """Return each of the words once, and how often it is there: the frequent ones without sorting."""
-    found: list[tuple[int, int]] = []
+    """Return (value, count) for each distinct value in a uint64 array. The first few values need no sorting."""
+    value_counts: list[tuple[int, int]] = []
     for _ in range(_FREQUENT_MAX):
         if not len(words):
-            return found
+            return value_counts
         others = words[words != words[0]]
-        found.append((int(words[0]), len(words) - len(others)))
+        value_counts.append((int(words[0]), len(words) - len(others)))
         words = others
     values, counts = np.unique(words, return_counts=True)
-    return found + list(zip(values.tolist(), counts.tolist(), strict=True))
+    return value_counts + list(zip(values.tolist(), counts.tolist(), strict=True))

@@ -1,6 +1,6 @@
-"""How a running process comes to know groups that were added to its cluster.yml: at a signal it reads the file again.
+"""Reloads cluster.yml on a signal, so that a running process learns of added groups.
 
-A restart would do the same, but callers would notice it.
+A restart would have the same effect, but it would interrupt callers.
 """
 
 import asyncio
@@ -16,48 +16,58 @@ import msgspec
 from engine.config import ClusterConfig, load_config
 from engine.exit_codes import EngineStopped
 
-if TYPE_CHECKING:  # who only asks needs no server
+if TYPE_CHECKING:  # Client-only programs do not import the server.
     from engine.rpc.server import Server
 
 LOG: Final = logging.getLogger(__name__)
 
 READ_AGAIN: Final = signal.SIGUSR1
-"""Not SIGHUP, which comes when a terminal closes. It must not end a process that only starts (`signal.SIG_IGN`)."""
+"""The signal that reloads cluster.yml.
+
+It is not SIGHUP, because a closing terminal sends SIGHUP. A starting process must ignore the signal (`signal.SIG_IGN`),
+because the default action would end the process.
+"""
 
 
 def knows(config: ClusterConfig) -> str:
-    """Return what health checks ask for in the place of a service: whether a process goes by this file's groups."""
+    """Return the health check service name that reports whether a process uses the groups in `config`."""
     return f"groups {hashlib.sha256(msgspec.json.encode(config.groups)).hexdigest()[:16]}"
 
 
 def only_adds_groups(before: ClusterConfig, after: ClusterConfig) -> bool:
-    """Whether all that a file says otherwise is that there are groups more, which are to take accounts over."""
+    """Return whether the only change in `after` is the addition of groups that will take over accounts."""
     groups, added = after.groups[: len(before.groups)], after.groups[len(before.groups) :]
-    is_same = msgspec.structs.replace(before, groups=after.groups, begun=after.begun) == after  # `up` writes `begun`
-    return is_same and bool(added) and groups == before.groups and all(one.splits is not None for one in added)
+    # `up` writes `begun`.
+    is_same = msgspec.structs.replace(before, groups=after.groups, begun=after.begun) == after
+    return is_same and bool(added) and groups == before.groups and all(group.splits is not None for group in added)
 
 
 class NewGroups:
-    """Of one process. On the event loop's thread."""
+    """Applies groups added to cluster.yml to a running process. Use it only on the event loop."""
 
     def __init__(
         self, config: ClusterConfig, path: Path | None, server: "Server", take: Callable[[ClusterConfig], None]
     ) -> None:
-        """The process goes by `config`, read from `path`; `take` gets what is there later, with more groups. `server`
-        answers health checks. Without a file nothing is read again."""
+        """Start from `config`, which was read from `path`. If `path` is None, nothing is reloaded.
+
+        `apply_config` receives each later configuration that adds groups. `server` answers the health checks.
+        """
         self._config, self._path, self._server, self._take = config, path, server, take
         self._reading: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
-        """Tell what is known, and read the file again now, as the signal may have come, and whenever it does."""
+        """Publish the known groups to health checks and install the signal handler.
+
+        The file is also reloaded once now, because the signal may have arrived during startup.
+        """
         await self._server.tell(knows(self._config), holds=True)
         if self._path is not None:
             asyncio.get_running_loop().add_signal_handler(READ_AGAIN, self._read_soon)
             self._read_soon()
 
     def _read_soon(self) -> None:
-        before = self._reading
-        self._reading = asyncio.create_task(self._read_after(before), name="reading cluster.yml again")
+        previous_reload = self._reading
+        self._reading = asyncio.create_task(self._read_after(previous_reload), name="reading cluster.yml again")
 
     async def _read_after(self, before: asyncio.Task[None] | None) -> None:
         if before is not None:
@@ -66,19 +76,19 @@ class NewGroups:
             await self.read(self._path)
 
     async def read(self, path: Path) -> None:
-        """Go by the groups that the file has now; what else it says otherwise counts after a restart."""
+        """Reload the file and apply added groups. Any other change takes effect only after a restart."""
         try:
             config = await asyncio.to_thread(load_config, path)
-        except EngineStopped as wrong:
-            LOG.warning("this process goes on by what %s said before: %s", path, wrong)
+        except EngineStopped as error:
+            LOG.warning("%s cannot be reloaded, so this process keeps its previous configuration: %s", path, error)
             return
         before = msgspec.structs.replace(self._config, begun=config.begun)
         if only_adds_groups(before, config):
             self._config = config
             self._take(config)
-            added = ", ".join(str(one.group) for one in config.groups[len(before.groups) :])
-            LOG.info("group %s of %s is known from now on", added, path)
+            added = ", ".join(str(group.group) for group in config.groups[len(before.groups) :])
+            LOG.info("loaded new group %s from %s", added, path)
             await self._server.tell(knows(before), holds=False)
             await self._server.tell(knows(config), holds=True)
         elif config != before:
-            LOG.warning("%s says more otherwise than that there are new groups: restart this process to go by it", path)
+            LOG.warning("%s has changes other than new groups: restart this process to apply them", path)

@@ -1,4 +1,4 @@
-"""A server process: its interpreter's tuning, its signals, and its end with a named exit code."""
+"""Runs a server process: interpreter tuning, open file limits, signal handling and exit codes."""
 
 import asyncio
 import contextlib
@@ -22,27 +22,29 @@ from engine.rpc.process import logs as log_file
 
 
 def installed_version() -> str:
-    """Return the version of nodes and routers that start now, such as 0.1.0+5f3a9c1e: many commits share a number, and
-    the digest of their sources tells them apart."""
+    """Return the version of the installed server code, such as 0.1.0+5f3a9c1e.
+
+    The suffix is a digest of the sources, because many commits share one version number.
+    """
     root, digest = Path(__file__).parents[3], hashlib.sha256()
     for path in sorted(path for package in ("engine", "router") for path in (root / package).rglob("*.py")):
         digest.update(path.read_bytes())
     try:
         return f"{version('posting-engine')}+{digest.hexdigest()[:8]}"
-    except PackageNotFoundError:  # a wheel is being built, and compiles what its modules have
+    except PackageNotFoundError:  # A wheel build imports these modules before the package is installed.
         return "not installed"
 
 
-# How many files a process may open: connections are files too, and must leave enough for the log and the store.
+# Open file limits. Connections use file descriptors too, and must leave enough for the log and the store.
 
 OPEN_FILES_MAX: Final = 1 << 16
-"""More is not asked for."""
+"""The highest open file limit that the process requests."""
 OWN_FILES: Final = 200
-"""What a node keeps for its log, its store, its peers and its links."""
+"""File descriptors that a node reserves for its log, store, peers and binary transport."""
 
 
 def raise_limit() -> None:
-    """Raise this process's limit of open files as far as it may."""
+    """Raise the soft limit of open files to the hard limit, but not above `OPEN_FILES_MAX`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
     if soft != resource.RLIM_INFINITY and soft < wanted:
@@ -63,47 +65,47 @@ def connections_max() -> int:
 LOG: Final = logging.getLogger(__name__)
 
 SWITCH_INTERVAL_S: Final = 0.0005
-"""How long a thread keeps the interpreter while another one waits for it: the default of 5 ms is a whole post."""
+"""How long a thread may hold the GIL while another waits. The default of 5 ms is as long as an entire post."""
 
 
 class Lifetime:
-    """When a process is to end: at a signal, or at a failure that ends it."""
+    """Tracks when a process must shut down, either on a signal or after a fatal failure."""
 
     def __init__(self) -> None:
         self._ended: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     def watch_signals(self) -> None:
-        """End at SIGTERM and SIGINT."""
+        """Request a clean shutdown on SIGTERM and SIGINT."""
         loop = asyncio.get_running_loop()
-        for number in (signal.SIGTERM, signal.SIGINT):
-            loop.add_signal_handler(number, self.end)
+        for signal_number in (signal.SIGTERM, signal.SIGINT):
+            loop.add_signal_handler(signal_number, self.end)
 
     def end(self) -> None:
-        """End well."""
+        """Request a clean shutdown."""
         if not self._ended.done():
             self._ended.set_result(None)
 
     def fail(self, stopped: EngineStopped) -> None:
-        """End with a failure; the first one counts."""
+        """Log a fatal failure and request shutdown. The first shutdown request determines the exit code."""
         LOG.critical("%s", stopped)
         if not self._ended.done():
             self._ended.set_exception(stopped)
 
     async def over(self) -> None:
-        """Return when the process is to end; raises `EngineStopped` where it failed."""
+        """Wait until shutdown is requested. Raises `EngineStopped` if a failure caused it."""
         await self._ended
 
 
 def settle_memory() -> None:
-    """After start-up: leave everything that lives as long as the process out of every later collection."""
+    """Exclude all live objects from later garbage collections. Call this after startup."""
     gc.collect()
     gc.freeze()
 
 
 def run_process(main: Coroutine[object, object, None]) -> NoReturn:
-    """Run a server to its end and exit: 0, or the code of what ended it after one sentence on stderr.
+    """Run a server and exit with code 0, or print its fatal error to stderr and exit with that error's code.
 
-    A failure exits at once, without another write: what failed may be the disk, or the state itself.
+    After a failure the process exits immediately, without cleanup, because the disk or the state may be damaged.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
     raise_limit()
@@ -112,9 +114,9 @@ def run_process(main: Coroutine[object, object, None]) -> NoReturn:
         try:
             uvloop.run(main)
         finally:
-            log_file.OWN.make_room(sys.stderr)  # for what it ends with
+            log_file.OWN.make_room(sys.stderr)  # Rotate the log before the final message.
     except EngineStopped as stopped:
-        with contextlib.suppress(OSError):  # on a full disk, the code alone says why
+        with contextlib.suppress(OSError):  # On a full disk, only the exit code reports the cause.
             sys.stderr.write(f"{stopped}\n")
             sys.stderr.flush()
         os._exit(stopped.code)

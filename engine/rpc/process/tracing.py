@@ -1,4 +1,4 @@
-"""Traces by OpenTelemetry: who asked whom, and how long that took. Off, none of it is imported, and no span is made.
+"""Distributed tracing with OpenTelemetry. If tracing is off, the library is not imported and no span is created.
 
 `OTEL_EXPORTER_OTLP_ENDPOINT` or `OTEL_EXPORTER_OTLP_TRACES_ENDPOINT` turns tracing on, and the library reads the other
 exporter settings. `OTEL_TRACES_SAMPLER` and `OTEL_TRACES_SAMPLER_ARG` select the requests to trace. Without them, only
@@ -37,13 +37,13 @@ ENDPOINT: Final = "OTEL_EXPORTER_OTLP_ENDPOINT"
 TRACES_ENDPOINT: Final = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
 PROTOCOL: Final = "OTEL_EXPORTER_OTLP_PROTOCOL"
 _WAYS: Final = {"grpc": "grpc", "http/protobuf": "http"}
-"""The library's module for each protocol."""
+"""The name of OpenTelemetry's exporter module for each OTLP protocol."""
 SAMPLER: Final = "OTEL_TRACES_SAMPLER"
 SHARE: Final = "OTEL_TRACES_SAMPLER_ARG"
 TRACEPARENT: Final = "traceparent"
-"""W3C's header, which goes beside a request in gRPC's metadata."""
+"""The W3C Trace Context header, which travels in gRPC metadata."""
 OWN_ERRORS: Final = frozenset(("UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"))
-"""By the semantic conventions, all other statuses are a caller's mistake, and no error of the server's."""
+"""The gRPC statuses that mark a span as failed. The semantic conventions treat all others as caller errors."""
 FLUSH_MS_MAX: Final = 2000
 NS_PER_S: Final = 10**9
 _TRACEPARENT_FORMAT: Final = re.compile(r"00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})")
@@ -53,24 +53,24 @@ _RATIO_BITS: Final = 64
 
 Attributes = Mapping[str, str | int]
 Ended = Callable[[str, float, str], None]
-"""Hears of each traced request: (method, seconds, trace id)."""
+"""A callback that receives (method, seconds, trace id) after each traced request."""
 
 
 class Span:
-    """What is being done for one traced request. Times are nanoseconds since 1970."""
+    """One operation of a traced request. Times are in nanoseconds since 1970."""
 
     def __init__(self, tracing: "Tracing", span: "OtelSpan") -> None:
         self._tracing, self._span = tracing, span
-        found = span.get_span_context()
-        self.trace_id = f"{found.trace_id:032x}"
-        self.traceparent = f"00-{self.trace_id}-{found.span_id:016x}-01"
+        span_context = span.get_span_context()
+        self.trace_id = f"{span_context.trace_id:032x}"
+        self.traceparent = f"00-{self.trace_id}-{span_context.span_id:016x}-01"
 
     def part(self, name: str, began_ns: int, ended_ns: int, attributes: Attributes) -> None:
-        """Add what was done from one moment to another."""
+        """Record a finished child span with the given start and end times."""
         self._tracing.begin(name, self.traceparent, attributes, at_ns=began_ns).end(ended_ns)
 
     def fail(self, fault: Fault) -> None:
-        """Say why there is no answer."""
+        """Record on the span the fault with which the request failed."""
         from opentelemetry.trace import Status, StatusCode  # noqa: PLC0415 - see above
 
         code = CODES[fault.code].name
@@ -79,16 +79,16 @@ class Span:
             self._span.set_status(Status(StatusCode.ERROR, fault.message))
 
     def end(self, at_ns: int | None = None) -> None:
-        """It is over."""
+        """End the span at `at_ns`, or now."""
         self._span.end(at_ns)
 
 
 CURRENT: ContextVar[Span | None] = ContextVar("span", default=None)
-"""Of the request that this task serves."""
+"""The span of the request that the current task serves, or None if the request is not traced."""
 
 
 class Tracing:
-    """Makes the spans of one process."""
+    """Samples requests and creates the spans of one process."""
 
     def __init__(
         self,
@@ -108,31 +108,34 @@ class Tracing:
         self.on_end: list[Ended] = []
 
     def close(self) -> None:
-        """Send what is left, if somebody takes it: the library would try for ten seconds a batch, and the process would
-        not end before."""
-        sending = threading.Thread(target=self._provider.force_flush, name="traces", daemon=True)
-        sending.start()
-        sending.join(FLUSH_MS_MAX / 1000)
-        if sending.is_alive():
+        """Flush the remaining spans within `FLUSH_MS_MAX` and shut down.
+
+        The deadline is needed because the library retries an unreachable collector for ten seconds per batch, which
+        would delay the process's exit.
+        """
+        flush_thread = threading.Thread(target=self._provider.force_flush, name="traces", daemon=True)
+        flush_thread.start()
+        flush_thread.join(FLUSH_MS_MAX / 1000)
+        if flush_thread.is_alive():
             self._give_up()
         self._provider.shutdown()
 
     def begin(
         self, name: str, traceparent: str, attributes: Attributes, *, kind: str = "INTERNAL", at_ns: int | None = None
     ) -> Span:
-        """Begin a span below another one, or a trace."""
+        """Start a child span of `traceparent`, or a new trace if `traceparent` is empty or malformed."""
         from opentelemetry import trace  # noqa: PLC0415 - see above
 
         parent = None
-        if found := _TRACEPARENT_FORMAT.fullmatch(traceparent):
+        if parsed := _TRACEPARENT_FORMAT.fullmatch(traceparent):
             context = trace.SpanContext(
-                int(found[1], 16), int(found[2], 16), is_remote=True, trace_flags=trace.TraceFlags(1)
+                int(parsed[1], 16), int(parsed[2], 16), is_remote=True, trace_flags=trace.TraceFlags(1)
             )
             parent = trace.set_span_in_context(trace.NonRecordingSpan(context))
-        made = self._tracer.start_span(
+        span = self._tracer.start_span(
             name, parent, kind=trace.SpanKind[kind], attributes=dict(attributes), start_time=at_ns
         )
-        return Span(self, made)
+        return Span(self, span)
 
     def wants(self, traceparent: str) -> bool:
         """Return whether to trace a request, given its `traceparent` header, which may be empty."""
@@ -144,7 +147,7 @@ class Tracing:
         return int(parent[1], 16) % (1 << _RATIO_BITS) < _ratio_threshold(self._share)
 
     def served(self, path: str, behaviour: Unary) -> Unary:
-        """Return a method that makes a span of each request that is to have one."""
+        """Wrap a unary handler so that each sampled request gets a span."""
 
         async def call(data: bytes, context: Context) -> bytes:
             traceparent = traceparent_in(context.invocation_metadata())
@@ -156,7 +159,7 @@ class Tracing:
         return call
 
     def batches(self, path: str, post: PostBatch) -> PostBatch:
-        """Return what posts the batches of a stream, likewise."""
+        """Wrap a stream's `post` function so that each sampled batch gets a span."""
 
         async def post_one(numbered: NumberedBatch) -> bytes:
             if not self.wants(numbered.traceparent):
@@ -168,31 +171,31 @@ class Tracing:
 
     @contextmanager
     def serving(self, path: str, traceparent: str) -> Iterator[Span]:
-        """Wrap the work for one request."""
-        began_s = time.perf_counter()
+        """Run the `with` block inside a server span for one request."""
+        started_s = time.perf_counter()
         span = self.begin(path[1:], traceparent, rpc_attributes(path), kind="SERVER")
-        before = CURRENT.set(span)
+        context_token = CURRENT.set(span)
         try:
             with _judged(span):
                 yield span
         finally:
-            CURRENT.reset(before)
-            for tell in self.on_end:
-                tell(path.rpartition("/")[2], time.perf_counter() - began_s, span.trace_id)
+            CURRENT.reset(context_token)
+            for callback in self.on_end:
+                callback(path.rpartition("/")[2], time.perf_counter() - started_s, span.trace_id)
 
     async def calling(
         self, path: str, metadata: Metadata, attributes: Attributes, send: Callable[[Metadata], Awaitable[T]]
     ) -> T:
-        """Send a request of a traced one on, with a span of its own that the other side can go on from."""
+        """Send an outgoing request inside a client span, and pass that span to the receiver as its parent."""
         span = self.begin(path[1:], traceparent_in(metadata), {**rpc_attributes(path), **attributes}, kind="CLIENT")
-        others = tuple(pair for pair in metadata if pair[0] != TRACEPARENT)
+        other_metadata = tuple(pair for pair in metadata if pair[0] != TRACEPARENT)
         with _judged(span):
-            return await send((*others, (TRACEPARENT, span.traceparent)))
+            return await send((*other_metadata, (TRACEPARENT, span.traceparent)))
 
 
 @contextmanager
 def _judged(span: Span) -> Iterator[None]:
-    """End a span; whoever hears of a failure hears of the trace, too."""
+    """End the span after the `with` block. A failure is recorded on the span, and its fault gets the trace id."""
     try:
         yield
     except CallFailed as failed:
@@ -207,17 +210,17 @@ def _judged(span: Span) -> Iterator[None]:
 
 
 def rpc_attributes(path: str) -> Attributes:
-    """Return what the conventions ask for of a call of `/service/method`."""
+    """Return the semantic convention attributes for a call to `/service/method`."""
     return {"rpc.system.name": "grpc", "rpc.method": path[1:]}
 
 
 def traceparent_in(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
-    """Return what a caller says of its trace; nothing where it says nothing."""
+    """Return the `traceparent` header from gRPC metadata, or an empty string."""
     return next((str(value) for key, value in metadata or () if key == TRACEPARENT), "")
 
 
 def tracing_of(instance: str) -> Tracing | None:
-    """Return what makes the spans of a process, such as `router/0`; None where nobody asked for any."""
+    """Set up tracing for a process such as `router/0`. Returns None if tracing is off or cannot be set up."""
     endpoint_variable = next((name for name in (TRACES_ENDPOINT, ENDPOINT) if os.environ.get(name)), None)
     if (
         endpoint_variable is None
@@ -226,24 +229,30 @@ def tracing_of(instance: str) -> Tracing | None:
     ):
         return None
     protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get(PROTOCOL) or "grpc"
-    if (way := _WAYS.get(protocol)) is None:
-        LOG.warning("%s is %r, and nothing is traced: write %s", PROTOCOL, protocol, " or ".join(_WAYS))
+    if (exporter_module := _WAYS.get(protocol)) is None:
+        LOG.warning(
+            "%s is %r, which is not supported, so nothing is traced: use %s", PROTOCOL, protocol, " or ".join(_WAYS)
+        )
         return None
     try:
-        exporters = importlib.import_module(f"opentelemetry.exporter.otlp.proto.{way}.trace_exporter")  # an extra
+        exporters = importlib.import_module(
+            f"opentelemetry.exporter.otlp.proto.{exporter_module}.trace_exporter"
+        )  # optional
         from opentelemetry.sdk.resources import Resource  # noqa: PLC0415
         from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415
         from opentelemetry.sdk.trace.export import BatchSpanProcessor  # noqa: PLC0415
         from opentelemetry.sdk.trace.sampling import ALWAYS_ON  # noqa: PLC0415 - it was decided before
     except ImportError:
-        how = "`make tracing` installs what it needs in a checkout, `pip install 'posting-engine[tracing]'` elsewhere"
-        LOG.warning("%s is set, but nothing is traced: %s", endpoint_variable, how)
+        install_hint = (
+            "`make tracing` installs what it needs in a checkout, `pip install 'posting-engine[tracing]'` elsewhere"
+        )
+        LOG.warning("%s is set, but nothing is traced: %s", endpoint_variable, install_hint)
         return None
     name = os.environ.get("OTEL_SERVICE_NAME", "posting-engine")
     resource = Resource.create({"service.name": name, "service.instance.id": instance})
     share, parent_based = _sampler()
-    ids = None if parent_based else _ids_within_ratio(share)
-    provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False, id_generator=ids)
+    id_generator = None if parent_based else _ids_within_ratio(share)
+    provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False, id_generator=id_generator)
     exporter = exporters.OTLPSpanExporter()
     provider.add_span_processor(BatchSpanProcessor(exporter))
     return Tracing(provider, share, exporter.shutdown, parent_based=parent_based)
@@ -293,12 +302,12 @@ def _ids_within_ratio(share: float) -> "IdGenerator":
 
 
 def _share(default: str = "0") -> float:
-    said = os.environ.get(SHARE) or default
+    setting = os.environ.get(SHARE) or default
     try:
-        share = float(said)
+        share = float(setting)
     except ValueError:
         share = -1.0
     if not 0 <= share <= 1:
-        LOG.warning("%s is %r, which is no number from 0 to 1: a share of 0 is used instead", SHARE, said)
+        LOG.warning("%s is %r, which is not a number from 0 to 1: a share of 0 is used instead", SHARE, setting)
         return 0.0
     return share

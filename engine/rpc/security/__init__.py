@@ -1,1 +1,1 @@
-"""Who is on the other side of a connection, and what they may do."""
+"""Authentication, authorization, TLS and per-caller limits for servers."""

@@ -1,5 +1,6 @@
-"""Whether callers may do what they ask, by the roles that the log has. What they lack is said in one sentence, counted,
-and logged now and then.
+"""Authorizes calls against the roles stored in the replicated log.
+
+A denied call gets a fault that names the missing role. Denials are counted, and logged at a limited rate.
 """
 
 import logging
@@ -26,48 +27,51 @@ from postingengine.v1.history_pb2 import GetTransferHistoryResponse
 LOG: Final = logging.getLogger(__name__)
 
 WARN_AGAIN_S: Final = 60.0
-"""What the same caller lacks is not logged more often."""
+"""Minimum interval between warnings about the same caller and missing role."""
 WARNED_MAX: Final = 1000
-"""Callers and roles that are remembered for that."""
+"""Maximum number of (caller, role) pairs remembered for rate-limiting warnings."""
 FEW: Final = 8
-"""Up to so many transfers, Python's numbers are quicker than NumPy's arrays."""
+"""Largest batch that is checked with Python integers, which are faster than NumPy arrays at this size."""
 
 UNNAMED: Final = -1
-"""A ledger that no request names, as it is found out by what is read."""
+"""Placeholder for a ledger that the request does not name, because only the response reveals the ledger."""
 _LEDGER_WORD: Final = 14
 _META_WORD: Final = 15
 _LOW_HALF: Final = np.uint64(0xFFFFFFFF)
 _FORCE: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
-"""The flags that skip limits, and so need the role force."""
+"""Mask of the transfer flags that bypass limits and therefore require the `force` role."""
 _NOWHERE: Final[frozenset[int]] = frozenset()
 _NO_RIGHTS: Final[Mapping[Role, frozenset[int]]] = {}
 _UNHEARD: Final = unavailable(
-    Reason.NOT_READY, "this router has not heard yet what its callers may do, as no node answers; try again shortly"
+    Reason.NOT_READY, "this router cannot load its callers' roles yet, because no node responds; retry shortly"
 )
 
 
 class Access:
-    """The roles of one server's callers."""
+    """Checks the callers of one server against their granted roles."""
 
     def __init__(
         self, cluster_id: str, roles: Callable[[], Roles | None], heard: Callable[[], Awaitable[None]] | None = None
     ) -> None:
-        """roles: what holds now, None while that is not known; heard: returns once it may be."""
+        """`roles` returns the current roles, or None while they are unknown.
+
+        `wait_for_roles` waits for them to load.
+        """
         self._own = f"spiffe://{cluster_id}/"
         self._roles, self._heard = roles, heard
         self._read: Roles | None = None
         self._held: dict[str, dict[Role, frozenset[int]]] = {}
         self._warned: dict[tuple[str, Role], float] = {}
         self.denied: Counter[tuple[Role, Policy]] = Counter()
-        """Calls and transfers that were denied, or would have been, by the role that was missing."""
+        """Number of denials by missing role and policy, including denials that the policy did not enforce."""
 
     @property
     def is_known(self) -> bool:
-        """Whether anybody can tell what callers may do."""
+        """Whether the roles have been loaded."""
         return self._roles() is not None
 
     async def hear(self) -> None:
-        """Return once the roles are known; raises `CallFailed` if that lasts."""
+        """Wait until the roles are loaded. Raises `CallFailed` if they are still unknown after the wait."""
         if self._heard is not None:
             await self._heard()
         if not self.is_known:
@@ -75,27 +79,29 @@ class Access:
 
     @property
     def policy(self) -> Policy:
-        """What becomes of those who lack a role."""
+        """The policy for callers that are missing a role. It is `OFF` while the roles are unknown."""
         roles = self._roles()
         return Policy.OFF if roles is None else roles.policy
 
     def is_free(self, name: str, one_of: tuple[Role, ...]) -> bool:
-        """Whether a caller has one of these roles in every ledger, or needs none."""
+        """Return whether the caller has one of the roles in every ledger, or the policy is off."""
         if self.policy is Policy.OFF:
             return True
-        held = self._held_by(name)
-        return any(ALL_LEDGERS in held.get(role, _NOWHERE) for role in one_of)
+        grants = self._held_by(name)
+        return any(ALL_LEDGERS in grants.get(role, _NOWHERE) for role in one_of)
 
     def require(self, name: str, one_of: tuple[Role, ...], ledgers: Iterable[int] = ()) -> bool:
-        """Raise `CallFailed` unless a caller has one of these roles in each of the ledgers, or without any in some.
+        """Check that the caller has one of the roles in each of `ledgers`, or in any ledger if `ledgers` is empty.
 
-        `ALL_LEDGERS` among them stands for every ledger there may ever be. Return False instead where the policy is
-        only tried.
+        `ALL_LEDGERS` stands for every present and future ledger. Returns True if the check passes. Otherwise raises
+        `CallFailed`, or returns False if the policy is not enforced.
         """
-        held = self._held_by(name)
-        lacks_all = not any(role in held for role in one_of)
-        lacking = (one for one in ledgers if not any(_covers(held, role, one) for role in one_of))
-        ledger = next(lacking, UNNAMED if lacks_all else None)
+        grants = self._held_by(name)
+        has_no_role = not any(role in grants for role in one_of)
+        denied_ledgers = (
+            candidate for candidate in ledgers if not any(_covers(grants, role, candidate) for role in one_of)
+        )
+        ledger = next(denied_ledgers, UNNAMED if has_no_role else None)
         if ledger is None:
             return True
         fault = self._noted(name, one_of[0], ledger)
@@ -104,38 +110,38 @@ class Access:
         return False
 
     def ledgers_of(self, name: str, one_of: tuple[Role, ...]) -> frozenset[int]:
-        """Return the ledgers in which a caller has one of these roles."""
+        """Return the ledgers in which the caller has one of the roles."""
         return _NOWHERE.union(*(self._held_by(name).get(role, _NOWHERE) for role in one_of))
 
     def posts_freely(self, name: str) -> bool:
-        """Whether a caller may post whatever there is, so that nobody need look at it."""
+        """Return whether the caller may post any transfer, so that its batches need no inspection."""
         if self.policy is Policy.OFF:
             return True
-        held = self._held_by(name)
-        return _covers(held, Role.POST, ALL_LEDGERS) and _covers(held, Role.FORCE, ALL_LEDGERS)
+        grants = self._held_by(name)
+        return _covers(grants, Role.POST, ALL_LEDGERS) and _covers(grants, Role.FORCE, ALL_LEDGERS)
 
     def denied_transfers(self, name: str, words: Words) -> list[Fault]:
-        """Return a fault for each transfer, rows of shape (n, 16), that a caller may not post, and its chain.
+        """Return a fault for each transfer that the caller may not post, and for the transfers linked to it.
 
-        Raises `CallFailed` instead where it may post none of them.
+        `transfers` has shape (n, 16). Raises `CallFailed` instead if every transfer is denied.
         """
         if self.posts_freely(name):
             return []
-        held = self._held_by(name)
-        if len(words) <= FEW and _may_post(held, words):
+        grants = self._held_by(name)
+        if len(words) <= FEW and _may_post(grants, words):
             return []
         ledgers = words[:, _LEDGER_WORD] & _LOW_HALF
-        lacking = {Role.POST: _outside(held, Role.POST, ledgers)}
+        denied_by_role = {Role.POST: _outside(grants, Role.POST, ledgers)}
         forced = (words[:, _META_WORD] & np.uint64(_FORCE)) != 0
         if forced.any():
-            lacking[Role.FORCE] = forced & _outside(held, Role.FORCE, ledgers)
+            denied_by_role[Role.FORCE] = forced & _outside(grants, Role.FORCE, ledgers)
         faults: dict[int, Fault] = {}
-        for role, rows in lacking.items():
+        for role, rows in denied_by_role.items():
             if not rows.any():
                 continue
             fault = self._noted(name, role, int(ledgers[rows.argmax()]))
             if fault is not None:
-                # Imported here: with it come the compiled kernels, and who only reads needs none.
+                # Imported here because the module loads the compiled kernels, which a read-only process does not need.
                 from engine.rpc.checks import spread_over_chains  # noqa: PLC0415
 
                 items = np.flatnonzero(spread_over_chains(words, rows)).tolist()
@@ -144,41 +150,43 @@ class Access:
             raise CallFailed(faults[0]._replace(item=None))
         return [faults[item] for item in sorted(faults)]
 
-    # -- within
+    # -- internals
 
     def _held_by(self, name: str) -> Mapping[Role, frozenset[int]]:
-        """Return in which ledgers a caller has each of its roles."""
+        """Return the ledgers in which the caller has each of its roles."""
         roles = self._roles()
         if roles is not self._read:
-            held: dict[str, dict[Role, frozenset[int]]] = {}
-            for one in () if roles is None else roles.grants:
-                own = held.setdefault(one.name, {})
-                own[one.role] = own.get(one.role, frozenset()) | {one.ledger}
-            self._held, self._read = held, roles
+            grants: dict[str, dict[Role, frozenset[int]]] = {}
+            for grant in () if roles is None else roles.grants:
+                caller_grants = grants.setdefault(grant.name, {})
+                caller_grants[grant.role] = caller_grants.get(grant.role, frozenset()) | {grant.ledger}
+            self._held, self._read = grants, roles
         return self._held.get(name, _NO_RIGHTS)
 
     def _noted(self, name: str, role: Role, ledger: int) -> Fault | None:
-        """Count and log what a caller lacks, and return the fault of its call; None where the policy is only tried."""
+        """Count and log a missing role. Return the fault for the call, or None if the policy is not enforced."""
         policy = self.policy
         self.denied[role, policy] += 1
-        whose = name.removeprefix(self._own)
-        where = " for all ledgers" if role in self._held_by(name) else ""
-        narrow = ""
+        short_name = name.removeprefix(self._own)
+        scope = " for all ledgers" if role in self._held_by(name) else ""
+        ledger_option = ""
         if ledger == UNNAMED:
-            narrow = " --ledger LEDGER"
+            ledger_option = " --ledger LEDGER"
         elif ledger != ALL_LEDGERS:
-            where, narrow = f" in ledger {ledger}", f" --ledger {ledger}"
-        words = f"{whose} lacks the role {role}{where}"
-        remedy = f"posting-engine roles grant {shlex.quote(whose)} {role}{narrow}"
+            scope, ledger_option = f" in ledger {ledger}", f" --ledger {ledger}"
+        problem = f"{short_name} lacks the role {role}{scope}"
+        grant_command = f"posting-engine roles grant {shlex.quote(short_name)} {role}{ledger_option}"
         now_s = time.monotonic()
         if now_s - self._warned.get((name, role), -WARN_AGAIN_S) >= WARN_AGAIN_S:
             if len(self._warned) >= WARNED_MAX:
                 self._warned.clear()
             self._warned[name, role] = now_s
-            LOG.warning("%s %s", words, "and was denied" if policy is Policy.ENFORCED else "and would be denied")
+            LOG.warning("%s %s", problem, "and was denied" if policy is Policy.ENFORCED else "and would be denied")
         if policy is not Policy.ENFORCED:
             return None
-        return Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, f"{words}: an administrator grants it by `{remedy}`")
+        return Fault(
+            PERMISSION_DENIED, Reason.ROLE_MISSING, f"{problem}: an administrator can grant it with `{grant_command}`"
+        )
 
 
 def _covers(held: Mapping[Role, frozenset[int]], role: Role, ledger: int) -> bool:
@@ -187,58 +195,58 @@ def _covers(held: Mapping[Role, frozenset[int]], role: Role, ledger: int) -> boo
 
 
 def _may_post(held: Mapping[Role, frozenset[int]], words: Words) -> bool:
-    """Whether a caller may post a few transfers, all of them."""
-    posts, forces = held.get(Role.POST, _NOWHERE), held.get(Role.FORCE, _NOWHERE)
+    """Return whether the grants allow every transfer of a small batch."""
+    post_ledgers, force_ledgers = held.get(Role.POST, _NOWHERE), held.get(Role.FORCE, _NOWHERE)
     for ledger_word, meta in words[:, _LEDGER_WORD:].tolist():
         ledger = ledger_word & 0xFFFFFFFF
-        if ledger not in posts and ALL_LEDGERS not in posts:
+        if ledger not in post_ledgers and ALL_LEDGERS not in post_ledgers:
             return False
-        if meta & _FORCE and ledger not in forces and ALL_LEDGERS not in forces:
+        if meta & _FORCE and ledger not in force_ledgers and ALL_LEDGERS not in force_ledgers:
             return False
     return True
 
 
 def _outside(held: Mapping[Role, frozenset[int]], role: Role, ledgers: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
-    """Return which of some ledgers, shape (n,), a role is not held in."""
+    """Return a mask, shape (n,), of the ledgers in which the role is not granted."""
     allowed = held.get(role, _NOWHERE)
     if ALL_LEDGERS in allowed:
         return np.zeros(len(ledgers), np.bool_)
     outside = np.ones(len(ledgers), np.bool_)
-    for ledger in allowed:  # one or two, mostly
+    for ledger in allowed:  # Usually one or two ledgers.
         outside &= ledgers != np.uint64(ledger)
     return outside
 
 
-# Which role each call needs, and in which ledgers: one table for nodes and routers.
+# The roles that each RPC requires, and in which ledgers. Nodes and routers share this table.
 #
-# Most requests name the ledger. Who reads by ids has to hold the role in the ledgers of what is found. Transfers are
-# looked at where their batch is read, so that no batch is read twice (`Access.denied_transfers`).
+# Most requests name their ledgers. A read by id requires the role in the ledgers of the returned items. Transfers are
+# checked where their batch is parsed (`AccessControl.denied_transfers`), so that no batch is parsed twice.
 
 M = TypeVar("M", bound=Message)
 Ledgers = Callable[[bytes], Iterable[int]]
-"""The ledgers that a message is about."""
+"""A function that extracts the ledgers from a serialized message."""
 
 
 class Need(NamedTuple):
-    """What a caller has to hold."""
+    """The roles that an RPC requires, and how to find the ledgers in which the caller must have them."""
 
     one_of: tuple[Role, ...]
-    """Any of them will do; the first is named to who has none."""
+    """Any of these roles is sufficient. The error message for a denied caller names the first role."""
     in_request: Ledgers | None = None
     in_answer: Ledgers | None = None
     account_of: Callable[[bytes], bytes] | None = None
-    """Returns a request for the account whose ledger counts, where neither the request nor the answer names one."""
+    """Builds a GetAccounts request for the account whose ledger is checked, if neither message names a ledger."""
     part_of: Callable[[bytes, Collection[int]], bytes] | None = None
-    """Of an answer about all ledgers, what is about some: to who has the role there."""
+    """Filters a response about all ledgers down to the ledgers in which the caller has the role."""
 
 
 def everywhere(_: bytes) -> Iterable[int]:
-    """Return what stands for every ledger."""
+    """Return `ALL_LEDGERS` for any request, for RPCs that require the role in every ledger."""
     return (ALL_LEDGERS,)
 
 
 def _read(kind: type[M], data: bytes) -> M:
-    """Read a message; what cannot be read is empty here, and refused by who serves it."""
+    """Parse a message. A malformed message is returned as empty, because the RPC's handler rejects it later."""
     try:
         return kind.FromString(data)
     except DecodeError:
@@ -246,30 +254,30 @@ def _read(kind: type[M], data: bytes) -> M:
 
 
 def _of(kind: type[Message], items: str) -> Ledgers:
-    return lambda data: {one.ledger for one in getattr(_read(kind, data), items)}
+    return lambda data: {item.ledger for item in getattr(_read(kind, data), items)}
 
 
 def _of_accounts(answer: bytes) -> Iterator[int]:
-    found = _read(posting.GetAccountsResponse, answer)
-    return (one.state.account.ledger for one in found.accounts if one.HasField("state"))
+    parsed = _read(posting.GetAccountsResponse, answer)
+    return (result.state.account.ledger for result in parsed.accounts if result.HasField("state"))
 
 
 def _of_transfers(answer: bytes) -> Iterator[int]:
-    found = _read(posting.GetTransfersResponse, answer)
+    parsed = _read(posting.GetTransfersResponse, answer)
     return (
         stored.transfer.ledger
-        for one in found.transfers
-        for stored in ([one.stored] if one.HasField("stored") else []) + list(one.duplicates)
+        for result in parsed.transfers
+        for stored in ([result.stored] if result.HasField("stored") else []) + list(result.duplicates)
     )
 
 
 def _of_found_accounts(answer: bytes) -> Iterator[int]:
-    found = _read(ListAccountsResponse, answer)
-    return (one.state.account.ledger for one in found.accounts if one.HasField("state"))
+    parsed = _read(ListAccountsResponse, answer)
+    return (result.state.account.ledger for result in parsed.accounts if result.HasField("state"))
 
 
 def _of_found_transfers(answer: bytes) -> Iterator[int]:
-    return (one.transfer.ledger for one in _read(ListTransfersResponse, answer).transfers)
+    return (stored.transfer.ledger for stored in _read(ListTransfersResponse, answer).transfers)
 
 
 def _of_history(answer: bytes) -> Iterable[int]:
@@ -281,50 +289,56 @@ def _of_events(request: bytes) -> Iterable[int]:
 
 
 def _of_subscription(request: bytes) -> Iterable[int]:
-    """Whose subscription is forgotten may follow other ledgers than are named."""
-    asked = _read(KeepPlaceRequest, request)
-    is_forgotten = asked.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
-    return (ALL_LEDGERS,) if is_forgotten else asked.ledgers or (ALL_LEDGERS,)
+    """Return the ledgers of a KeepPlace request.
+
+    Deleting a subscription requires all ledgers, because the subscription may cover ledgers that the request omits.
+    """
+    parsed = _read(KeepPlaceRequest, request)
+    is_deletion = parsed.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
+    return (ALL_LEDGERS,) if is_deletion else parsed.ledgers or (ALL_LEDGERS,)
 
 
 def _account_of(kind: Any) -> Callable[[bytes], bytes]:
     def ask(data: bytes) -> bytes:
         request = _read(kind, data)
-        asked = posting.GetAccountsRequest(ids=[request.account])
-        if "consistency" in kind.DESCRIPTOR.fields_by_name:  # a stale read must not wait for a majority
-            asked.consistency.CopyFrom(request.consistency)
-        return asked.SerializeToString()
+        lookup = posting.GetAccountsRequest(ids=[request.account])
+        if "consistency" in kind.DESCRIPTOR.fields_by_name:  # A stale read must not wait for a majority.
+            lookup.consistency.CopyFrom(request.consistency)
+        return lookup.SerializeToString()
 
     return ask
 
 
 def ledger_of_account(answer: bytes) -> int:
-    """Return the ledger of the one account that was read; raises `CallFailed` if that was not found."""
-    (found,) = _read(posting.GetAccountsResponse, answer).accounts
-    if (fault := fault_of(found.fault)) is not None:
+    """Return the ledger of the only account in a GetAccounts response. Raises `CallFailed` if the lookup failed."""
+    (result,) = _read(posting.GetAccountsResponse, answer).accounts
+    if (fault := fault_of(result.fault)) is not None:
         raise CallFailed(fault._replace(item=None))
-    return found.state.account.ledger
+    return result.state.account.ledger
 
 
 def _part_of_audit(answer: bytes, ledgers: Collection[int]) -> bytes:
-    found = _read(admin.AuditResponse, answer)
-    for group in found.groups:
+    parsed = _read(admin.AuditResponse, answer)
+    for group in parsed.groups:
         for balances in (group.trial_balances, group.transit_balances):
-            _keep(balances, [one for one in balances if one.ledger in ledgers])
-        _keep(group.reused_ids, [one for one in group.reused_ids if one.own.transfer.ledger in ledgers])
-    return found.SerializeToString()
+            _keep(balances, [balance for balance in balances if balance.ledger in ledgers])
+        _keep(group.reused_ids, [reused for reused in group.reused_ids if reused.own.transfer.ledger in ledgers])
+    return parsed.SerializeToString()
 
 
 def _part_of_open(answer: bytes, ledgers: Collection[int]) -> bytes:
-    found = _read(admin.ListOpenResponse, answer)
-    _keep(found.reservations, [one for one in found.reservations if one.ledger in ledgers])
-    _keep(found.chains, [one for one in found.chains if all(leg.ledger in ledgers for leg in one.legs)])
-    return found.SerializeToString()
+    parsed = _read(admin.ListOpenResponse, answer)
+    _keep(parsed.reservations, [reservation for reservation in parsed.reservations if reservation.ledger in ledgers])
+    _keep(
+        parsed.chains,
+        [transaction for transaction in parsed.chains if all(leg.ledger in ledgers for leg in transaction.legs)],
+    )
+    return parsed.SerializeToString()
 
 
 def _keep(items: Any, kept: list[Any]) -> None:
     if len(kept) < len(items):
-        copies = [type(one).FromString(one.SerializeToString()) for one in kept]
+        copies = [type(item).FromString(item.SerializeToString()) for item in kept]
         del items[:]
         items.extend(copies)
 
@@ -371,4 +385,4 @@ NEEDS: Final[dict[str, Need]] = {
     _ADMIN + "NoteBackup": Need((Role.AUDIT,), everywhere),
     _ADMIN + "ChangeRoles": Need((Role.ADMIN,), everywhere),
 }
-"""By the path of the call. What is not here is for nodes and routers alone."""
+"""The role requirement of each RPC, by method path. Only nodes and routers may call an RPC that is not listed."""

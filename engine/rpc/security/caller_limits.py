@@ -1,7 +1,7 @@
-"""What one caller may take of a process, so that its storm of retries leaves the others their latency.
+"""Per-caller limits, which keep one caller's retry storm from raising the latency of other callers.
 
-Callers are told apart by the names that they prove. Who takes more is refused at once, before its request is read, and
-told when to come again.
+Callers are identified by their authenticated names. A request over a limit is rejected before it is parsed, and the
+fault says when to retry.
 """
 
 import time
@@ -18,88 +18,91 @@ from engine.rpc.process.metrics import PREFIX, counter
 from engine.rpc.security.access import Access
 
 CALLERS_MAX: Final = 4096
-"""So many are remembered at most: then those that wait for nothing are forgotten."""
+"""Number of tracked callers at which the callers without calls in flight are forgotten."""
 
 TURNS: Final = 5
-"""Callers who were refused together are told as many different times, lest they come back together."""
+"""Number of distinct retry delays, so that callers that were rejected together do not retry together."""
 
 
 class _Use:
-    """What one caller takes at this moment."""
+    """One caller's calls and bytes in flight, and its token bucket for transfers."""
 
     __slots__ = ("allowance", "at_s", "calls", "request_bytes")
 
     def __init__(self, allowance: float, at_s: float) -> None:
         self.calls = self.request_bytes = 0
         self.allowance, self.at_s = allowance, at_s
-        """Transfers that it may post at once, as of a time."""
+        """The number of transfers that the caller may still post, and the monotonic time of that count."""
 
 
 class CallerLimits:
-    """Counts what each caller has under way, and how fast it posts."""
+    """Limits each caller's calls in flight, request bytes in flight and transfers per second."""
 
     def __init__(self, limits: LimitsConfig, now_s: Callable[[], float] = time.monotonic) -> None:
         self._calls_max, self._bytes_max = limits.caller_calls_max, limits.caller_queue_bytes_max
         self._per_s, self._now_s = limits.caller_transfers_per_s_max, now_s
         self._uses: dict[str, _Use] = {}
         self.refused = 0
-        """Calls and batches that were refused so far."""
+        """Number of calls and batches rejected so far."""
 
     def enter(self, name: str, request_bytes: int) -> None:
-        """Count a request in; raises `CallFailed` (RESOURCE_EXHAUSTED) for one too many."""
-        use = self._uses.get(name) or self._begun(name)
-        if use.calls >= self._calls_max:
-            self._refuse(f"{name} has {use.calls} calls under way here, its share")
-        if use.calls and use.request_bytes + request_bytes > self._bytes_max:
-            mebibytes = use.request_bytes >> 20
-            self._refuse(f"{name} has {mebibytes} MiB of requests under way here, its share")
-        self._spend(use, name, max(1, request_bytes // RECORD_BYTES))
-        use.calls += 1
-        use.request_bytes += request_bytes
+        """Admit a request and count it as in flight. Raises `CallFailed` (RESOURCE_EXHAUSTED) if it exceeds a limit."""
+        usage = self._uses.get(name) or self._begun(name)
+        if usage.calls >= self._calls_max:
+            self._refuse(f"{name} has {usage.calls} calls in flight on this server and has reached its limit")
+        if usage.calls and usage.request_bytes + request_bytes > self._bytes_max:
+            mebibytes = usage.request_bytes >> 20
+            self._refuse(f"{name} has {mebibytes} MiB of requests in flight on this server and has reached its limit")
+        self._spend(usage, name, max(1, request_bytes // RECORD_BYTES))
+        usage.calls += 1
+        usage.request_bytes += request_bytes
 
     def leave(self, name: str, request_bytes: int) -> None:
-        """Count it out."""
-        use = self._uses[name]
-        use.calls -= 1
-        use.request_bytes -= request_bytes
+        """Release a request that `enter` admitted."""
+        usage = self._uses[name]
+        usage.calls -= 1
+        usage.request_bytes -= request_bytes
 
     def _begun(self, name: str) -> _Use:
         if len(self._uses) >= CALLERS_MAX:
-            self._uses = {one: use for one, use in self._uses.items() if use.calls}
-        use = self._uses[name] = _Use(self._per_s, self._now_s())
-        return use
+            self._uses = {caller: usage for caller, usage in self._uses.items() if usage.calls}
+        usage = self._uses[name] = _Use(self._per_s, self._now_s())
+        return usage
 
     def _spend(self, use: _Use, name: str, transfers: int) -> None:
-        """Take transfers off what a caller may post: a second's worth at once, or one batch that is larger."""
+        """Take transfers from the caller's token bucket, or raise `CallFailed` if the bucket is empty.
+
+        The bucket holds the transfers of one second. A larger batch is admitted and leaves the bucket in debt.
+        """
         now_s = self._now_s()
         use.allowance = min(self._per_s, use.allowance + (now_s - use.at_s) * self._per_s)
         use.at_s = now_s
         if use.allowance <= 0:
             wait_ms = ceil((1 - use.allowance) * 1000 / self._per_s)
-            self._refuse(f"{name} sends more than the {self._per_s} transfers a second that it may", wait_ms)
+            self._refuse(f"{name} exceeds its limit of {self._per_s} transfers per second", wait_ms)
         use.allowance -= transfers
 
     def _refuse(self, words: str, wait_ms: int = 0) -> None:
         wait_ms = wait_ms or PUSHBACK_OVERLOADED_MS * (1 + self.refused % TURNS)
         self.refused += 1
-        message = f"{words}: ask again in {wait_ms} ms"
+        message = f"{words}: retry in {wait_ms} ms"
         raise CallFailed(Fault(RESOURCE_EXHAUSTED, Reason.OVERLOADED, message, retry_after_ms=wait_ms))
 
 
-# What a server asks of its callers, once they have proven their names: roles and limits, and what came of both.
+# The roles and limits that a server applies to authenticated callers, and their metrics.
 
-_DENIED: Final = "Calls and batches whose caller lacked a role, by what the policy was."
-_REFUSED: Final = "Calls and batches of callers that took more than their share."
+_DENIED: Final = "Calls and batches whose caller was missing a role, by role and policy."
+_REFUSED: Final = "Calls and batches rejected because their caller exceeded a per-caller limit."
 
 
 class CallerRules(NamedTuple):
-    """Of one server."""
+    """The access control and the per-caller limits of one server."""
 
     access: Access
     limits: CallerLimits
 
     def metrics(self) -> Iterator[Metric]:
-        """Count who was turned away."""
+        """Yield the counters of calls that were denied for a missing role or rejected by a limit."""
         denied = CounterMetricFamily(PREFIX + "denied", _DENIED, labels=("role", "policy"))
         for labels, count in self.access.denied.items():
             denied.add_metric(labels, count)

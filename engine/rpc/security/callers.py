@@ -1,7 +1,8 @@
-"""Who calls a secure server: the certificate says so, or the node or router that asks for somebody.
+"""Authenticates and authorizes the callers of a secure server.
 
-Whatever asks a call's metadata for its caller goes on as without TLS: what others than nodes and routers say there
-about themselves is replaced before anybody reads it.
+A caller is identified by its certificate or token, or by the node or router that forwards its request. Handlers read
+the caller's name from the call's metadata, as they do without TLS. The engine's own metadata keys are first removed
+from the calls of anyone but nodes and routers, so that a client cannot impersonate another caller.
 """
 
 import asyncio
@@ -23,100 +24,98 @@ from engine.rpc.security.mixed_tls_port import BEHIND
 from engine.rpc.server import Context, Handlers, Server
 from engine.rpc.streams import NumberedBatch, PostBatch
 
-# Who calls a secure server: the certificate says so, or a token where no certificate can be had.
+# Authentication by certificate, or by token for callers that cannot obtain a certificate.
 
 REMEMBERED_MAX: Final = 4096
-"""Certificates of which it is known whose they are."""
+"""Maximum number of certificates whose identity is cached."""
 AUTHORIZATION: Final = "authorization"
 _PLAIN: Final = "".join(chr(one) for one in range(ord("!"), ord("~") + 1))
-"""Characters that stay in a name as they are."""
+"""The characters that need no percent-encoding in a caller's name."""
 _REVOKED: Final = Fault(
-    UNAUTHENTICATED, Reason.CERTIFICATE_REVOKED, "your certificate was revoked: have a new one made"
+    UNAUTHENTICATED, Reason.CERTIFICATE_REVOKED, "your certificate was revoked: request a new certificate"
 )
 
-_EXPIRED: Final = Fault(
-    UNAUTHENTICATED, Reason.CERTIFICATE_EXPIRED, "your certificate has expired: have a new one made"
-)
+_EXPIRED: Final = Fault(UNAUTHENTICATED, Reason.CERTIFICATE_EXPIRED, "your certificate has expired: renew it")
 
 
 class Asker(NamedTuple):
-    """Who has called."""
+    """The authenticated identity of a caller."""
 
     name: str
     is_member: bool
-    """Whether it is a node or a router of this cluster, which may do everything."""
+    """Whether the caller is a node or router of this cluster. Members may call every RPC."""
     expires_s: float | None = None
-    """When the certificate or token expires that says so, in seconds since 1970; None for members."""
+    """Expiry of the caller's certificate or token, in seconds since 1970. None for cluster members."""
 
     @property
     def has_expired(self) -> bool:
-        """Whether that is past."""
+        """Whether the caller's certificate or token has expired."""
         return self.expires_s is not None and self.expires_s <= time.time()
 
 
 class Proven(NamedTuple):
-    """What a valid token says."""
+    """The caller's name and the expiry time from a verified token."""
 
     name: str
     expires_s: float
-    """In seconds since 1970."""
+    """Expiry of the token, in seconds since 1970."""
 
 
 class Tokens(Protocol):
-    """Knows the keys by which a cluster's tokens are signed."""
+    """Verifies tokens against the cluster's signing keys."""
 
     def proven(self, authorization: str) -> Proven:
-        """Return what a caller's header proves; raises `CallFailed` (UNAUTHENTICATED)."""
+        """Verify an `authorization` header and return its claims. Raises `CallFailed` (UNAUTHENTICATED)."""
 
 
 class Askers:
-    """Tells the callers of one server apart."""
+    """Identifies the callers of one server by certificate or token."""
 
     def __init__(self, security: Security, tokens: Tokens | None = None) -> None:
-        """tokens: for callers who show no certificate, where a port lets them in."""
+        """`tokens` verifies callers that present no certificate, on ports that accept such callers."""
         self._security, self._tokens = security, tokens
         self._known: dict[bytes, Asker] = {}
         self._revoked = security.revoked
 
     def may_be_anybody(self, context: Context) -> bool:
-        """Whether a call came in plain text, while the cluster is switched over: it is served as before."""
+        """Return whether a call arrived in plain text during a migration to TLS. Such calls are not authenticated."""
         if not self._security.takes_plain:
             return False
-        shown = context.auth_context()
-        return not shown.get("x509_pem_cert") and b"ssl" not in shown.get("transport_security_type", ())
+        auth_context = context.auth_context()
+        return not auth_context.get("x509_pem_cert") and b"ssl" not in auth_context.get("transport_security_type", ())
 
     def of(self, context: Context) -> Asker:
-        """Return who calls; raises `CallFailed` (UNAUTHENTICATED) where nothing valid says so."""
-        shown = context.auth_context()
-        certificate = next(iter(shown.get("x509_pem_cert", ())), None)
+        """Return the caller's identity. Raises `CallFailed` (UNAUTHENTICATED) without a valid certificate or token."""
+        auth_context = context.auth_context()
+        certificate = next(iter(auth_context.get("x509_pem_cert", ())), None)
         if certificate is None:
             return self._by_token(context)
         if self._revoked is not self._security.revoked or len(self._known) >= REMEMBERED_MAX:
             self._known, self._revoked = {}, self._security.revoked
-        asker = self._known.get(certificate)
-        if asker is None:
-            if self._security.is_revoked_pem(certificate):  # gRPC does not look, so connections are made all the same
-                REFUSED.tell("a certificate was revoked", f"{name_in(shown)} at {context.peer()}")
+        identity = self._known.get(certificate)
+        if identity is None:
+            if self._security.is_revoked_pem(certificate):  # gRPC ignores revocation lists.
+                REFUSED.tell("a certificate was revoked", f"{name_in(auth_context)} at {context.peer()}")
                 raise CallFailed(_REVOKED)
-            uris = (one.decode(errors="replace") for one in shown.get("peer_uri", ()))
+            uris = (uri.decode(errors="replace") for uri in auth_context.get("peer_uri", ()))
             is_member = self._security.has_member(uris)
-            asker = Asker(name_in(shown), is_member, None if is_member else _expiry_of(certificate))
-            self._known[certificate] = asker
-        if asker.has_expired:  # since its connection was made
-            REFUSED.tell("a certificate has expired", f"{asker.name} at {context.peer()}")
+            identity = Asker(name_in(auth_context), is_member, None if is_member else _expiry_of(certificate))
+            self._known[certificate] = identity
+        if identity.has_expired:  # The certificate can expire after the handshake.
+            REFUSED.tell("a certificate has expired", f"{identity.name} at {context.peer()}")
             raise CallFailed(_EXPIRED)
-        return asker
+        return identity
 
     def _by_token(self, context: Context) -> Asker:
         if self._tokens is None:
-            raise CallFailed(_REVOKED._replace(reason=Reason.TOKEN_INVALID, message="show a certificate"))
-        said = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
+            raise CallFailed(_REVOKED._replace(reason=Reason.TOKEN_INVALID, message="a client certificate is required"))
+        header = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
         try:
-            proven = self._tokens.proven(said if isinstance(said, str) else "")
+            claims = self._tokens.proven(header if isinstance(header, str) else "")
         except CallFailed as failed:
             REFUSED.tell("a token is not valid", f"a caller at {context.peer()} ({failed.fault.message})")
             raise
-        return Asker(printable(proven.name, is_uri="://" in proven.name), False, proven.expires_s)
+        return Asker(printable(claims.name, is_uri="://" in claims.name), False, claims.expires_s)
 
 
 def _expiry_of(certificate: bytes) -> float:
@@ -126,7 +125,7 @@ def _expiry_of(certificate: bytes) -> float:
 
 
 def name_in(shown: Mapping[str, Iterable[bytes]]) -> str:
-    """Return the name in a certificate, as gRPC shows it: its first URI, else DNS name, else common name."""
+    """Return a certificate's name from gRPC's auth context: the first URI, else DNS name, else common name."""
     for kind in ("peer_uri", "peer_dns", "x509_common_name"):
         for name in shown.get(kind, ()):
             if name:
@@ -135,28 +134,30 @@ def name_in(shown: Mapping[str, Iterable[bytes]]) -> str:
 
 
 def printable(name: str, *, is_uri: bool) -> str:
-    """Return a name as metadata may carry it, different ones differently: other characters as URIs write them. What is
-    no URI must not look like one."""
+    """Percent-encode a name for use in gRPC metadata, keeping distinct names distinct.
+
+    A name that is not a URI also has its slashes encoded, so that it cannot pass for a URI.
+    """
     return quote(name, safe=_PLAIN if is_uri else _PLAIN.replace("/", "").replace("%", ""))
 
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
 CALLER_KEY: Final = "postingengine-caller"
-"""Metadata that names a caller."""
+"""The metadata key that carries the caller's name."""
 OURS: Final = "postingengine-"
-"""What nodes and routers tell each other beside requests begins with this."""
+"""Prefix of the metadata keys that only nodes and routers may set."""
 LOOK_AGAIN_S: Final = 5.0
-"""Whoever reads or writes a stream must still be allowed to after so long."""
+"""Interval at which the credentials and roles of a stream's caller are checked again."""
 _TOKEN_EXPIRED: Final = unavailable(Reason.TOKEN_INVALID, "the token has expired: call again with a new one")
 _DENIED: Final = Fault(
     PERMISSION_DENIED,
     Reason.NOT_A_MEMBER,
-    "only nodes and routers of this cluster may ask this, by their own certificates: ask a router instead",
+    "only nodes and routers of this cluster may call this method, with their own certificates: call a router instead",
 )
 
 
 class TokenPort(NamedTuple):
-    """Where callers without a certificate are served."""
+    """The address and the token verifier for callers that have no certificate."""
 
     address: str
     keys: Tokens
@@ -171,15 +172,17 @@ def make_server(
     tokens: TokenPort | None = None,
     joins: bool = False,
 ) -> Server:
-    """Return a server that knows its callers by their certificates, or by tokens, and what they may do; a plain one
-    without `security`."""
+    """Build a server that authenticates callers by certificate or token and enforces `rules`.
+
+    If `security` is None, the server uses plain text and checks nothing.
+    """
     if security is None:
         return Server(address, services, joins=joins)
-    accounts = services[POSTING_SERVICE]["GetAccounts"].unary_unary
-    askers = Askers(security, None if tokens is None else tokens.keys)
-    proven = {
+    get_accounts = services[POSTING_SERVICE]["GetAccounts"].unary_unary
+    authenticator = Askers(security, None if tokens is None else tokens.keys)
+    secured_services = {
         service: {
-            name: _Method(f"/{service}/{name}", handler, accounts, askers, rules).handler()
+            name: _Method(f"/{service}/{name}", handler, get_accounts, authenticator, rules).handler()
             for name, handler in handlers.items()
         }
         for service, handlers in services.items()
@@ -187,7 +190,7 @@ def make_server(
     ports = {} if tokens is None else {tokens.address: security.token_credentials()}
     return Server(
         address,
-        proven,
+        secured_services,
         credentials=security.server_credentials,
         other_ports=ports,
         takes_plain=security.takes_plain,
@@ -196,23 +199,25 @@ def make_server(
 
 
 def asker_of(context: Context) -> Asker | None:
-    """Return who calls; None where callers prove no names."""
+    """Return the caller's identity, or None if the call is not authenticated."""
     return context.asker if isinstance(context, _ProvenContext) else None
 
 
 def posts_freely(context: Context) -> bool:
-    """Whether a caller may post whatever there is."""
+    """Return whether the caller may post any transfer."""
     return not isinstance(context, _ProvenContext) or context.posts_freely()
 
 
 def denied_transfers(context: Context, words: Words) -> list[Fault]:
-    """Return a fault for each transfer, rows of shape (n, 16), that the caller may not post; raises `CallFailed` if
-    that is all of them."""
+    """Return a fault for each transfer that the caller may not post.
+
+    `transfers` has shape (n, 16). Raises `CallFailed` if every transfer is denied.
+    """
     return context.denied_transfers(words) if isinstance(context, _ProvenContext) else []
 
 
 def limited(context: Context, post: PostBatch) -> PostBatch:
-    """Return what posts the batches of a stream, each of which counts as a call of its caller."""
+    """Wrap `post` so that each batch of a stream counts as one call against the caller's limits."""
     if not isinstance(context, _ProvenContext) or context.asker.is_member:
         return post
     name, limits = context.asker.name, context.limits
@@ -229,13 +234,13 @@ def limited(context: Context, post: PostBatch) -> PostBatch:
 
 
 class _HandedOn:
-    """gRPC's context of a call in plain text, which came by way of `BothPorts`."""
+    """Wraps the gRPC context of a plain text call that `MixedTlsPort` proxied, to report the real peer address."""
 
     def __init__(self, context: Context) -> None:
         self._context = context
 
     def peer(self) -> str:
-        """Where the caller is."""
+        """Return the caller's network address."""
         return unquote(self._context.peer()).rpartition(BEHIND)[2]
 
     if not TYPE_CHECKING:
@@ -245,17 +250,21 @@ class _HandedOn:
 
 
 class _ProvenContext:
-    """gRPC's context of a call, whose metadata can be believed."""
+    """Wraps the gRPC context of an authenticated call, so that handlers can trust its metadata."""
 
     def __init__(self, context: Context, asker: Asker, rules: CallerRules) -> None:
         self._context, self.asker, (self._access, self.limits) = context, asker, rules
-        said = tuple(context.invocation_metadata() or ())
-        believed = said if asker.is_member else (pair for pair in said if not pair[0].startswith(OURS))
-        # The first one counts: a router names its caller, and itself where it asks for itself.
-        self._metadata = (*believed, (CALLER_KEY, self.asker.name))
+        received_metadata = tuple(context.invocation_metadata() or ())
+        trusted_metadata = (
+            received_metadata
+            if asker.is_member
+            else (pair for pair in received_metadata if not pair[0].startswith(OURS))
+        )
+        # Handlers use the first caller entry. A router that forwards a request has already named its own caller.
+        self._metadata = (*trusted_metadata, (CALLER_KEY, self.asker.name))
 
     def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
-        """What the caller said beside the request, and its name."""
+        """Return the trusted metadata of the call, followed by the authenticated caller's name."""
         return self._metadata
 
     def posts_freely(self) -> bool:
@@ -271,7 +280,7 @@ class _ProvenContext:
 
 
 class _Method:
-    """One method of a secure server."""
+    """Wraps one RPC method with authentication, role checks and per-caller limits."""
 
     def __init__(
         self,
@@ -281,14 +290,14 @@ class _Method:
         askers: Askers,
         rules: CallerRules,
     ) -> None:
-        """accounts: what reads accounts, to learn their ledgers."""
+        """`get_accounts` is the GetAccounts handler, which is used to look up an account's ledger."""
         self._handler, self._accounts = handler, accounts
         self._behaviour: Any = handler.unary_unary or handler.unary_stream or handler.stream_stream
         self._need = NEEDS.get(path)
         self._askers, self._rules = askers, rules
 
     def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":
-        """Return gRPC's handler of the method, which checks who calls before anything else."""
+        """Return a gRPC handler that checks the caller before it runs the method."""
         if self._handler.unary_unary is not None:
             return grpc.unary_unary_rpc_method_handler(self._call)
         if self._handler.unary_stream is not None:
@@ -299,22 +308,22 @@ class _Method:
         if self._askers.may_be_anybody(context):
             return await self._behaviour(request, _HandedOn(context))
         try:
-            proven = _ProvenContext(context, self._askers.of(context), self._rules)
-            if proven.asker.is_member:
-                return await self._behaviour(request, proven)
+            trusted_context = _ProvenContext(context, self._askers.of(context), self._rules)
+            if trusted_context.asker.is_member:
+                return await self._behaviour(request, trusted_context)
             if self._need is None:
                 raise CallFailed(_DENIED)
             access, limits = self._rules
             if not access.is_known:
                 await access.hear()
             if self._handler.unary_unary is None:
-                return await self._while_allowed(self._need, request, proven)
-            name, size = proven.asker.name, len(request)
+                return await self._while_allowed(self._need, request, trusted_context)
+            name, size = trusted_context.asker.name, len(request)
             limits.enter(name, size)
             try:
                 if access.is_free(name, self._need.one_of):
-                    return await self._behaviour(request, proven)
-                return await self._checked(self._need, request, proven)
+                    return await self._behaviour(request, trusted_context)
+                return await self._checked(self._need, request, trusted_context)
             finally:
                 limits.leave(name, size)
         except CallFailed as failed:
@@ -322,7 +331,7 @@ class _Method:
             raise
 
     async def _while_allowed(self, need: Need, request: Any, proven: _ProvenContext) -> None:
-        """Serve a stream as long as its caller is who it was, and has the role; raises `CallFailed`."""
+        """Serve a stream while the caller's credentials and role stay valid. Raises `CallFailed` when they do not."""
         streaming = asyncio.ensure_future(self._checked(need, request, proven))
         try:
             while not (await asyncio.wait({streaming}, timeout=LOOK_AGAIN_S))[0]:
@@ -336,21 +345,21 @@ class _Method:
             streaming.cancel()
 
     async def _checked(self, need: Need, request: Any, proven: _ProvenContext) -> Any:
-        """Serve a caller who may ask this; raises `CallFailed` for others."""
+        """Run the method if the caller has the required role. Raises `CallFailed` otherwise."""
         access, name = self._rules.access, proven.asker.name
         if access.is_free(name, need.one_of):
             return await self._behaviour(request, proven)
         if not access.require(name, need.one_of, _ledgers(need, request)):
-            return await self._behaviour(request, proven)  # the policy is only tried
+            return await self._behaviour(request, proven)  # The policy is not enforced.
         if need.account_of is not None:
             account = await self._accounts(need.account_of(request), proven)
             access.require(name, need.one_of, [ledger_of_account(account)])
-        answer = await self._behaviour(request, proven)
+        response = await self._behaviour(request, proven)
         if need.in_answer is not None:
-            access.require(name, need.one_of, need.in_answer(answer))
+            access.require(name, need.one_of, need.in_answer(response))
         if need.part_of is not None and access.policy is Policy.ENFORCED:
-            return need.part_of(answer, access.ledgers_of(name, need.one_of))
-        return answer
+            return need.part_of(response, access.ledgers_of(name, need.one_of))
+        return response
 
 
 def _ledgers(need: Need, request: Any) -> Iterable[int]:

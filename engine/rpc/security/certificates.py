@@ -1,7 +1,8 @@
-"""A secure cluster: what each of its processes shows to others, and who counts as one of them.
+"""Loads and reloads the TLS certificates of a process, and decides which peers are cluster members.
 
-Names are SPIFFE's: `spiffe://CLUSTER_ID/node/0/a`, `spiffe://CLUSTER_ID/router/0`. Whoever has a certificate of the
-authority may call; only nodes and routers may speak to a node as such, and say for whom they ask.
+Certificates carry SPIFFE names, such as `spiffe://CLUSTER_ID/node/0/a` and `spiffe://CLUSTER_ID/router/0`. Any holder
+of a certificate signed by the CA may connect. Only nodes and routers may use a node's internal RPCs or forward requests
+on behalf of another caller.
 """
 
 import asyncio
@@ -27,9 +28,9 @@ LOG: Final = logging.getLogger(__name__)
 
 AUTHORITY_FILE: Final = "ca.pem"
 REVOKED_FILE: Final = "revoked.pem"
-"""Which certificates count no longer, where the cluster's file names no other list; there may be none."""
+"""Default file name of the certificate revocation list (CRL), if cluster.yml names none. The file is optional."""
 LOOK_S: Final = 10.0
-"""How often to look whether the files changed."""
+"""Interval between checks for changed certificate files."""
 
 
 def node_name(group: int, replica: str) -> str:
@@ -52,33 +53,33 @@ def client_name(name: str) -> str:
 
 
 def uri_of(cluster_id: str, name: str) -> str:
-    """Return what stands for a name in its certificate."""
+    """Return the SPIFFE URI that identifies `name` in its certificate."""
     return f"spiffe://{cluster_id}/{name}"
 
 
 def files_of(folder: Path, name: str) -> tuple[Path, Path]:
-    """Return where the certificate of a name is, and its key."""
+    """Return the paths of the certificate and the private key for `name`."""
     stem = name.replace("/", "-")
     return folder / f"{stem}.pem", folder / f"{stem}.key"
 
 
 class Shown(NamedTuple):
-    """What was read last: a certificate, its key and the authority, ready for use."""
+    """The gRPC credentials and SSL contexts built from one reading of the certificate, key and CA files."""
 
     server: grpc.ServerCertificateConfiguration
     channel: grpc.ChannelCredentials
     listening: ssl.SSLContext
     inviting: ssl.SSLContext
-    """To listen, too, where a token may stand for the caller's certificate."""
+    """Server context in which the client certificate is optional, because the caller may present a token instead."""
     dialling: ssl.SSLContext
     expires_s: int
-    """In seconds since 1970."""
+    """Expiry of the certificate, in seconds since 1970."""
     revoked: frozenset[int]
-    """The serial numbers of others' certificates that count no longer."""
+    """The serial numbers of revoked certificates."""
 
 
 class Security:
-    """The certificate, the key and the authority of one process. Files that change count for all new connections."""
+    """The certificate, private key and CA of one process. New connections use the files' latest valid contents."""
 
     def __init__(
         self,
@@ -88,14 +89,14 @@ class Security:
         revoked: Path | None = None,
         plain: PlainText = PlainText.REFUSED,
     ) -> None:
-        """Read them; raises `EngineStopped(CONFIG_INVALID)` for what others would not accept."""
+        """Load the files. Raises `EngineStopped(CONFIG_INVALID)` if peers would reject the certificate."""
         self.name, self.folder = uri_of(cluster_id, name), folder
         self._members = (uri_of(cluster_id, "node/"), uri_of(cluster_id, "router/"))
         self._files = (folder / AUTHORITY_FILE, *files_of(folder, name))
         self._revoked, self._has_list = revoked or folder / REVOKED_FILE, revoked is not None
         self._read_as = self._state()
         self._named = frozenset[int]()
-        """What the list of revoked certificates named when it was last read."""
+        """The serial numbers in the revocation list when it was last read."""
         try:
             self._shown = self._read()
         except ValueError as error:
@@ -103,114 +104,118 @@ class Security:
         self.listening = _Newest(lambda: self._shown.listening)
         self.inviting = _Newest(lambda: self._shown.inviting)
         self.takes_plain, self._speaks_plain = plain is not PlainText.REFUSED, plain is PlainText.PREFERRED
-        """Whether ports also serve who speaks no TLS, as in a cluster that is not secure."""
+        """Whether the ports also accept plain text connections, which are served without authentication."""
         self.dialling = None if self._speaks_plain else _Newest(lambda: self._shown.dialling)
         self.server_credentials = self._server_credentials(True)
         self.on_look: list[Callable[[], None]] = []
-        """What looks for files of its own whenever this does; may raise ValueError."""
+        """Callbacks that reload other files at each check for changed certificates. They may raise ValueError."""
         self.on_renewal: list[Callable[[grpc.ChannelCredentials], None]] = []
-        """Who connects by gRPC, and must do so anew with other credentials."""
+        """Callbacks that receive the new credentials after a renewal, so that gRPC clients can reconnect."""
 
     def token_credentials(self) -> grpc.ServerCredentials:
-        """Return what to serve callers with who show no certificate."""
+        """Return gRPC server credentials that do not require a client certificate."""
         return self._server_credentials(False)
 
     @property
     def port(self) -> tuple[ssl.SSLContext, bool]:
-        """What a port speaks, and whether it also takes plain text."""
+        """The SSL context for a listening port, and whether the port also accepts plain text."""
         return self.listening, self.takes_plain
 
     @property
     def channel_credentials(self) -> grpc.ChannelCredentials | None:
-        """What to connect with by gRPC; None: in plain text."""
+        """The credentials for outgoing gRPC channels, or None to connect in plain text."""
         return None if self._speaks_plain else self._shown.channel
 
     @property
     def expires_s(self) -> int:
-        """When the certificate expires, in seconds since 1970."""
+        """Expiry of this process's certificate, in seconds since 1970."""
         return self._shown.expires_s
 
     @property
     def revoked(self) -> frozenset[int]:
-        """The serial numbers of certificates that count no longer; another set once the files changed."""
+        """The serial numbers of revoked certificates. Each reload of the files replaces the set."""
         return self._shown.revoked
 
     def is_revoked(self, certificate: Mapping[str, Any]) -> bool:
-        """Whether a certificate as Python's ssl gives it counts no longer."""
+        """Return whether a certificate, in the format of `ssl.SSLSocket.getpeercert`, is revoked."""
         return bool(self.revoked) and _serial_in(certificate) in self.revoked
 
     def is_revoked_pem(self, certificate: bytes) -> bool:
-        """Whether a certificate as gRPC gives it counts no longer."""
+        """Return whether a PEM certificate, as gRPC provides it, is revoked."""
         if not self.revoked:
             return False
 
         return serial_of(certificate) in self.revoked
 
     def has_member(self, uris: Iterable[str]) -> bool:
-        """Whether a certificate that names these is a node's or a router's of this cluster."""
+        """Return whether a certificate with these URIs belongs to a node or router of this cluster."""
         return any(uri.startswith(self._members) for uri in uris)
 
     async def keep_fresh(self) -> None:
-        """Look for changed files now and again, until cancelled."""
+        """Check periodically for changed files until the task is cancelled."""
         while True:
             await asyncio.sleep(LOOK_S)
             self.look()
-            for look in self.on_look:
+            for reload_files in self.on_look:
                 try:
-                    look()
+                    reload_files()
                 except ValueError as error:
-                    LOG.warning("what was read before goes on: %s", error)
+                    LOG.warning("a changed file cannot be loaded, so its previous contents stay in use: %s", error)
 
     def look(self) -> None:
-        """Read the files again if they changed. What would not do is logged, and what was read before goes on."""
-        state = self._state()
-        if state == self._read_as:
+        """Reload the files if they changed. If they are invalid, log a warning and keep the previous credentials."""
+        file_versions = self._state()
+        if file_versions == self._read_as:
             return
-        self._read_as, before = state, self.revoked
+        self._read_as, previously_revoked = file_versions, self.revoked
         try:
             self._shown = self._read()
         except (OSError, ValueError) as error:
             LOG.warning("the changed certificate is not used: %s", error)
             return
-        if forgiven := len(before - self.revoked):
-            LOG.warning("%s no longer names %d certificates, which count again", self._revoked, forgiven)
+        if reinstated_count := len(previously_revoked - self.revoked):
+            LOG.warning(
+                "%s no longer lists %d certificates, so they are accepted again", self._revoked, reinstated_count
+            )
         LOG.info("new connections use the changed certificate")
         for renew in self.on_renewal if not self._speaks_plain else ():
             renew(self._shown.channel)
 
     def _server_credentials(self, wants_certificate: bool) -> grpc.ServerCredentials:
-        given = self._shown.server
+        current_config = self._shown.server
 
         def newest() -> grpc.ServerCertificateConfiguration | None:
-            """gRPC asks at each handshake. Given the same again, it would take it for another, and free the one before
-            while other handshakes still use it."""
-            nonlocal given
-            if given is self._shown.server:
-                return None
-            given = self._shown.server
-            return given
+            """Return the new certificate configuration, or None if it is unchanged. gRPC calls this at each handshake.
 
-        return grpc.dynamic_ssl_server_credentials(given, cast(Any, newest), wants_certificate)
+            If gRPC got the same configuration twice, it would free the first copy while other handshakes still use it.
+            """
+            nonlocal current_config
+            if current_config is self._shown.server:
+                return None
+            current_config = self._shown.server
+            return current_config
+
+        return grpc.dynamic_ssl_server_credentials(current_config, cast(Any, newest), wants_certificate)
 
     def _state(self) -> list[tuple[int, int] | None]:
-        """Return what tells whether the files are those that were read."""
-        found: list[tuple[int, int] | None] = []
+        """Return each file's modification time and inode, or None for a missing file, to detect changes."""
+        versions: list[tuple[int, int] | None] = []
         for path in (*self._files, self._revoked):
             try:
                 status = path.stat()
             except OSError:
-                found.append(None)
+                versions.append(None)
             else:
-                found.append((status.st_mtime_ns, status.st_ino))
-        return found
+                versions.append((status.st_mtime_ns, status.st_ino))
+        return versions
 
     def _read(self) -> Shown:
-        """Read the files; raises ValueError."""
+        """Load and validate the files. Raises ValueError."""
         ca, cert, key = self._files
-        chain, secret, authority = read_pem(cert), read_key(key), read_pem(ca)
-        known = tried(ca, cert, key, serves=True)
-        if self.name not in uris_in(known):
-            raise ValueError(f"{cert} names {', '.join(uris_in(known)) or 'no URI'}, not {self.name}")
+        chain, private_key, authority = read_pem(cert), read_key(key), read_pem(ca)
+        certificate = tried(ca, cert, key, serves=True)
+        if self.name not in uris_in(certificate):
+            raise ValueError(f"{cert} names {', '.join(uris_in(certificate)) or 'no URI'}, not {self.name}")
         revoked = frozenset[int]()
         if self._has_list or self._revoked.exists():
             try:
@@ -218,41 +223,47 @@ class Security:
             except OlderList as error:
                 if self._has_list:
                     raise
-                revoked = self._named  # they count no more than all others of that authority
-                LOG.warning("%s, but by the one before: what it names is trusted by nobody now; remove it", error)
+                revoked = self._named  # Keep the serial numbers that were last read.
+                LOG.warning(
+                    "%s, because it predates the current CA; the certificates that it lists are no longer "
+                    "trusted, so remove it",
+                    error,
+                )
         self._named = revoked
-        listening = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key)
-        inviting = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key)
-        inviting.verify_mode = ssl.CERT_OPTIONAL
-        dialling = context_of(ssl.Purpose.SERVER_AUTH, ca, cert, key)
-        listening.sslobject_class = inviting.sslobject_class = type("_AcceptedNow", (_Accepted,), {"revoked": revoked})
-        dialling.sslobject_class = type("_DialledNow", (_Looking,), {"revoked": revoked})
+        server_context = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key)
+        optional_cert_context = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key)
+        optional_cert_context.verify_mode = ssl.CERT_OPTIONAL
+        client_context = context_of(ssl.Purpose.SERVER_AUTH, ca, cert, key)
+        server_context.sslobject_class = optional_cert_context.sslobject_class = type(
+            "_AcceptedNow", (_Accepted,), {"revoked": revoked}
+        )
+        client_context.sslobject_class = type("_DialledNow", (_Looking,), {"revoked": revoked})
         return Shown(
-            grpc.ssl_server_certificate_configuration([(secret, chain)], authority),
-            grpc.ssl_channel_credentials(authority, secret, chain),
-            listening,
-            inviting,
-            dialling,
-            int(ssl.cert_time_to_seconds(known["notAfter"])),
+            grpc.ssl_server_certificate_configuration([(private_key, chain)], authority),
+            grpc.ssl_channel_credentials(authority, private_key, chain),
+            server_context,
+            optional_cert_context,
+            client_context,
+            int(ssl.cert_time_to_seconds(certificate["notAfter"])),
             revoked,
         )
 
 
 @contextmanager
 def kept_fresh(security: Security | None) -> Iterator[None]:
-    """Wrap what serves with certificates that may change meanwhile."""
+    """Reload changed certificate files in the background while the `with` block runs."""
     if security is None:
         yield
         return
-    looking = asyncio.get_running_loop().create_task(security.keep_fresh())
+    watcher = asyncio.get_running_loop().create_task(security.keep_fresh())
     try:
         yield
     finally:
-        looking.cancel()
+        watcher.cancel()
 
 
 def security_of(config: ClusterConfig, name: str) -> Security | None:
-    """Read the certificate of a process; None where the cluster's file has no section `security`."""
+    """Load the certificate of a process, or return None if cluster.yml has no `security` section."""
     if not isinstance(config.security, SecurityConfig):
         return None
     revoked = None if config.security.revoked is None else Path(config.security.revoked)
@@ -260,26 +271,29 @@ def security_of(config: ClusterConfig, name: str) -> Security | None:
 
 
 def unprotected(config: ClusterConfig) -> list[str]:
-    """Say that other machines may reach ports at which nobody asks who calls; of a cluster that looks closed, as it has
-    certificates, also where only this machine can."""
+    """Return a warning if the cluster has ports that accept unauthenticated callers.
+
+    Loopback ports count only if the cluster has certificates, because an operator then expects every port to be
+    protected.
+    """
     is_secure = isinstance(config.security, SecurityConfig)
     if isinstance(config.security, SecurityConfig) and config.security.plain is PlainText.REFUSED:
         return []
-    servers: list[tuple[str | None, ...]] = [(one.grpc, one.link) for one in config.routers]
-    servers += [(one.grpc, one.link, one.callers) for group in config.groups for one in group.replicas]
+    servers: list[tuple[str | None, ...]] = [(router.grpc, router.link) for router in config.routers]
+    servers += [(replica.grpc, replica.link, replica.callers) for group in config.groups for replica in group.replicas]
     addresses = [address for served in servers for address in served if address is not None]
-    open_at = [address for address in addresses if is_secure or not is_loopback(split_address(address)[0])]
-    if not open_at:
+    open_addresses = [address for address in addresses if is_secure or not is_loopback(split_address(address)[0])]
+    if not open_addresses:
         return []
-    words = f"whoever reaches {open_at[0]}{' or others' * (len(open_at) > 1)} may post, as"
+    risk = f"anyone who can reach {open_addresses[0]}{' or other ports' * (len(open_addresses) > 1)} may post, because"
     if is_secure:
-        mend = "take `plain` out of `security` once all callers speak TLS"
-        return [f"{words} ports still take plain text, for which roles do not count: {mend}"]
-    return [f"{words} no port speaks TLS: keep them on a private network, or see `posting-engine certs`"]
+        remedy = "remove `plain` from `security` after all callers use TLS"
+        return [f"{risk} the ports still accept plain text, which bypasses roles: {remedy}"]
+    return [f"{risk} no port uses TLS: keep the ports on a private network, or see `posting-engine certs`"]
 
 
 def is_loopback(host: str) -> bool:
-    """Whether nobody on another machine reaches what listens there."""
+    """Return whether `host` is a loopback address, which other machines cannot reach."""
     try:
         return ip_address(host).is_loopback
     except ValueError:
@@ -287,12 +301,12 @@ def is_loopback(host: str) -> bool:
 
 
 def uris_in(certificate: Mapping[str, Any]) -> list[str]:
-    """Return the URIs of a certificate as Python's ssl gives it."""
+    """Return the URIs of a certificate in the format of `ssl.SSLSocket.getpeercert`."""
     return [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
 
 
 class _Newest(ssl.SSLContext):
-    """Stands for a context that is made anew now and then: each connection begins with the newest."""
+    """An SSL context that delegates each new connection to the most recently loaded context."""
 
     def __new__(cls, _: Callable[[], ssl.SSLContext]) -> "_Newest":
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
@@ -316,7 +330,7 @@ def _serial_in(certificate: Mapping[str, Any]) -> int:
 
 
 class _Looking(ssl.SSLObject):
-    """One end of a handshake, which ends where the other's certificate was revoked."""
+    """An SSL connection that fails the handshake if the peer's certificate is revoked."""
 
     revoked: frozenset[int] = frozenset()
 
@@ -329,7 +343,7 @@ class _Looking(ssl.SSLObject):
 
 
 class _Accepted(_Looking):
-    """The server's end: says why a handshake failed, as nobody else would."""
+    """The server side of an SSL connection. It logs why a handshake failed, because asyncio does not."""
 
     def do_handshake(self) -> None:
         try:
@@ -341,47 +355,51 @@ class _Accepted(_Looking):
             raise
 
 
-# Certificates that count no longer: the list that the authority signed (a CRL), as a set of numbers.
+# Reading a certificate revocation list (CRL) into a set of serial numbers.
 #
-# Python's gRPC looks at no such list, so that we do: at each call there, and at each handshake elsewhere.
+# Python's gRPC does not check CRLs. The engine therefore checks at each gRPC call, and at each handshake on other
+# ports.
 
 _PEM: Final = b"-----BEGIN"
 
 
 class OlderList(ValueError):
-    """The list is of an authority before this one: no certificate that it could name is trusted any more."""
+    """The revocation list predates the current CA, so none of the certificates that it lists is still trusted."""
 
 
 def read_revoked(path: Path, authority: bytes) -> frozenset[int]:
-    """Return the serial numbers in a CRL, PEM or DER, of one of the authorities in a PEM; raises ValueError, and
-    `OlderList` if none signed it, and it is older than they are.
+    """Return the serial numbers in a PEM or DER revocation list signed by one of the CAs in the PEM `authority`.
 
-    One that should have been renewed by now still counts: to forget it would let the revoked in.
+    Raises `OutdatedCrlError` if no CA signed the list and the list is older than every CA, and ValueError for any other
+    invalid list. A list that is overdue for renewal is still used, because ignoring it would admit revoked
+    certificates.
     """
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise ValueError(f"{path} cannot be read ({error.strerror}): it names revoked certificates") from error
+        raise ValueError(f"the certificate revocation list {path} cannot be read ({error.strerror})") from error
     try:
-        found = x509.load_pem_x509_crl(data) if data.startswith(_PEM) else x509.load_der_x509_crl(data)
+        crl = x509.load_pem_x509_crl(data) if data.startswith(_PEM) else x509.load_der_x509_crl(data)
         trusted = x509.load_pem_x509_certificates(authority)
     except (ValueError, UnsupportedAlgorithm) as error:
-        raise ValueError(f"{path} is no list of revoked certificates ({error})") from error
-    if not any(_has_signed(one, found) for one in trusted):
-        is_older = all(found.last_update_utc < one.not_valid_before_utc for one in trusted)
-        raise (OlderList if is_older else ValueError)(f"{path} is not signed by the authority that is trusted here")
-    if found.next_update_utc is not None and found.next_update_utc < datetime.now(UTC):
-        LOG.warning("%s should have been renewed by %s: fetch the authority's newest one", path, found.next_update_utc)
-    return frozenset(one.serial_number for one in found)
+        raise ValueError(f"{path} is not a certificate revocation list ({error})") from error
+    if not any(_has_signed(ca, crl) for ca in trusted):
+        is_older = all(crl.last_update_utc < ca.not_valid_before_utc for ca in trusted)
+        raise (OlderList if is_older else ValueError)(f"{path} is not signed by a trusted CA")
+    if crl.next_update_utc is not None and crl.next_update_utc < datetime.now(UTC):
+        LOG.warning(
+            "%s should have been renewed by %s: fetch the CA's latest revocation list", path, crl.next_update_utc
+        )
+    return frozenset(entry.serial_number for entry in crl)
 
 
 def serial_of(certificate: bytes) -> int:
-    """Return the serial number of a certificate in PEM; raises ValueError."""
+    """Return the serial number of a PEM certificate. Raises ValueError."""
     return x509.load_pem_x509_certificate(certificate).serial_number
 
 
 def expiry_of(certificate: bytes) -> float:
-    """Return when a certificate in PEM expires, in seconds since 1970; raises ValueError."""
+    """Return the expiry of a PEM certificate, in seconds since 1970. Raises ValueError."""
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp()
 
 

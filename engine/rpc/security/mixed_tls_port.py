@@ -1,7 +1,7 @@
-"""gRPC's port while a cluster is switched over from plain text to TLS: takes both.
+"""A gRPC port that accepts both plain text and TLS while a cluster migrates to TLS.
 
-gRPC speaks one of them at a port. So it serves each at a socket of its own in a folder that nobody else may enter, and
-the port that callers know hands their connections on, by their first byte.
+gRPC supports only one of the two per port. It therefore serves each on its own Unix socket in a private directory, and
+the public port proxies each connection to the socket that matches the connection's first byte.
 """
 
 import asyncio
@@ -16,17 +16,17 @@ from engine.rpc.security.tls_listener import Door, bound
 from engine.rpc.sockets import HANDSHAKE_S_MAX, address_in_use, address_text, tune
 
 BUFFERED_BYTES_MAX: Final = 1 << 20
-"""What one side has not taken yet; then the other one is not read."""
+"""Write buffer size above which the proxy stops reading from the opposite connection."""
 
 BEHIND: Final = "/"
-"""In the name of a connection to gRPC: what follows is the address of the caller whose it is."""
+"""Precedes the caller's address in the name of the Unix socket that the proxy connects to gRPC."""
 
 
 class BothPorts:
-    """One address, and the two sockets behind it."""
+    """Proxies one TCP address to gRPC's TLS socket and plain text socket."""
 
     def __init__(self, address: str, *, joins: bool = False) -> None:
-        """joins: as for `bound`."""
+        """`joins` shares the port with another process, as in `bind_sockets`."""
         self._address, self._joins = address, joins
         self._folder = tempfile.TemporaryDirectory(prefix="posting-engine-")
         self._sockets = {kind: str(Path(self._folder.name) / kind) for kind in ("tls", "plain")}
@@ -34,16 +34,16 @@ class BothPorts:
 
     @property
     def tls(self) -> str:
-        """Where gRPC is to speak TLS."""
+        """The Unix socket address at which gRPC must serve TLS."""
         return f"unix:{self._sockets['tls']}"
 
     @property
     def plain(self) -> str:
-        """Where it is to speak plain text."""
+        """The Unix socket address at which gRPC must serve plain text."""
         return f"unix:{self._sockets['plain']}"
 
     async def start(self) -> None:
-        """Listen, once gRPC does; raises `EngineStopped` (ADDRESS_IN_USE)."""
+        """Start listening. Call this after gRPC has started. Raises `EngineStopped` (ADDRESS_IN_USE)."""
         try:
             self._door = Door(
                 await bound(*split_address(self._address), joins=self._joins), self._hand_on, HANDSHAKE_S_MAX
@@ -52,7 +52,7 @@ class BothPorts:
             raise address_in_use(self._address) from error
 
     async def stop(self) -> None:
-        """Accept nobody more; what is connected goes on until gRPC ends it."""
+        """Stop accepting connections. Established connections stay open until gRPC closes them."""
         if self._door is not None:
             self._door.close()
             await self._door.wait_closed()
@@ -61,26 +61,26 @@ class BothPorts:
     async def _hand_on(self, connection: socket.socket, speaks_tls: bool) -> None:
         loop, path = asyncio.get_running_loop(), self._sockets["tls" if speaks_tls else "plain"]
         tune(connection)
-        named = socket.socket(socket.AF_UNIX)
-        with contextlib.suppress(OSError):  # a system without such names; then the caller's address is not known
-            named.bind(f"\0{self._address}{BEHIND}{address_text(connection.getpeername())}")
-        named.setblocking(False)
-        await loop.sock_connect(named, path)
+        unix_socket = socket.socket(socket.AF_UNIX)
+        with contextlib.suppress(OSError):  # Without abstract socket names, the caller's address stays unknown.
+            unix_socket.bind(f"\0{self._address}{BEHIND}{address_text(connection.getpeername())}")
+        unix_socket.setblocking(False)
+        await loop.sock_connect(unix_socket, path)
         inner, outer = _Half(), _Half()
         inner.other, outer.other = outer, inner
-        await loop.create_unix_connection(lambda: inner, sock=named)
+        await loop.create_unix_connection(lambda: inner, sock=unix_socket)
         await loop.connect_accepted_socket(lambda: outer, connection)
 
 
 class _Half(asyncio.Protocol):
-    """One of two connections: what it hears, the other one says."""
+    """One end of a proxied connection, which writes the bytes that it receives to the other end."""
 
     other: "_Half"
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
         self._early = b""
-        """What is to be said as soon as there is somebody to say it to: a server greets."""
+        """Bytes to send as soon as this end is connected. They exist because the gRPC server sends first."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)

@@ -1,1 +1,4 @@
-"""Links: sockets beside gRPC for what is asked most, from callers, routers and recovery workers."""
+"""The binary transport, a faster TCP alternative to gRPC for the most frequent requests.
+
+Clients, routers and recovery workers use it. Its connections are called links in cluster.yml and in logs.
+"""

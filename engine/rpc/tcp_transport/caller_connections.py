@@ -1,10 +1,11 @@
-"""Links to callers, of routers and leaders: StreamTransfers without gRPC, which takes most of what a lone post costs
-both sides.
+"""Serves StreamTransfers to clients over the binary transport, on routers and leaders.
 
-Both greet as on the links between routers and nodes; then each frame is a message of the stream, its length (u32,
-little-endian) before it; one without any is the last. The handler that gRPC has for the stream serves a link too, so
-that callers are known, counted and refused alike. Whoever is refused hears why from gRPC, to which it returns when the
-connection ends.
+The transport exists because gRPC accounts for most of the cost of a single post on both sides.
+
+Both sides exchange greetings, as routers and nodes do. Each frame is then one stream message with a length prefix (u32,
+little-endian), and an empty frame ends the stream. The gRPC handler of the stream also serves these connections, so
+callers are authenticated, counted and rejected in the same way. A rejected client learns the reason from gRPC, to which
+it falls back when the connection closes.
 """
 
 import asyncio
@@ -28,24 +29,27 @@ from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, greeting
 LOG: Final = logging.getLogger(__name__)
 
 LINK_KEY: Final = "postingengine-link"
-"""Initial metadata of StreamTransfers: the port of these links, and the cluster's id, with which both sides greet."""
+"""Initial metadata key of StreamTransfers that advertises the binary transport's port and the greeting's cluster id."""
 LEADERS_KEY: Final = "postingengine-leaders"
-"""Likewise: at which addresses, with commas between, replicas of the only group serve such links while they lead."""
+"""Initial metadata key that lists, comma-separated, the binary transport addresses of the only group's replicas.
+
+A replica accepts client connections there only while it is the leader.
+"""
 ROUTER: Final = (1 << 32) - 1
-"""Both greet with it instead of a group."""
+"""The value that replaces the group number in the greeting of a client connection."""
 LINKS_MAX: Final = 4096
-"""As many as streams, but no more than"""
+"""Maximum number of client connections, equal to the limit on streams. `OPEN_FILES_DIVISOR` can lower it."""
 FILES_SHARE: Final = 8
-"""this part of the files that the process may open."""
+"""Client connections may use at most the open file limit divided by this number."""
 GREETING_S_MAX: Final = 2.0
 MESSAGE_BYTES_MAX: Final = 129 << 10
-"""Larger batches go by calls of their own."""
+"""Maximum frame size on a client connection. Clients send larger batches as separate gRPC calls."""
 RECEIVE_BYTES: Final = 16 << 10
-"""At a time, for each link."""
+"""Size of each connection's receive buffer."""
 WRITE_BUFFER_BYTES: Final = 64 << 10
-"""With more that the caller has not read, it gets no more batches answered."""
+"""Write buffer size above which responses wait until the client reads."""
 UNREAD_MAX: Final = 16
-"""With more messages than these the socket is left alone until the stream has read them."""
+"""Number of queued messages at which reading from the socket pauses until the stream handler catches up."""
 _LENGTH: Final = struct.Struct("<I")
 
 Handler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
@@ -53,7 +57,7 @@ _Stream: TypeAlias = Callable[[None, Context], Awaitable[None]]
 
 
 class ClientLinks:
-    """Serves a stream on one address, or nowhere without one."""
+    """Serves a gRPC stream handler over the binary transport. If the address is None, it does not listen."""
 
     def __init__(
         self,
@@ -64,8 +68,11 @@ class ClientLinks:
         is_open: Callable[[], bool] = lambda: True,
         metadata: Metadata = (),
     ) -> None:
-        """`handler`: gRPC's of the stream. Nothing listens before `start`. `is_open`: whether to take new links now;
-        `metadata`: what the handler is to find beside each of them."""
+        """Create the server, which does not listen until `start`.
+
+        `handler` is the stream's gRPC handler. `is_open` returns whether to accept new connections. The handler sees
+        `metadata` as the invocation metadata of every connection.
+        """
         self._address, self._security, self.is_open, self.metadata = address, security, is_open, metadata
         self.greets_with = greeting(cluster_id, ROUTER)
         self.serve = cast(_Stream, handler.stream_stream)
@@ -74,7 +81,7 @@ class ClientLinks:
         self._server: sockets.Listening | None = None
 
     async def start(self, *, joins: bool = False) -> None:
-        """Listen; raises `EngineStopped` (ADDRESS_IN_USE). joins: as for `sockets.listen`."""
+        """Start listening. Raises `EngineStopped` (ADDRESS_IN_USE). `joins` shares the port, as in `sockets.listen`."""
         if self._address is not None:
             host, port = split_address(self._address)
             tls, takes_plain = (None, True) if self._security is None else self._security.port
@@ -83,33 +90,36 @@ class ClientLinks:
             )
 
     def leave(self) -> None:
-        """End each link once what it brought is answered."""
+        """End each connection after its pending batches have been answered."""
         for link in list(self.links):
             link.leave()
 
     async def stop(self, grace_s: float) -> None:
-        """Take no new links; let the streams, which were told to end, do so within `grace_s`."""
+        """Stop listening, wait up to `grace_s` for the streams to finish, and close all connections.
+
+        The streams must already have been told to end.
+        """
         if self._server is None:
             return
         self._server.close()
-        serving = [link.serving for link in self.links if link.serving is not None]
-        if serving:
-            await asyncio.wait(serving, timeout=grace_s)
+        stream_tasks = [link.serving for link in self.links if link.serving is not None]
+        if stream_tasks:
+            await asyncio.wait(stream_tasks, timeout=grace_s)
         for link in list(self.links):
             link.close()
         await self._server.wait_closed()
 
 
 def told_of(address: str | None, cluster_id: str, leaders: Sequence[str] = ()) -> Metadata:
-    """Return the initial metadata that tells callers of the links at an address, and at those of replicas."""
+    """Return the initial metadata that advertises the binary transport at `address` and at the `leaders` addresses."""
     if address is None:
         return ()
-    told = (LINK_KEY, f"{split_address(address)[1]} {cluster_id}")
-    return (told, (LEADERS_KEY, ",".join(leaders))) if leaders else (told,)
+    port_entry = (LINK_KEY, f"{split_address(address)[1]} {cluster_id}")
+    return (port_entry, (LEADERS_KEY, ",".join(leaders))) if leaders else (port_entry,)
 
 
 class _ClientLink(FrameProtocol):
-    """One caller's connection."""
+    """The server side of one client's binary transport connection."""
 
     frame_bytes_max = MESSAGE_BYTES_MAX
     receive_bytes = RECEIVE_BYTES
@@ -120,11 +130,14 @@ class _ClientLink(FrameProtocol):
         self._server = server
         self._call: _Call
         self.serving: asyncio.Task[None] | None = None
-        """Of the stream, once the caller has greeted."""
+        """The task that runs the stream handler, or None until the client's greeting arrives."""
         self._ungreeted: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Count it in, unless there are too many, or callers should go elsewhere: then it is not even greeted."""
+        """Register the connection, or drop it if there are too many.
+
+        If the server is not accepting connections, the connection is closed without a greeting.
+        """
         if not self._server.is_open():
             transport.close()
             return
@@ -132,46 +145,49 @@ class _ClientLink(FrameProtocol):
         self._ungreeted = self._loop.call_later(GREETING_S_MAX, self.abort)
         self._server.links.add(self)
         if len(self._server.links) > self._server.links_max:
-            LOG.warning("a caller's link was refused, which goes on by gRPC: %s is the most", self._server.links_max)
+            LOG.warning(
+                "a caller's link was refused because the limit of %s links is reached; the caller falls back to gRPC",
+                self._server.links_max,
+            )
             self.abort()
 
     def greeted(self) -> None:
-        """Serve the stream."""
+        """Start the stream handler."""
         if self._ungreeted is not None:
             self._ungreeted.cancel()
         self._call = _Call(self, self._server.metadata)
         self.serving = self._loop.create_task(self._serve())
 
     def leave(self) -> None:
-        """Let the stream end as if its caller had said so."""
+        """End the stream as if the client had sent the final frame."""
         if self.serving is None:
             self.abort()
         else:
             self._call.arrived(b"")
 
     def frame(self, frame: memoryview) -> None:
-        """Hand a message to the stream."""
+        """Queue a received message for the stream handler."""
         self._call.arrived(bytes(frame[_LENGTH.size :]))
 
     def send(self, message: bytes, *, is_alone: bool) -> None:
-        """Send a message of the stream."""
+        """Send one stream message with its length prefix."""
         self.write(_LENGTH.pack(len(message)), message, is_alone=is_alone)
 
     def resume_writing(self) -> None:
-        """The caller reads again."""
+        """Wake the stream handler, because the write buffer has drained."""
         super().resume_writing()
         self._call.has_room.set()
 
     def broken(self, reason: str) -> None:
-        """Say so once, and go on without it."""
+        """Log the protocol violation that closed the connection."""
         LOG.warning("a caller's link was closed: %s", reason)
 
     def lost(self) -> None:
-        """Nobody waits for what runs: as if the call had been cancelled."""
+        """Unregister the connection and cancel its stream, as gRPC does for a cancelled call."""
         self._server.links.discard(self)
-        for ending in (self._ungreeted, self.serving):
-            if ending is not None:
-                ending.cancel()
+        for cancellable in (self._ungreeted, self.serving):
+            if cancellable is not None:
+                cancellable.cancel()
 
     async def _serve(self) -> None:
         try:
@@ -185,7 +201,9 @@ class _ClientLink(FrameProtocol):
 
 
 class _Call:
-    """What the stream's handler asks of gRPC's context, of a link."""
+    """Implements the part of gRPC's servicer context that the stream handler uses, for a binary transport
+    connection.
+    """
 
     def __init__(self, link: _ClientLink, metadata: Metadata) -> None:
         self._metadata = metadata
@@ -193,12 +211,12 @@ class _Call:
         self._messages: deque[bytes] = deque()
         self._unanswered = 0
         self._arrival: asyncio.Future[None] | None = None
-        """Resolved by the next message: the stream waits for it."""
+        """The future on which the stream handler waits for the next message."""
         self.has_room = asyncio.Event()
-        """Set whenever the caller reads again."""
+        """Set whenever the connection's write buffer drains."""
 
     async def read(self) -> object:
-        """Return the next message, or gRPC's mark of the end."""
+        """Return the next message, or `grpc.aio.EOF` at the end of the stream."""
         if not self._messages:
             self._arrival = asyncio.get_running_loop().create_future()
             await self._arrival
@@ -207,7 +225,7 @@ class _Call:
         return self._messages.popleft() or grpc.aio.EOF
 
     def arrived(self, message: bytes) -> None:
-        """Keep a message until it is read."""
+        """Queue a message for `read`, and pause the socket if the queue is full."""
         self._messages.append(message)
         self._unanswered += 1
         if len(self._messages) == UNREAD_MAX and self._link.transport is not None:
@@ -216,7 +234,7 @@ class _Call:
             self._arrival.set_result(None)
 
     async def write(self, message: bytes) -> None:
-        """Send a message; return once the caller reads what it was sent."""
+        """Send a message, and wait for the write buffer to drain if it is full."""
         self._unanswered -= 1
         self._link.send(message, is_alone=not self._unanswered)
         if self._link.paused:
@@ -224,39 +242,39 @@ class _Call:
             await self.has_room.wait()
 
     async def send_initial_metadata(self, _: Metadata) -> None:
-        """Whoever comes by a link was told already."""
+        """Do nothing, because the client already received the initial metadata over gRPC."""
 
     async def abort(self, *_: object) -> None:
-        """The end of the connection tells it."""
+        """Do nothing, because closing the connection signals the failure to the client."""
 
     def invocation_metadata(self) -> Metadata:
-        """What this side says of the link: its caller says nothing."""
+        """Return the metadata that the server configured. Clients send no metadata on this transport."""
         return self._metadata
 
     def time_remaining(self) -> None:
-        """A stream has no end; its messages say how long their callers wait."""
+        """Return None, because a stream has no deadline. Each message carries its own timeout."""
 
     def peer(self) -> str:
-        """Where the caller is."""
+        """Return the client's network address."""
         return self._peer
 
     def auth_context(self) -> dict[str, list[bytes]]:
-        """What the caller's certificate says, as gRPC shows it."""
+        """Return the client's certificate details in the format of gRPC's auth context."""
         return self._shown
 
 
 def shown_in(transport: asyncio.BaseTransport | None) -> dict[str, list[bytes]]:
-    """Return what gRPC would show of the certificate of a connection's other side; nothing in plain text."""
-    agreed: ssl.SSLObject | None = None if transport is None else transport.get_extra_info("ssl_object")
-    certificate = None if agreed is None else agreed.getpeercert(binary_form=True)
-    if agreed is None or certificate is None:
+    """Return the peer's certificate details in the format of gRPC's auth context, or {} without a certificate."""
+    ssl_object: ssl.SSLObject | None = None if transport is None else transport.get_extra_info("ssl_object")
+    certificate = None if ssl_object is None else ssl_object.getpeercert(binary_form=True)
+    if ssl_object is None or certificate is None:
         return {}
-    read: Mapping[str, Any] = agreed.getpeercert() or {}
-    named = read.get("subjectAltName", ())
-    subject = [pair for pairs in read.get("subject", ()) for pair in pairs]
+    details: Mapping[str, Any] = ssl_object.getpeercert() or {}
+    alt_names = details.get("subjectAltName", ())
+    subject = [pair for pairs in details.get("subject", ()) for pair in pairs]
     return {
         "x509_pem_cert": [ssl.DER_cert_to_PEM_cert(certificate).encode()],
-        "peer_uri": [value.encode() for kind, value in named if kind == "URI"],
-        "peer_dns": [value.encode() for kind, value in named if kind == "DNS"],
+        "peer_uri": [value.encode() for kind, value in alt_names if kind == "URI"],
+        "peer_dns": [value.encode() for kind, value in alt_names if kind == "DNS"],
         "x509_common_name": [value.encode() for kind, value in subject if kind == "commonName"],
     }

@@ -1,4 +1,7 @@
-"""A router's or recovery worker's end of the links to one group's replicas. Where there is no link, gRPC does."""
+"""The client side of the binary transport, which routers and recovery workers use to reach one group's replicas.
+
+Requests fall back to gRPC while no connection is available.
+"""
 
 import asyncio
 import logging
@@ -28,18 +31,18 @@ from postingengine.certificates import why
 LOG: Final = logging.getLogger(__name__)
 
 DIAL_S_MAX: Final = 1.0
-"""A replica that is later than this gets no link: gRPC, which waits, costs nothing beside such a round trip."""
+"""Timeout for connecting and greeting. A slower replica is reached by gRPC, whose overhead is then negligible."""
 DIAL_PAUSE_S_MIN: Final = 0.05
 DIAL_PAUSE_S_MAX: Final = 1.0
 SILENT_S_MAX: Final = 4.0
-"""A replica from which a link has heard nothing for so long, while calls wait, is stopped or gone."""
+"""When a call times out, its connection is aborted if the replica has sent nothing for this long since the request."""
 _METHOD_NUMBERS: Final = {name: number for number, name in enumerate(METHODS)}
 _READS: Final = frozenset(READS)
 _CALLS: Final = 1 << 32
 
 
 class LinkFailed(Exception):
-    """A call has no answer: the replica's fault says why, or nobody knows what became of it."""
+    """A binary transport call failed. `fault` is the replica's fault, or None if the outcome is unknown."""
 
     def __init__(self, fault: Fault | None) -> None:
         super().__init__("the link was lost" if fault is None else fault.message)
@@ -47,18 +50,18 @@ class LinkFailed(Exception):
 
 
 class Lane(NamedTuple):
-    """Which link to a replica: reads have one of their own, so that no post waits behind a long page."""
+    """Identifies a connection to a replica. Reads have their own connection, so that large pages cannot delay posts."""
 
     address: str
-    """Of the replica's API."""
+    """The replica's gRPC address."""
     is_for_reads: bool
 
 
 class Links:
-    """The links to the replicas of one group, each dialled when it is first wanted, and again once it is lost."""
+    """The binary transport connections to one group's replicas, each opened on first use and reopened after a loss."""
 
     def __init__(self, greets_with: bytes, addresses: Mapping[str, str], tls: ssl.SSLContext | None = None) -> None:
-        """`addresses`: of a replica's link, by the address of its API."""
+        """`addresses` maps each replica's gRPC address to its binary transport address."""
         self._tls = tls
         self._warned: dict[str, str] = {}
         self._greeting, self._addresses = greets_with, dict(addresses)
@@ -66,25 +69,28 @@ class Links:
         self._dialling: dict[Lane, asyncio.Task[None]] = {}
 
     def ready(self, address: str, method: str) -> "_Link | None":
-        """Return the link to a replica if `method` can go by it now; dial it if it is not there."""
+        """Return a connection that can carry `method` now, or None.
+
+        A missing connection is opened in the background.
+        """
         if address not in self._addresses or method not in _METHOD_NUMBERS:
             return None
-        lane = Lane(address, method in _READS)
-        link = self._links.get(lane)
+        key = Lane(address, method in _READS)
+        link = self._links.get(key)
         if link is None:
-            self._dial_soon(lane)
+            self._dial_soon(key)
             return None
         return link if _METHOD_NUMBERS[method] < link.methods and not link.paused else None
 
     def know(self, address: str, link: str) -> None:
-        """Take note of where the replica whose API is at `address` takes links; empty: nowhere."""
+        """Set the binary transport address of the replica at gRPC `address`. An empty string removes the entry."""
         if link:
             self._addresses[address] = link
         else:
             self._addresses.pop(address, None)
 
     async def close(self) -> None:
-        """Close every link."""
+        """Cancel all connection attempts and close every connection."""
         self._addresses.clear()
         for task in self._dialling.values():
             task.cancel()
@@ -93,27 +99,27 @@ class Links:
             link.close()
 
     def opened(self, lane: Lane, link: "_Link") -> None:
-        """A replica has greeted."""
+        """Register a connection after the replica's greeting has arrived."""
         self._links[lane] = link
 
     def lost(self, lane: Lane, link: "_Link") -> None:
-        """A link is gone; what waited on it has failed."""
+        """Unregister a closed connection."""
         if self._links.get(lane) is link:
             del self._links[lane]
 
     def _dial_soon(self, lane: Lane) -> None:
-        running = self._dialling.get(lane)
-        if running is None or running.done():
+        connect_task = self._dialling.get(lane)
+        if connect_task is None or connect_task.done():
             self._dialling[lane] = asyncio.get_running_loop().create_task(self._dial(lane))
 
     def _tell(self, address: str, reason: str) -> None:
-        """Say once why there is no link."""
+        """Log why a replica cannot be reached, unless the same reason was logged last for that replica."""
         if self._warned.get(address) != reason:
             self._warned[address] = reason
             LOG.warning("there is no link to the replica at %s: %s", address, reason)
 
     async def _dial(self, lane: Lane) -> None:
-        """Try until the replica greets."""
+        """Connect with exponential backoff until the replica sends its greeting or its address is removed."""
         address, pause_s = lane.address, DIAL_PAUSE_S_MIN
         while address in self._addresses:
             host, port = split_address(self._addresses[address])
@@ -133,65 +139,65 @@ class Links:
 
 
 class _Link(FrameProtocol):
-    """One connection to one replica."""
+    """One binary transport connection to a replica."""
 
     def __init__(self, links: Links, lane: Lane, greets_with: bytes) -> None:
         super().__init__(greets_with)
         self._links, self._lane = links, lane
         self.methods = FIRST_METHODS
-        """How many the replica takes, as far as it has said."""
+        """The number of methods that the replica supports. The replica's announcement updates it."""
         self._waiting: dict[int, asyncio.Future[bytes]] = {}
         self._last_call = 0
         self.settled: asyncio.Future[None] = self._loop.create_future()
-        """Resolved once the replica has greeted, or the connection is gone."""
+        """Resolved after the replica's greeting arrives or the connection closes."""
 
     async def call(self, method: str, request: bytes, timeout_s: float, metadata: Metadata) -> bytes:
-        """Send once and return the answer's bytes; raises `LinkFailed`."""
+        """Send a request, without retries, and return the serialized response. Raises `TransportCallFailed`."""
         self._last_call = call = (self._last_call + 1) % _CALLS or ANNOUNCEMENT + 1
-        answer: asyncio.Future[bytes] = self._loop.create_future()
-        is_alone, self._waiting[call] = not self._waiting, answer
+        response: asyncio.Future[bytes] = self._loop.create_future()
+        is_alone, self._waiting[call] = not self._waiting, response
         left_ms = int(timeout_s * 1000)
-        head = encode_request(call, _METHOD_NUMBERS[method], left_ms, metadata, request)
-        self.write(head, request, is_alone=is_alone)
-        expiry = self._loop.call_later(timeout_s, self._expired, answer, self._loop.time())
+        header = encode_request(call, _METHOD_NUMBERS[method], left_ms, metadata, request)
+        self.write(header, request, is_alone=is_alone)
+        expiry = self._loop.call_later(timeout_s, self._expired, response, self._loop.time())
         try:
-            return await answer
+            return await response
         finally:
             expiry.cancel()
-            if self._waiting.pop(call, None) is not None:  # nobody waits any more: what is not logged need not be
+            if self._waiting.pop(call, None) is not None:  # Tell the replica to drop the abandoned call.
                 self.write(encode_request(call, CANCEL, 0, (), b""), b"")
 
     def greeted(self) -> None:
-        """Calls may go this way."""
+        """Make the connection available for calls."""
         self._links.opened(self._lane, self)
         self._settle()
 
     def frame(self, frame: memoryview) -> None:
-        """Hand an answer to whom it belongs."""
-        answer = decode_answer(frame)
-        if answer.call == ANNOUNCEMENT:
-            self.methods = answer.data[0] if answer.data else FIRST_METHODS
+        """Complete the call to which a response frame belongs, or record the replica's announcement."""
+        response = decode_answer(frame)
+        if response.call == ANNOUNCEMENT:
+            self.methods = response.data[0] if response.data else FIRST_METHODS
             return
-        waiting = self._waiting.pop(answer.call, None)
-        if waiting is None or waiting.done():
+        pending_call = self._waiting.pop(response.call, None)
+        if pending_call is None or pending_call.done():
             return
-        if answer.kind is Kind.ANSWER:
-            waiting.set_result(answer.data)
+        if response.kind is Kind.ANSWER:
+            pending_call.set_result(response.data)
         else:
-            waiting.set_exception(LinkFailed(fault_of(Status.FromString(answer.data))))
+            pending_call.set_exception(LinkFailed(fault_of(Status.FromString(response.data))))
 
     def broken(self, reason: str) -> None:
-        """The address is somebody else's."""
-        LOG.warning("what answers at the link of the replica at %s is not it: %s", self._lane.address, reason)
+        """Log that the peer is not the expected replica or violated the protocol."""
+        LOG.warning("the link to the replica at %s was closed after a protocol error: %s", self._lane.address, reason)
 
     def lost(self) -> None:
-        """What became of the calls on their way is unknown."""
+        """Unregister the connection and fail its pending calls with an unknown outcome."""
         self._links.lost(self._lane, self)
         self._settle()
-        waiting, self._waiting = self._waiting, {}
-        for answer in waiting.values():
-            if not answer.done():
-                answer.set_exception(LinkFailed(None))
+        pending_calls, self._waiting = self._waiting, {}
+        for response in pending_calls.values():
+            if not response.done():
+                response.set_exception(LinkFailed(None))
 
     def _settle(self) -> None:
         if not self.settled.done():

@@ -1,17 +1,19 @@
-"""The bytes of a link: posts, steps and reads, from routers and recovery workers to a replica, on sockets of its own.
+"""The wire format of the binary transport, which carries posts, steps and reads to a replica.
 
-Both sides greet with `GREETING`; whoever finds another one closes. Then frames, little-endian::
+Routers and recovery workers open the connections. Each side first sends `GREETING`, and closes the connection if the
+peer's greeting differs. Little-endian frames follow:
 
-    length    u32   bytes behind it
-    call      u32   the caller's number of this call; its answer carries the same
-    request:  method u8 (`METHODS`, or `CANCEL`), metadata bytes u16, time left ms u32, metadata (msgpack), request
-    answer:   kind u8 (`Kind`), then the answer's bytes, or a serialised `google.rpc.Status`
+- length (u32): the number of bytes that follow.
+- call (u32): the caller's number for this call, which the response repeats.
+- In a request: method (u8, an index into `METHODS`, or `CANCEL`), metadata size (u16), remaining time in ms (u32),
+  metadata (msgpack) and the request message.
+- In a response: kind (u8, `ResponseKind`), then the response message or a serialized `google.rpc.Status`.
 
-Behind its greeting a replica answers call 0, which nobody made, with a byte: how many `METHODS` it takes. Replicas of
-earlier releases, which do not, take `FIRST_METHODS`.
+After its greeting, a replica sends an unsolicited response to call 0. Its single byte is the number of `METHODS` that
+the replica supports. Replicas of earlier releases send no such response and support `BASE_METHOD_COUNT` methods.
 
-The requests and answers are those of gRPC, byte for byte; gRPC serves the same methods to everybody else.
-A gRPC stream would keep half of what a call costs.
+The messages are byte for byte those of gRPC, which serves the same methods to all other callers. A gRPC stream is not
+used instead because it would still cost half as much as a gRPC call.
 """
 
 import asyncio
@@ -35,25 +37,25 @@ READS: Final = tuple(
     )
 )
 METHODS: Final = (POST_TRANSFERS, STEP, *READS)
-"""What goes by link, by number: append, never renumber."""
+"""The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
 FIRST_METHODS: Final = 2
 ANNOUNCEMENT: Final = 0
-"""The number of the call that nobody makes."""
+"""The call number reserved for the replica's announcement of how many methods it supports."""
 CANCEL: Final = 255
-"""Instead of a method: nobody waits for this call any more."""
+"""The method number that cancels a call because its caller no longer waits for the response."""
 FRAME_BYTES_MAX: Final = 4 << 20
-"""As much as a node takes by gRPC."""
+"""Maximum frame size, which equals a node's gRPC message size limit."""
 RECEIVE_BYTES: Final = 64 << 10
 LARGE_FRAME_BYTES: Final = RECEIVE_BYTES // 2
 LONE_BYTES_MAX: Final = 4096
-"""A larger frame is in no such hurry that it goes by itself."""
+"""Largest payload that is sent immediately. Larger frames wait to be coalesced with other frames."""
 GATHERED_PASSES_MAX: Final = 16
-"""Frames wait for each other while each pass of the loop brings another one, but no longer than so many."""
+"""Maximum number of event loop iterations for which a write is delayed while more frames keep arriving."""
 WRITE_BUFFER_BYTES: Final = 8 << 20
-"""More than this not yet taken by the kernel, and the other side counts as not reading."""
+"""Write buffer size above which the peer is treated as not reading."""
 
 METADATA_KEPT: Final = 256
-"""A router says the same beside each request of a caller; of so many both sides know the bytes."""
+"""Size of the metadata encoding and decoding caches. A router sends the same metadata with each request of a caller."""
 
 Metadata = tuple[tuple[str, str | bytes], ...]
 
@@ -68,11 +70,11 @@ _decode: Final = lru_cache(METADATA_KEPT)(msgspec.msgpack.Decoder(tuple[tuple[st
 
 
 class LinkBroken(ValueError):
-    """The other side does not speak this protocol: one sentence for the log, and the connection is closed."""
+    """The peer violated the binary transport protocol. The message is logged and the connection is closed."""
 
 
 class Kind(IntEnum):
-    """What an answer is."""
+    """Says whether a response frame holds a response message or a fault."""
 
     ANSWER = 0
     FAULT = 1
@@ -82,7 +84,7 @@ _KINDS: Final = tuple(Kind)
 
 
 class Request(msgspec.Struct, frozen=True):
-    """A call as it arrives."""
+    """A decoded request frame."""
 
     call: int
     method: int
@@ -92,7 +94,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class Answer(msgspec.Struct, frozen=True):
-    """What came back of a call."""
+    """A decoded response frame."""
 
     call: int
     kind: Kind
@@ -100,47 +102,50 @@ class Answer(msgspec.Struct, frozen=True):
 
 
 def greeting(cluster_id: str, group: int) -> bytes:
-    """Return what both sides of a link to a replica of `group` say first."""
+    """Return the greeting that both sides send first on a connection to a replica of `group`."""
     return GREETING.pack(_MAGIC, group, cluster_id.encode())
 
 
 def encode_request(call: int, method: int, left_ms: int, metadata: Metadata, data: bytes) -> bytes:
-    """Return the head of a request; `data` goes behind it as it is. Only metadata of text travels."""
+    """Return the header and metadata of a request frame. The caller sends `data` after them unchanged.
+
+    Metadata entries with binary values are dropped.
+    """
     encoded = _encoded(metadata)
     length = _REQUEST.size - _LENGTH.size + len(encoded) + len(data)
     return _REQUEST.pack(length, call, method, len(encoded), left_ms) + encoded
 
 
 def request_data_at(start: memoryview) -> int:
-    """Return where the request itself lies in a frame of which this is the start; 0 if that is too short to say."""
+    """Return the offset of the request message in a frame, or 0 if `frame_start` is shorter than the header."""
     return _REQUEST.size + _REQUEST.unpack_from(start)[3] if len(start) >= _REQUEST.size else 0
 
 
 def decode_request(frame: memoryview) -> Request:
-    """Read a request; raises `LinkBroken`."""
+    """Decode a request frame. Raises `TransportProtocolError`."""
     if len(frame) < _REQUEST.size:
-        raise LinkBroken(f"a request of {len(frame)} bytes is shorter than its head")
+        raise LinkBroken(f"a request of {len(frame)} bytes is shorter than its header")
     _, call, method, metadata_bytes, left_ms = _REQUEST.unpack_from(frame)
-    data_at = _REQUEST.size + metadata_bytes
+    data_offset = _REQUEST.size + metadata_bytes
     try:
-        metadata: Metadata = _decode(bytes(frame[_REQUEST.size : data_at])) if metadata_bytes else ()
+        metadata: Metadata = _decode(bytes(frame[_REQUEST.size : data_offset])) if metadata_bytes else ()
     except msgspec.DecodeError as error:
         raise LinkBroken(f"a request's metadata cannot be read: {error}") from error
-    return Request(call, method, left_ms, metadata, frame[data_at:])
+    return Request(call, method, left_ms, metadata, frame[data_offset:])
 
 
 def encode_answer(call: int, kind: Kind, data: bytes) -> bytes:
-    """Return the head of an answer; `data` goes behind it as it is."""
+    """Return the header of a response frame. The caller sends `data` after it unchanged."""
     return _ANSWER.pack(_ANSWER.size - _LENGTH.size + len(data), call, kind)
 
 
 def decode_answer(frame: memoryview) -> Answer:
-    """Read an answer; raises `LinkBroken`."""
+    """Decode a response frame. Raises `TransportProtocolError`."""
     if len(frame) < _ANSWER.size:
-        raise LinkBroken(f"an answer of {len(frame)} bytes is shorter than its head")
+        raise LinkBroken(f"a response of {len(frame)} bytes is shorter than its header")
     _, call, kind = _ANSWER.unpack_from(frame)
     if kind >= len(_KINDS):
-        raise LinkBroken(f"an answer of kind {kind} is of another release")
+        raise LinkBroken(f"response kind {kind} is unknown: the peer may run another release")
     return Answer(call, _KINDS[kind], bytes(frame[_ANSWER.size :]))
 
 
@@ -150,9 +155,9 @@ def _encoded(metadata: Metadata) -> bytes:
 
 
 class FrameProtocol(asyncio.BufferedProtocol):
-    """One socket of a link: the greeting, then frames in and out. What they mean is the subclass's business.
+    """One binary transport connection: exchanges greetings, then sends and receives frames that a subclass interprets.
 
-    A large frame is received straight into a buffer of its own; small ones are copied out of a fixed one.
+    A large frame is received directly into its own buffer. Small frames are copied out of a fixed buffer.
     """
 
     frame_bytes_max: ClassVar[int] = FRAME_BYTES_MAX
@@ -160,7 +165,7 @@ class FrameProtocol(asyncio.BufferedProtocol):
     write_buffer_bytes: ClassVar[int] = WRITE_BUFFER_BYTES
 
     def __init__(self, greets_with: bytes) -> None:
-        """Made by the loop's connection factory."""
+        """Create the protocol on the running event loop. Both sides must send the same greeting."""
         self.paused = False
         self.heard_at_s = 0.0
         self._greeting, self._greeted = greets_with, False
@@ -171,32 +176,32 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._filled = 0
         self._unsent: list[bytes] = []
 
-    # -- what a subclass fills in
+    # -- hooks for subclasses
 
     def greeted(self) -> None:
-        """The other side is who it should be."""
+        """Handle the arrival of a valid greeting from the peer."""
 
     def frame(self, frame: memoryview) -> None:
-        """One whole frame, its length included; raises `LinkBroken`."""
+        """Handle one complete frame, including its length prefix. May raise `TransportProtocolError`."""
 
     def payload_at(self, start: memoryview) -> int:
-        """Return where in a large frame, of which this is the start, something lies that should be aligned."""
+        """Return the offset in a large frame that should be 8-byte aligned in memory, given the frame's first bytes."""
         return 0
 
     def broken(self, reason: str) -> None:
-        """The other side is no link of ours, for `reason`; the connection is closed."""
+        """Handle a protocol violation by the peer. The connection has already been aborted."""
 
     def lost(self) -> None:
-        """The socket is closed."""
+        """Handle the closing of the socket."""
 
     # -- for subclasses
 
     def write(self, head: bytes, data: bytes, *, is_alone: bool = True) -> None:
-        """Send one frame: at once, or, unless it is small and `is_alone`, with those that follow in the next passes of
-        the loop.
+        """Send one frame, immediately if it is small, `is_alone` is true and no other frame is queued.
 
-        Each write wakes the other side, and costs more than most frames do otherwise; what arrives together is logged
-        together.
+        Otherwise the frame is coalesced with the frames of the next event loop iterations. Coalescing pays because each
+        write wakes the peer and costs more than processing most frames, and because requests that arrive together are
+        logged together.
         """
         if self._transport is None:
             return
@@ -209,25 +214,25 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._unsent += frame
 
     def close(self) -> None:
-        """Close once what was written has left."""
+        """Close the connection after the queued frames have been sent."""
         self._send()
         if self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
-        """Close now."""
+        """Close the connection immediately, discarding unsent data."""
         if self._transport is not None:
             self._transport.abort()
 
     @property
     def transport(self) -> asyncio.Transport | None:
-        """The socket's transport, while there is one."""
+        """The socket's transport, or None if the socket is not connected."""
         return self._transport
 
     # -- called by the loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Greet."""
+        """Configure the socket and send the greeting."""
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self.write_buffer_bytes)
         self.heard_at_s = self._loop.time()
@@ -235,83 +240,87 @@ class FrameProtocol(asyncio.BufferedProtocol):
         self._transport.write(self._greeting)
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """End."""
+        """Drop the transport and notify the subclass."""
         self._transport = None
         self.lost()
 
     def pause_writing(self) -> None:
-        """The other side does not read."""
+        """Record that the write buffer is full because the peer is not reading."""
         self.paused = True
 
     def resume_writing(self) -> None:
-        """It reads again."""
+        """Record that the write buffer has drained."""
         self.paused = False
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        """Where the next bytes go."""
+        """Return the free part of the current receive buffer."""
         return (self._small if self._large is None else self._large)[self._filled :]
 
     def buffer_updated(self, nbytes: int) -> None:
-        """Bytes arrived."""
+        """Process `nbytes` received bytes and dispatch every complete frame."""
         self.heard_at_s = self._loop.time()
         self._filled += nbytes
         try:
             if self._large is None:
                 self._take_small()
             elif self._filled == len(self._large):
-                whole, self._large, self._filled = self._large, None, 0
-                self.frame(whole)
-        except LinkBroken as broken:
+                large_frame, self._large, self._filled = self._large, None, 0
+                self.frame(large_frame)
+        except LinkBroken as error:
             self.abort()
-            self.broken(str(broken))
+            self.broken(str(error))
 
-    # -- within
+    # -- internals
 
     def _gather(self, before: int, passes: int) -> None:
-        """Send what was written, unless more has come since there were `before` pieces of it."""
-        now = len(self._unsent)
-        if now > before and passes:
-            self._loop.call_soon(self._gather, now, passes - 1)
+        """Flush the queued frames, or wait one more loop iteration if the queue has grown and `passes_left`
+        allows it.
+        """
+        queued_count = len(self._unsent)
+        if queued_count > before and passes:
+            self._loop.call_soon(self._gather, queued_count, passes - 1)
         else:
             self._send()
 
     def _send(self) -> None:
-        """Send what was written."""
+        """Write all queued frames to the transport."""
         unsent, self._unsent = self._unsent, []
         if unsent and self._transport is not None:
             self._transport.writelines(unsent)
 
     def _take_small(self) -> None:
-        at = 0 if self._greeted else self._take_greeting()
-        while self._greeted and self._filled - at >= _LENGTH.size:
-            size = _LENGTH.size + _LENGTH.unpack_from(self._small, at)[0]
+        offset = 0 if self._greeted else self._take_greeting()
+        while self._greeted and self._filled - offset >= _LENGTH.size:
+            size = _LENGTH.size + _LENGTH.unpack_from(self._small, offset)[0]
             if size > self.frame_bytes_max:
                 raise LinkBroken(f"a frame of {size} bytes is over the limit of {self.frame_bytes_max}")
-            if at + size > self._filled:
+            if offset + size > self._filled:
                 if size > self.receive_bytes // 2:
-                    return self._begin_large(at, size)
+                    return self._begin_large(offset, size)
                 break
-            self.frame(memoryview(bytes(self._small[at : at + size])))
-            at += size
-        rest = self._filled - at
-        if at and rest:
-            self._small[:rest] = bytes(self._small[at : self._filled])
-        self._filled = rest
+            self.frame(memoryview(bytes(self._small[offset : offset + size])))
+            offset += size
+        remaining_bytes = self._filled - offset
+        if offset and remaining_bytes:
+            self._small[:remaining_bytes] = bytes(self._small[offset : self._filled])
+        self._filled = remaining_bytes
         return None
 
     def _take_greeting(self) -> int:
         if self._filled < GREETING.size:
             return 0
         if self._small[: GREETING.size] != self._greeting:
-            raise LinkBroken("it is no link to this group: compare the cluster.yml of both sides")
+            raise LinkBroken(
+                "the peer's greeting does not match this cluster and group: compare the cluster.yml of both sides"
+            )
         self._greeted = True
         self.greeted()
         return GREETING.size
 
     def _begin_large(self, at: int, size: int) -> None:
-        room = np.empty(size + _ALIGNMENT, np.uint8)  # not a bytearray: that would be filled with zeros first
-        first = -(room.ctypes.data + self.payload_at(self._small[at : self._filled])) % _ALIGNMENT
-        self._large = room[first : first + size].data
-        rest = self._filled - at
-        self._large[:rest] = self._small[at : self._filled]
-        self._filled = rest
+        buffer = np.empty(size + _ALIGNMENT, np.uint8)  # A bytearray would be zero-filled first.
+        aligned_start = -(buffer.ctypes.data + self.payload_at(self._small[at : self._filled])) % _ALIGNMENT
+        self._large = buffer[aligned_start : aligned_start + size].data
+        received_bytes = self._filled - at
+        self._large[:received_bytes] = self._small[at : self._filled]
+        self._filled = received_bytes

@@ -1,4 +1,4 @@
-"""A replica's end of its links: takes calls, hands them to the servicers that gRPC has too, sends their answers."""
+"""The replica's side of the binary transport, which dispatches calls to the same handlers that gRPC uses."""
 
 import asyncio
 import logging
@@ -28,30 +28,30 @@ from engine.rpc.tcp_transport.frames import (
 LOG: Final = logging.getLogger(__name__)
 
 LINKS_MAX: Final = 256
-"""More connections than this are closed at once: routers and recovery workers have two each."""
+"""Maximum number of connections, above which new ones are closed. Each router and recovery worker opens two."""
 ANSWER_BYTES_MAX: Final = FRAME_BYTES_MAX - 64
 GREETING_S_MAX: Final = 2.0
 PACKED_FIELD_HEAD_BYTES: Final = 4
 
 
 class LinkContext:
-    """What a servicer asks of a call that came by link."""
+    """Implements the part of gRPC's servicer context that handlers use, for a binary transport call."""
 
     def __init__(self, request: Request, loop: asyncio.AbstractEventLoop, peer: str) -> None:
         self._loop, self._metadata, self._peer = loop, request.metadata, peer
         self._until_s = loop.time() + request.left_ms / 1000
 
     def time_remaining(self) -> float:
-        """Seconds until the caller's deadline."""
+        """Return the seconds until the caller's deadline, or 0 if it has passed."""
         left_s = self._until_s - self._loop.time()
         return left_s if left_s > 0.0 else 0.0
 
     def invocation_metadata(self) -> Metadata:
-        """What the caller said beside the request."""
+        """Return the metadata that the caller sent with the request."""
         return self._metadata
 
     def peer(self) -> str:
-        """Where the call came from."""
+        """Return the caller's network address."""
         return self._peer
 
 
@@ -59,7 +59,7 @@ _Method: TypeAlias = Callable[[memoryview, LinkContext], Awaitable[bytes]]
 
 
 class LinkServer:
-    """Serves some methods on one address, or nowhere without one."""
+    """Serves a replica's methods over the binary transport. If the address is None, it does not listen."""
 
     def __init__(
         self,
@@ -69,15 +69,19 @@ class LinkServer:
         calls: Calls,
         security: Security | None = None,
     ) -> None:
-        """Nothing listens before `start`. `methods` raise `CallFailed`, and no other way of failing."""
+        """Create the server, which does not listen until `start`.
+
+        `methods` must report failures by raising `CallFailed`.
+        """
         self._address, self.greets_with, self.calls, self.security = address, greets_with, calls, security
-        # Whoever reads a request takes a buffer for bytes, and a link has all of gRPC's context that is asked.
+        # The cast is safe because the handlers accept a memoryview for bytes and use only what `TransportCallContext`
+        # provides.
         self.methods = tuple(cast(_Method, methods[name]) for name in METHODS)
         self.links: set[_Link] = set()
         self._server: sockets.Listening | None = None
 
     async def start(self) -> None:
-        """Listen; raises `EngineStopped` (ADDRESS_IN_USE)."""
+        """Start listening. Raises `EngineStopped` (ADDRESS_IN_USE)."""
         if self._address is None:
             return
         host, port = split_address(self._address)
@@ -85,7 +89,7 @@ class LinkServer:
         self._server = await sockets.listen(lambda: _Link(self), host, port, tls, takes_plain=takes_plain)
 
     async def stop(self, grace_s: float) -> None:
-        """Take no new links; let the calls that run end within `grace_s`."""
+        """Stop listening, wait up to `grace_s` for running calls, and close all connections."""
         if self._server is None:
             return
         self._server.close()
@@ -98,7 +102,7 @@ class LinkServer:
 
 
 class _Link(FrameProtocol):
-    """One caller's connection."""
+    """The replica's side of one connection from a router or recovery worker."""
 
     def __init__(self, server: LinkServer) -> None:
         super().__init__(server.greets_with)
@@ -111,11 +115,11 @@ class _Link(FrameProtocol):
 
     @property
     def running(self) -> list["asyncio.Task[None]"]:
-        """The calls that are being served."""
+        """The tasks of the calls in progress."""
         return list(self._calls.values())
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """Count it in, unless there are too many."""
+        """Register the connection. Abort it if there are too many or the peer is not a cluster member."""
         super().connection_made(transport)
         self._peer = sockets.peer_of(transport)
         self._ungreeted = self._loop.call_later(GREETING_S_MAX, self.abort)
@@ -125,26 +129,28 @@ class _Link(FrameProtocol):
             self.abort()
         security = self._server.security
         self._certificate = transport.get_extra_info("peercert") or {}
-        shown = uris_in(self._certificate)
-        is_known = security is None or (security.takes_plain and not self._certificate) or security.has_member(shown)
-        if not is_known:
-            LOG.warning("a link from %s was refused: %s is no router or node of this cluster", self._peer, shown)
+        peer_uris = uris_in(self._certificate)
+        is_allowed = (
+            security is None or (security.takes_plain and not self._certificate) or security.has_member(peer_uris)
+        )
+        if not is_allowed:
+            LOG.warning("a link from %s was refused: %s is not a router or node of this cluster", self._peer, peer_uris)
             self._is_refused = True
             self.abort()
 
     def greeted(self) -> None:
-        """It is a router's, or a recovery worker's."""
+        """Cancel the greeting timeout and announce how many methods this replica supports."""
         if self._ungreeted is not None:
             self._ungreeted.cancel()
         methods = bytes([len(self._server.methods)])
         self.write(encode_answer(ANNOUNCEMENT, Kind.ANSWER, methods), methods)
 
     def broken(self, reason: str) -> None:
-        """Say so once, and go on without it."""
+        """Log the protocol violation that closed the connection."""
         LOG.warning("a link from %s was closed: %s", self._peer, reason)
 
     def lost(self) -> None:
-        """Nobody waits for what runs: as if each call had been cancelled."""
+        """Unregister the connection and cancel its running calls."""
         if self._ungreeted is not None:
             self._ungreeted.cancel()
         self._server.links.discard(self)
@@ -152,35 +158,38 @@ class _Link(FrameProtocol):
             task.cancel()
 
     def pause_writing(self) -> None:
-        """A caller that does not read its answers gets no more calls served."""
+        """Stop reading requests while the caller is not reading its responses."""
         super().pause_writing()
         if self.transport is not None:
             self.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        """It reads again."""
+        """Resume reading requests after the write buffer has drained."""
         super().resume_writing()
         if self.transport is not None:
             self.transport.resume_reading()
 
     def payload_at(self, start: memoryview) -> int:
-        """A large request is mostly one field of packed records: behind its tag, and its length in three bytes."""
+        """Return the offset of the packed records in a large request, after their field's tag and three-byte length."""
         return request_data_at(start) + PACKED_FIELD_HEAD_BYTES
 
     def frame(self, frame: memoryview) -> None:
-        """Begin to serve a call, or give one up."""
+        """Start serving a request frame, or cancel the call that a `CANCEL` frame names."""
         if self._is_refused:
             return
         if self._server.security is not None and self._server.security.is_revoked(self._certificate):
-            raise LinkBroken("the certificate that it showed was revoked since")
+            raise LinkBroken("the peer's certificate was revoked after it connected")
         request = decode_request(frame)
         if request.method == CANCEL:
-            running = self._calls.pop(request.call, None)  # here: a task that has not begun never says that it is over
+            # Removed here, because a task that is cancelled before it starts never runs its own cleanup.
+            running = self._calls.pop(request.call, None)
             if running is not None:
                 running.cancel()
             return
         if request.method >= len(self._server.methods) or request.call in self._calls:
-            raise LinkBroken(f"call {request.call} asks for method {request.method}: it is of another release")
+            raise LinkBroken(
+                f"call {request.call} is a duplicate or its method {request.method} is unknown: compare the releases"
+            )
         context = LinkContext(request, self._loop, self._peer)
         behaviour = self._server.methods[request.method]
         self._calls[request.call] = self._loop.create_task(self._serve(request, behaviour, context))
@@ -200,12 +209,12 @@ class _Link(FrameProtocol):
             data = status_of(failed.fault).SerializeToString()
         except Exception:
             LOG.exception("a call by link failed")
-            data = status_of(fate_unknown("the replica has a bug; ask again with the same ids")).SerializeToString()
+            data = status_of(fate_unknown("the replica has a bug; retry with the same ids")).SerializeToString()
         finally:
             self._calls.pop(request.call, None)
         self.write(encode_answer(request.call, kind, data), data, is_alone=not self._calls)
 
 
 def _too_long(size: int) -> Fault:
-    message = f"the answer has {size} bytes, and {ANSWER_BYTES_MAX} can be sent: ask for less at a time"
+    message = f"the response has {size} bytes, but the limit is {ANSWER_BYTES_MAX}: request fewer items at a time"
     return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="page_size")

@@ -223,7 +223,7 @@ async def test_a_command_works_or_refuses_and_says_why(tmp_path: Path, state: st
         if state == "half switched":
             await asyncio.to_thread(offered, "roles grant me admin", tmp_path, CALL_S)
             enforced = await asyncio.to_thread(offered, "roles policy enforced", tmp_path, CALL_S)
-            assert "for which roles do not count" in enforced.output
+            assert "which bypasses roles" in enforced.output
 
 
 async def test_a_backup_of_a_cluster_that_still_prefers_plain_text_is_restored_closed(tmp_path: Path) -> None:

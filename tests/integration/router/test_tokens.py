@@ -113,7 +113,7 @@ def test_no_token_makes_a_router(config: ClusterConfig, tokens: Tokens) -> None:
     assert security is not None and security.has_member([router])
     asker = Askers(security, tokens).of(cast(Any, Shown(f"Bearer {token(sub=router)}")))
     assert (asker.name, asker.is_member) == (router, False)
-    with pytest.raises(CallFailed, match="show a certificate"):
+    with pytest.raises(CallFailed, match="a client certificate is required"):
         Askers(security).of(cast(Any, Shown(f"Bearer {token()}")))
 
 

@@ -60,7 +60,7 @@ async def test_who_runs_gives_accounts_to_a_group_that_was_added_since(
             await cluster.node.make_accounts(*accounts)
             path.write_bytes(b"groups: [")
             os.kill(os.getpid(), READ_AGAIN)
-            while "goes on by what" not in caplog.text:
+            while "keeps its previous configuration" not in caplog.text:
                 await asyncio.sleep(0.01)
             write_cluster(after, tmp_path)
             os.kill(os.getpid(), READ_AGAIN)

@@ -290,4 +290,4 @@ def test_what_is_sent_is_of_the_protocol_that_is_asked_for(
         monkeypatch.setenv(tracing.PROTOCOL, protocol)
         assert tracing.tracing_of("router/0") is None
     assert [name.split(".")[-2] for name in asked] == ["grpc", "http"]
-    assert "write grpc or http/protobuf" in caplog.text
+    assert "use grpc or http/protobuf" in caplog.text

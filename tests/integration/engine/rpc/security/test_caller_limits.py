@@ -38,7 +38,7 @@ def refusal(limits: CallerLimits, name: str, size: int = 100) -> Fault:
 def test_a_caller_takes_its_share_of_calls_and_of_the_queue_and_no_more() -> None:
     limits = CallerLimits(LimitsConfig(caller_calls_max=4, caller_queue_bytes_max=5000))
     limits.enter("storm", 4000)
-    assert "its share: ask again in 100 ms" in refusal(limits, "storm", 2000).message
+    assert "has reached its limit: retry in 100 ms" in refusal(limits, "storm", 2000).message
     for _ in range(3):
         limits.enter("storm", 100)
     assert refusal(limits, "storm").retry_after_ms == 200, "not all at once"
@@ -100,6 +100,6 @@ async def test_a_cluster_refuses_the_caller_who_takes_more_and_serves_the_others
         refused = [one for one in await asked("storm", 10) if one]
         assert len(refused) == 9
         assert all(
-            "RESOURCE_EXHAUSTED" in one and "client/storm sends more than the 1 transfers" in one for one in refused
+            "RESOURCE_EXHAUSTED" in one and "client/storm exceeds its limit of 1 transfers" in one for one in refused
         )
         assert await asked("other", 1) == [""]

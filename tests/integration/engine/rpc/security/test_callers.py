@@ -94,4 +94,4 @@ async def test_a_router_of_another_cluster_is_a_mere_caller(
         greets = greeting(config.cluster_id, 0)
         for shown, is_refused in ((shown_by(config, "router/0"), False), (stranger, True)):
             await asyncio.to_thread(heard, str(node.link), greets, shown.context)
-            assert (f"spiffe://{OTHER_CLUSTER}/router/0'] is no router or node" in caplog.text) == is_refused
+            assert (f"spiffe://{OTHER_CLUSTER}/router/0'] is not a router or node" in caplog.text) == is_refused

@@ -174,11 +174,11 @@ def test_a_plain_cluster_says_so_where_other_machines_reach_it(tmp_path: Path, c
     assert unprotected(plain) == []
     reached = msgspec.structs.replace(plain, routers=(RouterConfig(grpc="192.0.2.1:7000"),))
     (said,) = unprotected(reached)
-    assert said.startswith("whoever reaches 192.0.2.1:7000 may post, as no port speaks TLS")
+    assert said.startswith("anyone who can reach 192.0.2.1:7000 may post, because no port uses TLS")
     assert unprotected(msgspec.structs.replace(reached, security=config.security)) == []
     by_link = (RouterConfig(grpc=plain.routers[0].grpc, link="192.0.2.1:7001"),)
     (said,) = unprotected(msgspec.structs.replace(plain, routers=by_link))
-    assert said.startswith("whoever reaches 192.0.2.1:7001 may post")
+    assert said.startswith("anyone who can reach 192.0.2.1:7001 may post")
 
 
 async def test_a_plain_cluster_says_so_at_its_start_and_in_describe(
@@ -187,8 +187,8 @@ async def test_a_plain_cluster_says_so_at_its_start_and_in_describe(
     plain = two_groups(tmp_path)
     reached = msgspec.structs.replace(plain, routers=(*plain.routers, RouterConfig(grpc="192.0.2.1:7000")))
     async with running(reached) as cluster:
-        assert "whoever reaches 192.0.2.1:7000 may post" in caplog.text
-        assert "whoever reaches 192.0.2.1:7000 may post" in await cluster.command("describe")
+        assert "anyone who can reach 192.0.2.1:7000 may post" in caplog.text
+        assert "anyone who can reach 192.0.2.1:7000 may post" in await cluster.command("describe")
 
 
 async def test_both_sides_say_why_there_is_no_link(

@@ -171,7 +171,7 @@ async def test_a_revoked_router_loses_its_links(config: ClusterConfig, caplog: p
         revoke(folder_of(config), config.cluster_id, ["router/0"])
         async with asyncio.timeout(WAIT_S):
             # Wait for the log line first, because a post that is merely slow also misses a short deadline.
-            while "the certificate that it showed was revoked since" not in caplog.text:
+            while "certificate was revoked after it connected" not in caplog.text:
                 await posts(1.0)
                 await asyncio.sleep(0.02)
             while await posts(1.0):
@@ -198,10 +198,10 @@ def test_a_list_of_another_authority_is_refused(config: ClusterConfig, tmp_path:
     other = secured(two_groups(tmp_path / "other"), tmp_path / "other")
     listed = revoke(folder_of(other), other.cluster_id, [client_name("shop")])
     (folder_of(config) / REVOKED_FILE).write_bytes(listed.read_bytes())
-    with pytest.raises(EngineStopped, match="is not signed by the authority that is trusted here"):
+    with pytest.raises(EngineStopped, match="is not signed by a trusted CA"):
         security_of(config, node_name(0, "a"))
     (folder_of(config) / REVOKED_FILE).write_text("half a li")
-    with pytest.raises(EngineStopped, match="is no list of revoked certificates"):
+    with pytest.raises(EngineStopped, match="is not a certificate revocation list"):
         security_of(config, node_name(0, "a"))
     with pytest.raises(EngineStopped, match="cannot be read"):
         Security(config.cluster_id, folder_of(config), node_name(0, "a"), tmp_path / "nowhere.pem")
@@ -221,6 +221,6 @@ def test_what_was_revoked_does_not_count_again_when_its_authority_is_taken_out(
     monkeypatch.setattr("engine.rpc.security.certificates.read_revoked", by_nobody_known)
     os.utime(folder_of(config) / AUTHORITY_FILE)
     security.look()
-    assert "trusted by nobody now" in caplog.text
-    assert "count again" not in caplog.text
+    assert "are no longer trusted" in caplog.text
+    assert "accepted again" not in caplog.text
     assert security.revoked == named

@@ -43,6 +43,6 @@ async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, pl
 
 def test_it_is_said_that_plain_text_is_still_taken(tmp_path: Path) -> None:
     reached = msgspec.structs.replace(two_groups(tmp_path), routers=(RouterConfig(grpc="192.0.2.1:7000"),))
-    for plain, said in ((PlainText.ACCEPTED, ["take `plain` out of `security`"]), (PlainText.REFUSED, [])):
+    for plain, said in ((PlainText.ACCEPTED, ["remove `plain` from `security`"]), (PlainText.REFUSED, [])):
         config = msgspec.structs.replace(reached, security=SecurityConfig(plain=plain))
         assert [one in told for one, told in zip(said, unprotected(config), strict=True)] == [True] * len(said)

@@ -344,7 +344,7 @@ async def test_an_answer_that_is_too_long_says_so_and_ends_no_other_call() -> No
         return bytes(int(bytes(data)))
 
     async with serving(answer) as address, linked(address) as client:
-        with pytest.raises(CallFailed, match="ask for less at a time") as failed:
+        with pytest.raises(CallFailed, match="request fewer items at a time") as failed:
             await client.call(POST_TRANSFERS, str(FRAME_BYTES_MAX).encode(), soon())
         assert failed.value.fault.code == faults.INVALID_ARGUMENT
         assert len(await client.call(POST_TRANSFERS, b"4000000", soon())) == 4_000_000

@@ -54,7 +54,7 @@ def test_the_same_reason_is_told_now_and_then_with_how_often(
     ]
     monkeypatch.setattr(refused, "TELL_AGAIN_S", 0.0)
     told.tell("it speaks no TLS")
-    assert caplog.messages[-1] == "a connection was refused: it speaks no TLS (499 more since this was said)"
+    assert caplog.messages[-1] == "a connection was refused: it speaks no TLS (499 more since this was last logged)"
 
 
 def test_a_process_that_dies_leaves_what_its_libraries_said_last() -> None:
