@@ -1,1 +1,1 @@
-"""Deterministic simulation of the replicated log: real `RaftLog` objects, virtual time, a bad network, bad disks."""
+"""Deterministic simulation of real `RaftLog` replicas in virtual time, with network and disk faults."""

@@ -1,7 +1,8 @@
-"""`python -m tests.simulation --seeds N --seed FIRST [--groups 3]`: the last line counts seeds and violations.
+"""Runs simulation seeds: `python -m tests.simulation --seeds N --seed FIRST [--groups 3]`.
 
-Without `--groups` the replicated log alone is simulated; with it that many shard groups, their routers and recovery
-workers. `--both` runs the seeds of the one, then those of the other. `--clocks` simulates one group whose clocks jump.
+Without `--groups`, only the replicated log is simulated. With it, that many groups are simulated with their routers and
+recovery workers. `--both` runs both simulations in turn. `--clocks` simulates one group whose clocks jump. The last
+line of output counts seeds and violations.
 """
 
 import argparse
@@ -30,11 +31,11 @@ GROUP_COUNTS = (
 
 
 class Seed(NamedTuple):
-    """What to run."""
+    """The parameters of one simulation run."""
 
     seed: int
     groups: int
-    """0: the replicated log alone."""
+    """The number of groups, or 0 to simulate only the replicated log."""
     chaos_s: float | None
     fault: str | None
     focus: str | None
@@ -42,7 +43,7 @@ class Seed(NamedTuple):
 
     @property
     def replay(self) -> str:
-        """The command that runs just this again."""
+        """The command line that repeats exactly this run."""
         words = ["python -m tests.simulation --seeds 1", f"--seed {self.seed}"]
         named = {"groups": self.groups, "seconds": self.chaos_s, "fault": self.fault, "focus": self.focus}
         words += ["--clocks"] if self.clocks else []
@@ -50,7 +51,7 @@ class Seed(NamedTuple):
 
 
 class Verdict(NamedTuple):
-    """One seed's end."""
+    """The result of one run: any violation, the events before it, and counters."""
 
     of: Seed
     violation: str | None
@@ -59,7 +60,7 @@ class Verdict(NamedTuple):
 
 
 def judge(one: Seed) -> Verdict:
-    """Run one seed; a planted fault is active for its time."""
+    """Run one seed, with its injected bug active if it has one."""
     logging.disable(logging.CRITICAL)
     with ExitStack() as planted:
         if one.fault is not None:
@@ -92,7 +93,7 @@ def _run_groups(one: Seed) -> Verdict:
 
 
 def tell(verdicts: Iterable[Verdict], names: tuple[str, ...]) -> int:
-    """Tell each violation and how to see it again, and the sums; return how many there were."""
+    """Print each violation with its replay command, then the totals, and return the number of violations."""
     began, seeds, bad, sums = time.monotonic(), 0, 0, [0] * len(names)
     for one in verdicts:
         seeds += 1
@@ -109,7 +110,7 @@ def tell(verdicts: Iterable[Verdict], names: tuple[str, ...]) -> int:
 
 
 def verdicts_of(work: list[Seed], jobs: int) -> Iterator[Verdict]:
-    """Run seeds in so many processes; one by one in this process if that is one."""
+    """Run seeds in `jobs` processes, or in this process if `jobs` is 1."""
     if jobs == 1:
         yield from map(judge, work)
         return
@@ -118,7 +119,7 @@ def verdicts_of(work: list[Seed], jobs: int) -> Iterator[Verdict]:
 
 
 def main() -> int:
-    """Run the seeds, tell the violations, count."""
+    """Run the requested seeds, and return 1 if any of them found a violation."""
     parser = argparse.ArgumentParser(prog="python -m tests.simulation", description=__doc__)
     parser.add_argument("--seeds", type=int, default=100, help="how many")
     parser.add_argument("--seed", type=int, default=1, help="the first")

@@ -1,7 +1,7 @@
-"""One seed: a group whose machines' clocks are set wrong by hours, and right again, while reservations expire.
+"""Simulates a group whose machines' clocks jump by hours and are corrected again while reservations expire.
 
-Real replicas, each with its log, state machine and clocks, in virtual time. Judged is when reservations end, by a clock
-that nobody else sees.
+The replicas are real, each with its own log, state machine and clocks, and run in virtual time. Expiry times are
+checked against the true time, which no replica can see.
 """
 
 import asyncio
@@ -54,20 +54,20 @@ ACTIONS = {
     "leader_hands_over": 4,
     "group_rests": 4,
 }
-"""What may happen, and how likely it is beside the others."""
+"""The possible faults and repairs, with their relative weights."""
 ACT_EVERY_S = 8.0
 CHAOS_S = 120.0
 HOLD_S = (20, 90)
-"""Timeouts of the reservations."""
+"""The range of reservation timeouts, in seconds."""
 ANSWER_S_MAX = 8.0
-"""A group of whose replicas a quorum is up answers within so long."""
+"""The time within which a group must respond while a quorum of its replicas is up."""
 LATE_S = 1.0
-"""From a deadline to the tick that finds it, and to the record that says so."""
+"""The allowed delay from a reservation's deadline to the log record that expires it."""
 IDENTITY = Caller("simulation", 1)
 
 
 class Hold(NamedTuple):
-    """One reservation, in seconds of the true time."""
+    """A reservation's request time, response time and timeout, in seconds of true time."""
 
     asked_s: float
     answered_s: float
@@ -75,12 +75,12 @@ class Hold(NamedTuple):
 
 
 class Machine:
-    """One replica's machine: its clocks and its disk outlive its processes."""
+    """The simulated machine of one replica, whose clocks and disk survive process restarts."""
 
     def __init__(self, name: str, world: "World") -> None:
         self.name, self.world, self.loop = name, world, world.loop
         self.wrong_s = 0.0
-        """How far its clock is ahead of the true time."""
+        """How many seconds the machine's clock is ahead of the true time."""
         self.booted_ns = world.rng.randrange(1, 10**15)
         self.process: Process | None = None
         self.replica: SimulatedReplica | None = None
@@ -127,7 +127,7 @@ class Machine:
 
 
 class World:
-    """A group, its client and its judge. Raises `Violation`."""
+    """A simulated group with its client and the expiry checks, which raise `Violation`."""
 
     def __init__(self, seed: int, loop: VirtualLoop, folder: Path, members: tuple[str, ...]) -> None:
         self.rng, self.loop, self.folder = random.Random(seed), loop, folder
@@ -138,15 +138,15 @@ class World:
         self.machines.update({name: Machine(name, self) for name in members})
         self.holds: dict[bytes, Hold] = {}
         self.ended_s: dict[bytes, float] = {}
-        """When each reservation expired, by the true time."""
+        """The true time at which each reservation expired."""
         self.most_are_wrong = False
-        """Whether a quorum's clocks were wrong at any time: then less is promised."""
+        """Whether at least half of the clocks were ever wrong at once, which weakens the guarantees."""
         self.failure: BaseException | None = None
         self.events: list[str] = []
         self._number = 0
         loop.set_exception_handler(lambda _, context: self.failed(context.get("exception")))
 
-    # What happens.
+    # Simulation events.
 
     def note(self, event: str) -> None:
         self.events.append(f"{self.loop.time():9.3f} {event}")
@@ -159,7 +159,7 @@ class World:
         self.failed(stopped)
 
     def applied(self, process: Process, _: Any, __: Any, ___: Any) -> None:
-        """A replica applied a record: the first one to do so tells when reservations ended."""
+        """Record the expiries in an applied record. The first replica to apply it determines their time."""
         rows = process.rows
         for expired in rows[(rows[:, 15] >> np.uint64(16)) & np.uint64(0xFF) == Kind.EXPIRE]:
             self.ended_s.setdefault(expired[:2].tobytes(), self.loop.time())
@@ -180,7 +180,7 @@ class World:
     # The client.
 
     async def post(self, data: bytes) -> None:
-        """Until a leader has answered; a violation if none does."""
+        """Retry a post until a leader responds. Raises `Violation` if none does in time."""
         asked_s = self.loop.time()
         while self.loop.time() < asked_s + ANSWER_S_MAX:
             leader = self.leader()
@@ -199,7 +199,7 @@ class World:
         await self.post(b"".join(row(name, debit="", credit="", amount=0, code=1, kind=kind) for name in ("a", "b")))
 
     async def hold(self) -> None:
-        """Reserve something for a while."""
+        """Create a reservation with a random timeout."""
         self._number += 1
         name, timeout_s = f"h{self._number}", self.rng.randint(*HOLD_S)
         asked_s = self.loop.time()
@@ -207,7 +207,7 @@ class World:
         self.holds[name.encode().ljust(16, b"\0")] = Hold(asked_s, self.loop.time(), timeout_s)
 
     async def post_something(self) -> None:
-        """Wait for a leader that answers."""
+        """Post a transfer, to wait until a leader responds."""
         self._number += 1
         await self.post(row(f"p{self._number}", debit="a", credit="b", amount=1))
 
@@ -216,10 +216,10 @@ class World:
             await self.hold()
             await asyncio.sleep(self.rng.expovariate(1 / 2.0))
 
-    # The judge.
+    # The checks.
 
     def judge(self, *, slowest_s: float) -> None:
-        """`slowest_s`: how much later than a timeout all must have ended that was due."""
+        """Check that no reservation expired too early, or more than `slowest_s` after its timeout."""
         for identity, hold in self.holds.items():
             ended_s, name = self.ended_s.get(identity), identity.rstrip(b"\0").decode()
             least_s = hold.timeout_s * (STEADY / BEHIND if self.most_are_wrong else 1.0) - DIFFERENCE_S
@@ -232,7 +232,7 @@ class World:
 
 
 class Misfortunes:
-    """What happens to clocks, and to what else matters for them."""
+    """Injects clock jumps, restarts, partitions and leader changes."""
 
     def __init__(self, world: World, *, at_most_a_minority: bool) -> None:
         self.world, self.rng = world, world.rng
@@ -274,7 +274,7 @@ class Misfortunes:
             self.world.set_clock(machine, 0.0)
 
     async def _one_steps(self) -> None:
-        """NTP sets a clock by a few seconds, and soon again."""
+        """Step a clock by a few seconds and soon correct it, as NTP might."""
         machine = self.rng.choice(self.machines)
         if not machine.wrong_s:
             self.world.set_clock(machine, self.rng.uniform(-4.0, 4.0))
@@ -282,7 +282,7 @@ class Misfortunes:
             self.world.set_clock(machine, 0.0)
 
     async def _one_restarts(self) -> None:
-        """Its clock may be set meanwhile."""
+        """Restart a replica, possibly changing its clock while it is down."""
         machine = self.rng.choice(self.machines)
         self.world.note(f"{machine.name} restarts")
         machine.crash()
@@ -304,13 +304,13 @@ class Misfortunes:
             await leader.replica.hand_over()
 
     async def _group_rests(self) -> None:
-        """Nothing is posted for a while (the client waits with us)."""
+        """Inject no faults for a while."""
         await asyncio.sleep(self.rng.uniform(5.0, 15.0))
 
 
 @contextlib.contextmanager
 def clocked_world(seed: int, members: tuple[str, ...] = ("a", "b", "c")) -> Iterator[World]:
-    """A world that nothing has happened to; everything in it ends with the context."""
+    """Yield a fresh clock simulation, and tear it down when the block exits."""
     loop = VirtualLoop()
     loop.set_task_factory(own_tasks)  # type: ignore[arg-type]
     asyncio.set_event_loop(loop)
@@ -341,7 +341,7 @@ def clocked_world(seed: int, members: tuple[str, ...] = ("a", "b", "c")) -> Iter
 
 
 async def story(world: World, seconds: float) -> None:
-    """Reservations under jumping clocks for so long; in the end all clocks are right, and what is due ends."""
+    """Create reservations under jumping clocks, then correct all clocks and check the expiries."""
     minority = world.rng.random() < 0.7
     misfortunes = Misfortunes(world, at_most_a_minority=minority)
     await world.begin()
@@ -355,7 +355,7 @@ async def story(world: World, seconds: float) -> None:
             client.result()
     client.cancel()
     await misfortunes._all_are_set_right()
-    # While clocks are behind, time takes twice as long; and it may have lost, or gained, as much before.
+    # Time runs at half speed while the clocks are behind, and may have drifted as much before.
     slow = STEADY / AHEAD - 1
     await asyncio.sleep(HOLD_S[1] * (1 + slow) + DIFFERENCE_S)
     world.check()
@@ -363,7 +363,7 @@ async def story(world: World, seconds: float) -> None:
 
 
 def run_seed(seed: int, seconds: float = CHAOS_S) -> World:
-    """Run one seed; raise `Violation`, with the world in its `history`."""
+    """Run one seed. Raises `Violation` with the simulation state in its `history` attribute."""
     with clocked_world(seed) as world:
         world.loop.run_until_complete(story(world, seconds))
     return world

@@ -1,7 +1,7 @@
-"""The disk of one simulated replica: a `MemoryDisk` that outlives processes and power cuts, and may end the former.
+"""The disk of a simulated replica, which survives crashes and can crash the replica during an operation.
 
-A process that dies leaves all its writes to the kernel. A power cut leaves what was synced, and of the rest whatever
-`tests.support.crash_images` allows: each operation there, not there, or torn at a sector.
+A process crash keeps all writes. A power failure keeps the synced data, while each unsynced operation is kept, lost or
+torn at a sector boundary, as `tests.support.crash_images` allows.
 """
 
 import random
@@ -11,16 +11,16 @@ from tests.support.memory_disk import MemoryDisk
 
 
 class Crash(BaseException):
-    """The replica dies in the midst of a disk operation. Not an Exception: nothing may handle it."""
+    """Simulates a replica crash during a disk operation. It is a BaseException, so that no handler catches it."""
 
     def __init__(self, replica: str, *, again: bool = False) -> None:
-        """`again`: what is left of a process that died already wanted the disk."""
+        """Create the crash. `again` means that leftover code of an already crashed process used the disk."""
         super().__init__(replica)
         self.replica, self.again = replica, again
 
 
 class SimulatedDisk(MemoryDisk):
-    """`fuse`: after so many more operations the replica dies (`Crash`), in the midst of whatever it does."""
+    """A `MemoryDisk` that raises `Crash` after `fuse` more operations, if `fuse` is set."""
 
     def __init__(self, replica: str, rng: random.Random) -> None:
         super().__init__(salt=rng.getrandbits(32))
@@ -29,18 +29,18 @@ class SimulatedDisk(MemoryDisk):
         self.before = self._burn
 
     def fall(self, *, power: bool) -> None:
-        """The process is gone: all descriptors are; with `power`, what was not synced may be, too."""
+        """Close all descriptors after a crash. If `power` is set, unsynced data may also be lost."""
         self.fuse = None
         self.close_all()
         if power:
             self.put_back(self.trace.random_image(self.trace.now, self.rng.getrandbits(32)))
 
     def wipe(self) -> None:
-        """A new disk is put in."""
+        """Replace the disk with an empty one."""
         self.put_back(Image())
 
     def close(self, descriptor: int) -> None:
-        """What is left of a process that died may still close what it had open."""
+        """Close a descriptor, tolerating one that a crash has already closed."""
         if descriptor in self._open:
             super().close(descriptor)
 

@@ -1,4 +1,4 @@
-"""Planted faults: each takes one mend out, and the simulation must find it."""
+"""Injected bugs for the Raft simulation. Each removes one safeguard, and the simulation must detect it."""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ from tests.simulation.store import SimulatedStore
 
 @contextmanager
 def patched(owner: type, name: str, value: Any) -> Iterator[None]:
-    """Replace one attribute for a while."""
+    """Replace a class attribute inside the block."""
     before = owner.__dict__[name]
     setattr(owner, name, value)
     try:
@@ -29,12 +29,12 @@ def patched(owner: type, name: str, value: Any) -> Iterator[None]:
 
 
 def no_flush() -> AbstractContextManager[None]:
-    """What was written counts as durable."""
+    """Treat written log records as durable before they are synced."""
     return patched(LibraryLog, "durable_index", property(lambda self: self.last_index))
 
 
 def no_vote_sync() -> AbstractContextManager[None]:
-    """Term and vote are written, never synced (rows 5 and 6 of the flaws, for votes)."""
+    """Never persist the term and the vote (flaws 5 and 6, as they apply to votes)."""
 
     def save(self: LibraryLog, term: int, voted_for: str | None) -> None:
         self._log.term, self._log.voted_for = term, voted_for
@@ -43,7 +43,7 @@ def no_vote_sync() -> AbstractContextManager[None]:
 
 
 def no_guard() -> AbstractContextManager[None]:
-    """Appends go to the library as they come."""
+    """Pass Append messages to the Raft library without the guard's checks."""
 
     def judge(self: Guard, peer: str, append: Any, records: Any) -> Verdict:
         if append.previous_index < self._log.base_index:
@@ -54,17 +54,17 @@ def no_guard() -> AbstractContextManager[None]:
 
 
 def no_term_in_acks() -> AbstractContextManager[None]:
-    """An ack of any term counts."""
+    """Count acknowledgments from any term."""
     return patched(Guard, "counts_ack", staticmethod(lambda ack, current_term: True))
 
 
 def no_index_check() -> AbstractContextManager[None]:
-    """The store applies what it is handed, again too."""
+    """Make the store apply records that it has already applied."""
     return patched(SimulatedStore, "checks_index", False)
 
 
 def early_own_copy() -> AbstractContextManager[None]:
-    """The leader counts its own copy before it is durable."""
+    """Make the leader count its own copy of a record before that copy is durable."""
     original = Sender.count_copies
 
     def count_copies(self: Sender) -> None:
@@ -83,7 +83,7 @@ def early_own_copy() -> AbstractContextManager[None]:
 
 
 def stale_reads() -> AbstractContextManager[None]:
-    """A leader answers a barrier by itself."""
+    """Make the leader complete a read barrier immediately, without a quorum."""
 
     def barrier(self: RaftLog, done: Callable[[int | None], None]) -> None:
         self._require_leading()
@@ -93,7 +93,7 @@ def stale_reads() -> AbstractContextManager[None]:
 
 
 def lonely_reads() -> AbstractContextManager[None]:
-    """A leader waits for nobody's word that it still leads."""
+    """Make the leader confirm reads without waiting for followers to confirm its leadership."""
 
     def take_confirmed(self: Confirming, applied_index: int) -> Confirmed | None:
         one, self._round = self._round, None
@@ -103,7 +103,7 @@ def lonely_reads() -> AbstractContextManager[None]:
 
 
 def lost_callbacks() -> AbstractContextManager[None]:
-    """A deposed leader forgets who waits."""
+    """Make a deposed leader drop its waiting callbacks without calling them."""
 
     def give_up(self: Pending) -> None:
         self._waiting.clear()
@@ -114,7 +114,7 @@ def lost_callbacks() -> AbstractContextManager[None]:
 
 
 def early_compaction() -> AbstractContextManager[None]:
-    """The log is dropped below what was applied, synced or not."""
+    """Truncate the log up to the applied index, even if the store has not synced that far."""
 
     def forget(self: Replica, synced_index: int) -> None:
         if self.log is not None:
@@ -125,7 +125,7 @@ def early_compaction() -> AbstractContextManager[None]:
 
 
 def wiped_may_vote() -> AbstractContextManager[None]:
-    """A wiped replica is taken for what it was."""
+    """Let a replica with a wiped disk vote as if it still had its data."""
 
     def judge(self: Membership, hello: Any) -> None:
         self._note_blank(hello)
@@ -137,7 +137,7 @@ def wiped_may_vote() -> AbstractContextManager[None]:
 
 @contextmanager
 def unchecked_snapshot() -> Iterator[None]:
-    """Pieces are taken in whatever order they come, and nobody looks at the digest."""
+    """Accept snapshot pieces in any order, and install the snapshot without checking its digest."""
 
     def collect(self: SnapshotReceiver, piece: Any, payload: memoryview) -> None:
         incoming = Incoming(piece.index, piece.index_term, piece.size, piece.digest)
@@ -161,7 +161,7 @@ def unchecked_snapshot() -> Iterator[None]:
 
 
 def unsettled_voters() -> AbstractContextManager[None]:
-    """The next voters are made before a majority has heard of the last ones."""
+    """Allow a voter change before a majority has stored the previous change."""
     return patched(Electorate, "is_settled", property(lambda self: self.voters.term == self._term()))
 
 

@@ -1,22 +1,26 @@
-"""What happened, as clients and replicas saw it, and what must never have happened."""
+"""Records what clients and replicas observed in a Raft simulation, and checks the safety properties."""
 
 from collections.abc import Callable
 from typing import NamedTuple
 
 
 class Violation(Exception):
-    """The replicated log broke a promise; the text says which."""
+    """Raised when a simulation finds a broken guarantee, which the message names."""
 
 
 class Committed(NamedTuple):
-    """What some replica applied at an index."""
+    """The term and record id that a replica applied at a log index."""
 
     term: int
     identity: int
 
 
 class History:
-    """One order; nothing acknowledged lost; nothing applied twice; one leader per term; barrier reads are current."""
+    """Checks the guarantees of the replicated log as events occur.
+
+    All replicas apply one order, no acknowledged record is lost, no record is applied twice, each term has at most one
+    leader, and barrier reads are current.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -28,12 +32,12 @@ class History:
         self.answered = 0
         self.unknown = 0
         self.died_waiting = 0
-        """Callbacks of processes that died: they cannot come."""
+        """The number of callbacks that can never run because their process crashed."""
         self.refused = 0
         self.barriers = 0
         self.snapshots = 0
         self.changes = 0
-        """Of who votes."""
+        """The number of voter changes."""
         self.highest_acknowledged = 0
         self.events: list[str] = []
 
@@ -42,7 +46,7 @@ class History:
             raise Violation(sentence)
 
     def note(self, event: str) -> None:
-        """For the story that a failing seed tells."""
+        """Add an event to the log that is printed if the seed fails."""
         self.events.append(f"{self._now():8.3f} {event}")
 
     def applied(self, replica: str, log_index: int, term: int, identity: int) -> None:
@@ -76,7 +80,7 @@ class History:
         )
 
     def final(self, replica: str, identities: list[int]) -> None:
-        """All is healed and has converged: what a replica holds in the end."""
+        """Check that a converged replica holds every acknowledged record and no duplicates."""
         seen = set(identities)
         lost = [identity for identity in self.acknowledged if identity not in seen]
         self.require(not lost, f"LOST: {replica} lacks {len(lost)} acknowledged records, {lost[:5]} for example")

@@ -1,4 +1,4 @@
-"""A network that drops, delays, duplicates and reorders messages, and is cut, one way too. Frames are real bytes."""
+"""A simulated replica network that drops, delays, duplicates, reorders and partitions real encoded frames."""
 
 import asyncio
 import random
@@ -11,13 +11,13 @@ from engine.replication.transport.transport import Handshake, Receiver
 
 CONNECT_EVERY_S = 0.05
 SILENCE_S_MAX = 1.0
-"""A cut connection is noticed after this long; the real transport pings."""
+"""The time until a silent partition is noticed, which models the real transport's pings."""
 QUEUED_FRAMES_MAX = 64
 
 
 @dataclass
 class Weather:
-    """Chances per message, and delays in seconds."""
+    """Network fault settings: probabilities per message, and delays in seconds."""
 
     drop: float = 0.0
     duplicate: float = 0.0
@@ -28,8 +28,7 @@ class Weather:
 
 
 class SimulatedTransport:
-    """One replica's end of the network, as
-    `engine.replication.transport.transport.Transport`. A new one for each life of the replica."""
+    """One replica's `Transport` on the simulated network. Each restart of the replica creates a new one."""
 
     def __init__(self, network: "Network", replica: str) -> None:
         self.network, self.replica = network, replica
@@ -60,14 +59,14 @@ class SimulatedTransport:
         self.network.disconnect(self.replica, peer)
 
     def flush(self) -> None:
-        """Frames left at once."""
+        """Do nothing, because frames are sent immediately."""
 
     async def stop(self) -> None:
         self.network.leave(self.replica)
 
 
 class Network:
-    """All links of one cluster."""
+    """The simulated connections between all replicas of a group."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, replicas: Sequence[str], rng: random.Random) -> None:
         self.loop, self.replicas, self.rng = loop, replicas, rng
@@ -78,7 +77,7 @@ class Network:
         self.queued: dict[tuple[str, str], int] = {(a, b): 0 for a in replicas for b in replicas}
         self.messages = 0
         self._hoard: dict[tuple[str, str], tuple[int, int, bytes]] = {}
-        """The ack that claimed most, by link: a network may deliver a message again long after."""
+        """The highest acknowledgment on each connection, kept so that it can be redelivered much later."""
         self._last_arrival_s: dict[tuple[str, str], float] = {}
         self._epoch = 0
         self.failed: Callable[[str, BaseException], None] = lambda _, error: None
@@ -86,7 +85,7 @@ class Network:
         loop.call_later(CONNECT_EVERY_S, self._connect_all)
 
     def post(self, sender: str, receiver: str, frame: bytes, epoch: int) -> None:
-        """Send one frame on its way; where it is cut it is lost without a word."""
+        """Send one frame. On a partitioned connection, the frame is silently lost."""
         self.messages += 1
         weather, rng = self.weather, self.rng
         if (sender, receiver) in self.cut or rng.random() < weather.drop:
@@ -102,48 +101,48 @@ class Network:
             self.loop.call_at(at, self._arrive, sender, receiver, frame, epoch)
 
     def disconnect(self, one: str, other: str) -> None:
-        """The connection ends; what is on its way is lost."""
+        """Close the connection between two replicas, losing any frames in flight."""
         for end, peer in ((one, other), (other, one)):
             transport = self.ends.get(end)
             if transport is not None and transport.connected.pop(peer, None) is not None and transport.receiver:
                 transport.receiver.disconnected(peer)
 
     def leave(self, replica: str) -> None:
-        """The process ended, or stopped cleanly."""
+        """Remove a replica from the network after it crashes or stops."""
         transport = self.ends.pop(replica, None)
         if transport is None:
             return
         for peer, epoch in transport.connected.items():
-            # What was sent before still arrives; the end of the connection comes behind it.
+            # Frames that were already sent arrive before the connection closes.
             at = max(self.loop.time(), self._last_arrival_s.get((replica, peer), 0.0))
             self.loop.call_at(at, self._end, peer, replica, epoch)
         transport.connected = {}
 
     def cut_link(self, sender: str, receiver: str, *, noticed: bool) -> None:
-        """Cut one way; `noticed` at once (a reset), or after a silence."""
+        """Block one direction. If `noticed` is set, the connection resets at once; otherwise it times out."""
         self.cut.add((sender, receiver))
         self.loop.call_later(0.0 if noticed else SILENCE_S_MAX, self._notice_cut, sender, receiver)
 
     def deliver_again(self, receiver: str) -> None:
-        """Old acks reach a replica once more, on the connection on which they were sent."""
+        """Redeliver old acknowledgments to a replica, on the connections that first carried them."""
         for (sender, to), (epoch, _, frame) in self._hoard.items():
             if to == receiver:
                 self.queued[sender, to] += 1
                 self.loop.call_later(self.rng.uniform(0.0, 0.01), self._arrive, sender, to, frame, epoch)
 
     def keep_ack(self, sender: str, receiver: str, ack: Ack, frame: bytes, epoch: int) -> None:
-        """Keep a copy of an ack that claims more than any before on this connection."""
+        """Remember an acknowledgment if it is the highest so far on its connection."""
         kept_epoch, claimed, _ = self._hoard.get((sender, receiver), (0, 0, b""))
         if epoch != kept_epoch or ack.next_index > claimed:
             self._hoard[sender, receiver] = epoch, ack.next_index, frame
 
     def heal(self) -> None:
-        """All links work, in fair weather."""
+        """Remove all partitions, slowdowns and random network faults."""
         self.cut.clear()
         self.slow.clear()
         self.weather = Weather()
 
-    # Within.
+    # Internals.
 
     def _notice_cut(self, sender: str, receiver: str) -> None:
         if (sender, receiver) in self.cut:
@@ -194,7 +193,7 @@ class Network:
             self.failed(one, error)
 
     def _greet(self, greeter: str, judge: str) -> bool:
-        """One side's hello, judged by the other."""
+        """Send one replica's handshake to the other, and return whether it was accepted."""
         end, other = self.ends.get(greeter), self.ends.get(judge)
         if end is None or other is None or end.handshake is None or other.handshake is None:
             return False

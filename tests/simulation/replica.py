@@ -1,4 +1,4 @@
-"""One replica of a simulated group: its disk and store outlive its process, which crashes, stops and starts."""
+"""A simulated Raft replica whose disk and store survive crashes, stops and restarts of its process."""
 
 import asyncio
 import random
@@ -34,7 +34,7 @@ SETTINGS = RaftSettings(
 
 
 class SteadyClock:
-    """By which peers are asked; nobody judges what they answer."""
+    """A minimal clock for the replicas' clock comparison, whose results this simulation ignores."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -46,11 +46,11 @@ class SteadyClock:
         return ClockReading(self.steady_ns(), 0)
 
     def heard(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
-        """It is as it is."""
+        """Ignore a peer's clock reading."""
 
 
 class Replica:
-    """`log` is None while the process is down."""
+    """A replica in the Raft simulation. `log` is None while its process is down."""
 
     def __init__(
         self, name: str, members: tuple[str, ...], network: Network, rng: random.Random, history: History
@@ -75,7 +75,7 @@ class Replica:
 
     @property
     def alive(self) -> bool:
-        """Up, or about to be."""
+        """Whether the process is running or starting."""
         return self._life is not None
 
     @property
@@ -84,13 +84,13 @@ class Replica:
 
     @property
     def voters(self) -> tuple[str, ...]:
-        """Who decides, as far as it knows."""
+        """The current voters, as far as this replica knows."""
         return self.log._electorate.voters.members if self.log is not None else ()
 
     # The process.
 
     async def start(self) -> None:
-        """Boot; the store may ask for records from an earlier index again, as the interface allows."""
+        """Start the process. The store may request already applied records again, as the interface allows."""
         self.store.start()
         self.stopped_by = None
         self.worker = SimulatedWorker(self.loop, self.disk, self.rng)
@@ -121,7 +121,7 @@ class Replica:
             self._save_soon()
 
     def crash(self, *, power: bool) -> None:
-        """The process dies at once; with `power`, its machine does."""
+        """Kill the process immediately. If `power` is set, the machine also loses power."""
         life, self.log, self._life = self._life, None, None
         self.history.died_waiting += self._waiting
         self._waiting = 0
@@ -135,7 +135,7 @@ class Replica:
         self.disk.fall(power=power)
 
     async def stop(self) -> None:
-        """A clean stop: SIGTERM."""
+        """Stop the process cleanly, as on SIGTERM."""
         log, self.log = self.log, None
         if log is None:
             return
@@ -147,18 +147,18 @@ class Replica:
             self.disk.fall(power=False)
 
     def replace(self) -> None:
-        """The operator's step, after the disk was lost."""
+        """Mark the empty disk as a replacement, as an operator does after a disk is lost."""
         files = DiskFiles(self.disk, FOLDER, _at_once)
         self.disk.make_folder(FOLDER)
         make_replacement(files, CLUSTER, GROUP, self.name, int(self.loop.time() * 1e9) + 1)
 
     def wipe(self) -> None:
-        """The disk is lost, log and store."""
+        """Erase the disk, including both the log and the store."""
         self.disk.wipe()
         self.store.kept, self.store.forgotten = EMPTY, 0
 
     def change_voters(self, wanted: tuple[str, ...]) -> None:
-        """The operator's command, once."""
+        """Make one attempt to change the voters, as an operator's command would."""
         if self.log is not None:
             self.log.change_voters(wanted)
 
@@ -186,7 +186,7 @@ class Replica:
             history.refused += 1
 
     def read(self) -> None:
-        """A linearizable read: it must see what was acknowledged before it began."""
+        """Start a linearizable read, which must see every record acknowledged before it began."""
         if self.log is None:
             return
         floor, history, life = self.history.highest_acknowledged, self.history, self._life
@@ -205,10 +205,10 @@ class Replica:
         except NotProposed:
             history.refused += 1
 
-    # Within.
+    # Internals.
 
     def _answered(self, life: RaftLog | None) -> bool:
-        """Count an answer; a process that died gives none."""
+        """Count a response and return True, unless the process that owed it has crashed."""
         if life is None or life is not self._life:
             return False
         self.history.answered += 1
@@ -240,11 +240,11 @@ class Replica:
             self._save_soon()
 
     def forget(self, synced_index: int) -> None:
-        """Let the log drop what the store has synced."""
+        """Let the log drop the records that the store has synced."""
         if self.log is not None:
             try:
                 self.log.truncate_below(synced_index)
-            finally:  # the replica may die in it, and the log begin later all the same
+            finally:  # The replica may crash during truncation, after the log has already been shortened.
                 self.store.forgotten = max(self.store.forgotten, self.log.status().first_index - 1)
 
     def _stop_process(self, stopped: EngineStopped) -> None:
@@ -253,7 +253,7 @@ class Replica:
 
 
 def abandon(log: RaftLog) -> None:
-    """The process of this log is gone: none of its timers and tasks runs any more."""
+    """Stop all timers and tasks of a log, as if its process had been killed."""
     log._scheduler.end()
     if hasattr(log, "_snapshots_in"):
         log._snapshots_in.close()

@@ -1,4 +1,4 @@
-"""One seed: a group under a random client, random faults, and in the end peace, in which all must converge."""
+"""Runs one seed of the Raft simulation: random load and faults, after which all replicas must converge."""
 
 import asyncio
 import random
@@ -31,16 +31,16 @@ ACTIONS = {
     "betray": 8,
     "split": 12,
 }
-"""What may happen, and how likely it is beside the others."""
+"""The possible faults and repairs, with their relative weights."""
 VOTERS = "voters"
-"""The focus under which who votes changes all the time, beside everything else."""
+"""The name of the focus that changes the voters continuously, in addition to the other faults."""
 CALM_S_MAX = 20.0
 """After healing, all must agree within this much virtual time."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How hard one seed is treated, drawn from the seed."""
+    """The intensity of faults and load in one run, drawn from the seed."""
 
     chaos_s: float
     weather: Weather
@@ -49,7 +49,7 @@ class Plan:
     large_records: bool
     members: tuple[str, ...]
     weights: tuple[float, ...]
-    """How likely each of `ACTIONS` is: every seed has its own obsessions."""
+    """This seed's weight for each of `ACTIONS`."""
 
     @staticmethod
     def drawn(rng: random.Random, chaos_s: float, focus: str | None) -> "Plan":
@@ -75,7 +75,7 @@ class Plan:
 
 
 class Scenario:
-    """Runs on a virtual loop; raises `Violation`."""
+    """One Raft simulation run on a virtual loop, which raises `Violation` on failure."""
 
     def __init__(self, seed: int, loop: VirtualLoop, chaos_s: float, focus: str | None) -> None:
         self.rng = random.Random(seed)
@@ -99,7 +99,7 @@ class Scenario:
         loop.set_exception_handler(self._callback_raised)
 
     async def run(self) -> None:
-        """Birth, chaos, peace, judgement."""
+        """Start the group, inject faults under load, repair the faults and verify the result."""
         await asyncio.gather(*(self._start(replica) for replica in self.replicas.values()))
         await self._until(lambda: any(replica.leads for replica in self.replicas.values()), 5.0, "no first leader")
         self.network.weather = self.plan.weather
@@ -116,10 +116,10 @@ class Scenario:
         client.cancel()
         await self._judge()
 
-    # What may go wrong.
+    # Fault injection.
 
     def failed(self, name: str, error: BaseException) -> None:
-        """Something raised on behalf of a replica: a planned crash, a planned refusal, or a violation."""
+        """Handle a replica's exception, which is an injected crash, an expected refusal or a violation."""
         replica = self.replicas[error.replica if isinstance(error, Crash) else name]
         if isinstance(error, Crash) and error.again:
             return
@@ -154,7 +154,7 @@ class Scenario:
             self.failed(replica.name, stopped)
 
     async def _act(self) -> None:
-        """One random misfortune or repair."""
+        """Apply one random fault or repair."""
         replica = self.replicas[self.rng.choice(self.plan.members)]
         await getattr(self, f"_{self._action()}")(replica)
 
@@ -213,7 +213,7 @@ class Scenario:
             replica.log.pause_applying()
 
     async def _isolate_leader(self, _: Replica) -> None:
-        """The others can go on without it, and it does not know at once."""
+        """Partition the leader without its noticing at once, while the other replicas stay connected."""
         leader = self._leader()
         if leader is not None:
             self.network.cut.clear()
@@ -229,7 +229,7 @@ class Scenario:
         self.history.note(f"{replica.name} is isolated")
 
     async def _ambush(self, _: Replica) -> None:
-        """The leader's disk is slow; soon its power goes, and so may a follower's link."""
+        """Slow the leader's disk, possibly partition it from one follower, and then cut its power."""
         leader = self._leader()
         if leader is not None and leader.worker is not None:
             leader.worker.delay_s = 0.5
@@ -244,7 +244,10 @@ class Scenario:
                 leader.crash(power=True)
 
     async def _split(self, _: Replica) -> None:
-        """The leader goes on with too few; the others elect another; then it leads again, and hears old acks."""
+        """Leave the leader in a minority while the others elect a successor, then help it lead again.
+
+        After it is reelected, it may receive old acknowledgments.
+        """
         leader = self._leader()
         if leader is None:
             return
@@ -264,7 +267,7 @@ class Scenario:
         self._favour(leader)
 
     def _favour(self, favoured: Replica) -> None:
-        """Whoever leads now dies, and the random numbers let this replica campaign before the others."""
+        """Kill the current leader and delay the other replicas' campaigns, so that this replica campaigns first."""
         successor = self._leader()
         if successor is None or successor is favoured:
             return
@@ -275,7 +278,7 @@ class Scenario:
                 replica.log._core.postpone_campaign(0.5)
 
     async def _betray(self, replica: Replica) -> None:
-        """At the next election its voters lose power as soon as they have voted, and whoever won is cut off."""
+        """Force an election in which voters lose power right after voting and the candidate is partitioned."""
         self._betrayals = len(self.replicas) - 1
         leader = self._leader()
         if leader is not None:
@@ -321,7 +324,7 @@ class Scenario:
         return task is not None and not task.done()
 
     async def _wipe(self, replica: Replica) -> None:
-        """One disk of the three is lost, at most once a seed, while the other two live."""
+        """Erase one replica's disk, at most once per seed and only while all other replicas are up."""
         others_up = all(one.up for one in self.replicas.values() if one is not replica)
         is_spare = not self.changes_voters or all(len(one.voters) > 3 for one in self.replicas.values())
         if self.lost_disk is None and others_up and is_spare and self.loop.time() > 1.0:
@@ -345,7 +348,7 @@ class Scenario:
     # The operator.
 
     async def _change_voters(self) -> None:
-        """Choose voters at random, ask whoever leads until they are those, or for some time, and choose again."""
+        """Repeatedly choose random voters, and keep requesting that set from the current leader for a while."""
         rng = random.Random(self.rng.getrandbits(64))
         while True:
             wanted = tuple(sorted(rng.sample(self.plan.members, rng.randint(1, len(self.plan.members)))))
@@ -395,7 +398,7 @@ class Scenario:
         replica.propose(self.identity, self.rng.choice((20, 60, 200)) * (20 if self.plan.large_records else 1))
 
     def _compare_matches(self, leaders: list[Replica]) -> None:
-        """What a leader believes of a follower in its own term must be on that follower's disk."""
+        """Check that each follower in the leader's term durably holds the records that the leader believes it holds."""
         for leader in leaders:
             status = leader.log.status()
             for peer in status.peers:
@@ -407,7 +410,7 @@ class Scenario:
                         f"MATCH: {leader.name} believes that {peer.replica} holds its log up to {peer.match_index}"
                     )
 
-    # Peace.
+    # Recovery and verification.
 
     async def _make_peace(self) -> None:
         self.history.note("peace")
@@ -431,7 +434,7 @@ class Scenario:
                 await self._start(replica)
 
     def _converged(self) -> bool:
-        """All up, one leader, everyone's log and store at the same place, and no learner left."""
+        """Return whether all replicas are up, none is a learner, one leads, and all have applied the whole log."""
         logs = [replica.log for replica in self.replicas.values() if replica.log is not None]
         if len(logs) < len(self.replicas) or any(replica.expects_refusal for replica in self.replicas.values()):
             return False
@@ -441,8 +444,8 @@ class Scenario:
         return len(leaders) == 1 and voters and len(applied) == 1 and max(applied) == leaders[0].status().last_index
 
     async def _judge(self) -> None:
-        """One more record and one more read must succeed; then everyone holds the same, and all that was promised."""
-        await asyncio.sleep(SETTINGS.transfer_s_max)  # a leader may have been handing over
+        """Check that one more write and read succeed, and that all replicas hold the same complete history."""
+        await asyncio.sleep(SETTINGS.transfer_s_max)  # A leadership transfer may still be in progress.
         await self._until(self._converged, 2.0, "agreement does not last")
         leader = next(replica for replica in self.replicas.values() if replica.leads)
         answered, acknowledged = self.history.answered, len(self.history.acknowledged)
@@ -480,7 +483,7 @@ class Scenario:
 
 
 def _holds(leader: RaftLog | None, follower: RaftLog, log_index: int) -> bool:
-    """Whether a follower has, durably, what its leader's log has at an index; what either has dropped is committed."""
+    """Return whether a follower durably holds the leader's record at an index. Truncated records count as held."""
     if leader is None:
         return True
     ours, theirs = leader._wal, follower._wal
@@ -490,7 +493,7 @@ def _holds(leader: RaftLog | None, follower: RaftLog, log_index: int) -> bool:
 
 
 def run_seed(seed: int, chaos_s: float = 4.0, focus: str | None = None) -> History:
-    """Run one seed to its end, with more of the action `focus`; raise `Violation`, with the story in its `history`."""
+    """Run one seed, favoring the action `focus`. Raises `Violation` with the events in its `history` attribute."""
     loop = VirtualLoop()
     asyncio.set_event_loop(loop)
     scenario = Scenario(seed, loop, chaos_s, focus)

@@ -1,4 +1,4 @@
-"""What stands behind the log in a simulation: a store that remembers every record, and what its disk holds of it."""
+"""A simulated store behind the Raft log, which remembers every applied record and which of them are durable."""
 
 import asyncio
 import hashlib
@@ -17,7 +17,7 @@ ID_BYTES = 8
 
 
 class Applied(msgspec.Struct, array_like=True, frozen=True):
-    """One applied record."""
+    """The log index, term and id of an applied record."""
 
     log_index: int
     term: int
@@ -25,7 +25,7 @@ class Applied(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Image(msgspec.Struct, array_like=True, frozen=True):
-    """The store at a log index: everything ever applied, and the running hash of it."""
+    """The store's state at a log index: every applied record and their running hash."""
 
     log_index: int
     term: int
@@ -37,10 +37,10 @@ EMPTY = Image(0, 0, (), bytes(16))
 
 
 class SimulatedStore:
-    """In memory it is ahead of its disk; `kept` is what a start finds. Survives the replica's process."""
+    """A store whose in-memory state can be ahead of `kept`, the durable state that survives a restart."""
 
     checks_index = True
-    """Exactly once: a record at or below the applied index is skipped."""
+    """Whether records at or below the applied index are skipped, which makes applying exactly-once."""
 
     def __init__(self, replica: str, disk: SimulatedDisk, rng: random.Random, history: History) -> None:
         self.replica, self.disk, self.rng, self.history = replica, disk, rng, history
@@ -48,17 +48,17 @@ class SimulatedStore:
         self.records: list[Applied] = []
         self.log_index, self.term, self.state_hash = 0, 0, EMPTY.state_hash
         self.forgotten = 0
-        """The log may have dropped all up to here."""
+        """The highest index that the log may have dropped."""
         self._number = 0
 
     def start(self) -> None:
-        """The process begins: only what was kept is there."""
+        """Reset the in-memory state to the durable state, as a restart does."""
         image = self.kept
         self.records = list(image.records)
         self.log_index, self.term, self.state_hash = image.log_index, image.term, image.state_hash
 
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> bool:
-        """The log hands a record over; returns whether it was new here."""
+        """Apply a record from the log, and return whether it was new to this store."""
         if log_index <= self.log_index and self.checks_index:
             return False
         identity = int.from_bytes(record[:ID_BYTES], "little")
@@ -70,12 +70,12 @@ class SimulatedStore:
         return True
 
     def save(self) -> int:
-        """One synced transaction; returns the index up to which the log may be dropped."""
+        """Make the current state durable, and return the index up to which the log may be truncated."""
         self.kept = Image(self.log_index, self.term, tuple(self.records), self.state_hash)
         return self.kept.log_index
 
     def asks_from(self) -> int:
-        """From where the log is to hand over: what was applied, or earlier, as the interface allows."""
+        """Return the index after which the log must deliver records, sometimes lower than the saved index."""
         kept = self.kept.log_index
         return kept if self.rng.random() < 0.5 else self.rng.randint(min(self.forgotten, kept), kept)
 

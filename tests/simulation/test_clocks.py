@@ -1,4 +1,4 @@
-"""Machines' clocks jump by hours: no reservation ends earlier than it may, time goes on, and the group serves."""
+"""Checks that when clocks jump by hours, the group keeps serving and no reservation expires too early."""
 
 import asyncio
 import logging
@@ -38,7 +38,7 @@ async def held(world: World, timeout_s: int = HOLD_S) -> bytes:
 
 
 async def lasted_s(world: World, hold: bytes) -> float:
-    """Wait for the end of a reservation."""
+    """Wait for a reservation to expire, and return how many seconds it lasted."""
     async with asyncio.timeout(10 * HOLD_S):
         while hold not in world.ended_s:
             await asyncio.sleep(0.1)
@@ -52,7 +52,7 @@ def leading(world: World) -> Machine:
 
 
 def group_time_s(machine: Machine) -> float:
-    """How far the time of the group's records is ahead of the true time."""
+    """Return how many seconds the group's record time is ahead of the true time."""
     assert machine.replica is not None
     return (machine.replica.now_ns() - BEGIN_NS) / NS - machine.loop.time()
 
@@ -135,7 +135,7 @@ def test_a_replica_that_comes_back_with_a_wrong_clock_takes_the_time_of_its_grou
         await back.start()
         other = next(one for one in world.machines.values() if one is not back)
         await asyncio.sleep(1.0)
-        other.crash()  # whoever leads now has the one with the wrong clock beside him, or is it
+        other.crash()  # Every remaining quorum now includes the replica with the wrong clock.
         assert await lasted_s(world, hold) == pytest.approx(HOLD_S, abs=1.5)
 
     for seed in range(4, 8):
@@ -178,7 +178,7 @@ def test_a_log_that_bears_a_time_ahead_of_all_clocks_comes_back() -> None:
             world.set_clock(machine, ahead_s)
         await world.begin()
         await restart_all(world, {})
-        await asyncio.sleep(0.5)  # until the last record is applied again, and a tick has seen it
+        await asyncio.sleep(0.5)  # Wait until the last record has been reapplied and a tick has seen it.
         assert group_time_s(leading(world)) == pytest.approx(ahead_s, abs=3.0)
         hold = await held(world)
         await asyncio.sleep(5.0)

@@ -1,4 +1,4 @@
-"""The groups' simulation finds nothing in the code as it is, and finds each fault that is planted."""
+"""Checks that the multi-group simulation passes on the real code and detects every injected bug."""
 
 import logging
 
@@ -10,9 +10,9 @@ from tests.simulation.history import Violation
 from tests.support.seeds import seeds
 
 SEEDS_OF_FAULTS = ((109, 1), (143, 1), (197, 1), (1, 2), (3, 2), (11, 2))
-"""In which payments were once refused for ever, as a group did not know where accounts were; how many are split."""
+"""Regression (seed, groups added) pairs in which a group's outdated placement permanently refused payments."""
 SEEDS_MAX = 20
-"""Within so many seeds each planted fault must be found; most are found in the first."""
+"""The number of seeds within which each injected bug must be found. Most are found by the first seed."""
 FOCUS = {
     "plan-not-checked": "bodies",
     "tombstone-skipped": "refusals",
@@ -20,7 +20,7 @@ FOCUS = {
     "old-places-kept": "growth",
 }
 FIRST_SEED = {"worker-does-not-ask": 3, "old-places-kept": 2}
-"""Of those that find it, where it is not the first."""
+"""The first seed that detects each bug, for the bugs that seed 1 misses."""
 
 
 @pytest.fixture(autouse=True)

@@ -1,4 +1,4 @@
-"""An asyncio event loop whose time is virtual: nothing waits, and the same seed gives the same run."""
+"""An asyncio event loop with virtual time, so that simulations never sleep and are reproducible."""
 
 import asyncio
 import selectors
@@ -9,7 +9,7 @@ T = TypeVar("T")
 
 
 class _Jump(selectors.SelectSelector):
-    """Instead of waiting for sockets, of which there are none, let the time pass."""
+    """A selector that advances virtual time instead of waiting for sockets."""
 
     def __init__(self, loop: "VirtualLoop") -> None:
         super().__init__()
@@ -23,7 +23,7 @@ class _Jump(selectors.SelectSelector):
 
 
 class VirtualLoop(asyncio.SelectorEventLoop):
-    """`virtual_s` is the time; it moves only when every callback due has run."""
+    """An event loop whose clock, `virtual_s`, advances only after every due callback has run."""
 
     def __init__(self) -> None:
         self.virtual_s = 0.0
@@ -33,7 +33,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
         return self.virtual_s
 
     def run_in_executor(self, _: Any, work: Any, *arguments: Any) -> Any:  # type: ignore[override]
-        """Do it at once: time would race ahead of a thread, by as much as the machine is busy."""
+        """Run the function inline, because virtual time would outrun a real thread by an unpredictable amount."""
         done = self.create_future()
         try:
             done.set_result(work(*arguments))
@@ -43,7 +43,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def virtually(work: Coroutine[Any, Any, T], *, to_the_end: bool = False) -> T:
-    """Run it in virtual time; `to_the_end`: and whatever goes on behind."""
+    """Run a coroutine in virtual time. If `to_the_end` is set, also wait for the tasks that it leaves running."""
     loop = VirtualLoop()
     try:
         done = loop.run_until_complete(work)

@@ -1,4 +1,4 @@
-"""The log's thread, simulated: a job takes effect after some virtual time, or partly if the replica dies before."""
+"""Simulates the log's I/O thread. A job runs after a virtual delay, or only partly if the replica crashes first."""
 
 import asyncio
 import random
@@ -11,11 +11,11 @@ from tests.simulation.disk import Crash, SimulatedDisk
 
 BRIEF_DELAY_S_MAX = 0.002
 AT_ONCE = 0.3
-"""How often a brief job runs before `submit` returns."""
+"""The probability that a brief job runs before `submit` returns."""
 
 
 class SimulatedWorker:
-    """See `engine.replication.worker.Worker`. `delay_s` is how long the disk takes for one job, at most."""
+    """A simulated log worker. `delay_s` is the longest time that the disk takes for one job."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, disk: SimulatedDisk, rng: random.Random) -> None:
         self._loop, self._disk, self._rng = loop, disk, rng
@@ -43,7 +43,7 @@ class SimulatedWorker:
         self.wait()
 
     def crash(self) -> None:
-        """Whatever was under way reaches the disk in part: its first few operations."""
+        """Kill the worker, letting only the first few disk operations of its current job take effect."""
         self.dead = True
         if self._timer is not None:
             self._timer.cancel()

@@ -319,7 +319,7 @@ def check_books(model: Model) -> None:
 
 
 def check_invariants(model: Model) -> None:
-    """Check the invariants I1, I5 and I7 (ARCHITECTURE.md), which no agreement of two programs proves."""
+    """Check invariants I1, I5 and I7 (ARCHITECTURE.md), because agreement of model and kernel does not prove them."""
     check_books(model)
     held: Counter[tuple[str, bytes]] = Counter()
     for old in model.history.values():
@@ -342,7 +342,10 @@ def check_invariants(model: Model) -> None:
 
 
 class Given:
-    """What a proof that all buckets together do not suffice rests on: it only grows, record by record."""
+    """Checks that each bucket's cumulative totals never decrease from one record to the next.
+
+    The proof that all buckets together have insufficient funds relies on this property.
+    """
 
     def __init__(self) -> None:
         self.before: dict[bytes, tuple[int, ...]] = {}
@@ -355,13 +358,13 @@ class Given:
                 grown = [
                     (new - old) % (1 << 128) for new, old in zip(now, self.before.get(name, (0, 0, 0)), strict=True)
                 ]
-                most = 3 << 126  # a record may give nearly 2^127 back, and more is spent in it
+                most = 3 << 126  # One record can return nearly 2^127 and spend more on top of that.
                 assert max(grown) < most, "what was given, and given back, only grows"
                 self.before[name] = now
 
 
 def run_history(random: Random, records: int) -> Twins:
-    """Play one random history on both; raises AssertionError at the first difference."""
+    """Run one random history on model and kernel. Raises AssertionError at the first difference."""
     twins = Twins(expiries_per_record_max=random.choice((1, 2, 1 << 16)))
     history = History(random, twins.model)
     twins.settings(settings(), history.next_time())

@@ -1,13 +1,13 @@
-"""Deterministic simulation of several shard groups: the engine's own nodes and routers, in virtual time.
+"""Deterministic simulation of several groups, running the engine's own nodes and routers in virtual time.
 
-What runs is the product's code from the router's `Posting` down to the kernel: batches, senders, the gRPC handlers of a
-node (without gRPC), batcher, recovery worker, state machine, journal in LMDB (in memory, where the system has a folder
-for that). Simulated are time, the network between clients, routers and nodes, the apply thread, crashes, and the log:
+Production code runs from the router's posting service down to the kernel. This includes the senders, the node's RPC
+handlers (without gRPC), the batcher, the recovery worker, the state machine and the LMDB journal (in memory where
+possible). Time, the network, the apply thread and crashes are simulated.
 
-* most seeds stand on `shared_log`, which commits, loses leaders and what they proposed, and lets an old leader believe
-  in itself for a while, with two replicas to apply it: real ones tick, vote and send heartbeats, and a third applies
-  everything once more, which halves the number of seeds a minute;
-* every tenth seed stands on real `RaftLog`s over the network and the disks of the replication's own simulation.
+Most seeds use `shared_log`, a simplified log with two replicas. It commits records, loses leaders and their proposals,
+and lets a deposed leader believe for a while that it still leads. Every tenth seed uses real `RaftLog` replicas on the
+network and disks of the Raft simulation. That halves the seed rate, because real replicas tick, vote and send
+heartbeats, and a third replica also applies every record.
 
-Not simulated: snapshots of the store, clean stops, accounts that are frozen or closed, days that are closed.
+Store snapshots, clean stops, frozen or closed accounts and closed business days are not simulated.
 """

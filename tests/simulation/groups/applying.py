@@ -1,4 +1,4 @@
-"""The apply thread of a simulated node: the same queue, order and grouping, a little virtual time for each turn."""
+"""Simulates a node's apply thread with the same queue, order and batching, and a random virtual delay per turn."""
 
 import asyncio
 import random
@@ -21,11 +21,11 @@ Applied = Callable[[Committed, Any], None]
 
 
 class SimulatedApplier:
-    """Stands in for `engine.service.writing.applier.Applier`; of the current process."""
+    """A replacement for `engine.service.writing.applier.Applier` that belongs to the current simulated process."""
 
     rng: random.Random
     watched: Callable[[Process, Machine, Committed, Any], None]
-    """Told each record that was new to its replica, and what it gave."""
+    """Callback that receives each record that a replica applies for the first time, with its results."""
 
     def __init__(
         self,
@@ -49,20 +49,20 @@ class SimulatedApplier:
         self.on_save: list[Callable[[], None]] = []
 
     def start(self) -> None:
-        """Begin to apply."""
+        """Do nothing, because there is no thread to start."""
 
     async def stop(self) -> None:
-        """Apply and save what is queued."""
+        """Apply all queued records and save the store."""
         while self._queue:
             self._turn()
         self._machine.save()
 
     def jumped_to(self, log_index: int) -> None:
-        """What was copied is not handed over."""
+        """Mark records up to `log_index` as delivered, because they were copied instead of applied from the log."""
         self._delivery.reached(log_index)
 
     def prepare(self, record: bytes) -> None:
-        """See `Applier.prepare`."""
+        """Prefetch the data that a record needs, if the queue is idle."""
         if self._queue or not self._process.alive:
             return
         try:
@@ -71,16 +71,16 @@ class SimulatedApplier:
             self._failed(stopped)
 
     def put(self, log_index: int, term: int, record: bytes | memoryview) -> None:
-        """See `Applier.put`."""
+        """Queue a committed record for applying."""
         self._queue.append(Committed(log_index, term, bytes(record)))
         self._delivery.reached(log_index)
         self._turn_soon()
 
     def hurry(self, hurries: bool) -> None:
-        """See `Applier.hurry`: here all replicas are at the mercy of random numbers."""
+        """Ignore the urgency hint, because the simulation chooses all delays at random."""
 
     async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
-        """See `Applier.run`."""
+        """Run a job after the queued records, and return its result."""
         if is_short:
             await asyncio.sleep(0)
             if not self._queue:
@@ -99,11 +99,11 @@ class SimulatedApplier:
         return await done
 
     async def handed_over(self, log_index: int) -> None:
-        """See `Applier.handed_over`."""
+        """Wait until the log has delivered all records up to `log_index`."""
         await self._delivery.until(log_index)
 
     def applied_through(self, handed_index: int) -> int:
-        """See `Applier.applied_through`."""
+        """Return the applied index, extended to `handed_index` if every delivered record has been applied."""
         applied = self._machine.applied_index
         return max(applied, handed_index) if applied >= self._delivery.log_index else applied
 

@@ -1,4 +1,4 @@
-"""Clients of a seed: they ask through whatever router, insist for a while, and note what they were told."""
+"""Simulated clients that post through random routers, retry a few times and record the responses."""
 
 import asyncio
 
@@ -24,24 +24,24 @@ from tests.simulation.history import Violation
 
 POST = "PostTransfers"
 TWICE = 0.12
-"""How often the same is asked through two routers at once."""
+"""The probability that the same batch is sent twice concurrently."""
 
 
 class Clients:
-    """All of them."""
+    """All clients of one simulation run."""
 
     def __init__(self, world: World, focus: str | None) -> None:
-        """Nothing is asked yet."""
+        """Set up the workload generator for the given focus."""
         self.world, self.rng = world, world.rng
         other_bodies = OTHER_BODIES_FOCUS if focus == "bodies" else OTHER_BODIES
         too_much = TOO_MUCH_FOCUS if focus == "refusals" else 0.0
         self._writer = Writer(self.rng, world.accounts, other_bodies, too_much)
         self._races = RACES_FOCUS if focus == "bodies" else RACES
         self.asked: dict[bytes, None] = {}
-        """All chains, in the order in which they were first asked for."""
+        """Every chain that was sent, in the order of its first request."""
 
     async def ask_for_ever(self) -> None:
-        """Be one client."""
+        """Run one client, which sends random batches until it is cancelled."""
         world = self.world
         try:
             while True:
@@ -59,7 +59,7 @@ class Clients:
             world.failed(violation)
 
     async def _insist(self, chains: list[bytes], spread_s: float) -> None:
-        """Retry blindly through whatever router, a few times; then leave it for peace."""
+        """Send chains through random routers a few times. Unresolved ones are retried in the final phase."""
         await asyncio.sleep(self.rng.uniform(0.0, spread_s))
         for _ in range(self.rng.choice((1, 2, 4))):
             chains = await self.post(self.rng.choice(ROUTERS), chains, self.rng.choice((0.3, 1.0, 3.0)))
@@ -68,7 +68,7 @@ class Clients:
             await asyncio.sleep(self.rng.uniform(0.0, 0.3))
 
     async def post(self, router: str, chains: list[bytes], timeout_s: float) -> list[bytes]:
-        """Ask for chains; return those of which the outcome is still unknown."""
+        """Post chains through a router, and return those whose outcome is still unknown."""
         world = self.world
         packed = b"".join(chains)
         request = b"".join((b"\x12", encode_varint(len(packed)), packed))

@@ -1,4 +1,4 @@
-"""Planted faults of the protocol: each takes one rule out, and the simulation must find it."""
+"""Injected bugs in the cross-group protocol. Each removes one rule, and the simulation must detect it."""
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager
@@ -25,7 +25,7 @@ LATER = (Step.COMMIT, Step.HOLD, Step.RELEASE)
 
 
 def answered_unlogged(step: Step, state: State) -> AbstractContextManager[Any]:
-    """A group answers requests of just this step, for plain transfers, from memory, and forgets them."""
+    """Make groups respond to this step of plain transfers without logging it."""
     logged = transaction_steps._logged
 
     async def answer(replica: Any, record: StepRecord, caller: Any, deadline_s: float) -> transaction_steps.Stepped:
@@ -44,19 +44,22 @@ def answered_unlogged(step: Step, state: State) -> AbstractContextManager[Any]:
 
 
 def decision_not_logged() -> AbstractContextManager[Any]:
-    """The coordinator answers POSTED without logging it."""
+    """Make the coordinator respond POSTED without logging the decision."""
     return answered_unlogged(Step.DECIDE, State.POSTED)
 
 
 def tombstone_skipped() -> AbstractContextManager[Any]:
-    """The coordinator answers an ABORT, and does not log that it did."""
+    """Make the coordinator acknowledge an ABORT without logging the tombstone."""
     return answered_unlogged(Step.ABORT, State.TOMBSTONE)
 
 
 @contextmanager
 def plan_not_checked() -> Iterator[None]:
-    """COMMIT, HOLD and RELEASE are obeyed whatever plan they name, as if they named the one that is open here; and who
-    drives a chain takes every state to be of its plan."""
+    """Disable plan checks in both groups and drivers.
+
+    A group applies COMMIT, HOLD and RELEASE to its open plan regardless of the plan they name. A driver assumes that
+    every reported state is for its own plan.
+    """
     judge, machines = StateMachine._judge, list[StateMachine]()
 
     def judge_by(self: StateMachine, *record: Any) -> Any:
@@ -65,7 +68,7 @@ def plan_not_checked() -> Iterator[None]:
 
     def decode(rows: Any, payload: Any) -> StepRecord:
         found = decode_steps(rows, payload)
-        if not machines:  # read ahead, where no such step is
+        if not machines:  # This is a prefetch, which contains no such step.
             return found
         opened = {one.logged.chain.chain_id: one.logged for one in machines[0].open_chains(-1, 1 << 16)}
         parts = [slice_steps(found, at, at + 1) for at in range(len(found.steps))]
@@ -84,7 +87,7 @@ def plan_not_checked() -> Iterator[None]:
 
 
 def of_open_plan(part: StepRecord, opened: Mapping[bytes, ChainState], group: int) -> StepRecord:
-    """One step, under the plan that its group has open for that id."""
+    """Rewrite a step to use the plan that its group has open for the same id."""
     one = part.steps[0]
     logged = opened.get(one["chain_id"].tobytes())
     if logged is None or one["step"] not in LATER or one["digest"].tobytes() == logged.chain.digest:
@@ -95,7 +98,7 @@ def of_open_plan(part: StepRecord, opened: Mapping[bytes, ChainState], group: in
 
 
 def worker_does_not_ask() -> AbstractContextManager[Any]:
-    """A recovery worker commits what its own log has reserved, without asking its coordinator."""
+    """Make a recovery worker commit a prepared transaction without asking the coordinator."""
 
     def steps(own: Chain, states: Mapping[int, ChainState], facts: Facts = ROUTER) -> tuple[Order, ...]:
         mine = states.get(facts.holder) if facts.holder is not None else None
@@ -108,7 +111,7 @@ def worker_does_not_ask() -> AbstractContextManager[Any]:
 
 @contextmanager
 def accounts_move_at_once() -> Iterator[None]:
-    """A group gives accounts away, whatever of them waits for another group."""
+    """Make a group cut over while its accounts still have open cross-group transactions."""
 
     async def begin(self: ChainPause, group: int) -> None:
         self._stop(group)
@@ -121,7 +124,7 @@ def accounts_move_at_once() -> Iterator[None]:
 
 
 def old_places_kept() -> AbstractContextManager[Any]:
-    """Transfers from before accounts moved are read as if these were where they had been."""
+    """Make groups read transfers from before a cutover as if their accounts had not moved."""
     return mock.patch.object(Relaid, "sides", lambda self, rows, positions, sides: sides)
 
 

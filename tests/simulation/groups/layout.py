@@ -1,4 +1,4 @@
-"""The cluster of one seed on paper: its file, an older one, and accounts that live in each group."""
+"""Builds the configuration and the account names of a simulated cluster."""
 
 import functools
 from typing import Any
@@ -18,8 +18,10 @@ GRACE_MS = 150
 
 
 def configs(count: int, members: tuple[str, ...], *, grows: int = 0) -> tuple[ClusterConfig, ClusterConfig]:
-    """The cluster's file, and an old one that shares the slots otherwise: every router starts with that. grows: it has
-    so many more groups, which split the first ones."""
+    """Return the cluster's configuration and an outdated one with different slots, which every router starts with.
+
+    `grows` is the number of additional groups, each of which takes over half of one of the first groups.
+    """
     limits = LimitsConfig(courier_grace_ms=GRACE_MS, log_record_bytes_target=8 << 10, queue_age_ms_max=2000)
     groups = tuple(
         GroupConfig(
@@ -42,8 +44,10 @@ def configs(count: int, members: tuple[str, ...], *, grows: int = 0) -> tuple[Cl
 
 
 def names_in(group: int, homes: list[int], *, is_split: bool = False) -> list[str]:
-    """Return the names of accounts that live in a group; homes: the group of each slot. is_split: of these every other
-    one, the last among them, goes to the new group."""
+    """Return names of accounts in a group, given each slot's group in `homes`.
+
+    If `is_split` is set, every second account, including the last, will move to the new group.
+    """
     owned = [slot for slot, home in enumerate(homes) if home == group]
     stay, go = owned[: (len(owned) + 1) // 2], owned[(len(owned) + 1) // 2 :]
     wanted = [set(stay), set(go)] * 2 if is_split else [set(owned)] * ACCOUNTS
@@ -54,16 +58,16 @@ def names_in(group: int, homes: list[int], *, is_split: bool = False) -> list[st
 
 
 def id_of(name: str) -> bytes:
-    """Return the id of the account of a name."""
+    """Return the 16-byte id for an account name."""
     return name.encode().ljust(16, b"\0")
 
 
 def flags(flag: AccountFlag) -> list[Any]:
-    """Return an account's flags as the contract has them."""
+    """Return an account's flags as protobuf enum values."""
     return [1] if flag is AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS else []
 
 
 @functools.cache
 def owners(settings: Settings) -> list[int]:
-    """The same few settings are asked for often."""
+    """Return the group of each slot, cached because the same few settings recur often."""
     return group_of_slots(settings)

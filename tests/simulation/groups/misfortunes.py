@@ -1,4 +1,4 @@
-"""What goes wrong in a seed, and what is repaired: one thing at random after another."""
+"""Injects random faults and repairs into the multi-group simulation."""
 
 import asyncio
 from typing import Any
@@ -16,15 +16,15 @@ from tests.simulation.groups.world import ROUTERS, World, name_of
 
 
 class Misfortunes:
-    """Befall a world, by its plan."""
+    """Applies random faults and repairs, weighted according to the seed's plan."""
 
     def __init__(self, world: World) -> None:
-        """Nothing has happened yet."""
+        """Attach the fault injector to a simulated cluster."""
         self.world, self.rng = world, world.rng
         self._epoch = 2
 
     async def act(self) -> None:
-        """One random misfortune or repair."""
+        """Apply one random fault or repair."""
         await getattr(self, f"_{self._act_name()}")(self.rng.choice(self.world.groups))
 
     def _act_name(self) -> str:
@@ -32,8 +32,7 @@ class Misfortunes:
         return self.rng.choices(list(ACTIONS), weights)[0] if any(weights) else "restart"
 
     async def add(self, group: int, chaos_s: float) -> None:
-        """Start a new group in the midst of all this; when accounts are about to come to it, something may befall who
-        gives them, or who gets them."""
+        """Start a new group during the fault phase, and inject faults just as its cutover begins."""
         world, rng, source = self.world, self.rng, group - self.world.new[0]
         await asyncio.sleep(rng.uniform(0.0, chaos_s / 2))
         for node in world.replicas(group):
@@ -52,7 +51,7 @@ class Misfortunes:
             await asyncio.sleep(0.1)
 
     def _moves_accounts(self, source: int) -> bool:
-        """Whether a group begins nothing with others, so that accounts can go."""
+        """Return whether the source group has paused cross-group transactions for a cutover."""
         leader = self.world.leader(source)
         return leader is not None and leader.replica is not None and leader.replica.chain_pause.is_on
 
@@ -62,7 +61,7 @@ class Misfortunes:
             self.world.kill(leader)
 
     async def _crash_machine(self, group: int) -> None:
-        """It has a replica of each group, mostly those that lead."""
+        """Crash the machine of a group's leader, which hosts one replica of every group."""
         leader = self.world.leader(group)
         for node in self.world.nodes:
             if leader is not None and node.name == leader.name:
@@ -79,7 +78,7 @@ class Misfortunes:
         self.world.kill(self.rng.choice(self.world.routers))
 
     async def _failpoint(self, _: int) -> None:
-        """Whatever process comes to a named step next, or a little later, dies there."""
+        """Arm a random failpoint, which crashes a process that reaches it next or a few passes later."""
         failpoints._Armed.name = self.rng.choice(list(Failpoint))
         failpoints._Armed.passes = self.rng.choice((0, 0, 1, 3))
 
@@ -96,7 +95,7 @@ class Misfortunes:
             leader.replica.log.transfer_leadership()
 
     async def _cut(self, group: int) -> None:
-        """A router, or a whole group, does not reach another group, or is not heard by it."""
+        """Block one direction of traffic between a group and a router or another group's node."""
         world = self.world
         others = [node.address for node in world.replicas(group)]
         start = self.rng.choice([*ROUTERS, *(node.address for node in world.nodes if node.group != group)])
@@ -110,7 +109,7 @@ class Misfortunes:
         self.mend()
 
     def mend(self) -> None:
-        """Everything is connected again."""
+        """Remove all network partitions."""
         world = self.world
         world.wire.cut.clear()
         for log in world.logs:
@@ -134,14 +133,14 @@ class Misfortunes:
         self.rng.choice(self.world.replicas(group)).skew_s = self.rng.uniform(-0.3, 0.3)
 
     async def _settings(self, _: int) -> None:
-        """Another placement epoch, which the groups log one after the other; a new group brings its own."""
+        """Advance the placement epoch in each group, unless a new group will advance it through a cutover."""
         if self.world.new:
             return
         self._epoch += 1
         self.log_settings()
 
     def log_settings(self) -> None:
-        """Let each group that has a leader log today's placement."""
+        """Make each group that has a leader log the current placement."""
         world = self.world
         settings = msgspec.structs.replace(initial_settings(world.config), placement_epoch=self._epoch)
         for group in world.groups:

@@ -1,4 +1,4 @@
-"""A simulated node and a simulated router: the product's objects as their processes wire them, without gRPC."""
+"""Simulated nodes and routers, which wire up the production objects as real processes do, but without gRPC."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -51,35 +51,35 @@ STORE = StoreLimits(
     recent_rows=64,
     ids=IdLimits(newest_entries=1 << 13, filter_keys=1 << 12),
 )
-"""Small, so that starts meet checkpoints, and reads the journal itself."""
+"""Small store limits, so that restarts encounter checkpoints and reads reach the stored journal."""
 
 
 class SimulatedReplica(Replica):
-    """A replica whose disk has always room: measuring it takes a thread."""
+    """A replica that never checks its free disk space, because that check needs a thread."""
 
     async def _measure_space(self) -> None:
-        """Nothing to measure."""
+        """Skip the disk space measurement."""
 
 
 class NoStatements:
-    """No read models."""
+    """A stub for nodes that run without read models."""
 
     def __init__(self, replica: Replica, folder: Path) -> None:
-        """As `engine.service.reading.statements.Statements`."""
+        """Accept and ignore the arguments of `engine.service.reading.statements.Statements`."""
 
     def lag(self) -> int:
         return 0
 
 
 class Node:
-    """One replica's place; its data outlives its processes."""
+    """A simulated replica, whose data survives process restarts."""
 
     statements: Callable[[Replica, Path], Any] = NoStatements
 
     def __init__(
         self, config: ClusterConfig, group: int, name: str, folder: Path, wire: Wire, log: Callable[["Node"], Any]
     ) -> None:
-        """`log` makes the log of one life, within its process."""
+        """Create the node. `log` builds the replicated log inside each new process."""
         self.place = Place(config, group, replica_config(config, group, name))
         self.group, self.name, self.folder, self.wire = group, name, folder, wire
         self.loop = wire.loop
@@ -91,9 +91,9 @@ class Node:
         self._make_log = log
         self._close: Callable[[], None] = lambda: None
         self.journals: Sequence[Node] = ()
-        """Of a new group: whose journal it begins with, each replica."""
+        """For a new group, the replicas of the source group whose journal it copies."""
         self.takes = True
-        """Whether it takes accounts over as soon as it can; else when `take` is called."""
+        """Whether the node starts its cutover as soon as possible, instead of waiting for `take`."""
         self.take: Callable[[], None] = lambda: None
 
     @property
@@ -109,11 +109,11 @@ class Node:
         return self.replica is not None and self.replica.is_leader
 
     def clock_ns(self) -> int:
-        """Each node's clock is a little wrong."""
+        """Return the node's wall clock, which includes its skew."""
         return BEGIN_NS + int((self.loop.time() + self.skew_s) * 1e9)
 
     async def start(self) -> None:
-        """A new process, which recovers and serves."""
+        """Start a new process, which recovers the node's data and begins serving."""
         process = self.process = Process(self.address, self.loop)
         await process.spawn(self._run(process))
 
@@ -147,7 +147,7 @@ class Node:
                 one.start()
 
     async def _read_journal(self, place: Saved) -> Copied | None:
-        """Copy from the other group as fast as it saves."""
+        """Read the next page of the source group's journal."""
         await asyncio.sleep(0.005)
         replicas = [one.replica for one in self.journals if one.replica is not None]
         if not replicas:
@@ -155,14 +155,14 @@ class Node:
         machine = replicas[place.log_index % len(replicas)].machine
         if machine.book.is_copied:
             return None
-        machine.save()  # as a replica does within milliseconds that is followed
+        machine.save()  # A real replica saves within milliseconds while its journal is being copied.
         settings = machine.book.settings
         path = () if place.log_index or settings is None else path_to(settings.cuts, self.journals[0].group)
         with open_page(machine.store.journal, place, 1 << 20) as page:
             return Copied(b"".join(page.blocks), page.saved_log_index, path, page.saved_position)
 
     def crash(self) -> None:
-        """Killed at once: what was not saved is for the log to hand over again."""
+        """Kill the process. The log must redeliver any records that were not saved."""
         process, self.process, self.replica = self.process, None, None
         if process is not None:
             process.end()
@@ -172,10 +172,10 @@ class Node:
 
 
 class RouterNode:
-    """One router's place; nothing of it outlives its processes."""
+    """A simulated router, which keeps no state across process restarts."""
 
     def __init__(self, name: str, config: ClusterConfig, wire: Wire) -> None:
-        """`config` is its cluster.yml, which may be old."""
+        """Create the router with its cluster.yml, which may be outdated."""
         self.name, self.config, self.wire = name, config, wire
         self.process: Process | None = None
         self.posting: Posting | None = None
@@ -186,7 +186,7 @@ class RouterNode:
         return self.process is not None
 
     async def start(self) -> None:
-        """A new process, which knows nothing but its file."""
+        """Start a new process, which knows only its configuration."""
         process = self.process = Process(self.name, self.wire.loop)
         await process.spawn(self._run(process))
 
@@ -208,14 +208,14 @@ class RouterNode:
         asyncio.get_running_loop().create_task(directory.keep_fresh())
 
     def crash(self) -> None:
-        """Killed at once."""
+        """Kill the router's process immediately."""
         process, self.process = self.process, None
         if process is not None:
             process.end()
 
 
 def _handlers(replica: Replica, worker: RecoveryWorker, neighbours: Neighbours, statements: Any) -> dict[str, Handler]:
-    """The node's own handlers, by full method name."""
+    """Return the node's real RPC handlers, keyed by full method name."""
     calls = Calls(replica.place.config.limits.calls_max)
     streams = Streams(calls, replica.place.config.limits.stream_batches_in_flight_max)
     services = (
@@ -237,7 +237,7 @@ def _handlers(replica: Replica, worker: RecoveryWorker, neighbours: Neighbours, 
 
 
 def _served(service: Service, calls: Calls, wrap: Wrap) -> dict[str, Any]:
-    """AdminServicer serves what it has; the contract may name more."""
+    """Return the handlers for the methods that a service implements, which may be fewer than the API defines."""
     return cast(dict[str, Any], method_handlers(service, calls, wrap))
 
 

@@ -1,4 +1,4 @@
-"""Peace: everything is healed, and must come to rest; then all that was told must be so."""
+"""The final phase of a simulation, which repairs all faults, waits for quiescence and verifies every response."""
 
 import asyncio
 from typing import Any
@@ -16,20 +16,20 @@ from tests.simulation.groups.world import ROUTERS, World
 
 ADMIN = "/postingengine.v1.AdminService/"
 HEAL_S_MAX = 5.0
-"""Within so long after healing every chain has ended."""
+"""The time within which every cross-group transaction must finish after the faults are repaired."""
 CALM_S_MAX = 20.0
 
 
 class Peace:
-    """Comes after the misfortunes."""
+    """Runs the recovery and verification phase that follows fault injection."""
 
     def __init__(self, world: World, misfortunes: Misfortunes, clients: Clients) -> None:
-        """Not yet."""
+        """Attach to the simulated cluster, its fault injector and its clients."""
         self.world, self.rng = world, world.rng
         self._misfortunes, self._clients = misfortunes, clients
 
     async def make(self) -> None:
-        """Heal, and let everything come to rest."""
+        """Repair all faults and wait until the cluster is idle."""
         world = self.world
         world.note("peace")
         world.peace = True
@@ -48,7 +48,7 @@ class Peace:
         await self._rest()
 
     async def judge(self) -> None:
-        """Everything is asked again, through one router; then books and transit balances are as they must be."""
+        """Resend every request, then check the transit balances and audit each group."""
         world = self.world
         chains = list(self._clients.asked)
         for first in range(0, len(chains), 20):
@@ -64,7 +64,10 @@ class Peace:
             await self._audit(group)
 
     async def _rest(self) -> None:
-        """A router that still serves a call may open a chain again, to end it at once: its caller is long gone."""
+        """Wait until the cluster is idle.
+
+        Router calls must end first, because they can briefly reopen a transaction.
+        """
         world = self.world
         await world.until(
             lambda: not any(one.calls.running for one in world.routers), CALM_S_MAX, "a call does not end"
@@ -83,7 +86,7 @@ class Peace:
             require(not reserved.any(), f"I7: {node.address} has something reserved at rest")
 
     async def _audited(self, group: int) -> bytes:
-        """Ask the leader, or the next one: an election may follow the healing a little later."""
+        """Request an audit from the leader, retrying because an election may follow soon after the repairs."""
         world, request = self.world, AuditRequest().SerializeToString()
         until_s = world.loop.time() + CALM_S_MAX
         while True:
@@ -97,11 +100,11 @@ class Peace:
             await asyncio.sleep(0.05)
 
     def _is_led(self, group: int) -> bool:
-        """Whether one replica leads, and none that was deposed believes that it still does."""
+        """Return whether exactly one replica of the group believes that it leads."""
         return sum(node.leads for node in self.world.replicas(group)) == 1
 
     def _placed_alike(self) -> bool:
-        """Whether all groups have heard of each new one. A new epoch alone may have missed a group without a leader."""
+        """Return whether all groups agree on the slots. Epochs may differ, because a leaderless group can miss one."""
         found = [self.world.book_settings(group) for group in self.world.groups]
         return len({None if one is None else one.slots for one in found}) == 1
 

@@ -1,4 +1,4 @@
-"""What one seed of the groups' simulation is: how hard it is treated, drawn from the seed, and what it has to tell."""
+"""The randomly drawn fault plan, the cluster shape and the report of one multi-group simulation run."""
 
 import random
 from dataclasses import dataclass, field
@@ -9,12 +9,12 @@ from tests.simulation.rng import obsessions
 
 OTHER_BODIES = 0.08
 OTHER_BODIES_FOCUS = 0.4
-"""How often an id is asked for with another body."""
+"""The probability that an id is reused with different transfer fields, under the "bodies" focus."""
 TOO_MUCH_FOCUS = 0.4
-"""How often more is asked for than there is."""
+"""The probability that a transfer exceeds the available funds, under the "refusals" focus."""
 RACES = 0.06
 RACES_FOCUS = 0.6
-"""How often two bodies of one id are asked for at once."""
+"""The probability that two different transfers with one id are sent at once, under the "bodies" focus."""
 ACTIONS = {
     "crash_leader": 8,
     "crash_replica": 4,
@@ -30,12 +30,12 @@ ACTIONS = {
     "skew": 2,
     "settings": 2,
 }
-"""What may happen, and how likely it is beside the others."""
+"""The possible faults and repairs, with their relative weights."""
 
 
 @dataclass(frozen=True)
 class Plan:
-    """How hard one seed is treated, drawn from the seed."""
+    """The intensity of faults and load in one run, drawn from the seed."""
 
     weather: Weather
     act_every_s: float
@@ -65,20 +65,22 @@ class Plan:
 
 
 class Shape(NamedTuple):
-    """What is simulated."""
+    """The cluster topology and workload focus to simulate."""
 
     groups: int = 3
     raft: bool = False
     focus: str | None = None
-    """"bodies": many ids are asked for with another body; "refusals": many transfers ask for too much; "growth": every
-    seed `grows`."""
+    """The optional emphasis of the run.
+
+    "bodies" reuses many ids with different fields, "refusals" overdraws often, and "growth" adds a group in every seed.
+    """
     grows: int = 0
-    """So many more groups come, and each takes a half of the accounts of one of the first."""
+    """The number of groups added during the run, each of which takes half of an initial group's accounts."""
 
 
 @dataclass
 class Story:
-    """What a seed has to tell."""
+    """The event log and the counters of one simulation run."""
 
     events: list[str] = field(default_factory=list)
     told: int = 0
@@ -88,4 +90,4 @@ class Story:
     crashes: int = 0
     raft: bool = False
     grown: int = 0
-    """Groups that got their accounts before peace."""
+    """The number of new groups that received their accounts during the fault phase."""

@@ -1,4 +1,4 @@
-"""Simulated processes: whatever a process starts is known to be its own, and ends with it."""
+"""Simulated processes, which own the tasks they start and cancel those tasks when they are killed."""
 
 import asyncio
 import contextvars
@@ -9,34 +9,34 @@ CURRENT: contextvars.ContextVar["Process | None"] = contextvars.ContextVar("proc
 
 
 class Died(BaseException):
-    """The current process was killed at this very place. Not an Exception: nothing may handle it."""
+    """Kills the current simulated process at this point. It is a BaseException, so that no handler catches it."""
 
 
 class Process:
-    """One life of a node or router: tasks and callbacks that it starts inherit `context`."""
+    """One run of a node or router. The tasks and callbacks that it starts inherit `context`."""
 
     def __init__(self, name: str, loop: asyncio.AbstractEventLoop) -> None:
-        """Alive from now on."""
+        """Create a running process with its own context."""
         self.name, self.loop, self.alive = name, loop, True
         self.context = contextvars.copy_context()
         self.context.run(CURRENT.set, self)
         self.tasks: dict[asyncio.Task[Any], None] = {}
         self.rows: Any = None
-        """A node's: the journal rows of the record that was applied last."""
+        """For a node, the journal rows of the most recently applied record."""
 
     def spawn(self, work: Coroutine[Any, Any, Any]) -> "asyncio.Task[Any]":
         """Start a task of this process."""
         return self.loop.create_task(work, context=self.context)
 
     def end(self) -> None:
-        """Nothing of it runs any more."""
+        """Mark the process as dead and cancel all of its tasks."""
         self.alive = False
         for task in list(self.tasks):
             task.cancel()
 
 
 def own_tasks(loop: asyncio.AbstractEventLoop, work: Coroutine[Any, Any, Any], **options: Any) -> "asyncio.Task[Any]":
-    """A task factory that notes each task with its process."""
+    """Create a task and register it with its simulated process. Install this as the loop's task factory."""
     task = asyncio.Task(work, loop=loop, **options)
     context = options.get("context")
     process = CURRENT.get() if context is None else context.get(CURRENT)

@@ -1,4 +1,4 @@
-"""One group's log as the replication's own simulation has it: real `RaftLog`s over a simulated network and disks."""
+"""Runs one group's log on real `RaftLog` replicas, with the Raft simulation's network and disks."""
 
 import random
 from collections.abc import Callable, Sequence
@@ -18,11 +18,11 @@ from tests.simulation.worker import SimulatedWorker
 
 LOG_FOLDER = Path("/log")
 SETTINGS = RaftSettings(window_bytes_max=256 << 10)
-"""Everything is retained: snapshots of the log's own simulation are enough."""
+"""Raft settings that retain the whole log, because the Raft simulation already covers snapshots."""
 
 
 class NoSnapshots:
-    """Nobody falls so far behind that he needs one."""
+    """A snapshot store that fails if it is used, because no replica should fall that far behind."""
 
     async def make(self) -> Snapshot:
         raise Violation("a snapshot was asked for, and every log is kept whole")
@@ -31,17 +31,17 @@ class NoSnapshots:
         raise Violation("a snapshot was installed, and nobody made one")
 
     def discard(self, snapshot: Snapshot) -> None:
-        """There is none."""
+        """Do nothing, because no snapshot exists."""
 
     def incoming(self) -> Path:
         return Path("/incoming")
 
 
 class RaftGroup:
-    """Real replicated logs; implements what `scenario` asks of a group's log."""
+    """The real replicated logs of one group, with the fault controls that the simulation needs."""
 
     def __init__(self, group: int, members: Sequence[str], loop: VirtualLoop, rng: random.Random) -> None:
-        """Every replica has an empty disk."""
+        """Create the group with an empty disk for every replica."""
         self.group, self.members, self.loop, self.rng = group, tuple(members), loop, rng
         self.network = Network(loop, self.members, rng)
         self.disks = {name: SimulatedDisk(name, rng) for name in self.members}
@@ -50,7 +50,7 @@ class RaftGroup:
         self.network.failed = lambda name, error: self.failed(error)
 
     def make(self, name: str, cluster_id: str, stop_process: Callable[[EngineStopped], None]) -> RaftLog:
-        """The log of one life of a replica, of the current process."""
+        """Build a replica's log for the current simulated process."""
         disk = self.disks[name]
         worker = SimulatedWorker(self.loop, disk, self.rng)
         machine = Machine(
@@ -75,7 +75,7 @@ class RaftGroup:
         return log
 
     def ended(self, name: str) -> None:
-        """The process of this replica died, or its power went."""
+        """Handle a replica's crash, which is a power failure half of the time."""
         log, worker = self.lives.pop(name)
         abandon(log)
         worker.crash()
@@ -83,18 +83,18 @@ class RaftGroup:
         self.disks[name].fall(power=self.rng.random() < 0.5)
 
     def isolate(self, name: str) -> None:
-        """None of the others reaches it, either way."""
+        """Partition a replica from all others in both directions."""
         for other in self.members:
             if other != name:
                 self.network.cut_link(name, other, noticed=False)
                 self.network.cut_link(other, name, noticed=False)
 
     def heal(self) -> None:
-        """All reach all, in fair weather."""
+        """Remove all partitions and network faults between the replicas."""
         self.network.heal()
 
     def rough(self, lost: float, twice: float) -> None:
-        """The replicas' own network is bad, too."""
+        """Make the network between the replicas drop, duplicate and reorder messages."""
         self.network.weather = Weather(drop=lost, duplicate=twice, reorder=2 * lost)
 
 

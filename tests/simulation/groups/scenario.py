@@ -1,4 +1,4 @@
-"""One seed: groups under random clients and misfortunes, and in the end peace, in which everything comes to rest."""
+"""Runs one seed of the multi-group simulation: random load and faults, followed by recovery and verification."""
 
 import asyncio
 import contextlib
@@ -32,26 +32,26 @@ from tests.support.protocol_rows import row
 
 SERVICE = "/postingengine.v1.PostingService/"
 RAFT_EVERY = 10
-"""Every so many seeds the groups stand on real Raft logs."""
+"""Seeds that are a multiple of this number use real Raft logs."""
 GROWS_EVERY = 3
-"""Every so many seeds one more group comes."""
+"""Seeds that are a multiple of this number add a group during the run."""
 CHAOS_S = 2.0
 STORY_S_MAX = 600.0
-"""Virtual seconds in which the longest story must have ended: everything in it has a deadline far below."""
+"""The limit on a run's virtual duration, far above every deadline within the run."""
 SLOT_USERS = ("engine.core.settings", "engine.core.ledger_state", "router.directory")
 
 
 class Scenario:
-    """Runs on a virtual loop; raises `Violation`."""
+    """One multi-group simulation run on a virtual loop, which raises `Violation` on failure."""
 
     def __init__(self, world: World, chaos_s: float, focus: str | None) -> None:
-        """Nothing runs yet."""
+        """Set up the clients, the fault injector and the final phase, without starting them."""
         self.world, self.rng, self._chaos_s = world, world.rng, chaos_s
         self._misfortunes, self._clients = Misfortunes(world), Clients(world, focus)
         self._peace = Peace(world, self._misfortunes, self._clients)
 
     async def run(self) -> None:
-        """Birth, chaos, peace, judgement."""
+        """Start the cluster, inject faults under load, repair the faults and verify the result."""
         world = self.world
         await self._begin()
         world.wire.weather = world.plan.weather
@@ -110,12 +110,12 @@ class Scenario:
 
 
 def shape_of(seed: int, groups: int = 3, focus: str | None = None) -> Shape:
-    """What a seed simulates unless told otherwise."""
+    """Return the default cluster shape for a seed."""
     return Shape(groups, seed % RAFT_EVERY == 0, focus, focus == "growth" or seed % GROWS_EVERY == 0)
 
 
 def run_seed(seed: int, chaos_s: float = CHAOS_S, shape: Shape | None = None) -> Story:
-    """Run one seed to its end; raise `Violation`, with the story in its `history`."""
+    """Run one seed to completion. Raises `Violation` with the run's event log in its `history` attribute."""
     loop = VirtualLoop()
     loop.set_task_factory(own_tasks)  # type: ignore[arg-type]
     asyncio.set_event_loop(loop)
@@ -134,7 +134,7 @@ def run_seed(seed: int, chaos_s: float = CHAOS_S, shape: Shape | None = None) ->
 
 
 async def _bounded(scenario: "Scenario") -> None:
-    """Run a scenario; one that gets nowhere is a violation too, not a run without an end."""
+    """Run a scenario, and report a violation if it does not finish in time."""
     try:
         async with asyncio.timeout(STORY_S_MAX):
             await scenario.run()
@@ -155,7 +155,7 @@ def _folder(loop: VirtualLoop) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _product(world: World) -> Iterator[None]:
-    """Put the simulated parts in the product's place."""
+    """Patch the simulated components into the production code."""
 
     class Client(SimulatedClient):
         wire = world.wire

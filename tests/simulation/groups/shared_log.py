@@ -1,8 +1,9 @@
-"""A cheap replicated log for one group: one committed sequence, and replicas that lead, lose leadership, lag, restart.
+"""A fast fake of one group's replicated log, in which replicas share one committed sequence.
 
-It keeps the promises of `engine.replication.interface`, and no more. A record is durable once it is committed, which
-takes a quorum and some time. A leader that dies or is cut off leaves what it had proposed in doubt: the next one has a
-part of it, from the front, or none. A leader that is cut off believes in itself until somebody tells it.
+It provides only the guarantees of `engine.replication.interface`. Replicas lead, lose leadership, lag and restart. A
+record is durable after it is committed, which takes a quorum and some time. If a leader crashes or is partitioned, its
+successor keeps a random prefix of its proposals, possibly empty. A partitioned leader believes for a while that it
+still leads.
 """
 
 import asyncio
@@ -26,32 +27,32 @@ COMMIT_S_MAX = 0.004
 DELIVER_S_MAX = 0.004
 ELECTION_S = (0.05, 0.4)
 BELIEF_S_MAX = 0.8
-"""A leader that is cut off goes on believing for so long at most."""
+"""The longest time for which a partitioned leader believes that it still leads."""
 IN_FLIGHT_MAX = 64
 AGAIN_MAX = 5
-"""Records below what the store has applied that a start may hand over again, as the interface allows."""
+"""The maximum number of already applied records that a restart redelivers, as the interface allows."""
 
 
 class Waiting(NamedTuple):
-    """What a leader has proposed and not committed; no record: a barrier."""
+    """A leader's uncommitted proposal, or a read barrier if `record` is None."""
 
     record: bytes | None
     proposed: Proposed
 
 
 class SharedLog:
-    """One group's."""
+    """The committed records and the leadership state that a group's replicas share."""
 
     def __init__(self, members: Sequence[str], loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
-        """No replica is up yet."""
+        """Create an empty log with no running replica."""
         self.members, self.loop, self.rng = tuple(members), loop, rng
         self.committed: list[tuple[int, bytes]] = []
-        """(term, record) of log index 1 and on."""
+        """The committed (term, record) pairs, starting at log index 1."""
         self.term = 0
         self.leader: ReplicaLog | None = None
         self.up: dict[str, ReplicaLog] = {}
         self.cut: set[str] = set()
-        """Replicas that the others do not reach."""
+        """The replicas that are partitioned from the others."""
         self._electing = False
 
     @property
@@ -59,23 +60,23 @@ class SharedLog:
         return len(self.committed)
 
     def has_quorum(self) -> bool:
-        """Whether enough replicas reach one another: half of them, as if there were one more that is always up."""
+        """Return whether at least half of the replicas are connected, as if one more replica were always up."""
         return len([name for name in self.up if name not in self.cut]) * 2 >= len(self.members)
 
     def join(self, log: "ReplicaLog") -> None:
-        """A replica is up."""
+        """Register a replica that has started."""
         self.up[log.name] = log
         self.elect_soon()
 
     def leave(self, log: "ReplicaLog") -> None:
-        """A replica is down."""
+        """Remove a replica that has stopped, and elect a successor if it was the leader."""
         if self.up.get(log.name) is log:
             del self.up[log.name]
         if self.leader is log:
             self._succeed(log)
 
     def isolate(self, name: str) -> None:
-        """Nobody reaches this replica; if it leads, it does not know at once that it does so no more."""
+        """Partition a replica. If it leads, it learns only after a delay that it was deposed."""
         self.cut.add(name)
         log = self.up.get(name)
         if log is not None and self.leader is log:
@@ -83,26 +84,26 @@ class SharedLog:
             self.loop.call_later(self.rng.uniform(0.0, BELIEF_S_MAX), log.step_down)
 
     def heal(self) -> None:
-        """All reach all."""
+        """Remove all partitions, and resume elections and record delivery."""
         self.cut.clear()
         self.elect_soon()
         for log in self.up.values():
             log.deliver_soon()
 
     def hand_over(self, log: "ReplicaLog") -> None:
-        """The leader makes way for another replica that is up."""
+        """Make the leader step down, if another replica is up."""
         if self.leader is log and len(self.up) > 1:
             self._succeed(log)
             log.step_down()
 
     def elect_soon(self) -> None:
-        """Let a leader be found, if there is none and there can be one."""
+        """Schedule an election if there is a quorum but no leader."""
         if self.leader is None and not self._electing and self.has_quorum():
             self._electing = True
             self.loop.call_later(self.rng.uniform(*ELECTION_S), self._elect)
 
     def _succeed(self, former: "ReplicaLog") -> None:
-        """What the former leader had proposed is partly in the others' logs: a part from its front, or nothing."""
+        """Depose the leader, commit a random prefix of its proposals, and schedule an election."""
         self.leader = None
         kept = self.rng.randint(0, len(former.waiting)) if self.rng.random() < 0.5 else 0
         self.committed += [(former.term, one.record) for one in list(former.waiting)[:kept] if one.record is not None]
@@ -118,10 +119,10 @@ class SharedLog:
 
 
 class ReplicaLog:
-    """One replica's end, for one life of its process; implements `engine.replication.interface.ReplicatedLog`."""
+    """One process's view of the shared log. It implements `engine.replication.interface.ReplicatedLog`."""
 
     def __init__(self, shared: SharedLog, name: str) -> None:
-        """Of the current process."""
+        """Attach a replica of the current simulated process to the shared log."""
         self.shared, self.name, self.loop, self.rng = shared, name, shared.loop, shared.rng
         process = CURRENT.get()
         if process is None:
@@ -139,7 +140,7 @@ class ReplicaLog:
     # -- the interface
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
-        """Hand over what the store has not, and now and then a little that it has."""
+        """Start delivering unapplied records, sometimes repeating a few that were already applied."""
         again = self.rng.randint(0, min(AGAIN_MAX, applied_index)) if self.rng.random() < 0.5 else 0
         self._apply, self._handed = apply, applied_index - again
         self.shared.join(self)
@@ -161,14 +162,14 @@ class ReplicaLog:
         self._commit_soon()
 
     def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
-        """What is committed behind an index, and what this replica has proposed."""
+        """Return the committed records after `log_index`, followed by this replica's pending proposals."""
         committed = enumerate(self.shared.committed[log_index:], log_index + 1)
         found = [LoggedRecord(at, term, record) for at, (term, record) in committed]
         waiting = [one.record for one in self.waiting if one.record is not None]
         return found + [LoggedRecord(self.shared.last_index + at, 0, one) for at, one in enumerate(waiting, 1)]
 
     def truncate_below(self, log_index: int) -> None:
-        """The sequence is kept whole."""
+        """Do nothing, because the whole log is retained."""
 
     def transfer_leadership(self, *among: str) -> str:
         self.shared.hand_over(self)
@@ -192,26 +193,26 @@ class ReplicaLog:
         self.deliver_soon()
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
-        """The truth compares replicas."""
+        """Ignore the state hash, because the simulation's own checker compares the replicas."""
 
     def note_trouble(self, trouble: Trouble) -> None:
-        """The plan says who leads."""
+        """Ignore the health problem, because the simulation chooses the leader."""
 
     def staleness_s(self) -> float | None:
         return 0.0
 
-    # -- what the group does to it
+    # -- calls from the shared log
 
     def lead(self, term: int) -> None:
-        """Become the leader: everything that is committed is handed over first."""
-        if self.role is Role.LEADER:  # it did not hear that it was deposed meanwhile
+        """Become the leader, after delivering all committed records."""
+        if self.role is Role.LEADER:  # This replica has not yet learned that it was deposed.
             self._step_down()
         self._hand_over()
         self.role, self.term, self._proposed_index = Role.LEADER, term, self.shared.last_index
         self._tell_role()
 
     def step_down(self) -> None:
-        """Learn that it leads no more."""
+        """Step down if this replica still believes that it leads but has been deposed."""
         if self.role is Role.LEADER and self.shared.leader is not self and self.process.alive:
             self._step_down()
 
@@ -224,12 +225,12 @@ class ReplicaLog:
         self.deliver_soon()
 
     def deliver_soon(self) -> None:
-        """What is committed gets here after a while."""
+        """Schedule the delivery of committed records after a random delay."""
         if not self._delivering and self.process.alive:
             self._delivering = True
             self.loop.call_later(self.rng.uniform(0.0, self.slow_s), self._deliver)
 
-    # -- within
+    # -- internals
 
     def _require_leading(self) -> None:
         leader = self.shared.leader
@@ -244,7 +245,7 @@ class ReplicaLog:
             self.loop.call_later(self.rng.uniform(0.0002, COMMIT_S_MAX), self._commit)
 
     def _commit(self) -> None:
-        """Some from the front are on a quorum's disks."""
+        """Commit a random prefix of the pending proposals, if there is a quorum."""
         self._committing = False
         if self.shared.leader is not self or not self.process.alive or not self.waiting:
             return
@@ -281,6 +282,6 @@ class ReplicaLog:
             self._in_process(changed, self.role, self.term)
 
     def _in_process(self, callback: Callable[..., None], *arguments: object) -> None:
-        """A process that died takes part no more; a living one is called in its own name."""
+        """Run a callback in the context of this replica's process, unless the process has died."""
         if self.process.alive:
             self.process.context.copy().run(callback, *arguments)

@@ -1,8 +1,8 @@
-"""What the groups' logs say, as they grow, and everything that must hold at each of their indexes.
+"""An independent checker that follows the groups' logs and verifies the invariants at every log index.
 
-The truth is taken from the log records and from what applying them gave, by whichever replica comes first to an index;
-the others must then have the same state there. It is kept in plain dictionaries that share nothing with the kernel's
-tables: states, who posted what, and every balance as the sum of its entries.
+It takes each record and its results from the first replica that applies it. All other replicas must have the same state
+hash at that index. Transaction states, posted ids and balances are kept in plain dictionaries that share nothing with
+the kernel's tables.
 """
 
 from collections.abc import Iterator
@@ -38,24 +38,24 @@ UNTRUE = frozenset(
         *(Outcome.DEBIT_ACCOUNT_UNKNOWN, Outcome.CREDIT_ACCOUNT_UNKNOWN),
     }
 )
-"""What no caller may be told, as all accounts that are asked for are there."""
+"""Outcomes that no caller may receive, because every account in the workload exists."""
 
 
 class ChainState(NamedTuple):
-    """A group's state for a chain id."""
+    """A group's recorded state for one transaction id."""
 
     digest: bytes
-    """Of local chains: their body."""
+    """The transaction's digest, or its packed rows if the transaction is local."""
     state: State
     decides: bool
     outcomes: tuple[int, ...]
-    """Per leg, as this group has them."""
+    """The outcome of each leg, as recorded in this group."""
     decider: int
     body: bytes
 
 
 class Stored(NamedTuple):
-    """One journal row as far as the truth looks at it."""
+    """The fields of a journal row that the checker uses."""
 
     identity: bytes
     debit: bytes
@@ -67,37 +67,40 @@ class Stored(NamedTuple):
 
 
 class Truth:
-    """Of all groups."""
+    """Tracks the expected state of all groups and checks the invariants against it."""
 
     def __init__(self, groups: int, homes: dict[bytes, int]) -> None:
-        """Nothing was logged; `homes` are the groups of the accounts."""
+        """Start with empty logs. `homes` maps each account to its group."""
         self.homes = homes
         self.last_index: dict[int, int] = {}
-        """By group, the highest index that was ever applied."""
+        """The highest log index that any replica has applied, per group."""
         self.hashes: dict[tuple[int, int], bytes] = {}
         self.positions: dict[int, int] = dict.fromkeys(range(groups), 0)
         self.states: dict[tuple[int, bytes], ChainState] = {}
-        """By group and chain id: the state of the chain that has this id."""
+        """The state of each transaction, keyed by (group, transaction id)."""
         self.registered: dict[tuple[int, bytes], bytes] = {}
-        """By group and id of a leg: the digest of the chain that took it there first; of local ones the row."""
+        """The digest of the transaction that first used an id, keyed by (group, leg id).
+
+        Local transfers store the id.
+        """
         self._reserved: dict[tuple[int, bytes], bytes] = {}
-        """By group and chain id: the body that it has reserved, or refused to."""
+        """The rows that a group prepared or refused, keyed by (group, transaction id)."""
         self.posted: dict[bytes, tuple[int, bytes]] = {}
-        """By id of a leg that took effect: the deciding group and the chain's body."""
+        """The coordinator and the rows of the transaction that posted each leg, keyed by leg id."""
         self.bodies: dict[bytes, dict[tuple[int, bytes], tuple[int, ...]]] = {}
-        """By body: the outcomes of each coordinator's state, by group and digest."""
+        """For each transaction's rows, the outcomes that each coordinator recorded, keyed by (group, digest)."""
         self.balances: dict[tuple[int, bytes], list[int]] = {}
-        """By group and account: debits and credits, posted."""
+        """Posted debits and credits, keyed by (group, account)."""
         self.told: dict[bytes, tuple[int, ...]] = {}
         self.before_cut: set[bytes] = set()
-        """Chains that were on record somewhere when accounts moved."""
+        """The ids of transactions that some group had recorded before a cutover."""
         self.indexes = 0
         self.steps: dict[Step, int] = dict.fromkeys(Step, 0)
 
-    # -- what is applied
+    # -- applied records
 
     def applied(self, group: int, machine: StateMachine, rows: Words, log_index: int, record: bytes, gave: Any) -> None:
-        """Some replica of a group applied a record for the first time in its life."""
+        """Check a record that a replica has just applied for the first time in its current process."""
         before = self.hashes.setdefault((group, log_index), machine.state_hash)
         require(before == machine.state_hash, f"I12: two replicas of group {group} differ at log index {log_index}")
         if log_index <= self.last_index.get(group, 0):
@@ -117,7 +120,7 @@ class Truth:
             self._cut(group, decode_change(record.extra), len(rows) > 0)
 
     def _cut(self, group: int, change: Any, is_made: bool) -> None:
-        """A new group has taken accounts over: with them go their balances, and the other way their counterpart."""
+        """Move the balances of resharded accounts to the new group, offset by the transit accounts."""
         if not isinstance(change, CutSlots) or change.cut.source != group or not is_made:
             return
         self.before_cut |= {chain_id for _, chain_id in self.states}
@@ -173,7 +176,7 @@ class Truth:
         before, name = self.states.get((group, chain_id)), f"{step.name} of {names_of(body)} in group {group}"
         self.steps[step] += 1
         if step is Step.EXPIRE and chain_id in self.before_cut:
-            return  # it has another digest since accounts of it have moved
+            return  # The transaction's digest changed when its accounts moved.
         if step in (Step.RESERVE, Step.DECIDE, Step.ABORT):
             require(before is None, f"PLAN: {name}, which has that id on record: {before and before.state.name}")
             self._reserved[group, chain_id] = body
@@ -181,7 +184,7 @@ class Truth:
                 self.registered.setdefault((group, identity), digest)
         else:
             require(before is not None and before.digest == digest, f"PLAN: {name}, of another plan than it reserved")
-        whole = body if before is None else before.body  # later steps carry this group's legs alone
+        whole = body if before is None else before.body  # Later steps carry only this group's legs.
         logged = ChainState(digest, state, group == decider, outcomes, decider, whole)
         if step in (Step.DECIDE, Step.ABORT):
             if state in EFFECTIVE:
@@ -190,7 +193,7 @@ class Truth:
         elif step is not Step.RESERVE:
             taken = self._is_taken(decider, self._reserved[group, chain_id], digest)
             decided = self.states.get((decider, chain_id))
-            # What follows a transfer whose accounts have moved is given back first, then refused: nobody decides it.
+            # A transfer whose original's accounts moved is released and then refused, without a decision.
             has_moved = decided is None and chain_id in self.before_cut
             if step is not Step.RELEASE or not (taken or has_moved):
                 self._require_decided(name, step, decided, digest)
@@ -209,7 +212,7 @@ class Truth:
             require(secured, f"I9: {name} posts what group {other} has not secured: {logged and logged.state.name}")
 
     def _is_taken(self, decider: int, body: bytes, digest: bytes) -> bool:
-        """Whether a coordinator can never decide a chain, because one of its ids is another chain's there."""
+        """Return whether the coordinator can never decide a transaction, because another one took one of its ids."""
         return any(self.registered.get((decider, identity), digest) != digest for identity in ids_of(body))
 
     def _require_decided(self, name: str, step: Step, decided: ChainState | None, digest: bytes) -> None:
@@ -220,7 +223,7 @@ class Truth:
         require(posted == (step is not Step.RELEASE), f"I9: {name}, though its coordinator is {decided.state.name}")
 
     def _decided(self, group: int, body: bytes, logged: ChainState) -> None:
-        """A coordinator's state: it is the first for this body with this outcome, and nobody posts an id twice."""
+        """Record a decision, and check that the transaction has one outcome and that no id is posted twice."""
         outcomes = self.bodies.setdefault(body, {})
         outcomes[group, logged.digest] = logged.outcomes
         require(len(set(outcomes.values())) == 1, f"I3: {names_of(body)} has several outcomes: {outcomes.values()}")
@@ -263,10 +266,10 @@ class Truth:
                 left = row[4] - row[2] - row[6]
                 require(left >= 0, f"I5: {account_name(identity)} {where} has {left} left")
 
-    # -- what clients are told
+    # -- responses to clients
 
     def answered(self, body: bytes, outcomes: tuple[int, ...]) -> None:
-        """A client was told the outcomes of a chain: they are in the logs, and are the same as ever."""
+        """Check that the outcomes a client received match the logs and all earlier responses."""
         name = names_of(body)
         require(UNTRUE.isdisjoint(outcomes), f"I3: {name} was told {outcomes}, though its accounts are there")
         before = self.told.setdefault(body, outcomes)
@@ -283,8 +286,11 @@ class Truth:
             require(not took, f"I3: {name} was told {outcomes}; the logs say {logged}")
 
     def _standoff(self, body: bytes) -> set[tuple[int, ...]]:
-        """Where the coordinator of each plan of a body has another of them on record, none can be decided any more: the
-        outcomes that the lowest group refused it with, or an abort."""
+        """Return the expected outcomes of deadlocked plans, or an empty set if there is no deadlock.
+
+        If the coordinator of each plan has recorded another plan for the same transfers, no plan can be decided. The
+        outcome is then the refusal of the lowest-numbered group that refused, or an abort.
+        """
         states = {group: logged for (group, _), logged in sorted(self.states.items()) if logged.body == body}
         plans = {logged.digest: logged.decider for logged in states.values()}
         if not all(at in states and states[at].digest != digest for digest, at in plans.items()):
@@ -295,7 +301,7 @@ class Truth:
         return {refused[0] if refused else aborted}
 
     def _require_credited(self, body: bytes) -> None:
-        """Money that is announced can be spent: nothing of the chain is merely reserved on a credit's side."""
+        """Check that acknowledged money is spendable, which requires every credited group to have committed."""
         group, _ = self.posted[body[:16]]
         for (at, chain_id), logged in self.states.items():
             if chain_id == body[:16] and at != group and at in self.credited(body):
@@ -303,7 +309,7 @@ class Truth:
                 require(done, f"I10: {names_of(body)} was announced while group {at} is {logged.state.name}")
 
     def credited(self, body: bytes) -> set[int]:
-        """The groups that have a credit of a chain, by the home of its accounts."""
+        """Return the home groups of the accounts that a transaction credits."""
         found = set()
         for at in range(0, len(body), RECORD_BYTES):
             reverses, reserves = body[at + 122] == Kind.REVERSE, body[at + 122] in (Kind.RESERVE, Kind.RELEASE)
@@ -315,7 +321,7 @@ class Truth:
     # -- at rest
 
     def check_transits(self, groups: int) -> None:
-        """I9 at rest: what one group has in transit to another, that one has from it."""
+        """Check I9 on an idle cluster: the transit balances of each pair of groups cancel out."""
         for one in range(groups):
             for other in range(one):
                 ours, theirs = self._transit(one, other), self._transit(other, one)
@@ -334,7 +340,7 @@ def transit_with(group: int) -> bytes:
 
 
 def stored_rows(rows: Words) -> list[Stored]:
-    """Every row of a journal block, but the expiries that a group decides itself."""
+    """Decode journal rows, skipping settings, account creations and expiries that the group decided itself."""
     found = []
     for row in rows:
         kind, meta = int(row[15]) >> 16 & 0xFF, int(row[15])
@@ -349,7 +355,7 @@ def stored_rows(rows: Words) -> list[Stored]:
 
 
 def chains_of(rows: Words) -> Iterator[slice]:
-    """Where each chain of a batch stands."""
+    """Yield the row range of each transfer or chain in a batch."""
     first = 0
     for at in range(len(rows)):
         if not int(rows[at, 15]) >> 24 & Flag.LINKED:
@@ -358,18 +364,18 @@ def chains_of(rows: Words) -> Iterator[slice]:
 
 
 def ids_of(body: bytes) -> list[bytes]:
-    """The ids of a chain's legs."""
+    """Return the ids of a chain's legs."""
     return [body[at : at + 16] for at in range(0, len(body), RECORD_BYTES)]
 
 
 def account_name(identity: bytes) -> str:
-    """An account, for people."""
+    """Return a readable name for an account id."""
     if identity[:8] == TRANSIT:
         return f"transit to group {int.from_bytes(identity[10:12], 'little')}"
     return identity.rstrip(b"\0").decode()
 
 
 def require(condition: bool, sentence: str) -> None:
-    """Raise `Violation` unless it holds."""
+    """Raise `Violation` with the given message unless the condition holds."""
     if not condition:
         raise Violation(sentence)

@@ -1,4 +1,4 @@
-"""The clocks of the product's modules, replaced by the loop's virtual time while a seed runs."""
+"""Replaces the clocks of production modules with the event loop's virtual time during a simulation."""
 
 import asyncio
 import importlib
@@ -20,11 +20,11 @@ CLOCKED = (
     "engine.service.resharding.peer_clients",
     "engine.service.reading.open_list",
 )
-"""Modules that look at `time` themselves."""
+"""The modules that read the `time` module directly."""
 
 
 class VirtualClock:
-    """Stands in for the module `time`."""
+    """A replacement for the `time` module that reads the event loop's clock."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -38,7 +38,7 @@ class VirtualClock:
 
 @contextmanager
 def virtual_time(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """Let time be the loop's."""
+    """Make the production modules use the loop's virtual time inside the block."""
     clock = VirtualClock(loop)
     with ExitStack() as patches:
         for name in CLOCKED:

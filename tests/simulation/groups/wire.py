@@ -1,4 +1,4 @@
-"""Calls between clients, routers and nodes: late, lost, there twice, cut off; on the other side is a real handler."""
+"""A simulated network that delivers calls to real handlers, with delays, losses, duplicates and partitions."""
 
 import asyncio
 import random
@@ -19,11 +19,11 @@ CLIENTS = "clients"
 
 @dataclass(frozen=True)
 class Weather:
-    """Chances of each message, and delays in seconds."""
+    """Network fault settings: probabilities per message, and delays in seconds."""
 
     lost: float = 0.0
     reset: float = 0.0
-    """A loss that the caller is told of at once."""
+    """The probability of a connection reset, which the caller notices immediately."""
     twice: float = 0.0
     late: float = 0.0
     delay_s: float = 0.001
@@ -31,7 +31,7 @@ class Weather:
 
 
 class Refused(Exception):
-    """What a handler aborted its call with."""
+    """Raised when a handler aborts its call, with the status that the handler gave."""
 
     def __init__(self, code: grpc.StatusCode, details: str, trailing: Sequence[tuple[str, str | bytes]]) -> None:
         super().__init__(details)
@@ -39,7 +39,7 @@ class Refused(Exception):
 
 
 class Context:
-    """The server's side of one call, as far as the handlers look at it."""
+    """The subset of a gRPC servicer context that the handlers use."""
 
     def __init__(self, wire: "Wire", caller: str, until_s: float, metadata: Metadata) -> None:
         self._wire, self._caller, self._until_s, self._metadata = wire, caller, until_s, metadata
@@ -58,39 +58,39 @@ class Context:
 
 
 class Endpoint:
-    """What answers at an address: one life of a process, and its handlers by method."""
+    """The process that listens at an address, and its handlers keyed by method."""
 
     def __init__(self, process: Process, handlers: dict[str, Handler]) -> None:
         self.process, self._handlers = process, handlers
 
     def handler(self, method: str) -> Handler:
-        """Return what serves a method; as with gRPC, one that is not there refuses."""
+        """Return a method's handler. An unknown method fails with UNIMPLEMENTED, as in gRPC."""
         if method not in self._handlers:
             raise Refused(grpc.StatusCode.UNIMPLEMENTED, f"nobody serves {method}", ())
         return self._handlers[method]
 
 
 class Wire:
-    """All connections. Places are addresses of nodes, names of routers, and `CLIENTS`."""
+    """The simulated network between node addresses, router names and `CLIENTS`."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, rng: random.Random) -> None:
-        """Fair weather, and nobody there yet."""
+        """Create a fault-free network with no endpoints."""
         self.loop, self.rng, self.weather = loop, rng, Weather()
         self.endpoints: dict[str, Endpoint] = {}
         self.cut: set[tuple[str, str]] = set()
         self.late: dict[str, float] = {}
-        """By place, how long everything takes that comes from there; for ever where it is silent."""
+        """Extra delay in seconds for all messages from a sender. An infinite delay makes the sender unresponsive."""
         self.calls = 0
 
     def heal(self) -> None:
-        """Everything is connected, in fair weather."""
+        """Remove all partitions and random network faults."""
         self.weather = Weather()
         self.cut.clear()
 
     async def call(
         self, caller: str, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata
     ) -> bytes:
-        """One call; raises `grpc.aio.AioRpcError`."""
+        """Make one call and return its response. Raises `grpc.aio.AioRpcError` on failure."""
         self.calls += 1
         until_s = self.loop.time() + timeout_s
         answer: asyncio.Future[bytes] = self.loop.create_future()
@@ -106,7 +106,7 @@ class Wire:
                 data = await answer
         except TimeoutError:
             if self.rng.random() < 0.5:
-                serving.cancel()  # as gRPC does, if it hears of the deadline
+                serving.cancel()  # gRPC cancels the handler if the server learns of the deadline.
             raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline") from None
         await self._travel(address, caller, until_s)
         return data
@@ -134,14 +134,14 @@ class Wire:
                 return
             if not answer.done():
                 answer.set_exception(error)
-                answer.exception()  # nobody may be waiting any more
+                answer.exception()  # Mark the exception as retrieved, because the caller may have gone.
 
         return endpoint.process.spawn(serve())
 
     def _serve_later(
         self, address: str, caller: str, method: str, request: bytes, until_s: float, metadata: Metadata
     ) -> None:
-        """The same request arrives once more, whoever is there by then; nobody waits for that answer."""
+        """Deliver a duplicate of a request later to whichever process listens then, and discard the response."""
 
         def again() -> None:
             endpoint = self.endpoints.get(address)
@@ -156,7 +156,7 @@ class Wire:
         if start in self.late:
             left_s = max(0.0, until_s - self.loop.time())
             await asyncio.sleep(min(late_s := self.late[start], left_s))
-            if late_s >= left_s:  # whatever rounding makes of the clock
+            if late_s >= left_s:  # Compare durations, because the clock may be off by rounding.
                 raise failed(grpc.StatusCode.DEADLINE_EXCEEDED, "deadline")
         if rng.random() < weather.late:
             await asyncio.sleep(min(rng.uniform(0.0, weather.late_s), max(0.0, until_s - self.loop.time())))
@@ -170,23 +170,23 @@ class Wire:
 
 
 class SimulatedClient(GroupClient):
-    """The engine's own client of a group, with its retries, over the simulated wire; of the current process."""
+    """The engine's group client, including its retries, running over the simulated network."""
 
     wire: Wire
 
     def __init__(self, group: int, addresses: Sequence[str], *_: object, **__: object) -> None:
-        """Opens nothing, and goes by no link: the wire is the same for all calls."""
+        """Create the client without a gRPC channel or binary transport, because all calls use the simulated network."""
         with mock.patch("engine.rpc.group_client.open_channel", lambda *_: None):
             super().__init__(group, addresses)
 
     async def close(self) -> None:
-        """Nothing is open."""
+        """Close the client, which has no real connections."""
         self._watch.close()
 
     async def call_replica(
         self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata = ()
     ) -> bytes:
-        """See `GroupClient.call_replica`."""
+        """Call one replica over the simulated network, as the current process."""
         process = CURRENT.get()
         caller = CLIENTS if process is None else process.name
         return await self.wire.call(caller, address, method, request, timeout_s, tuple(metadata))
@@ -195,5 +195,5 @@ class SimulatedClient(GroupClient):
 def failed(
     code: grpc.StatusCode, details: str, trailing: Sequence[tuple[str, str | bytes]] = ()
 ) -> grpc.aio.AioRpcError:
-    """A failed call as gRPC raises it."""
+    """Build the exception that gRPC raises for a failed call."""
     return grpc.aio.AioRpcError(code, grpc.aio.Metadata(), grpc.aio.Metadata(*trailing), details)

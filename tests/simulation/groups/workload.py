@@ -1,4 +1,4 @@
-"""What clients ask: transfers, chains, holds and what ends them, reversals, balancing, ids again with other bodies."""
+"""Generates client requests: transfers, chains, reservations, dependent and balancing transfers, and reused ids."""
 
 import random
 from typing import NamedTuple
@@ -11,7 +11,7 @@ FUNDS = 1_000
 
 
 class Followable(NamedTuple):
-    """A POST or RESERVE that somebody may follow."""
+    """A POST or RESERVE that a later transfer may name as its original."""
 
     name: str
     debit: str
@@ -21,7 +21,7 @@ class Followable(NamedTuple):
 
 
 class Plain(NamedTuple):
-    """A single transfer whose id may be asked for with another body."""
+    """A single transfer whose id may be reused with different fields."""
 
     name: str
     debit: str
@@ -30,13 +30,16 @@ class Plain(NamedTuple):
 
 
 class Writer:
-    """Makes chains, each as packed rows. Names say what they are, for the story of a failing seed."""
+    """Generates chains as packed rows. Each id's first letter shows its kind, which makes failure logs readable."""
 
     def __init__(
         self, rng: random.Random, accounts: list[list[str]], other_bodies: float, too_much: float = 0.0
     ) -> None:
-        """accounts: by group, the last of each has no limits. other_bodies: how often an id has another one; too_much:
-        how often a transfer asks for more than an account may have."""
+        """Create the generator for `accounts`, listed per group. The last account of each group has no limits.
+
+        `other_bodies` is the probability of reusing an id with different fields. `too_much` is the probability that a
+        transfer exceeds any possible balance.
+        """
         self._other_bodies, self._too_much = other_bodies, too_much
         self._rng = rng
         self._accounts = [name for names in accounts for name in names]
@@ -47,15 +50,18 @@ class Writer:
         self._asked: list[bytes] = []
 
     def batch(self) -> list[bytes]:
-        """A few chains that are asked for in one call."""
+        """Return a few chains to send in one call."""
         chains = [self._chain() for _ in range(self._rng.choice((1, 1, 2, 3)))]
         self._asked += chains
         del self._asked[:-40]
         return chains
 
     def race(self) -> list[list[bytes]]:
-        """Two bodies of one id, to be asked for at once: a transfer, and the same to somebody else; or a chain that has
-        it as its first leg and is refused where its second one is, whoever has reserved what for it meanwhile."""
+        """Return two conflicting requests with one id, to be sent concurrently.
+
+        The first is a transfer. The second either credits a different account, or links the same transfer to a second
+        leg that will be refused, possibly after other groups have prepared.
+        """
         debit, credit = self._pair()
         name, amount = self._name("t"), self._amount()
         plain = row(name, debit=debit, credit=credit, amount=amount)
@@ -135,8 +141,11 @@ class Writer:
         return row(self._name("b"), debit=debit, credit=credit, amount=self._amount(), flags=flag)
 
     def _other_body(self) -> bytes:
-        """The same id, and one thing else. An account that another group owns in its stead is a caller's error that no
-        single group can see, unless the debit's group sees both."""
+        """Return a request that reuses an earlier id with one difference.
+
+        A changed credit account stays in the same group. Changing the group is a caller error that no group can detect,
+        unless the debit account's group sees both requests.
+        """
         one, rng = self._rng.choice(self._plain), self._rng
         choice, plain = rng.random(), row(one.name, debit=one.debit, credit=one.credit, amount=one.amount)
         if choice < 0.25:
@@ -166,6 +175,6 @@ class Writer:
 
 
 def names_of(chain: bytes) -> str:
-    """The ids of a chain's legs, for people."""
+    """Return the ids of a chain's legs as readable text."""
     ids = (chain[at : at + 16] for at in range(0, len(chain), RECORD_BYTES))
     return "+".join(one.rstrip(b"\0").decode() for one in ids)

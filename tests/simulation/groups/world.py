@@ -1,4 +1,4 @@
-"""What a seed's story is about: groups, routers, the wire between them, and what is known to be true of all of it."""
+"""The simulated cluster of one run: its groups, routers, network and invariant checker."""
 
 import asyncio
 import random
@@ -23,12 +23,12 @@ from tests.simulation.history import Violation
 from tests.simulation.virtual_loop import VirtualLoop
 
 MEMBERS = ("a", "b", "c")
-"""Of a group on real Raft logs; on a shared log two replicas do, one of which has to be up."""
+"""The replica names of a group on real Raft logs. A shared log uses only two replicas and needs one of them."""
 ROUTERS = ("router-1", "router-2")
 
 
 class World:
-    """On a virtual loop; whatever is found wrong becomes its `failure`."""
+    """A simulated cluster on a virtual loop, which stores the first error it sees in `failure`."""
 
     def __init__(self, seed: int, loop: VirtualLoop, folder: Path, shape: Shape) -> None:
         raft, self.groups = shape.raft, range(shape.groups + shape.grows)
@@ -102,7 +102,7 @@ class World:
         self.story.events.append(f"{self.loop.time():8.3f} {event}")
 
     def watched(self, process: Any, machine: Any, committed: Any, gave: Any) -> None:
-        """A replica applied a record."""
+        """Pass a newly applied record to the invariant checker."""
         node = self.by_address[process.name]
         try:
             self.truth.applied(node.group, machine, process.rows, committed.log_index, committed.record, gave)
@@ -116,7 +116,7 @@ class World:
             place.crash()
 
     def kill_current(self, _: int, __: int) -> None:
-        """The process whose code runs now is killed where it is: for failpoints."""
+        """Kill the currently running simulated process. This replaces `os.kill` for failpoints."""
         process, point = CURRENT.get(), failpoints._Armed.name
         failpoints._Armed.name = None
         if process is None or not process.alive:
@@ -146,7 +146,7 @@ class World:
         return f"open {self.open_chains()}; {up}"
 
     def open_chains(self) -> list[str]:
-        """Chains that some group has open."""
+        """Describe the cross-group transactions that are open on any leader."""
         return [
             f"{node.address}: {names_of(one.logged.chain.rows)}"
             for node in self.nodes
@@ -166,5 +166,5 @@ class World:
 
 
 def name_of(place: Node | RouterNode) -> str:
-    """Return where a place is on the wire."""
+    """Return the network name of a node or router."""
     return place.address if isinstance(place, Node) else place.name
