@@ -17,29 +17,29 @@ import numpy as np
 
 from bench.batches import account_ids, uniform_batch
 from bench.bulk import LEDGER, create_accounts, open_stub, post_batches
-from bench.cluster import run_benchmark, run_command, say
-from bench.live import live_posts, taken, waits
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of
+from bench.cluster import print_progress, run_benchmark, run_command
+from bench.live import latency_metrics, live_posts, take_completed
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser
 from postingengine import AsyncClient
 from postingengine.testing import Engine
 
 BATCH_TRANSFERS: Final = 8000
 SEED: Final = 1
 WAIT_S_MAX: Final = 300.0
-LOOK_S: Final = 2.0
+POLL_INTERVAL_S: Final = 2.0
 """Interval between checks that the new group owns its accounts. Each check starts a process."""
 CALL_S_MAX: Final = 60.0
 
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    parser = parser_of("bench.adding", __doc__)
+    parser = create_parser("bench.adding", __doc__)
     parser.add_argument("--accounts", type=at_least(2), default=20_000, help="number of accounts that pay each other")
     parser.add_argument("--thousands", type=at_least(0), default=1000, help="thousands of transfers to post first")
     parser.add_argument("--live", type=at_least(1), default=100, help="live posts per second")
     parser.add_argument("--for", type=at_least(1), default=15, dest="for_s", help="seconds to measure before and after")
-    options, machine = parser.parse_args(), MachineRun()
+    options, machine = parser.parse_args(), MachineConditions()
     with Engine(replicas=3, groups=2) as engine:
         report = asyncio.run(_run(engine, options))
     print(json.dumps(machine.figures() | report))
@@ -50,15 +50,15 @@ async def _run(engine: Engine, options: argparse.Namespace) -> dict[str, object]
     async with channel:
         ids, rng = account_ids(options.accounts, SEED), np.random.default_rng(SEED)
         await create_accounts(stub, ids, ledger=LEDGER)
-        say(f"posting {options.thousands},000 transfers")
+        print_progress(f"posting {options.thousands},000 transfers")
         for first in range(0, options.thousands * 1000, BATCH_TRANSFERS):
             batch = uniform_batch(ids, BATCH_TRANSFERS, first, ledger=LEDGER, rng=rng)
             await post_batches(stub, [batch.tobytes()], in_flight=1)
     async with engine.async_client(timeout_s=CALL_S_MAX) as client:
-        return await _grow(client, engine.folder, options)
+        return await _measure_adding_group(client, engine.folder, options)
 
 
-async def _grow(client: AsyncClient, cluster: Path, options: argparse.Namespace) -> dict[str, object]:
+async def _measure_adding_group(client: AsyncClient, cluster: Path, options: argparse.Namespace) -> dict[str, object]:
     ids, rng = account_ids(options.accounts, SEED), random.Random(SEED)
     accounts = [account_id.tobytes() for account_id in ids]
 
@@ -69,37 +69,37 @@ async def _grow(client: AsyncClient, cluster: Path, options: argparse.Namespace)
             raise RuntimeError(f"a payment ended with {result.outcome.name}")
 
     async with live_posts(pay, options.live) as posts:
-        say("measuring live posts before the change")
+        print_progress("measuring live posts before the change")
         await asyncio.sleep(options.for_s)
         posts.clear()
         await asyncio.sleep(options.for_s)
-        before, began_s = taken(posts), time.monotonic()
-        say("adding a group")
+        before, began_s = take_completed(posts), time.monotonic()
+        print_progress("adding a group")
         await run_command("groups", "add", "--folder", str(cluster))
         await run_command("up", "--folder", str(cluster), "--reload")
-        reloaded_s, reloading = time.monotonic() - began_s, taken(posts)
+        reloaded_s, reloading = time.monotonic() - began_s, take_completed(posts)
         async with asyncio.timeout(WAIT_S_MAX):
-            while not all(group["slots"] for group in await _groups(cluster)):
-                await asyncio.sleep(LOOK_S)
-        moved_s, moving = time.monotonic() - began_s - reloaded_s, taken(posts)
-        say("measuring live posts after the change")
+            while not all(group["slots"] for group in await _list_groups(cluster)):
+                await asyncio.sleep(POLL_INTERVAL_S)
+        moved_s, moving = time.monotonic() - began_s - reloaded_s, take_completed(posts)
+        print_progress("measuring live posts after the change")
         await asyncio.sleep(options.for_s)
-        after = taken(posts)
+        after = take_completed(posts)
     return {
         "accounts": options.accounts,
         "transfers_before": options.thousands * 1000,
         "live_posts_per_s": options.live,
-        **waits("ms_before", before),
-        **waits("ms_reloading", reloading),
-        **waits("ms_moving", moving),
-        **waits("ms_adding", reloading + moving),
-        **waits("ms_after", after),
+        **latency_metrics("ms_before", before),
+        **latency_metrics("ms_reloading", reloading),
+        **latency_metrics("ms_moving", moving),
+        **latency_metrics("ms_adding", reloading + moving),
+        **latency_metrics("ms_after", after),
         "reloaded_s": round(reloaded_s, 1),
         "moved_s": round(moved_s, 1),
     }
 
 
-async def _groups(cluster: Path) -> list[dict[str, int]]:
+async def _list_groups(cluster: Path) -> list[dict[str, int]]:
     groups: list[dict[str, int]] = json.loads(await run_command("groups", "list", "--folder", str(cluster), "--json"))
     return groups
 

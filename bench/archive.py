@@ -17,10 +17,10 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any, Final
 
-from bench.bulk import BATCH_TRANSFERS, LEDGER, MILLION_BATCHES, Load, create_accounts, open_stub
-from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, stop
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of
+from bench.bulk import BATCH_TRANSFERS, BATCHES_PER_MILLION, LEDGER, BulkLoad, create_accounts, open_stub
+from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster, stop
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser
 from postingengine.testing import executable
 
 SEED: Final = 1
@@ -28,56 +28,56 @@ SEED: Final = 1
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    options, machine = _options(), MachineRun()
+    options, machine = _parse_options(), MachineConditions()
     with tempfile.TemporaryDirectory(prefix="bench-archive-") as temporary:
         folder = Path(temporary)
         with running_cluster(folder, replicas=3) as cluster:
             report, load = asyncio.run(_back_up(cluster, folder, options))
         archive, restored = folder / "archive", folder / "new" / "cluster"
         restored.parent.mkdir()
-        say("restoring")
-        report["restore_s"] = timed("restore", str(archive), "--to", str(restored), "--replicas", "1")
+        print_progress("restoring")
+        report["restore_s"] = time_command("restore", str(archive), "--to", str(restored), "--replicas", "1")
         with running_cluster(restored.parent, replicas=1) as cluster:
-            report["differences"] = asyncio.run(_differences(cluster, load))
+            report["differences"] = asyncio.run(_count_wrong_balances(cluster, load))
     print(json.dumps({**machine.figures(), **report}))
     if report["differences"]:
         sys.exit("the restored balances do not match the posted batches, so the results above are invalid")
 
 
-async def _back_up(cluster: BenchCluster, folder: Path, options: argparse.Namespace) -> tuple[dict[str, Any], Load]:
+async def _back_up(cluster: BenchCluster, folder: Path, options: argparse.Namespace) -> tuple[dict[str, Any], BulkLoad]:
     backup = ("backup", str(folder / "archive"), "--server", cluster.router)
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        load = Load(SEED)
+        load = BulkLoad(SEED)
         await create_accounts(stub, load.ids, ledger=LEDGER)
         for _ in range(options.millions):
-            await load.post(stub, MILLION_BATCHES)
-            say(f"{load.batches * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
-        say("the first backup")
-        first_s = await asyncio.to_thread(timed, *backup)
-        await load.post(stub, MILLION_BATCHES // 10)
-        next_s = await asyncio.to_thread(timed, *backup)
+            await load.post(stub, BATCHES_PER_MILLION)
+            print_progress(f"{load.batches * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
+        print_progress("the first backup")
+        first_s = await asyncio.to_thread(time_command, *backup)
+        await load.post(stub, BATCHES_PER_MILLION // 10)
+        next_s = await asyncio.to_thread(time_command, *backup)
         rates_without_backup, rates_with_backup = list[float](), list[float]()
         for _ in range(options.turns):
-            say("posting a million transfers without a backup, then a million during a backup")
-            rates_without_backup.append(await load.post(stub, MILLION_BATCHES))
-            with _following(backup, folder / "following.txt"):
-                rates_with_backup.append(await load.post(stub, MILLION_BATCHES))
-        await asyncio.to_thread(timed, *backup)
+            print_progress("posting a million transfers without a backup, then a million during a backup")
+            rates_without_backup.append(await load.post(stub, BATCHES_PER_MILLION))
+            with _continuous_backup(backup, folder / "following.txt"):
+                rates_with_backup.append(await load.post(stub, BATCHES_PER_MILLION))
+        await asyncio.to_thread(time_command, *backup)
     ratio = (
         statistics.median(rates_with_backup) / statistics.median(rates_without_backup) if rates_without_backup else None
     )
     return {"first_backup_s": first_s, "next_backup_s": next_s, "rate_beside_a_backup": ratio}, load
 
 
-async def _differences(cluster: BenchCluster, load: Load) -> int:
+async def _count_wrong_balances(cluster: BenchCluster, load: BulkLoad) -> int:
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        return await load.differences(stub)
+        return await load.count_wrong_balances(stub)
 
 
 @contextmanager
-def _following(backup: tuple[str, ...], output: Path) -> Iterator[None]:
+def _continuous_backup(backup: tuple[str, ...], output: Path) -> Iterator[None]:
     """Run `backup --follow` for the duration of the block."""
     with output.open("wb") as text:
         process = subprocess.Popen([executable(), *backup, "--follow"], stdout=text, stderr=text)
@@ -91,15 +91,15 @@ def _following(backup: tuple[str, ...], output: Path) -> Iterator[None]:
         stop(process)
 
 
-def timed(*arguments: str) -> float:
+def time_command(*arguments: str) -> float:
     """Run a `posting-engine` command and return its duration in seconds."""
     began_s = time.monotonic()
     subprocess.run([executable(), *arguments], check=True, stdout=subprocess.DEVNULL)
     return round(time.monotonic() - began_s, 2)
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.archive", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.archive", __doc__)
     parser.add_argument(
         "--millions", type=at_least(1), default=10, help="millions of transfers before the first backup"
     )

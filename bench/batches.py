@@ -52,7 +52,7 @@ def batch_between(
     return rows
 
 
-def drawn_pairs(
+def draw_account_pairs(
     groups: npt.NDArray[np.uint16], count: int, *, crossing: bool, rng: np.random.Generator
 ) -> npt.NDArray[np.int64]:
     """Draw pairs of distinct accounts that are all cross-group or all within a group, shape (count, 2).
@@ -69,23 +69,23 @@ def drawn_pairs(
 
 # Reservations: a POST is turned into a RESERVE and a COMMIT that together move the same money.
 
-HOLD_TIMEOUT_S: Final = 3600
+RESERVATION_TIMEOUT_S: Final = 3600
 _TIMEOUT_SHIFT: Final = np.uint64(32)
 _LEDGER_MASK: Final = np.uint64((1 << 32) - 1)
 
 
-def reserving(words: Words) -> Words:
+def build_reserves(rows: Words) -> Words:
     """Convert POST rows into RESERVE rows for the same accounts and amounts, shape (n, 16)."""
-    reserves = words.copy()
-    reserves[:, 14] |= np.uint64(HOLD_TIMEOUT_S) << _TIMEOUT_SHIFT
+    reserves = rows.copy()
+    reserves[:, 14] |= np.uint64(RESERVATION_TIMEOUT_S) << _TIMEOUT_SHIFT
     reserves[:, 15] = np.uint64(1 | Kind.RESERVE << 16)
     return reserves
 
 
-def committing(words: Words, ids: npt.NDArray[np.uint64]) -> Words:
+def build_commits(rows: Words, ids: npt.NDArray[np.uint64]) -> Words:
     """Build the COMMIT row for each reservation in `rows`. `ids` holds the ids of the commits, shape (n, 2)."""
-    commits = words.copy()
-    commits[:, 8:10] = words[:, 0:2]
+    commits = rows.copy()
+    commits[:, 8:10] = rows[:, 0:2]
     commits[:, 0:2] = ids
     commits[:, 14] &= _LEDGER_MASK
     commits[:, 15] = np.uint64(1 | Kind.COMMIT << 16)
@@ -97,16 +97,16 @@ def committing(words: Words, ids: npt.NDArray[np.uint64]) -> Words:
 
 def expected_balances(batches: list[Words], ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
     """Return credits minus debits per account in minor units, shape (n,). `ids` lists the accounts, shape (n, 2)."""
-    order = np.argsort(_joined(ids))
-    ascending = _joined(ids)[order]
+    order = np.argsort(_as_sort_keys(ids))
+    ascending = _as_sort_keys(ids)[order]
     total = np.zeros(len(ids), np.int64)
     for batch in batches:
         amounts = batch[:, 6].astype(np.int64)
-        np.subtract.at(total, order[np.searchsorted(ascending, _joined(batch[:, 2:4]))], amounts)
-        np.add.at(total, order[np.searchsorted(ascending, _joined(batch[:, 4:6]))], amounts)
+        np.subtract.at(total, order[np.searchsorted(ascending, _as_sort_keys(batch[:, 2:4]))], amounts)
+        np.add.at(total, order[np.searchsorted(ascending, _as_sort_keys(batch[:, 4:6]))], amounts)
     return total
 
 
-def _joined(words: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
+def _as_sort_keys(id_pairs: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
     """View each pair of uint64 as one sortable value, shape (n,)."""
-    return np.ascontiguousarray(words).view([("low", "<u8"), ("high", "<u8")]).ravel()
+    return np.ascontiguousarray(id_pairs).view([("low", "<u8"), ("high", "<u8")]).ravel()

@@ -10,16 +10,16 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.batches import account_ids, expected_balances, uniform_batch
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.rpc.sockets import open_channel
 from postingengine.v1 import account_pb2, posting_service_pb2, posting_service_pb2_grpc
 
 CALL_S_MAX: Final = 60
-ACCOUNTS_A_CALL: Final = 4000
+ACCOUNTS_PER_CALL: Final = 4000
 ACCOUNTS: Final = 10_000
 BATCH_TRANSFERS: Final = 8190
-MILLION_BATCHES: Final = -(-1_000_000 // BATCH_TRANSFERS)
+BATCHES_PER_MILLION: Final = -(-1_000_000 // BATCH_TRANSFERS)
 CALLS_IN_FLIGHT: Final = 4
 LEDGER: Final = 1
 
@@ -54,8 +54,8 @@ async def create_accounts(
         account_pb2.Account(id=row.tobytes(), ledger=ledger, code=1, flags=flags, debit_limits=debit_limits)
         for row in ids
     ]
-    for start in range(0, len(accounts), ACCOUNTS_A_CALL):
-        request = posting_service_pb2.CreateAccountsRequest(accounts=accounts[start : start + ACCOUNTS_A_CALL])
+    for start in range(0, len(accounts), ACCOUNTS_PER_CALL):
+        request = posting_service_pb2.CreateAccountsRequest(accounts=accounts[start : start + ACCOUNTS_PER_CALL])
         response = await stub.CreateAccounts(request, timeout=CALL_S_MAX)
         if any(int(result.outcome) != Outcome.ACCOUNT_CREATED for result in response.results):
             raise RuntimeError(f"an account was not created: {response.results[0]}")
@@ -81,28 +81,28 @@ async def post_batches(stub: Stub, batches: Sequence[bytes], *, in_flight: int =
     return BulkRun(posted, time.perf_counter() - started, tuple(sorted(latencies)))
 
 
-def _count_posted(answer: posting_service_pb2.PostTransfersResponse) -> int:
-    outcomes = np.frombuffer(answer.packed_results, RESULT)["outcome"]
-    if answer.faults or (outcomes != Outcome.POSTED).any():
-        raise RuntimeError(f"{len(answer.faults)} faults; outcomes {np.unique(outcomes).tolist()}")
+def _count_posted(response: posting_service_pb2.PostTransfersResponse) -> int:
+    outcomes = np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"]
+    if response.faults or (outcomes != Outcome.POSTED).any():
+        raise RuntimeError(f"{len(response.faults)} faults; outcomes {np.unique(outcomes).tolist()}")
     return len(outcomes)
 
 
-async def balances(stub: Stub, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
+async def read_balances(stub: Stub, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
     """Return posted credits minus debits per account in minor units, shape (n,), using linearizable reads."""
     net_balances = []
-    for start in range(0, len(ids), ACCOUNTS_A_CALL):
-        requested_ids = [row.tobytes() for row in ids[start : start + ACCOUNTS_A_CALL]]
+    for start in range(0, len(ids), ACCOUNTS_PER_CALL):
+        requested_ids = [row.tobytes() for row in ids[start : start + ACCOUNTS_PER_CALL]]
         response = await stub.GetAccounts(posting_service_pb2.GetAccountsRequest(ids=requested_ids), timeout=CALL_S_MAX)
-        net_balances += [_net(account.state.balances) for account in response.accounts]
+        net_balances += [_net_balance(account.state.balances) for account in response.accounts]
     return np.array(net_balances, np.int64)
 
 
-def _net(balances_of: account_pb2.Balances) -> int:
-    return int(balances_of.credits_posted.low) - int(balances_of.debits_posted.low)
+def _net_balance(totals: account_pb2.Balances) -> int:
+    return int(totals.credits_posted.low) - int(totals.debits_posted.low)
 
 
-class Load:
+class BulkLoad:
     """A reproducible stream of random batches, together with the balances that they should produce."""
 
     def __init__(self, seed: int, accounts: int = ACCOUNTS) -> None:
@@ -126,6 +126,6 @@ class Load:
         run = await post_batches(stub, self.take(count))
         return run.posted / run.seconds
 
-    async def differences(self, stub: Stub, moved: npt.NDArray[np.int64] | int = 0) -> int:
+    async def count_wrong_balances(self, stub: Stub, moved: npt.NDArray[np.int64] | int = 0) -> int:
         """Count the accounts with a wrong balance. `moved` holds balance changes made outside these batches."""
-        return int((await balances(stub, self.ids) != self.expected + moved).sum())
+        return int((await read_balances(stub, self.ids) != self.expected + moved).sum())

@@ -16,10 +16,10 @@ from typing import Final, NamedTuple
 import grpc
 
 from apps.common.cluster_file import FILE_NAME
-from apps.common.connection import fault_sentence, status_of
-from apps.common.credentials import own_credentials
-from bench.usage import Usage, bytes_on_disk, usage_of, written_bytes_of
-from cli.cluster.kernels import compile_in_sight
+from apps.common.connection import format_fault, status_of
+from apps.common.credentials import load_operator_credentials
+from bench.usage import ProcessUsage, bytes_on_disk, read_usage, read_written_bytes
+from cli.cluster.kernels import compile_with_progress
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Fault
@@ -43,9 +43,9 @@ async def run_command(*words: str) -> bytes:
 # Progress messages.
 
 
-def say(what: str) -> None:
+def print_progress(message: str) -> None:
     """Print a timestamped progress message to standard error, because standard output is reserved for results."""
-    print(f"{time.strftime('%H:%M:%S')} {what}", file=sys.stderr, flush=True)
+    print(f"{time.strftime('%H:%M:%S')} {message}", file=sys.stderr, flush=True)
 
 
 READY_S_MAX: Final = 180
@@ -66,9 +66,9 @@ class BenchCluster(NamedTuple):
     credentials: grpc.ChannelCredentials | None = None
     """Client credentials, if the cluster uses TLS."""
 
-    def node_usage(self) -> list[Usage]:
+    def node_usage(self) -> list[ProcessUsage]:
         """Return the CPU and memory usage of each replica process."""
-        return [usage_of(pid) for pid in self.node_pids]
+        return [read_usage(pid) for pid in self.node_pids]
 
     def node_cpu_s(self) -> float:
         """Return the CPU time that all replicas have used so far, seconds."""
@@ -76,11 +76,11 @@ class BenchCluster(NamedTuple):
 
     def node_written_bytes(self) -> int:
         """Return the total bytes that the replicas have written to disk so far."""
-        return sum(map(written_bytes_of, self.node_pids))
+        return sum(map(read_written_bytes, self.node_pids))
 
-    def router_usage(self) -> list[Usage]:
+    def router_usage(self) -> list[ProcessUsage]:
         """Return the CPU and memory usage of each router process."""
-        return [usage_of(pid) for pid in self.router_pids]
+        return [read_usage(pid) for pid in self.router_pids]
 
     def data_bytes(self) -> int:
         """Return the bytes that all replicas' data folders occupy."""
@@ -90,8 +90,8 @@ class BenchCluster(NamedTuple):
 @contextmanager
 def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: bool = False) -> Iterator[BenchCluster]:
     """Start `posting-engine up` and yield once it serves; stop it with SIGTERM at the end."""
-    compile_in_sight()
-    say(f"starting {groups} group{'s' * (groups > 1)} of {replicas} replica{'s' * (replicas > 1)}")
+    compile_with_progress()
+    print_progress(f"starting {groups} group{'s' * (groups > 1)} of {replicas} replica{'s' * (replicas > 1)}")
     ready = folder / "ready.json"
     command = ["posting-engine", "up", "--folder", str(folder / "cluster"), "--replicas", str(replicas)]
     command += ["--groups", str(groups), *(["--secure"] if secure else [])]
@@ -104,7 +104,7 @@ def running_cluster(folder: Path, *, replicas: int, groups: int = 1, secure: boo
             env=dict(os.environ),
         )
     try:
-        yield _describe(_wait_until_ready(process, ready, folder / "up.txt"), folder / "cluster")
+        yield _parse_ready_file(_wait_until_ready(process, ready, folder / "up.txt"), folder / "cluster")
     finally:
         stop(process)
 
@@ -130,7 +130,7 @@ def _wait_until_ready(process: "subprocess.Popen[bytes]", ready: Path, output: P
     return state
 
 
-def _describe(state: dict[str, object], folder: Path) -> BenchCluster:
+def _parse_ready_file(state: dict[str, object], folder: Path) -> BenchCluster:
     nodes, routers = state["nodes"], state["routers"]
     if not isinstance(nodes, list) or not isinstance(routers, list):
         raise RuntimeError("the ready file lists no nodes or no routers")
@@ -140,16 +140,16 @@ def _describe(state: dict[str, object], folder: Path) -> BenchCluster:
         tuple(node["pid"] for node in nodes),
         tuple(router["pid"] for router in routers),
         tuple(node["metrics"] for node in nodes if "metrics" in node),
-        own_credentials(load_config(folder / FILE_NAME)),
+        load_operator_credentials(load_config(folder / FILE_NAME)),
     )
 
 
 # Idle detection: a cluster is idle when it has no requests and has finished its background work.
 
 WINDOW_S: Final = 1.0
-RESTING_SHARE_MAX: Final = 0.08
+IDLE_CPU_SHARE_MAX: Final = 0.08
 """Highest share of one CPU that an idle replica uses. Timers and heartbeats take about a third of this."""
-RESTING_BYTES_MAX: Final = 256 << 10
+IDLE_WRITTEN_BYTES_MAX: Final = 256 << 10
 """Most bytes that all idle replicas together write per window.
 
 An idle replica writes only an occasional log marker. A replica that is still merging after a bulk load uses little CPU,
@@ -158,7 +158,7 @@ but it writes megabytes and its syncs delay posts.
 REST_S_MAX: Final = 120.0
 
 
-async def until_idle(cluster: BenchCluster) -> float:
+async def wait_until_idle(cluster: BenchCluster) -> float:
     """Wait until the replicas have finished merging and checkpointing, and return the seconds waited.
 
     Raises RuntimeError if they are still busy after `REST_S_MAX`.
@@ -171,14 +171,14 @@ async def until_idle(cluster: BenchCluster) -> float:
         cpu_s_before, cpu_s = cpu_s, cluster.node_cpu_s()
         written_bytes_before, written_bytes = written_bytes, cluster.node_written_bytes()
         share = (cpu_s - cpu_s_before) / (loop.time() - window_began_s) / len(cluster.node_pids)
-        if share < RESTING_SHARE_MAX and written_bytes - written_bytes_before < RESTING_BYTES_MAX:
+        if share < IDLE_CPU_SHARE_MAX and written_bytes - written_bytes_before < IDLE_WRITTEN_BYTES_MAX:
             return loop.time() - began_s
     raise RuntimeError(f"the replicas are still busy after {REST_S_MAX:.0f} s, so idle latency cannot be measured")
 
 
 # A benchmark that is interrupted or fails prints one sentence and removes its servers and folders.
 
-STOPPED: Final = "Stopped the benchmark and every process that it started."
+STOPPED_MESSAGE: Final = "Stopped the benchmark and every process that it started."
 
 
 def run_benchmark(main: Callable[[], None]) -> None:
@@ -187,32 +187,32 @@ def run_benchmark(main: Callable[[], None]) -> None:
     try:
         main()
     except KeyboardInterrupt:
-        print(STOPPED, file=sys.stderr)
+        print(STOPPED_MESSAGE, file=sys.stderr)
         sys.exit(ExitCode.FAILED)
     except Exception as error:
-        if not (message := sentence_of(error)):
+        if not (message := describe_error(error)):
             raise
         print(f"The benchmark failed: {message}", file=sys.stderr)
         sys.exit(error.code if isinstance(error, EngineStopped) else ExitCode.FAILED)
 
 
-def end_at_once() -> None:
+def exit_quietly_on_interrupt() -> None:
     """Make Ctrl-C end this child process immediately, without a traceback."""
     signal.signal(signal.SIGINT, signal.SIG_DFL)
 
 
-def sentence_of(error: BaseException) -> str:
+def describe_error(error: BaseException) -> str:
     """Describe an expected error in one sentence. Return "" for an unexpected error, which needs its traceback."""
     if isinstance(error, BaseExceptionGroup):
-        return sentence_of(error.exceptions[0])
+        return describe_error(error.exceptions[0])
     if isinstance(error, grpc.RpcError):
-        return f"a server failed or refused a call: {fault_sentence(status_of(error))}"
+        return f"a server failed or refused a call: {format_fault(status_of(error))}"
     if isinstance(error, TimeoutError):
         return str(error) or "a server did not answer in time"
     return str(error) if isinstance(error, RuntimeError | EngineStopped | Fault | OSError) else ""
 
 
-def _interrupt(number: int, frame: FrameType | None) -> None:
+def _interrupt(signal_number: int, frame: FrameType | None) -> None:
     """Call the current SIGINT handler, or raise KeyboardInterrupt if the shell set SIGINT to be ignored."""
     sigint_handler = signal.getsignal(signal.SIGINT)
-    (sigint_handler if callable(sigint_handler) else signal.default_int_handler)(number, frame)
+    (sigint_handler if callable(sigint_handler) else signal.default_int_handler)(signal_number, frame)

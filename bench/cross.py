@@ -9,14 +9,23 @@ import numpy as np
 import numpy.typing as npt
 
 from apps.common.cluster_file import FILE_NAME
-from bench.batches import account_ids, batch_between, drawn_pairs, expected_balances
-from bench.bulk import ACCOUNTS, BATCH_TRANSFERS, LEDGER, BulkRun, balances, create_accounts, open_stub, post_batches
-from bench.cluster import BenchCluster, say, until_idle
+from bench.batches import account_ids, batch_between, draw_account_pairs, expected_balances
+from bench.bulk import (
+    ACCOUNTS,
+    BATCH_TRANSFERS,
+    LEDGER,
+    BulkRun,
+    create_accounts,
+    open_stub,
+    post_batches,
+    read_balances,
+)
+from bench.cluster import BenchCluster, print_progress, wait_until_idle
 from bench.single import SingleRun, post_one_by_one
 from engine.config import initial_settings, load_config
-from engine.core.placement import slots_of
+from engine.core.placement import compute_account_slots
 from engine.core.records import Words
-from engine.core.settings import group_of_slots
+from engine.core.settings import list_slot_owners
 from postingengine.v1 import admin_service_pb2, admin_service_pb2_grpc
 
 WARM_UP_BATCHES: Final = 4
@@ -35,7 +44,7 @@ class CrossOptions(NamedTuple):
     seed: int
 
 
-class _Measured(NamedTuple):
+class _TransferCosts(NamedTuple):
     """Results for either the cross-group transfers or the local transfers."""
 
     bulk: BulkRun
@@ -45,18 +54,22 @@ class _Measured(NamedTuple):
     batches: list[Words]
 
 
-async def cross_figures(cluster: BenchCluster, options: CrossOptions) -> dict[str, object]:
+async def measure_cross_group(cluster: BenchCluster, options: CrossOptions) -> dict[str, object]:
     """Run the comparison on a fresh cluster of several groups and return its metrics."""
     rng, ids = np.random.default_rng(options.seed), account_ids(ACCOUNTS, options.seed)
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
         await create_accounts(stub, ids, ledger=LEDGER)
-        bench = _Bench(cluster, options, ids, rng)
+        bench = _CrossGroupBenchmark(cluster, options, ids, rng)
         local = await bench.measure(crossing=False)
         cross = await bench.measure(crossing=True)
-        await bench.until_settled()
-        actual = await balances(stub, ids)
-    expected = expected_balances([*local.batches, *cross.batches], ids) + local.idle.moved + cross.idle.moved
+        await bench.wait_until_settled()
+        actual = await read_balances(stub, ids)
+    expected = (
+        expected_balances([*local.batches, *cross.batches], ids)
+        + local.idle.balance_changes
+        + cross.idle.balance_changes
+    )
     idle_ms = {
         name: statistics.median(measurement.idle.latencies_ms)
         for name, measurement in (("cross", cross), ("local", local))
@@ -74,45 +87,47 @@ async def cross_figures(cluster: BenchCluster, options: CrossOptions) -> dict[st
     }
 
 
-class _Bench:
+class _CrossGroupBenchmark:
     """Measures local and cross-group transfers on the same cluster."""
 
     def __init__(
         self, cluster: BenchCluster, options: CrossOptions, ids: npt.NDArray[np.uint64], rng: np.random.Generator
     ) -> None:
         self._cluster, self._options, self._ids, self._rng = cluster, options, ids, rng
-        self._groups, self._posted = groups_of(cluster, ids), 0
+        self._groups, self._posted = account_groups(cluster, ids), 0
 
-    async def measure(self, *, crossing: bool) -> _Measured:
+    async def measure(self, *, crossing: bool) -> _TransferCosts:
         """Post bulk batches, wait until the cluster is idle, and then post single transfers one at a time."""
         options, warm_up = self._options, WARM_UP_BATCHES
-        say(f"bulk, then posts one at a time, {'between' if crossing else 'within'} groups")
+        print_progress(f"bulk, then posts one at a time, {'between' if crossing else 'within'} groups")
         batches = [self._batch(crossing) for _ in range(warm_up + options.batches)]
         packed = [batch.tobytes() for batch in batches]
         channel, stub = open_stub(self._cluster.router, self._cluster.credentials)
         async with channel:
             await post_batches(stub, packed[:warm_up])
-            await self.until_settled()
+            await self.wait_until_settled()
             before = self._cluster.node_cpu_s()
             bulk = await post_batches(stub, packed[warm_up:])
-            await self.until_settled()
+            await self.wait_until_settled()
             cpu_us = (self._cluster.node_cpu_s() - before) / bulk.posted * 1e6
-        pairs = drawn_pairs(self._groups, WARM_UP_POSTS + options.idle_posts, crossing=crossing, rng=self._rng)
-        await until_idle(self._cluster)
+        pairs = draw_account_pairs(self._groups, WARM_UP_POSTS + options.idle_posts, crossing=crossing, rng=self._rng)
+        await wait_until_idle(self._cluster)
         warm = await post_one_by_one(
             self._cluster.router, self._ids, pairs[:WARM_UP_POSTS], LEDGER, self._cluster.credentials
         )
         idle = await post_one_by_one(
             self._cluster.router, self._ids, pairs[WARM_UP_POSTS:], LEDGER, self._cluster.credentials
         )
-        return _Measured(bulk, idle._replace(moved=idle.moved + warm.moved), cpu_us, batches)
+        return _TransferCosts(
+            bulk, idle._replace(balance_changes=idle.balance_changes + warm.balance_changes), cpu_us, batches
+        )
 
     def _batch(self, crossing: bool) -> Words:
-        pairs = drawn_pairs(self._groups, BATCH_TRANSFERS, crossing=crossing, rng=self._rng)
+        pairs = draw_account_pairs(self._groups, BATCH_TRANSFERS, crossing=crossing, rng=self._rng)
         self._posted += BATCH_TRANSFERS
         return batch_between(self._ids, pairs, self._posted, ledger=LEDGER, rng=self._rng)
 
-    async def until_settled(self) -> None:
+    async def wait_until_settled(self) -> None:
         """Wait until no cross-group transaction is open, because commits finish after the caller gets its response."""
         channel, _ = open_stub(self._cluster.router, self._cluster.credentials)
         async with channel:
@@ -121,7 +136,7 @@ class _Bench:
             until_s = loop.time() + SETTLE_S_MAX
             # Pause first, because an audit reads every open transaction and there may be thousands.
             await asyncio.sleep(SETTLE_PAUSE_S)
-            while _open_chains((await admin.Audit(admin_service_pb2.AuditRequest())).groups):
+            while _count_open_transactions((await admin.Audit(admin_service_pb2.AuditRequest())).groups):
                 if loop.time() > until_s:
                     raise RuntimeError(
                         "cross-group transactions are still open, so the results would omit the cost of their commits"
@@ -129,12 +144,12 @@ class _Bench:
                 await asyncio.sleep(SETTLE_PAUSE_S)
 
 
-def _open_chains(groups: Sequence[admin_service_pb2.GroupAudit]) -> int:
+def _count_open_transactions(groups: Sequence[admin_service_pb2.GroupAudit]) -> int:
     return sum(group.open_chains for group in groups)
 
 
-def groups_of(cluster: BenchCluster, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint16]:
+def account_groups(cluster: BenchCluster, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.uint16]:
     """Return each account's group according to cluster.yml, shape (n,). `ids` has shape (n, 2)."""
     settings = initial_settings(load_config(cluster.folder / FILE_NAME))
-    slots = slots_of(np.ascontiguousarray(ids), 0, settings.hash_seed, settings.placement_hash)
-    return np.array(group_of_slots(settings), np.uint16)[slots]
+    slots = compute_account_slots(np.ascontiguousarray(ids), 0, settings.hash_seed, settings.placement_hash)
+    return np.array(list_slot_owners(settings), np.uint16)[slots]

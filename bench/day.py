@@ -24,31 +24,38 @@ import numpy as np
 
 from bench.batches import uniform_batch
 from bench.bulk import LEDGER, open_stub, post_batches
-from bench.cluster import BenchCluster, end_at_once, run_benchmark, run_command, running_cluster, say
-from bench.live import live_posts, taken, waits
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of
+from bench.cluster import (
+    BenchCluster,
+    exit_quietly_on_interrupt,
+    print_progress,
+    run_benchmark,
+    run_command,
+    running_cluster,
+)
+from bench.live import latency_metrics, live_posts, take_completed
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser
 from engine.rpc.sockets import open_channel
 from postingengine import Account, AsyncClient, id_of_name, new_id
 from postingengine.transfers import Kind, pack
 from postingengine.v1.admin_service_pb2 import CloseDayRequest
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 
-CUSTOMERS: Final = 200
+CUSTOMER_ACCOUNT_CODE: Final = 200
 """Account code of the accounts that receive wages and earn interest."""
 BATCH_TRANSFERS: Final = 8000
-BATCHES_AT_ONCE: Final = 32
+BATCHES_PER_ROUND: Final = 32
 CALL_S_MAX: Final = 60.0
-ALONE_S: Final = 5.0
+BASELINE_S: Final = 5.0
 """Duration of the baseline before a job starts, and of the bulk load before the first day is closed."""
 PAUSE_S: Final = 0.5
-PAYS: Final = "employer"
-NAMED: Final = (PAYS, "expense", "accrued", "buyer", "shop")
+EMPLOYER_NAME: Final = "employer"
+NAMED_ACCOUNTS: Final = (EMPLOYER_NAME, "expense", "accrued", "buyer", "shop")
 
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    options, machine = _options(), MachineRun()
+    options, machine = _parse_options(), MachineConditions()
     with (
         tempfile.TemporaryDirectory(prefix="bench-day-") as name,
         running_cluster(Path(name), replicas=3) as cluster,
@@ -57,8 +64,8 @@ def main() -> None:
     print(json.dumps(machine.figures() | report))
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.day", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.day", __doc__)
     parser.add_argument("--days", type=at_least(1), default=10, help="number of days to close in sequence")
     parser.add_argument(
         "--employees", type=at_least(1), default=60_000, help="accounts that receive wages and interest"
@@ -71,34 +78,34 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
     today = datetime.now(UTC)
     days = [f"{today - timedelta(number):%Y-%m-%d}" for number in range(options.days, 0, -1)]
     payroll = (
-        _payroll(folder / "payroll.csv", options.employees),
+        _write_payroll_file(folder / "payroll.csv", options.employees),
         "--from",
-        f"name:{PAYS}",
+        f"name:{EMPLOYER_NAME}",
         "--day",
         f"{today:%Y-%m-%d}",
     )
-    terms = ("--ledger", str(LEDGER), "--code", str(CUSTOMERS), "--day", days[-1])
+    terms = ("--ledger", str(LEDGER), "--code", str(CUSTOMER_ACCOUNT_CODE), "--day", days[-1])
     rate_options = ("--percent", "2.5", "--from", "name:expense", "--to", "name:accrued", "--since", days[0])
     async with AsyncClient(cluster.router, timeout_s=CALL_S_MAX) as client:
         await _open_accounts(client, options.employees, today - timedelta(options.days))
-        say("a payroll alone")
-        alone_s = await _job(cluster, "payroll", *payroll)
+        print_progress("a payroll alone")
+        alone_s = await _run_job(cluster, "payroll", *payroll)
         pay = partial(client.post, id_of_name("buyer"), id_of_name("shop"), 1, ledger=LEDGER)
         async with live_posts(pay, options.live) as posts:
-            say("a payroll during live posts")
-            await asyncio.sleep(ALONE_S)
-            before = taken(posts)
-            with_live_s = await _job(cluster, "payroll", *payroll, "--name", "another")
-            during_payroll = taken(posts)
-            say(f"closing {options.days} days under full load")
-            with _bulk(cluster.router):
-                await asyncio.sleep(ALONE_S)
+            print_progress("a payroll during live posts")
+            await asyncio.sleep(BASELINE_S)
+            before = take_completed(posts)
+            with_live_s = await _run_job(cluster, "payroll", *payroll, "--name", "another")
+            during_payroll = take_completed(posts)
+            print_progress(f"closing {options.days} days under full load")
+            with _background_bulk_load(cluster.router):
+                await asyncio.sleep(BASELINE_S)
                 posts.clear()
-                closes = await _close(cluster.router, days)
-            under_bulk = taken(posts)
-        say("interest")
-        interest_s = await _job(cluster, "interest", *terms, *rate_options)
-        capitalised_s = await _job(cluster, "capitalise", *terms)
+                closes = await _close_days(cluster.router, days)
+            under_bulk = take_completed(posts)
+        print_progress("interest")
+        interest_s = await _run_job(cluster, "interest", *terms, *rate_options)
+        capitalised_s = await _run_job(cluster, "capitalise", *terms)
     is_closing = [any(begun_s <= post.due_s <= over_s for begun_s, over_s in closes) for post in under_bulk]
     closing = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if during_close]
     others = [post for post, during_close in zip(under_bulk, is_closing, strict=True) if not during_close]
@@ -107,12 +114,12 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
         "payroll_alone_s": round(alone_s, 2),
         "payroll_beside_live_s": round(with_live_s, 2),
         "live_posts_per_s": options.live,
-        **waits("live_ms_before", before),
-        **waits("live_ms_beside_payroll", during_payroll),
+        **latency_metrics("live_ms_before", before),
+        **latency_metrics("live_ms_beside_payroll", during_payroll),
         "close_ms_p50": round(float(np.median([over_s - begun_s for begun_s, over_s in closes])) * 1e3, 1),
         "close_ms_worst": round(max(over_s - begun_s for begun_s, over_s in closes) * 1e3, 1),
-        **waits("live_ms_under_bulk", others),
-        **waits("live_ms_under_bulk_closing", closing),
+        **latency_metrics("live_ms_under_bulk", others),
+        **latency_metrics("live_ms_under_bulk_closing", closing),
         "interest_s": round(interest_s, 2),
         "capitalised_s": round(capitalised_s, 2),
     }
@@ -121,12 +128,12 @@ async def _run(cluster: BenchCluster, folder: Path, options: argparse.Namespace)
 async def _open_accounts(client: AsyncClient, employees: int, since: datetime) -> None:
     """Create the accounts, and give each employee an opening balance that is effective at `since`."""
     employee_accounts = [
-        Account(id_of_name(f"employee-{number}"), LEDGER, code=CUSTOMERS) for number in range(employees)
+        Account(id_of_name(f"employee-{number}"), LEDGER, code=CUSTOMER_ACCOUNT_CODE) for number in range(employees)
     ]
-    accounts = [*(Account(id_of_name(name), LEDGER) for name in NAMED), *employee_accounts]
+    accounts = [*(Account(id_of_name(name), LEDGER) for name in NAMED_ACCOUNTS), *employee_accounts]
     for start in range(0, len(accounts), BATCH_TRANSFERS):
         (await client.create_accounts(accounts[start : start + BATCH_TRANSFERS])).results()
-    employer = id_of_name(PAYS)
+    employer = id_of_name(EMPLOYER_NAME)
     for start in range(0, employees, BATCH_TRANSFERS):
         batch = b"".join(
             pack(Kind.POST, new_id(), employer, account.id, 100_000 + number, LEDGER, effective_at=since)
@@ -135,7 +142,7 @@ async def _open_accounts(client: AsyncClient, employees: int, since: datetime) -
         (await client.post_batch(batch)).results()
 
 
-def _payroll(file: Path, employees: int) -> str:
+def _write_payroll_file(file: Path, employees: int) -> str:
     with file.open("w", newline="") as written:
         table = csv.writer(written)
         table.writerow(("account", "amount"))
@@ -143,7 +150,7 @@ def _payroll(file: Path, employees: int) -> str:
     return str(file)
 
 
-async def _job(cluster: BenchCluster, *words: str) -> float:
+async def _run_job(cluster: BenchCluster, *words: str) -> float:
     """Run `posting-engine job run` and return its duration in seconds."""
     began_s = time.monotonic()
     await run_command("job", "run", *words, "--server", cluster.router, "--json")
@@ -151,9 +158,9 @@ async def _job(cluster: BenchCluster, *words: str) -> float:
 
 
 @contextmanager
-def _bulk(address: str) -> Iterator[None]:
+def _background_bulk_load(address: str) -> Iterator[None]:
     """Post bulk load at full speed from a child process for the duration of the block."""
-    process = multiprocessing.get_context("spawn").Process(target=_post_for_ever, args=(address,), daemon=True)
+    process = multiprocessing.get_context("spawn").Process(target=_post_until_killed, args=(address,), daemon=True)
     process.start()
     try:
         yield
@@ -164,26 +171,26 @@ def _bulk(address: str) -> Iterator[None]:
         process.join()
 
 
-def _post_for_ever(address: str) -> None:
-    end_at_once()
+def _post_until_killed(address: str) -> None:
+    exit_quietly_on_interrupt()
     asyncio.run(_post_bulk(address))
 
 
 async def _post_bulk(address: str) -> None:
     rng = np.random.default_rng(1)
-    ids = np.frombuffer(b"".join(id_of_name(name).bytes for name in NAMED[-2:]), np.uint64).reshape(-1, 2)
+    ids = np.frombuffer(b"".join(id_of_name(name).bytes for name in NAMED_ACCOUNTS[-2:]), np.uint64).reshape(-1, 2)
     channel, stub = open_stub(address)
     async with channel:
         for number in itertools.count():
-            first = 1 + number * BATCHES_AT_ONCE * BATCH_TRANSFERS
+            first = 1 + number * BATCHES_PER_ROUND * BATCH_TRANSFERS
             batches = [
                 uniform_batch(ids, BATCH_TRANSFERS, first + index * BATCH_TRANSFERS, ledger=LEDGER, rng=rng).tobytes()
-                for index in range(BATCHES_AT_ONCE)
+                for index in range(BATCHES_PER_ROUND)
             ]
             await post_batches(stub, batches)
 
 
-async def _close(address: str, days: Sequence[str]) -> list[tuple[float, float]]:
+async def _close_days(address: str, days: Sequence[str]) -> list[tuple[float, float]]:
     """Close each day after a short pause, and return the start and end time of each call."""
     calls = []
     async with open_channel(address) as channel:

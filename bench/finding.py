@@ -19,20 +19,20 @@ import numpy.typing as npt
 
 from bench.batches import account_ids, uniform_batch
 from bench.bulk import ACCOUNTS, BATCH_TRANSFERS, LEDGER, Stub, create_accounts, open_stub, post_batches
-from bench.cluster import BenchCluster, run_benchmark, running_cluster, say
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of
+from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser
 from bench.usage import bytes_on_disk
 from engine.core.records import DEBIT, ID, REFERENCE
 from engine.storage.folder import VIEWS_FOLDER
 from postingengine import AsyncClient, StoredTransfer
 
-BATCHES_AT_ONCE: Final = 128
+BATCHES_PER_ROUND: Final = 128
 BUSY_EVERY: Final = 1000
-NEWEST: Final = 50
-IN_ORDER: Final = 8
+NEWEST_TRANSFERS: Final = 50
+ORDERED_BATCHES: Final = 8
 """Number of final batches that are sent one at a time, so that the newest transfers have a known order."""
-KEPT: Final = 7
+SAMPLE_ROW: Final = 7
 """Index of the row in each batch that is later searched for by reference."""
 VERSION_4: Final = np.uint64(0x4 << 52)
 VERSION_BITS: Final = np.uint64(0xF << 52)
@@ -40,7 +40,7 @@ VERSION_BITS: Final = np.uint64(0xF << 52)
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    options, machine = _options(), MachineRun()
+    options, machine = _parse_options(), MachineConditions()
     with (
         tempfile.TemporaryDirectory(prefix="bench-finding-") as name,
         running_cluster(Path(name), replicas=3) as cluster,
@@ -49,8 +49,8 @@ def main() -> None:
     print(json.dumps(machine.figures() | report))
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.finding", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.finding", __doc__)
     parser.add_argument("--millions", type=at_least(1), default=10, help="millions of transfers to search")
     parser.add_argument("--searches", type=at_least(100), default=1000, help="number of searches of each kind")
     parser.add_argument("--seed", type=at_least(0), default=1, help="random seed for the workload")
@@ -65,12 +65,12 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         before = _views_bytes(cluster)
         began_s, samples, busy = time.monotonic(), list[tuple[bytes, bytes]](), list[bytes]()
         count = -(-options.millions * 1_000_000 // BATCH_TRANSFERS)
-        for first in range(0, count, BATCHES_AT_ONCE):
-            say(f"{first * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
-            await _post(stub, ids, range(first, min(first + BATCHES_AT_ONCE, count)), rng, samples, busy)
+        for first in range(0, count, BATCHES_PER_ROUND):
+            print_progress(f"{first * BATCH_TRANSFERS / 1e6:.0f} million transfers are posted")
+            await _post(stub, ids, range(first, min(first + BATCHES_PER_ROUND, count)), rng, samples, busy)
         posted_s = time.monotonic() - began_s
-        say("waiting for the indexes, then searching")
-        await _newest(client, ids[0].tobytes())  # Returns after the indexes have caught up.
+        print_progress("waiting for the indexes, then searching")
+        await _find_newest(client, ids[0].tobytes())  # Returns after the indexes have caught up.
         listed_s = time.monotonic() - began_s - posted_s
         targets = [samples[index] for index in rng.integers(0, len(samples), options.searches)]
 
@@ -83,8 +83,8 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
                 )
 
         async def newest(_: int) -> None:
-            found_ids = {match.transfer.id for match in await _newest(client, ids[0].tobytes())}
-            if found_ids != set(busy[-NEWEST:]):
+            found_ids = {match.transfer.id for match in await _find_newest(client, ids[0].tobytes())}
+            if found_ids != set(busy[-NEWEST_TRANSFERS:]):
                 raise RuntimeError("the newest transfers of the account are not the ones that were posted last")
 
         return {
@@ -93,8 +93,8 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
             "posted_s": round(posted_s, 1),
             "listed_after_s": round(listed_s, 1),
             "index_bytes_per_transfer": round((_views_bytes(cluster) - before) / 3 / (count * BATCH_TRANSFERS), 1),
-            **await _timed("by_reference_ms", by_reference, options.searches),
-            **await _timed("newest_50_ms", newest, options.searches),
+            **await _time_searches("by_reference_ms", by_reference, options.searches),
+            **await _time_searches("newest_50_ms", newest, options.searches),
         }
 
 
@@ -103,8 +103,8 @@ async def _post(
     ids: npt.NDArray[np.uint64],
     numbers: range,
     rng: np.random.Generator,
-    kept: list[tuple[bytes, bytes]],
-    busy: list[bytes],
+    samples: list[tuple[bytes, bytes]],
+    busy_transfer_ids: list[bytes],
 ) -> None:
     """Post the numbered batches, and record sample references and the busy account's transfer ids."""
     batches = []
@@ -115,20 +115,24 @@ async def _post(
         references[:, 0] = references[:, 0] & ~VERSION_BITS | VERSION_4
         batch[:, REFERENCE : REFERENCE + 2] = references
         batch[::BUSY_EVERY, DEBIT : DEBIT + 2] = ids[0]
-        busy += [row.tobytes() for row in batch[::BUSY_EVERY, ID : ID + 2]]
-        kept.append((batch[KEPT, REFERENCE : REFERENCE + 2].tobytes(), batch[KEPT, ID : ID + 2].tobytes()))
+        busy_transfer_ids += [row.tobytes() for row in batch[::BUSY_EVERY, ID : ID + 2]]
+        samples.append(
+            (batch[SAMPLE_ROW, REFERENCE : REFERENCE + 2].tobytes(), batch[SAMPLE_ROW, ID : ID + 2].tobytes())
+        )
         batches.append(batch.tobytes())
-    await post_batches(stub, batches[:-IN_ORDER])
-    await post_batches(stub, batches[-IN_ORDER:], in_flight=1)
+    await post_batches(stub, batches[:-ORDERED_BATCHES])
+    await post_batches(stub, batches[-ORDERED_BATCHES:], in_flight=1)
 
 
-async def _newest(client: AsyncClient, account: bytes) -> list[StoredTransfer]:
-    async for page in client.transfer_pages(account=account, newest_first=True, page_transfers=NEWEST, timeout_s=120.0):
+async def _find_newest(client: AsyncClient, account: bytes) -> list[StoredTransfer]:
+    async for page in client.transfer_pages(
+        account=account, newest_first=True, page_transfers=NEWEST_TRANSFERS, timeout_s=120.0
+    ):
         return list(page)
     return []
 
 
-async def _timed(name: str, search: Callable[[int], Awaitable[None]], count: int) -> dict[str, float]:
+async def _time_searches(name: str, search: Callable[[int], Awaitable[None]], count: int) -> dict[str, float]:
     """Run `count` searches in sequence and return the p50 and p99 latency in milliseconds."""
     times_ms = []
     for number in range(count):

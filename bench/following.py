@@ -23,19 +23,19 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from bench.bulk import BATCH_TRANSFERS, LEDGER, BulkRun, Load, Stub, create_accounts, open_stub, post_batches
-from bench.cluster import BenchCluster, end_at_once, run_benchmark, running_cluster, say
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of
-from bench.usage import usage_of
+from bench.bulk import BATCH_TRANSFERS, LEDGER, BulkLoad, BulkRun, Stub, create_accounts, open_stub, post_batches
+from bench.cluster import BenchCluster, exit_quietly_on_interrupt, print_progress, run_benchmark, running_cluster
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser
+from bench.usage import read_usage
 from engine.config import REPLICAS_MAX
 from engine.core.records import TIMESTAMP, as_words
 from postingengine import Client
 
-TOLD_S_MAX: Final = 60.0
+DELIVERY_S_MAX: Final = 60.0
 
 
-class Turn(NamedTuple):
+class BulkRound(NamedTuple):
     """Throughput and CPU cost of one round of bulk load."""
 
     per_s: float
@@ -48,23 +48,23 @@ class Subscriber(NamedTuple):
     """A child process that subscribes to all events, and the pipe to it."""
 
     pid: int
-    line: Connection
+    pipe: Connection
 
 
-class Told(NamedTuple):
+class SubscriberReport(NamedTuple):
     """A subscriber's measurements for one round of load."""
 
     lags_ms: tuple[float, float]
     """The p50 and p99 delay from posting a transfer to receiving its event."""
     cpu_us: float
     """The subscriber's CPU microseconds per event."""
-    behind_s: float
+    catch_up_s: float
     """Time that the subscriber needed to catch up after the last post completed."""
 
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    options, machine = _options(), MachineRun()
+    options, machine = _parse_options(), MachineConditions()
     with (
         tempfile.TemporaryDirectory(prefix="bench-following-") as name,
         running_cluster(Path(name), replicas=options.replicas) as cluster,
@@ -75,8 +75,8 @@ def main() -> None:
         sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.following", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.following", __doc__)
     parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3)
     parser.add_argument("--turns", type=at_least(1), default=3, help="rounds, each with and without a subscriber")
     parser.add_argument("--batches", type=at_least(1), default=150, help="measured batches of 8190 transfers per round")
@@ -87,30 +87,30 @@ def _options() -> argparse.Namespace:
 
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
-    load = Load(options.seed)
+    load = BulkLoad(options.seed)
     channel, stub = open_stub(cluster.router)
-    unsubscribed: list[Turn] = []
-    subscribed: list[Turn] = []
-    reports: list[Told] = []
+    unsubscribed: list[BulkRound] = []
+    subscribed: list[BulkRound] = []
+    reports: list[SubscriberReport] = []
     async with channel:
         await create_accounts(stub, load.ids, ledger=LEDGER)
         for turn in range(options.turns):
-            say(f"round {turn + 1} of {options.turns}")
+            print_progress(f"round {turn + 1} of {options.turns}")
             for has_subscriber in (turn % 2 == 0, turn % 2 == 1):  # Alternate which variant runs first.
                 warm_up, counted = load.take(options.before), load.take(options.batches)
                 if not has_subscriber:
-                    unsubscribed.append(await _bulk(cluster, stub, warm_up, counted))
+                    unsubscribed.append(await _measure_bulk(cluster, stub, warm_up, counted))
                     continue
                 with _subscriber(cluster.router) as subscriber:
-                    subscribed.append(await _bulk(cluster, stub, warm_up, counted, subscriber.pid))
-                    reports.append(await _told(subscriber, len(warm_up) + len(counted)))
+                    subscribed.append(await _measure_bulk(cluster, stub, warm_up, counted, subscriber.pid))
+                    reports.append(await _wait_for_report(subscriber, len(warm_up) + len(counted)))
         rate = statistics.median(result.per_s for result in unsubscribed) / 2
-        say("at half load")
+        print_progress("at half load")
         steady = load.take(options.half_batches)
         with _subscriber(cluster.router) as subscriber:
-            call_ms = await _steadily(stub, steady, rate)
-            half = await _told(subscriber, len(steady))
-        differences = await load.differences(stub)
+            call_ms = await _post_at_rate(stub, steady, rate)
+            half = await _wait_for_report(subscriber, len(steady))
+        differences = await load.count_wrong_balances(stub)
     return {
         "replicas": options.replicas,
         "alone_transfers_per_s": round(statistics.median(result.per_s for result in unsubscribed)),
@@ -120,7 +120,7 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
         ),
         "alone_cpu_us": round(statistics.median(result.cpu_us for result in unsubscribed), 2),
         "followed_cpu_us": round(statistics.median(result.cpu_us for result in subscribed), 2),
-        "behind_s": round(statistics.median(report.behind_s for report in reports), 2),
+        "behind_s": round(statistics.median(report.catch_up_s for report in reports), 2),
         "subscriber_cpu_us_per_event": round(statistics.median(report.cpu_us for report in reports), 2),
         "half_load_transfers_per_s": round(rate),
         "half_load_call_ms_p50": round(call_ms[0]),
@@ -131,26 +131,26 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     }
 
 
-async def _bulk(
+async def _measure_bulk(
     cluster: BenchCluster,
     stub: Stub,
     before: Sequence[bytes],
     counted: Sequence[bytes],
     subscriber: int | None = None,
-) -> Turn:
+) -> BulkRound:
     """Post at full speed and measure the counted batches. `subscriber` is the subscriber's pid, if one is running."""
 
     def cpu_s() -> float:
-        usages = [*cluster.node_usage(), *cluster.router_usage(), *([usage_of(subscriber)] if subscriber else [])]
+        usages = [*cluster.node_usage(), *cluster.router_usage(), *([read_usage(subscriber)] if subscriber else [])]
         return time.process_time() + sum(usage.cpu_s for usage in usages)
 
     await post_batches(stub, before)
     before_s = cpu_s()
     run = await post_batches(stub, counted)
-    return Turn(run.posted / run.seconds, (cpu_s() - before_s) / run.posted * 1e6)
+    return BulkRound(run.posted / run.seconds, (cpu_s() - before_s) / run.posted * 1e6)
 
 
-async def _steadily(stub: Stub, batches: Sequence[bytes], rate: float) -> tuple[float, float]:
+async def _post_at_rate(stub: Stub, batches: Sequence[bytes], rate: float) -> tuple[float, float]:
     """Post `rate` transfers per second without waiting for responses. Return the p50 and p99 call latency in ms."""
     calls: list[asyncio.Task[BulkRun]] = []
     began_s = time.monotonic()
@@ -166,10 +166,10 @@ def _subscriber(address: str) -> Iterator[Subscriber]:
     """Start a process that subscribes to all new events, and kill it after the block."""
     context = multiprocessing.get_context("spawn")
     parent_end, child_end = context.Pipe()
-    process = context.Process(target=_follow, args=(address, child_end), daemon=True)
+    process = context.Process(target=_run_subscriber, args=(address, child_end), daemon=True)
     process.start()
     try:
-        if not parent_end.poll(TOLD_S_MAX):
+        if not parent_end.poll(DELIVERY_S_MAX):
             raise RuntimeError("the subscriber did not start receiving events")
         parent_end.recv()
         yield Subscriber(process.pid or 0, parent_end)
@@ -178,18 +178,18 @@ def _subscriber(address: str) -> Iterator[Subscriber]:
         process.join()
 
 
-async def _told(subscriber: Subscriber, batches: int) -> Told:
+async def _wait_for_report(subscriber: Subscriber, batches: int) -> SubscriberReport:
     """Wait until the subscriber has received the events of `batches` batches, and return its report."""
-    subscriber.line.send((batches * BATCH_TRANSFERS, time.monotonic()))
-    if not await asyncio.to_thread(subscriber.line.poll, TOLD_S_MAX):
+    subscriber.pipe.send((batches * BATCH_TRANSFERS, time.monotonic()))
+    if not await asyncio.to_thread(subscriber.pipe.poll, DELIVERY_S_MAX):
         raise RuntimeError("the subscriber did not receive every event")
-    report: Told = subscriber.line.recv()
+    report: SubscriberReport = subscriber.pipe.recv()
     return report
 
 
-def _follow(address: str, line: Connection) -> None:
+def _run_subscriber(address: str, pipe: Connection) -> None:
     """Receive all events and report their lag through the pipe. Runs in the child process."""
-    end_at_once()
+    exit_quietly_on_interrupt()
     lags: list[npt.NDArray[np.float64]] = []
     target: tuple[int, float] | None = None
     events, cpu_s = 0, 0.0
@@ -197,16 +197,16 @@ def _follow(address: str, line: Connection) -> None:
         for batch in batches:
             if not cpu_s:
                 cpu_s = time.process_time()
-                line.send("follows")
+                pipe.send("follows")
             if batch:
                 booked = as_words(batch.packed)[:, TIMESTAMP].astype(np.int64)
                 lags.append((time.time_ns() - booked) / 1e6)
                 events += len(batch)
-            if target is None and line.poll():
-                target = line.recv()
+            if target is None and pipe.poll():
+                target = pipe.recv()
             if target is not None and events >= target[0]:
                 behind_s = time.monotonic() - target[1]
-                line.send(Told(_percentiles(lags), (time.process_time() - cpu_s) / events * 1e6, behind_s))
+                pipe.send(SubscriberReport(_percentiles(lags), (time.process_time() - cpu_s) / events * 1e6, behind_s))
                 return
 
 

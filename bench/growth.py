@@ -17,18 +17,18 @@ from typing import Any, Final, NamedTuple
 
 import numpy as np
 
-from bench.bulk import ACCOUNTS, LEDGER, MILLION_BATCHES, Load, create_accounts, open_stub
+from bench.bulk import ACCOUNTS, BATCHES_PER_MILLION, LEDGER, BulkLoad, create_accounts, open_stub
 from bench.cluster import BenchCluster, run_benchmark, running_cluster
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of, seconds
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser, parse_seconds
 from bench.usage import resident_mb
 
 SEED: Final = 1
-BOOKS: Final = "expected.npy"
+EXPECTED_BALANCES_FILE: Final = "expected.npy"
 """File next to the cluster that holds the expected balances, followed by the number of batches posted."""
 
 
-class Million(NamedTuple):
+class GrowthSample(NamedTuple):
     """Measurements taken after each million transfers."""
 
     million: int
@@ -44,7 +44,7 @@ class Million(NamedTuple):
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    options, machine = _options(), MachineRun()
+    options, machine = _parse_options(), MachineConditions()
     with ExitStack() as stack:
         if options.folder is None:
             folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="bench-growth-")))
@@ -55,44 +55,44 @@ def main() -> None:
         began_s = time.monotonic()
         cluster = stack.enter_context(running_cluster(folder, replicas=3))
         started_s = time.monotonic() - began_s
-        report = asyncio.run(grow(cluster, folder / BOOKS, options))
+        report = asyncio.run(grow(cluster, folder / EXPECTED_BALANCES_FILE, options))
     print(json.dumps({**machine.figures(), "start_s": round(started_s, 1), **report}))
     if report["differences"]:
         sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
-async def grow(cluster: BenchCluster, books: Path, options: argparse.Namespace) -> dict[str, Any]:
+async def grow(cluster: BenchCluster, expected_file: Path, options: argparse.Namespace) -> dict[str, Any]:
     """Post a million transfers at a time, saving the expected balances so that a later run can continue."""
-    load, until_s = Load(SEED, ACCOUNTS), time.monotonic() + options.seconds
+    load, until_s = BulkLoad(SEED, ACCOUNTS), time.monotonic() + options.seconds
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        if books.exists():
-            saved = np.load(books)
+        if expected_file.exists():
+            saved = np.load(expected_file)
             load.expected, load.batches = saved[:-1], int(saved[-1])
         else:
             await create_accounts(stub, load.ids, ledger=LEDGER)
             # From here on, an interrupted run can be continued.
-            np.save(books, np.append(load.expected, load.batches))
-        samples: list[Million] = []
+            np.save(expected_file, np.append(load.expected, load.batches))
+        samples: list[GrowthSample] = []
         while len(samples) < options.millions and time.monotonic() < until_s:
-            per_s = await load.post(stub, MILLION_BATCHES)
-            np.save(books, np.append(load.expected, load.batches))
-            samples.append(_seen(cluster, round(per_s), load.batches))
+            per_s = await load.post(stub, BATCHES_PER_MILLION)
+            np.save(expected_file, np.append(load.expected, load.batches))
+            samples.append(_take_sample(cluster, round(per_s), load.batches))
             template = "million {}: {:,} transfers a second; a replica has {} MB, and {} of files; {} MB on all disks"
             print(template.format(*samples[-1]), file=sys.stderr)
-        differences = await load.differences(stub)
+        differences = await load.count_wrong_balances(stub)
     return {"millions": [million._asdict() for million in samples], "differences": differences}
 
 
-def _seen(cluster: BenchCluster, per_s: int, batches: int) -> Million:
+def _take_sample(cluster: BenchCluster, per_s: int, batches: int) -> GrowthSample:
     own_mb, mapped_mb = max(map(resident_mb, cluster.node_pids))
-    return Million(
-        round(batches / MILLION_BATCHES), per_s, round(own_mb), round(mapped_mb), round(cluster.data_bytes() / 1e6)
+    return GrowthSample(
+        round(batches / BATCHES_PER_MILLION), per_s, round(own_mb), round(mapped_mb), round(cluster.data_bytes() / 1e6)
     )
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.growth", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.growth", __doc__)
     parser.add_argument(
         "--folder", type=Path, help="folder that keeps the ledger between runs; default: a temporary one"
     )
@@ -100,7 +100,7 @@ def _options() -> argparse.Namespace:
         "--millions", type=at_least(1), default=10, help="millions of transfers to post, time permitting"
     )
     parser.add_argument(
-        "--seconds", type=seconds, default=200.0, help="start no further million after this many seconds"
+        "--seconds", type=parse_seconds, default=200.0, help="start no further million after this many seconds"
     )
     return parser.parse_args()
 

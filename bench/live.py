@@ -9,21 +9,21 @@ from typing import NamedTuple
 import numpy as np
 
 
-class Post(NamedTuple):
+class LivePost(NamedTuple):
     """Scheduled start and latency of one live post."""
 
     due_s: float
-    waited_ms: float
+    latency_ms: float
 
 
 @asynccontextmanager
-async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIterator[list[Post]]:
+async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIterator[list[LivePost]]:
     """Call `pay` `rate` times per second during the block, and yield a list that gains an entry per response."""
-    posts: list[Post] = []
+    posts: list[LivePost] = []
 
     async def post(due_s: float) -> None:
         await pay()
-        posts.append(Post(due_s, (time.monotonic() - due_s) * 1e3))
+        posts.append(LivePost(due_s, (time.monotonic() - due_s) * 1e3))
 
     async def go_on(calls: asyncio.TaskGroup) -> None:
         due_s = time.monotonic()
@@ -41,16 +41,16 @@ async def live_posts(pay: Callable[[], Awaitable[object]], rate: int) -> AsyncIt
             stopped.set()
 
 
-def taken(posts: list[Post]) -> list[Post]:
+def take_completed(posts: list[LivePost]) -> list[LivePost]:
     """Remove and return the posts that have completed since the previous call."""
     completed = posts[:]
     posts.clear()
     return completed
 
 
-def waits(name: str, posts: Sequence[Post]) -> dict[str, float]:
+def latency_metrics(name: str, posts: Sequence[LivePost]) -> dict[str, float]:
     """Return the p50 and p99 latency of the posts, under keys that start with `name`."""
-    latencies_ms = [post.waited_ms for post in posts] or [0.0]
+    latencies_ms = [post.latency_ms for post in posts] or [0.0]
     return {
         f"{name}_p50": round(float(np.median(latencies_ms)), 1),
         f"{name}_p99": round(float(np.percentile(latencies_ms, 99)), 1),

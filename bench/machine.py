@@ -8,34 +8,34 @@ import time
 from pathlib import Path
 from typing import Final, NamedTuple
 
-LOOP_TURNS: Final = 200_000
+LOOP_ITERATIONS: Final = 200_000
 LOOP_SAMPLES: Final = 15
 
 
-class Processors(NamedTuple):
+class CpuTicks(NamedTuple):
     """CPU ticks of all processors since boot, from /proc/stat."""
 
     ticks: int
     stolen: int
     """Ticks in which this virtual machine was runnable but the host ran something else."""
 
-    def stolen_share_since(self, before: "Processors") -> float:
+    def stolen_share_since(self, before: "CpuTicks") -> float:
         """Return the share of CPU time that the host took since `before`, from 0 to 1."""
         return round((self.stolen - before.stolen) / max(self.ticks - before.ticks, 1), 3)
 
 
-def processors() -> Processors:
+def read_cpu_ticks() -> CpuTicks:
     """Read the current CPU tick counters."""
     ticks = [int(text) for text in Path("/proc/stat").read_text().splitlines()[0].split()[1:9]]
-    return Processors(sum(ticks), ticks[-1])
+    return CpuTicks(sum(ticks), ticks[-1])
 
 
-class MachineRun:
+class MachineConditions:
     """Tracks machine conditions from its creation until `figures` is called."""
 
     def __init__(self) -> None:
         self._load_before, self._fixed_loop_ms_before = os.getloadavg()[0], fixed_loop_ms()
-        self._before = processors()
+        self._before = read_cpu_ticks()
 
     def figures(self) -> dict[str, object]:
         """Return the Python version, initial load, calibration loop times and share of stolen CPU time."""
@@ -44,7 +44,7 @@ class MachineRun:
             "load_before": round(self._load_before, 2),
             "fixed_loop_ms": self._fixed_loop_ms_before,
             "fixed_loop_ms_after": fixed_loop_ms(),
-            "stolen_share": processors().stolen_share_since(self._before),
+            "stolen_share": read_cpu_ticks().stolen_share_since(self._before),
         }
 
 
@@ -55,6 +55,6 @@ def fixed_loop_ms() -> float:
 
 def _loop_s() -> float:
     began_s, total = time.perf_counter(), 0
-    for turn in range(LOOP_TURNS):
+    for turn in range(LOOP_ITERATIONS):
         total += turn & 7
     return time.perf_counter() - began_s

@@ -14,31 +14,33 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Final
 
-from bench.cluster import run_benchmark, say
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of
+from bench.cluster import print_progress, run_benchmark
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser
 from postingengine import Account, Client, Flag, id_of_name, new_id
 from postingengine.testing import Engine, executable
 from postingengine.transfers import Kind, pack
 
 BATCH_TRANSFERS: Final = 8000
 COMMAND_S_MAX: Final = 600
-AMOUNTS: Final = 977
+DISTINCT_AMOUNTS: Final = 977
 """Number of distinct amounts. It is small, so that most lines share their amount with other lines."""
 
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    parser = parser_of("bench.matching", __doc__)
+    parser = create_parser("bench.matching", __doc__)
     parser.add_argument("--lines", type=at_least(1), default=100_000, help="number of lines in the statement")
     parser.add_argument("--entries", type=at_least(1), default=1_000_000, help="number of entries in the account")
-    options, machine = parser.parse_args(), MachineRun()
+    options, machine = parser.parse_args(), MachineConditions()
     with Engine(ledgers=["EUR:2"], replicas=3) as engine, tempfile.TemporaryDirectory() as folder:
-        say(f"posting {options.entries} entries")
+        print_progress(f"posting {options.entries} entries")
         references = _post(engine.client(timeout_s=60.0), options.entries)
         file = Path(folder) / "statement.xml"
-        file.write_text("".join(_statement(references[:: max(options.entries // options.lines, 1)][: options.lines])))
-        say("matching")
+        file.write_text(
+            "".join(_generate_statement(references[:: max(options.entries // options.lines, 1)][: options.lines]))
+        )
+        print_progress("matching")
         report = _match(engine.address, file, options)
     print(json.dumps(machine.figures() | report))
 
@@ -65,7 +67,7 @@ def _post(client: Client, count: int) -> list[tuple[str, int]]:
     """Post entries; return the reference and the amount of each."""
     ours, others = id_of_name("nostro"), id_of_name("customers")
     client.create_accounts([Account(ours, 1), Account(others, 1)]).results()
-    posted = [(new_id(), 100 + number % AMOUNTS) for number in range(count)]
+    posted = [(new_id(), 100 + number % DISTINCT_AMOUNTS) for number in range(count)]
     for start in range(0, count, BATCH_TRANSFERS):
         batch = b"".join(
             pack(Kind.POST, new_id(), ours, others, amount, 1, bytes(16), reference, 0, Flag.NONE, 0, 0, "")
@@ -75,7 +77,7 @@ def _post(client: Client, count: int) -> list[tuple[str, int]]:
     return [(reference.hex, amount) for reference, amount in posted]
 
 
-def _statement(booked: list[tuple[str, int]]) -> Iterator[str]:
+def _generate_statement(booked: list[tuple[str, int]]) -> Iterator[str]:
     """Yield the XML of a camt.053 statement that lists the given (reference, amount) payments."""
     day = time.strftime("%Y-%m-%d", time.gmtime())
 

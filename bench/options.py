@@ -13,19 +13,19 @@ SHARE_MAX: Final = 1.0
 SECONDS_MAX: Final = 3600
 
 
-def at_least(least: int, most: float = math.inf) -> Callable[[str], int]:
+def at_least(minimum: int, maximum: float = math.inf) -> Callable[[str], int]:
     """Return an argparse type for an integer with a lower bound and an optional upper bound."""
-    upper = "on" if most == math.inf else f"to {most}"
+    upper = "on" if maximum == math.inf else f"to {maximum}"
 
     def whole(text: str) -> int:
-        if not text.lstrip("-").isdecimal() or not least <= int(text) <= most:
-            raise argparse.ArgumentTypeError(f"{text} is not a whole number from {least} {upper}")
+        if not text.lstrip("-").isdecimal() or not minimum <= int(text) <= maximum:
+            raise argparse.ArgumentTypeError(f"{text} is not a whole number from {minimum} {upper}")
         return int(text)
 
     return whole
 
 
-def share(text: str) -> float:
+def parse_signed_fraction(text: str) -> float:
     """Parse a fraction of at most 1. Negative values are allowed, because some options give them a meaning."""
     try:
         value = float(text)
@@ -36,41 +36,41 @@ def share(text: str) -> float:
     return value
 
 
-def part(text: str) -> float:
+def parse_fraction(text: str) -> float:
     """Parse a fraction from 0 to 1."""
-    if share(text) < 0:
+    if parse_signed_fraction(text) < 0:
         raise argparse.ArgumentTypeError(f"{text} is not a share from 0 to 1")
-    return share(text)
+    return parse_signed_fraction(text)
 
 
-def number(text: str) -> float:
+def parse_non_negative(text: str) -> float:
     """Parse a finite, non-negative number."""
-    return _up_to(sys.float_info.max, text, "a number from 0 on")
+    return _parse_bounded(sys.float_info.max, text, "a number from 0 on")
 
 
-def _up_to(most: float, text: str, what: str) -> float:
+def _parse_bounded(maximum: float, text: str, expected: str) -> float:
     try:
         value = float(text)
     except ValueError:
         value = -1.0
-    if not 0 <= value <= most:
-        raise argparse.ArgumentTypeError(f"{text} is not {what}")
+    if not 0 <= value <= maximum:
+        raise argparse.ArgumentTypeError(f"{text} is not {expected}")
     return value
 
 
-def above_zero(text: str) -> float:
+def parse_positive(text: str) -> float:
     """Parse a finite number greater than 0."""
-    if not number(text):
+    if not parse_non_negative(text):
         raise argparse.ArgumentTypeError(f"{text} is not a number above 0")
-    return number(text)
+    return parse_non_negative(text)
 
 
-def rates(text: str) -> tuple[float, ...]:
+def parse_rates(text: str) -> tuple[float, ...]:
     """Parse comma-separated rates and return them in ascending order."""
-    return tuple(sorted(map(above_zero, text.split(",")))) if text else ()
+    return tuple(sorted(map(parse_positive, text.split(",")))) if text else ()
 
 
-def some_of(noun: str, names: Collection[str]) -> Callable[[str], tuple[str, ...]]:
+def subset_type(noun: str, names: Collection[str]) -> Callable[[str], tuple[str, ...]]:
     """Return an argparse type for a comma-separated selection from `names`."""
 
     def chosen(text: str) -> tuple[str, ...]:
@@ -83,26 +83,26 @@ def some_of(noun: str, names: Collection[str]) -> Callable[[str], tuple[str, ...
     return chosen
 
 
-def seconds(text: str) -> float:
+def parse_seconds(text: str) -> float:
     """Parse a duration in seconds, from 0 to `SECONDS_MAX`."""
-    return _up_to(SECONDS_MAX, text, f"a number of seconds from 0 to {SECONDS_MAX}")
+    return _parse_bounded(SECONDS_MAX, text, f"a number of seconds from 0 to {SECONDS_MAX}")
 
 
-def some_seconds(text: str) -> float:
+def parse_positive_seconds(text: str) -> float:
     """Parse a duration in seconds that must be greater than 0."""
-    if not seconds(text):
+    if not parse_seconds(text):
         raise argparse.ArgumentTypeError(f"within {text} seconds nothing can be measured")
-    return seconds(text)
+    return parse_seconds(text)
 
 
-def program(path: Path) -> Path:
+def resolve_program(path: Path) -> Path:
     """Return the absolute path of a program. Raise RuntimeError if the current user cannot run it."""
     if (resolved := shutil.which(path)) is None:
         raise RuntimeError(f"{path} does not exist or is not executable")
     return Path(resolved).resolve()
 
 
-def report_folder(path: str) -> Path:
+def create_report_folder(path: str) -> Path:
     """Create the report folder and check that it is writable before measuring. Raise OSError otherwise."""
     folder = Path(path)
     folder.mkdir(parents=True, exist_ok=True)
@@ -110,7 +110,7 @@ def report_folder(path: str) -> Path:
         return folder
 
 
-def parser_of(module: str, docstring: str | None) -> argparse.ArgumentParser:
+def create_parser(module: str, docstring: str | None) -> argparse.ArgumentParser:
     """Create the argument parser for `python -m MODULE`, with defaults shown in its help."""
     return argparse.ArgumentParser(
         prog=f"python -m {module}",

@@ -5,20 +5,20 @@ import shutil
 from pathlib import Path
 from typing import Final
 
-DEBIAN: Final = Path("/usr/lib/postgresql")
+DEBIAN_POSTGRES_FOLDER: Final = Path("/usr/lib/postgresql")
 NOT_INSTALLED: Final = "PostgreSQL's server is not installed: Debian's package is postgresql"
 
 
-def programs() -> Path | None:
+def find_postgres_bin() -> Path | None:
     """Return the folder with `initdb` and `postgres`: from PATH, else Debian's newest version, else None."""
     initdb = shutil.which("initdb")
     if initdb:
         return Path(initdb).resolve().parent
-    installed = sorted(DEBIAN.glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
+    installed = sorted(DEBIAN_POSTGRES_FOLDER.glob("*/bin/initdb"), key=lambda path: int(path.parts[-3]))
     return installed[-1].parent if installed else None
 
 
-def as_owner(folder: Path) -> list[str]:
+def non_root_prefix(folder: Path) -> list[str]:
     """Return the command prefix that runs PostgreSQL as a non-root user, because it refuses to run as root.
 
     If this process is root, `folder` is handed over to the user `nobody`. The `user` argument of `subprocess` is not

@@ -18,12 +18,12 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from apps.common.credentials import shown_to
-from bench.bulk import LEDGER, Load, Stub, create_accounts, open_stub, post_batches
-from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, until_idle
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of
-from bench.single import SingleRun, pairs_in_turn, post_singles
+from apps.common.credentials import select_credentials
+from bench.bulk import LEDGER, BulkLoad, Stub, create_accounts, open_stub, post_batches
+from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster, wait_until_idle
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser
+from bench.single import SingleRun, post_singles, round_robin_pairs
 from engine.config import REPLICAS_MAX
 from postingengine.certificates import Shown
 
@@ -32,18 +32,18 @@ SINGLES_IN_FLIGHT: Final = 256
 PLAIN, SECURE = "plain", "secure"
 
 
-class Side(NamedTuple):
+class ClusterUnderTest(NamedTuple):
     """One of the two clusters, with the client settings used to call it."""
 
     cluster: BenchCluster
-    shown: Shown | None
+    credentials: Shown | None
     """Credentials that include the certificate paths, which the client needs to use the binary transport."""
     stub: Stub
 
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    options, machine = _options(), MachineRun()
+    options, machine = _parse_options(), MachineConditions()
     with tempfile.TemporaryDirectory(prefix="bench-secure-") as name:
         for side in (PLAIN, SECURE):
             (Path(name) / side).mkdir()
@@ -57,8 +57,8 @@ def main() -> None:
         sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.secure", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.secure", __doc__)
     parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3, help="replicas per cluster")
     parser.add_argument(
         "--turns", type=at_least(1), default=7, help="rounds per cluster for each of the three workloads"
@@ -71,16 +71,19 @@ def _options() -> argparse.Namespace:
 
 
 async def _run(plain: BenchCluster, secure: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
-    credentials = shown_to(None, secure.folder, None, None, None)
+    credentials = select_credentials(None, secure.folder, None, None, None)
     plain_channel, plain_stub = open_stub(plain.router)
     secure_channel, secure_stub = open_stub(secure.router, secure.credentials)
     async with plain_channel, secure_channel:
-        sides = {PLAIN: Side(plain, None, plain_stub), SECURE: Side(secure, credentials, secure_stub)}
+        sides = {
+            PLAIN: ClusterUnderTest(plain, None, plain_stub),
+            SECURE: ClusterUnderTest(secure, credentials, secure_stub),
+        }
         return await _compare(sides, options)
 
 
-async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[str, object]:
-    load = Load(options.seed, ACCOUNTS)
+async def _compare(sides: dict[str, ClusterUnderTest], options: argparse.Namespace) -> dict[str, object]:
+    load = BulkLoad(options.seed, ACCOUNTS)
     ids, packed = load.ids, load.take((options.turns + 1) * options.batches)
     moved = {name: np.zeros(ACCOUNTS, np.int64) for name in sides}
     for side in sides.values():
@@ -95,9 +98,11 @@ async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[
         return run.posted / run.seconds
 
     async def singles(name: str, count: int, in_flight: int) -> SingleRun:
-        side, pairs = sides[name], pairs_in_turn(ACCOUNTS, count)
-        run = await post_singles(side.cluster.router, ids, pairs, LEDGER, in_flight=in_flight, credentials=side.shown)
-        moved[name] += run.moved
+        side, pairs = sides[name], round_robin_pairs(ACCOUNTS, count)
+        run = await post_singles(
+            side.cluster.router, ids, pairs, LEDGER, in_flight=in_flight, credentials=side.credentials
+        )
+        moved[name] += run.balance_changes
         return run
 
     async def in_flight(name: str, _: int) -> float:
@@ -111,28 +116,28 @@ async def _compare(sides: dict[str, Side], options: argparse.Namespace) -> dict[
     async def alone(name: str, _: int) -> float:
         return statistics.median((await singles(name, options.idle_posts, 1)).latencies_ms)
 
-    say(f"bulk, in {options.turns + 1} rounds")
-    bulk_rates = await _in_turns(bulk, options.turns)
-    say("single posts")
-    rates = await _in_turns(in_flight, options.turns)
-    say("sequential posts, after the replicas are idle")
+    print_progress(f"bulk, in {options.turns + 1} rounds")
+    bulk_rates = await _measure_alternately(bulk, options.turns)
+    print_progress("single posts")
+    rates = await _measure_alternately(in_flight, options.turns)
+    print_progress("sequential posts, after the replicas are idle")
     for side in sides.values():
-        await until_idle(side.cluster)
-    latencies = await _in_turns(alone, options.turns)
+        await wait_until_idle(side.cluster)
+    latencies = await _measure_alternately(alone, options.turns)
     return {
         "replicas": options.replicas,
-        **_figures("bulk_transfers_per_s", bulk_rates),
+        **_median_metrics("bulk_transfers_per_s", bulk_rates),
         "bulk_ratio": _ratio(bulk_rates),
-        **_figures(f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s", rates),
+        **_median_metrics(f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s", rates),
         f"in_flight_{SINGLES_IN_FLIGHT}_ratio": _ratio(rates),
         **{f"idle_post_ms_p50_{name}": round(statistics.median(values), 2) for name, values in latencies.items()},
         "idle_post_ms_more": round(statistics.median(map(float.__sub__, latencies[SECURE], latencies[PLAIN])), 2),
         **{metric: round(statistics.median(values), 2) for metric, values in cpu_us.items()},
-        "differences": sum([await load.differences(side.stub, moved[name]) for name, side in sides.items()]),
+        "differences": sum([await load.count_wrong_balances(side.stub, moved[name]) for name, side in sides.items()]),
     }
 
 
-async def _in_turns(measure: Callable[[str, int], Awaitable[float]], turns: int) -> dict[str, list[float]]:
+async def _measure_alternately(measure: Callable[[str, int], Awaitable[float]], turns: int) -> dict[str, list[float]]:
     """Measure both clusters in alternating order, and return their results without the warm-up round."""
     results: dict[str, list[float]] = {PLAIN: [], SECURE: []}
     for turn in range(turns + 1):
@@ -141,13 +146,13 @@ async def _in_turns(measure: Callable[[str, int], Awaitable[float]], turns: int)
     return {name: values[1:] for name, values in results.items()}
 
 
-def _cpu_s(side: Side) -> float:
+def _cpu_s(side: ClusterUnderTest) -> float:
     """Return the total CPU time of the client, router and replicas. Other load on the machine barely affects it."""
     return time.process_time() + sum(usage.cpu_s for usage in side.cluster.router_usage()) + side.cluster.node_cpu_s()
 
 
-def _figures(what: str, found: dict[str, list[float]]) -> dict[str, int]:
-    return {f"{what}_{name}": round(statistics.median(rates)) for name, rates in found.items()}
+def _median_metrics(metric: str, rates_by_cluster: dict[str, list[float]]) -> dict[str, int]:
+    return {f"{metric}_{name}": round(statistics.median(rates)) for name, rates in rates_by_cluster.items()}
 
 
 def _ratio(rates: dict[str, list[float]]) -> float:

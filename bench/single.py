@@ -19,11 +19,11 @@ class SingleRun(NamedTuple):
     seconds: float
     latencies_ms: tuple[float, ...]
     """Latency of each post, in ascending order."""
-    moved: npt.NDArray[np.int64]
+    balance_changes: npt.NDArray[np.int64]
     """Net change of each account's balance in minor units, shape (n,)."""
 
 
-def pairs_in_turn(accounts: int, count: int) -> npt.NDArray[np.int64]:
+def round_robin_pairs(accounts: int, count: int) -> npt.NDArray[np.int64]:
     """Return about `count` (debit, credit) pairs of distinct account indexes in round-robin order, shape (n, 2)."""
     numbers = np.arange(count)
     pairs: npt.NDArray[np.int64] = np.stack((numbers % accounts, (numbers * 7 + 1) % accounts), axis=1)
@@ -61,7 +61,7 @@ async def post_singles(
         started = time.perf_counter()
         await asyncio.gather(*(caller(client) for _ in range(in_flight)))
         seconds = time.perf_counter() - started
-    return SingleRun(len(latencies), seconds, tuple(sorted(latencies)), _moved(len(ids), pairs))
+    return SingleRun(len(latencies), seconds, tuple(sorted(latencies)), _balance_changes(len(ids), pairs))
 
 
 async def post_one_by_one(
@@ -75,7 +75,7 @@ async def post_one_by_one(
     return await post_singles(address, ids, pairs, ledger, in_flight=1, credentials=credentials)
 
 
-def _moved(accounts: int, pairs: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+def _balance_changes(accounts: int, pairs: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     moved = np.zeros(accounts, np.int64)
     np.subtract.at(moved, pairs[:, 0], 1)
     np.add.at(moved, pairs[:, 1], 1)

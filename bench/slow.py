@@ -22,24 +22,26 @@ import numpy.typing as npt
 
 from bench.batches import account_ids
 from bench.bulk import ACCOUNTS, LEDGER, create_accounts, open_stub
-from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, until_idle
-from bench.machine import MachineRun
-from bench.options import above_zero, at_least, parser_of
-from bench.single import pairs_in_turn
+from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster, wait_until_idle
+from bench.machine import MachineConditions
+from bench.options import at_least, create_parser, parse_positive
+from bench.single import round_robin_pairs
 from postingengine import Client
 
 WARM_UP_POSTS: Final = 500
 """Number of warm-up posts, enough for all lazily started threads to exist."""
 LOOP: Final = "loop"
-OTHERS: Final = "other work on the processors"
-DISK: Final = "the disk, or the host"
+CAUSE_CPU_CONTENTION: Final = "other work on the processors"
+CAUSE_DISK: Final = "the disk, or the host"
 EXPLAINED_SHARE_MIN: Final = 1 / 3
 """Share of a post's excess over the median latency that a cause must account for."""
 
 Times = npt.NDArray[np.float64]
 
 
-def causes(took_ms: Times, ran_ms: Times, waited_ms: Times, names: Sequence[str], slow_ms: float) -> Counter[str]:
+def count_slow_causes(
+    took_ms: Times, ran_ms: Times, waited_ms: Times, names: Sequence[str], slow_ms: float
+) -> Counter[str]:
     """Count the slow posts by cause.
 
     `took_ms` holds the latencies, shape (posts,). `ran_ms` and `waited_ms` hold how long each thread ran and waited for
@@ -54,11 +56,11 @@ def causes(took_ms: Times, ran_ms: Times, waited_ms: Times, names: Sequence[str]
         if ran_more[post].max() >= needed_ms[post]:
             counts[names[ran_more[post].argmax()]] += 1
         else:
-            counts[OTHERS if waited_more[post] >= needed_ms[post] else DISK] += 1
+            counts[CAUSE_CPU_CONTENTION if waited_more[post] >= needed_ms[post] else CAUSE_DISK] += 1
     return counts
 
 
-def _threads(cluster: BenchCluster) -> list[tuple[str, Path]]:
+def _list_threads(cluster: BenchCluster) -> list[tuple[str, Path]]:
     """Return the name and /proc folder of the calling thread and of every server thread."""
     threads = [(f"caller {LOOP}", Path("/proc/thread-self"))]
     for kind, pids in (("replica", cluster.node_pids), ("router", cluster.router_pids)):
@@ -69,9 +71,9 @@ def _threads(cluster: BenchCluster) -> list[tuple[str, Path]]:
     return threads
 
 
-def traced(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, slow_ms: float) -> dict[str, object]:
+def trace_posts(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, slow_ms: float) -> dict[str, object]:
     """Post while sampling thread statistics, and return the metrics. Raise RuntimeError if a post is refused."""
-    pairs = pairs_in_turn(len(accounts), WARM_UP_POSTS + posts).tolist()
+    pairs = round_robin_pairs(len(accounts), WARM_UP_POSTS + posts).tolist()
     with Client(cluster.router) as client, ExitStack() as opened:
 
         def post_ms(debit: int, credit: int) -> float:
@@ -82,12 +84,12 @@ def traced(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, slow_ms
 
         for pair in pairs[:WARM_UP_POSTS]:
             post_ms(*pair)
-        names, tasks = zip(*_threads(cluster), strict=True)
+        names, tasks = zip(*_list_threads(cluster), strict=True)
         files = [opened.enter_context((task / "schedstat").open("rb", buffering=0)).fileno() for task in tasks]
-        latencies_ms, readings = [], [[_read(file) for file in files]]
+        latencies_ms, readings = [], [[_read_schedstat(file) for file in files]]
         for pair in pairs[WARM_UP_POSTS:]:
             latencies_ms.append(post_ms(*pair))
-            readings.append([_read(file) for file in files])
+            readings.append([_read_schedstat(file) for file in files])
     so_far_ns = np.maximum.accumulate(
         [[list(map(int, schedstat.split()[:2])) for schedstat in reading] for reading in readings]
     )
@@ -96,37 +98,39 @@ def traced(cluster: BenchCluster, accounts: Sequence[bytes], posts: int, slow_ms
     return {
         "posts": len(latencies_ms),
         "post_ms": {f"p{share}": round(float(np.percentile(latencies_ms, share)), 2) for share in (50, 90, 99, 99.9)},
-        "slow_posts_by_cause": dict(causes(np.array(latencies_ms), ran_ms, waited_ms, names, slow_ms).most_common()),
+        "slow_posts_by_cause": dict(
+            count_slow_causes(np.array(latencies_ms), ran_ms, waited_ms, names, slow_ms).most_common()
+        ),
         "cpu_us_per_post": each_us,
     }
 
 
-def _read(file: int) -> bytes:
+def _read_schedstat(file: int) -> bytes:
     try:
         return os.pread(file, 64, 0)
     except ProcessLookupError:  # the thread has ended
         return b"0 0"
 
 
-async def _prepared(cluster: BenchCluster) -> list[bytes]:
+async def _prepare_accounts(cluster: BenchCluster) -> list[bytes]:
     ids = account_ids(ACCOUNTS, 1)
     channel, stub = open_stub(cluster.router, None)
     async with channel:
         await create_accounts(stub, ids, ledger=LEDGER)
-    await until_idle(cluster)
+    await wait_until_idle(cluster)
     return [row.tobytes() for row in ids]
 
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    parser = parser_of("bench.slow", __doc__)
+    parser = create_parser("bench.slow", __doc__)
     parser.add_argument("--posts", type=at_least(1), default=5000, help="number of sequential posts")
-    parser.add_argument("--slow-ms", type=above_zero, default=2.0, help="a post that takes longer is slow")
-    options, machine = parser.parse_args(), MachineRun()
+    parser.add_argument("--slow-ms", type=parse_positive, default=2.0, help="a post that takes longer is slow")
+    options, machine = parser.parse_args(), MachineConditions()
     with tempfile.TemporaryDirectory(prefix="bench-slow-") as name, running_cluster(Path(name), replicas=3) as cluster:
-        accounts = asyncio.run(_prepared(cluster))
-        say(f"{options.posts} posts, one at a time")
-        figures = traced(cluster, accounts, options.posts, options.slow_ms)
+        accounts = asyncio.run(_prepare_accounts(cluster))
+        print_progress(f"{options.posts} posts, one at a time")
+        figures = trace_posts(cluster, accounts, options.posts, options.slow_ms)
     print(json.dumps(machine.figures() | figures))
 
 

@@ -28,44 +28,44 @@ from bench.bulk import (
     CALLS_IN_FLIGHT,
     LEDGER,
     BulkRun,
-    balances,
     create_accounts,
     open_stub,
     post_batches,
+    read_balances,
 )
-from bench.cluster import BenchCluster, run_benchmark, running_cluster, say, until_idle
-from bench.cross import CrossOptions, cross_figures
-from bench.machine import MachineRun, processors
-from bench.options import at_least, parser_of
-from bench.single import SingleRun, pairs_in_turn, post_one_by_one, post_singles
+from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster, wait_until_idle
+from bench.cross import CrossOptions, measure_cross_group
+from bench.machine import MachineConditions, read_cpu_ticks
+from bench.options import at_least, create_parser
+from bench.single import SingleRun, post_one_by_one, post_singles, round_robin_pairs
 from engine.config import REPLICAS_MAX
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Limits
 
 WARM_UP_BATCHES: Final = 12
 SINGLES_IN_FLIGHT: Final = 256
-ROOMY: Final = Limits(payment_max=uint128(10**6), day_max=uint128(10**12), month_max=uint128(10**13))
+GENEROUS_LIMITS: Final = Limits(payment_max=uint128(10**6), day_max=uint128(10**12), month_max=uint128(10**13))
 """Velocity limits so high that every payment is checked and counted but none is refused."""
 
 
 def main() -> None:
     """Run the benchmark and print its JSON line."""
-    options, machine = _options(), MachineRun()
+    options, machine = _parse_options(), MachineConditions()
     with (
         tempfile.TemporaryDirectory(prefix="bench-smoke-") as name,
         running_cluster(Path(name), replicas=options.replicas, secure=options.secure) as cluster,
     ):
         report = asyncio.run(_run(cluster, options))
     if options.cross_batches:
-        report |= _cross(options)
+        report |= _run_cross_group(options)
     report = machine.figures() | report
     print(json.dumps(report))
     if report["differences"] or report.get("cross_group_differences"):
         sys.exit("the balances do not match the posted batches, so the results above are invalid")
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.smoke", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.smoke", __doc__)
     parser.add_argument("--replicas", type=at_least(1, REPLICAS_MAX), default=3, help="replicas per group")
     parser.add_argument("--batches", type=at_least(1), default=240, help="bulk batches of 8190 transfers")
     parser.add_argument("--singles", type=at_least(1), default=150_000, help="single posts, 256 in flight")
@@ -81,14 +81,14 @@ def _options() -> argparse.Namespace:
     return parser.parse_args()
 
 
-def _cross(options: argparse.Namespace) -> dict[str, object]:
+def _run_cross_group(options: argparse.Namespace) -> dict[str, object]:
     """Run the cross-group benchmark on a separate cluster."""
     cross_options = CrossOptions(options.cross_batches, options.idle_posts, options.seed)
     with (
         tempfile.TemporaryDirectory(prefix="bench-smoke-") as name,
         running_cluster(Path(name), replicas=options.replicas, groups=2, secure=options.secure) as cluster,
     ):
-        return asyncio.run(cross_figures(cluster, cross_options))
+        return asyncio.run(measure_cross_group(cluster, cross_options))
 
 
 async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, object]:
@@ -101,41 +101,41 @@ async def _run(cluster: BenchCluster, options: argparse.Namespace) -> dict[str, 
     ]
     channel, stub = open_stub(cluster.router, cluster.credentials)
     async with channel:
-        await create_accounts(stub, ids, ledger=LEDGER, debit_limits=ROOMY if options.limits else None)
+        await create_accounts(stub, ids, ledger=LEDGER, debit_limits=GENEROUS_LIMITS if options.limits else None)
         packed = [batch.tobytes() for batch in batches]
         await post_batches(stub, packed[:WARM_UP_BATCHES], in_flight=CALLS_IN_FLIGHT)
         before, client_before, disk_before = cluster.node_usage(), time.process_time(), cluster.data_bytes()
         router_before = cluster.router_usage()
-        say(f"bulk: {options.batches} batches of {BATCH_TRANSFERS} transfers")
+        print_progress(f"bulk: {options.batches} batches of {BATCH_TRANSFERS} transfers")
         bulk = await post_batches(stub, packed[WARM_UP_BATCHES:], in_flight=CALLS_IN_FLIGHT)
         after, client_after = cluster.node_usage(), time.process_time()
         router_after = cluster.router_usage()
         disk = cluster.data_bytes()
-        pairs = pairs_in_turn(ACCOUNTS, options.singles)
-        say(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
+        pairs = round_robin_pairs(ACCOUNTS, options.singles)
+        print_progress(f"{options.singles} single posts, {SINGLES_IN_FLIGHT} in flight")
         before_singles = _cpu_s(cluster)
         singles = await post_singles(
             cluster.router, ids, pairs, LEDGER, in_flight=SINGLES_IN_FLIGHT, credentials=cluster.credentials
         )
-        singles_used = _cpu_each(before_singles, _cpu_s(cluster), singles.posted / 1e6)
-        say("waiting until the replicas are idle")
-        idle_after_s = await until_idle(cluster)
-        say(f"{options.idle_posts} posts, one at a time")
-        before_idle, processors_before = _cpu_s(cluster), processors()
-        idle_pairs = pairs_in_turn(ACCOUNTS, options.idle_posts)
+        singles_used = _cpu_us_per_post(before_singles, _cpu_s(cluster), singles.posted / 1e6)
+        print_progress("waiting until the replicas are idle")
+        idle_after_s = await wait_until_idle(cluster)
+        print_progress(f"{options.idle_posts} posts, one at a time")
+        before_idle, processors_before = _cpu_s(cluster), read_cpu_ticks()
+        idle_pairs = round_robin_pairs(ACCOUNTS, options.idle_posts)
         idle = await post_one_by_one(cluster.router, ids, idle_pairs, LEDGER, cluster.credentials)
-        idle_used = _cpu_each(before_idle, _cpu_s(cluster), idle.posted / 1e6)
-        idle_stolen = processors().stolen_share_since(processors_before)
-        actual = await balances(stub, ids)
-    expected = expected_balances(batches, ids) + singles.moved + idle.moved
+        idle_used = _cpu_us_per_post(before_idle, _cpu_s(cluster), idle.posted / 1e6)
+        idle_stolen = read_cpu_ticks().stolen_share_since(processors_before)
+        actual = await read_balances(stub, ids)
+    expected = expected_balances(batches, ids) + singles.balance_changes + idle.balance_changes
     cpu = [(b.cpu_s - a.cpu_s) / bulk.posted * 1e6 for a, b in zip(before, after, strict=True)]
     router_cpu = sum(b.cpu_s - a.cpu_s for a, b in zip(router_before, router_after, strict=True))
     return {
         "replicas": options.replicas,
-        **_bulk_figures(bulk, cpu),
+        **_bulk_metrics(bulk, cpu),
         "router_cpu_us_per_transfer": round(router_cpu / bulk.posted * 1e6, 3),
         "client_cpu_us_per_transfer": round((client_after - client_before) / bulk.posted * 1e6, 3),
-        **_single_figures(singles, idle),
+        **_single_metrics(singles, idle),
         f"in_flight_{SINGLES_IN_FLIGHT}_cpu_us": singles_used,
         "idle_post_cpu_us": idle_used,
         "idle_post_stolen_share": idle_stolen,
@@ -157,12 +157,12 @@ def _cpu_s(cluster: BenchCluster) -> dict[str, float]:
     }
 
 
-def _cpu_each(before: dict[str, float], after: dict[str, float], million_posts: float) -> dict[str, float]:
+def _cpu_us_per_post(before: dict[str, float], after: dict[str, float], million_posts: float) -> dict[str, float]:
     """Return the CPU microseconds per post for the client, the routers and the replicas."""
     return {side: round((after[side] - before[side]) / million_posts, 1) for side in before}
 
 
-def _bulk_figures(bulk: BulkRun, cpu_us: list[float]) -> dict[str, object]:
+def _bulk_metrics(bulk: BulkRun, cpu_us: list[float]) -> dict[str, object]:
     return {
         "bulk_transfers_per_s": round(bulk.posted / bulk.seconds),
         "bulk_call_ms_p50": round(statistics.median(bulk.latencies_ms), 1),
@@ -172,7 +172,7 @@ def _bulk_figures(bulk: BulkRun, cpu_us: list[float]) -> dict[str, object]:
     }
 
 
-def _single_figures(singles: SingleRun, idle: SingleRun) -> dict[str, object]:
+def _single_metrics(singles: SingleRun, idle: SingleRun) -> dict[str, object]:
     return {
         f"in_flight_{SINGLES_IN_FLIGHT}_transfers_per_s": round(singles.posted / singles.seconds),
         "idle_post_ms_p50": round(statistics.median(idle.latencies_ms), 2),

@@ -10,7 +10,7 @@ PAGE_BYTES: Final = os.sysconf("SC_PAGE_SIZE")
 DISK_BLOCK_BYTES: Final = 512
 
 
-class Usage(NamedTuple):
+class ProcessUsage(NamedTuple):
     """CPU time and memory of one process."""
 
     cpu_s: float
@@ -19,14 +19,14 @@ class Usage(NamedTuple):
     """Resident memory now, MB (10^6 bytes)."""
 
 
-def usage_of(pid: int) -> Usage:
+def read_usage(pid: int) -> ProcessUsage:
     """Read the usage of a running process. Raise FileNotFoundError if it has exited."""
     stat = Path(f"/proc/{pid}/stat").read_text().rsplit(")", 1)[1].split()
     resident_pages = int(Path(f"/proc/{pid}/statm").read_text().split()[1])
-    return Usage((int(stat[11]) + int(stat[12])) / TICKS_PER_S, resident_pages * PAGE_BYTES / 1e6)
+    return ProcessUsage((int(stat[11]) + int(stat[12])) / TICKS_PER_S, resident_pages * PAGE_BYTES / 1e6)
 
 
-def written_bytes_of(pid: int) -> int:
+def read_written_bytes(pid: int) -> int:
     """Return the bytes that a process has written to disk. Raise FileNotFoundError if it has exited."""
     counters = dict(line.split(": ") for line in Path(f"/proc/{pid}/io").read_text().splitlines())
     return int(counters["write_bytes"])
@@ -37,7 +37,7 @@ def bytes_on_disk(folder: Path) -> int:
     return sum(path.stat().st_blocks * DISK_BLOCK_BYTES for path in folder.rglob("*") if path.is_file())
 
 
-class FamilyUsage(NamedTuple):
+class ProcessTreeUsage(NamedTuple):
     """Combined usage of a process and its descendants, including those that have exited."""
 
     cpu_s: float
@@ -48,15 +48,17 @@ class FamilyUsage(NamedTuple):
     """Bytes that these processes have written to disk."""
 
 
-def family_usage(pid: int) -> FamilyUsage:
+def read_tree_usage(pid: int) -> ProcessTreeUsage:
     """Read the usage of a process and its descendants. Raise FileNotFoundError if the process has exited."""
     fields = _stat_fields()
     members = [pid]
     for parent in members:
         members += [child for child, child_fields in fields.items() if int(child_fields[1]) == parent]
     ticks = sum(int(ticks) for member in members if member in fields for ticks in fields[member][11:15])
-    return FamilyUsage(
-        ticks / TICKS_PER_S, sum(map(_proportional_mb, members)), written_bytes_of(pid) + _written(members[1:])
+    return ProcessTreeUsage(
+        ticks / TICKS_PER_S,
+        sum(map(_proportional_mb, members)),
+        read_written_bytes(pid) + _sum_written_bytes(members[1:]),
     )
 
 
@@ -80,11 +82,11 @@ def _proportional_mb(pid: int) -> float:
     return 0.0
 
 
-def _written(pids: list[int]) -> int:
+def _sum_written_bytes(pids: list[int]) -> int:
     total = 0
     for pid in pids:
         with contextlib.suppress(OSError):
-            total += written_bytes_of(pid)
+            total += read_written_bytes(pid)
     return total
 
 

@@ -31,8 +31,8 @@ from itertools import pairwise
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
-FORMAT: Final = 1
-STRAY_BYTES_MAX: Final = 60
+HISTORY_FORMAT_VERSION: Final = 1
+SKIPPED_LINE_BYTES_MAX: Final = 60
 """How many bytes of an unparseable line are kept for the report."""
 POST: Final = "post"
 BALANCES: Final = "balances"
@@ -46,11 +46,11 @@ STATEMENT: Final = "statement"
 EVENTS: Final = "events"
 REMARK: Final = ""
 """The kind of a note that adds details to a fault."""
-UNMENDED: Final = "unmended"
+UNREPAIRED: Final = "unmended"
 """The kind of a note that reports a fault that could not be injected or repaired."""
 
 
-class Leg(NamedTuple):
+class RecordedLeg(NamedTuple):
     """One transfer as recorded in the history. Amounts are in minor units."""
 
     id: str
@@ -67,7 +67,7 @@ class Leg(NamedTuple):
     keep_rest: bool = False
 
 
-class Told(NamedTuple):
+class LegResult(NamedTuple):
     """The cluster's response to one leg of a post."""
 
     outcome: str
@@ -79,7 +79,7 @@ class Told(NamedTuple):
     replayed: bool
 
 
-class Held(NamedTuple):
+class ObservedBalance(NamedTuple):
     """An account's balance as returned by one read."""
 
     debits: int
@@ -96,7 +96,7 @@ class Held(NamedTuple):
     """For a stale read, the reported upper bound on its age."""
 
 
-class PastHeld(NamedTuple):
+class HistoricalBalance(NamedTuple):
     """An account's balance at a past time, as returned by a historical read."""
 
     debits: int
@@ -105,7 +105,7 @@ class PastHeld(NamedTuple):
     """The time up to which the response is complete, in nanoseconds since 1970."""
 
 
-class HoldState(NamedTuple):
+class ObservedReservation(NamedTuple):
     """A reservation's state and remaining amount, as returned by one read."""
 
     state: str
@@ -113,7 +113,7 @@ class HoldState(NamedTuple):
     remaining: int
 
 
-class Line(NamedTuple):
+class RecordedStatementLine(NamedTuple):
     """One line of an account statement."""
 
     id: str
@@ -128,7 +128,7 @@ class Line(NamedTuple):
     """The position in the journal of the account's group, which gives the order of the account's changes."""
 
 
-class Event(NamedTuple):
+class RecordedEvent(NamedTuple):
     """An event received by a subscriber to the run's accounts."""
 
     id: str
@@ -141,7 +141,7 @@ class Event(NamedTuple):
     position: int
 
 
-class Account(NamedTuple):
+class RunAccount(NamedTuple):
     """An account that the run created, with its limits."""
 
     id: str
@@ -152,26 +152,26 @@ class Account(NamedTuple):
 
 
 @dataclass(slots=True)
-class Call:
+class RecordedCall:
     """One request to the cluster, with its response or failure."""
 
     number: int
-    do: str
-    by: str
-    asked_ns: int
-    through: int = 0
-    legs: tuple[Leg, ...] = ()
+    operation: str
+    scenario: str
+    sent_ns: int
+    server_number: int = 0
+    legs: tuple[RecordedLeg, ...] = ()
     names: tuple[str, ...] = ()
     time: int = 0
-    answered_ns: int | None = None
-    told: Any = None
+    responded_ns: int | None = None
+    result: Any = None
     """The result, or None if there was none. It has one item per leg, name, statement line or event."""
     fault: str = ""
     unknown: bool = True
     pages: list[Any] = field(default_factory=list)
 
 
-class Note(NamedTuple):
+class HistoryNote(NamedTuple):
     """A note in the history about a fault, written by the injector or by the tester."""
 
     at_ns: int
@@ -180,7 +180,7 @@ class Note(NamedTuple):
     """The fault type, `REMARK` or `UNREPAIRED`. It is None for a note that the tester appended by hand."""
 
 
-class Stray(NamedTuple):
+class SkippedLine(NamedTuple):
     """A line of the history file that could not be parsed and was skipped."""
 
     line: int
@@ -195,35 +195,35 @@ class History:
     """The parsed contents of a run's history file."""
 
     run: str
-    accounts: dict[str, Account]
-    calls: list[Call]
+    accounts: dict[str, RunAccount]
+    calls: list[RecordedCall]
     began_at: str = ""
     ledger: int = 0
-    notes: list[Note] = field(default_factory=list)
-    over_ns: int | None = None
+    notes: list[HistoryNote] = field(default_factory=list)
+    load_ended_ns: int | None = None
     """When the load ended, or None if the run was interrupted before that."""
-    is_cut: bool = True
+    was_interrupted: bool = True
     """Whether the run was interrupted, so that the history may be missing requests that were sent."""
-    lost: list[range] = field(default_factory=list)
+    missing_calls: list[range] = field(default_factory=list)
     """The ranges of call numbers whose request lines are missing."""
-    strays: list[Stray] = field(default_factory=list)
+    skipped_lines: list[SkippedLine] = field(default_factory=list)
 
     @property
-    def is_whole(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether no line that the run wrote is missing or corrupt, apart from a truncated end."""
-        return not self.lost and not any(line.is_of_run for line in self.strays)
+        return not self.missing_calls and not any(line.is_of_run for line in self.skipped_lines)
 
     @property
     def ended_ns(self) -> int:
         """The time of the last request or response, in nanoseconds since the start of the run."""
-        return max((call.answered_ns or call.asked_ns for call in self.calls), default=0)
+        return max((call.responded_ns or call.sent_ns for call in self.calls), default=0)
 
 
-class HistoryBroken(ValueError):
+class InvalidHistory(ValueError):
     """The file cannot be used as a history. The message gives the reason."""
 
 
-class Writer:
+class HistoryWriter:
     """Appends lines to a history without buffering, so that the file is complete even if the process is killed.
 
     A file lock allows only one writer at a time.
@@ -235,7 +235,7 @@ class Writer:
         self._calls = 0
 
     @classmethod
-    def going_on(cls, path: Path) -> "tuple[Writer, History]":
+    def reopen(cls, path: Path) -> "tuple[HistoryWriter, History]":
         """Reopen a history for appending, and return the writer and the parsed history.
 
         Raises `InvalidHistory` if the file is invalid or another process is still writing to it.
@@ -248,22 +248,22 @@ class Writer:
             os.close(writer._file)
             raise
         writer._calls = max(
-            [call.number for call in history.calls] + [numbers[-1] for numbers in history.lost], default=0
+            [call.number for call in history.calls] + [numbers[-1] for numbers in history.missing_calls], default=0
         )
         writer._torn_at = path.read_bytes().rfind(b"\n") + 1
         return writer, history
 
-    def _open(self, path: Path, begun: int) -> None:
+    def _open(self, path: Path, create_flags: int) -> None:
         self._torn_at: int | None = None
         """The offset of an incomplete last line, which must be truncated before the next line is appended."""
-        self._file = os.open(path, os.O_RDWR | os.O_APPEND | begun, 0o644)
+        self._file = os.open(path, os.O_RDWR | os.O_APPEND | create_flags, 0o644)
         try:
             fcntl.flock(self._file, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
             os.close(self._file)
-            raise HistoryBroken(f"{path} is still being written: wait until its run has ended") from None
+            raise InvalidHistory(f"{path} is still being written: wait until its run has ended") from None
 
-    def __enter__(self) -> "Writer":
+    def __enter__(self) -> "HistoryWriter":
         """Return this writer for use in a `with` block."""
         return self
 
@@ -271,19 +271,27 @@ class Writer:
         """Close the file and release its lock."""
         os.close(self._file)
 
-    def begin(self, run: str, accounts: dict[str, Account], *, began_at: str, ledger: int) -> None:
+    def write_header(self, run: str, accounts: dict[str, RunAccount], *, began_at: str, ledger: int) -> None:
         """Write the header line, which identifies the run and its accounts."""
-        encoded_accounts = {name: _named(account) for name, account in accounts.items()}
-        self._write({"chaos": FORMAT, "run": run, "began_at": began_at, "ledger": ledger, "accounts": encoded_accounts})
+        encoded_accounts = {name: _encode_account(account) for name, account in accounts.items()}
+        self._write(
+            {
+                "chaos": HISTORY_FORMAT_VERSION,
+                "run": run,
+                "began_at": began_at,
+                "ledger": ledger,
+                "accounts": encoded_accounts,
+            }
+        )
 
-    def ask(
+    def write_request(
         self,
         at_ns: int,
         do: str,
         by: str,
         through: int = 0,
         *,
-        legs: Iterable[Leg] = (),
+        legs: Iterable[RecordedLeg] = (),
         names: Iterable[str] = (),
         time: int = 0,
     ) -> int:
@@ -291,7 +299,7 @@ class Writer:
         self._calls += 1
         line: dict[str, Any] = {"n": self._calls, "at": at_ns, "do": do, "by": by, "through": through}
         if do == POST:
-            line["legs"] = [_short(leg) for leg in legs]
+            line["legs"] = [_encode_leg(leg) for leg in legs]
         else:
             line["names"] = list(names)
         if time:
@@ -299,23 +307,23 @@ class Writer:
         self._write(line)
         return self._calls
 
-    def answer(self, number: int, at_ns: int, told: object) -> None:
+    def write_response(self, number: int, at_ns: int, result: object) -> None:
         """Record the successful response to a call."""
-        self._write({"n": number, "at": at_ns, "told": told})
+        self._write({"n": number, "at": at_ns, "told": result})
 
-    def note(self, at_ns: int, text: str, kind: str | None = None) -> None:
+    def write_note(self, at_ns: int, text: str, kind: str | None = None) -> None:
         """Record a note about a fault."""
         self._write({"at": at_ns, "note": text} | ({} if kind is None else {"kind": kind}))
 
-    def over(self, at_ns: int, *, is_cut: bool = False) -> None:
-        """Record the end of the load. `is_cut` marks a run that was interrupted."""
+    def write_load_end(self, at_ns: int, *, is_cut: bool = False) -> None:
+        """Record the end of the load. `was_interrupted` marks a run that was interrupted."""
         self._write({"at": at_ns, "over": True} | ({"cut": True} if is_cut else {}))
 
-    def page(self, number: int, page: object) -> None:
+    def write_page(self, number: int, page: object) -> None:
         """Record one page of a long response."""
         self._write({"n": number, "page": page})
 
-    def fail(self, number: int, at_ns: int, fault: str, *, unknown: bool) -> None:
+    def write_failure(self, number: int, at_ns: int, fault: str, *, unknown: bool) -> None:
         """Record that a call failed. `unknown` means that the request may still have taken effect."""
         self._write({"n": number, "at": at_ns, "fault": fault, "unknown": unknown})
 
@@ -328,54 +336,54 @@ class Writer:
             remaining = remaining[os.write(self._file, remaining) :]
 
 
-def _named(account: Account) -> dict[str, Any]:
+def _encode_account(account: RunAccount) -> dict[str, Any]:
     """Encode an account, omitting a zero `day_max` so that older releases can still read the history."""
     return {name: value for name, value in account._asdict().items() if value or name != "day_max"}
 
 
 def read_history(path: Path) -> History:
     """Parse a history file, ignoring an incomplete last line. Raises `InvalidHistory` or OSError."""
-    strays: list[Stray] = []
-    lines = _lines(path, strays)
+    strays: list[SkippedLine] = []
+    lines = _iter_lines(path, strays)
     header = next(lines, (0, b"", {}))[2]
-    if header.get("chaos") != FORMAT:
-        raise HistoryBroken(f"{path} is not a chaos history that this release can read: its header is invalid")
+    if header.get("chaos") != HISTORY_FORMAT_VERSION:
+        raise InvalidHistory(f"{path} is not a chaos history that this release can read: its header is invalid")
     try:
-        accounts = {name: Account(**fields) for name, fields in header["accounts"].items()}
-        history = History(header["run"], accounts, [], header["began_at"], header["ledger"], strays=strays)
+        accounts = {name: RunAccount(**fields) for name, fields in header["accounts"].items()}
+        history = History(header["run"], accounts, [], header["began_at"], header["ledger"], skipped_lines=strays)
     except (AttributeError, KeyError, TypeError) as error:
-        raise HistoryBroken(f"{path}, line 1: a field is missing or wrong: {error!r}") from error
-    calls: dict[int, Call] = {}
+        raise InvalidHistory(f"{path}, line 1: a field is missing or wrong: {error!r}") from error
+    calls: dict[int, RecordedCall] = {}
     last_ns = highest_call = 0
     for number, text, line in lines:
         try:
             at_ns, call = int(line.get("at", last_ns)), int(line.get("n", 0))
             if "note" in line:
-                history.notes.append(Note(at_ns, str(line["note"]), line.get("kind")))
+                history.notes.append(HistoryNote(at_ns, str(line["note"]), line.get("kind")))
             elif "over" in line:
-                history.over_ns, history.is_cut = at_ns, line.get("cut", False)
+                history.load_ended_ns, history.was_interrupted = at_ns, line.get("cut", False)
             elif "do" in line:
-                calls[call] = _call(call, line)
+                calls[call] = _parse_request(call, line)
             elif call in calls:
-                _answer(calls[call], line)
+                _apply_response(calls[call], line)
             elif not call:
                 raise ValueError("it says of nothing")
         except (AttributeError, KeyError, TypeError, ValueError):
-            strays.append(_stray(number, text))
+            strays.append(_build_skipped_line(number, text))
         else:
             last_ns, highest_call = at_ns, max(highest_call, call)
     history.calls += calls.values()
     numbers = [0, *sorted(calls), highest_call + 1]
-    history.lost = [range(earlier + 1, later) for earlier, later in pairwise(numbers) if later > earlier + 1]
+    history.missing_calls = [range(earlier + 1, later) for earlier, later in pairwise(numbers) if later > earlier + 1]
     return history
 
 
-def _short(leg: Leg) -> dict[str, Any]:
+def _encode_leg(leg: RecordedLeg) -> dict[str, Any]:
     """Encode a leg, omitting empty fields other than the amount."""
     return {name: value for name, value in leg._asdict().items() if value or name == "amount"}
 
 
-def _lines(path: Path, strays: list[Stray]) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
+def _iter_lines(path: Path, strays: list[SkippedLine]) -> Iterator[tuple[int, bytes, dict[str, Any]]]:
     """Yield (line number, bytes, JSON object) for each line, and add lines that are not objects to `strays`."""
     with path.open("rb") as file:
         for number, line in enumerate(file, 1):
@@ -388,54 +396,54 @@ def _lines(path: Path, strays: list[Stray]) -> Iterator[tuple[int, bytes, dict[s
             if isinstance(parsed, dict):
                 yield number, line, parsed
             else:
-                strays.append(_stray(number, line))
+                strays.append(_build_skipped_line(number, line))
 
 
-def _stray(number: int, line: bytes) -> Stray:
-    text = line[:STRAY_BYTES_MAX].decode(errors="replace").strip()
-    return Stray(number, text, _MARK in line)
+def _build_skipped_line(number: int, line: bytes) -> SkippedLine:
+    text = line[:SKIPPED_LINE_BYTES_MAX].decode(errors="replace").strip()
+    return SkippedLine(number, text, _CALL_LINE_PREFIX in line)
 
 
-def _call(number: int, line: dict[str, Any]) -> Call:
-    return Call(
+def _parse_request(number: int, line: dict[str, Any]) -> RecordedCall:
+    return RecordedCall(
         number,
         line["do"],
         line["by"],
         line["at"],
         line["through"],
-        tuple(Leg(**leg) for leg in line.get("legs", ())),
+        tuple(RecordedLeg(**leg) for leg in line.get("legs", ())),
         tuple(line.get("names", ())),
         line.get("time", 0),
     )
 
 
-_MARK: Final = b'{"n":'
+_CALL_LINE_PREFIX: Final = b'{"n":'
 """The prefix of every request and response line. A tester's note without a newline may precede it."""
-_KINDS: Final = {
-    POST: Told,
-    BALANCES: Held,
-    OWN: Held,
-    STALE: Held,
-    PAST: PastHeld,
-    HOLDS: HoldState,
-    STATEMENT: Line,
-    EVENTS: Event,
+_RESULT_TYPES: Final = {
+    POST: LegResult,
+    BALANCES: ObservedBalance,
+    OWN: ObservedBalance,
+    STALE: ObservedBalance,
+    PAST: HistoricalBalance,
+    HOLDS: ObservedReservation,
+    STATEMENT: RecordedStatementLine,
+    EVENTS: RecordedEvent,
 }
-_PAGED: Final = (STATEMENT, EVENTS)
+_PAGED_OPERATIONS: Final = (STATEMENT, EVENTS)
 
 
-def _answer(call: Call, line: dict[str, Any]) -> None:
-    kind = _KINDS[call.do]
+def _apply_response(call: RecordedCall, line: dict[str, Any]) -> None:
+    kind = _RESULT_TYPES[call.operation]
     if "page" in line:
         call.pages += [kind(*fields) for fields in line["page"]]
         return
     answered_ns = line["at"]
     if "fault" in line:
         call.fault, call.unknown = line["fault"], line["unknown"]
-    elif call.do not in _PAGED and len(line["told"]) != len(call.legs or call.names):
+    elif call.operation not in _PAGED_OPERATIONS and len(line["told"]) != len(call.legs or call.names):
         raise ValueError("it does not answer what was asked")
-    elif call.do not in _PAGED:
-        call.told, call.unknown = [kind(*fields) for fields in line["told"]], False
+    elif call.operation not in _PAGED_OPERATIONS:
+        call.result, call.unknown = [kind(*fields) for fields in line["told"]], False
     elif line["told"] == len(call.pages):  # if a page is missing, the call counts as unanswered
-        call.told, call.unknown = call.pages, False
-    call.answered_ns = answered_ns
+        call.result, call.unknown = call.pages, False
+    call.responded_ns = answered_ns

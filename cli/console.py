@@ -7,16 +7,16 @@ from typing import Final
 import click
 
 from apps.common.extras import import_extra
-from apps.common.output import say
-from apps.common.target import Target
+from apps.common.output import print_line
+from apps.common.target import ClusterTarget
 from cli.options import server_options
 from engine.config import split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process.process import Lifetime
+from engine.rpc.process.process import ProcessLifetime
 from engine.rpc.security.certificates import is_loopback
 
 LISTEN_DEFAULT: Final = "127.0.0.1:7080"
-LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
+LOOPBACK_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
 HEALTH: Final = "health"
 
 
@@ -26,7 +26,7 @@ HEALTH: Final = "health"
 @click.option("--host", "hosts", multiple=True, help="Additional host name that browsers may use. May be repeated.")
 @click.option("--only", type=click.Choice([HEALTH]), help="Show only cluster health, without accounts or amounts.")
 @partial(server_options, waits=False)
-def console(target: Target, listen: str, port: int | None, hosts: tuple[str, ...], only: str | None) -> None:
+def console(target: ClusterTarget, listen: str, port: int | None, hosts: tuple[str, ...], only: str | None) -> None:
     """Serve a read-only web view of the cluster.
 
     The console shows health, load, accounts and the history of each transfer. It queries each node directly, so it
@@ -43,7 +43,9 @@ def console(target: Target, listen: str, port: int | None, hosts: tuple[str, ...
         raise click.BadParameter(str(error), param_hint="--listen") from error
     port = port or listen_port
     listen = f"{f'[{host}]' if ':' in host else host}:{port}"
-    console_server = import_extra("apps.console.server", "console")
+    import_extra("apps.console.server", "console")
+    from apps.console import server as console_server
+
     secure = console_server.secure_config(target)
     if secure is None and not is_loopback(host):
         message = (
@@ -52,12 +54,14 @@ def console(target: Target, listen: str, port: int | None, hosts: tuple[str, ...
         raise EngineStopped(ExitCode.USAGE, f"{message}; reach it by `ssh -L {port}:127.0.0.1:{port}`")
 
     def print_address() -> None:
-        say(f"The console is at {'http' if secure is None else 'https'}://{listen}/. Ctrl-C stops it.")
+        print_line(f"The console is at {'http' if secure is None else 'https'}://{listen}/. Ctrl-C stops it.")
 
     async def serve() -> None:
-        lifetime = Lifetime()
+        lifetime = ProcessLifetime()
         lifetime.watch_signals()
-        endpoint = console_server.Place(host, port, {*LOOPBACK, host.lower(), *(name.lower() for name in hosts)})
+        endpoint = console_server.ConsoleEndpoint(
+            host, port, {*LOOPBACK_HOSTS, host.lower(), *(name.lower() for name in hosts)}
+        )
         await console_server.serve(target, endpoint, lifetime, print_address, only_health=only == HEALTH)
 
     asyncio.run(serve())

@@ -20,16 +20,16 @@ from typing import Final, NamedTuple
 
 import click
 
-from apps.beancount.assertions import compare
-from apps.beancount.importer import Import, Report
-from apps.beancount.plan import needed_scales
-from apps.beancount.posting import Pace, Tally, connect
-from apps.beancount.source import Balances, Source, read_source
-from apps.common.cluster_file import FILE_NAME, Shape, write_new_cluster
-from apps.common.cluster_reader import reader_of
+from apps.beancount.assertions import compare_balances
+from apps.beancount.importer import BeancountImport, ImportReport
+from apps.beancount.plan import compute_required_scales
+from apps.beancount.posting import PostingPace, PostingTally, connect
+from apps.beancount.source import Balances, BeancountFile, read_source
+from apps.common.cluster_file import FILE_NAME, ClusterShape, write_new_cluster
+from apps.common.cluster_reader import build_cluster_reader
 from apps.common.connection import Server, require_complete
-from apps.common.credentials import own_credentials
-from apps.common.extras import how_to_install
+from apps.common.credentials import load_operator_credentials
+from apps.common.extras import install_command
 from apps.common.trial_balance import require_balanced
 from cli.cluster.supervisor import READY_S_MAX
 from cli.cluster.up_process import POLL_PAUSE_S, UpProcess
@@ -41,19 +41,19 @@ from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode, require
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription, ReplicaDescription, ReplicaRole
 
-ASK_S_MAX: Final = 15.0
+REQUEST_TIMEOUT_S: Final = 15.0
 
 
 class DemoCluster:
     """A temporary cluster run by `posting-engine up`. Use it as a context manager."""
 
-    def __init__(self, folder: Path, ledgers: tuple[Ledger, ...], shape: Shape, *, secure: bool = False) -> None:
+    def __init__(self, folder: Path, ledgers: tuple[Ledger, ...], shape: ClusterShape, *, secure: bool = False) -> None:
         """Write a new cluster.yml in `folder` without starting any process."""
         self.folder = folder
         self.config: ClusterConfig = write_new_cluster(folder, ledgers, shape)
         if secure:
             self.config = secure_cluster(folder / FILE_NAME)
-        self.credentials = own_credentials(self.config)
+        self.credentials = load_operator_credentials(self.config)
         self._up = UpProcess(folder)
 
     def __enter__(self) -> "DemoCluster":
@@ -61,7 +61,9 @@ class DemoCluster:
         self._up.__enter__()
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         """Stop the cluster."""
         self.stop()
 
@@ -70,37 +72,37 @@ class DemoCluster:
         """The router's address, as host:port."""
         return str(self._up.state["router"])
 
-    def leader_pids(self) -> list[int]:
+    def find_leader_pids(self) -> list[int]:
         """Wait until every group has a leader, and return the leaders' process ids.
 
         If several replicas claim to lead a group, the one with the highest term counts. Raises `EngineStopped` on
         timeout.
         """
-        return [self._leader_pid(group) for group in self._groups_once(_leaders, "without a leader")]
+        return [self._find_leader_pid(group) for group in self._wait_for_groups(_find_leaders, "without a leader")]
 
-    def _leader_pid(self, group: GroupDescription) -> int:
-        name = f"node-{group.group}-{max(_leaders(group), key=lambda replica: replica.term).replica}"
+    def _find_leader_pid(self, group: GroupDescription) -> int:
+        name = f"node-{group.group}-{max(_find_leaders(group), key=lambda replica: replica.term).replica}"
         (pid,) = (int(node["pid"]) for node in self._up.state["nodes"] if node["name"] == name)
         return pid
 
-    def until_caught_up(self) -> None:
+    def wait_until_caught_up(self) -> None:
         """Wait until the replicas of each group have applied the same log records.
 
         Raises `EngineStopped` on timeout.
         """
-        self._groups_once(_is_level, "with replicas that lag")
+        self._wait_for_groups(_is_caught_up, "with replicas that lag")
 
-    def _groups_once(self, ready: Callable[[GroupDescription], object], lacking: str) -> list[GroupDescription]:
+    def _wait_for_groups(self, is_ready: Callable[[GroupDescription], object], problem: str) -> list[GroupDescription]:
         deadline_s = time.monotonic() + READY_S_MAX
-        with Server(self.router, ASK_S_MAX, self.credentials) as server:
+        with Server(self.router, REQUEST_TIMEOUT_S, self.credentials) as server:
             while True:
-                groups = server.ask(server.admin.DescribeCluster, DescribeClusterRequest()).groups
-                pending_groups = [group.group for group in groups if not ready(group)]
+                groups = server.call(server.admin.DescribeCluster, DescribeClusterRequest()).groups
+                pending_groups = [group.group for group in groups if not is_ready(group)]
                 if not pending_groups:
                     return list(groups)
                 if time.monotonic() > deadline_s:
                     raise EngineStopped(
-                        ExitCode.FAILED, f"after {READY_S_MAX} s there are groups {lacking}: {pending_groups}"
+                        ExitCode.FAILED, f"after {READY_S_MAX} s there are groups {problem}: {pending_groups}"
                     )
                 time.sleep(POLL_PAUSE_S)
 
@@ -109,7 +111,7 @@ class DemoCluster:
         return self._up.stop()
 
 
-def _leaders(group: GroupDescription) -> list[ReplicaDescription]:
+def _find_leaders(group: GroupDescription) -> list[ReplicaDescription]:
     """Return the replicas that claim to lead.
 
     There can be several, because an old leader may not know of its successor.
@@ -117,7 +119,7 @@ def _leaders(group: GroupDescription) -> list[ReplicaDescription]:
     return [replica for replica in group.replicas if replica.role == ReplicaRole.REPLICA_ROLE_LEADER]
 
 
-def _is_level(group: GroupDescription) -> bool:
+def _is_caught_up(group: GroupDescription) -> bool:
     applied = {replica.applied_index for replica in group.replicas}
     return len(applied) == 1 and not any(replica.HasField("fault") for replica in group.replicas)
 
@@ -136,27 +138,29 @@ The seed and dates are fixed so that every run imports the same ledger.
 EXAMPLE_S_MAX: Final = 120
 VERIFY_S_MAX: Final = 300
 TRANSACTIONS_MIN: Final = 1000
-SEARCH_AT: Final = 0.4
+LEADER_LOOKUP_FRACTION: Final = 0.4
 """Fraction of acknowledged transfers at which the demo looks up the leaders, shortly before the first kill."""
-KILL_AT: Final = 0.5
-NEXT_KILL: Final = 0.15
+FIRST_KILL_FRACTION: Final = 0.5
+KILL_INTERVAL_FRACTION: Final = 0.15
 """Fraction of the transfers that is acknowledged between one kill and the next.
 
 `FIRST_KILL_FRACTION` times the first.
 """
 IN_FLIGHT_AT_KILL_MIN: Final = 2
-PACE: Final = Pace(batch_transfers=8, in_flight_batches=16, transfers_per_s=2000, attempt_s=0.1)
+FIRST_IMPORT_PACE: Final = PostingPace(
+    batch_transfers=8, in_flight_batches=16, transfers_per_s=2000, attempt_timeout_s=0.1
+)
 """Pace of the first import.
 
 Batches are small so that several are in flight during a kill. An attempt is shorter than a restart so that some
 outcomes remain unknown and must be retried.
 """
-SECOND_PACE: Final = Pace()
+SECOND_IMPORT_PACE: Final = PostingPace()
 
-Say = Callable[[str], None]
+ProgressReporter = Callable[[str], None]
 
 
-class Kill(NamedTuple):
+class LeaderKill(NamedTuple):
     """The state of the import at the moment when a group's leader was killed."""
 
     group: int
@@ -166,7 +170,7 @@ class Kill(NamedTuple):
     """Number of transfers acknowledged before the kill."""
 
 
-class Killing:
+class LeaderKiller:
     """Progress callback for the import that kills each group's leader in turn while batches are in flight.
 
     The import pauses while the leaders are looked up, so that it cannot finish before the first kill. The first leader
@@ -175,147 +179,153 @@ class Killing:
     """
 
     def __init__(self, leader_pids: Callable[[], list[int]], transfers: int) -> None:
-        self.kills: list[Kill] = []
+        self.kills: list[LeaderKill] = []
         self.failovers_ms: list[int] = []
         """Milliseconds from each kill to the first acknowledgement of a request sent after that kill."""
         self._leader_pids = leader_pids
-        self._search: asyncio.Task[list[int]] | None = None
+        self._leader_lookup: asyncio.Task[list[int]] | None = None
         self._transfers = transfers
         self._killed_at_s: float | None = None
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether every leader has been killed and every failover has completed."""
-        leader_pids = self._search is not None and self._search.done() and self._search.result()
+        leader_pids = self._leader_lookup is not None and self._leader_lookup.done() and self._leader_lookup.result()
         return bool(leader_pids) and len(self.failovers_ms) == len(leader_pids or [])
 
-    def __call__(self, tally: Tally) -> Awaitable[object] | None:
+    def __call__(self, tally: PostingTally) -> Awaitable[object] | None:
         """Handle the import's progress after a response. Return an awaitable if the import must pause."""
-        if self._search is None and tally.acknowledged >= SEARCH_AT * self._transfers:
-            self._search = asyncio.create_task(asyncio.to_thread(self._leader_pids))
-        if self._search is not None and not self._search.done():
-            return asyncio.shield(self._search)
-        self._look(tally)
+        if self._leader_lookup is None and tally.acknowledged >= LEADER_LOOKUP_FRACTION * self._transfers:
+            self._leader_lookup = asyncio.create_task(asyncio.to_thread(self._leader_pids))
+        if self._leader_lookup is not None and not self._leader_lookup.done():
+            return asyncio.shield(self._leader_lookup)
+        self._advance(tally)
         return None
 
-    def _look(self, tally: Tally) -> None:
+    def _advance(self, tally: PostingTally) -> None:
         """Record a completed failover, or kill the next leader if its turn has come."""
-        if self._search is None:
+        if self._leader_lookup is None:
             return
         if self._killed_at_s is not None:
-            if tally.asked_at_s > self._killed_at_s:
+            if tally.last_sent_at_s > self._killed_at_s:
                 self.failovers_ms.append(int((time.monotonic() - self._killed_at_s) * 1000))
                 self._killed_at_s = None
-        elif len(self.kills) < len(self._search.result()):
-            share = KILL_AT + NEXT_KILL * len(self.kills)
+        elif len(self.kills) < len(self._leader_lookup.result()):
+            share = FIRST_KILL_FRACTION + KILL_INTERVAL_FRACTION * len(self.kills)
             if tally.acknowledged >= share * self._transfers and tally.in_flight >= IN_FLIGHT_AT_KILL_MIN:
-                os.kill(self._search.result()[len(self.kills)], signal.SIGKILL)
+                os.kill(self._leader_lookup.result()[len(self.kills)], signal.SIGKILL)
                 self._killed_at_s = time.monotonic()
-                self.kills.append(Kill(len(self.kills), tally.in_flight, tally.acknowledged))
+                self.kills.append(LeaderKill(len(self.kills), tally.in_flight, tally.acknowledged))
 
 
-class Imported(NamedTuple):
+class DemoImportResult(NamedTuple):
     """The reports of both imports and the engine's balances afterwards."""
 
-    first: Report
-    second: Report
+    first: ImportReport
+    second: ImportReport
     balances: Balances
 
 
-def demonstrate(folder: Path, shape: Shape, say: Say, *, secure: bool = False) -> str:
+def run_demo(folder: Path, shape: ClusterShape, report_progress: ProgressReporter, *, secure: bool = False) -> str:
     """Run the demo in an empty folder and return its summary line. Raises `EngineStopped` if a check fails."""
     ledger = folder / "example.beancount"
-    make_example(ledger)
+    generate_example_ledger(ledger)
     source = read_source(ledger)
-    say(f"Beancount made a ledger of {len(source.transactions)} transactions (fixed seed and dates): {ledger.name}")
+    report_progress(
+        f"Beancount made a ledger of {len(source.transactions)} transactions (fixed seed and dates): {ledger.name}"
+    )
     require(len(source.transactions) >= TRANSACTIONS_MIN, ExitCode.CHECK_FAILED, "the example ledger is too small")
-    scales = needed_scales(source)
+    scales = compute_required_scales(source)
     ledgers = tuple(Ledger(number, code, scale) for number, (code, scale) in enumerate(scales.items(), 1))
     with DemoCluster(folder / "cluster", ledgers, shape, secure=secure) as cluster:
         size = f"{shape.groups} group(s) of {shape.replicas} replica(s), {len(ledgers)} ledgers"
-        say(f"a fresh cluster serves at {cluster.router}: {size}")
-        imported, killer = asyncio.run(_import_twice(cluster, source, ledger, say))
-        differences = compare(imported.balances, source.balances)
+        report_progress(f"a fresh cluster serves at {cluster.router}: {size}")
+        imported, killer = asyncio.run(_import_twice(cluster, source, ledger, report_progress))
+        differences = compare_balances(imported.balances, source.balances)
         require(not differences, ExitCode.CHECK_FAILED, f"{len(differences)} balances differ: {differences[:3]}")
-        say(f"all {len(imported.balances)} accounts have the balances that Beancount computes")
-        with Server(cluster.router, ASK_S_MAX, cluster.credentials) as server:
-            reader = reader_of(server)
-            require_balanced(reader.audits())
+        report_progress(f"all {len(imported.balances)} accounts have the balances that Beancount computes")
+        with Server(cluster.router, REQUEST_TIMEOUT_S, cluster.credentials) as server:
+            reader = build_cluster_reader(server)
+            require_balanced(reader.read_audits())
             require_complete(reader.missing)
             open_transactions = require_reconciled(reader)
-        say(f"audit: debits equal credits in every ledger and group; {open_transactions} cross-group transactions open")
-        cluster.until_caught_up()
+        report_progress(
+            f"audit: debits equal credits in every ledger and group; {open_transactions} cross-group transactions open"
+        )
+        cluster.wait_until_caught_up()
         require(cluster.stop() == ExitCode.OK, ExitCode.FAILED, "the cluster did not stop cleanly")
-    _verify(cluster, say)
+    _verify_replicas(cluster, report_progress)
     failover = f", failover {max(killer.failovers_ms)} ms" if shape.replicas > 1 else ""
     counts = f"{imported.first.transfers} transfers, {imported.first.accounts} accounts"
     return f"DEMO OK: {counts}, {len(differences)} differences{failover}"
 
 
-def make_example(path: Path) -> None:
+def generate_example_ledger(path: Path) -> None:
     """Generate an example ledger at `path` by running Beancount's `bean-example` in a subprocess."""
     command = [sys.executable, "-I", "-c", EXAMPLE_PROGRAM, *EXAMPLE_ARGUMENTS, "--output", str(path)]
     process = subprocess.run(
         command, stdin=subprocess.DEVNULL, capture_output=True, timeout=EXAMPLE_S_MAX, check=False, text=True
     )
     if process.returncode != 0 or not path.exists():
-        hint = f"is Beancount installed? {how_to_install('beancount')} installs it"
+        hint = f"is Beancount installed? {install_command('beancount')} installs it"
         last_line = (process.stderr.strip().splitlines() or [""])[-1]
         raise EngineStopped(ExitCode.USAGE, f"bean-example wrote no ledger ({last_line}): {hint}")
 
 
-async def _import_twice(cluster: DemoCluster, source: Source, ledger: Path, say: Say) -> tuple[Imported, Killing]:
-    with Server(cluster.router, ASK_S_MAX, cluster.credentials) as server:
+async def _import_twice(
+    cluster: DemoCluster, source: BeancountFile, ledger: Path, report_progress: ProgressReporter
+) -> tuple[DemoImportResult, LeaderKiller]:
+    with Server(cluster.router, REQUEST_TIMEOUT_S, cluster.credentials) as server:
         ledgers = list(server.ledgers.values())
     async with connect(cluster.router, cluster.credentials) as channel:
-        importer = Import(source, ledger, channel, ledgers)
-        killer = Killing(cluster.leader_pids, sum(map(len, importer.plan.chains)))
-        first = await importer.run(await importer.prepare(), PACE, killer)
-        _check_first(first, killer, say)
-        second = await importer.run(await importer.prepare(), SECOND_PACE, lambda _: None)
-        _check_second(second, say)
-        return Imported(first, second, await importer.reader.balances()), killer
+        importer = BeancountImport(source, ledger, channel, ledgers)
+        killer = LeaderKiller(cluster.find_leader_pids, sum(map(len, importer.plan.chains)))
+        first = await importer.run(await importer.prepare(), FIRST_IMPORT_PACE, killer)
+        _check_first_import(first, killer, report_progress)
+        second = await importer.run(await importer.prepare(), SECOND_IMPORT_PACE, lambda _: None)
+        _check_second_import(second, report_progress)
+        return DemoImportResult(first, second, await importer.reader.read_balances()), killer
 
 
-def _check_first(report: Report, killing: Killing, say: Say) -> None:
+def _check_first_import(report: ImportReport, killer: LeaderKiller, report_progress: ProgressReporter) -> None:
     report.require_clean()
-    require(killing.is_over, ExitCode.CHECK_FAILED, "the import was over before every group's leader was killed")
+    require(killer.is_finished, ExitCode.CHECK_FAILED, "the import was over before every group's leader was killed")
     require(report.unknown_then_asked_again > 0, ExitCode.CHECK_FAILED, "the kill left no outcome unknown")
-    for kill, failover_ms in zip(killing.kills, killing.failovers_ms, strict=True):
-        say(
+    for kill, failover_ms in zip(killer.kills, killer.failovers_ms, strict=True):
+        report_progress(
             f"killed the leader of group {kill.group} with {kill.in_flight} batches in flight, after "
             f"{kill.acknowledged} of {report.transfers} transfers; acknowledged again {failover_ms} ms later"
         )
-    say(
+    report_progress(
         f"first import: {report.posted} posted; {report.unknown_then_asked_again} times an outcome was unknown and "
         f"asked again with the same id, {report.replayed} of them had been posted already"
     )
-    say(
+    report_progress(
         f"{report.zero_postings_skipped} zero postings skipped; all {report.assertions} balance assertions hold at "
         "their dates"
     )
 
 
-def _check_second(report: Report, say: Say) -> None:
+def _check_second_import(report: ImportReport, report_progress: ProgressReporter) -> None:
     report.require_clean()
     unchanged = report.posted == 0 and report.accounts_created == 0 and report.replayed == report.transfers
     require(unchanged, ExitCode.CHECK_FAILED, f"the second import posted {report.posted} transfers; it must post none")
-    say(f"second import: all {report.replayed} transfers REPLAYED, nothing posted")
+    report_progress(f"second import: all {report.replayed} transfers REPLAYED, nothing posted")
 
 
-def _verify(cluster: DemoCluster, say: Say) -> None:
+def _verify_replicas(cluster: DemoCluster, report_progress: ProgressReporter) -> None:
     """Verify the folder of each stopped replica, and check that a group's replicas have the same log index and hash."""
     replicas = [(group.group, replica) for group in cluster.config.groups for replica in group.replicas]
     hashes: dict[int, dict[int, str]] = {}
     with ThreadPoolExecutor(os.cpu_count()) as pool:  # Each thread only waits for a `verify` subprocess.
-        verified = pool.map(_verified, [replica.folder for _, replica in replicas])
+        verified = pool.map(_run_verify, [replica.folder for _, replica in replicas])
         for (group, replica), result in zip(replicas, verified, strict=True):
             name = f"{group}-{replica.id}"
             require(not result.fault, ExitCode.CHECK_FAILED, f"verify of replica {name}: {result.fault}")
             hash_by_index = hashes.setdefault(group, {})
             is_same_hash = hash_by_index.setdefault(result.log_index, result.hash) == result.hash
             require(is_same_hash, ExitCode.HASH_DIVERGED, f"replica {name} differs at log index {result.log_index}")
-            say(
+            report_progress(
                 f"verify of replica {name}: {result.rows} journal rows up to log index "
                 f"{result.log_index}, every outcome judged again, hash {result.hash[:16]}"
             )
@@ -323,7 +333,7 @@ def _verify(cluster: DemoCluster, say: Say) -> None:
     require(is_same_index, ExitCode.CHECK_FAILED, "the replicas did not stop at the same log index")
 
 
-class Verified(NamedTuple):
+class FolderVerification(NamedTuple):
     """The result of running `verify` on one replica's folder."""
 
     fault: str
@@ -333,18 +343,18 @@ class Verified(NamedTuple):
     hash: str = ""
 
 
-def _verified(folder: str) -> Verified:
+def _run_verify(folder: str) -> FolderVerification:
     command = [sys.executable, "-m", "cli", "verify", folder, "--json"]
     try:
         process = subprocess.run(
             command, stdin=subprocess.DEVNULL, capture_output=True, check=False, text=True, timeout=VERIFY_S_MAX
         )
     except subprocess.TimeoutExpired:
-        return Verified(f"it did not finish within {VERIFY_S_MAX} s: run it by itself on {folder}")
+        return FolderVerification(f"it did not finish within {VERIFY_S_MAX} s: run it by itself on {folder}")
     if process.returncode != 0:
-        return Verified((process.stderr.strip().splitlines() or ["it printed nothing"])[-1])
+        return FolderVerification((process.stderr.strip().splitlines() or ["it printed nothing"])[-1])
     result = json.loads(process.stdout)
-    return Verified("", result["log_index"], result["next_position"], result["hash"])
+    return FolderVerification("", result["log_index"], result["next_position"], result["hash"])
 
 
 @click.command()
@@ -363,7 +373,7 @@ def demo(groups: int, replicas: int, secure: bool, keep: bool) -> None:
     """
     folder = Path(tempfile.mkdtemp(prefix="posting-engine-demo-"))
     try:
-        last_line = demonstrate(folder, Shape(groups, replicas), click.echo, secure=secure)
+        last_line = run_demo(folder, ClusterShape(groups, replicas), click.echo, secure=secure)
     except BaseException:
         click.echo(f"Everything is kept in {folder}", err=True)
         raise

@@ -7,25 +7,25 @@ from typing import Final
 
 import click
 
-from apps.beancount.changes import Book, Changes, Gone
-from apps.beancount.importer import Import, Report, missing_scales
-from apps.beancount.plan import needed_scales
-from apps.beancount.posting import Pace, connect
-from apps.beancount.source import Source, read_source
+from apps.beancount.changes import BookOptions, ImportChanges, RemovalPolicy
+from apps.beancount.importer import BeancountImport, ImportReport, find_missing_ledgers
+from apps.beancount.plan import compute_required_scales
+from apps.beancount.posting import PostingPace, connect
+from apps.beancount.source import BeancountFile, read_source
 from apps.common.connection import LedgerInfo, Server
 from apps.common.output import json_option, print_json, print_table, progress_bar
-from apps.common.values import amount_text, id_text, time_text
-from cli.admin.ledgers import add_request, require_in_use
+from apps.common.values import format_amount, format_timestamp, id_text
+from cli.admin.ledgers import build_add_ledger_request, require_in_use
 from cli.options import with_server
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.settings import Ledger
-from engine.formatting import as_text
+from engine.formatting import escape_for_terminal
 
 Reversals = list[dict[str, str]]
 BOOK_NAME: Final = re.compile(r"[\w.-]{1,64}")
 
 
-def _book_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
+def _validate_book_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     if value and not BOOK_NAME.fullmatch(value):
         raise click.BadParameter(
             f"{value!r} may contain only letters, digits, '-', '_' and '.', up to 64 characters", ctx=ctx, param=param
@@ -43,24 +43,27 @@ def import_ledger() -> None:
 @click.option(
     "--batch",
     type=click.IntRange(1, BATCH_TRANSFERS_MAX),
-    default=Pace().batch_transfers,
+    default=PostingPace().batch_transfers,
     show_default=True,
     help="Transfers per batch.",
 )
 @click.option(
     "--in-flight",
     type=click.IntRange(1, 256),
-    default=Pace().in_flight_batches,
+    default=PostingPace().in_flight_batches,
     show_default=True,
     help="Most batches awaiting a response at a time.",
 )
 @click.option("--rate", type=float, default=0.0, help="Most transfers per second; 0 means no limit.")
 @click.option(
-    "--book", default="", callback=_book_name, help="Import as a separate book, with accounts BOOK/ACCOUNT:COMMODITY."
+    "--book",
+    default="",
+    callback=_validate_book_name,
+    help="Import as a separate book, with accounts BOOK/ACCOUNT:COMMODITY.",
 )
 @click.option(
     "--gone",
-    type=click.Choice([one.value for one in Gone]),
+    type=click.Choice([one.value for one in RemovalPolicy]),
     help="What to do with previously imported transactions that FILE no longer contains. By default they are "
     "reversed if FILE is recognizably the ledger that was imported before, and otherwise the import is "
     "refused.",
@@ -102,18 +105,20 @@ def beancount(
     'posting-engine[beancount]'`.
     """
     source = read_source(file)
-    pace = Pace(batch_transfers=batch, in_flight_batches=in_flight, transfers_per_s=rate)
-    book_options = Book(book, None if gone is None else Gone(gone), late)
-    new_ledgers = _new_ledgers(server, source, dry_run=dry_run) if add_ledgers else []
-    report = asyncio.run(_import(server, file, source, book_options, None if dry_run else pace, new_ledgers))
+    pace = PostingPace(batch_transfers=batch, in_flight_batches=in_flight, transfers_per_s=rate)
+    book_options = BookOptions(book, None if gone is None else RemovalPolicy(gone), late)
+    new_ledgers = _add_missing_ledgers(server, source, dry_run=dry_run) if add_ledgers else []
+    report = asyncio.run(_run_import(server, file, source, book_options, None if dry_run else pace, new_ledgers))
     if isinstance(report, list):
         if as_json:
             print_json(report)
         return
     if as_json:
-        print_json(_json(report))
+        print_json(_report_to_json(report))
     else:
-        print_table(["", "count"], [(name.replace("_", " "), str(count)) for name, count in _counts(report).items()])
+        print_table(
+            ["", "count"], [(name.replace("_", " "), str(count)) for name, count in _summarize_report(report).items()]
+        )
     report.require_clean()
 
 
@@ -124,16 +129,18 @@ def beancount_ledgers(file: Path) -> None:
 
     Pass them to `init` or `up` to create a cluster that can hold the Beancount ledger FILE.
     """
-    click.echo(" ".join(f"--ledger {code}:{scale}" for code, scale in needed_scales(read_source(file)).items()))
+    click.echo(
+        " ".join(f"--ledger {code}:{scale}" for code, scale in compute_required_scales(read_source(file)).items())
+    )
 
 
-def _new_ledgers(server: Server, source: Source, *, dry_run: bool) -> list[LedgerInfo]:
+def _add_missing_ledgers(server: Server, source: BeancountFile, *, dry_run: bool) -> list[LedgerInfo]:
     """Add and announce the ledgers that the file needs. In a dry run, return them instead of adding them."""
-    missing = missing_scales(source, list(server.ledgers.values()))
+    missing = find_missing_ledgers(source, list(server.ledgers.values()))
     for code, scale in missing.items():
-        click.echo(as_text(f"new ledger: {code}:{scale}"), err=True)
+        click.echo(escape_for_terminal(f"new ledger: {code}:{scale}"), err=True)
         if not dry_run:
-            require_in_use(server.ask(server.admin.AddLedger, add_request(Ledger(0, code, scale))))
+            require_in_use(server.call(server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, scale))))
     if not dry_run:
         server.forget_ledgers()
         return []
@@ -141,25 +148,35 @@ def _new_ledgers(server: Server, source: Source, *, dry_run: bool) -> list[Ledge
     return [LedgerInfo(number, code, scale) for number, (code, scale) in enumerate(missing.items(), first)]
 
 
-async def _import(
-    server: Server, file: Path, source: Source, book: Book, pace: Pace | None, new: list[LedgerInfo]
-) -> Report | Reversals:
+async def _run_import(
+    server: Server,
+    file: Path,
+    source: BeancountFile,
+    book: BookOptions,
+    pace: PostingPace | None,
+    new_ledgers: list[LedgerInfo],
+) -> ImportReport | Reversals:
     """List the planned reversals and run the import. If `pace` is None, only return the reversals.
 
     `new_ledgers` are the ledgers that a dry run would have added.
     """
     async with connect(server.address, server.credentials) as channel:
-        importer = Import(source, file, channel, [*server.ledgers.values(), *new], book)
+        importer = BeancountImport(source, file, channel, [*server.ledgers.values(), *new_ledgers], book)
         changes = await importer.prepare()
-        reversals = _reversals(server, importer, changes)
-        click.echo(f"new transactions: {changes.new}; to be reversed: {len(changes.reversals)}", err=True)
+        reversals = _describe_reversals(server, importer, changes)
+        click.echo(f"new transactions: {changes.new_count}; to be reversed: {len(changes.reversals)}", err=True)
         for reversal in reversals:
             click.echo(
-                as_text("  reversing {date}: {amount} {commodity} from {credit} to {debit}".format(**reversal)),
+                escape_for_terminal(
+                    "  reversing {date}: {amount} {commodity} from {credit} to {debit}".format(**reversal)
+                ),
                 err=True,
             )
-        if changes.apart:
-            message = f"{changes.apart} transactions stay that {file} had before, on accounts that it no longer has"
+        if changes.disconnected_count:
+            message = (
+                f"{changes.disconnected_count} transactions stay that {file} had before, on accounts that "
+                "it no longer has"
+            )
             click.echo(f"{message}: --gone reverse reverses them", err=True)
         if pace is None:
             return reversals
@@ -168,13 +185,13 @@ async def _import(
             return await importer.run(changes, pace, lambda tally: bar.update(task, completed=tally.acknowledged))
 
 
-def _reversals(server: Server, work: Import, changes: Changes) -> Reversals:
+def _describe_reversals(server: Server, importer: BeancountImport, changes: ImportChanges) -> Reversals:
     """Describe each transfer that will be reversed. Accounts that the file no longer has are shown by id."""
-    names = {account.id: account.key.account for account in work.plan.accounts}
+    names = {account.id: account.key.account for account in importer.plan.accounts}
     return [
         {
-            "date": time_text(transfer.effective_at_ns),
-            "amount": amount_text(transfer.amount, server.ledger(transfer.commodity).scale),
+            "date": format_timestamp(transfer.effective_at_ns),
+            "amount": format_amount(transfer.amount, server.ledger(transfer.commodity).scale),
             "commodity": transfer.commodity,
             "credit": names.get(transfer.credit) or id_text(transfer.credit),
             "debit": names.get(transfer.debit) or id_text(transfer.debit),
@@ -184,11 +201,11 @@ def _reversals(server: Server, work: Import, changes: Changes) -> Reversals:
     ]
 
 
-def _counts(report: Report) -> dict[str, int]:
+def _summarize_report(report: ImportReport) -> dict[str, int]:
     """Return the report's counts by field name, replacing each list with its length."""
     counts = {name: len(value) if isinstance(value, list) else value for name, value in report._asdict().items()}
     return {name: value for name, value in counts.items() if isinstance(value, int) and name != "refusals"}
 
 
-def _json(report: Report) -> dict[str, object]:
+def _report_to_json(report: ImportReport) -> dict[str, object]:
     return report._asdict() | {"assertions_failed": [failure._asdict() for failure in report.assertions_failed]}

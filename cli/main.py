@@ -12,7 +12,7 @@ from typing import Any, Final, NoReturn
 import click
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import as_text
+from engine.formatting import escape_for_terminal
 
 COMMANDS_BY_TASK: Final = {
     "Start a cluster": {
@@ -88,12 +88,12 @@ COMMANDS: Final = {name: location for section in COMMANDS_BY_TASK.values() for n
 """Maps each command name to its module and attribute. Modules load on demand so that commands start quickly."""
 ALIASES: Final = {"reservations": "holds", "pending": "open", "set-voters": "replicas"}
 """Maps a clearer name to each command whose original name misleads. Both names work."""
-STOPPED: Final = "Stopped."
+INTERRUPTED_MESSAGE: Final = "Stopped."
 SIGNAL_EXIT_CODE_BASE: Final = 128
 """Shells and container runtimes report death by a signal as this number plus the signal's number."""
-SERVING: Final = frozenset({"up", "node", "router", "demo"})
+SERVER_COMMANDS: Final = frozenset({"up", "node", "router", "demo"})
 """Long-running server commands. They convert gRPC's own output into log lines (`engine.rpc.process.logs`)."""
-ERRORS_ONLY: Final = ("GRPC_VERBOSITY", "ERROR")
+GRPC_ERRORS_ONLY: Final = ("GRPC_VERBOSITY", "ERROR")
 """Environment setting that hides gRPC's message for each failed TLS handshake.
 
 Commands report the cause once instead.
@@ -118,7 +118,7 @@ class LazyGroup(click.Group):
         if name not in COMMANDS:
             return None
         module, attribute = COMMANDS[name]
-        with _ended_by_ctrl_c():
+        with _exit_on_ctrl_c():
             command: click.Command = getattr(importlib.import_module(module), attribute)
         return command
 
@@ -136,7 +136,7 @@ class LazyGroup(click.Group):
 
 
 @contextmanager
-def _ended_by_ctrl_c() -> Iterator[None]:
+def _exit_on_ctrl_c() -> Iterator[None]:
     """Make Ctrl-C exit the process immediately while a command's modules are being imported.
 
     A partly imported library may mistake KeyboardInterrupt for a failure of its own, and no work needs cleanup yet.
@@ -146,15 +146,15 @@ def _ended_by_ctrl_c() -> Iterator[None]:
     if not is_main_thread or signal.getsignal(signal.SIGINT) is not signal.default_int_handler:
         yield
         return
-    signal.signal(signal.SIGINT, _end)
+    signal.signal(signal.SIGINT, _exit_immediately)
     try:
         yield
     finally:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
-def _end(_number: int, _frame: object) -> NoReturn:
-    click.echo(STOPPED, err=True)
+def _exit_immediately(_number: int, _frame: object) -> NoReturn:
+    click.echo(INTERRUPTED_MESSAGE, err=True)
     os._exit(ExitCode.FAILED)
 
 
@@ -170,9 +170,9 @@ def posting_engine() -> None:
 def main() -> None:
     """Run the command line. Each expected failure ends with one message and an exit code from `engine.exit_codes`."""
     _exit_on_sigterm_as_first_process()
-    if SERVING.isdisjoint(sys.argv[1:2]) or "--reload" in sys.argv:
-        os.environ.setdefault(*ERRORS_ONLY)  # gRPC reads this variable at import time.
-    sys.exit(_exit_code())
+    if SERVER_COMMANDS.isdisjoint(sys.argv[1:2]) or "--reload" in sys.argv:
+        os.environ.setdefault(*GRPC_ERRORS_ONLY)  # gRPC reads this variable at import time.
+    sys.exit(_run_command())
 
 
 def _exit_on_sigterm_as_first_process() -> None:
@@ -185,7 +185,7 @@ def _exit_on_sigterm_as_first_process() -> None:
         signal.signal(signal.SIGTERM, lambda number, _frame: os._exit(SIGNAL_EXIT_CODE_BASE + number))
 
 
-def _exit_code() -> int:
+def _run_command() -> int:
     try:
         posting_engine(standalone_mode=False)
     except click.exceptions.Exit as exit_request:
@@ -194,9 +194,9 @@ def _exit_code() -> int:
         usage_error.show()
         return ExitCode.USAGE
     except (click.Abort, KeyboardInterrupt):
-        click.echo(STOPPED, err=True)
+        click.echo(INTERRUPTED_MESSAGE, err=True)
         return ExitCode.FAILED
     except EngineStopped as error:
-        click.echo(f"posting-engine: {as_text(str(error))}", err=True)
+        click.echo(f"posting-engine: {escape_for_terminal(str(error))}", err=True)
         return error.code
     return ExitCode.OK

@@ -10,17 +10,17 @@ from unicodedata import normalize
 
 import click
 
-from apps.common.account_names import TYPED
-from apps.common.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, config_of
+from apps.common.account_names import TYPED_IDS_KEY
+from apps.common.cluster_file import FILE_NAME, LEDGER_PATTERN, REPLICA_NAMES, load_folder_config
 from apps.common.cluster_reader import AllGroupsServer, cluster_reader
 from apps.common.connection import STALE
-from apps.common.output import member_sentences
-from apps.common.target import Target
+from apps.common.output import read_member_docstrings
+from apps.common.target import ClusterTarget
 from apps.common.values import id_text, parse_id, parse_time
 from engine.config import ROUTERS_MAX, split_address
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.adaptive_timeout import USUAL_S
+from engine.rpc.adaptive_timeout import USUAL_CALLER_TIMEOUT_S
 from postingengine.ids import NAME_PREFIX
 from postingengine.v1.outcomes import Outcome
 from postingengine.v1.types_pb2 import Basis
@@ -35,9 +35,9 @@ REPLICAS_DEFAULT: Final = 3
 PORT_MAX: Final = 65_535
 FOLDER_DEFAULT: Final = "data"
 SERVER_VARIABLE: Final = "POSTING_ENGINE_SERVER"
-DEADLINE_S_DEFAULT: Final = USUAL_S
+DEADLINE_S_DEFAULT: Final = USUAL_CALLER_TIMEOUT_S
 DEADLINE_S_MAX: Final = 1e6
-SHOWN: Final = {
+CREDENTIAL_OPTION_HELP: Final = {
     "ca": "CA certificate of a secure cluster. Defaults to the one next to cluster.yml.",
     "cert": "Your certificate.",
     "key": "Its key.",
@@ -47,58 +47,58 @@ GRPC_SCHEMES: Final = ("dns:", "ipv4:", "ipv6:", "unix:")
 """Prefixes of addresses in gRPC's own syntax, which are passed to gRPC without validation."""
 
 
-class Parsed(click.ParamType[Value]):
+class ParsedParamType(click.ParamType[Value]):
     """A click parameter type that converts text with a parser function.
 
     `name` is the placeholder shown in help. The parser must raise ValueError with a message for the user.
     """
 
-    def __init__(self, name: str, read: Callable[[str], Value]) -> None:
-        self.name, self._read = name, read
+    def __init__(self, name: str, parse: Callable[[str], Value]) -> None:
+        self.name, self._parse = name, parse
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Value:
         """Parse the text, or fail with the parser's message. Defaults that are not strings are returned unchanged."""
         try:
-            return self._read(value) if isinstance(value, str) else cast(Value, value)
+            return self._parse(value) if isinstance(value, str) else cast(Value, value)
         except ValueError as error:
             self.fail(str(error), param, ctx)
 
 
-def _id(text: str) -> bytes:
+def _parse_id_argument(text: str) -> bytes:
     """Parse an id and record the text that the user typed, so that error messages can repeat it."""
     id, ctx = parse_id(text), click.get_current_context(silent=True)
     if ctx is not None:
-        ctx.meta.setdefault(TYPED, {})[id] = text
+        ctx.meta.setdefault(TYPED_IDS_KEY, {})[id] = text
     return id
 
 
-def _typed(id: bytes) -> str:
+def _get_typed_text(id: bytes) -> str:
     ctx = click.get_current_context(silent=True)
-    return "" if ctx is None else str(ctx.meta.get(TYPED, {}).get(id, ""))
+    return "" if ctx is None else str(ctx.meta.get(TYPED_IDS_KEY, {}).get(id, ""))
 
 
-def as_typed(id: bytes) -> str:
+def format_typed_id(id: bytes) -> str:
     """Format an id for a message: `name:TEXT (UUID)` if the user typed a name, otherwise the UUID alone."""
-    typed = _typed(id)
+    typed = _get_typed_text(id)
     return f"{typed} ({id_text(id)})" if typed.startswith(NAME_PREFIX) else id_text(id)
 
 
-def name_typed(id: bytes) -> str:
+def get_typed_name(id: bytes) -> str:
     """Return TEXT if the user typed this id as `name:TEXT`, otherwise an empty string."""
-    typed = _typed(id)
+    typed = _get_typed_text(id)
     return normalize("NFC", typed.removeprefix(NAME_PREFIX)) if typed.startswith(NAME_PREFIX) else ""
 
 
-def _new_ledger(text: str) -> str:
+def _validate_ledger_spec(text: str) -> str:
     if not LEDGER_PATTERN.fullmatch(text):
         raise ValueError(f"{text!r} is not CODE:SCALE, such as EUR:2")
     return text
 
 
-ID: Final = Parsed("id", _id)
-TIME: Final = Parsed("time", parse_time)
+ID: Final = ParsedParamType("id", _parse_id_argument)
+TIME: Final = ParsedParamType("time", parse_time)
 """Parameter type for a date or time, which it converts to nanoseconds since the Unix epoch."""
-NEW_LEDGER: Final = Parsed("code:scale", _new_ledger)
+NEW_LEDGER: Final = ParsedParamType("code:scale", _validate_ledger_spec)
 
 folder_option = click.option(
     "--folder",
@@ -173,10 +173,10 @@ process_config_option = click.option(
     show_default=True,
     help="Path of the cluster's configuration file.",
 )
-BASES: Final = {"booked": Basis.BASIS_BOOKED, "value": Basis.BASIS_VALUE}
+BASIS_BY_NAME: Final = {"booked": Basis.BASIS_BOOKED, "value": Basis.BASIS_VALUE}
 basis_option = click.option(
     "--basis",
-    type=click.Choice(list(BASES)),
+    type=click.Choice(list(BASIS_BY_NAME)),
     default="booked",
     show_default=True,
     help="Use the time when the engine booked each transfer (booked), or its effective date (value).",
@@ -195,29 +195,29 @@ def with_server(command: Command) -> Command:
 
     The address comes from `--server`, the environment or cluster.yml.
     """
-    return _connected(command, Target.connect)
+    return _inject_connection(command, ClusterTarget.connect)
 
 
 def with_router(command: Command) -> Command:
     """Pass a command a `Server` that reaches every group. A node that serves only one of several groups is rejected."""
-    return _connected(command, lambda target: target.connect(AllGroupsServer))
+    return _inject_connection(command, lambda target: target.connect(AllGroupsServer))
 
 
 def with_server_to_read(command: Command) -> Command:
     """Pass a read-only command a `Server` that returns results from the available groups even if others are down."""
-    return _connected(command, Target.connect_to_read)
+    return _inject_connection(command, ClusterTarget.connect_to_read)
 
 
 def with_cluster(command: Command) -> Command:
     """Add the connection options to a command and pass it a `ClusterReader` as its first argument."""
-    return _connected(
+    return _inject_connection(
         command, lambda target: cluster_reader(target.server, target.folder, target.deadline, target.credentials())
     )
 
 
-def _connected(command: Command, connect: Callable[[Target], AbstractContextManager[object]]) -> Command:
+def _inject_connection(command: Command, connect: Callable[[ClusterTarget], AbstractContextManager[object]]) -> Command:
     @functools.wraps(command)
-    def connected(*, target: Target, **arguments: Any) -> Any:
+    def connected(*, target: ClusterTarget, **arguments: Any) -> Any:
         with connect(target) as connection:
             return command(connection, **arguments)
 
@@ -234,16 +234,16 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
     def with_target(*args: Any, **arguments: Any) -> Any:
         values = {"deadline": DEADLINE_S_DEFAULT} | arguments
         if values["token"] is not None and values["server"] is None:
-            values["server"] = token_port_of(values["folder"])
-        target = Target(**{name: values[name] for name in Target._fields})
-        arguments = {name: value for name, value in arguments.items() if name not in Target._fields}
+            values["server"] = find_token_address(values["folder"])
+        target = ClusterTarget(**{name: values[name] for name in ClusterTarget._fields})
+        arguments = {name: value for name, value in arguments.items() if name not in ClusterTarget._fields}
         return command(*args, target=target, **arguments)
 
     deadline = click.option(
         "--deadline",
         type=float,
         default=DEADLINE_S_DEFAULT,
-        callback=_seconds,
+        callback=_validate_deadline,
         show_default=True,
         help="Seconds to wait for a response. A value above the default also waits for groups that seem unresponsive.",
     )
@@ -251,7 +251,7 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
         click.option(
             "--server",
             envvar=SERVER_VARIABLE,
-            callback=_address,
+            callback=_validate_address,
             help=f"Address (host:port) of a router or node. [env: {SERVER_VARIABLE}]",
         ),
         click.option(
@@ -269,7 +269,7 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
                 envvar=f"POSTING_ENGINE_{name.upper()}",
                 help=f"{help_text} [env: POSTING_ENGINE_{name.upper()}]",
             )
-            for name, help_text in SHOWN.items()
+            for name, help_text in CREDENTIAL_OPTION_HELP.items()
         ),
     )
     for option in reversed(options):
@@ -277,7 +277,7 @@ def server_options(command: Callable[..., Any], *, waits: bool = True) -> Callab
     return with_target
 
 
-def _address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+def _validate_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     """Reject a malformed `--server` value, because gRPC would treat it as a host name and wait until the deadline."""
     if value and not value.startswith(GRPC_SCHEMES):
         try:
@@ -287,18 +287,18 @@ def _address(ctx: click.Context, param: click.Parameter, value: str | None) -> s
     return value
 
 
-def _seconds(ctx: click.Context, param: click.Parameter, value: float) -> float:
+def _validate_deadline(ctx: click.Context, param: click.Parameter, value: float) -> float:
     if not 0 < value <= DEADLINE_S_MAX:
         raise click.BadParameter(f"{value:g} is not above 0 and up to {DEADLINE_S_MAX:g}", ctx=ctx, param=param)
     return value
 
 
-def token_port_of(folder: Path) -> str:
+def find_token_address(folder: Path) -> str:
     """Return the address of the first router in the folder's cluster.yml that accepts tokens.
 
     Raises `EngineStopped` if no router does.
     """
-    address = next((router.tokens for router in config_of(folder).routers if router.tokens), None)
+    address = next((router.tokens for router in load_folder_config(folder).routers if router.tokens), None)
     if address is None:
         message = (
             f"no router in {folder / FILE_NAME} takes tokens: give one `tokens: host:port`, or name it by --server"
@@ -323,26 +323,28 @@ class DateType(click.ParamType[str]):
 # Errors for refused requests. Each gives the name of the outcome and its meaning.
 
 
-def refused_transfer(transfer_id: bytes, number: int, more: str = "") -> EngineStopped:
+def build_transfer_refusal(transfer_id: bytes, outcome: int, detail: str = "") -> EngineStopped:
     """Build the error for a refused transfer, which also says that the id cannot be reused.
 
     `outcome` is the outcome's number, and `detail` is any further explanation.
     """
-    message = f"{_words(transfer_id, number)}{f' ({more})' if more else ''}"
-    id_status = "keeps the outcome of the first request that used it" if is_conflict(number) else "stays refused"
+    message = f"{_format_refusal(transfer_id, outcome)}{f' ({detail})' if detail else ''}"
+    id_status = "keeps the outcome of the first request that used it" if is_conflict(outcome) else "stays refused"
     return EngineStopped(ExitCode.REFUSED, f"{message}; this id {id_status}: use another for another try")
 
 
-def refused_command(command_id: bytes, number: int) -> EngineStopped:
+def build_account_refusal(command_id: bytes, outcome: int) -> EngineStopped:
     """Build the error for a refused request to create or update an account."""
-    return EngineStopped(ExitCode.REFUSED, _words(command_id, number))
+    return EngineStopped(ExitCode.REFUSED, _format_refusal(command_id, outcome))
 
 
-def meaning_of(number: int) -> str:
+def explain_outcome(outcome: int) -> str:
     """Return the explanation of an outcome as a clause: lower case at the start and no final period."""
-    meaning = member_sentences(Outcome).get(Outcome(number).name, "see `posting-engine errors outcomes`").rstrip(".")
+    meaning = (
+        read_member_docstrings(Outcome).get(Outcome(outcome).name, "see `posting-engine errors outcomes`").rstrip(".")
+    )
     return f"{meaning[:1].lower()}{meaning[1:]}"
 
 
-def _words(request_id: bytes, number: int) -> str:
-    return f"{as_typed(request_id)} was refused, {Outcome(number).name}: {meaning_of(number)}"
+def _format_refusal(request_id: bytes, outcome: int) -> str:
+    return f"{format_typed_id(request_id)} was refused, {Outcome(outcome).name}: {explain_outcome(outcome)}"

@@ -5,11 +5,11 @@ from pathlib import Path
 
 import click
 
-from apps.common.connection import holds
+from apps.common.connection import check_health
 from cli.options import process_config_option
 from engine.config import load_config, replica_config
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import node_name, security_of
+from engine.rpc.security.certificates import load_security, node_name
 from engine.rpc.server import CAUGHT_UP
 
 
@@ -25,10 +25,10 @@ def probe(config_path: Path, group: int, replica: str) -> None:
     """
     config = load_config(config_path)
     address = replica_config(config, group, replica).grpc
-    security = security_of(config, node_name(group, replica))
+    security = load_security(config, node_name(group, replica))
     credentials = None if security is None else security.channel_credentials
     name = f"replica {replica} of group {group}"
-    if not asyncio.run(holds(address, credentials, CAUGHT_UP)):
+    if not asyncio.run(check_health(address, credentials, CAUGHT_UP)):
         message = f"{name} at {address} has not caught up with a leader, or does not respond"
         raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: see `posting-engine describe`")
     click.echo(f"{name} has caught up")

@@ -5,27 +5,38 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 from time import sleep
-from typing import Any, Final, Unpack
+from typing import TYPE_CHECKING, Any, Final, Unpack
 
 import click
 
 from apps.common.connection import Server
-from apps.common.event_stream import client_of
+from apps.common.event_stream import build_event_client
 from apps.common.extras import import_extra
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.values import NS_PER_S, id_text, time_text
-from apps.relay.envelope import named_in
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.values import NS_PER_S, format_timestamp, id_text
+from apps.relay.envelope import parse_kind_and_subject
 from apps.relay.redaction import hide_from_process_list, redact_address
-from apps.relay.rows import names_of
-from apps.relay.runner import PAUSE_S_MIN, Relay, Sink, SinkAway, SinkRefuses, say_on_stderr, stopped_by_sigterm
-from apps.relay.state import dead_letters, letters_in
-from cli.ledger.accounts import require_there
-from cli.ledger.event_options import Chosen, choosing, wanted_of
+from apps.relay.rows import list_flag_names
+from apps.relay.runner import (
+    BACKOFF_S_MIN,
+    EventRejected,
+    Relay,
+    Sink,
+    SinkUnavailable,
+    print_relay_status,
+    stop_on_sigterm,
+)
+from apps.relay.state import open_dead_letters, read_dead_letters
+from cli.ledger.accounts import require_accounts_exist
+from cli.ledger.event_options import EventFilterOptions, build_event_filter, with_event_filter
 from cli.options import TIME, Command, with_router
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, Fault
 from postingengine.following import Begin, Wanted
 from postingengine.v1.admin_service_pb2 import BusinessDay, DescribeClusterRequest, ReadDaysRequest
+
+if TYPE_CHECKING:
+    from apps.relay.webhook import WebhookEndpoint
 
 once_option = click.option(
     "--once",
@@ -40,9 +51,9 @@ refusals_option = click.option(
 )
 
 
-def schema_option(words: str) -> Callable[[Command], Command]:
+def schema_option(help_text: str) -> Callable[[Command], Command]:
     """Build the `--schema` option, which names a PostgreSQL schema."""
-    return click.option("--schema", default="posting_engine", show_default=True, callback=_require_name, help=words)
+    return click.option("--schema", default="posting_engine", show_default=True, callback=_require_name, help=help_text)
 
 
 def _require_name(_context: click.Context, _option: click.Parameter, name: str) -> str:
@@ -52,7 +63,7 @@ def _require_name(_context: click.Context, _option: click.Parameter, name: str) 
 
 
 DAY_MINUTES: Final = 24 * 60
-DIFFERENCES_SHOWN: Final = 20
+DIFFERENCES_SHOWN_MAX: Final = 20
 ADDRESS_IN_USAGE_ERROR: Final = re.compile(r"password\s*=.*|[^\s(']*(?:@|://)\S*")
 
 
@@ -118,13 +129,14 @@ def postgres(server: Server, url: str, schema: str, refusals: bool, once: bool) 
     the balances equal the engine's. The views `balances` and `movements` show signed amounts in major units, account
     names, and the business day after that day has closed.
     """
-    module = _module("postgres")
+    _require_relay_module("postgres")
+    from apps.relay.postgres import PostgresSink
 
     def read_closed_days() -> list[BusinessDay]:
-        return list(server.ask(server.admin.ReadDays, ReadDaysRequest()).days.closed)
+        return list(server.call(server.admin.ReadDays, ReadDaysRequest()).days.closed)
 
-    with stopped_by_sigterm(), client_of(server) as client:
-        _carry(server, client, module.Postgres(url, schema, client, read_closed_days), 0, once=once, refusals=refusals)
+    with stop_on_sigterm(), build_event_client(server) as client:
+        _run_relay(server, client, PostgresSink(url, schema, client, read_closed_days), 0, once=once, refusals=refusals)
 
 
 @relay.command()
@@ -145,76 +157,96 @@ def compare(server: Server, url: str, schema: str, since_ns: int, as_json: bool)
 
     Exits with CHECK_FAILED if anything differs, and with REFUSED if some accounts change too often to be compared.
     """
-    module = _module("postgres_check")
+    _require_relay_module("postgres_check")
+    from apps.relay.postgres_check import compare_copy
+
     try:
-        with client_of(server) as client:
-            comparison = module.compare(client, url, schema, server.deadline_s, since_ns)
+        with build_event_client(server) as client:
+            comparison = compare_copy(client, url, schema, server.deadline_s, since_ns)
     except Fault as fault:
         code = ExitCode.UNREACHABLE if fault.told.is_transient else ExitCode.REFUSED
         raise EngineStopped(code, f"not all was compared: {fault}") from fault
-    rows = [row for difference in comparison.differences[:DIFFERENCES_SHOWN] for row in _differing(difference)]
+    rows = [
+        row
+        for difference in comparison.differences[:DIFFERENCES_SHOWN_MAX]
+        for row in _format_account_differences(difference)
+    ]
     row_differences = [
         (id_text(mismatch.transfer), mismatch.what, mismatch.copy, mismatch.engine)
-        for mismatch in comparison.rows.shown
+        for mismatch in comparison.rows.mismatches
     ]
     if as_json:
         account_counts = {
             "accounts": comparison.accounts,
             "different": len(comparison.differences),
-            "moving": len(comparison.moving),
+            "moving": len(comparison.changing_accounts),
         }
-        row_counts = {"transfers": comparison.rows.transfers, "different_rows": comparison.rows.amiss}
-        differing = {"differences": _named("account", rows), "row_differences": _named("of", row_differences)}
-        moving_accounts = [id_text(account) for account in comparison.moving]
+        row_counts = {"transfers": comparison.rows.transfers, "different_rows": comparison.rows.mismatch_count}
+        differing = {
+            "differences": _differences_to_json("account", rows),
+            "row_differences": _differences_to_json("of", row_differences),
+        }
+        moving_accounts = [id_text(account) for account in comparison.changing_accounts]
         summary = {
             **account_counts,
             "moving_accounts": moving_accounts,
             **row_counts,
-            "as_of": time_text(comparison.as_of),
+            "as_of": format_timestamp(comparison.as_of),
         }
         print_json({**summary, **differing})
-    elif rows or row_differences or comparison.moving:
+    elif rows or row_differences or comparison.changing_accounts:
         moving = [
             (id_text(account), "account", "not compared", "changed during every attempt")
-            for account in comparison.moving
+            for account in comparison.changing_accounts
         ]
         print_table(["account or transfer", "what", "PostgreSQL", "should be"], rows + row_differences + moving)
-    if comparison.differences or comparison.rows.amiss:
-        counts = [(len(comparison.differences), "accounts"), (comparison.rows.amiss, "rows of transfers and entries")]
+    if comparison.differences or comparison.rows.mismatch_count:
+        counts = [
+            (len(comparison.differences), "accounts"),
+            (comparison.rows.mismatch_count, "rows of transfers and entries"),
+        ]
         message = " and ".join(f"{count} {label}" for count, label in counts if count) + " differ"
-        message += f", and {len(comparison.moving)} accounts could not be compared" if comparison.moving else ""
+        message += (
+            f", and {len(comparison.changing_accounts)} accounts could not be compared"
+            if comparison.changing_accounts
+            else ""
+        )
         raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}: drop schema {schema} so that the relay rebuilds it")
-    if comparison.moving:
+    if comparison.changing_accounts:
         message = (
-            f"{len(comparison.moving)} accounts changed during every attempt to compare them; everything else is equal"
+            f"{len(comparison.changing_accounts)} accounts changed during every attempt to compare them; "
+            "everything else is equal"
         )
         raise EngineStopped(ExitCode.REFUSED, f"{message}: compare again when there is less traffic")
     if not as_json:
         transfers = f"{comparison.rows.transfers} transfers with their entries"
-        say(f"All {comparison.accounts} accounts are equal, and all {transfers}, as of {time_text(comparison.as_of)}.")
+        print_line(
+            f"All {comparison.accounts} accounts are equal, and all {transfers}, as of "
+            f"{format_timestamp(comparison.as_of)}."
+        )
 
 
-def _named(first: str, rows: list[tuple[str, str, str, str]]) -> list[dict[str, str]]:
-    return [dict(zip((first, "what", "copy", "engine"), map(str, row), strict=True)) for row in rows]
+def _differences_to_json(subject_key: str, rows: list[tuple[str, str, str, str]]) -> list[dict[str, str]]:
+    return [dict(zip((subject_key, "what", "copy", "engine"), map(str, row), strict=True)) for row in rows]
 
 
-def _differing(one: Any) -> list[tuple[str, str, str, str]]:
+def _format_account_differences(difference: Any) -> list[tuple[str, str, str, str]]:
     """Return one table row for each field of an account that differs. Amounts are in minor units."""
-    if one.copy is None or one.engine is None:
-        copied, engine = ("missing" if side is None else "there" for side in (one.copy, one.engine))
-        return [(id_text(one.account), "account", copied, engine)]
+    if difference.copy is None or difference.engine is None:
+        copied, engine = ("missing" if side is None else "there" for side in (difference.copy, difference.engine))
+        return [(id_text(difference.account), "account", copied, engine)]
     return [
-        (id_text(one.account), name.replace("_", " "), _shown(copied), _shown(engine))
-        for name, copied, engine in zip(one.copy._fields, one.copy, one.engine, strict=True)
+        (id_text(difference.account), name.replace("_", " "), _format_value(copied), _format_value(engine))
+        for name, copied, engine in zip(difference.copy._fields, difference.copy, difference.engine, strict=True)
         if copied not in (engine, None)
     ]
 
 
-def _shown(value: object) -> str:
-    return ",".join(names_of(value)) or "none" if isinstance(value, AccountFlag) else str(value)
+def _format_value(value: object) -> str:
+    return ",".join(list_flag_names(value)) or "none" if isinstance(value, AccountFlag) else str(value)
 
 
-choosing_option = choosing("Time or cursor to start from on the first run.  [default: now]")
+event_filter_options = with_event_filter("Time or cursor to start from on the first run.  [default: now]")
 state_option = click.option(
     "--state",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -253,7 +285,7 @@ def subscription_option(default: str) -> Callable[[Command], Command]:
     help="Attempts before a refused event moves to the dead-letter list. 30 attempts take six minutes.",
 )
 @click.option("--subscription", help="Store the cursor in the engine under this name, for relays on several machines.")
-@choosing_option
+@event_filter_options
 @once_option
 @with_router
 def webhook(
@@ -263,7 +295,7 @@ def webhook(
     secret: Path,
     attempts: int,
     subscription: str | None,
-    chosen: Chosen,
+    chosen: EventFilterOptions,
     once: bool,
 ) -> None:
     """Send events to a webhook.
@@ -275,11 +307,13 @@ def webhook(
     2xx, it retries the event and finally moves it to the dead-letter list: see `relay dead` and `relay retry`.
     Redirects are not followed.
     """
-    module = _module("webhook")
-    receiver = _receiver(module, url, secret)
+    _require_relay_module("webhook")
+    from apps.relay.webhook import WebhookSink
+
+    receiver = _build_webhook_receiver(url, secret)
     begins_elsewhere = subscription is not None and chosen["begin"] is not None
-    sink = module.WebhookSink(receiver, state, attempts, begins_elsewhere=begins_elsewhere)
-    _follow(server, sink, subscription, chosen, once=once)
+    sink = WebhookSink(receiver, state, attempts, ignore_saved_cursor=begins_elsewhere)
+    _relay_selected_events(server, sink, subscription, chosen, once=once)
 
 
 @relay.command()
@@ -287,10 +321,10 @@ def webhook(
 @json_option
 def dead(state: Path, as_json: bool) -> None:
     """List the events that a webhook refused."""
-    with dead_letters(state) as database:
+    with open_dead_letters(state) as database:
         rows = [
-            (time_text(letter.at * NS_PER_S), letter.id, *named_in(letter.body), letter.why)
-            for letter in letters_in(database)
+            (format_timestamp(letter.at * NS_PER_S), letter.id, *parse_kind_and_subject(letter.body), letter.why)
+            for letter in read_dead_letters(database)
         ]
     if as_json:
         names = ("at", "event", "kind", "subject", "why")
@@ -298,7 +332,7 @@ def dead(state: Path, as_json: bool) -> None:
     elif rows:
         print_table(["put aside", "event", "kind", "transfer or account", "why"], rows)
     else:
-        say("Nothing was refused.")
+        print_line("Nothing was refused.")
 
 
 @relay.command()
@@ -310,22 +344,23 @@ def retry(url: str, state: Path, secret: Path) -> None:
 
     Each event that URL accepts is removed from the dead-letter list.
     """
-    module = _module("webhook")
-    receiver = _receiver(module, url, secret)
+    _require_relay_module("webhook")
+
+    receiver = _build_webhook_receiver(url, secret)
     accepted = refused = 0
-    with dead_letters(state) as database:
-        for letter in letters_in(database):
+    with open_dead_letters(state) as database:
+        for letter in read_dead_letters(database):
             try:
                 receiver.send(letter.id, letter.body)
-            except SinkRefuses:
+            except EventRejected:
                 refused += 1
                 continue
-            except SinkAway as error:
+            except SinkUnavailable as error:
                 raise EngineStopped(ExitCode.UNREACHABLE, f"{error}; {accepted} events were taken before") from error
             with database:
                 database.execute("DELETE FROM dead WHERE number = ?", [letter.number])
             accepted += 1
-    say(f"{accepted} events were taken, {refused} refused again.")
+    print_line(f"{accepted} events were taken, {refused} refused again.")
     if refused:
         message = f"{receiver.name} refuses {refused} events: `posting-engine relay dead` lists them"
         raise EngineStopped(ExitCode.REFUSED, message)
@@ -358,12 +393,14 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     started with --ids text.
 
     Amounts are in minor units of `ledger_code`, with `scale` decimal places. An amount of 39 digits appears only in
-    `amount_text`, because no Parquet reader supports such numbers. Accounts show the `name` and limits that they had
+    `format_amount`, because no Parquet reader supports such numbers. Accounts show the `name` and limits that they had
     when the file was written.
     """
-    module = _module("parquet", "parquet")
-    with stopped_by_sigterm(), client_of(server) as client:
-        _carry(server, client, module.ParquetSink(files, every * 60, ids, client), 0, once=once, refusals=refusals)
+    _require_relay_module("parquet", "parquet")
+    from apps.relay.parquet import ParquetSink
+
+    with stop_on_sigterm(), build_event_client(server) as client:
+        _run_relay(server, client, ParquetSink(files, every * 60, ids, client), 0, once=once, refusals=refusals)
 
 
 @relay.command()
@@ -384,7 +421,7 @@ def parquet(server: Server, files: Path, every: float, ids: str | None, refusals
     help="File of librdkafka settings as NAME=VALUE lines, such as sasl.password.",
 )
 @subscription_option("kafka")
-@choosing_option
+@event_filter_options
 @once_option
 @with_router
 def kafka(
@@ -394,7 +431,7 @@ def kafka(
     order_by: str,
     properties: Path | None,
     subscription: str,
-    chosen: Chosen,
+    chosen: EventFilterOptions,
     once: bool,
 ) -> None:
     """Publish events to Kafka.
@@ -405,9 +442,11 @@ def kafka(
     can still be published twice if the relay may not read the topic or a message arrives late. Use the envelope's `id`
     and `source` to detect duplicates.
     """
-    module = _module("kafka", "kafka")
-    sink = module.KafkaSink(servers, topic, properties, by_reference=order_by == "reference")
-    _follow(server, sink, subscription, chosen, once=once)
+    _require_relay_module("kafka", "kafka")
+    from apps.relay.kafka import KafkaSink
+
+    sink = KafkaSink(servers, topic, properties, by_reference=order_by == "reference")
+    _relay_selected_events(server, sink, subscription, chosen, once=once)
 
 
 @relay.command()
@@ -420,7 +459,7 @@ def kafka(
 )
 @click.option("--credentials", type=click.Path(dir_okay=False, path_type=Path), help="NATS credentials file.")
 @subscription_option("nats")
-@choosing_option
+@event_filter_options
 @once_option
 @with_router
 def nats(
@@ -429,7 +468,7 @@ def nats(
     subject: str,
     credentials: Path | None,
     subscription: str,
-    chosen: Chosen,
+    chosen: EventFilterOptions,
     once: bool,
 ) -> None:
     """Publish events to NATS JetStream.
@@ -441,24 +480,31 @@ def nats(
     relay reads the stream's latest messages and skips the events that are already there. A work-queue or interest
     stream retains no messages to read, so it may then receive an event twice with the same id.
     """
-    sink = _module("nats", "nats").NatsSink(servers, subject, credentials)
-    _follow(server, sink, subscription, chosen, once=once)
+    _require_relay_module("nats", "nats")
+    from apps.relay.nats import NatsSink
+
+    sink = NatsSink(servers, subject, credentials)
+    _relay_selected_events(server, sink, subscription, chosen, once=once)
 
 
-def _follow(server: Server, sink: Sink, subscription: str | None, chosen: Chosen, *, once: bool) -> None:
+def _relay_selected_events(
+    server: Server, sink: Sink, subscription: str | None, chosen: EventFilterOptions, *, once: bool
+) -> None:
     """Relay the selected events to a sink. If `subscription` is set, the engine stores the cursor under that name."""
-    event_filter = _wanted(server, chosen, subscription, once=once)
+    event_filter = _resolve_event_filter(server, chosen, subscription, once=once)
     try:
-        require_there(server, chosen["accounts"])
+        require_accounts_exist(server, chosen["accounts"])
     except EngineStopped as error:
         if error.code is not ExitCode.UNREACHABLE:
             raise
         # The engine is unreachable, and the relay will wait for it.
-    with stopped_by_sigterm(), client_of(server) as client:
-        _carry(server, client, sink, chosen["begin"], once=once, **event_filter)
+    with stop_on_sigterm(), build_event_client(server) as client:
+        _run_relay(server, client, sink, chosen["begin"], once=once, **event_filter)
 
 
-def _wanted(server: Server, chosen: Chosen, subscription: str | None, *, once: bool) -> Wanted:
+def _resolve_event_filter(
+    server: Server, chosen: EventFilterOptions, subscription: str | None, *, once: bool
+) -> Wanted:
     """Build the event filter from the command's options.
 
     Resolving ledger codes requires the engine, so this function waits for it unless `once` is set. Raises
@@ -467,47 +513,56 @@ def _wanted(server: Server, chosen: Chosen, subscription: str | None, *, once: b
     has_warned = False
     while True:
         try:
-            return wanted_of(server, chosen, subscription)
+            return build_event_filter(server, chosen, subscription)
         except EngineStopped as error:
             if once or error.code is not ExitCode.UNREACHABLE:
                 raise
             if not has_warned:
-                say_on_stderr(f"{error}; waits")
+                print_relay_status(f"{error}; retrying")
             has_warned = True
-        sleep(PAUSE_S_MIN)
+        sleep(BACKOFF_S_MIN)
 
 
-def _carry(server: Server, client: Client, sink: Sink, begin: Begin, *, once: bool, **wanted: Unpack[Wanted]) -> None:
+def _run_relay(
+    server: Server, client: Client, sink: Sink, begin: Begin, *, once: bool, **event_filter: Unpack[Wanted]
+) -> None:
     relay = Relay(
-        client, partial(_cluster_of, server, sink, wanted.get("subscription")), sink, begin, say_on_stderr, **wanted
+        client,
+        partial(_fetch_cluster_id, server, sink, event_filter.get("subscription")),
+        sink,
+        begin,
+        print_relay_status,
+        **event_filter,
     )
-    relay.run(once=once, patience_s=server.deadline_s)
+    relay.run(once=once, timeout_s=server.deadline_s)
 
 
-def _cluster_of(server: Server, sink: Sink, subscription: str | None, begins_now: bool) -> str:
+def _fetch_cluster_id(server: Server, sink: Sink, subscription: str | None, begins_now: bool) -> str:
     """Return the cluster's id, and warn about a starting point that the user may not expect.
 
     The warning appears if the subscription already exists, because it may have served another target, or if there is no
     cursor and the relay `begins_now`. Raises `EngineStopped`.
     """
-    description = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+    description = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
     if any(cursor.subscription == subscription for group in description.groups for cursor in group.subscriptions):
-        sink.may_have_more = True
+        sink.may_be_ahead_of_cursor = True
         message = f"resuming the existing subscription {subscription}"
-        say_on_stderr(f"{message}: if it served another target, use a different --subscription")
+        print_relay_status(f"{message}: if it served another target, use a different --subscription")
     elif begins_now:
-        say_on_stderr("no cursor is stored yet: starting with new events")
+        print_relay_status("no cursor is stored yet: starting with new events")
     return str(description.cluster_id)
 
 
-def _receiver(module: Any, url: str, secret: Path) -> Any:
-    signing_secret, is_new = module.secret_in(secret)
-    receiver = module.Receiver(url, signing_secret)
+def _build_webhook_receiver(url: str, secret: Path) -> "WebhookEndpoint":
+    from apps.relay.webhook import WebhookEndpoint, load_or_create_secret
+
+    signing_secret, is_new = load_or_create_secret(secret)
+    receiver = WebhookEndpoint(url, signing_secret)
     if is_new:
-        say_on_stderr(f"created a signing secret in {secret}: give it to the receiver to verify signatures")
+        print_relay_status(f"created a signing secret in {secret}: give it to the receiver to verify signatures")
     return receiver
 
 
-def _module(name: str, extra: str = "relay") -> Any:
-    """Import a module of `apps.relay`, or explain which optional dependency must be installed."""
-    return import_extra(f"apps.relay.{name}", extra)
+def _require_relay_module(name: str, extra: str = "relay") -> None:
+    """Check that a module of `apps.relay` imports, or explain which optional dependency must be installed."""
+    import_extra(f"apps.relay.{name}", extra)

@@ -28,40 +28,40 @@ from engine.core.bounds import (
     SLOTS,
 )
 from engine.core.roles import Policy
-from engine.core.settings import NEWEST_HASH, Ledger, Settings, SlotRange, group_of_slots
+from engine.core.settings import NEWEST_HASH_VERSION, Ledger, Settings, SlotRange, list_slot_owners
 from engine.exit_codes import EngineStopped, ExitCode
 
 # Checks for YAML that parses differently from how it reads. YAML silently keeps the last of two equal keys, and it
 # reads 036 as thirty.
 
-_OTHER_BASE: Final = re.compile(r"[-+]?0[0-9_]+|.*:.*")
+_NON_DECIMAL_INTEGER: Final = re.compile(r"[-+]?0[0-9_]+|.*:.*")
 """Matches integers that YAML does not read as decimal: octal (036) and base 60 (1:30)."""
 
 
-DEPTH_MAX: Final = 32
+YAML_DEPTH_MAX: Final = 32
 """Maximum nesting depth of lists and mappings. YAML parsers recurse, and crash the process at a few thousand levels."""
-VALUES_MAX: Final = 1 << 21
+YAML_VALUES_MAX: Final = 1 << 21
 """Maximum number of values after aliases are expanded.
 
 Each `<<` merge copies its alias, so forty lines can otherwise expand without a practical end.
 """
 
 
-def misreadings(data: bytes) -> Iterator[str]:
+def find_yaml_pitfalls(data: bytes) -> Iterator[str]:
     """Yield a message for each duplicate key and each non-decimal integer in a YAML document.
 
     Raises ValueError if the data is not YAML, is nested too deeply or expands to too many values.
     """
     loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
     try:
-        _require_flat(yaml.parse(data, loader))
+        _require_bounded_size(yaml.parse(data, loader))
         root = yaml.compose(data, loader)
     except yaml.YAMLError as error:
         raise ValueError(str(error)) from error
-    yield from _within(root, set())
+    yield from _find_pitfalls_in_node(root, set())
 
 
-def _require_flat(events: Iterable[Any]) -> None:
+def _require_bounded_size(events: Iterable[Any]) -> None:
     open_collections, sizes, value_count = list[tuple[str, int]](), dict[str, int](), 0
     for event in events:
         if isinstance(event, yaml.CollectionStartEvent):
@@ -71,13 +71,13 @@ def _require_flat(events: Iterable[Any]) -> None:
             sizes[anchor] = value_count - count_before
         value_count += sizes.get(event.anchor or "", 1) if isinstance(event, yaml.AliasEvent) else 1
         line = event.start_mark.line + 1
-        if len(open_collections) > DEPTH_MAX:
-            raise ValueError(f"line {line}: its lists and sections are nested more than {DEPTH_MAX} deep")
-        if value_count > VALUES_MAX:
-            raise ValueError(f"line {line}: YAML aliases expand to more than {VALUES_MAX} values")
+        if len(open_collections) > YAML_DEPTH_MAX:
+            raise ValueError(f"line {line}: its lists and sections are nested more than {YAML_DEPTH_MAX} deep")
+        if value_count > YAML_VALUES_MAX:
+            raise ValueError(f"line {line}: YAML aliases expand to more than {YAML_VALUES_MAX} values")
 
 
-def _within(node: Any, seen: set[int]) -> Iterator[str]:
+def _find_pitfalls_in_node(node: Any, seen: set[int]) -> Iterator[str]:
     """Yield the YAML pitfalls in `node` and its children. Each node is visited once, even if it has several aliases."""
     if node is None or id(node) in seen:
         return
@@ -89,11 +89,11 @@ def _within(node: Any, seen: set[int]) -> Iterator[str]:
             if name in lines:
                 yield f"{name} is set twice, in lines {lines[name]} and {line}; keep one of them"
             lines[name] = line
-            yield from _within(value, seen)
+            yield from _find_pitfalls_in_node(value, seen)
     elif isinstance(node, yaml.SequenceNode):
         for child in node.value:
-            yield from _within(child, seen)
-    elif node.tag.endswith(":int") and _OTHER_BASE.fullmatch(node.value):
+            yield from _find_pitfalls_in_node(child, seen)
+    elif node.tag.endswith(":int") and _NON_DECIMAL_INTEGER.fullmatch(node.value):
         line, parsed_value = node.start_mark.line + 1, yaml.safe_load(node.value)
         yield f"line {line}: YAML reads {node.value} as the number {parsed_value}; write it in plain digits"
 
@@ -108,7 +108,7 @@ NAME_PATTERN: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 CLUSTER_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}")
 PORT_MAX: Final = 65535
 _HOST: Final = re.compile(r"[\w.-]+|\[[0-9A-Fa-f:.]+(%[\w.-]+)?\]")
-_VARIABLE: Final = re.compile(r"\$[\w{(]")
+_SHELL_VARIABLE: Final = re.compile(r"\$[\w{(]")
 SEGMENT_BYTES_MAX: Final = (1 << 32) - 1
 """Upper bound of `segment_bytes`.
 
@@ -401,7 +401,7 @@ class HotAccountsConfig(_Section, frozen=True):
             msgspec.structs.force_setattr(self, "policy", HotAccountsPolicy.OFF)
 
 
-class PlainText(Enum):
+class PlainTextMode(Enum):
     """The values of `security.plain`: the stages in which a running cluster moves from plain text to TLS."""
 
     REFUSED = "refused"
@@ -425,7 +425,7 @@ class SecurityConfig(_Section, frozen=True):
 
     A relative path starts at the folder that contains cluster.yml.
     """
-    plain: PlainText = PlainText.REFUSED
+    plain: PlainTextMode = PlainTextMode.REFUSED
     """Whether ports also accept plain text: `refused`, `accepted` or `preferred`.
 
     Change it only to turn on TLS without downtime: restart the processes one by one with `preferred`, then with
@@ -507,13 +507,13 @@ def load_config(path: Path) -> ClusterConfig:
     try:
         data = path.read_bytes()
     except OSError as error:
-        raise _invalid(f"{path} cannot be read ({error.strerror}); check the path of cluster.yml") from error
+        raise _config_error(f"{path} cannot be read ({error.strerror}); check the path of cluster.yml") from error
     if len(data) > CONFIG_BYTES_MAX:
-        raise _invalid(f"{path} has {len(data)} bytes, more than {CONFIG_BYTES_MAX}; is it the right file?")
-    return parse_config(data, folder=folder_of(path), name=str(path))
+        raise _config_error(f"{path} has {len(data)} bytes, more than {CONFIG_BYTES_MAX}; is it the right file?")
+    return parse_config(data, folder=resolve_config_folder(path), name=str(path))
 
 
-def folder_of(path: Path) -> Path:
+def resolve_config_folder(path: Path) -> Path:
     """Return the folder at which the relative paths in a cluster.yml start: the file's folder, after following
     symlinks.
 
@@ -530,16 +530,16 @@ def parse_config(data: bytes, *, folder: Path, name: str = "cluster.yml") -> Clu
     Raises `EngineStopped`.
     """
     try:
-        pitfall = next(misreadings(data), None)
+        pitfall = next(find_yaml_pitfalls(data), None)
         if pitfall is not None:
-            raise _invalid(f"{name}: {pitfall}")
+            raise _config_error(f"{name}: {pitfall}")
         config = msgspec.yaml.decode(data, type=ClusterConfig)
     except (msgspec.MsgspecError, ValueError) as error:
         remedy = "put it in quotes" if "Expected `str`" in str(error) else "correct that key"
-        raise _invalid(f"{name}: {_sentence(error)}; {remedy}") from error
-    problem = next(_problems(config), None)
+        raise _config_error(f"{name}: {_format_decoder_error(error)}; {remedy}") from error
+    problem = next(_find_config_problems(config), None)
     if problem is not None:
-        raise _invalid(f"{name}: {problem}")
+        raise _config_error(f"{name}: {problem}")
     return _with_absolute_folders(config, folder)
 
 
@@ -550,7 +550,7 @@ def initial_settings(config: ClusterConfig) -> Settings:
         hash_seed=config.hash_seed,
         ledgers=config.ledgers,
         slots=slot_ranges(config.groups),
-        placement_hash=NEWEST_HASH,
+        placement_hash=NEWEST_HASH_VERSION,
     )
 
 
@@ -569,7 +569,7 @@ def group_config(config: ClusterConfig, group: int) -> GroupConfig:
         if section.group == group:
             return section
     group_numbers = ", ".join(str(section.group) for section in config.groups)
-    raise _invalid(f"cluster.yml has no group {group}; its groups are {group_numbers}")
+    raise _config_error(f"cluster.yml has no group {group}; its groups are {group_numbers}")
 
 
 def replica_config(config: ClusterConfig, group: int, replica: str) -> ReplicaConfig:
@@ -579,7 +579,7 @@ def replica_config(config: ClusterConfig, group: int, replica: str) -> ReplicaCo
         if section.id == replica:
             return section
     replica_ids = ", ".join(section.id for section in replicas)
-    raise _invalid(f"cluster.yml has no replica {replica} in group {group}; its replicas are {replica_ids}")
+    raise _config_error(f"cluster.yml has no replica {replica} in group {group}; its replicas are {replica_ids}")
 
 
 def metrics_address(section: ReplicaConfig | RouterConfig) -> str | None:
@@ -599,16 +599,16 @@ def split_address(address: str) -> tuple[str, int]:
     return host.removeprefix("[").removesuffix("]"), int(port)
 
 
-def _invalid(message: str) -> EngineStopped:
+def _config_error(message: str) -> EngineStopped:
     return EngineStopped(ExitCode.CONFIG_INVALID, message)
 
 
-def _sentence(error: Exception) -> str:
+def _format_decoder_error(error: Exception) -> str:
     """Reduce a decoder's error to one line without a final period, so that advice can be appended."""
     return " ".join(str(error).split()).rstrip(".")
 
 
-def _problems(config: ClusterConfig) -> Iterator[str]:
+def _find_config_problems(config: ClusterConfig) -> Iterator[str]:
     """Yield a message for each validation error that type checking alone cannot detect."""
     if not CLUSTER_ID_PATTERN.fullmatch(config.cluster_id):
         yield "cluster_id must be 32 lower-case hexadecimal digits"
@@ -633,8 +633,8 @@ def _ledger_problems(ledgers: tuple[Ledger, ...]) -> Iterator[str]:
             yield f"ledgers: scale of ledger {ledger.ledger} must be from 0 to {LEDGER_SCALE_MAX}"
         if not 1 <= len(ledger.code) <= LEDGER_CODE_CHARACTERS_MAX:
             yield f"ledgers: code of ledger {ledger.ledger} must have 1 to {LEDGER_CODE_CHARACTERS_MAX} characters"
-    yield from _repeated("ledgers: ledger", (ledger.ledger for ledger in ledgers))
-    yield from _repeated("ledgers: code", (ledger.code for ledger in ledgers))
+    yield from _find_duplicates("ledgers: ledger", (ledger.ledger for ledger in ledgers))
+    yield from _find_duplicates("ledgers: code", (ledger.code for ledger in ledgers))
 
 
 def _group_problems(groups: tuple[GroupConfig, ...]) -> Iterator[str]:
@@ -647,13 +647,13 @@ def _group_problems(groups: tuple[GroupConfig, ...]) -> Iterator[str]:
         for replica in group.replicas:
             if not NAME_PATTERN.fullmatch(replica.id):
                 yield f"group {group.group}: replica id {replica.id!r} must be letters, digits, '-', '_' or '.'"
-        yield from _repeated(f"group {group.group}: replica id", (replica.id for replica in group.replicas))
+        yield from _find_duplicates(f"group {group.group}: replica id", (replica.id for replica in group.replicas))
         if group.splits is not None and (not 0 <= group.splits < group.group or group.slots):
             yield (
                 f"group {group.group}: splits must name a group with a lower number, and cannot be combined with slots"
             )
     try:
-        group_of_slots(Settings(cluster_id="", hash_seed=0, ledgers=(), slots=slot_ranges(groups)))
+        list_slot_owners(Settings(cluster_id="", hash_seed=0, ledgers=(), slots=slot_ranges(groups)))
     except ValueError as error:
         yield f"slots: {error}"
 
@@ -674,7 +674,7 @@ def _address_problems(config: ClusterConfig) -> Iterator[str]:
             split_address(address)
         except ValueError as error:
             yield f"address {error}"
-    yield from _repeated("address", addresses)
+    yield from _find_duplicates("address", addresses)
     if not isinstance(config.security, SecurityConfig) and any(router.tokens for router in config.routers):
         yield (
             "routers: tokens is for a secure cluster: write `security: {}`, because a token sent in plain "
@@ -684,25 +684,29 @@ def _address_problems(config: ClusterConfig) -> Iterator[str]:
     if isinstance(config.security, SecurityConfig):
         folders += [config.security.folder, *([config.security.revoked] if config.security.revoked else [])]
     for folder in folders:
-        if _wants_shell(folder):
+        if _needs_shell_expansion(folder):
             yield (
                 f"folder {folder}: ~ and $ are not expanded; write the full path (or ./~ for a folder with that name)"
             )
-    yield from _repeated("data folder", (replica.folder for group in config.groups for replica in group.replicas))
+    yield from _find_duplicates(
+        "data folder", (replica.folder for group in config.groups for replica in group.replicas)
+    )
 
 
-def _wants_shell(folder: str) -> bool:
+def _needs_shell_expansion(folder: str) -> bool:
     """Return whether a shell would expand part of the path. A part that follows `./` is taken literally."""
     parts = folder.split("/")
     expandable_parts = (part for previous_part, part in zip(["", *parts], parts, strict=False) if previous_part != ".")
-    return folder.startswith("~") or any(_VARIABLE.search(part) for part in expandable_parts)
+    return folder.startswith("~") or any(_SHELL_VARIABLE.search(part) for part in expandable_parts)
 
 
 def _limit_problems(limits: LimitsConfig) -> Iterator[str]:
     for key in limits.__struct_fields__:
         if getattr(limits, key) < 1:
             yield f"limits: {key} must be at least 1"
-        if getattr(limits, key) > (upper_bound := _MOST.get(key, BYTES_MAX if "_bytes" in key else COUNT_MAX)):
+        if getattr(limits, key) > (
+            upper_bound := _LIMIT_UPPER_BOUNDS.get(key, BYTES_MAX if "_bytes" in key else COUNT_MAX)
+        ):
             yield f"limits: {key} must be at most {upper_bound}"
     for key in ("admission_queue_bytes_max", "step_queue_bytes_max", "segment_bytes", "store_map_bytes_max"):
         if getattr(limits, key) < LOG_RECORD_BYTES_MAX:
@@ -711,7 +715,7 @@ def _limit_problems(limits: LimitsConfig) -> Iterator[str]:
         yield "limits: log_retained_bytes_max must be at least log_retained_bytes_min"
 
 
-_MOST: Final = {
+_LIMIT_UPPER_BOUNDS: Final = {
     "log_record_bytes_target": BATCH_BYTES_MAX,
     "segment_bytes": SEGMENT_BYTES_MAX,
     "store_map_bytes_max": STORE_MAP_BYTES_MAX,
@@ -728,10 +732,10 @@ def _hot_accounts_problems(hot: HotAccountsConfig) -> Iterator[str]:
         yield f"hot_accounts: window_s must be at most {HOT_WINDOW_S_MAX}"
 
 
-def _repeated(what: str, values: Iterable[object]) -> Iterator[str]:
+def _find_duplicates(label: str, values: Iterable[object]) -> Iterator[str]:
     for value, count in Counter(values).items():
         if count > 1:
-            yield f"{what} {value} is listed {count} times; list it once"
+            yield f"{label} {value} is listed {count} times; list it once"
 
 
 def _with_absolute_folders(config: ClusterConfig, folder: Path) -> ClusterConfig:
@@ -752,14 +756,14 @@ def _with_absolute_folders(config: ClusterConfig, folder: Path) -> ClusterConfig
 
 # Differences between cluster.yml and the settings in the log. The log always wins.
 
-ADDED_SINCE: Final = "ledgers in cluster.yml lack what was added since"
+LEDGERS_ADDED_PREFIX: Final = "ledgers in cluster.yml lack what was added since"
 """Prefix of the note about ledgers that were added at run time.
 
 The note needs no action, so `describe` hides it. Commands of earlier releases match on this text, so it must not
 change.
 """
 
-ROLES_COUNT_FOR_NOTHING: Final = (
+ROLES_NOT_ENFORCED: Final = (
     "roles are not enforced, because no port uses TLS: anyone who reaches a port may do everything, "
     "until cluster.yml has `security: {}` and `posting-engine certs` has made certificates"
 )
@@ -790,7 +794,7 @@ def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
     missing_groups = sorted({one.group for one in logged.slots} - {one.group for one in config.groups})
     has_roles_without_tls = logged.roles.policy is not Policy.OFF and not isinstance(config.security, SecurityConfig)
     return [
-        *([ROLES_COUNT_FOR_NOTHING] if has_roles_without_tls else []),
+        *([ROLES_NOT_ENFORCED] if has_roles_without_tls else []),
         *([TOKEN_ISSUER_MISSING] if _accepts_tokens_without_issuer(config) else []),
         *(
             f"cluster.yml lacks group {one}, which has accounts: bring it up to date, and reload it"
@@ -809,7 +813,7 @@ def settings_differences(config: ClusterConfig, logged: Settings) -> list[str]:
 def _ledger_differences(in_file: dict[int, Ledger], in_log: dict[int, Ledger]) -> Iterator[str]:
     """Yield one warning for each kind of difference between the ledgers in the file and those in the log."""
     if missing := [ledger for number, ledger in in_log.items() if number not in in_file]:
-        yield f"{ADDED_SINCE}: {', '.join(map(ledger_entry, missing))}"
+        yield f"{LEDGERS_ADDED_PREFIX}: {', '.join(map(format_ledger_entry, missing))}"
     if unknown := [ledger for number, ledger in in_file.items() if number not in in_log]:
         codes = ", ".join(ledger.code for ledger in unknown)
         commands = ", ".join(
@@ -817,11 +821,11 @@ def _ledger_differences(in_file: dict[int, Ledger], in_log: dict[int, Ledger]) -
         )
         yield f"ledgers in cluster.yml name {codes}, which the cluster lacks: the file adds none, use {commands}"
     if differing := [ledger for number, ledger in in_file.items() if in_log.get(number, ledger) != ledger]:
-        entries = ", ".join(ledger_entry(in_log[ledger.ledger]) for ledger in differing)
+        entries = ", ".join(format_ledger_entry(in_log[ledger.ledger]) for ledger in differing)
         yield f"ledgers in cluster.yml differ from the logged ledgers, which stay in effect: {entries}"
 
 
-def ledger_entry(ledger: Ledger) -> str:
+def format_ledger_entry(ledger: Ledger) -> str:
     """Format a ledger as an entry of the `ledgers` list in cluster.yml."""
     code = ledger.code.replace("\\", "\\\\").replace('"', '\\"')
     return f'{{ledger: {ledger.ledger}, code: "{code}", scale: {ledger.scale}}}'

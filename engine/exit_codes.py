@@ -60,7 +60,7 @@ class EngineStopped(Exception):
         self.code = code
 
 
-class DerivedDamaged(EngineStopped):
+class DerivedDataDamaged(EngineStopped):
     """Data that is derived from the journal is damaged. The next start rebuilds that data from the journal."""
 
     def __init__(self, what: str) -> None:

@@ -14,7 +14,7 @@ from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
 
-VARIABLE: Final = "POSTING_ENGINE_FAILPOINT"
+FAILPOINT_VARIABLE: Final = "POSTING_ENGINE_FAILPOINT"
 
 
 class Failpoint(StrEnum):
@@ -50,7 +50,7 @@ class Failpoint(StrEnum):
     COURIER_AFTER_SENT = "courier-after-sent"
 
 
-class _Armed:
+class _ArmedFailpoint:
     """The failpoint that is armed in this process, and how many more times it may be passed before the crash."""
 
     name: Failpoint | None = None
@@ -62,7 +62,7 @@ def arm(environment: MutableMapping[str, str] = os.environ) -> None:
 
     Raises `EngineStopped` (CONFIG_INVALID) if the value is malformed.
     """
-    setting = environment.pop(VARIABLE, "")
+    setting = environment.pop(FAILPOINT_VARIABLE, "")
     name, _, count = setting.partition(":")
     if not setting:
         return
@@ -70,21 +70,21 @@ def arm(environment: MutableMapping[str, str] = os.environ) -> None:
         valid_names = ", ".join(Failpoint)
         raise EngineStopped(
             ExitCode.CONFIG_INVALID,
-            f"{VARIABLE}={setting} is not name[:count] with a count from 1 and a name of {valid_names}",
+            f"{FAILPOINT_VARIABLE}={setting} is not name[:count] with a count from 1 and a name of {valid_names}",
         )
-    _Armed.name, _Armed.passes = Failpoint(name), int(count or "1") - 1
+    _ArmedFailpoint.name, _ArmedFailpoint.passes = Failpoint(name), int(count or "1") - 1
 
 
 def is_armed() -> bool:
     """Return whether any failpoint is armed, so that callers can skip working out which point they have reached."""
-    return _Armed.name is not None
+    return _ArmedFailpoint.name is not None
 
 
 def reach(point: Failpoint | None) -> None:
     """Kill this process if `point` is the armed failpoint and its count is used up. Does nothing for None."""
-    if _Armed.name is None or point is not _Armed.name:
+    if _ArmedFailpoint.name is None or point is not _ArmedFailpoint.name:
         return
-    if _Armed.passes:
-        _Armed.passes -= 1
+    if _ArmedFailpoint.passes:
+        _ArmedFailpoint.passes -= 1
         return
     os.kill(os.getpid(), signal.SIGKILL)

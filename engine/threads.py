@@ -14,13 +14,13 @@ from pathlib import Path
 from typing import Final
 from weakref import WeakSet
 
-PIECE_S: Final = 0.0002
-REST_S: Final = 0.0003
-_THREADS: Final = Path("/proc/self/task")
-_giving_way: Final = WeakSet[threading.Thread]()
+TIME_SLICE_S: Final = 0.0002
+PAUSE_S: Final = 0.0003
+_PROC_TASKS: Final = Path("/proc/self/task")
+_background_threads: Final = WeakSet[threading.Thread]()
 
 
-class Pieces:
+class TimeSlicer:
     """Splits one thread's background work into short time slices with pauses between them.
 
     A post needs the GIL about a dozen times, and a CPU in four processes. Each time it would have to wait for a
@@ -32,70 +32,70 @@ class Pieces:
         """Start the first time slice."""
         self._since_s = time.perf_counter()
 
-    def rest(self) -> None:
+    def pause_if_due(self) -> None:
         """Sleep briefly if the current time slice is used up."""
-        if time.perf_counter() - self._since_s >= PIECE_S:
-            time.sleep(REST_S)
+        if time.perf_counter() - self._since_s >= TIME_SLICE_S:
+            time.sleep(PAUSE_S)
             self._since_s = time.perf_counter()
 
 
-def thread(name: str, work: Callable[[], None], *, gives_way: bool = False) -> threading.Thread:
+def create_thread(name: str, work: Callable[[], None], *, gives_way: bool = False) -> threading.Thread:
     """Return a named thread that is not started yet.
 
     It is a daemon thread, because a hung disk must not keep the process from exiting.
     """
 
     def run() -> None:
-        _begin(name, gives_way)
+        _initialize_thread(name, gives_way)
         work()
 
     return threading.Thread(target=run, name=name, daemon=True)
 
 
-def pool(name: str, threads: int = 1, *, gives_way: bool = False) -> ThreadPoolExecutor:
+def create_thread_pool(name: str, threads: int = 1, *, gives_way: bool = False) -> ThreadPoolExecutor:
     """Return a pool of named worker threads."""
-    return ThreadPoolExecutor(threads, name, _begin, (name, gives_way))
+    return ThreadPoolExecutor(threads, name, _initialize_thread, (name, gives_way))
 
 
-def give_way(gives_way: bool) -> None:
+def set_batch_scheduling(gives_way: bool) -> None:
     """Turn batch scheduling on or off for the calling thread.
 
     A batch thread waits for its turn instead of preempting others. Its CPU share stays the same, because with a lower
     priority it could starve while it holds the GIL.
     """
-    (_giving_way.add if gives_way else _giving_way.discard)(threading.current_thread())
-    _schedule(0, gives_way)
+    (_background_threads.add if gives_way else _background_threads.discard)(threading.current_thread())
+    _set_scheduler(0, gives_way)
 
 
-def step_aside() -> None:
+def deprioritize_process() -> None:
     """Put all threads of this process under batch scheduling, so that copying a journal does not delay other processes
     that serve requests.
     """
-    for native_id in _threads():
-        _schedule(native_id, True)
+    for native_id in _list_native_thread_ids():
+        _set_scheduler(native_id, True)
 
 
-def step_back() -> None:
+def restore_process_priority() -> None:
     """Restore the scheduling that each thread had before `deprioritize_process`."""
     background_ids = {
-        running_thread.native_id for running_thread in threading.enumerate() if running_thread in _giving_way
+        running_thread.native_id for running_thread in threading.enumerate() if running_thread in _background_threads
     }
-    for native_id in _threads():
-        _schedule(native_id, native_id in background_ids)
+    for native_id in _list_native_thread_ids():
+        _set_scheduler(native_id, native_id in background_ids)
 
 
-def _threads() -> list[int]:
-    return [int(task_folder.name) for task_folder in _THREADS.iterdir()] if _THREADS.is_dir() else []
+def _list_native_thread_ids() -> list[int]:
+    return [int(task_folder.name) for task_folder in _PROC_TASKS.iterdir()] if _PROC_TASKS.is_dir() else []
 
 
-def _schedule(native_id: int, gives_way: bool) -> None:
+def _set_scheduler(native_id: int, gives_way: bool) -> None:
     if hasattr(os, "SCHED_BATCH"):  # Linux only.
         with contextlib.suppress(OSError):  # The thread has exited.
             os.sched_setscheduler(native_id, os.SCHED_BATCH if gives_way else os.SCHED_OTHER, os.sched_param(0))
 
 
-def _begin(name: str, gives_way: bool) -> None:
+def _initialize_thread(name: str, gives_way: bool) -> None:
     if gives_way:
-        give_way(True)
+        set_batch_scheduling(True)
     with contextlib.suppress(OSError):
         Path("/proc/thread-self/comm").write_text(name)

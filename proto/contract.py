@@ -35,18 +35,18 @@ PROTO: Final = Path(__file__).resolve().parent
 ROOT: Final = PROTO.parent
 PACKAGE: Final = Path("postingengine/v1")
 PEER_PACKAGE: Final = Path("engine/peer/v1")
-HOMES: Final = {PACKAGE: Path("client"), PEER_PACKAGE: Path()}
+OUTPUT_FOLDERS: Final = {PACKAGE: Path("client"), PEER_PACKAGE: Path()}
 """The repository folder under which each package's generated code is written."""
 IMPORTED: Final = (Path("google/rpc/status.proto"), Path("google/rpc/error_details.proto"))
 """The Google files that define faults and their details, which `export` includes."""
 EXPORTED: Final = ROOT / ".build" / "contract"
 BASELINE: Final = PROTO / "baseline.binpb"
-GOOGLE: Final = Path(status_pb2.__file__).resolve().parents[2]
+GOOGLE_INCLUDE_FOLDER: Final = Path(status_pb2.__file__).resolve().parents[2]
 """The include folder in which googleapis-common-protos installs google/rpc/status.proto."""
 OUTCOMES: Final = "outcomes.py"
 GENERATED: Final = ("*_pb2.py", "*_pb2.pyi", "*_pb2_grpc.py", "*_pb2_grpc.pyi", OUTCOMES)
 BUF_SECONDS_MAX: Final = 60
-NEEDED_RUNTIME: Final = re.compile(r"(?<=_runtime_version\.Domain\.PUBLIC,\n)    \d+,\n    \d+,\n    \d+,\n")
+RUNTIME_VERSION_PATTERN: Final = re.compile(r"(?<=_runtime_version\.Domain\.PUBLIC,\n)    \d+,\n    \d+,\n    \d+,\n")
 RUNTIME_MIN: Final = "    6,\n    31,\n    1,\n"
 """The oldest protobuf runtime that the client supports, written into the generated version check.
 
@@ -92,13 +92,21 @@ class ContractError(Exception):
 
 def protoc(contract: Path, *options: str) -> None:
     """Run protoc on all contract files. Raise `ContractError` with its output if it fails."""
-    compile_files(contract, tuple(HOMES), *options)
+    compile_files(contract, tuple(OUTPUT_FOLDERS), *options)
 
 
 def compile_files(contract: Path, packages: tuple[Path, ...], *options: str) -> None:
     """Run protoc over the .proto files of some packages."""
     files = sorted(str(path) for package in packages for path in (contract / package).glob("*.proto"))
-    command = [sys.executable, "-m", "grpc_tools.protoc", f"-I{contract}", f"-I{GOOGLE}", *options, *files]
+    command = [
+        sys.executable,
+        "-m",
+        "grpc_tools.protoc",
+        f"-I{contract}",
+        f"-I{GOOGLE_INCLUDE_FOLDER}",
+        *options,
+        *files,
+    ]
     run(command)
 
 
@@ -109,7 +117,7 @@ def run(command: list[str]) -> None:
         raise ContractError((done.stdout + done.stderr).strip())
 
 
-def image(contract: Path, folder: Path) -> Path:
+def compile_image(contract: Path, folder: Path) -> Path:
     """Compile the contracts and their imports into one descriptor set for buf, and return its path."""
     path = folder / "image.binpb"
     protoc(contract, "--include_imports", "--include_source_info", f"--descriptor_set_out={path}")
@@ -119,19 +127,19 @@ def image(contract: Path, folder: Path) -> Path:
 def generate(contract: Path, root: Path) -> None:
     """Write the Python code of the contracts below `root`, replacing what was generated there before."""
     files = list(descriptors(contract))
-    for package, home in HOMES.items():
-        generate_package(contract, package, root / home, [file for file in files if is_of(file, package)])
+    for package, home in OUTPUT_FOLDERS.items():
+        generate_package(contract, package, root / home, [file for file in files if is_in_package(file, package)])
 
 
 def generate_package(contract: Path, package: Path, home: Path, files: list[FileDescriptorProto]) -> None:
     """Write the code of one package below `home`."""
     target = home / package
     target.mkdir(parents=True, exist_ok=True)
-    for path in generated(target):
+    for path in list_generated_files(target):
         path.unlink()
     compile_files(contract, (package,), f"--python_out={home}", f"--pyi_out={home}", f"--grpc_python_out={home}")
     for path in target.glob("*_pb2.py"):
-        path.write_text(NEEDED_RUNTIME.sub(RUNTIME_MIN, path.read_text()))
+        path.write_text(RUNTIME_VERSION_PATTERN.sub(RUNTIME_MIN, path.read_text()))
     for file in files:
         stub = home / stub_path(file)
         if file.service:
@@ -143,49 +151,51 @@ def generate_package(contract: Path, package: Path, home: Path, files: list[File
                 (target / OUTCOMES).write_text(outcome_module(enum, comments))
 
 
-def is_of(file: FileDescriptorProto, package: Path) -> bool:
+def is_in_package(file: FileDescriptorProto, package: Path) -> bool:
     """Return whether a compiled file belongs to the package."""
     return file.name.startswith(f"{package.as_posix()}/")
 
 
-def generated(target: Path) -> list[Path]:
+def list_generated_files(target: Path) -> list[Path]:
     """Return the generated files in a folder, sorted by name."""
     return sorted(path for pattern in GENERATED for path in target.glob(pattern))
 
 
-def stale(contract: Path, root: Path) -> list[str]:
+def find_stale_files(contract: Path, root: Path) -> list[str]:
     """Return the names of the generated files below `root` that `generate` would write differently."""
     with tempfile.TemporaryDirectory() as folder:
         generate(contract, Path(folder))
-        fresh = contents(Path(folder))
-    current = contents(root)
+        fresh = read_generated_files(Path(folder))
+    current = read_generated_files(root)
     return sorted(name for name in fresh.keys() | current.keys() if fresh.get(name) != current.get(name))
 
 
-def contents(root: Path) -> dict[str, bytes]:
+def read_generated_files(root: Path) -> dict[str, bytes]:
     """Return the contents of the generated files below `root`, by file name."""
     return {
-        path.name: path.read_bytes() for package, home in HOMES.items() for path in generated(root / home / package)
+        path.name: path.read_bytes()
+        for package, home in OUTPUT_FOLDERS.items()
+        for path in list_generated_files(root / home / package)
     }
 
 
 def buf(*arguments: str) -> None:
     """Run buf on both packages with `buf.yaml`. Raise `ContractError` with its output if a rule is violated."""
     binary = Path(sys.executable).parent / "buf"
-    paths = [argument for package in HOMES for argument in ("--path", str(package.parent))]
+    paths = [argument for package in OUTPUT_FOLDERS for argument in ("--path", str(package.parent))]
     run([str(binary), *arguments, "--config", str(PROTO / "buf.yaml"), *paths])
 
 
 def lint(contract: Path) -> None:
     """Check the contracts against buf's lint rules."""
     with tempfile.TemporaryDirectory() as folder:
-        buf("lint", str(image(contract, Path(folder))))
+        buf("lint", str(compile_image(contract, Path(folder))))
 
 
-def breaking(contract: Path, baseline: Path = BASELINE) -> None:
+def check_compatibility(contract: Path, baseline: Path = BASELINE) -> None:
     """Check that the contracts are backward compatible with `baseline`."""
     with tempfile.TemporaryDirectory() as folder:
-        buf("breaking", str(image(contract, Path(folder))), "--against", str(baseline))
+        buf("breaking", str(compile_image(contract, Path(folder))), "--against", str(baseline))
 
 
 def write_baseline(contract: Path, baseline: Path = BASELINE) -> None:
@@ -196,8 +206,8 @@ def write_baseline(contract: Path, baseline: Path = BASELINE) -> None:
 def descriptors(contract: Path) -> Iterator[FileDescriptorProto]:
     """Yield the compiled files of our packages."""
     with tempfile.TemporaryDirectory() as folder:
-        files = FileDescriptorSet.FromString(image(contract, Path(folder)).read_bytes())
-    yield from (file for file in files.file if any(is_of(file, package) for package in HOMES))
+        files = FileDescriptorSet.FromString(compile_image(contract, Path(folder)).read_bytes())
+    yield from (file for file in files.file if any(is_in_package(file, package) for package in OUTPUT_FOLDERS))
 
 
 def stub_path(file: FileDescriptorProto) -> str:
@@ -297,7 +307,7 @@ def export(contract: Path, folder: Path) -> None:
     """Replace the contents of `folder` with the public contract and all the files that it imports."""
     shutil.rmtree(folder, ignore_errors=True)
     public_files = [path.relative_to(contract) for path in (contract / PACKAGE).glob("*.proto")]
-    for source, names in ((contract, public_files), (GOOGLE, IMPORTED)):
+    for source, names in ((contract, public_files), (GOOGLE_INCLUDE_FOLDER, IMPORTED)):
         for name in names:
             (folder / name).parent.mkdir(parents=True, exist_ok=True)
             shutil.copyfile(source / name, folder / name)
@@ -306,11 +316,11 @@ def export(contract: Path, folder: Path) -> None:
 
 def check() -> None:
     """Run all checks, and raise `ContractError` at the first failure."""
-    names = stale(PROTO, ROOT)
+    names = find_stale_files(PROTO, ROOT)
     if names:
         raise ContractError(f"The generated code is not current ({', '.join(names)}): run 'make proto'.")
     lint(PROTO)
-    breaking(PROTO)
+    check_compatibility(PROTO)
 
 
 COMMANDS: Final[dict[str, Callable[[], None]]] = {

@@ -20,38 +20,38 @@ from postingengine.v1.day_report_pb2 import ReportDayRequest, ReportDayResponse
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesResponse
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from router.fan_out import (
-    A_PART_WILL_DO,
-    ADMIN,
-    POSTING,
-    TO_THE_END,
-    WHILE_LED,
-    AskGroups,
-    Caller,
-    Patience,
-    all_of,
-    answers_of,
-    by_one_placement,
+    ADMIN_METHOD_PREFIX,
+    ALLOW_PARTIAL,
+    POSTING_METHOD_PREFIX,
+    WAIT_UNTIL_DEADLINE,
+    WAIT_WHILE_LED,
+    CallerContext,
+    GroupFanOut,
+    WaitPolicy,
+    gather_responses,
+    require_all,
+    retry_on_placement_change,
 )
 from router.merge_responses import (
-    Answered,
+    ReplicaStatus,
     add_decision,
-    as_closed,
-    ids_to_ask,
-    joined_audits,
-    joined_description,
-    joined_heat,
-    not_in_file,
+    fold_added_groups,
+    group_not_configured_fault,
+    ids_to_look_up,
+    merge_audits,
+    merge_descriptions,
+    merge_hot_accounts,
     unreachable_group,
 )
-from router.replicas import SILENCE_S_MAX, Replicas, leads, now_s
+from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, is_leader, now_s
 
-IDS_A_CALL: Final = 1000
-_NOT_OURS: Final = faults.invalid(
+IDS_PER_CALL_MAX: Final = 1000
+_INVALID_PAGE_TOKEN: Final = faults.invalid(
     Reason.PAGE_TOKEN_INVALID, "the page token was not issued for this request; start again without page_token"
 )
 
 
-class Survey:
+class ClusterStatusReader:
     """Serves DescribeCluster, ListOpen, Audit, ReportHeat, ReportDay and SumEntries for the whole cluster.
 
     Routers use this class, and so does the command line if no router responds.
@@ -60,7 +60,7 @@ class Survey:
     def __init__(
         self,
         clients: Mapping[int, GroupClient],
-        replicas: Replicas,
+        replicas: ReplicaStatusCache,
         client_of: Callable[[int], GroupClient] | None = None,
         source_of: Callable[[int], int | None] = lambda _: None,
     ) -> None:
@@ -70,20 +70,20 @@ class Survey:
         `CallFailed` for an unknown group.
         """
         self._clients, self._replicas, self._source_of = clients, replicas, source_of
-        self.groups = AskGroups(client_of or self._client_in_file, replicas)
+        self.fan_out = GroupFanOut(client_of or self._configured_client, replicas)
 
     @property
     def _groups(self) -> list[int]:
         """The groups that own accounts in ascending order, or all configured groups until a placement is known."""
-        return sorted(self._replicas.placed.groups or self._clients)
+        return sorted(self._replicas.newest_placement.groups or self._clients)
 
-    def _client_in_file(self, group: int) -> GroupClient:
+    def _configured_client(self, group: int) -> GroupClient:
         if group not in self._clients:
-            raise CallFailed(not_in_file(group))
+            raise CallFailed(group_not_configured_fault(group))
         return self._clients[group]
 
     async def describe(
-        self, request: messages.DescribeClusterRequest, caller: Caller
+        self, request: messages.DescribeClusterRequest, caller: CallerContext
     ) -> messages.DescribeClusterResponse:
         """Query every replica and merge their reports. A replica that does not respond is listed with a fault.
 
@@ -91,35 +91,37 @@ class Survey:
         without a visible leader gets the request's `patience_ms`. Raises `CallFailed` if no replica responds in time,
         unless partial results are allowed and an earlier report is cached.
         """
-        groups, timeout_s, until_s = sorted(self._clients), SILENCE_S_MAX, caller.answer_by_s
+        groups, timeout_s, until_s = sorted(self._clients), REPLICA_TIMEOUT_S, caller.group_deadline_s
         leader_wait_until_s = min(until_s, now_s() + request.patience_ms / 1000)
 
-        async def query_group(group: int, least_s: float) -> dict[str, messages.DescribeClusterResponse | None]:
-            description = await self._replicas.of_group(self._clients[group], least_s, until_s - now_s())
-            if leader_wait_until_s - now_s() <= least_s or any(
-                leads(replica_description, group, replica_address)
+        async def query_group(group: int, timeout_s_min: float) -> dict[str, messages.DescribeClusterResponse | None]:
+            description = await self._replicas.describe_group(self._clients[group], timeout_s_min, until_s - now_s())
+            if leader_wait_until_s - now_s() <= timeout_s_min or any(
+                is_leader(replica_description, group, replica_address)
                 for replica_address, replica_description in description.items()
             ):
                 return description
-            return await self._replicas.of_group(self._clients[group], leader_wait_until_s - now_s())
+            return await self._replicas.describe_group(self._clients[group], leader_wait_until_s - now_s())
 
         while True:
             started_s = now_s()
             timeout_s = min(timeout_s, max(0.0, until_s - started_s))
             results = await asyncio.gather(*(query_group(group, timeout_s) for group in groups))
             statuses = [
-                Answered(group, address, description, self._replicas.last(address))
+                ReplicaStatus(group, address, description, self._replicas.last_report(address))
                 for group, group_descriptions in zip(groups, results, strict=True)
                 for address, description in group_descriptions.items()
             ]
-            if any(status.said or (request.return_partial_success and status.last) for status in statuses):
-                return joined_description(statuses)
-            all_refused = timeout_s > SILENCE_S_MAX > now_s() - started_s
+            if any(
+                status.description or (request.return_partial_success and status.last_report) for status in statuses
+            ):
+                return merge_descriptions(statuses)
+            all_refused = timeout_s > REPLICA_TIMEOUT_S > now_s() - started_s
             if all_refused or until_s - now_s() <= timeout_s:
                 raise CallFailed(faults.unavailable(Reason.GROUP_UNREACHABLE, "no replica of any group can be reached"))
             timeout_s *= 2
 
-    async def list_open(self, request: messages.ListOpenRequest, caller: Caller) -> messages.ListOpenResponse:
+    async def list_open(self, request: messages.ListOpenRequest, caller: CallerContext) -> messages.ListOpenResponse:
         """List open cross-group transactions, one group after another.
 
         The page token names the next group and any added groups after it, because the router that serves the next page
@@ -127,22 +129,24 @@ class Survey:
         """
         chosen, (*added_in_token, position) = list(dict.fromkeys(request.groups)), request.page_token.split(":")
         if not all(number.isdecimal() for number in added_in_token):
-            raise CallFailed(_NOT_OURS)
-        group, token = await self._place_of(position, chosen, caller)
+            raise CallFailed(_INVALID_PAGE_TOKEN)
+        group, token = await self._parse_page_token(position, chosen, caller)
 
         def build_request(_: int) -> bytes:
             group_request = messages.ListOpenRequest(groups=[group], page_size=request.page_size, page_token=token)
             return group_request.SerializeToString()
 
-        result = (await self._each("ListOpen", [group], build_request, caller, _patience(request)))[group]
+        result = (
+            await self._call_each_group("ListOpen", [group], build_request, caller, _choose_wait_policy(request))
+        )[group]
         if isinstance(result, bytes):
             response = messages.ListOpenResponse.FromString(result)
         elif request.return_partial_success and result.code != faults.INVALID_ARGUMENT:
-            response = messages.ListOpenResponse(unreachable=self._unreachable({group: result}))
+            response = messages.ListOpenResponse(unreachable=self._describe_unreachable({group: result}))
         else:
             raise CallFailed(result)
         if request.return_partial_success:
-            await self._add_states(response.chains, caller)
+            await self._add_decisions(response.chains, caller)
         groups = chosen or sorted({group, *self._groups, *map(int, added_in_token)})
         if position := self._next_token(group, groups, response.next_page_token):
             later_groups = () if chosen else (number for number in groups if number > int(position.partition("/")[0]))
@@ -152,26 +156,32 @@ class Survey:
             response.next_page_token = ":".join((*map(str, added), position))
         return response
 
-    async def audit(self, request: messages.AuditRequest, caller: Caller) -> messages.AuditResponse:
+    async def audit(self, request: messages.AuditRequest, caller: CallerContext) -> messages.AuditResponse:
         """Collect an audit from each group's leader."""
 
         def build_request(group: int) -> bytes:
             return messages.AuditRequest(groups=[group]).SerializeToString()
 
-        results = await self._each("Audit", request.groups, build_request, caller, _patience(request))
-        return joined_audits(results, self._unreachable(results))
+        results = await self._call_each_group(
+            "Audit", request.groups, build_request, caller, _choose_wait_policy(request)
+        )
+        return merge_audits(results, self._describe_unreachable(results))
 
-    async def report_heat(self, request: messages.ReportHeatRequest, caller: Caller) -> messages.ReportHeatResponse:
+    async def report_heat(
+        self, request: messages.ReportHeatRequest, caller: CallerContext
+    ) -> messages.ReportHeatResponse:
         """Collect the hot-account statistics from each group's leader."""
         count = request.accounts_per_group
 
         def build_request(group: int) -> bytes:
             return messages.ReportHeatRequest(groups=[group], accounts_per_group=count).SerializeToString()
 
-        results = await self._each("ReportHeat", request.groups, build_request, caller, _patience(request))
-        return joined_heat(results, self._unreachable(results))
+        results = await self._call_each_group(
+            "ReportHeat", request.groups, build_request, caller, _choose_wait_policy(request)
+        )
+        return merge_hot_accounts(results, self._describe_unreachable(results))
 
-    async def report_day(self, request: ReportDayRequest, caller: Caller) -> ReportDayResponse:
+    async def report_day(self, request: ReportDayRequest, caller: CallerContext) -> ReportDayResponse:
         """Collect a business day's report from each group's leader.
 
         Raises `CallFailed` if any group fails, because a partial report would be misleading.
@@ -181,16 +191,18 @@ class Survey:
             group_request = ReportDayRequest(date=request.date, known_at=request.known_at, groups=[group])
             return group_request.SerializeToString()
 
-        results = await self._each("ReportDay", request.groups, build_request, caller, WHILE_LED, with_heirs=True)
+        results = await self._call_each_group(
+            "ReportDay", request.groups, build_request, caller, WAIT_WHILE_LED, include_added=True
+        )
         failed = {group: result for group, result in results.items() if isinstance(result, Fault)}
         if failed:  # Prefer the fault of the unavailable group to that of a group waiting for it.
             raise CallFailed(min(failed.items(), key=lambda failure: failure[1].group != failure[0])[1])
         parts = [result for _, result in sorted(results.items()) if isinstance(result, bytes)]
         days = [day for data in parts for day in ReportDayResponse.FromString(data).groups]
-        as_closed(days, self._source_of)
+        fold_added_groups(days, self._source_of)
         return ReportDayResponse(groups=[day for day in days if not request.groups or day.group in request.groups])
 
-    async def sum_entries(self, request: SumEntriesRequest, caller: Caller) -> SumEntriesResponse:
+    async def sum_entries(self, request: SumEntriesRequest, caller: CallerContext) -> SumEntriesResponse:
         """Return one page of entry sums, going through the groups one after another.
 
         Raises `CallFailed` if a group does not respond. It also does so if accounts have moved since the first page,
@@ -198,7 +210,7 @@ class Survey:
         """
         epoch, _, position = request.page_token.rpartition(":")
         chosen = sorted(set(request.groups))
-        group, token = await self._place_of(position, chosen, caller)
+        group, token = await self._parse_page_token(position, chosen, caller)
 
         def build_request(_: int) -> bytes:
             group_request = SumEntriesRequest()
@@ -206,8 +218,10 @@ class Survey:
             group_request.groups[:], group_request.page_token = [group], token
             return group_request.SerializeToString()
 
-        data = all_of(await self._each("SumEntries", [group], build_request, caller, WHILE_LED))[group]
-        current_epoch = self._replicas.placed.epoch
+        data = require_all(await self._call_each_group("SumEntries", [group], build_request, caller, WAIT_WHILE_LED))[
+            group
+        ]
+        current_epoch = self._replicas.newest_placement.epoch
         if epoch not in ("", str(current_epoch)):  # Not retryable, because this token can never become valid.
             message = "accounts have moved since the first page: begin again without page_token"
             raise CallFailed(faults.invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))
@@ -216,24 +230,24 @@ class Survey:
         response.next_page_token = f"{current_epoch}:{next_token}" if next_token else ""
         return response
 
-    async def ask(
-        self, group: int, method: str, request: bytes, caller: Caller, patience: Patience = WHILE_LED
+    async def call_leader(
+        self, group: int, method: str, request: bytes, caller: CallerContext, wait_policy: WaitPolicy = WAIT_WHILE_LED
     ) -> bytes | Fault:
         """Return the response of a group's leader, or the fault if the call fails."""
         try:
-            return await self.groups.ask(group, method, request, caller, patience)
+            return await self.fan_out.call_leader(group, method, request, caller, wait_policy)
         except CallFailed as failed:
             return failed.fault
 
-    async def _each(
+    async def _call_each_group(
         self,
         rpc: str,
-        asked: Sequence[int],
-        part: Callable[[int], bytes],
-        caller: Caller,
-        patience: Patience,
+        requested_groups: Sequence[int],
+        build_request: Callable[[int], bytes],
+        caller: CallerContext,
+        wait_policy: WaitPolicy,
         *,
-        with_heirs: bool = False,
+        include_added: bool = False,
     ) -> dict[int, bytes | Fault]:
         """Call the groups under one placement, so that their results add up, and return each group's response or fault.
 
@@ -241,17 +255,19 @@ class Survey:
         """
 
         async def call_groups() -> dict[int, bytes | Fault]:
-            groups, epoch = list(dict.fromkeys(asked)) or self._groups, self._replicas.placed.epoch
-            for group in self._groups if with_heirs else ():  # Ascending order is the order of creation.
+            groups, epoch = list(dict.fromkeys(requested_groups)) or self._groups, self._replicas.newest_placement.epoch
+            for group in self._groups if include_added else ():  # Ascending order is the order of creation.
                 groups += [group] * (group not in groups and self._source_of(group) in groups)
-            caller_with_epoch = caller.by_placement(epoch)
-            results = await answers_of(
+            caller_with_epoch = caller.with_placement_epoch(epoch)
+            results = await gather_responses(
                 {
-                    group: self.groups.ask(group, ADMIN + rpc, part(group), caller_with_epoch, patience)
+                    group: self.fan_out.call_leader(
+                        group, ADMIN_METHOD_PREFIX + rpc, build_request(group), caller_with_epoch, wait_policy
+                    )
                     for group in groups
                 }
             )
-            if epoch != self._replicas.placed.epoch:
+            if epoch != self._replicas.newest_placement.epoch:
                 raise CallFailed(
                     faults.stale_placement(
                         "accounts moved to another group while the groups were being read; retry the request"
@@ -259,16 +275,20 @@ class Survey:
                 )
             return results
 
-        refresh = partial(self._learn, caller)
-        return await by_one_placement(call_groups, lambda: self._replicas.placed.epoch, refresh, caller.answer_by_s)
+        refresh = partial(self._refresh_placement, caller)
+        return await retry_on_placement_change(
+            call_groups, lambda: self._replicas.newest_placement.epoch, refresh, caller.group_deadline_s
+        )
 
-    async def _learn(self, caller: Caller, group: int | None) -> None:
+    async def _refresh_placement(self, caller: CallerContext, group: int | None) -> None:
         """Fetch the current placement from a group that has just responded, allowing it half of the remaining time."""
-        client = self.groups.client_of(self._groups[0] if group is None else group)
+        client = self.fan_out.client_of(self._groups[0] if group is None else group)
         with contextlib.suppress(grpc.aio.AioRpcError):
-            await self._replicas.ask(client, client.leader, max(0.0, caller.answer_by_s - now_s()) / 2)
+            await self._replicas.fetch_description(
+                client, client.leader, max(0.0, caller.group_deadline_s - now_s()) / 2
+            )
 
-    async def _place_of(self, token: str, chosen: Sequence[int], caller: Caller) -> tuple[int, str]:
+    async def _parse_page_token(self, token: str, chosen: Sequence[int], caller: CallerContext) -> tuple[int, str]:
         """Return the group that a page token names, and that group's own token. Raises `CallFailed` for an invalid
         token.
 
@@ -276,10 +296,10 @@ class Survey:
         """
         group_text, _, group_token = token.partition("/")
         if group_text.isdecimal() and not chosen and int(group_text) in self._clients.keys() - self._groups:
-            await self._learn(caller, int(group_text))
+            await self._refresh_placement(caller, int(group_text))
         groups = chosen or self._groups
         if group_text and (not group_text.isdecimal() or int(group_text) not in groups):
-            raise CallFailed(_NOT_OURS)
+            raise CallFailed(_INVALID_PAGE_TOKEN)
         return int(group_text) if group_text else groups[0], group_token
 
     def _next_token(self, group: int, chosen: Sequence[int], token: str) -> str:
@@ -292,44 +312,52 @@ class Survey:
         later_groups = groups[groups.index(group) + 1 :]
         return f"{later_groups[0]}/" if later_groups else ""
 
-    async def _add_states(self, chains: Iterable[messages.OpenChain], caller: Caller) -> None:
+    async def _add_decisions(self, transactions: Iterable[messages.OpenChain], caller: CallerContext) -> None:
         """Fill in each open transaction's decision from its coordinator.
 
         Those of unresponsive coordinators stay unchanged.
         """
         by_coordinator: dict[int, list[messages.OpenChain]] = {}
-        for transaction in chains:
+        for transaction in transactions:
             by_coordinator.setdefault(transaction.decider, []).append(transaction)
         await asyncio.gather(
             *(
-                self._add_states_of(coordinator, coordinated, caller)
+                self._add_decisions_from(coordinator, coordinated, caller)
                 for coordinator, coordinated in by_coordinator.items()
             )
         )
 
-    async def _add_states_of(self, decider: int, chains: Sequence[messages.OpenChain], caller: Caller) -> None:
-        ids = [transfer_id for transaction in chains for transfer_id in ids_to_ask(transaction)]
+    async def _add_decisions_from(
+        self, coordinator: int, transactions: Sequence[messages.OpenChain], caller: CallerContext
+    ) -> None:
+        ids = [transfer_id for transaction in transactions for transfer_id in ids_to_look_up(transaction)]
         responses: dict[bytes, TransferAnswer] = {}
-        for first in range(0, len(ids), IDS_A_CALL):
-            chunk = ids[first : first + IDS_A_CALL]
+        for first in range(0, len(ids), IDS_PER_CALL_MAX):
+            chunk = ids[first : first + IDS_PER_CALL_MAX]
             request = GetTransfersRequest(ids=chunk).SerializeToString()
-            result = await self.ask(decider, POSTING + "GetTransfers", request, caller, A_PART_WILL_DO)
+            result = await self.call_leader(
+                coordinator, POSTING_METHOD_PREFIX + "GetTransfers", request, caller, ALLOW_PARTIAL
+            )
             if isinstance(result, Fault):
                 return
             responses |= dict(zip(chunk, GetTransfersResponse.FromString(result).transfers, strict=True))
-        for transaction in chains:
+        for transaction in transactions:
             add_decision(transaction, responses)
 
-    def _unreachable(self, found: Mapping[int, bytes | Fault]) -> list[messages.UnreachableGroup]:
+    def _describe_unreachable(self, results: Mapping[int, bytes | Fault]) -> list[messages.UnreachableGroup]:
         """Describe the groups that failed to respond, omitting group numbers that do not exist."""
         addresses = {group: client.addresses for group, client in self._clients.items()}
-        addresses = dict.fromkeys(self._replicas.placed.groups, ()) | addresses
+        addresses = dict.fromkeys(self._replicas.newest_placement.groups, ()) | addresses
         return [
-            unreachable_group(group, fault, {address: self._replicas.last(address) for address in addresses[group]})
-            for group, fault in found.items()
+            unreachable_group(
+                group, fault, {address: self._replicas.last_report(address) for address in addresses[group]}
+            )
+            for group, fault in results.items()
             if isinstance(fault, Fault) and group in addresses
         ]
 
 
-def _patience(request: messages.ListOpenRequest | messages.AuditRequest | messages.ReportHeatRequest) -> Patience:
-    return A_PART_WILL_DO if request.return_partial_success else TO_THE_END
+def _choose_wait_policy(
+    request: messages.ListOpenRequest | messages.AuditRequest | messages.ReportHeatRequest,
+) -> WaitPolicy:
+    return ALLOW_PARTIAL if request.return_partial_success else WAIT_UNTIL_DEADLINE

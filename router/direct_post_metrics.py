@@ -10,27 +10,27 @@ from prometheus_client.metrics_core import Metric
 from engine.rpc.faults import Fault
 from engine.rpc.responses import Results
 from engine.rpc.server import Context
-from router.metrics import Posted
-from router.request_context import Failures, Requests
+from router.metrics import TransferCounters
+from router.request_context import FailureLog, RequestMetrics
 
 
-class LeadersFigures:
+class DirectPostMetrics:
     """One replica's request and transfer counters for posts that bypass the routers."""
 
     def __init__(self) -> None:
         """Start all counters at zero."""
-        self._requests, self._posted = Requests(Failures()), Posted()
-        self._answered = self._requests.of("StreamTransfers")
+        self._requests, self._transfer_counters = RequestMetrics(FailureLog()), TransferCounters()
+        self._count_request = self._requests.observer_for("StreamTransfers")
 
-    def watch(self, began_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
+    def watch(self, started_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
         """Count a batch request and its duration, unless it failed."""
         if fault is None:
-            self._answered(began_s, fault, batch, context)
+            self._count_request(started_s, fault, batch, context)
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
         """Count the outcomes and faults of a batch's transfers."""
-        self._posted.answered(results, faults)
+        self._transfer_counters.count_results(results, faults)
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the request and transfer metrics."""
-        yield from (*self._requests.metrics(), *self._posted.metrics())
+        yield from (*self._requests.metrics(), *self._transfer_counters.metrics())

@@ -14,17 +14,17 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.config import ClusterConfig, initial_settings
-from engine.core.placement import slots_of
+from engine.core.placement import compute_account_slots
 from engine.core.roles import Roles
-from engine.core.settings import FIRST_HASH, Ledger, Settings, SlotRange, group_of_slots
+from engine.core.settings import LEGACY_HASH_VERSION, Ledger, Settings, SlotRange, list_slot_owners
 from engine.rpc import faults
-from engine.rpc.adaptive_timeout import PATIENCE_S_MAX
+from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.group_client import GroupClient, client_of
+from engine.rpc.group_client import GroupClient, create_group_client
 from engine.rpc.security.certificates import Security
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse as Description
-from router.fan_out import by_one_placement
-from router.replicas import SILENCE_S_MAX, Replicas, now_s, roles_in
+from router.fan_out import retry_on_placement_change
+from router.replicas import REPLICA_TIMEOUT_S, ReplicaStatusCache, now_s, read_roles
 
 # Maps accounts to slots and slots to groups, for whole batches at once.
 
@@ -37,10 +37,10 @@ class Placement:
         self.epoch = settings.placement_epoch
         self.hash_seed = settings.hash_seed
         self.placement_hash = settings.placement_hash
-        self.group_of_slot: npt.NDArray[np.uint16] = np.array(group_of_slots(settings), np.uint16)
+        self.group_of_slot: npt.NDArray[np.uint16] = np.array(list_slot_owners(settings), np.uint16)
         """The group that owns each slot, shape (4096,)."""
         self.groups = sorted(set(self.group_of_slot.tolist()))
-        self.single: int | None = self.groups[0] if len(self.groups) == 1 else None
+        self.single_group: int | None = self.groups[0] if len(self.groups) == 1 else None
         """The group that owns every slot, or None if there are several groups.
 
         With a single group no routing is needed.
@@ -53,23 +53,23 @@ class Placement:
         """
         joined = b"".join(account if len(account) == 16 else bytes(16) for account in ids)
         id_words = np.frombuffer(joined, "<u8").reshape(-1, 2).copy()
-        slots = slots_of(id_words, 0, self.hash_seed, self.placement_hash)
+        slots = compute_account_slots(id_words, 0, self.hash_seed, self.placement_hash)
         groups: npt.NDArray[np.uint16] = self.group_of_slot[slots]
         groups[[len(account) != 16 for account in ids]] = self.groups[0]
         return groups
 
-    def home_of(self, account: bytes) -> int:
+    def home_group(self, account: bytes) -> int:
         """Return the home group of one account."""
         return int(self.groups_of_ids([account])[0])
 
 
-REFRESH_S: Final = 5.0
+PLACEMENT_REFRESH_S: Final = 5.0
 
 T = TypeVar("T")
 logger = logging.getLogger(__name__)
 
 
-class Directory:
+class ClusterDirectory:
     """Holds the group clients, the current placement and the roles, and refreshes them from the nodes.
 
     The placement comes from cluster.yml until a node has sent the logged settings. That placement can be wrong for an
@@ -83,28 +83,28 @@ class Directory:
         client_to: Callable[..., GroupClient] | None = None,
     ) -> None:
         """Create a client for every group, using `client_to` if it is given. No request is sent yet."""
-        self._client_to, self._security = client_to or client_of, security
+        self._make_client, self._security = client_to or create_group_client, security
         self.config = config
         self.placement = Placement(initial_settings(config))
         self.clients = dict[int, GroupClient]()
-        self.know_groups(config)
-        self.replicas = Replicas()
+        self.add_groups(config)
+        self.replicas = ReplicaStatusCache()
         self.roles: Roles | None = None
         """The newest roles that any node has reported, or None before the first report."""
-        self._is_too_old = False
+        self._warned_unknown_roles = False
         """Whether the warning about roles from a newer release has been logged."""
-        self.answered = asyncio.Event()
+        self.loaded = asyncio.Event()
         """Set after a node has sent the logged placement."""
         self._refreshing: asyncio.Task[None] | None = None
-        self._patient = dict[str, asyncio.Task[Description | None]]()
+        self._slow_requests = dict[str, asyncio.Task[Description | None]]()
         """The one long-running status request per replica, which continues after its caller stops waiting."""
 
-    def know_groups(self, config: ClusterConfig) -> None:
+    def add_groups(self, config: ClusterConfig) -> None:
         """Adopt a reloaded cluster.yml, and create clients for its new groups."""
         self.config = config
         for section in config.groups:
             if section.group not in self.clients:
-                self.clients[section.group] = self._client_to(config, section, self._security)
+                self.clients[section.group] = self._make_client(config, section, self._security)
 
     @property
     def groups(self) -> list[int]:
@@ -113,16 +113,16 @@ class Directory:
         An added group is included after it owns accounts. That holds even if this router's cluster.yml does not list
         it, in which case `client` raises an error.
         """
-        return sorted((self.clients.keys() - self.added) | set(self.placement.groups))
+        return sorted((self.clients.keys() - self.added_groups) | set(self.placement.groups))
 
-    async def up_to_now(self, deadline_s: float) -> None:
+    async def ensure_current(self, deadline_s: float) -> None:
         """Wait for the logged placement, and refresh it if an added group may have received its accounts since."""
-        await self.heard(deadline_s)
-        if self.added - set(self.groups):
+        await self.wait_until_loaded(deadline_s)
+        if self.added_groups - set(self.groups):
             await self.refresh()
 
     @property
-    def added(self) -> set[int]:
+    def added_groups(self) -> set[int]:
         """The groups that were added by resharding: those that cluster.yml marks with `splits`, and those that it does
         not list.
         """
@@ -130,7 +130,7 @@ class Directory:
             set(self.placement.groups) - self.clients.keys()
         )
 
-    def source_of(self, group: int) -> int | None:
+    def source_group(self, group: int) -> int | None:
         """Return the source group from which `group` took over half of the accounts, or None for an initial group.
 
         Raises `CallFailed` if cluster.yml does not list the group.
@@ -139,17 +139,17 @@ class Directory:
         return next((section.splits for section in self.config.groups if section.group == group), None)
 
     @property
-    def leaders_at(self) -> list[str]:
+    def direct_post_addresses(self) -> list[str]:
         """The addresses at which clients may post directly to a leader.
 
         The list is empty if there are several groups, because no leader then owns the accounts of every transfer.
         """
         clients = list(self.clients.values())
-        return clients[0].callers if len(clients) == 1 else []
+        return clients[0].direct_post_addresses if len(clients) == 1 else []
 
     async def close(self) -> None:
         """Cancel pending status requests and close all group clients."""
-        for task in self._patient.values():
+        for task in self._slow_requests.values():
             task.cancel()
         await asyncio.gather(*(client.close() for client in self.clients.values()))
 
@@ -160,30 +160,30 @@ class Directory:
             raise CallFailed(faults.unavailable(Reason.GROUP_UNKNOWN, message))
         return self.clients[group]
 
-    async def heard(self, deadline_s: float) -> None:
+    async def wait_until_loaded(self, deadline_s: float) -> None:
         """Wait until a node has sent the logged placement, or until a deadline on the monotonic clock.
 
         A timeout is not an error, because no request can be misrouted while no node responds.
         """
-        if not self.answered.is_set():
+        if not self.loaded.is_set():
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self.answered.wait(), deadline_s - now_s())
+                await asyncio.wait_for(self.loaded.wait(), deadline_s - now_s())
 
-    async def placed(self, work: Callable[[], Awaitable[T]], deadline_s: float) -> T:
+    async def run_with_placement(self, work: Callable[[], Awaitable[T]], deadline_s: float) -> T:
         """Run `work`, and retry it under a refreshed placement if accounts have moved. Raises `CallFailed`."""
-        await self.heard(deadline_s)
-        return await by_one_placement(work, lambda: self.placement.epoch, lambda _: self.refresh(), deadline_s)
+        await self.wait_until_loaded(deadline_s)
+        return await retry_on_placement_change(work, lambda: self.placement.epoch, lambda _: self.refresh(), deadline_s)
 
-    async def keep_fresh(self) -> None:
+    async def refresh_periodically(self) -> None:
         """Refresh the placement and the roles periodically until cancelled."""
         while True:
             try:
                 await self.refresh()
             except Exception:  # Keep the loop alive, because the next response may be valid.
                 logger.exception("could not refresh the cluster's placement and roles from the nodes")
-            await asyncio.sleep(REFRESH_S if self.answered.is_set() else 0.1)
+            await asyncio.sleep(PLACEMENT_REFRESH_S if self.loaded.is_set() else 0.1)
 
-    async def refresh_together(self) -> None:
+    async def refresh_shared(self) -> None:
         """Refresh the placement and the roles, sharing one refresh among concurrent callers."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.create_task(self.refresh())
@@ -195,7 +195,7 @@ class Directory:
         Return as soon as the placement changes.
         """
         epoch = self.placement.epoch
-        tasks = [asyncio.create_task(self._described(client)) for client in self.clients.values()]
+        tasks = [asyncio.create_task(self._fetch_newer_description(client)) for client in self.clients.values()]
         try:
             for next_done in asyncio.as_completed(tasks):
                 description = await next_done
@@ -207,42 +207,42 @@ class Directory:
             for task in tasks:
                 task.cancel()
 
-    def _adopt(self, answer: Description) -> None:
-        if self._has_new_roles(answer):
-            self.roles = roles_in(answer)
-        if self._has_new_placement(answer):
+    def _adopt(self, description: Description) -> None:
+        if self._has_new_roles(description):
+            self.roles = read_roles(description)
+        if self._has_new_placement(description):
             try:
-                self.placement = Placement(settings_of(answer))
+                self.placement = Placement(settings_from_description(description))
             except ValueError as error:
                 logger.warning("a node reported an invalid slot assignment: %s; keeping the previous placement", error)
                 return
-            self.answered.set()
+            self.loaded.set()
 
-    def _is_news(self, answer: Description) -> bool:
-        return self._has_new_placement(answer) or self._has_new_roles(answer)
+    def _is_newer(self, description: Description) -> bool:
+        return self._has_new_placement(description) or self._has_new_roles(description)
 
-    def _has_new_placement(self, answer: Description) -> bool:
-        return not self.answered.is_set() or answer.placement_epoch > self.placement.epoch
+    def _has_new_placement(self, description: Description) -> bool:
+        return not self.loaded.is_set() or description.placement_epoch > self.placement.epoch
 
-    def _has_new_roles(self, answer: Description) -> bool:
+    def _has_new_roles(self, description: Description) -> bool:
         """Return whether a description has newer roles.
 
         Unreadable roles from a later release leave the old roles in force.
         """
-        roles = roles_in(answer)
-        if roles is None and not self._is_too_old:
-            self._is_too_old = True
+        roles = read_roles(description)
+        if roles is None and not self._warned_unknown_roles:
+            self._warned_unknown_roles = True
             logger.warning("the cluster has roles that this router does not know: upgrade it")
         return roles is not None and (self.roles is None or roles.version > self.roles.version)
 
-    async def _described(self, client: GroupClient) -> Description | None:
+    async def _fetch_newer_description(self, client: GroupClient) -> Description | None:
         """Query all replicas of a group, and return the first description with a newer placement or newer roles, or
         None.
 
         All replicas are queried because any one of them may be down or lagging.
         """
         sent_s = now_s()
-        tasks = [asyncio.create_task(self._ask(client, address)) for address in client.addresses]
+        tasks = [asyncio.create_task(self._query_replica(client, address)) for address in client.addresses]
         waiting, newer = set(tasks), None
         try:
             while waiting and newer is None:
@@ -250,54 +250,56 @@ class Directory:
                 descriptions = [
                     description for task in tasks if task.done() and (description := task.result()) is not None
                 ]
-                newer = next(filter(self._is_news, descriptions), None)
+                newer = next(filter(self._is_newer, descriptions), None)
         finally:
             for task in waiting:
                 task.cancel()
         if any(task.done() and not task.cancelled() and task.result() is not None for task in tasks):
-            client.silence.answered(is_call=False)
-        elif self.answered.is_set():  # Before the first response, the cluster may still be starting.
-            client.silence.unanswered(sent_s, is_call=False)
+            client.responsiveness.record_response(is_call=False)
+        elif self.loaded.is_set():  # Before the first response, the cluster may still be starting.
+            client.responsiveness.record_timeout(sent_s, is_call=False)
         return newer
 
-    async def _ask(self, client: GroupClient, address: str) -> Description | None:
+    async def _query_replica(self, client: GroupClient, address: str) -> Description | None:
         """Query one replica and wait briefly. A response that arrives later is adopted in the background."""
-        if address in self._patient and not self._patient[address].done():
-            return await self._said(client, address, SILENCE_S_MAX)
-        task = self._patient[address] = asyncio.create_task(self._said(client, address, PATIENCE_S_MAX))
-        await asyncio.wait({task}, timeout=SILENCE_S_MAX)
+        if address in self._slow_requests and not self._slow_requests[address].done():
+            return await self._describe_replica(client, address, REPLICA_TIMEOUT_S)
+        task = self._slow_requests[address] = asyncio.create_task(
+            self._describe_replica(client, address, ADAPTIVE_TIMEOUT_S_MAX)
+        )
+        await asyncio.wait({task}, timeout=REPLICA_TIMEOUT_S)
         if task.done():
             return None if task.cancelled() else task.result()
-        task.add_done_callback(partial(self._came_late, client))
+        task.add_done_callback(partial(self._adopt_late_response, client))
         return None
 
-    def _came_late(self, client: GroupClient, asked: "asyncio.Task[Description | None]") -> None:
-        if not asked.cancelled() and (description := asked.result()) is not None:
-            client.silence.answered(is_call=False)
+    def _adopt_late_response(self, client: GroupClient, task: "asyncio.Task[Description | None]") -> None:
+        if not task.cancelled() and (description := task.result()) is not None:
+            client.responsiveness.record_response(is_call=False)
             self._adopt(description)
 
-    async def _said(self, client: GroupClient, address: str, timeout_s: float) -> Description | None:
+    async def _describe_replica(self, client: GroupClient, address: str, timeout_s: float) -> Description | None:
         """Return a replica's description of the cluster, or None if it is unreachable or has not logged any settings
         yet.
         """
         try:
-            description = await self.replicas.ask(client, address, timeout_s)
+            description = await self.replicas.fetch_description(client, address, timeout_s)
         except grpc.aio.AioRpcError:
             return None
         return description if any(group.slots for group in description.groups) else None
 
 
-def settings_of(answer: Description) -> Settings:
+def settings_from_description(description: Description) -> Settings:
     """Extract the replicated settings from a cluster description."""
     return Settings(
-        cluster_id=answer.cluster_id,
-        hash_seed=answer.hash_seed,
-        ledgers=tuple(Ledger(ledger.ledger, ledger.code, ledger.scale) for ledger in answer.ledgers),
+        cluster_id=description.cluster_id,
+        hash_seed=description.hash_seed,
+        ledgers=tuple(Ledger(ledger.ledger, ledger.code, ledger.scale) for ledger in description.ledgers),
         slots=tuple(
             SlotRange(group.group, slot_range.first, slot_range.last)
-            for group in answer.groups
+            for group in description.groups
             for slot_range in group.slots
         ),
-        placement_epoch=answer.placement_epoch,
-        placement_hash=answer.placement_hash or FIRST_HASH,
+        placement_epoch=description.placement_epoch,
+        placement_hash=description.placement_hash or LEGACY_HASH_VERSION,
     )

@@ -6,9 +6,9 @@ A group or replica that did not respond is listed in the result with its last kn
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from engine.core.cross_group.resolve_outcome import Ending, Word, told
+from engine.core.cross_group.resolve_outcome import GroupRecord, OutcomeCertainty, resolve_outcome
 from engine.core.cross_group.states import State
-from engine.core.records import TURN
+from engine.core.records import COUNTER_MODULUS
 from engine.core.roles import Roles
 from engine.rpc import faults
 from engine.rpc.faults import Fault, Reason
@@ -35,45 +35,54 @@ from postingengine.v1.transfer_pb2 import (
     TransferKind,
 )
 from postingengine.v1.types_pb2 import Uint128
-from router.replicas import SILENCE_S_MAX, Heard, group_in, leads, own_words, replica_in, roles_in, without_leader
+from router.replicas import (
+    REPLICA_TIMEOUT_S,
+    ReplicaReport,
+    collect_self_reports,
+    find_group,
+    find_replica,
+    is_leader,
+    no_leader_fault,
+    read_roles,
+)
 
 if TYPE_CHECKING:  # The console imports this module and must not load compiled code.
     from router.directory import Placement
 
-_ALL: Final = Uint128(low=(1 << 64) - 1, high=(1 << 64) - 1)
+_AMOUNT_ALL: Final = Uint128(low=(1 << 64) - 1, high=(1 << 64) - 1)
 """The special amount with which a COMMIT takes the whole remaining reservation."""
 
-_HOLDS: Final = {
+_RESERVATION_STATES: Final = {
     ReservationState.RESERVATION_STATE_UNSPECIFIED: State.NONE,
     ReservationState.RESERVATION_STATE_OPEN: State.HELD,
     ReservationState.RESERVATION_STATE_COMMITTED: State.COMMITTED,
     ReservationState.RESERVATION_STATE_RELEASED: State.RELEASED,
     ReservationState.RESERVATION_STATE_EXPIRED: State.EXPIRED,
 }
-_DECIDING: Final = frozenset({TransferStep.TRANSFER_STEP_DECIDED, TransferStep.TRANSFER_STEP_REFUSAL_NOTED})
-_ENDING: Final = frozenset(
+_DECISION_STEPS: Final = frozenset({TransferStep.TRANSFER_STEP_DECIDED, TransferStep.TRANSFER_STEP_REFUSAL_NOTED})
+_APPLY_STEPS: Final = frozenset(
     {TransferStep.TRANSFER_STEP_HELD, TransferStep.TRANSFER_STEP_COMMITTED, TransferStep.TRANSFER_STEP_GIVEN_BACK}
 )
 
 
-class Answered(NamedTuple):
+class ReplicaStatus(NamedTuple):
     """The result of asking one replica for its status."""
 
     group: int
     address: str
-    said: DescribeClusterResponse | None
+    description: DescribeClusterResponse | None
     """The replica's description of the cluster, or None if it did not respond."""
-    last: Heard | None = None
+    last_report: ReplicaReport | None = None
     """The replica's most recent description, from this request or an earlier one. None if it never responded."""
 
 
-def joined_description(answers: Sequence[Answered]) -> DescribeClusterResponse:
+def merge_descriptions(statuses: Sequence[ReplicaStatus]) -> DescribeClusterResponse:
     """Merge the replicas' descriptions, using the newest epoch's settings and each replica's report of itself.
 
     At least one replica must have responded, now or earlier.
     """
-    current = [status.said for status in answers if status.said is not None]
-    descriptions = current or [status.last.said for status in answers if status.last is not None]
+    current = [status.description for status in statuses if status.description is not None]
+    descriptions = current or [status.last_report.description for status in statuses if status.last_report is not None]
     newest = max(descriptions, key=lambda description: description.placement_epoch)
     merged = DescribeClusterResponse(
         cluster_id=newest.cluster_id,
@@ -84,49 +93,55 @@ def joined_description(answers: Sequence[Answered]) -> DescribeClusterResponse:
         differences=sorted({difference for description in current for difference in description.differences}),
         has_certificates=any(description.has_certificates for description in current),
     )
-    merged.differences.extend((*_lacking(answers), *_with_older_roles(answers)))
+    merged.differences.extend((*_missing_ledger_warnings(statuses), *_outdated_role_warnings(statuses)))
     # A replica that is still starting may know only its own group.
-    groups = {status.group: GroupDescription(group=status.group) for status in answers} | {
+    groups = {status.group: GroupDescription(group=status.group) for status in statuses} | {
         group_description.group: group_description for group_description in newest.groups
     }
     for number, group in sorted(groups.items()):
-        group_statuses = [status for status in answers if status.group == number]
-        merged.groups.append(_joined_group(group, group_statuses))
+        group_statuses = [status for status in statuses if status.group == number]
+        merged.groups.append(_merge_group(group, group_statuses))
         if not group_statuses and group.slots:
-            merged.unreachable.append(unreachable_group(number, not_in_file(number), {}))
+            merged.unreachable.append(unreachable_group(number, group_not_configured_fault(number), {}))
         if group_statuses and not any(
-            leads(status.said, number, status.address) or _follows(status) for status in group_statuses
+            is_leader(status.description, number, status.address) or _is_standby(status) for status in group_statuses
         ):
-            self_reports = own_words(number, {status.address: status.said for status in group_statuses})
-            fault = without_leader(
-                number, {status.address: status.said is not None for status in group_statuses}, self_reports
+            self_reports = collect_self_reports(
+                number, {status.address: status.description for status in group_statuses}
+            )
+            fault = no_leader_fault(
+                number, {status.address: status.description is not None for status in group_statuses}, self_reports
             )
             merged.unreachable.append(
-                unreachable_group(number, fault, {status.address: status.last for status in group_statuses})
+                unreachable_group(number, fault, {status.address: status.last_report for status in group_statuses})
             )
     return merged
 
 
-def _follows(answer: Answered) -> bool:
+def _is_standby(status: ReplicaStatus) -> bool:
     """Return whether the replica belongs to a standby cluster, whose groups need no leader."""
-    replica = None if answer.said is None else replica_in(answer.said, answer.group, answer.address)
+    replica = None if status.description is None else find_replica(status.description, status.group, status.address)
     return replica is not None and replica.HasField("standby")
 
 
-def _settles(answer: Answered) -> bool:
+def _leads_established_group(status: ReplicaStatus) -> bool:
     """Return whether the replica leads a group that has its own settings, and is not still copying its source group."""
-    replica = None if answer.said is None else replica_in(answer.said, answer.group, answer.address)
-    return replica is not None and not replica.copying and leads(answer.said, answer.group, answer.address)
+    replica = None if status.description is None else find_replica(status.description, status.group, status.address)
+    return replica is not None and not replica.copying and is_leader(status.description, status.group, status.address)
 
 
-def _lacking(answers: Sequence[Answered]) -> Iterator[str]:
+def _missing_ledger_warnings(statuses: Sequence[ReplicaStatus]) -> Iterator[str]:
     """Yield a warning for each ledger that some groups' leaders report and others do not.
 
     This happens if adding a ledger was interrupted or one group was restored from an older backup. A group without any
     ledger is still starting and is ignored.
     """
-    leaders = (status for status in answers if status.said and status.said.ledgers and _settles(status))
-    in_use = {status.group: status.said.ledgers for status in leaders if status.said}
+    leaders = (
+        status
+        for status in statuses
+        if status.description and status.description.ledgers and _leads_established_group(status)
+    )
+    in_use = {status.group: status.description.ledgers for status in leaders if status.description}
     known = {ledger.ledger: ledger for ledgers in in_use.values() for ledger in ledgers}
     for number, ledger in sorted(known.items()):
         groups_without = [
@@ -139,9 +154,13 @@ def _lacking(answers: Sequence[Answered]) -> Iterator[str]:
             yield f"{problem}: repeat `posting-engine ledgers add {ledger.code}:{ledger.scale}`"
 
 
-def _with_older_roles(answers: Sequence[Answered]) -> Iterator[str]:
+def _outdated_role_warnings(statuses: Sequence[ReplicaStatus]) -> Iterator[str]:
     """Yield a warning that lists the groups whose leaders report older roles than the other groups."""
-    reported = {status.group: roles_in(status.said) for status in answers if status.said and _settles(status)}
+    reported = {
+        status.group: read_roles(status.description)
+        for status in statuses
+        if status.description and _leads_established_group(status)
+    }
     roles_by_group = {group: roles for group, roles in reported.items() if roles is not None}
     newest = max(roles_by_group.values(), key=lambda group_roles: group_roles.version, default=Roles())
     older = [group for group, roles in sorted(roles_by_group.items()) if roles.version < newest.version]
@@ -150,23 +169,23 @@ def _with_older_roles(answers: Sequence[Answered]) -> Iterator[str]:
         yield f"{problem}: repeat `posting-engine roles policy {newest.policy}`"
 
 
-def _joined_group(group: GroupDescription, own: Sequence[Answered]) -> GroupDescription:
+def _merge_group(group: GroupDescription, statuses: Sequence[ReplicaStatus]) -> GroupDescription:
     merged = GroupDescription(group=group.group, slots=group.slots)
     # Prefer live replicas' files, because a removed replica still lists itself.
-    preferred = [status for status in own if status.said is not None] or own
-    configured = {member.address: member for status in preferred for member in _replicas_of_file(status)}
-    for status in own:
-        if status.said is None:
-            merged.replicas.append(_silent(status, configured.get(status.address)))
-        elif (replica := replica_in(status.said, status.group, status.address)) is not None:
+    preferred = [status for status in statuses if status.description is not None] or statuses
+    configured = {member.address: member for status in preferred for member in _configured_replicas(status)}
+    for status in statuses:
+        if status.description is None:
+            merged.replicas.append(_describe_unresponsive(status, configured.get(status.address)))
+        elif (replica := find_replica(status.description, status.group, status.address)) is not None:
             merged.replicas.append(replica)
     reports = [
         (report, status)
-        for status in own
-        if status.said is not None and (report := group_in(status.said, status.group))
+        for status in statuses
+        if status.description is not None and (report := find_group(status.description, status.group))
     ]
     # Prefer the leader's report, and otherwise the replica that has applied the most.
-    reports.sort(key=lambda pair: (leads(pair[1].said, *pair[1][:2]), _applied(pair[1])), reverse=True)
+    reports.sort(key=lambda pair: (is_leader(pair[1].description, *pair[1][:2]), _applied_index(pair[1])), reverse=True)
     if reports:
         merged.accounts, merged.open_reservations = reports[0][0].accounts, reports[0][0].open_reservations
         merged.subscriptions.extend(reports[0][0].subscriptions)
@@ -178,51 +197,59 @@ def _joined_group(group: GroupDescription, own: Sequence[Answered]) -> GroupDesc
     return merged
 
 
-def _applied(answer: Answered) -> int:
-    replica = None if answer.last is None else replica_in(answer.last.said, answer.group, answer.address)
+def _applied_index(status: ReplicaStatus) -> int:
+    replica = (
+        None
+        if status.last_report is None
+        else find_replica(status.last_report.description, status.group, status.address)
+    )
     return 0 if replica is None else replica.applied_index
 
 
-def _replicas_of_file(answer: Answered) -> Iterator[ReplicaDescription]:
+def _configured_replicas(status: ReplicaStatus) -> Iterator[ReplicaDescription]:
     """Yield the members of a replica's group according to that replica's cluster.yml."""
-    description = answer.said or (answer.last.said if answer.last is not None else None)
-    group = None if description is None else group_in(description, answer.group)
+    description = status.description or (status.last_report.description if status.last_report is not None else None)
+    group = None if description is None else find_group(description, status.group)
     yield from () if group is None else group.replicas
 
 
-def _silent(answer: Answered, in_file: ReplicaDescription | None) -> ReplicaDescription:
+def _describe_unresponsive(status: ReplicaStatus, in_file: ReplicaDescription | None) -> ReplicaDescription:
     """Describe an unresponsive replica from its peers' cluster.yml and its own last report, and attach a fault."""
-    fault = faults.unavailable(Reason.GROUP_UNREACHABLE, silence(answer.address))
-    replica = ReplicaDescription(address=answer.address, fault=faults.status_of(fault))
+    fault = faults.unavailable(Reason.GROUP_UNREACHABLE, unresponsive_message(status.address))
+    replica = ReplicaDescription(address=status.address, fault=faults.fault_to_status(fault))
     if in_file is not None:
         replica.replica, replica.metrics_address = in_file.replica, in_file.metrics_address
-    last = None if answer.last is None else replica_in(answer.last.said, answer.group, answer.address)
-    if last is not None and answer.last is not None:
+    last = (
+        None
+        if status.last_report is None
+        else find_replica(status.last_report.description, status.group, status.address)
+    )
+    if last is not None and status.last_report is not None:
         replica.last.CopyFrom(last)
-        replica.last_heard_ms = answer.last.age_ms
+        replica.last_heard_ms = status.last_report.age_ms
     return replica
 
 
-def not_in_file(group: int) -> Fault:
+def group_not_configured_fault(group: int) -> Fault:
     """Return the fault for a group that owns accounts but is missing from cluster.yml."""
     message = f"cluster.yml names no group {group}, which has accounts: bring the file up to date, and restart routers"
     return faults.unavailable(Reason.GROUP_UNKNOWN, message)
 
 
-def silence(address: str) -> str:
+def unresponsive_message(address: str) -> str:
     """Return the error message for a replica that did not respond."""
-    return f"the replica at {address} gave no answer within {SILENCE_S_MAX:g} s; is it running?"
+    return f"the replica at {address} gave no answer within {REPLICA_TIMEOUT_S:g} s; is it running?"
 
 
-def unreachable_group(group: int, fault: Fault, heard: Mapping[str, Heard | None]) -> UnreachableGroup:
+def unreachable_group(group: int, fault: Fault, last_reports: Mapping[str, ReplicaReport | None]) -> UnreachableGroup:
     """Describe an unavailable group by its fault and last known status. `last_reports` is keyed by replica address."""
-    unreachable = UnreachableGroup(group=group, fault=faults.status_of(fault))
+    unreachable = UnreachableGroup(group=group, fault=faults.fault_to_status(fault))
     candidates = [
-        (replica.applied_index, last.at_s, last, group_report)
-        for address, last in heard.items()
+        (replica.applied_index, last.received_s, last, group_report)
+        for address, last in last_reports.items()
         if last is not None
-        and (replica := replica_in(last.said, group, address)) is not None
-        and (group_report := group_in(last.said, group)) is not None
+        and (replica := find_replica(last.description, group, address)) is not None
+        and (group_report := find_group(last.description, group)) is not None
     ]
     if candidates:
         applied_index, _, last, group_report = max(candidates, key=lambda candidate: candidate[:2])
@@ -235,99 +262,107 @@ def unreachable_group(group: int, fault: Fault, heard: Mapping[str, Heard | None
     return unreachable
 
 
-def joined_audits(found: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]) -> AuditResponse:
+def merge_audits(results: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]) -> AuditResponse:
     """Merge the groups' audit responses. A group that failed is included with its fault."""
     merged = AuditResponse(unreachable=unreachable)
-    for group, result in found.items():
+    for group, result in results.items():
         if isinstance(result, bytes):
             merged.groups.extend(AuditResponse.FromString(result).groups)
         else:
-            merged.groups.add(fault=faults.status_of(result)).read_at.group = group
+            merged.groups.add(fault=faults.fault_to_status(result)).read_at.group = group
     return merged
 
 
-def joined_heat(found: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]) -> ReportHeatResponse:
+def merge_hot_accounts(
+    results: Mapping[int, bytes | Fault], unreachable: Iterable[UnreachableGroup]
+) -> ReportHeatResponse:
     """Merge the groups' hot-account reports. A group that failed is included with its fault."""
     merged = ReportHeatResponse(unreachable=unreachable)
-    for group, result in found.items():
+    for group, result in results.items():
         if isinstance(result, bytes):
             merged.groups.extend(ReportHeatResponse.FromString(result).groups)
         else:
-            merged.groups.add(group=group, fault=faults.status_of(result))
+            merged.groups.add(group=group, fault=faults.fault_to_status(result))
     return merged
 
 
-def still_awaited(found: Sequence[GetTransferHistoryResponse]) -> list[int]:
+def awaited_coordinators(histories: Sequence[GetTransferHistoryResponse]) -> list[int]:
     """Return the coordinators whose decisions participants are still waiting for, given each group's transfer history.
 
     A decision that appears in these histories counts as made, even if a participant has not applied it yet.
     """
-    coordinators = {group for history in found for group in history.waits_for}
-    events = [event for history in found for event in history.events]
-    decided = {event.transfer_id for event in events if event.step in _DECIDING and event.group in coordinators}
+    coordinators = {group for history in histories for group in history.waits_for}
+    events = [event for history in histories for event in history.events]
+    decided = {event.transfer_id for event in events if event.step in _DECISION_STEPS and event.group in coordinators}
     awaited = set[int]()
-    for history in found:
+    for history in histories:
         reserved = {event.transfer_id for event in history.events if event.step == TransferStep.TRANSFER_STEP_RESERVED}
-        booked = {event.transfer_id for event in history.events if event.step in _ENDING}
+        booked = {event.transfer_id for event in history.events if event.step in _APPLY_STEPS}
         if reserved - booked - decided:
             awaited.update(history.waits_for)
     return sorted(awaited)
 
 
-def overtaken(found: Mapping[int, GetTransfersResponse | GetTransferHistoryResponse | Fault]) -> set[int]:
+def outdated_coordinators(results: Mapping[int, GetTransfersResponse | GetTransferHistoryResponse | Fault]) -> set[int]:
     """Return the coordinators that responded before making a decision that another group already reports as applied.
 
     These groups must be read again. Otherwise a response could show a reservation as open next to its commit.
     """
     known, done = set[tuple[int, bytes]](), set[tuple[int, bytes]]()
-    for group, result in found.items():
+    for group, result in results.items():
         if isinstance(result, GetTransfersResponse):
             stored = [item.stored for item in result.transfers if item.HasField("stored")]
             known |= {(group, transfer.transfer.id) for transfer in stored}
-            done |= {(transfer.coordinator, transfer.transfer.id) for transfer in stored if _is_obeyed(transfer)}
+            done |= {
+                (transfer.coordinator, transfer.transfer.id)
+                for transfer in stored
+                if _is_applied_by_participant(transfer)
+            }
         elif isinstance(result, GetTransferHistoryResponse) and result.transfer.HasField("coordinator"):
             known |= {(group, event.transfer_id) for event in result.events}
             done |= {
-                (result.transfer.coordinator, event.transfer_id) for event in result.events if event.step in _ENDING
+                (result.transfer.coordinator, event.transfer_id)
+                for event in result.events
+                if event.step in _APPLY_STEPS
             }
     unresponsive = {
-        group for group, result in found.items() if isinstance(result, Fault) and result.code != faults.NOT_FOUND
+        group for group, result in results.items() if isinstance(result, Fault) and result.code != faults.NOT_FOUND
     }
-    return {group for group, _ in done - known if group in found and group not in unresponsive}
+    return {group for group, _ in done - known if group in results and group not in unresponsive}
 
 
-def _is_obeyed(one: StoredTransfer) -> bool:
-    return one.HasField("coordinator") and one.coordinator != one.group and word_of(one).is_posted
+def _is_applied_by_participant(stored: StoredTransfer) -> bool:
+    return stored.HasField("coordinator") and stored.coordinator != stored.group and to_group_record(stored).is_posted
 
 
-def ids_to_ask(chain: OpenChain) -> list[bytes]:
+def ids_to_look_up(transaction: OpenChain) -> list[bytes]:
     """Return the ids to look up at the coordinator of an open transaction.
 
     These are the first leg's id and the ids of the legs whose amounts only the coordinator knows.
     """
-    return [leg.id for number, leg in enumerate(chain.legs) if not number or _is_counted_later(leg)]
+    return [leg.id for number, leg in enumerate(transaction.legs) if not number or _is_amount_set_by_coordinator(leg)]
 
 
-def add_decision(chain: OpenChain, answers: Mapping[bytes, TransferAnswer]) -> None:
+def add_decision(transaction: OpenChain, responses: Mapping[bytes, TransferAnswer]) -> None:
     """Set an open transaction's state and final amounts from the coordinator's responses for `ids_to_look_up`."""
-    chain.state = _state_by_decider(chain, answers[chain.id])
-    if chain.state == ChainState.CHAIN_STATE_POSTED:
-        for leg in chain.legs:
-            if _is_counted_later(leg) and answers[leg.id].WhichOneof("answer") == "stored":
-                leg.amount.CopyFrom(answers[leg.id].stored.moved)
+    transaction.state = _state_from_coordinator(transaction, responses[transaction.id])
+    if transaction.state == ChainState.CHAIN_STATE_POSTED:
+        for leg in transaction.legs:
+            if _is_amount_set_by_coordinator(leg) and responses[leg.id].WhichOneof("answer") == "stored":
+                leg.amount.CopyFrom(responses[leg.id].stored.moved)
 
 
-def _is_counted_later(leg: OpenLeg) -> bool:
-    return leg.kind == TransferKind.TRANSFER_KIND_RELEASE or leg.amount == _ALL
+def _is_amount_set_by_coordinator(leg: OpenLeg) -> bool:
+    return leg.kind == TransferKind.TRANSFER_KIND_RELEASE or leg.amount == _AMOUNT_ALL
 
 
-def _state_by_decider(chain: OpenChain, answer: TransferAnswer) -> ChainState:
-    if answer.WhichOneof("answer") != "stored":
+def _state_from_coordinator(transaction: OpenChain, response: TransferAnswer) -> ChainState:
+    if response.WhichOneof("answer") != "stored":
         return ChainState.CHAIN_STATE_OPEN
-    record, stored_transfer, first = word_of(answer.stored), answer.stored.transfer, chain.legs[0]
-    if told([record]).ending is Ending.OPEN:
+    record, stored_transfer, first = to_group_record(response.stored), response.stored.transfer, transaction.legs[0]
+    if resolve_outcome([record]).certainty is OutcomeCertainty.OPEN:
         return ChainState.CHAIN_STATE_OPEN
-    identity = first.debit_account, first.credit_account, len(chain.legs) > 1
+    identity = first.debit_account, first.credit_account, len(transaction.legs) > 1
     is_same = identity == (
         stored_transfer.debit_account,
         stored_transfer.credit_account,
@@ -336,7 +371,7 @@ def _state_by_decider(chain: OpenChain, answer: TransferAnswer) -> ChainState:
     return ChainState.CHAIN_STATE_POSTED if is_same and record.is_posted else ChainState.CHAIN_STATE_REFUSED
 
 
-def as_closed(days: Sequence[GroupDay], source_of: Callable[[int], int | None]) -> None:
+def fold_added_groups(days: Sequence[GroupDay], source_of: Callable[[int], int | None]) -> None:
     """Fold the report lines of groups that were added after a day was closed back into their source groups.
 
     Each group computes its lines from current balances, so the lines of moved accounts appear in the new group. `days`
@@ -351,66 +386,74 @@ def as_closed(days: Sequence[GroupDay], source_of: Callable[[int], int | None]) 
         for line in (*lines, *day.lines):
             key, amounts = (
                 (line.ledger, line.in_transit, line.code),
-                [unsigned(getattr(line, column)) for column in _SUMS],
+                [unsigned(getattr(line, column)) for column in _AMOUNT_COLUMNS],
             )
             sums[key] = [
-                (total + other) % TURN for total, other in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)
+                (total + other) % COUNTER_MODULUS
+                for total, other in zip(sums.get(key, [0] * len(amounts)), amounts, strict=True)
             ]
         del lines[:], day.lines[:]
         for (ledger, in_transit, code), amounts in sorted(sums.items()):
             if any(amounts):
                 line = lines.add(ledger=ledger, in_transit=in_transit, code=code)
-                for name, number in zip(_SUMS, amounts, strict=True):
+                for name, number in zip(_AMOUNT_COLUMNS, amounts, strict=True):
                     getattr(line, name).high, getattr(line, name).low = divmod(number, 1 << 64)
 
 
-_SUMS: Final = ("opening", "debits", "credits", "closing", "later")
+_AMOUNT_COLUMNS: Final = ("opening", "debits", "credits", "closing", "later")
 
 
-def told_transfer(
-    stored: Sequence[StoredTransfer], placement: "Placement", silent: Collection[int] = ()
+def merge_transfer_records(
+    stored: Sequence[StoredTransfer], placement: "Placement", unresponsive: Collection[int] = ()
 ) -> tuple[TransferAnswer, int | None]:
     """Merge the groups' records of one transfer id into one response. `stored` must not be empty.
 
     Also returns an unresponsive group whose record could change the result, or None.
     """
-    records = [word_of(transfer) for transfer in stored]
+    records = [to_group_record(transfer) for transfer in stored]
     if len(records) > 1:
-        records = [record._replace(body=body_of(transfer)) for record, transfer in zip(records, stored, strict=True)]
+        records = [
+            record._replace(transfer_fields=serialize_transfer_fields(transfer))
+            for record, transfer in zip(records, stored, strict=True)
+        ]
     for index, record in enumerate(records):
         # Use `expired_everywhere` if it is set, because a reservation on a bucket does not run in its accounts' home
         # groups.
-        if record.hold is State.EXPIRED and not stored[index].expired_everywhere:
+        if record.reservation_state is State.EXPIRED and not stored[index].expired_everywhere:
             accounts = stored[index].transfer.debit_account, stored[index].transfer.credit_account
             records[index] = record._replace(homes=tuple(placement.groups_of_ids(accounts).tolist()))
-    resolved = told(records, silent)
-    response = TransferAnswer(stored=stored[resolved.best], duplicates=[stored[index] for index in resolved.others])
+    resolved = resolve_outcome(records, unresponsive)
+    response = TransferAnswer(
+        stored=stored[resolved.best], duplicates=[stored[index] for index in resolved.other_posted]
+    )
     best = response.stored
-    if resolved.ending is not Ending.AS_SAID:
+    if resolved.certainty is not OutcomeCertainty.AS_SAID:
         best.ClearField("outcome")
         best.ClearField("moved")
-        is_refused = resolved.ending is Ending.REFUSED
+        is_refused = resolved.certainty is OutcomeCertainty.REFUSED
         best.chain_state = ChainState.CHAIN_STATE_REFUSED if is_refused else ChainState.CHAIN_STATE_OPEN
-    if resolved.holder is not None:
-        holder = stored[resolved.holder]
-        best.remaining.CopyFrom(holder.given_back if resolved.holder == resolved.best else holder.remaining)
+    if resolved.still_reserved_index is not None:
+        holder = stored[resolved.still_reserved_index]
+        best.remaining.CopyFrom(
+            holder.given_back if resolved.still_reserved_index == resolved.best else holder.remaining
+        )
         best.reservation_state = ReservationState.RESERVATION_STATE_OPEN
         best.ClearField("given_back")
     return response, resolved.waits_for
 
 
-def word_of(one: StoredTransfer) -> Word:
+def to_group_record(stored: StoredTransfer) -> GroupRecord:
     """Convert a group's stored transfer into the `GroupRecord` that `resolve_outcome` takes."""
-    coordinator = one.coordinator if one.HasField("coordinator") else None
-    is_reservation = one.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE or bool(one.reservation_state)
-    reservation_state = _HOLDS[one.reservation_state] if is_reservation else None
-    return Word(one.group, coordinator, int(one.outcome), reservation_state, one.timestamp)
+    coordinator = stored.coordinator if stored.HasField("coordinator") else None
+    is_reservation = stored.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE or bool(stored.reservation_state)
+    reservation_state = _RESERVATION_STATES[stored.reservation_state] if is_reservation else None
+    return GroupRecord(stored.group, coordinator, int(stored.outcome), reservation_state, stored.timestamp)
 
 
-def body_of(one: StoredTransfer) -> bytes:
+def serialize_transfer_fields(stored: StoredTransfer) -> bytes:
     """Serialize a transfer's requested fields for comparison, without the LINKED flag, which describes its chain."""
     fields = Transfer()
-    fields.CopyFrom(one.transfer)
+    fields.CopyFrom(stored.transfer)
     del fields.flags[:]
-    fields.flags.extend(flag for flag in one.transfer.flags if flag != TransferFlag.TRANSFER_FLAG_LINKED)
+    fields.flags.extend(flag for flag in stored.transfer.flags if flag != TransferFlag.TRANSFER_FLAG_LINKED)
     return fields.SerializeToString(deterministic=True)

@@ -13,28 +13,28 @@ from engine.config import LimitsConfig
 from engine.core.id_tables import RecentIds
 from engine.core.records import Words
 from engine.failpoints import Failpoint, is_armed, reach
-from engine.rpc.batch import GRACE_S, Batch, read_batch
-from engine.rpc.checks import faults_in, refuse_commands
-from engine.rpc.faults import CallFailed, Fault, Reason, at_item, time_to_answer_s, unavailable
-from engine.rpc.group_client import GroupClient, by_epoch
-from engine.rpc.responses import Answered, no_results, post_response
-from engine.rpc.security.callers import denied_transfers, limited, posts_freely
-from engine.rpc.steps import SentAs
-from engine.rpc.streams import NumberedBatch, PostBatch, Streams, TellPart
+from engine.rpc.batch import SHARED_BATCH_GRACE_S, Batch, read_batch
+from engine.rpc.checks import find_item_faults, refuse_commands
+from engine.rpc.faults import CallFailed, Fault, Reason, time_to_answer_s, unavailable, with_item_index
+from engine.rpc.group_client import GroupClient, epoch_metadata
+from engine.rpc.responses import BatchResponse, empty_results, serialize_post_response
+from engine.rpc.security.callers import apply_caller_limits, denied_transfers, may_post_anything
+from engine.rpc.steps import StepRequestOptions
+from engine.rpc.streams import NumberedBatch, PostBatch, SendPartialResponse, Streams
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.texts import GroupTexts
-from router.cross_group.background_work import GRACE_TIMES, HELD_UP, Unfinished
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.claims import Claims
-from router.cross_group.classify import Rows
-from router.cross_group.dispatch import BatchRun, TellRows
-from router.cross_group.network import LocalAnswers, Network
-from router.directory import Directory
-from router.local_posts import Epochs, post_local, post_until_closed
-from router.metrics import Posted
-from router.request_context import Failures, ServerContext, caller_of, deadline_of
-from router.split.buckets import Buckets
-from router.texts import CarriedTexts
+from router.cross_group.background_work import GRACE_FACTOR, STILL_IN_PROGRESS, BackgroundWork
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.claims import IdClaimRegistry
+from router.cross_group.classify import RowIndexes
+from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
+from router.cross_group.network import GroupNetwork, LocalPostResponse
+from router.directory import ClusterDirectory
+from router.local_posts import RoutingEpochs, post_local, post_with_retries
+from router.metrics import TransferCounters
+from router.request_context import FailureLog, ServerContext, caller_metadata, request_deadline_s
+from router.split.buckets import BucketManager
+from router.texts import BatchTextSender
 
 STALE_PAUSE_S: Final = 0.02
 AFTER_REPLY_S: Final = 0.005
@@ -43,20 +43,24 @@ DRAIN_S_MAX: Final = 2.0
 """How long a stopping router waits for its background COMMIT steps. Recovery workers finish the rest."""
 
 
-class Posting:
+class PostHandlers:
     """Serves the PostTransfers and StreamTransfers RPCs."""
 
     def __init__(
-        self, directory: Directory, limits: LimitsConfig, buckets: Buckets, failures: Failures | None = None
+        self,
+        directory: ClusterDirectory,
+        limits: LimitsConfig,
+        buckets: BucketManager,
+        failures: FailureLog | None = None,
     ) -> None:
         """Create the handlers for the groups in `directory`. Transfers that get no outcome are logged to `failures`."""
-        self.posted, self._failures = Posted(), failures or Failures()
+        self.transfer_counters, self._failures = TransferCounters(), failures or FailureLog()
         self.wrap: Callable[[PostBatch], PostBatch] | None = None
         """An optional wrapper around the function that posts each batch of a stream, used for tracing."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
-        self._recent, self._claims = RecentIds(), Claims()
+        self._recent, self._claims = RecentIds(), IdClaimRegistry()
         self._senders, self._background = buckets.senders, buckets.background
-        self._unfinished = Unfinished(lambda group: directory.client(group).is_silent)
+        self._background_work = BackgroundWork(lambda group: directory.client(group).is_unresponsive)
 
     @cached_property
     def _texts(self) -> GroupTexts:
@@ -68,7 +72,7 @@ class Posting:
 
     async def post_transfers(self, request: bytes, context: ServerContext) -> bytes:
         """Serve one PostTransfers call, taking and returning serialized messages."""
-        deadline_s = deadline_of(context, self._limits.post_deadline_ms_default)
+        deadline_s = request_deadline_s(context, self._limits.post_deadline_ms_default)
         return await self._post(request, deadline_s, context)
 
     async def stream_transfers(self, streams: Streams, context: ServerContext) -> None:
@@ -79,31 +83,35 @@ class Posting:
             deadline_s = time.monotonic() + time_to_answer_s((numbered.timeout_ms or default_ms) / 1000)
             return self._post(numbered.batch, deadline_s, context, numbered.tell)
 
-        await streams.serve(context, limited(context, post_one if self.wrap is None else self.wrap(post_one)))
+        await streams.serve(
+            context, apply_caller_limits(context, post_one if self.wrap is None else self.wrap(post_one))
+        )
 
     def _post(
-        self, request: bytes, deadline_s: float, context: ServerContext, tell: TellPart | None = None
+        self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None
     ) -> Awaitable[bytes]:
-        single = self._directory.placement.single
-        if single is not None and posts_freely(context):
-            return self._pass_on(self._directory.client(single), request, deadline_s, context)
-        return self._post_over_groups(request, deadline_s, context, tell)
+        single = self._directory.placement.single_group
+        if single is not None and may_post_anything(context):
+            return self._forward_to_group(self._directory.client(single), request, deadline_s, context)
+        return self._post_over_groups(request, deadline_s, context, send_partial)
 
-    async def _pass_on(self, client: GroupClient, request: bytes, deadline_s: float, context: ServerContext) -> bytes:
+    async def _forward_to_group(
+        self, client: GroupClient, request: bytes, deadline_s: float, context: ServerContext
+    ) -> bytes:
         """Forward a batch unchanged to the cluster's only group, and return that group's response."""
-        metadata = (*caller_of(context), *by_epoch(self._directory.placement.epoch))
+        metadata = (*caller_metadata(context), *epoch_metadata(self._directory.placement.epoch))
         try:
-            response = await post_until_closed(client, request, deadline_s, metadata)
+            response = await post_with_retries(client, request, deadline_s, metadata)
         except CallFailed as failed:
             if failed.fault.reason == Reason.PLACEMENT_STALE:  # The group is handing accounts to a new group.
                 return await self._post_over_groups(request, deadline_s, context)
-            self.posted.unanswered(failed.fault, len(read_batch(request).words))
+            self.transfer_counters.count_failed_batch(failed.fault, len(read_batch(request).words))
             raise
-        self.posted.passed_on(response.message)
+        self.transfer_counters.count_forwarded(response.message)
         return response.data
 
     async def _post_over_groups(
-        self, request: bytes, deadline_s: float, context: ServerContext, tell: TellPart | None = None
+        self, request: bytes, deadline_s: float, context: ServerContext, send_partial: SendPartialResponse | None = None
     ) -> bytes:
         """Validate a batch, post it to its groups and return the serialized response.
 
@@ -111,103 +119,126 @@ class Posting:
         """
         batch = read_batch(request)
         refuse_commands(batch.words)
-        invalid = faults_in(batch.words, batch.faults)
+        invalid = find_item_faults(batch.words, batch.faults)
         if denied := denied_transfers(context, batch.words):
             invalid = sorted(
                 {item_fault.item: item_fault for item_fault in denied + invalid}.values(),
                 key=lambda fault: fault.item or 0,
             )
-        await self._directory.heard(deadline_s)
-        on_partial = None if tell is None or invalid or not batch.is_packed else _telling(tell)
-        response = await self._post_valid(batch, invalid, deadline_s, caller_of(context), on_partial)
-        failed = [fault for fault in response.faults if fault._replace(item=None) not in (HELD_UP, MOVING)]
-        self.posted.answered(response.results, failed)
+        await self._directory.wait_until_loaded(deadline_s)
+        on_partial = (
+            None if send_partial is None or invalid or not batch.is_packed else _partial_response_sender(send_partial)
+        )
+        response = await self._post_valid(batch, invalid, deadline_s, caller_metadata(context), on_partial)
+        failed = [
+            fault for fault in response.faults if fault._replace(item=None) not in (STILL_IN_PROGRESS, ACCOUNTS_MOVING)
+        ]
+        self.transfer_counters.count_results(response.results, failed)
         if failed:
-            self._failures.transfers(batch.words, failed, context)
+            self._failures.log_transfers(batch.words, failed, context)
         reach(Failpoint.ROUTER_BEFORE_REPLY)
         if is_armed():
             asyncio.get_running_loop().call_later(AFTER_REPLY_S, reach, Failpoint.ROUTER_AFTER_REPLY)
-        return post_response(response, is_packed=batch.is_packed)
+        return serialize_post_response(response, is_packed=batch.is_packed)
 
     async def _post_valid(
-        self, batch: Batch, found: list[Fault], deadline_s: float, caller: Metadata, tell: TellRows | None
-    ) -> Answered:
+        self,
+        batch: Batch,
+        invalid: list[Fault],
+        deadline_s: float,
+        caller: Metadata,
+        send_partial: PartialResultsCallback | None,
+    ) -> BatchResponse:
         """Post the items that passed validation. Raises `CallFailed` if the whole batch failed for one reason."""
         transfers, items = batch.words, None
-        if found:
+        if invalid:
             valid = np.ones(len(transfers), np.bool_)
-            valid[[fault.item or 0 for fault in found]] = False
+            valid[[fault.item or 0 for fault in invalid]] = False
             items = np.flatnonzero(valid)
             transfers = transfers[items]
-        posted = await self._post_rows(transfers, batch, deadline_s, caller, tell)
+        posted = await self._post_rows(transfers, batch, deadline_s, caller, send_partial)
         if items is None and not posted.faults:  # The usual case.
-            return Answered(posted.results, found, sorted(posted.log_indexes.items()))
-        return self._sorted_out(batch, found, np.arange(len(transfers)) if items is None else items, posted)
+            return BatchResponse(posted.results, invalid, sorted(posted.log_indexes.items()))
+        return self._build_response(batch, invalid, np.arange(len(transfers)) if items is None else items, posted)
 
-    def _sorted_out(self, batch: Batch, found: list[Fault], items: Rows, posted: BatchAnswers) -> Answered:
+    def _build_response(
+        self, batch: Batch, invalid: list[Fault], items: RowIndexes, posted: BatchResults
+    ) -> BatchResponse:
         """Put outcomes and faults into the request's item order. `items`, shape (m,), holds each posted row's item
         index.
 
         Raises `CallFailed` if all items of an unshared batch have the same fault.
         """
         count = len(batch.words)
-        failed = [at_item(fault, int(items[row])) for row, fault in posted.faults.items()]
+        failed = [with_item_index(fault, int(items[row])) for row, fault in posted.faults.items()]
         if len(failed) == count and not batch.is_shared and len({fault._replace(item=None) for fault in failed}) == 1:
-            self.posted.unanswered(failed[0], count)
+            self.transfer_counters.count_failed_batch(failed[0], count)
             raise CallFailed(failed[0]._replace(item=None))
-        results = no_results(count)
+        results = empty_results(count)
         results[items] = posted.results
-        faults = sorted(found + failed, key=lambda fault: fault.item or 0)
-        return Answered(results, faults, sorted(posted.log_indexes.items()))
+        faults = sorted(invalid + failed, key=lambda fault: fault.item or 0)
+        return BatchResponse(results, faults, sorted(posted.log_indexes.items()))
 
     async def _post_rows(
-        self, words: Words, batch: Batch, deadline_s: float, caller: Metadata, tell: TellRows | None
-    ) -> BatchAnswers:
+        self,
+        transfers: Words,
+        batch: Batch,
+        deadline_s: float,
+        caller: Metadata,
+        send_partial: PartialResultsCallback | None,
+    ) -> BatchResults:
         """Post rows under the current placement, and post any stale rows again after refreshing the placement and split
         map.
         """
         epochs, started_s = self._epochs(), time.monotonic()
-        run = self._run(words, batch, deadline_s, caller)
-        results = await (run.run_shared(self._unfinished, tell) if batch.is_shared else run.run())
-        until_s, stale_fault = deadline_s - STALE_PAUSE_S, _STALE
-        if batch.is_shared and len(results.stale) < len(words):  # Do not delay callers whose rows are finished.
+        run = self._create_dispatcher(transfers, batch, deadline_s, caller)
+        results = await (run.run_shared(self._background_work, send_partial) if batch.is_shared else run.run())
+        until_s, stale_fault = deadline_s - STALE_PAUSE_S, _ROUTER_PLACEMENT_STALE
+        if batch.is_shared and len(results.stale) < len(transfers):  # Do not delay callers whose rows are finished.
             now_s = time.monotonic()
-            until_s, stale_fault = min(until_s, now_s + max(GRACE_S, GRACE_TIMES * (now_s - started_s))), MOVING
+            until_s, stale_fault = (
+                min(until_s, now_s + max(SHARED_BATCH_GRACE_S, GRACE_FACTOR * (now_s - started_s))),
+                ACCOUNTS_MOVING,
+            )
         sides = run.sides.copy() if results.stale else run.sides
         while results.stale:
             rows = np.array(results.stale)
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(until_s):
-                    await asyncio.gather(self._directory.refresh_together(), self._buckets.refresh())
+                    await asyncio.gather(self._directory.refresh_shared(), self._buckets.refresh())
             if self._epochs() == epochs:
                 if time.monotonic() >= until_s:
-                    results.give_up(rows, stale_fault)
+                    results.fail_stale_rows(rows, stale_fault)
                     break
                 await asyncio.sleep(STALE_PAUSE_S)
             epochs = self._epochs()
-            retry = self._run(words[rows], batch, deadline_s, caller)
-            retry.go_on_from(sides[rows])
+            retry = self._create_dispatcher(transfers[rows], batch, deadline_s, caller)
+            retry.note_earlier_placement(sides[rows])
             sides[rows] = retry.sides
-            results.take_over(rows, await (retry.run_shared(self._unfinished) if batch.is_shared else retry.run()))
+            results.merge_retry(
+                rows, await (retry.run_shared(self._background_work) if batch.is_shared else retry.run())
+            )
         return results
 
     def _epochs(self) -> tuple[int, int]:
         return self._directory.placement.epoch, self._buckets.map.epoch
 
-    def _run(self, words: Words, batch: Batch, deadline_s: float, caller: Metadata) -> BatchRun:
+    def _create_dispatcher(
+        self, transfers: Words, batch: Batch, deadline_s: float, caller: Metadata
+    ) -> BatchDispatcher:
         placement = self._directory.placement
 
-        async def post_to_group(group: int, rows: Words, until_s: float, split_epoch: int) -> LocalAnswers:
+        async def post_to_group(group: int, rows: Words, until_s: float, split_epoch: int) -> LocalPostResponse:
             client = self._directory.client(group)
-            epochs = Epochs(placement.epoch, split_epoch)
+            epochs = RoutingEpochs(placement.epoch, split_epoch)
             is_shared, texts = batch.is_shared, batch.texts
             return await post_local(
                 client, rows, batch.attempt, epochs, until_s, caller, is_shared=is_shared, texts=texts
             )
 
-        sender_of, splits = self._senders.sender, self._buckets.splits()
+        sender_of, splits = self._senders.sender, self._buckets.posting_services()
         hash_settings = placement.hash_seed, placement.placement_hash
-        network = Network(
+        network = GroupNetwork(
             sender_of,
             post_to_group,
             placement.group_of_slot,
@@ -217,23 +248,25 @@ class Posting:
             hash_settings[1],
         )
         if batch.texts:
-            text_sender = CarriedTexts(self._texts, batch.texts)
-            text_sender.begin(words, network.homes_of(words), deadline_s)
-            network = network._replace(sender_of=text_sender.senders(sender_of))
-        sent_as = SentAs(caller, placement.epoch, batch.attempt)
-        return BatchRun(words, network, sent_as, deadline_s, self._recent, self._claims, self._unfinished)
+            text_sender = BatchTextSender(self._texts, batch.texts)
+            text_sender.start_sending(transfers, network.home_groups(transfers), deadline_s)
+            network = network._replace(sender_of=text_sender.wrap_senders(sender_of))
+        sent_as = StepRequestOptions(caller, placement.epoch, batch.attempt)
+        return BatchDispatcher(
+            transfers, network, sent_as, deadline_s, self._recent, self._claims, self._background_work
+        )
 
 
-def _telling(tell: TellPart) -> TellRows:
+def _partial_response_sender(send_partial: SendPartialResponse) -> PartialResultsCallback:
     """Return a callback that sends a partial response for the finished rows."""
-    return lambda answers, rows: tell(post_response(answers.so_far(rows), is_packed=True))
+    return lambda answers, rows: send_partial(serialize_post_response(answers.partial_response(rows), is_packed=True))
 
 
-_STALE: Final = unavailable(
+_ROUTER_PLACEMENT_STALE: Final = unavailable(
     Reason.PLACEMENT_STALE,
     "the router's placement is older than the groups', and no node has sent it the new one yet; try again shortly",
 )
-MOVING: Final = unavailable(
+ACCOUNTS_MOVING: Final = unavailable(
     Reason.PLACEMENT_STALE, "an account of this transfer is moving to another group; retry with the same ids"
 )
 """The fault for the stale rows of a shared batch, which is returned early so that other callers do not wait."""

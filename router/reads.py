@@ -16,38 +16,47 @@ from engine.rpc.faults import CallFailed, Fault, Reason
 from engine.rpc.message_codec import ID_BYTES
 from postingengine.v1 import account_pb2, posting_service_pb2
 from postingengine.v1.types_pb2 import Consistency
-from router.directory import Directory, Placement
-from router.fan_out import MOVED, POSTING, TO_THE_END, Ask, AskGroups, Caller, Patience, answers_of
-from router.merge_responses import overtaken, told_transfer, word_of
-from router.request_context import Handler, ServerContext, caller_of, deadline_of, parsed
-from router.split.buckets import Buckets
-from router.split.reads import SplitReading, is_bucket, of_other_moments
-from router.split.splitting import SplitUpdates
+from router.directory import ClusterDirectory, Placement
+from router.fan_out import (
+    MOVED_REASONS,
+    POSTING_METHOD_PREFIX,
+    WAIT_UNTIL_DEADLINE,
+    CallerContext,
+    CallGroup,
+    GroupFanOut,
+    WaitPolicy,
+    gather_responses,
+)
+from router.merge_responses import merge_transfer_records, outdated_coordinators, to_group_record
+from router.request_context import Handler, ServerContext, caller_metadata, parse_request, request_deadline_s
+from router.split.buckets import BucketManager
+from router.split.reads import SplitAccountReader, is_bucket, items_needing_snapshot
+from router.split.splitting import SplitAccountUpdater
 
 REQUEST_ITEMS_MAX: Final = 8190
 UNDECIDED_S_MAX: Final = 1.0
 """How long GetTransfers waits for a transfer that is still undecided."""
 UNDECIDED_PAUSE_S: Final = 0.004
 """The first pause before an undecided transfer is read again. The pause doubles after each read."""
-HOW_LATE: Final = posting_service_pb2.GetTransfersRequest(ids=[bytes(15) + b"\1"])
+READ_BARRIER_REQUEST: Final = posting_service_pb2.GetTransfersRequest(ids=[bytes(15) + b"\1"])
 """A dummy linearizable read that returns a group's current time after it has applied every committed record."""
-Changed = posting_service_pb2.CreateAccountsResponse | posting_service_pb2.UpdateAccountsResponse
-Change = Callable[[int, Sequence[int]], Awaitable[Sequence[account_pb2.AccountResult | Fault]]]
+AccountCommandResponse = posting_service_pb2.CreateAccountsResponse | posting_service_pb2.UpdateAccountsResponse
+SendAccountCommand = Callable[[int, Sequence[int]], Awaitable[Sequence[account_pb2.AccountResult | Fault]]]
 """A function that sends some items of an account command to a group and returns their results.
 
 It raises `CallFailed`.
 """
 
 
-class Reading:
+class ReadHandlers:
     """Serves PostingService's account commands, lookups by id, statements and past balances."""
 
-    def __init__(self, directory: Directory, limits: LimitsConfig, buckets: Buckets) -> None:
+    def __init__(self, directory: ClusterDirectory, limits: LimitsConfig, buckets: BucketManager) -> None:
         """Create the handlers for the groups in `directory`."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
-        self._updates = SplitUpdates(directory, buckets)
-        self.split = SplitReading(buckets, lambda: directory.groups)
-        self.groups = AskGroups(directory.client, directory.replicas)
+        self._updates = SplitAccountUpdater(directory, buckets)
+        self.split_reader = SplitAccountReader(buckets, lambda: directory.groups)
+        self.fan_out = GroupFanOut(directory.client, directory.replicas)
 
     def handlers(self) -> dict[str, Handler]:
         """Return the request handlers by RPC name."""
@@ -58,93 +67,99 @@ class Reading:
             "GetTransfers": self.get_transfers,
             "ListEntries": self.list_entries,
             "GetBalanceAt": self.get_balance_at,
-            "ListLedgers": partial(self._ask_any, "ListLedgers"),
-            "MakeIds": partial(self._ask_any, "MakeIds"),
+            "ListLedgers": partial(self._forward_to_any_group, "ListLedgers"),
+            "MakeIds": partial(self._forward_to_any_group, "MakeIds"),
         }
-        return {name: self.placed(handler) for name, handler in by_name.items()}
+        return {name: self.with_placement(handler) for name, handler in by_name.items()}
 
-    def placed(self, handler: Handler) -> Handler:
+    def with_placement(self, handler: Handler) -> Handler:
         """Wrap a handler so that it waits for the cluster's placement and is retried if accounts have moved."""
 
         async def serve(request: bytes, context: ServerContext) -> bytes:
-            return await self._directory.placed(lambda: handler(request, context), self._caller(context).deadline_s)
+            return await self._directory.run_with_placement(
+                lambda: handler(request, context), self._caller(context).deadline_s
+            )
 
         return serve
 
     async def create_accounts(self, request: bytes, context: ServerContext) -> bytes:
         """Serve CreateAccounts by creating each account in its home group."""
-        query = parsed(posting_service_pb2.CreateAccountsRequest, request)
-        response, caller = posting_service_pb2.CreateAccountsResponse(), self._placed_caller(context)
+        query = parse_request(posting_service_pb2.CreateAccountsRequest, request)
+        response, caller = posting_service_pb2.CreateAccountsResponse(), self._caller_with_epoch(context)
 
         async def create(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult]:
             part = type(query)(accounts=[query.accounts[item] for item in items], attempt=query.attempt)
-            return await self._changed("CreateAccounts", group, part, response, caller)
+            return await self._send_account_command("CreateAccounts", group, part, response, caller)
 
-        response.results.extend(await self._change([account.id for account in query.accounts], create))
+        response.results.extend(await self._run_account_command([account.id for account in query.accounts], create))
         return response.SerializeToString()
 
     async def update_accounts(self, request: bytes, context: ServerContext) -> bytes:
         """Serve UpdateAccounts in each account's home group, and copy the updates of split accounts to their
         buckets.
         """
-        query = parsed(posting_service_pb2.UpdateAccountsRequest, request)
-        response, caller = posting_service_pb2.UpdateAccountsResponse(), self._placed_caller(context)
+        query = parse_request(posting_service_pb2.UpdateAccountsRequest, request)
+        response, caller = posting_service_pb2.UpdateAccountsResponse(), self._caller_with_epoch(context)
 
         async def update(group: int, items: Sequence[int]) -> Sequence[account_pb2.AccountResult | Fault]:
             async def send(updates: Sequence[account_pb2.AccountUpdate]) -> Sequence[account_pb2.AccountResult]:
                 part = type(query)(updates=updates, attempt=query.attempt)
-                return await self._changed("UpdateAccounts", group, part, response, caller)
+                return await self._send_account_command("UpdateAccounts", group, part, response, caller)
 
             return await self._updates.update([query.updates[item] for item in items], send, caller.deadline_s)
 
         response.results.extend(
-            await self._change([account_update.account for account_update in query.updates], update)
+            await self._run_account_command([account_update.account for account_update in query.updates], update)
         )
         return response.SerializeToString()
 
     async def get_accounts(self, request: bytes, context: ServerContext) -> bytes:
         """Serve GetAccounts from the home groups. A linearizable read returns one snapshot if all groups respond."""
-        query, caller = parsed(posting_service_pb2.GetAccountsRequest, request), self._caller(context)
-        items_by_group, call_group = self._by_group(query.ids), self.groups.asker(caller)
+        query, caller = parse_request(posting_service_pb2.GetAccountsRequest, request), self._caller(context)
+        items_by_group, call_group = self._items_by_group(query.ids), self.fan_out.bind_caller(caller)
         if any(len(account) != ID_BYTES for account in query.ids):  # Let one group reject the whole request.
             items_by_group = {min(items_by_group): [*range(len(query.ids))]}
 
         async def read(group: int) -> Sequence[account_pb2.AccountAnswer]:
             part = type(query)(ids=[query.ids[item] for item in items_by_group[group]], consistency=query.consistency)
             group_response = await call_group("GetAccounts", group, part, posting_service_pb2.GetAccountsResponse)
-            return [_if_here(account_response) for account_response in group_response.accounts]
+            return [_raise_if_moved(account_response) for account_response in group_response.accounts]
 
-        results = await answers_of({group: read(group) for group in items_by_group})
+        results = await gather_responses({group: read(group) for group in items_by_group})
         responses: list[account_pb2.AccountAnswer] = [account_pb2.AccountAnswer()] * len(query.ids)
         needs_snapshot = query.consistency.WhichOneof("level") in (None, "linearizable")
         for group, result in results.items():
-            if isinstance(result, Fault) and (len(results) == 1 or result.reason in MOVED):
+            if isinstance(result, Fault) and (len(results) == 1 or result.reason in MOVED_REASONS):
                 raise CallFailed(result)
             for number, item in enumerate(items_by_group[group]):
                 if isinstance(result, Fault):
-                    responses[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(result, item)))
+                    responses[item] = account_pb2.AccountAnswer(
+                        fault=faults.fault_to_status(faults.with_item_index(result, item))
+                    )
                     needs_snapshot = False
                 else:
                     responses[item] = result[number]
         items = (
-            of_other_moments(responses)
+            items_needing_snapshot(responses)
             if needs_snapshot
             else [index for index, account_response in enumerate(responses) if is_bucket(account_response)]
         )
-        fault = await self.join(query, responses, items, context)
+        fault = await self.combine_into_snapshot(query, responses, items, context)
         # Responses from different times would look like one snapshot, so the failed group's items get the fault.
         if fault is not None and all(responses[item].HasField("read_at") for item in items):
             for item in [item for item in items if responses[item].read_at.group == fault.group] or items:
-                responses[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(fault, item)))
+                responses[item] = account_pb2.AccountAnswer(
+                    fault=faults.fault_to_status(faults.with_item_index(fault, item))
+                )
         return posting_service_pb2.GetAccountsResponse(accounts=responses).SerializeToString()
 
-    async def join(
+    async def combine_into_snapshot(
         self,
-        whole: posting_service_pb2.GetAccountsRequest,
-        answers: list[account_pb2.AccountAnswer],
+        query: posting_service_pb2.GetAccountsRequest,
+        responses: list[account_pb2.AccountAnswer],
         items: Sequence[int],
         context: ServerContext,
-        patience: Patience = TO_THE_END,
+        wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE,
     ) -> Fault | None:
         """Replace the responses at `items` with a snapshot in which each split account's buckets are combined.
 
@@ -154,19 +169,23 @@ class Reading:
         if not items:
             return None
         part = posting_service_pb2.GetAccountsRequest(
-            ids=[whole.ids[item] for item in items], consistency=whole.consistency, with_buckets=whole.with_buckets
+            ids=[query.ids[item] for item in items], consistency=query.consistency, with_buckets=query.with_buckets
         )
-        call_group, deadline_s = self.asker(context, patience), self._caller(context).deadline_s
+        call_group, deadline_s = self.bind_caller(context, wait_policy), self._caller(context).deadline_s
         try:
-            combined = await self.split.accounts(part, [answers[item] for item in items], call_group, deadline_s)
+            combined = await self.split_reader.read_accounts(
+                part, [responses[item] for item in items], call_group, deadline_s
+            )
         except CallFailed as failed:
-            if failed.fault.reason in MOVED:
+            if failed.fault.reason in MOVED_REASONS:
                 raise
-            for item in (item for item in items if is_bucket(answers[item])):
-                answers[item] = account_pb2.AccountAnswer(fault=faults.status_of(faults.at_item(failed.fault, item)))
+            for item in (item for item in items if is_bucket(responses[item])):
+                responses[item] = account_pb2.AccountAnswer(
+                    fault=faults.fault_to_status(faults.with_item_index(failed.fault, item))
+                )
             return failed.fault
         for item, response in zip(items, combined, strict=True):
-            answers[item] = _if_here(response)
+            responses[item] = _raise_if_moved(response)
         return None
 
     async def get_transfers(self, request: bytes, context: ServerContext) -> bytes:
@@ -174,23 +193,23 @@ class Reading:
 
         An undecided transfer is polled for up to `UNDECIDED_S_MAX`, because decisions normally take milliseconds.
         """
-        query, call_group = parsed(posting_service_pb2.GetTransfersRequest, request), self.asker(context)
-        _require_few(query.ids)
-        deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
+        query, call_group = parse_request(posting_service_pb2.GetTransfersRequest, request), self.bind_caller(context)
+        _check_item_count(query.ids)
+        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
         loop, pause_s = asyncio.get_running_loop(), UNDECIDED_PAUSE_S
         until_s = min(deadline_s, loop.time() + UNDECIDED_S_MAX)
         if query.consistency.WhichOneof("level") == "stale":
             until_s = 0.0
         while True:
-            response = await self.transfers(query, call_group)
+            response = await self.read_transfers(query, call_group)
             is_open = any(item.HasField("stored") and not item.stored.outcome for item in response.transfers)
             if not is_open or loop.time() + pause_s >= until_s:
                 return response.SerializeToString()
             await asyncio.sleep(pause_s)
             pause_s *= 2
 
-    async def transfers(
-        self, whole: posting_service_pb2.GetTransfersRequest, ask: Ask, *, partial: bool = False
+    async def read_transfers(
+        self, query: posting_service_pb2.GetTransfersRequest, call_group: CallGroup, *, partial: bool = False
     ) -> posting_service_pb2.GetTransfersResponse:
         """Query all groups for transfers once, and merge their records.
 
@@ -198,108 +217,121 @@ class Reading:
         reported every outcome, or, in a stale read, if any group has. With `partial`, as in a stale read, a transfer is
         returned even if an unresponsive group may know more.
         """
-        is_stale = whole.consistency.WhichOneof("level") == "stale"
+        is_stale = query.consistency.WhichOneof("level") == "stale"
         partial = partial or is_stale
         response_type, placement = posting_service_pb2.GetTransfersResponse, self._directory.placement
-        results = await answers_of(
-            {group: ask("GetTransfers", group, whole, response_type) for group in placement.groups},
-            lambda results: _joined_transfers(results, placement, partial=partial, is_stale=is_stale) is not None,
+        results = await gather_responses(
+            {group: call_group("GetTransfers", group, query, response_type) for group in placement.groups},
+            lambda results: (
+                _merge_transfer_responses(results, placement, partial=partial, is_stale=is_stale) is not None
+            ),
         )
         if not partial:
-            results |= await answers_of(
-                {group: ask("GetTransfers", group, whole, response_type) for group in overtaken(results)}
+            results |= await gather_responses(
+                {
+                    group: call_group("GetTransfers", group, query, response_type)
+                    for group in outdated_coordinators(results)
+                }
             )
-        merged = _joined_transfers(results, placement, partial=partial, is_all=True)
+        merged = _merge_transfer_responses(results, placement, partial=partial, is_final=True)
         if merged is None:
             raise CallFailed(next(result for result in results.values() if isinstance(result, Fault)))
         return merged
 
     async def list_entries(self, request: bytes, context: ServerContext) -> bytes:
         """Serve ListEntries from the account's home group, or from all buckets if the account is split."""
-        query = parsed(posting_service_pb2.ListEntriesRequest, request)
-        response = await self._unless_split("ListEntries", query.account, request, context)
+        query = parse_request(posting_service_pb2.ListEntriesRequest, request)
+        response = await self._read_unless_split("ListEntries", query.account, request, context)
         return (
-            (await self.split.entries(query, self.asker(context))).SerializeToString() if response is None else response
-        )
-
-    async def get_balance_at(self, request: bytes, context: ServerContext) -> bytes:
-        """Serve GetBalanceAt from the account's home group, or from all buckets if the account is split."""
-        query = parsed(posting_service_pb2.GetBalanceAtRequest, request)
-        response = await self._unless_split("GetBalanceAt", query.account, request, context)
-        return (
-            (await self.split.balance_at(query, self.asker(context))).SerializeToString()
+            (await self.split_reader.list_entries(query, self.bind_caller(context))).SerializeToString()
             if response is None
             else response
         )
 
-    async def _ask_any(self, rpc: str, request: bytes, context: ServerContext) -> bytes:
+    async def get_balance_at(self, request: bytes, context: ServerContext) -> bytes:
+        """Serve GetBalanceAt from the account's home group, or from all buckets if the account is split."""
+        query = parse_request(posting_service_pb2.GetBalanceAtRequest, request)
+        response = await self._read_unless_split("GetBalanceAt", query.account, request, context)
+        return (
+            (await self.split_reader.balance_at(query, self.bind_caller(context))).SerializeToString()
+            if response is None
+            else response
+        )
+
+    async def _forward_to_any_group(self, rpc: str, request: bytes, context: ServerContext) -> bytes:
         """Forward a request to any group, because all groups log the same settings."""
         groups = self._directory.placement.groups
-        return await self.groups.ask_any(groups, POSTING + rpc, request, self._caller(context))
+        return await self.fan_out.call_any_group(groups, POSTING_METHOD_PREFIX + rpc, request, self._caller(context))
 
-    def is_in_map(self, account: bytes) -> bool:
+    def is_in_split_map(self, account: bytes) -> bool:
         """Return whether this router's split map lists the account."""
         return account in self._buckets.map
 
-    async def is_split(self, account: bytes, ask: Ask) -> bool:
+    async def is_split(self, account: bytes, call_group: CallGroup) -> bool:
         """Return whether an account was ever split.
 
         The home group is consulted, because the split map may be outdated.
         """
-        if self._directory.placement.single is not None or self.is_in_map(account):
-            return self.is_in_map(account)
+        if self._directory.placement.single_group is not None or self.is_in_split_map(account):
+            return self.is_in_split_map(account)
         stale = Consistency(stale=Consistency.Stale())
         request = posting_service_pb2.GetAccountsRequest(ids=[account], consistency=stale)
-        group = self._directory.placement.home_of(account)
+        group = self._directory.placement.home_group(account)
         try:
-            response = await ask("GetAccounts", group, request, posting_service_pb2.GetAccountsResponse)
+            response = await call_group("GetAccounts", group, request, posting_service_pb2.GetAccountsResponse)
         except CallFailed as failed:
             if failed.fault.code == faults.INVALID_ARGUMENT:
                 return False
             raise
         return is_bucket(response.accounts[0])
 
-    def asker(self, context: ServerContext, patience: Patience = TO_THE_END) -> Ask:
+    def bind_caller(self, context: ServerContext, wait_policy: WaitPolicy = WAIT_UNTIL_DEADLINE) -> CallGroup:
         """Return a function that calls groups for this request under the current placement epoch, so that results are
         consistent.
         """
-        return self.groups.asker(self._placed_caller(context), patience)
+        return self.fan_out.bind_caller(self._caller_with_epoch(context), wait_policy)
 
-    def _placed_caller(self, context: ServerContext) -> Caller:
+    def _caller_with_epoch(self, context: ServerContext) -> CallerContext:
         """Return the caller's context, pinned to the placement epoch that is used to route its accounts."""
-        return self._caller(context).by_placement(self._directory.placement.epoch)
+        return self._caller(context).with_placement_epoch(self._directory.placement.epoch)
 
-    def _caller(self, context: ServerContext) -> Caller:
-        return Caller(deadline_of(context, self._limits.read_deadline_ms_default), caller_of(context))
+    def _caller(self, context: ServerContext) -> CallerContext:
+        return CallerContext(
+            request_deadline_s(context, self._limits.read_deadline_ms_default), caller_metadata(context)
+        )
 
-    async def _unless_split(self, rpc: str, account: bytes, request: bytes, context: ServerContext) -> bytes | None:
+    async def _read_unless_split(
+        self, rpc: str, account: bytes, request: bytes, context: ServerContext
+    ) -> bytes | None:
         """Return the home group's response, or None if the account is split.
 
         The split is checked after the read, because the account may be split during the read.
         """
-        if self.is_in_map(account):
+        if self.is_in_split_map(account):
             return None
-        placement, call_group = self._directory.placement, self.asker(context)
-        group, caller = placement.home_of(account), self._placed_caller(context)
+        placement, call_group = self._directory.placement, self.bind_caller(context)
+        group, caller = placement.home_group(account), self._caller_with_epoch(context)
         try:
-            response = await self.groups.ask(group, POSTING + rpc, request, caller)
+            response = await self.fan_out.call_leader(group, POSTING_METHOD_PREFIX + rpc, request, caller)
         except CallFailed as failed:  # The page token may be one for a split account.
             if failed.fault.reason != Reason.PAGE_TOKEN_INVALID or not await self.is_split(account, call_group):
                 raise
             return None
         return None if await self.is_split(account, call_group) else response
 
-    def _by_group(self, ids: Sequence[bytes]) -> dict[int, list[int]]:
+    def _items_by_group(self, ids: Sequence[bytes]) -> dict[int, list[int]]:
         """Map each group to the indexes of its ids. Raises `CallFailed` if there are too many ids.
 
         An empty request goes to the first group, which rejects it.
         """
-        _require_few(ids)
+        _check_item_count(ids)
         groups = self._directory.placement.groups_of_ids(ids)
         chosen = {group: (groups == group).nonzero()[0].tolist() for group in sorted(set(groups.tolist()))}
         return chosen or {self._directory.placement.groups[0]: []}
 
-    async def _change(self, ids: Sequence[bytes], change: Change) -> list[account_pb2.AccountResult]:
+    async def _run_account_command(
+        self, ids: Sequence[bytes], change: SendAccountCommand
+    ) -> list[account_pb2.AccountResult]:
         """Send an account command to all its groups concurrently, and return the results in item order.
 
         Raises `CallFailed` if the only group fails or if all groups report moved accounts. Otherwise faults are
@@ -314,71 +346,71 @@ class Reading:
             except CallFailed as failed:
                 return failed.fault
 
-        items_by_group = self._by_group(ids)
+        items_by_group = self._items_by_group(ids)
         group_results = await asyncio.gather(
             *(change_in_group(group, items) for group, items in items_by_group.items())
         )
         failed = [result for result in group_results if isinstance(result, Fault)]
         if len(failed) == len(group_results) and (
-            len(group_results) == 1 or all(result.reason in MOVED for result in failed)
+            len(group_results) == 1 or all(result.reason in MOVED_REASONS for result in failed)
         ):
             raise CallFailed(failed[0])
         results = [account_pb2.AccountResult()] * len(ids)
         for items, result in zip(items_by_group.values(), group_results, strict=True):
             for number, item in enumerate(items):
-                results[item] = _at_item(result if isinstance(result, Fault) else result[number], item)
+                results[item] = _result_for_item(result if isinstance(result, Fault) else result[number], item)
         return results
 
-    async def _changed(
-        self, rpc: str, group: int, request: Message, answer: Changed, caller: Caller
+    async def _send_account_command(
+        self, rpc: str, group: int, request: Message, response: AccountCommandResponse, caller: CallerContext
     ) -> Sequence[account_pb2.AccountResult]:
         """Send an account command to one group, and add the group's log index to `response`. Raises `CallFailed`.
 
         If an earlier attempt got no response, item faults are marked as "outcome unknown".
         """
-        data, follows_lost_attempt = await self._directory.client(group).ask(
-            POSTING + rpc, request.SerializeToString(), caller.deadline_s, caller.metadata
+        data, follows_lost_attempt = await self._directory.client(group).request(
+            POSTING_METHOD_PREFIX + rpc, request.SerializeToString(), caller.deadline_s, caller.metadata
         )
-        group_response = type(answer).FromString(data)
-        answer.log_indexes.extend(group_response.log_indexes)
+        group_response = type(response).FromString(data)
+        response.log_indexes.extend(group_response.log_indexes)
         for result in group_response.results if follows_lost_attempt else ():
             if result.HasField("fault"):
-                faults.doubt(result.fault)
+                faults.mark_status_unknown(result.fault)
         return group_response.results
 
 
-def _if_here(answer: account_pb2.AccountAnswer) -> account_pb2.AccountAnswer:
+def _raise_if_moved(response: account_pb2.AccountAnswer) -> account_pb2.AccountAnswer:
     """Return `response`, or raise `CallFailed` if it says that the account has moved to another group."""
-    fault = faults.fault_of(answer.fault) if answer.WhichOneof("answer") == "fault" else None
-    if fault is not None and fault.reason in MOVED:
+    fault = faults.fault_from_status(response.fault) if response.WhichOneof("answer") == "fault" else None
+    if fault is not None and fault.reason in MOVED_REASONS:
         raise CallFailed(faults.stale_placement("the account has moved to another group; retry the request"))
-    return answer
+    return response
 
 
-def _at_item(told: account_pb2.AccountResult | Fault, item: int) -> account_pb2.AccountResult:
+def _result_for_item(result: account_pb2.AccountResult | Fault, item: int) -> account_pb2.AccountResult:
     """Convert a result or fault into an `AccountResult` whose fault, if any, refers to the index `item`."""
-    if not isinstance(told, Fault):
-        if not told.HasField("fault") or (fault := faults.fault_of(told.fault)) is None:
-            return told
-        told = fault
-    return account_pb2.AccountResult(fault=faults.status_of(faults.at_item(told, item)))
+    if not isinstance(result, Fault):
+        if not result.HasField("fault") or (fault := faults.fault_from_status(result.fault)) is None:
+            return result
+        result = fault
+    return account_pb2.AccountResult(fault=faults.fault_to_status(faults.with_item_index(result, item)))
 
 
-def _joined_transfers(
-    found: Mapping[int, posting_service_pb2.GetTransfersResponse | Fault],
+def _merge_transfer_responses(
+    results: Mapping[int, posting_service_pb2.GetTransfersResponse | Fault],
     placement: Placement,
     *,
     partial: bool,
     is_stale: bool = False,
-    is_all: bool = False,
+    is_final: bool = False,
 ) -> posting_service_pb2.GetTransfersResponse | None:
     """Merge the groups' GetTransfers responses.
 
     Returns None if no group responded. Unless `is_final` is set, it also returns None while a pending group could
     change the result.
     """
-    failed = {group: result for group, result in found.items() if isinstance(result, Fault)}
-    responses = [result for result in found.values() if not isinstance(result, Fault)]
+    failed = {group: result for group, result in results.items() if isinstance(result, Fault)}
+    responses = [result for result in results.values() if not isinstance(result, Fault)]
     if not responses:
         return None
     merged = posting_service_pb2.GetTransfersResponse(
@@ -386,29 +418,29 @@ def _joined_transfers(
     )
     for item, item_responses in enumerate(zip(*(result.transfers for result in responses), strict=True)):
         stored = [result.stored for result in item_responses if result.HasField("stored")]
-        if not is_all and not any(is_stale or word_of(result).is_final for result in stored):
+        if not is_final and not any(is_stale or to_group_record(result).is_final for result in stored):
             return None
         if stored:
-            best, waits_for = told_transfer(stored, placement, failed)
+            best, waits_for = merge_transfer_records(stored, placement, failed)
         else:  # "Not found" proves nothing while a group is unavailable.
             best, waits_for = item_responses[0], None
             if failed:
-                unknown = faults.at_item(next(iter(failed.values())), item)
-                best = posting_service_pb2.TransferAnswer(fault=faults.status_of(unknown))
+                unknown = faults.with_item_index(next(iter(failed.values())), item)
+                best = posting_service_pb2.TransferAnswer(fault=faults.fault_to_status(unknown))
         if waits_for is not None and not partial:
-            if not is_all:
+            if not is_final:
                 return None
             explanation = (
                 "which knows the transfer's outcome, does not answer; retry when it is back, or use a stale read"
             )
             unavailable_fault = faults.unavailable(Reason.GROUP_UNREACHABLE, f"group {waits_for}, {explanation}")
-            unavailable_fault = faults.at_item(unavailable_fault._replace(group=waits_for), item)
-            best = posting_service_pb2.TransferAnswer(fault=faults.status_of(unavailable_fault))
+            unavailable_fault = faults.with_item_index(unavailable_fault._replace(group=waits_for), item)
+            best = posting_service_pb2.TransferAnswer(fault=faults.fault_to_status(unavailable_fault))
         merged.transfers.append(best)
     return merged
 
 
-def _require_few(ids: Sequence[bytes]) -> None:
+def _check_item_count(ids: Sequence[bytes]) -> None:
     """Raise `CallFailed` if there are more ids than a group accepts, because the group would close a shared
     connection.
     """

@@ -18,15 +18,15 @@ from postingengine.v1.admin_service_pb2 import (
     ReplicaRole,
 )
 
-SILENCE_S_MAX: Final = 1.0
+REPLICA_TIMEOUT_S: Final = 1.0
 """The time after which a replica counts as unresponsive, unless it is known to be slow.
 
 That result is then cached for the same length of time.
 """
 
-STARTS_S_MAX: Final = 0.3
+CONNECT_RETRY_S_MAX: Final = 0.3
 """How long a refused connection to a replica is retried, because the replica may be starting or reconnecting."""
-AGAIN_S: Final = 0.05
+CONNECT_RETRY_PAUSE_S: Final = 0.05
 
 
 def now_s() -> float:
@@ -34,20 +34,20 @@ def now_s() -> float:
     return asyncio.get_running_loop().time()
 
 
-class Heard(NamedTuple):
+class ReplicaReport(NamedTuple):
     """A replica's description of the cluster, with the time at which it was received."""
 
-    at_s: float
+    received_s: float
     """The time of receipt on the monotonic clock."""
-    said: DescribeClusterResponse
+    description: DescribeClusterResponse
 
     @property
     def age_ms(self) -> int:
         """The time since the report was received, in milliseconds."""
-        return int((now_s() - self.at_s) * 1000)
+        return int((now_s() - self.received_s) * 1000)
 
 
-class Placed(NamedTuple):
+class PlacementSummary(NamedTuple):
     """The groups that own accounts in one placement epoch."""
 
     epoch: int
@@ -55,28 +55,28 @@ class Placed(NamedTuple):
     groups: frozenset[int]
 
 
-class Replicas:
+class ReplicaStatusCache:
     """Queries replicas and caches their reports and timeouts.
 
     All requests share one instance, so that only one of them has to wait for an unresponsive replica.
     """
 
     def __init__(self) -> None:
-        self._heard: dict[str, Heard] = {}
-        self._silent_until_s: dict[str, float] = {}
+        self._reports: dict[str, ReplicaReport] = {}
+        self._unresponsive_until_s: dict[str, float] = {}
 
-    async def ask(self, client: GroupClient, address: str, timeout_s: float) -> DescribeClusterResponse:
+    async def fetch_description(self, client: GroupClient, address: str, timeout_s: float) -> DescribeClusterResponse:
         """Fetch and cache one replica's description of the cluster. Raises `grpc.aio.AioRpcError`."""
         try:
             description = await client.describe(address, timeout_s)
         except grpc.aio.AioRpcError as error:
             # Only a full timeout marks a replica as unresponsive. A short timeout proves nothing, and a refused
             # connection may come from a process that is about to start.
-            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and timeout_s >= SILENCE_S_MAX:
-                self._silent_until_s[address] = now_s() + SILENCE_S_MAX
+            if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED and timeout_s >= REPLICA_TIMEOUT_S:
+                self._unresponsive_until_s[address] = now_s() + REPLICA_TIMEOUT_S
             raise
-        self._silent_until_s.pop(address, None)
-        self._heard[address] = Heard(now_s(), description)
+        self._unresponsive_until_s.pop(address, None)
+        self._reports[address] = ReplicaReport(now_s(), description)
         return description
 
     async def _describe(self, client: GroupClient, address: str, timeout_s: float) -> DescribeClusterResponse | None:
@@ -85,19 +85,19 @@ class Replicas:
         A replica that timed out recently yields None immediately, unless `timeout_s` is longer than the standard
         timeout.
         """
-        if timeout_s <= SILENCE_S_MAX and now_s() < self._silent_until_s.get(address, 0.0):
+        if timeout_s <= REPLICA_TIMEOUT_S and now_s() < self._unresponsive_until_s.get(address, 0.0):
             return None
-        until_s = now_s() + min(timeout_s, STARTS_S_MAX)
+        until_s = now_s() + min(timeout_s, CONNECT_RETRY_S_MAX)
         while True:
             try:
-                return await self.ask(client, address, timeout_s)
+                return await self.fetch_description(client, address, timeout_s)
             except grpc.aio.AioRpcError as error:
                 if error.code() is not grpc.StatusCode.UNAVAILABLE or now_s() >= until_s:
                     return None
-            await asyncio.sleep(AGAIN_S)
+            await asyncio.sleep(CONNECT_RETRY_PAUSE_S)
 
-    async def of_group(
-        self, client: GroupClient, least_s: float, most_s: float = 0.0
+    async def describe_group(
+        self, client: GroupClient, timeout_s_min: float, timeout_s_max: float = 0.0
     ) -> dict[str, DescribeClusterResponse | None]:
         """Query all replicas of a group concurrently, and return their descriptions by address, with None for no
         response.
@@ -107,8 +107,8 @@ class Replicas:
         """
 
         def timeout_for(address: str) -> float:
-            needed_s = client.patience_s(address, least_s)
-            return needed_s if needed_s <= most_s else least_s
+            needed_s = client.probe_timeout_s(address, timeout_s_min)
+            return needed_s if needed_s <= timeout_s_max else timeout_s_min
 
         addresses = client.addresses  # The list can change during the requests.
         descriptions = await asyncio.gather(
@@ -116,39 +116,41 @@ class Replicas:
         )
         return dict(zip(addresses, descriptions, strict=True))
 
-    def last(self, address: str) -> Heard | None:
+    def last_report(self, address: str) -> ReplicaReport | None:
         """Return a replica's most recent report, or None if it never responded."""
-        return self._heard.get(address)
+        return self._reports.get(address)
 
     @property
-    def placed(self) -> Placed:
+    def newest_placement(self) -> PlacementSummary:
         """The newest placement that any replica has reported."""
         description = max(
-            (report.said for report in self._heard.values()), key=lambda report: report.placement_epoch, default=None
+            (report.description for report in self._reports.values()),
+            key=lambda report: report.placement_epoch,
+            default=None,
         )
         if description is None:
-            return Placed(0, frozenset())
-        return Placed(
+            return PlacementSummary(0, frozenset())
+        return PlacementSummary(
             description.placement_epoch, frozenset(group.group for group in description.groups if group.slots)
         )
 
 
-def roles_in(said: DescribeClusterResponse) -> Roles | None:
+def read_roles(description: DescribeClusterResponse) -> Roles | None:
     """Return the roles in a description, or None if they come from a later release and cannot be decoded."""
     try:
-        return decode_roles(said.roles)
+        return decode_roles(description.roles)
     except msgspec.DecodeError:
         return None
 
 
-def group_in(said: DescribeClusterResponse, group: int) -> GroupDescription | None:
+def find_group(description: DescribeClusterResponse, group: int) -> GroupDescription | None:
     """Return a group's entry in a cluster description, or None."""
-    return next((entry for entry in said.groups if entry.group == group), None)
+    return next((entry for entry in description.groups if entry.group == group), None)
 
 
-def replica_in(said: DescribeClusterResponse, group: int, address: str) -> ReplicaDescription | None:
+def find_replica(description: DescribeClusterResponse, group: int, address: str) -> ReplicaDescription | None:
     """Return the entry of the replica at `address` in a cluster description, or None."""
-    group_entry = group_in(said, group)
+    group_entry = find_group(description, group)
     return (
         None
         if group_entry is None
@@ -156,21 +158,25 @@ def replica_in(said: DescribeClusterResponse, group: int, address: str) -> Repli
     )
 
 
-def leads(said: DescribeClusterResponse | None, group: int, address: str) -> bool:
+def is_leader(description: DescribeClusterResponse | None, group: int, address: str) -> bool:
     """Return whether the replica at `address` reports itself as the leader of `group`."""
-    replica = None if said is None else replica_in(said, group, address)
+    replica = None if description is None else find_replica(description, group, address)
     return replica is not None and replica.role == ReplicaRole.REPLICA_ROLE_LEADER
 
 
-def own_words(group: int, said: Mapping[str, DescribeClusterResponse | None]) -> list[ReplicaDescription]:
+def collect_self_reports(
+    group: int, descriptions: Mapping[str, DescribeClusterResponse | None]
+) -> list[ReplicaDescription]:
     """Return each responding replica's entry for itself. `descriptions` is keyed by address."""
     replicas = (
-        replica_in(description, group, address) for address, description in said.items() if description is not None
+        find_replica(description, group, address)
+        for address, description in descriptions.items()
+        if description is not None
     )
     return [replica for replica in replicas if replica is not None]
 
 
-class Electors(NamedTuple):
+class VoterStatus(NamedTuple):
     """The voting replicas of a group, and those among them that have lost their data."""
 
     voters: tuple[str, ...]
@@ -179,33 +185,35 @@ class Electors(NamedTuple):
     """The voters that respond but have an empty log although others have records. Only a leader could refill them."""
 
 
-def electors(own: Sequence[ReplicaDescription]) -> Electors:
+def assess_voters(self_reports: Sequence[ReplicaDescription]) -> VoterStatus:
     """Determine a group's voters from the replicas' own reports.
 
     A replica whose log is not open yet lists no voters.
     """
     best = max(
-        (replica for replica in own if replica.last_log_index),
+        (replica for replica in self_reports if replica.last_log_index),
         key=lambda replica: (replica.term, replica.last_log_index),
         default=None,
     )
     voters = () if best is None else tuple(best.voters)
-    empty = {replica.replica for replica in own if replica.voters and not replica.last_log_index}
-    return Electors(voters, tuple(voter for voter in voters if voter in empty))
+    empty = {replica.replica for replica in self_reports if replica.voters and not replica.last_log_index}
+    return VoterStatus(voters, tuple(voter for voter in voters if voter in empty))
 
 
-def without_leader(group: int, answers: Mapping[str, bool], own: Sequence[ReplicaDescription] = ()) -> Fault:
+def no_leader_fault(
+    group: int, responded: Mapping[str, bool], self_reports: Sequence[ReplicaDescription] = ()
+) -> Fault:
     """Return a fault that explains why a group has no leader and what the operator should do.
 
     `responded` maps each replica's address to whether it responded, and `self_reports` holds those replicas' own
     entries.
     """
-    voters, empty = electors(own)
-    down = [voter for voter in voters if all(replica.replica != voter for replica in own)]
-    count, alive = len(answers), sum(answers.values())
-    unresponsive = ", ".join(address for address, answered in answers.items() if not answered)
+    voters, empty = assess_voters(self_reports)
+    down = [voter for voter in voters if all(replica.replica != voter for replica in self_reports)]
+    count, alive = len(responded), sum(responded.values())
+    unresponsive = ", ".join(address for address, answered in responded.items() if not answered)
     if not alive:
-        addresses = ", ".join(answers)
+        addresses = ", ".join(responded)
         subject = f"its replica at {addresses} is" if count == 1 else f"its replicas at {addresses} are"
         message = (
             f"group {group} does not answer: {subject} unresponsive; start the replicas that are down, and restart "

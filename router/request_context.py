@@ -16,9 +16,9 @@ from engine.core.records import Words
 from engine.rpc.batch import read_batch
 from engine.rpc.faults import (
     ABORTED,
-    BUG,
+    CALLER_CANCELLED,
     DEADLINE_EXCEEDED,
-    GIVEN_UP,
+    INTERNAL_ERROR,
     RESOURCE_EXHAUSTED,
     UNAVAILABLE,
     CallFailed,
@@ -26,10 +26,10 @@ from engine.rpc.faults import (
     time_to_answer_s,
     unreadable,
 )
-from engine.rpc.process.logs import Ration
+from engine.rpc.process.logs import LogRateLimiter
 from engine.rpc.process.metrics import PREFIX, Histogram, histogram_metric
-from engine.rpc.process.tracing import CURRENT, TRACEPARENT
-from engine.rpc.server import Context, Watch
+from engine.rpc.process.tracing import CURRENT_SPAN, TRACEPARENT
+from engine.rpc.server import Context, RequestObserver
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
 
@@ -41,7 +41,7 @@ ServerContext = grpc.aio.ServicerContext[Any, Any]
 Handler = Callable[[bytes, ServerContext], Awaitable[bytes]]
 
 
-def deadline_of(context: ServerContext, default_ms: int) -> float:
+def request_deadline_s(context: ServerContext, default_ms: int) -> float:
     """Return the time by which to respond, in seconds on the monotonic clock, shortly before the caller's own
     deadline.
     """
@@ -49,7 +49,7 @@ def deadline_of(context: ServerContext, default_ms: int) -> float:
     return time.monotonic() + (default_ms / 1000 if remaining_s is None else time_to_answer_s(min(remaining_s, 3600.0)))
 
 
-def caller_of(context: ServerContext) -> Metadata:
+def caller_metadata(context: ServerContext) -> Metadata:
     """Return the metadata that identifies the caller to a node, including the request's trace context if there is one.
 
     The identity is the one that an upstream router sent, or else the peer's address.
@@ -59,16 +59,16 @@ def caller_of(context: ServerContext) -> Metadata:
         if key == CALLER_KEY:
             caller = value
             break
-    identity, span = (CALLER_KEY, caller or context.peer()), CURRENT.get()
+    identity, span = (CALLER_KEY, caller or context.peer()), CURRENT_SPAN.get()
     return (identity,) if span is None else (identity, (TRACEPARENT, span.traceparent))
 
 
-def parsed(kind: type[M], request: bytes) -> M:
+def parse_request(request_type: type[M], request: bytes) -> M:
     """Parse a serialized request. Raises `CallFailed` if it is not a valid message of that type."""
     try:
-        return kind.FromString(request)
+        return request_type.FromString(request)
     except DecodeError as error:
-        raise CallFailed(unreadable(kind.DESCRIPTOR.name)) from error
+        raise CallFailed(unreadable(request_type.DESCRIPTOR.name)) from error
 
 
 # Logging of requests that the cluster failed to serve, with the caller, the transfer id and the reason. Invalid
@@ -77,9 +77,11 @@ def parsed(kind: type[M], request: bytes) -> M:
 
 LOG: Final = logging.getLogger(__name__)
 
-OURS: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED, ABORTED, RESOURCE_EXHAUSTED, GIVEN_UP.code, BUG.code})
+CLUSTER_FAULT_CODES: Final = frozenset(
+    {UNAVAILABLE, DEADLINE_EXCEEDED, ABORTED, RESOURCE_EXHAUSTED, CALLER_CANCELLED.code, INTERNAL_ERROR.code}
+)
 """The status codes of faults that come from the cluster or from a timeout, as opposed to an invalid request."""
-POSTS: Final = frozenset({"PostTransfers", "StreamTransfers"})
+POST_METHODS: Final = frozenset({"PostTransfers", "StreamTransfers"})
 _METHODS: Final = {
     method.name: method.input_type
     for file in (admin_service_pb2, posting_service_pb2)
@@ -89,38 +91,40 @@ _METHODS: Final = {
 _ID_FIELDS: Final = ("ids", "id", "account", "account_id")
 
 
-class Failures:
+class FailureLog:
     """Writes rate-limited log lines for requests and transfers that the cluster failed to serve."""
 
     def __init__(self) -> None:
-        self._ration = Ration()
+        self._rate_limit = LogRateLimiter()
 
-    def request(self, method: str, fault: Fault, request: bytes, context: Context) -> None:
+    def log_request(self, method: str, fault: Fault, request: bytes, context: Context) -> None:
         """Log a failed request, unless the request itself was invalid."""
-        if fault.code in OURS and self._ration.allows():
+        if fault.code in CLUSTER_FAULT_CODES and self._rate_limit.allows():
             self._write(f"{method} failed: {fault.message}", fault, first_id(method, request), context)
 
-    def transfers(self, words: Words, faults: Sequence[Fault], context: Context) -> None:
+    def log_transfers(self, transfers: Words, faults: Sequence[Fault], context: Context) -> None:
         """Log one line for a batch, shape (n, 16), in which some transfers got a cluster-side fault instead of an
         outcome.
         """
-        cluster_faults = [fault for fault in faults if fault.code in OURS]
-        if cluster_faults and self._ration.allows():
-            first = words[cluster_faults[0].item or 0, :2].tobytes()
-            message = f"{len(cluster_faults)} of {len(words)} transfers have no outcome: {cluster_faults[0].message}"
+        cluster_faults = [fault for fault in faults if fault.code in CLUSTER_FAULT_CODES]
+        if cluster_faults and self._rate_limit.allows():
+            first = transfers[cluster_faults[0].item or 0, :2].tobytes()
+            message = (
+                f"{len(cluster_faults)} of {len(transfers)} transfers have no outcome: {cluster_faults[0].message}"
+            )
             self._write(message, cluster_faults[0], first, context)
 
     def _write(self, message: str, fault: Fault, transfer_id: bytes, context: Context) -> None:
-        (_, caller), *_ = caller_of(context)
+        (_, caller), *_ = caller_metadata(context)
         log_fields: dict[str, object] = {"reason": fault.reason, "caller": caller}
         if transfer_id:
             log_fields["transfer_id"] = transfer_id.hex()
         if fault.group is not None:
             log_fields["silent_group"] = fault.group
-        span = CURRENT.get()
+        span = CURRENT_SPAN.get()
         if trace_id := fault.trace_id or (span.trace_id if span else ""):
             log_fields["trace_id"] = trace_id
-        if withheld := self._ration.take_withheld():
+        if withheld := self._rate_limit.take_withheld():
             log_fields["withheld"] = withheld
         LOG.warning("%s", message, extra=log_fields)
 
@@ -128,7 +132,7 @@ class Failures:
 def first_id(method: str, request: bytes) -> bytes:
     """Return the first id in a request, or b"" if it has none or cannot be parsed."""
     try:
-        if method in POSTS:
+        if method in POST_METHODS:
             return read_batch(request).words[0, :2].tobytes()
         message = GetMessageClass(_METHODS[method]).FromString(request)
     except (CallFailed, DecodeError):
@@ -144,26 +148,26 @@ def first_id(method: str, request: bytes) -> bytes:
 
 # Request metrics by method and outcome. A batch counts as one request, and `router.metrics` counts its transfers.
 
-ANSWERED: Final = "answered"
+SUCCESS_LABEL: Final = "answered"
 
 
-class Requests:
+class RequestMetrics:
     """Counts requests by method and outcome since the process started, and records their durations."""
 
-    def __init__(self, failures: Failures) -> None:
+    def __init__(self, failures: FailureLog) -> None:
         """Start all counters at zero. Failed requests are also passed to `failures`."""
         self._failures = failures
-        self._times: dict[str, Histogram] = {}
+        self._durations: dict[str, Histogram] = {}
         self._outcomes: Counter[tuple[str, str]] = Counter()
 
-    def of(self, method: str) -> Watch:
+    def observer_for(self, method: str) -> RequestObserver:
         """Return the callback to invoke when a request of `method` ends."""
-        times, success_labels = self._times.setdefault(method, Histogram()), (method, ANSWERED)
-        return partial(self._ended, times, success_labels)
+        times, success_labels = self._durations.setdefault(method, Histogram()), (method, SUCCESS_LABEL)
+        return partial(self._record_request, times, success_labels)
 
     def note_trace(self, method: str, seconds: float, trace_id: str) -> None:
         """Attach a trace id to the method's latency histogram as an exemplar."""
-        self._times.setdefault(method, Histogram()).exemplify(seconds, trace_id)
+        self._durations.setdefault(method, Histogram()).set_exemplar(seconds, trace_id)
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the request counter and the latency histogram, omitting methods that were never called."""
@@ -174,22 +178,22 @@ class Requests:
             counted.add_metric(labels, count)
         yield counted
         called = {method for method, _ in self._outcomes}
-        times = {method: histogram for method, histogram in self._times.items() if method in called}
+        times = {method: histogram for method, histogram in self._durations.items() if method in called}
         yield histogram_metric(PREFIX + "router_request_seconds", "Request duration by method.", times, label="method")
 
-    def _ended(
+    def _record_request(
         self,
         times: Histogram,
-        answered: tuple[str, str],
-        began_s: float,
+        success_labels: tuple[str, str],
+        started_s: float,
         fault: Fault | None,
         request: bytes,
         context: Context,
     ) -> None:
-        times.observe(time.perf_counter() - began_s)
+        times.observe(time.perf_counter() - started_s)
         if fault is None:
-            self._outcomes[answered] += 1
+            self._outcomes[success_labels] += 1
             return
-        method = answered[0]
+        method = success_labels[0]
         self._outcomes[method, fault.reason.lower()] += 1
-        self._failures.request(method, fault, request, context)
+        self._failures.log_request(method, fault, request, context)

@@ -11,43 +11,49 @@ from typing import Final
 import grpc
 
 from engine.config import ClusterConfig, RouterConfig, metrics_address
-from engine.rpc.group_client import client_of
+from engine.rpc.group_client import create_group_client
 from engine.rpc.process.metrics import MetricsServer
-from engine.rpc.process.new_groups import NewGroups
-from engine.rpc.process.process import settle_memory
-from engine.rpc.process.tracing import tracing_of
-from engine.rpc.read_admission import line_of
-from engine.rpc.security.access import Access
+from engine.rpc.process.new_groups import GroupConfigReloader
+from engine.rpc.process.process import freeze_startup_objects
+from engine.rpc.process.tracing import set_up_tracing
+from engine.rpc.read_admission import create_read_queue
+from engine.rpc.security.access import AccessControl
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from engine.rpc.security.callers import TokenPort, make_server
-from engine.rpc.security.certificates import Security, kept_fresh, router_name, security_of, unprotected
-from engine.rpc.server import Calls, Handlers, counted, streaming
+from engine.rpc.security.certificates import (
+    Security,
+    load_security,
+    router_name,
+    unprotected_port_warnings,
+    watch_certificates,
+)
+from engine.rpc.server import CallLimiter, Handlers, wrap_stream_handler, wrap_unary_handler
 from engine.rpc.streams import Streams
 from engine.rpc.subscriptions import Subscriptions
-from engine.rpc.tcp_transport.caller_connections import ClientLinks, told_of
+from engine.rpc.tcp_transport.caller_connections import ClientTransportServer, build_transport_metadata
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.rpc.traced_client import TracedGroupClient
-from router.administration import Administration
+from router.administration import AdminHandlers
 from router.cross_group.network import BackgroundCommits
 from router.cross_group.step_sender import StepSenders
-from router.directory import Directory
-from router.hot_restart import LET_IN, Predecessor, let_in, listening
-from router.metrics import CallerFigures, RouterMetrics
-from router.posting import Posting
-from router.reads import Reading
-from router.request_context import Failures, Handler, Requests
-from router.search import Finding
-from router.split.buckets import Buckets
-from router.split.rebalancing import Rebalancing
-from router.split.splitting import Splitting
-from router.subscriptions import Following, KeptPlaces
+from router.directory import ClusterDirectory
+from router.hot_restart import SHARE_PORTS_SIGNAL, Predecessor, find_listening_sockets, share_ports
+from router.metrics import CallerMetrics, RouterMetrics
+from router.posting import PostHandlers
+from router.reads import ReadHandlers
+from router.request_context import FailureLog, Handler, RequestMetrics
+from router.search import SearchHandlers
+from router.split.buckets import BucketManager
+from router.split.rebalancing import Rebalancer
+from router.split.splitting import AccountSplitter
+from router.subscriptions import CursorHandler, SubscribeHandler
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
 ADMIN_SERVICE: Final = "postingengine.v1.AdminService"
 
-HEARD_S_MAX: Final = 2.0
+ROLES_WAIT_S_MAX: Final = 2.0
 """How long a request waits for the first roles from a node after the router has started."""
-END_SLACK_S: Final = 5.0
+EXIT_MARGIN_S: Final = 5.0
 """The extra time, beyond the drain timeout, that a replaced router gets to exit."""
 
 logger = logging.getLogger(__name__)
@@ -66,25 +72,27 @@ class Router:
         """
         self._joins = joins
         self._config, self._address, self._link = config, section.grpc, section.link
-        number = _number_of(config, section)
-        self._security = security = security_of(config, router_name(number))
-        self._tracing = tracing = tracing_of(router_name(number))
-        traced = None if tracing is None else partial(client_of, make=partial(TracedGroupClient, tracing))
-        self._directory = Directory(config, security, traced)
-        self._buckets = Buckets(self._directory, StepSenders(self._directory), BackgroundCommits())
-        self._splitting = Splitting(self._directory, config.limits, self._buckets)
-        self._rebalancing = Rebalancing(self._directory, self._buckets, self._splitting)
-        failures = Failures()
-        self._requests = Requests(failures)
-        self._posting = Posting(self._directory, config.limits, self._buckets, failures)
+        number = _router_index(config, section)
+        self._security = security = load_security(config, router_name(number))
+        self._tracing = tracing = set_up_tracing(router_name(number))
+        traced = None if tracing is None else partial(create_group_client, factory=partial(TracedGroupClient, tracing))
+        self._directory = ClusterDirectory(config, security, traced)
+        self._buckets = BucketManager(self._directory, StepSenders(self._directory), BackgroundCommits())
+        self._splitting = AccountSplitter(self._directory, config.limits, self._buckets)
+        self._rebalancing = Rebalancer(self._directory, self._buckets, self._splitting)
+        failures = FailureLog()
+        self._requests = RequestMetrics(failures)
+        self._posting = PostHandlers(self._directory, config.limits, self._buckets, failures)
         if tracing is not None:
-            self._posting.wrap = partial(tracing.batches, f"/{POSTING_SERVICE}/StreamTransfers")
+            self._posting.wrap = partial(tracing.wrap_batches, f"/{POSTING_SERVICE}/StreamTransfers")
             tracing.on_end.append(self._requests.note_trace)
-        self._calls = Calls(config.limits.calls_max)
+        self._calls = CallLimiter(config.limits.calls_max)
         batches_max = config.limits.stream_batches_in_flight_max
-        self._streams = Streams(self._calls, batches_max, self._told, self._requests.of("StreamTransfers"))
-        self._subscriptions = Subscriptions(Following(self._directory, config.limits).tell)
-        access = Access(config.cluster_id, lambda: self._directory.roles, self._heard)
+        self._streams = Streams(
+            self._calls, batches_max, self._stream_metadata, self._requests.observer_for("StreamTransfers")
+        )
+        self._subscriptions = Subscriptions(SubscribeHandler(self._directory, config.limits).stream_events)
+        access = AccessControl(config.cluster_id, lambda: self._directory.roles, self._wait_for_roles)
         rules = CallerRules(access, CallerLimits(config.limits))
         self._server = make_server(
             section.grpc,
@@ -94,12 +102,12 @@ class Router:
             tokens=_token_port(config, section, security),
             joins=joins,
         )
-        self._new_groups = NewGroups(config, file, self._server, self._directory.know_groups)
+        self._new_groups = GroupConfigReloader(config, file, self._server, self._directory.add_groups)
         stream_handler = self._server.services[POSTING_SERVICE]["StreamTransfers"]
-        self._links = ClientLinks(section.link, config.cluster_id, stream_handler, security)
+        self._links = ClientTransportServer(section.link, config.cluster_id, stream_handler, security)
         self._metrics: MetricsServer | None = None
         if (metrics := metrics_address(section)) is not None:
-            caller_metrics = CallerFigures(self._calls, self._requests, self._posting.posted, rules)
+            caller_metrics = CallerMetrics(self._calls, self._requests, self._posting.transfer_counters, rules)
             router_metrics = RouterMetrics(caller_metrics, self._buckets, self._rebalancing)
             self._metrics = MetricsServer(metrics, router_metrics.collect, security)
         self._refreshing: asyncio.Task[None] | None = None
@@ -115,12 +123,12 @@ class Router:
             await self._metrics.start(joins=self._joins)
         await self._links.start(joins=self._joins)
         await self._server.start()
-        self._refreshing = asyncio.create_task(self._stay_fresh())
+        self._refreshing = asyncio.create_task(self._run_background_tasks())
         logger.info("router serves at %s", self._address)
 
     async def stop(self) -> None:
         """Refuse new calls, wait up to the drain timeout for running calls, and close all connections."""
-        await self._server.leave()
+        await self._server.mark_draining()
         self._streams.end()
         self._subscriptions.end()
         grace_s = self._config.limits.drain_ms_max / 1000
@@ -134,26 +142,27 @@ class Router:
         if self._tracing is not None:
             await asyncio.to_thread(self._tracing.close)
 
-    def _told(self) -> Metadata:
+    def _stream_metadata(self) -> Metadata:
         """Return the stream metadata that gives clients the binary transport's address and the direct-post
         addresses.
         """
-        return told_of(self._link, self._config.cluster_id, self._directory.leaders_at)
+        return build_transport_metadata(self._link, self._config.cluster_id, self._directory.direct_post_addresses)
 
-    async def _heard(self) -> None:
+    async def _wait_for_roles(self) -> None:
         """Wait until a node has reported the roles, for at most `ROLES_WAIT_S_MAX`."""
-        await self._directory.heard(time.monotonic() + HEARD_S_MAX)
+        await self._directory.wait_until_loaded(time.monotonic() + ROLES_WAIT_S_MAX)
 
-    async def _stay_fresh(self) -> None:
-        refresh_task = asyncio.create_task(self._directory.keep_fresh())
+    async def _run_background_tasks(self) -> None:
+        refresh_task = asyncio.create_task(self._directory.refresh_periodically())
         background = [
-            asyncio.create_task(coroutine) for coroutine in (self._buckets.keep_fresh(), self._rebalancing.keep_on())
+            asyncio.create_task(coroutine)
+            for coroutine in (self._buckets.refresh_periodically(), self._rebalancing.run())
         ]
         try:
-            with kept_fresh(self._security):
-                await self._directory.answered.wait()
+            with watch_certificates(self._security):
+                await self._directory.loaded.wait()
                 await self._new_groups.start()
-                await self._server.ready()
+                await self._server.mark_ready()
                 await refresh_task
         finally:
             refresh_task.cancel()
@@ -162,30 +171,32 @@ class Router:
 
     def _services(self) -> dict[str, Handlers]:
         directory, limits = self._directory, self._config.limits
-        reading = Reading(directory, limits, self._buckets)
-        search_handlers = Finding(directory, limits, reading).handlers()
-        splitting = {name: reading.placed(handler) for name, handler in self._splitting.handlers().items()}
-        administration = Administration(directory, limits).handlers() | splitting
-        search_handlers["KeepPlace"] = reading.placed(KeptPlaces(directory, reading).keep)
+        reading = ReadHandlers(directory, limits, self._buckets)
+        search_handlers = SearchHandlers(directory, limits, reading).handlers()
+        splitting = {name: reading.with_placement(handler) for name, handler in self._splitting.handlers().items()}
+        administration = AdminHandlers(directory, limits).handlers() | splitting
+        search_handlers["KeepPlace"] = reading.with_placement(CursorHandler(directory, reading).serve)
         posts = {"PostTransfers": self._posting.post_transfers, **reading.handlers(), **search_handlers}
-        posting = self._over_bytes(POSTING_SERVICE, posts)
-        stream = streaming(partial(self._posting.stream_transfers, self._streams))
+        posting = self._wrap_unary_handlers(POSTING_SERVICE, posts)
+        stream = wrap_stream_handler(partial(self._posting.stream_transfers, self._streams))
         posting["StreamTransfers"] = grpc.stream_stream_rpc_method_handler(stream)
         posting["Subscribe"] = self._subscriptions.handler()
-        return {POSTING_SERVICE: posting, ADMIN_SERVICE: self._over_bytes(ADMIN_SERVICE, administration)}
+        return {POSTING_SERVICE: posting, ADMIN_SERVICE: self._wrap_unary_handlers(ADMIN_SERVICE, administration)}
 
-    def _over_bytes(self, service: str, handlers: dict[str, Handler]) -> Handlers:
+    def _wrap_unary_handlers(self, service: str, handlers: dict[str, Handler]) -> Handlers:
         if self._tracing is not None:
-            handlers = {name: self._tracing.served(f"/{service}/{name}", handler) for name, handler in handlers.items()}
+            handlers = {
+                name: self._tracing.wrap_unary(f"/{service}/{name}", handler) for name, handler in handlers.items()
+            }
         return {
             name: grpc.unary_unary_rpc_method_handler(
-                counted(handler, self._calls, self._requests.of(name), line_of(name))
+                wrap_unary_handler(handler, self._calls, self._requests.observer_for(name), create_read_queue(name))
             )
             for name, handler in handlers.items()
         }
 
 
-def _number_of(config: ClusterConfig, section: RouterConfig) -> int:
+def _router_index(config: ClusterConfig, section: RouterConfig) -> int:
     return config.routers.index(section) if section in config.routers else 0
 
 
@@ -209,19 +220,19 @@ async def run_router(
     loop = asyncio.get_running_loop()
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stopped.set)
-    for warning in unprotected(config):
+    for warning in unprotected_port_warnings(config):
         logger.warning("%s", warning)
     predecessor = None if after is None else Predecessor(after)
     if predecessor is not None:  # Check the certificate before the old router may be stopped.
-        security_of(config, router_name(_number_of(config, section)))
-    joins = predecessor is not None and await predecessor.lets_in(
-        section, config.limits.drain_ms_max / 1000 + END_SLACK_S
+        load_security(config, router_name(_router_index(config, section)))
+    joins = predecessor is not None and await predecessor.request_port_sharing(
+        section, config.limits.drain_ms_max / 1000 + EXIT_MARGIN_S
     )
     router = Router(config, section, joins=joins, file=file)
     await router.start()
-    loop.add_signal_handler(LET_IN, let_in, listening())
-    settle_memory()
+    loop.add_signal_handler(SHARE_PORTS_SIGNAL, share_ports, find_listening_sockets())
+    freeze_startup_objects()
     if predecessor is not None:
-        await predecessor.end(listening())
+        await predecessor.take_over(find_listening_sockets())
     await stopped.wait()
     await router.stop()

@@ -9,101 +9,107 @@ from google.protobuf.message import Message
 from engine.config import ClusterConfig
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, overloaded
-from engine.rpc.group_client import by_epoch
-from engine.rpc.security.callers import Asker
+from engine.rpc.group_client import epoch_metadata
+from engine.rpc.security.callers import CallerIdentity
 from engine.settings.days import DayChanges
-from engine.settings.ledgers import CHANGE_LEDGERS, Ask, LedgerChanges
+from engine.settings.ledgers import CHANGE_LEDGERS, LedgerChanges, SendSettingsRequest
 from engine.settings.roles import RoleChanges
 from postingengine.v1 import admin_service_pb2 as messages
-from router.cluster_status import Survey
-from router.fan_out import A_PART_WILL_DO, ADMIN, WHILE_LED, Caller
-from router.replicas import Placed
+from router.cluster_status import ClusterStatusReader
+from router.fan_out import ADMIN_METHOD_PREFIX, ALLOW_PARTIAL, WAIT_WHILE_LED, CallerContext
+from router.replicas import PlacementSummary
 
-_JOINED: Final = overloaded("a group has just been added and must also receive this change; retry in 10 s")
+_GROUP_JUST_ADDED: Final = overloaded("a group has just been added and must also receive this change; retry in 10 s")
 
 
 M = TypeVar("M", bound=Message)
 
 
-class LoggedSettings:
+class ClusterSettingsHandlers:
     """Applies settings requests to all groups. Routers use it, and so does the command line if no router responds."""
 
-    def __init__(self, survey: Survey, config: ClusterConfig, placed: Callable[[], Placed]) -> None:
+    def __init__(
+        self, status_reader: ClusterStatusReader, config: ClusterConfig, placed: Callable[[], PlacementSummary]
+    ) -> None:
         """Create the handlers.
 
         `placed` returns the groups known to own accounts, some of which `config` may not list.
         """
-        self._survey, self._config, self._placed = survey, config, placed
+        self._status_reader, self._config, self._placed = status_reader, config, placed
 
-    async def add_ledger(self, request: messages.AddLedgerRequest, caller: Caller) -> messages.AddLedgerResponse:
+    async def add_ledger(self, request: messages.AddLedgerRequest, caller: CallerContext) -> messages.AddLedgerResponse:
         """Add a ledger in every group."""
-        return await LedgerChanges(*self._changing(caller), request.changed_by).add(request)
+        return await LedgerChanges(*self._change_arguments(caller), request.changed_by).add(request)
 
     async def rename_ledger(
-        self, request: messages.RenameLedgerRequest, caller: Caller
+        self, request: messages.RenameLedgerRequest, caller: CallerContext
     ) -> messages.RenameLedgerResponse:
         """Rename a ledger in every group."""
-        return await LedgerChanges(*self._changing(caller), request.changed_by).rename(request)
+        return await LedgerChanges(*self._change_arguments(caller), request.changed_by).rename(request)
 
     async def change_roles(
-        self, request: messages.ChangeRolesRequest, caller: Caller, asker: Asker | None
+        self, request: messages.ChangeRolesRequest, caller: CallerContext, asker: CallerIdentity | None
     ) -> messages.ChangeRolesResponse:
         """Change roles in every group."""
-        return await RoleChanges(*self._changing(caller), asker).change(request)
+        return await RoleChanges(*self._change_arguments(caller), asker).change(request)
 
-    async def read_days(self, _: messages.ReadDaysRequest, caller: Caller) -> messages.ReadDaysResponse:
+    async def read_days(self, _: messages.ReadDaysRequest, caller: CallerContext) -> messages.ReadDaysResponse:
         """Read the business days of every group."""
-        return messages.ReadDaysResponse(days=await DayChanges(*self._changing(caller)).read())
+        return messages.ReadDaysResponse(days=await DayChanges(*self._change_arguments(caller)).read())
 
-    async def close_day(self, request: messages.CloseDayRequest, caller: Caller) -> messages.CloseDayResponse:
+    async def close_day(self, request: messages.CloseDayRequest, caller: CallerContext) -> messages.CloseDayResponse:
         """Close a business day in every group."""
-        days = await DayChanges(*self._changing(caller), request.changed_by).close(request)
+        days = await DayChanges(*self._change_arguments(caller), request.changed_by).close(request)
         return messages.CloseDayResponse(days=days)
 
     async def change_calendar(
-        self, request: messages.ChangeCalendarRequest, caller: Caller
+        self, request: messages.ChangeCalendarRequest, caller: CallerContext
     ) -> messages.ChangeCalendarResponse:
         """Change the cutoff time of business days in every group."""
-        days = await DayChanges(*self._changing(caller), request.changed_by).change_calendar(request)
+        days = await DayChanges(*self._change_arguments(caller), request.changed_by).change_calendar(request)
         return messages.ChangeCalendarResponse(days=days)
 
-    async def read(self, request: messages.ReadSettingsRequest, caller: Caller) -> messages.ReadSettingsResponse:
+    async def read(self, request: messages.ReadSettingsRequest, caller: CallerContext) -> messages.ReadSettingsResponse:
         """Return the settings from the first group that responds, because all groups have the same settings."""
-        call_arguments = ADMIN + "ReadSettings", request.SerializeToString(), caller, WHILE_LED
+        call_arguments = ADMIN_METHOD_PREFIX + "ReadSettings", request.SerializeToString(), caller, WAIT_WHILE_LED
         return messages.ReadSettingsResponse.FromString(
-            await self._survey.groups.ask_any(self._groups(), *call_arguments)
+            await self._status_reader.fan_out.call_any_group(self._groups(), *call_arguments)
         )
 
-    async def ask_any(self, rpc: str, answer: type[M], request: Message, caller: Caller) -> M:
+    async def send_to_one_group(self, rpc: str, response_type: type[M], request: Message, caller: CallerContext) -> M:
         """Send a change to one group at a time until a group responds, so that the change never runs twice
         concurrently.
 
         If every group is unreachable on the first quick pass, a second pass gives each group more time.
         """
         faults: list[Fault] = []
-        for wait_policy, group in product((A_PART_WILL_DO, WHILE_LED), self._groups()):
-            if wait_policy is WHILE_LED and any(fault.reason != Reason.GROUP_UNREACHABLE for fault in faults):
+        for wait_policy, group in product((ALLOW_PARTIAL, WAIT_WHILE_LED), self._groups()):
+            if wait_policy is WAIT_WHILE_LED and any(fault.reason != Reason.GROUP_UNREACHABLE for fault in faults):
                 break
-            result = await self._survey.ask(group, ADMIN + rpc, request.SerializeToString(), caller, wait_policy)
+            result = await self._status_reader.call_leader(
+                group, ADMIN_METHOD_PREFIX + rpc, request.SerializeToString(), caller, wait_policy
+            )
             if isinstance(result, bytes):
-                return answer.FromString(result)
+                return response_type.FromString(result)
             faults.append(result)
         raise CallFailed(faults[0])
 
-    def _changing(self, caller: Caller) -> tuple[str, list[int], Ask]:
+    def _change_arguments(self, caller: CallerContext) -> tuple[str, list[int], SendSettingsRequest]:
         """Return the cluster id, the groups and the send function that a settings change needs.
 
         Changes carry the placement epoch. A source group therefore rejects a change after a cutover, because the new
         group would miss it.
         """
         epoch = self._placed().epoch
-        caller_with_epoch = caller._replace(metadata=(*caller.metadata, *by_epoch(epoch))) if epoch else caller
+        caller_with_epoch = caller._replace(metadata=(*caller.metadata, *epoch_metadata(epoch))) if epoch else caller
 
         async def send(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
             request_caller = caller_with_epoch if request.change else caller
-            result = await self._survey.ask(group, CHANGE_LEDGERS, request.SerializeToString(), request_caller)
+            result = await self._status_reader.call_leader(
+                group, CHANGE_LEDGERS, request.SerializeToString(), request_caller
+            )
             if isinstance(result, Fault):
-                return _JOINED if result.reason == Reason.PLACEMENT_STALE else result
+                return _GROUP_JUST_ADDED if result.reason == Reason.PLACEMENT_STALE else result
             return ChangeLedgersResponse.FromString(result)
 
         return self._config.cluster_id, self._groups(), send

@@ -15,7 +15,7 @@ import xxhash
 
 from engine.config import LimitsConfig
 from engine.rpc import faults
-from engine.rpc.adaptive_timeout import Lateness
+from engine.rpc.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid
 from engine.rpc.group_client import GroupClient
 from engine.rpc.tcp_transport.frames import Metadata
@@ -28,11 +28,11 @@ from postingengine.v1.event_pb2 import (
     SubscribeResponse,
     SubscriptionAction,
 )
-from router.directory import Directory
-from router.fan_out import AWAY, POSTING, answers_of
-from router.reads import HOW_LATE, Reading
+from router.directory import ClusterDirectory
+from router.fan_out import POSTING_METHOD_PREFIX, UNAVAILABLE_CODES, gather_responses
+from router.reads import READ_BARRIER_REQUEST, ReadHandlers
 from router.replicas import now_s
-from router.request_context import ServerContext, caller_of, deadline_of, parsed
+from router.request_context import ServerContext, caller_metadata, parse_request, request_deadline_s
 
 # KeepPlace. The first group records which consumer owns a subscription, and each group stores its own cursor. An
 # existing subscription can start while other groups are unavailable. For each such group the caller receives a
@@ -40,21 +40,21 @@ from router.request_context import ServerContext, caller_of, deadline_of, parsed
 # router resolves the placeholder after the group is back. A router that does not know placeholders starts at the first
 # event, so no event is missed.
 
-NAMED_NS: Final = 1 << 40
+PLACEHOLDER_TIME_NS_MAX: Final = 1 << 40
 """Placeholder cursors have times below this value, 18 minutes after the start of 1970, when no real event was
 booked.
 """
 
 
-class KeptPlaces:
+class CursorHandler:
     """Serves KeepPlace, which reads, stores or deletes a subscription's cursor in each group."""
 
-    def __init__(self, directory: Directory, reading: Reading) -> None:
+    def __init__(self, directory: ClusterDirectory, reading: ReadHandlers) -> None:
         self._directory, self._reading = directory, reading
 
-    async def keep(self, request: bytes, context: ServerContext) -> bytes:
+    async def serve(self, request: bytes, context: ServerContext) -> bytes:
         """Apply one KeepPlace request to the groups and return their cursors. Raises `CallFailed`."""
-        parsed_request = parsed(KeepPlaceRequest, request)
+        parsed_request = parse_request(KeepPlaceRequest, request)
         cursors = {cursor.group: cursor for cursor in parsed_request.places}
         if not cursors.keys() <= set(self._directory.groups):
             await self._directory.refresh()  # A group may have just been added.
@@ -65,7 +65,7 @@ class KeptPlaces:
                 f"{', '.join(map(str, groups))}"
             )
             raise CallFailed(invalid(Reason.GROUP_UNKNOWN, message, field="places"))
-        call_group = self._reading.asker(context)
+        call_group = self._reading.bind_caller(context)
 
         async def send_to_group(group: int) -> KeepPlaceResponse:
             part = KeepPlaceRequest()
@@ -78,7 +78,9 @@ class KeptPlaces:
         if parsed_request.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET:
             # Delete in the first group last, because a consumer detects the deletion there and stores all cursors
             # again.
-            for result in (await answers_of({group: send_to_group(group) for group in groups[1:]}, None)).values():
+            for result in (
+                await gather_responses({group: send_to_group(group) for group in groups[1:]}, None)
+            ).values():
                 if isinstance(result, Fault):
                     raise CallFailed(result)
             return (await send_to_group(groups[0])).SerializeToString()
@@ -87,83 +89,89 @@ class KeptPlaces:
         others = {group: send_to_group(group) for group in groups[1:] if group in cursors or is_take}
         is_existing = is_take and bool(first.places)
         stored_cursors: list[GroupPosition] = list(first.places)
-        for group, result in (await answers_of(others, (lambda _: True) if is_existing else None)).items():
+        for group, result in (await gather_responses(others, (lambda _: True) if is_existing else None)).items():
             if not isinstance(result, Fault):
                 stored_cursors += result.places
-            elif result.code not in AWAY:
+            elif result.code not in UNAVAILABLE_CODES:
                 raise CallFailed(result)
             elif is_existing:
-                stored_cursors.append(GroupPosition(group=group, time=_stands_for(parsed_request.subscription)))
+                stored_cursors.append(GroupPosition(group=group, time=_placeholder_time(parsed_request.subscription)))
             elif group in cursors:  # The next request stores this cursor.
                 stored_cursors.append(cursors[group])
         return KeepPlaceResponse(places=stored_cursors).SerializeToString()
 
 
-def kept_place(place: GroupPosition, said: DescribeClusterResponse) -> GroupPosition:
+def resolve_placeholder(cursor: GroupPosition, description: DescribeClusterResponse) -> GroupPosition:
     """Replace a placeholder cursor with the stored cursor from a replica's description. Other cursors are unchanged."""
-    if not _is_named(place):
-        return place
+    if not _is_placeholder(cursor):
+        return cursor
     subscriptions = (
-        subscription for group in said.groups if group.group == place.group for subscription in group.subscriptions
+        subscription
+        for group in description.groups
+        if group.group == cursor.group
+        for subscription in group.subscriptions
     )
-    matching = (subscription for subscription in subscriptions if _stands_for(subscription.subscription) == place.time)
+    matching = (
+        subscription for subscription in subscriptions if _placeholder_time(subscription.subscription) == cursor.time
+    )
     return next(
         (
-            GroupPosition(group=place.group, position=subscription.position, time=subscription.time)
+            GroupPosition(group=cursor.group, position=subscription.position, time=subscription.time)
             for subscription in matching
         ),
-        place,
+        cursor,
     )
 
 
-def _is_named(place: GroupPosition) -> bool:
-    return not place.position and 0 < place.time < NAMED_NS
+def _is_placeholder(cursor: GroupPosition) -> bool:
+    return not cursor.position and 0 < cursor.time < PLACEHOLDER_TIME_NS_MAX
 
 
-def _stands_for(subscription: str) -> int:
-    return 1 + int(xxhash.xxh3_64_intdigest(subscription.encode())) % (NAMED_NS - 1)
+def _placeholder_time(subscription: str) -> int:
+    return 1 + int(xxhash.xxh3_64_intdigest(subscription.encode())) % (PLACEHOLDER_TIME_NS_MAX - 1)
 
 
 SUBSCRIBE: Final = "/postingengine.v1.PostingService/Subscribe"
-SILENT_S_MAX: Final = 3.0
+STREAM_TIMEOUT_S: Final = 3.0
 """The initial timeout for a replica's next message. A healthy replica sends at least a heartbeat every second."""
-SLOW_S_MAX: Final = 12.0
+STREAM_TIMEOUT_S_MAX: Final = 12.0
 """The limit to which the stream timeout grows for a slow replica, unless its round trip needs more."""
-AWAY_S_MAX: Final = 1.0
+START_WAIT_S_MAX: Final = 1.0
 """How long a new subscription waits for a group's starting cursor before it starts with the other groups."""
-CLOCKS_APART_NS: Final = 1_000_000_000
+CLOCK_SKEW_NS: Final = 1_000_000_000
 """The allowance for clock skew when a subscription starts an unavailable group at the current time."""
-LOOK_FOR_NEW_S: Final = 0.5
+NEW_GROUP_POLL_S: Final = 0.5
 PAUSE_S_MIN: Final = 0.02
 PAUSE_S_MAX: Final = 0.5
 
 T = TypeVar("T")
 
 
-class Following:
+class SubscribeHandler:
     """Serves Subscribe by merging the event streams of the cluster's groups."""
 
-    def __init__(self, directory: Directory, limits: LimitsConfig) -> None:
+    def __init__(self, directory: ClusterDirectory, limits: LimitsConfig) -> None:
         """Create the handler for the groups in `directory`."""
         self._directory, self._limits = directory, limits
 
-    async def tell(self, request: SubscribeRequest, context: ServerContext) -> None:
+    async def stream_events(self, request: SubscribeRequest, context: ServerContext) -> None:
         """Stream events to one subscriber until the call is cancelled. Raises `CallFailed`."""
-        deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
-        await self._directory.up_to_now(deadline_s)
+        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
+        await self._directory.ensure_current(deadline_s)
         sources = [
-            _Source(self._directory.client(group), request, caller_of(context)) for group in self._groups_of(request)
+            _GroupEventStream(self._directory.client(group), request, caller_metadata(context))
+            for group in self._select_groups(request)
         ]
         if context.time_remaining() is None:  # The caller set no deadline, because it would end the stream.
-            deadline_s += max(source.begins_s for source in sources)
-        added = self._directory.added
+            deadline_s += max(source.start_allowance_s for source in sources)
+        added = self._directory.added_groups
         if request.begin and not request.HasField("from_time"):
             for source in sources:  # A resuming caller has seen no event of a group that was added since.
                 if source.group in added:
                     source.begin_at_first()
         write_lock = asyncio.Lock()
 
-        async def forward_events(source: _Source) -> None:
+        async def forward_events(source: _GroupEventStream) -> None:
             while True:
                 response = await source.next()
                 async with write_lock:  # gRPC allows one write at a time.
@@ -171,34 +179,34 @@ class Following:
 
         async def follow_new_groups() -> None:
             """Wait until an added group has accounts, and then stream it from its first own event."""
-            while not (new_groups := set(self._groups_of(request)) - {source.group for source in sources}):
-                await asyncio.sleep(LOOK_FOR_NEW_S)
-            source = _Source(self._directory.client(min(new_groups)), request, caller_of(context))
+            while not (new_groups := set(self._select_groups(request)) - {source.group for source in sources}):
+                await asyncio.sleep(NEW_GROUP_POLL_S)
+            source = _GroupEventStream(self._directory.client(min(new_groups)), request, caller_metadata(context))
             source.begin_at_first()
             sources.append(source)
-            await _all([forward_events(source), follow_new_groups()])
+            await _run_concurrently([forward_events(source), follow_new_groups()])
 
         try:
-            await _begin(sources, deadline_s)
-            cursors = [source.place for source in sources if source.place is not None]
+            await _start_streams(sources, deadline_s)
+            cursors = [source.cursor for source in sources if source.cursor is not None]
             await context.write(SubscribeResponse(next=cursors).SerializeToString())
-            await _all([*(forward_events(source) for source in sources), follow_new_groups()])
+            await _run_concurrently([*(forward_events(source) for source in sources), follow_new_groups()])
         finally:
             for source in sources:
                 source.close()
 
-    def _groups_of(self, request: SubscribeRequest) -> list[int]:
+    def _select_groups(self, request: SubscribeRequest) -> list[int]:
         """Return the groups to stream.
 
         Raises `CallFailed` if the request names a group that is unknown or not ready.
         """
         cluster_groups = self._directory.groups
         chosen = sorted(set(request.groups)) or cluster_groups
-        if request.begin and set(cluster_groups) - self._directory.added <= set(chosen):
+        if request.begin and set(cluster_groups) - self._directory.added_groups <= set(chosen):
             chosen = cluster_groups  # A cursor for all initial groups also covers the groups added later.
         cursor_groups = [cursor.group for cursor in request.begin]
         for group in (*chosen, *cursor_groups):
-            if group in self._directory.added - set(cluster_groups):  # This router's placement may be outdated.
+            if group in self._directory.added_groups - set(cluster_groups):  # This router's placement may be outdated.
                 message = f"group {group} has no accounts yet, or this router has not learned of them; retry shortly"
                 raise CallFailed(faults.unavailable(Reason.NOT_READY, message))
             if group not in cluster_groups:
@@ -210,52 +218,52 @@ class Following:
         return chosen
 
 
-class _Source:
+class _GroupEventStream:
     """The event stream of one group, which fails over between the group's replicas."""
 
     def __init__(self, client: GroupClient, request: SubscribeRequest, caller: Metadata) -> None:
         self.group = client.group
-        self._place = next((cursor for cursor in request.begin if cursor.group == client.group), None)
-        self._last: bytes | None = None
+        self._cursor = next((cursor for cursor in request.begin if cursor.group == client.group), None)
+        self._last_response: bytes | None = None
         """The newest response, still serialized. It is parsed only if the cursor is needed, which is rare."""
         self._client, self._caller = client, caller
         self._request = SubscribeRequest()
         self._request.CopyFrom(request)
         del self._request.groups[:], self._request.begin[:]
         self._call: grpc.aio.UnaryStreamCall[bytes, bytes] | None = None
-        self._pause_s, self._lateness = PAUSE_S_MIN, defaultdict[str, Lateness](Lateness)
+        self._pause_s, self._timeouts = PAUSE_S_MIN, defaultdict[str, AdaptiveTimeout](AdaptiveTimeout)
         self._fault: Fault | None = None
-        needs_leader = self.place is None and not request.HasField("from_time")
-        self._address = client.leader if needs_leader else client.behind(client.leader)
+        needs_leader = self.cursor is None and not request.HasField("from_time")
+        self._address = client.leader if needs_leader else client.next_address(client.leader)
 
     @property
-    def place(self) -> GroupPosition | None:
+    def cursor(self) -> GroupPosition | None:
         """The cursor at which the stream continues, or None until the group has reported its starting cursor."""
-        if self._last is not None:
-            self._place, self._last = SubscribeResponse.FromString(self._last).next[0], None
-        return self._place
+        if self._last_response is not None:
+            self._cursor, self._last_response = SubscribeResponse.FromString(self._last_response).next[0], None
+        return self._cursor
 
     @property
-    def begins_s(self) -> float:
+    def start_allowance_s(self) -> float:
         """The extra time that slow replicas may need to report the starting cursor, allowing for a follower and the
         leader.
         """
-        return 2 * max(self._client.patience_s(address, 0.0) for address in self._client.addresses)
+        return 2 * max(self._client.probe_timeout_s(address, 0.0) for address in self._client.addresses)
 
     def begin_at_first(self) -> None:
         """Start at the group's first own event, unless the request has a cursor for the group."""
-        self._place = self.place or GroupPosition(group=self.group)
+        self._cursor = self.cursor or GroupPosition(group=self.group)
 
-    def begin_when_back(self, now_ns: int) -> None:
+    def begin_at_time(self, now_ns: int) -> None:
         """Start at the requested time or the current time, if the group has not reported a starting cursor."""
-        if self.place is None:
+        if self.cursor is None:
             self.close()
-            from_ns = self._request.from_time if self._request.HasField("from_time") else now_ns - CLOCKS_APART_NS
-            self._place = GroupPosition(group=self.group, time=from_ns)
+            from_ns = self._request.from_time if self._request.HasField("from_time") else now_ns - CLOCK_SKEW_NS
+            self._cursor = GroupPosition(group=self.group, time=from_ns)
 
     async def begin(self) -> None:
         """Obtain the starting cursor from the group, unless the request supplied one. Raises `CallFailed`."""
-        if self.place is not None:
+        if self.cursor is not None:
             return
         await self.next()
         # A stream with `from_time` stays on this replica, because it must still skip the events booked before that
@@ -263,10 +271,10 @@ class _Source:
         starts_now = not self._request.HasField("from_time")
         if starts_now and self._address == self._client.leader and len(self._client.addresses) > 1:
             self.close()  # The leader was needed only to determine the current position.
-            self._address = self._client.behind(self._address)
+            self._address = self._client.next_address(self._address)
 
     @property
-    def silence(self) -> Fault:
+    def start_fault(self) -> Fault:
         """The fault to report if the group has not supplied a starting cursor."""
         message = f"group {self.group} did not report where its events begin; try again shortly"
         return self._fault or faults.unavailable(Reason.GROUP_UNREACHABLE, message)
@@ -293,27 +301,31 @@ class _Source:
     async def _read(self) -> bytes | None:
         """Return the current replica's next response, or switch to another replica and return None."""
         fault, started_s, is_first = None, now_s(), self._call is None
-        adaptive_timeout = self._lateness[self._address]
-        timeout_s = self._client.patience_s(self._address, adaptive_timeout.patience_s(SILENT_S_MAX, SLOW_S_MAX))
+        adaptive_timeout = self._timeouts[self._address]
+        timeout_s = self._client.probe_timeout_s(
+            self._address, adaptive_timeout.timeout_s(STREAM_TIMEOUT_S, STREAM_TIMEOUT_S_MAX)
+        )
         try:
             if self._call is None:
                 # A lagging replica may lack the stored cursor.
-                if self.place is not None and _is_named(self.place):
-                    barrier_call = POSTING + "GetTransfers", HOW_LATE.SerializeToString()
+                if self.cursor is not None and _is_placeholder(self.cursor):
+                    barrier_call = POSTING_METHOD_PREFIX + "GetTransfers", READ_BARRIER_REQUEST.SerializeToString()
                     await self._client.call_replica(self._address, *barrier_call, timeout_s, self._caller)
                 # This raises if a replica of another cluster has taken over the port.
                 description = await self._client.describe(self._address, timeout_s)
-                request = SubscribeRequest(begin=[] if self.place is None else [kept_place(self.place, description)])
+                request = SubscribeRequest(
+                    begin=[] if self.cursor is None else [resolve_placeholder(self.cursor, description)]
+                )
                 request.MergeFrom(self._request)
                 self._call = self._client.stream(self._address, SUBSCRIBE, request.SerializeToString(), self._caller)
             data = await asyncio.wait_for(self._call.read(), timeout_s)
             if isinstance(data, bytes):  # Anything else is gRPC's end-of-stream marker.
-                self._last = data
+                self._last_response = data
                 if not is_first:  # The first response has no events, so it is untypically fast.
-                    adaptive_timeout.answered(now_s() - started_s)
+                    adaptive_timeout.record_response(now_s() - started_s)
                 return data
         except grpc.aio.AioRpcError as error:
-            fault = faults.fault_of_error(error)
+            fault = faults.fault_from_rpc_error(error)
         except TimeoutError:
             pass
         except asyncio.CancelledError:
@@ -322,11 +334,11 @@ class _Source:
                 raise
             # Otherwise gRPC cancelled the call because its channel was closed here, for example to load new
             # certificates.
-        adaptive_timeout.missed(now_s() - started_s)
-        self._leave(fault)
+        adaptive_timeout.record_timeout(now_s() - started_s)
+        self._switch_replica(fault)
         return None
 
-    def _leave(self, fault: Fault | None) -> None:
+    def _switch_replica(self, fault: Fault | None) -> None:
         """Choose the replica to try next.
 
         Raises `CallFailed` if the request is invalid, because no replica could serve it.
@@ -336,10 +348,12 @@ class _Source:
             raise CallFailed(fault)
         self._fault = fault or self._fault
         has_leader_hint = fault is not None and fault.leader in self._client.addresses and fault.leader != self._address
-        self._address = fault.leader if fault is not None and has_leader_hint else self._client.behind(self._address)
+        self._address = (
+            fault.leader if fault is not None and has_leader_hint else self._client.next_address(self._address)
+        )
 
 
-async def _begin(sources: Sequence[_Source], deadline_s: float) -> None:
+async def _start_streams(sources: Sequence[_GroupEventStream], deadline_s: float) -> None:
     """Obtain each group's starting cursor. Raises `CallFailed` if no group responds by the deadline.
 
     After the first group has responded, slow groups are not awaited for long and start at a time instead.
@@ -347,12 +361,14 @@ async def _begin(sources: Sequence[_Source], deadline_s: float) -> None:
     now_ns, tasks = time.time_ns(), [asyncio.ensure_future(source.begin()) for source in sources]
     try:
         remaining_s = max(0.0, deadline_s - now_s())
-        done, _ = await asyncio.wait(tasks, timeout=min(AWAY_S_MAX, remaining_s), return_when=asyncio.FIRST_EXCEPTION)
+        done, _ = await asyncio.wait(
+            tasks, timeout=min(START_WAIT_S_MAX, remaining_s), return_when=asyncio.FIRST_EXCEPTION
+        )
         if not done:
             remaining_s = max(0.0, deadline_s - now_s())
             done, _ = await asyncio.wait(tasks, timeout=remaining_s, return_when=asyncio.FIRST_COMPLETED)
         if not done:
-            raise CallFailed(sources[0].silence)
+            raise CallFailed(sources[0].start_fault)
         for task in done:
             task.result()
     finally:
@@ -360,10 +376,10 @@ async def _begin(sources: Sequence[_Source], deadline_s: float) -> None:
             task.cancel()
     await asyncio.wait(tasks)
     for source in sources:
-        source.begin_when_back(now_ns)
+        source.begin_at_time(now_ns)
 
 
-async def _all(work: "Iterable[Coroutine[None, None, T]]") -> list[T]:
+async def _run_concurrently(work: "Iterable[Coroutine[None, None, T]]") -> list[T]:
     """Run coroutines concurrently, and cancel the rest if one fails."""
     tasks = [asyncio.ensure_future(coroutine) for coroutine in work]
     try:

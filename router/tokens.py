@@ -18,7 +18,7 @@ import jwt
 from engine.config import TOKEN_ISSUER_MISSING, ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import UNAUTHENTICATED, CallFailed, Fault, Reason
-from engine.rpc.security.callers import Proven
+from engine.rpc.security.callers import TokenClaims
 from engine.rpc.security.certificates import Security
 
 logger = logging.getLogger(__name__)
@@ -29,13 +29,13 @@ ALGORITHMS: Final = frozenset(
     {"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
 )
 """The accepted signature algorithms. Shared secrets are excluded, because any reader of the file could forge tokens."""
-OF_RSA: Final = tuple(name for name in sorted(ALGORITHMS) if name[:2] in ("RS", "PS"))
+RSA_ALGORITHMS: Final = tuple(name for name in sorted(ALGORITHMS) if name[:2] in ("RS", "PS"))
 """The algorithms allowed for an RSA key that names none. Other key types imply their algorithm."""
-CLOCKS_APART_S: Final = 10
-REMEMBERED_MAX: Final = 4096
+CLOCK_SKEW_S: Final = 10
+CACHED_TOKENS_MAX: Final = 4096
 """The maximum number of verified tokens to cache. Verifying a token takes about 0.1 ms."""
 BEARER: Final = "bearer "
-_WHY: Final[dict[type[Exception], str]] = {
+_ERROR_EXPLANATIONS: Final[dict[type[Exception], str]] = {
     jwt.ExpiredSignatureError: "has expired: get a new one",
     jwt.ImmatureSignatureError: "is not valid yet: compare the clocks",
     jwt.InvalidAudienceError: "is for a different audience: its `aud` must include this cluster's id",
@@ -45,7 +45,7 @@ _WHY: Final[dict[type[Exception], str]] = {
 }
 
 
-class _Key(NamedTuple):
+class _SigningKey(NamedTuple):
     """A public key with the signature algorithms that it may be used for."""
 
     id: str | None
@@ -55,7 +55,7 @@ class _Key(NamedTuple):
     """The only issuer that uses this key, if the key set names one."""
 
 
-class Tokens:
+class TokenVerifier:
     """Verifies bearer tokens for one cluster.
 
     Changes to the key file take effect within seconds, as for certificates.
@@ -65,16 +65,16 @@ class Tokens:
         """Read the keys, and log a warning if `issuer` is None; raises `EngineStopped(CONFIG_INVALID)`."""
         self._issuer = issuer
         self._cluster_id, self._path = cluster_id, folder / KEYS_FILE
-        self._remembered: dict[str, Proven] = {}
-        self._read_as = b""
+        self._cache: dict[str, TokenClaims] = {}
+        self._file_contents = b""
         try:
-            self.look()
+            self.reload_keys()
         except ValueError as error:
             raise EngineStopped(ExitCode.CONFIG_INVALID, str(error)) from error
         if issuer is None:
             logger.warning(TOKEN_ISSUER_MISSING)
 
-    def look(self) -> None:
+    def reload_keys(self) -> None:
         """Load the key file if it has changed.
 
         Raises ValueError, and keeps the old keys, if the file has no usable key.
@@ -83,45 +83,48 @@ class Tokens:
             data = self._path.read_bytes()
         except OSError as error:
             raise ValueError(f"cannot read the token key file {self._path} ({error.strerror})") from error
-        if data == self._read_as:
+        if data == self._file_contents:
             return
         try:
             jwt.PyJWKSet.from_json(data.decode())
-            parsed_keys = [key for entry in json.loads(data)["keys"] if (key := _key_in(entry)) is not None]
+            parsed_keys = [key for entry in json.loads(data)["keys"] if (key := _parse_key(entry)) is not None]
         except (jwt.PyJWTError, ValueError, AttributeError) as error:
             raise ValueError(f"{self._path} is not a valid JWKS ({error})") from error
         keys = [candidate for candidate in parsed_keys if candidate.algorithms[0] in ALGORITHMS]
         if not keys:
             raise ValueError(f"{self._path} has no public key: tokens are signed by {', '.join(sorted(ALGORITHMS))}")
-        self._keys, self._read_as = keys, data
-        self._remembered.clear()
+        self._keys, self._file_contents = keys, data
+        self._cache.clear()
 
-    def proven(self, authorization: str) -> Proven:
+    def verify(self, authorization: str) -> TokenClaims:
         """Verify an `authorization` header and return the caller's identity. Raises `CallFailed` (UNAUTHENTICATED)."""
         if authorization[: len(BEARER)].lower() != BEARER:
-            raise CallFailed(_refused("this port requires a token; send the metadata `authorization: Bearer TOKEN`"))
+            raise CallFailed(
+                _invalid_token_fault("this port requires a token; send the metadata `authorization: Bearer TOKEN`")
+            )
         token = authorization[len(BEARER) :].strip()
-        identity = self._remembered.get(token)
+        identity = self._cache.get(token)
         if identity is None or identity.expires_s <= time.time():
-            identity = self._checked(token)
-            if len(self._remembered) >= REMEMBERED_MAX:
-                self._remembered.clear()
-            self._remembered[token] = identity
+            identity = self._verify(token)
+            if len(self._cache) >= CACHED_TOKENS_MAX:
+                self._cache.clear()
+            self._cache[token] = identity
         return identity
 
-    def _checked(self, token: str) -> Proven:
+    def _verify(self, token: str) -> TokenClaims:
         try:
-            claims = self._claims(token)
+            claims = self._decode_claims(token)
         except jwt.PyJWTError as error:
             reason = next(
-                (reason for kind, reason in _WHY.items() if isinstance(error, kind)), f"cannot be read ({error})"
+                (reason for kind, reason in _ERROR_EXPLANATIONS.items() if isinstance(error, kind)),
+                f"cannot be read ({error})",
             )
-            raise CallFailed(_refused(f"the token {reason}")) from error
+            raise CallFailed(_invalid_token_fault(f"the token {reason}")) from error
         if not claims["sub"]:
-            raise CallFailed(_refused("the token does not name a caller: its `sub` is empty"))
-        return Proven(str(claims["sub"]), float(claims["exp"]) + CLOCKS_APART_S)
+            raise CallFailed(_invalid_token_fault("the token does not name a caller: its `sub` is empty"))
+        return TokenClaims(str(claims["sub"]), float(claims["exp"]) + CLOCK_SKEW_S)
 
-    def _claims(self, token: str) -> dict[str, Any]:
+    def _decode_claims(self, token: str) -> dict[str, Any]:
         """Verify a token with the key that it names, or with every key if it names none, and return its claims.
 
         Raises `jwt.PyJWTError`.
@@ -136,7 +139,7 @@ class Tokens:
                     key.public,
                     algorithms=key.algorithms,
                     audience=self._cluster_id,
-                    leeway=CLOCKS_APART_S,
+                    leeway=CLOCK_SKEW_S,
                     options={"require": ["sub", "aud", "exp"]},
                 )
                 self._check_issuer(claims, key)
@@ -147,7 +150,7 @@ class Tokens:
                 last_error = error
         raise last_error
 
-    def _check_issuer(self, claims: dict[str, Any], key: _Key) -> None:
+    def _check_issuer(self, claims: dict[str, Any], key: _SigningKey) -> None:
         """Raise `jwt.InvalidIssuerError` unless the token comes from the trusted issuer."""
         if self._issuer is not None:
             is_trusted = claims.get("iss") == self._issuer
@@ -157,27 +160,27 @@ class Tokens:
             raise jwt.InvalidIssuerError
 
 
-def load_tokens(config: ClusterConfig, security: Security) -> Tokens:
+def load_tokens(config: ClusterConfig, security: Security) -> TokenVerifier:
     """Return the cluster's token verifier, which reloads its keys with the certificates; raises `EngineStopped`."""
     issuer = config.security.token_issuer if isinstance(config.security, SecurityConfig) else None
-    tokens = Tokens(config.cluster_id, security.folder, issuer)
-    security.on_look.append(tokens.look)
+    tokens = TokenVerifier(config.cluster_id, security.folder, issuer)
+    security.reload_callbacks.append(tokens.reload_keys)
     return tokens
 
 
-def _key_in(one: dict[str, Any]) -> _Key | None:
+def _parse_key(entry: dict[str, Any]) -> _SigningKey | None:
     """Parse one JWKS entry, or return None if the key is invalid or of an unsupported type."""
     try:
-        key = jwt.PyJWK.from_dict(one)
+        key = jwt.PyJWK.from_dict(entry)
     except jwt.PyJWTError:
         return None
-    allows_any_rsa = key.key_type == "RSA" and "alg" not in one
-    issuer = one.get("issuer")
+    allows_any_rsa = key.key_type == "RSA" and "alg" not in entry
+    issuer = entry.get("issuer")
     # A template such as Microsoft Entra's ".../{tenantid}/v2.0" stands for every tenant, so it restricts nothing.
     names_one_issuer = isinstance(issuer, str) and issuer != "" and "{" not in issuer
-    algorithms = OF_RSA if allows_any_rsa else (key.algorithm_name,)
-    return _Key(key.key_id, key.key, algorithms, issuer if names_one_issuer else None)
+    algorithms = RSA_ALGORITHMS if allows_any_rsa else (key.algorithm_name,)
+    return _SigningKey(key.key_id, key.key, algorithms, issuer if names_one_issuer else None)
 
 
-def _refused(words: str) -> Fault:
-    return Fault(UNAUTHENTICATED, Reason.TOKEN_INVALID, words)
+def _invalid_token_fault(message: str) -> Fault:
+    return Fault(UNAUTHENTICATED, Reason.TOKEN_INVALID, message)

@@ -13,10 +13,10 @@ from typing import Final, NamedTuple
 
 import grpc
 
-from apps.beancount.catalogue import ask
+from apps.beancount.catalogue import call_with_retries
 from apps.beancount.decompose import ROUNDING, TRADING
 from apps.beancount.plan import PlannedAccount
-from apps.beancount.previous_imports import Legs
+from apps.beancount.previous_imports import ImportedLegs
 from apps.beancount.source import Assertion, Balances
 from apps.common.values import TIME_NS_MAX, day_start_ns
 from postingengine.amounts import signed
@@ -24,13 +24,13 @@ from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceA
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from postingengine.v1.types_pb2 import Basis
 
-READS_AT_ONCE_MAX: Final = 16
+CONCURRENT_READS_MAX: Final = 16
 ACCOUNTS_PER_READ_MAX: Final = 1000
-EXACT: Final = Context(prec=200)
+EXACT_CONTEXT: Final = Context(prec=200)
 """A decimal context with enough digits that no sum of amounts is rounded."""
 
 
-class Failed(NamedTuple):
+class FailedAssertion(NamedTuple):
     """A Beancount balance assertion that does not hold in the engine."""
 
     line: int
@@ -43,16 +43,16 @@ class Failed(NamedTuple):
     """The included file that holds the assertion, or empty for the main file."""
 
 
-class Kept:
+class KeptTransactions:
     """The balance contributions of imported transactions that this file does not contain but that are kept for another
     file.
     """
 
-    def __init__(self, transactions: Iterable[Legs]) -> None:
+    def __init__(self, transactions: Iterable[ImportedLegs]) -> None:
         movements_by_account: dict[bytes, list[tuple[int, int]]] = defaultdict(list)
         for leg in chain.from_iterable(transactions):
-            movements_by_account[leg.credit].append((leg.effective_at_ns, leg.left))
-            movements_by_account[leg.debit].append((leg.effective_at_ns, -leg.left))
+            movements_by_account[leg.credit].append((leg.effective_at_ns, leg.remaining))
+            movements_by_account[leg.debit].append((leg.effective_at_ns, -leg.remaining))
         self._times = {
             account: sorted(time_ns for time_ns, _ in movements) for account, movements in movements_by_account.items()
         }
@@ -61,12 +61,12 @@ class Kept:
             for account, movements in movements_by_account.items()
         }
 
-    def at(self, account: bytes, time_ns: int) -> int:
+    def balance_at(self, account: bytes, time_ns: int) -> int:
         """Return the kept transactions' credits minus debits on the account, up to a value time."""
         return self._sums[account][bisect_right(self._times[account], time_ns)] if account in self._sums else 0
 
 
-class Reader:
+class BalanceReader:
     """Reads the balances of the planned accounts with Beancount's signs: debits minus credits, in major units."""
 
     def __init__(
@@ -76,16 +76,16 @@ class Reader:
         self._stub = PostingServiceStub(channel)
         self._accounts = tuple(accounts)
         self._scales = scales
-        self._permits = asyncio.Semaphore(READS_AT_ONCE_MAX)
+        self._permits = asyncio.Semaphore(CONCURRENT_READS_MAX)
 
-    async def failed(self, assertions: Sequence[Assertion], kept: Kept) -> list[Failed]:
+    async def check_assertions(self, assertions: Sequence[Assertion], kept: KeptTransactions) -> list[FailedAssertion]:
         """Return the assertions that do not hold.
 
         Each is checked at the start of its date, without the kept transactions.
         """
         balances = await asyncio.gather(*(self._balance_before(assertion, kept) for assertion in assertions))
         return [
-            Failed(
+            FailedAssertion(
                 assertion.line,
                 assertion.account,
                 str(assertion.date),
@@ -95,21 +95,23 @@ class Reader:
                 assertion.file,
             )
             for assertion, value in zip(assertions, balances, strict=True)
-            if abs(EXACT.subtract(value, assertion.number)) > assertion.tolerance
+            if abs(EXACT_CONTEXT.subtract(value, assertion.number)) > assertion.tolerance
         ]
 
-    async def balances(self) -> dict[tuple[str, str], Decimal]:
+    async def read_balances(self) -> dict[tuple[str, str], Decimal]:
         """Return the current balance of every planned account, by (account, commodity)."""
         balances: dict[tuple[str, str], Decimal] = {}
         for first in range(0, len(self._accounts), ACCOUNTS_PER_READ_MAX):
             batch = self._accounts[first : first + ACCOUNTS_PER_READ_MAX]
             request = GetAccountsRequest(ids=[planned.id for planned in batch])
-            response = await ask(self._stub.GetAccounts, request, lambda reply: reply.accounts)
+            response = await call_with_retries(self._stub.GetAccounts, request, lambda reply: reply.accounts)
             for account, result in zip(batch, response.accounts, strict=True):
-                balances[account.key] = self._units(signed(result.state.balances.balance), account.key.commodity)
+                balances[account.key] = self._to_beancount_amount(
+                    signed(result.state.balances.balance), account.key.commodity
+                )
         return balances
 
-    async def _balance_before(self, assertion: Assertion, kept: Kept) -> Decimal:
+    async def _balance_before(self, assertion: Assertion, kept: KeptTransactions) -> Decimal:
         """Return the total of the asserted account and its subaccounts at the start of the assertion's date."""
         name_prefix = assertion.account + ":"
         ids = [
@@ -119,25 +121,27 @@ class Reader:
         ]
         time_ns = min(day_start_ns(assertion.date) - 1, TIME_NS_MAX)
         sums = await asyncio.gather(*(self._balance_at(account_id, time_ns) for account_id in ids))
-        return self._units(sum(sums) - sum(kept.at(account_id, time_ns) for account_id in ids), assertion.commodity)
+        return self._to_beancount_amount(
+            sum(sums) - sum(kept.balance_at(account_id, time_ns) for account_id in ids), assertion.commodity
+        )
 
     async def _balance_at(self, account: bytes, time_ns: int) -> int:
         request = GetBalanceAtRequest(account=account, basis=Basis.BASIS_VALUE, time=time_ns)
         async with self._permits:
-            response = await ask(self._stub.GetBalanceAt, request)
+            response = await call_with_retries(self._stub.GetBalanceAt, request)
         return signed(response.balance.balance)
 
-    def _units(self, balance: int, commodity: str) -> Decimal:
+    def _to_beancount_amount(self, balance: int, commodity: str) -> Decimal:
         """Convert an engine balance (credits minus debits, minor units) to a Beancount balance (debits minus credits,
         major units).
         """
-        return EXACT.scaleb(Decimal(-balance), -self._scales.get(commodity, 0))
+        return EXACT_CONTEXT.scaleb(Decimal(-balance), -self._scales.get(commodity, 0))
 
 
 # Comparison of the engine's final balances with those that Beancount computes.
 
 
-def compare(engine: Balances, beancount: Balances) -> list[str]:
+def compare_balances(engine: Balances, beancount: Balances) -> list[str]:
     """Return a message for each account and commodity whose balances differ. A missing balance counts as zero."""
     # Beancount has no trading or rounding accounts. They hold the amounts that Beancount leaves unbalanced.
     comparable = {key: value for key, value in engine.items() if key[0] not in (TRADING, ROUNDING)}

@@ -13,8 +13,8 @@ from typing import Any, Final
 import grpc
 from google.rpc.status_pb2 import Status
 
-from apps.beancount.plan import digest_of
-from apps.common.connection import ASK_AGAIN, fault_sentence
+from apps.beancount.plan import hash_values
+from apps.common.connection import RETRYABLE_CODES, format_fault
 from engine.core.outcomes import is_conflict
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.account_pb2 import Account, AccountFlag
@@ -26,25 +26,27 @@ from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 
 # The import retries its calls while a group has no leader or is overloaded.
 
-CALL_S_MAX: Final = 30.0
+CALL_TIMEOUT_S: Final = 30.0
 """Timeout for one attempt of a call."""
-GIVE_UP_S: Final = 120.0
-PAUSE_S: Final = 0.2
+RETRY_TIMEOUT_S: Final = 120.0
+RETRY_PAUSE_S: Final = 0.2
 _NOT_FOUND: Final = grpc.StatusCode.NOT_FOUND.value[0]
-_LATER: Final = frozenset(code.value[0] for code in (*ASK_AGAIN, grpc.StatusCode.DEADLINE_EXCEEDED))
+_RETRYABLE_CODES: Final = frozenset(code.value[0] for code in (*RETRYABLE_CODES, grpc.StatusCode.DEADLINE_EXCEEDED))
 
 
-async def ask(method: Callable[..., Any], request: Any, items: Callable[[Any], Sequence[Any]] = lambda _: ()) -> Any:
+async def call_with_retries(
+    method: Callable[..., Any], request: Any, items: Callable[[Any], Sequence[Any]] = lambda _: ()
+) -> Any:
     """Call an idempotent RPC, retrying temporary failures. Raise `EngineStopped` on a permanent failure or timeout.
 
     `items` extracts the results within the response, each of which can fail separately. NOT_FOUND does not count as a
     failure.
     """
     loop = asyncio.get_running_loop()
-    deadline_s = loop.time() + GIVE_UP_S
+    deadline_s = loop.time() + RETRY_TIMEOUT_S
     while True:
         try:
-            response = await method(request, timeout=CALL_S_MAX, wait_for_ready=True)
+            response = await method(request, timeout=CALL_TIMEOUT_S, wait_for_ready=True)
         except grpc.aio.AioRpcError as error:
             fault = Status(code=error.code().value[0], message=error.details() or "")
         else:
@@ -52,20 +54,20 @@ async def ask(method: Callable[..., Any], request: Any, items: Callable[[Any], S
             fault = next((candidate for candidate in faults if candidate.code != _NOT_FOUND), None)
             if fault is None:
                 return response
-        if fault.code not in _LATER:
-            raise EngineStopped(ExitCode.REFUSED, f"the import cannot go on: {fault_sentence(fault)}")
+        if fault.code not in _RETRYABLE_CODES:
+            raise EngineStopped(ExitCode.REFUSED, f"the import cannot go on: {format_fault(fault)}")
         if loop.time() > deadline_s:
-            message = f"no answer within {GIVE_UP_S:g} s: start the import again, and it resumes where it stopped"
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{message} ({fault_sentence(fault)})")
-        await asyncio.sleep(PAUSE_S)
+            message = f"no answer within {RETRY_TIMEOUT_S:g} s: start the import again, and it resumes where it stopped"
+            raise EngineStopped(ExitCode.UNREACHABLE, f"{message} ({format_fault(fault)})")
+        await asyncio.sleep(RETRY_PAUSE_S)
 
 
-READ_AT_ONCE: Final = 64
-SEVERAL: Final = "several"
+RECORDS_PER_READ: Final = 64
+SEVERAL_FILES_ORIGIN: Final = "several"
 """Stands in for a path in the origin record of a book that is made up of several files."""
 
 
-class Catalogue:
+class ImportCatalogue:
     """Reads and writes the origin and start records for one file of a book."""
 
     def __init__(self, channel: grpc.aio.Channel, book: str, path: Path, ledger: int) -> None:
@@ -74,30 +76,32 @@ class Catalogue:
         self._book, self._path, self._ledger = book, str(path.resolve()), ledger
         self._starts: list[bytes] = []
 
-    async def starts(self) -> Sequence[bytes]:
+    async def load_start_accounts(self) -> Sequence[bytes]:
         """Return the accounts from which the search for this file's earlier transactions starts."""
         while True:
             first = len(self._starts)
-            ids = [self._start_id(number) for number in range(first, first + READ_AT_ONCE)]
-            response = await ask(
+            ids = [self._start_id(number) for number in range(first, first + RECORDS_PER_READ)]
+            response = await call_with_retries(
                 self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda references: references.accounts
             )
             references = [result.state.account.reference for result in response.accounts if result.HasField("state")]
             self._starts += references
-            if len(references) < READ_AT_ONCE:
+            if len(references) < RECORDS_PER_READ:
                 return self._starts
 
-    async def add_starts(self, accounts: Iterable[bytes]) -> None:
+    async def add_start_accounts(self, accounts: Iterable[bytes]) -> None:
         """Add start records for the accounts, skipping record numbers that a concurrent import has used."""
         for account in accounts:
-            while not await self._note(self._start_id(len(self._starts)), account):
+            while not await self._create_record(self._start_id(len(self._starts)), account):
                 self._starts.append(b"")
             self._starts.append(account)
 
-    async def origins(self) -> tuple[bool, bool]:
+    async def load_origins(self) -> tuple[bool, bool]:
         """Return whether the book was imported from this path before, and whether it is made up of several files."""
-        ids = [self._origin_id(self._path), self._origin_id(SEVERAL)]
-        response = await ask(self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda reply: reply.accounts)
+        ids = [self._origin_id(self._path), self._origin_id(SEVERAL_FILES_ORIGIN)]
+        response = await call_with_retries(
+            self._stub.GetAccounts, GetAccountsRequest(ids=ids), lambda reply: reply.accounts
+        )
         from_here, from_several = (result.HasField("state") for result in response.accounts)
         return from_here, from_several
 
@@ -105,27 +109,27 @@ class Catalogue:
         """Record that the book is imported from this path or, if `several` is set, that it is made up of
         several files.
         """
-        await self._note(self._origin_id(SEVERAL if several else self._path), b"")
+        await self._create_record(self._origin_id(SEVERAL_FILES_ORIGIN if several else self._path), b"")
 
     def _start_id(self, number: int) -> bytes:
-        return digest_of("start", self._book, self._path, number)
+        return hash_values("start", self._book, self._path, number)
 
     def _origin_id(self, origin: str) -> bytes:
-        return digest_of("origin", self._book, origin)
+        return hash_values("origin", self._book, origin)
 
-    async def _note(self, note: bytes, reference: bytes) -> bool:
+    async def _create_record(self, note: bytes, reference: bytes) -> bool:
         """Create a record account. Return False if its id is already used by a different record."""
         account = Account(
             id=note, ledger=self._ledger, flags=[AccountFlag.ACCOUNT_FLAG_FROZEN], reference=reference, kept_by="import"
         )
         request = CreateAccountsRequest(accounts=[account])
-        (result,) = (await ask(self._stub.CreateAccounts, request, lambda reply: reply.results)).results
+        (result,) = (await call_with_retries(self._stub.CreateAccounts, request, lambda reply: reply.results)).results
         if result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED or is_conflict(result.outcome):
             return bool(result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED)
         raise EngineStopped(ExitCode.REFUSED, f"the import cannot create an account: {Outcome.Name(result.outcome)}")
 
 
-def connected(transactions: Iterable[Collection[bytes]]) -> list[set[bytes]]:
+def find_connected_accounts(transactions: Iterable[Collection[bytes]]) -> list[set[bytes]]:
     """Partition the accounts into sets that are connected by transactions."""
     parents: dict[bytes, bytes] = {}
 
@@ -146,31 +150,33 @@ def connected(transactions: Iterable[Collection[bytes]]) -> list[set[bytes]]:
 
 # The import waits for cross-group transactions, because a transfer's debit may be applied shortly after its response.
 
-SETTLED_S_MAX: Final = 60.0
-SETTLING_PAUSE_S: Final = 0.05
+SETTLE_TIMEOUT_S: Final = 60.0
+SETTLE_POLL_INTERVAL_S: Final = 0.05
 
 
-async def until_settled(channel: grpc.aio.Channel) -> None:
+async def wait_until_settled(channel: grpc.aio.Channel) -> None:
     """Wait until all cross-group transactions that were open at the time of the call have finished.
 
     Transactions that start later are ignored. Raise `EngineStopped` after `SETTLE_TIMEOUT_S`.
     """
     stub, loop = AdminServiceStub(channel), asyncio.get_running_loop()
-    deadline_s = loop.time() + SETTLED_S_MAX
-    audit = await ask(stub.Audit, AuditRequest(), lambda listing: listing.groups)
+    deadline_s = loop.time() + SETTLE_TIMEOUT_S
+    audit = await call_with_retries(stub.Audit, AuditRequest(), lambda listing: listing.groups)
     position_by_group = {
         group_audit.read_at.group: group_audit.next_position for group_audit in audit.groups if group_audit.open_chains
     }
     while position_by_group:
         for group, position in list(position_by_group.items()):
-            listing = await ask(stub.ListOpen, ListOpenRequest(groups=[group], page_size=1))  # The oldest one.
+            listing = await call_with_retries(
+                stub.ListOpen, ListOpenRequest(groups=[group], page_size=1)
+            )  # The oldest one.
             if all(transaction.position >= position for transaction in listing.chains):
                 del position_by_group[group]
         if position_by_group and loop.time() > deadline_s:
             groups = ", ".join(map(str, sorted(position_by_group)))
             message = (
-                f"everything is posted, but after {SETTLED_S_MAX:g} s transfers are still in progress in "
+                f"everything is posted, but after {SETTLE_TIMEOUT_S:g} s transfers are still in progress in "
                 f"groups {groups}"
             )
             raise EngineStopped(ExitCode.FAILED, f"{message}: `posting-engine open` shows what they wait for")
-        await asyncio.sleep(SETTLING_PAUSE_S if position_by_group else 0)
+        await asyncio.sleep(SETTLE_POLL_INTERVAL_S if position_by_group else 0)

@@ -7,144 +7,154 @@ from typing import Final, NamedTuple
 
 import grpc
 
-from apps.beancount.catalogue import Catalogue, ask, connected
+from apps.beancount.catalogue import ImportCatalogue, call_with_retries, find_connected_accounts
 from apps.beancount.decompose import ROUNDING, TRADING, AccountKey
-from apps.beancount.plan import Plan, PlannedTransfer, digest_of, make_plan, planned_account
-from apps.beancount.previous_imports import Earlier, Legs, reversal
-from apps.beancount.source import Source
+from apps.beancount.plan import ImportPlan, PlannedTransfer, hash_values, make_plan, plan_account
+from apps.beancount.previous_imports import ImportedLegs, PreviousImports, build_reversal_chain
+from apps.beancount.source import BeancountFile
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 
-CHOICES: Final = (
+BOOK_MISMATCH_ADVICE: Final = (
     "say --book NAME if these are other books, --gone reverse if they are the same ones edited, --gone keep if each "
     "file has a part of them"
 )
 
 
-class Gone(Enum):
+class RemovalPolicy(Enum):
     """The action for previously imported transactions that the file no longer contains."""
 
     REVERSE = "reverse"
     KEEP = "keep"
 
 
-class Book(NamedTuple):
+class BookOptions(NamedTuple):
     """The name of the book that is imported, and the user's options for the import."""
 
     name: str = ""
-    gone: Gone | None = None
+    removal_policy: RemovalPolicy | None = None
     """The action for removed transactions. None reverses them if the file is recognizably the one imported before."""
     late: bool = False
     """Whether to post into closed business days."""
 
 
-class Changes(NamedTuple):
+class ImportChanges(NamedTuple):
     """The postings and reversals that an import is about to make."""
 
-    plan: Plan
-    new: int
+    plan: ImportPlan
+    new_count: int
     """The number of transactions that are not in the cluster yet."""
     reversals: tuple[tuple[PlannedTransfer, ...], ...]
-    kept: tuple[Legs, ...]
+    kept: tuple[ImportedLegs, ...]
     """Previously imported transactions that the file does not contain and that are kept."""
-    apart: int
+    disconnected_count: int
     """The number of transactions imported earlier from this path whose accounts are no longer connected to the file.
 
     They are kept, because they may belong to another book.
     """
-    starts: tuple[bytes, ...]
+    start_accounts: tuple[bytes, ...]
     """The accounts for which start records must be added to the catalogue."""
 
 
-class Comparison:
+class ImportComparison:
     """Compares a Beancount file with the transactions that are already in the cluster."""
 
-    def __init__(self, channel: grpc.aio.Channel, path: Path, book: Book, ledgers: Mapping[str, int]) -> None:
+    def __init__(self, channel: grpc.aio.Channel, path: Path, book: BookOptions, ledgers: Mapping[str, int]) -> None:
         """Prepare the comparison. `ledgers` maps the code of each ledger in the cluster to its number."""
         self._channel, self._path, self._book, self._ledgers = channel, path, book, ledgers
-        self.catalogue = Catalogue(channel, book.name, path, min(ledgers.values()))
+        self.catalogue = ImportCatalogue(channel, book.name, path, min(ledgers.values()))
 
-    async def changes(self, source: Source, scales: Mapping[str, int], plan: Plan) -> Changes:
+    async def compute_changes(
+        self, source: BeancountFile, scales: Mapping[str, int], plan: ImportPlan
+    ) -> ImportChanges:
         """Return the changes that the import must make. Raise `EngineStopped` if the file seems to be a different book.
 
         `plan` is the plan for a cluster without earlier imports.
         """
         exchanges = {AccountKey(account_name, code) for account_name in (TRADING, ROUNDING) for code in self._ledgers}
-        shared = {planned_account(key, self._book.name).id for key in exchanges}
-        previous = Earlier(self._channel, shared)
+        shared = {plan_account(key, self._book.name).id for key in exchanges}
+        previous = PreviousImports(self._channel, shared)
         spent = set[bytes]()
-        while newly_spent := await previous.spent({chain[0].reference for chain in plan.chains} - spent):
+        while newly_spent := await previous.find_spent_references(
+            {chain[0].reference for chain in plan.chains} - spent
+        ):
             spent |= newly_spent
             plan = make_plan(source, scales, self._book.name, spent)
         late = self._book.late
         plan = plan._replace(
             chains=tuple(
-                previous.as_posted(planned_chain[0].reference, planned_chain, late=late)
+                previous.align_with_posted(planned_chain[0].reference, planned_chain, late=late)
                 for planned_chain in plan.chains
             )
         )
-        opened = (AccountKey(directive.account, code) for directive in source.opened for code in self._ledgers)
-        seeds = {planned.id for planned in plan.accounts} | {planned_account(key, self._book.name).id for key in opened}
-        reachable = await previous.explore(await self._existing(sorted(seeds)))
-        catalogued = await previous.explore(await self.catalogue.starts())
+        opened = (AccountKey(directive.account, code) for directive in source.opened_accounts for code in self._ledgers)
+        seeds = {planned.id for planned in plan.accounts} | {plan_account(key, self._book.name).id for key in opened}
+        reachable = await previous.explore(await self._filter_existing(sorted(seeds)))
+        catalogued = await previous.explore(await self.catalogue.load_start_accounts())
         planned_references = {chain[0].reference for chain in plan.chains}
-        live = reachable.live | (catalogued.live if self._book.gone == Gone.REVERSE else {})
+        live = reachable.live | (catalogued.live if self._book.removal_policy == RemovalPolicy.REVERSE else {})
         removed = {reference: legs for reference, legs in live.items() if reference not in planned_references}
-        if removed and self._book.gone is None:
-            await self._require_same(live, removed)
+        if removed and self._book.removal_policy is None:
+            await self._require_same_book(live, removed)
         used = (
             {account for transfer in chain for account in (transfer.debit, transfer.credit)} - shared
             for chain in plan.chains
         )
-        reversing = {} if self._book.gone == Gone.KEEP else removed
-        return Changes(
+        reversing = {} if self._book.removal_policy == RemovalPolicy.KEEP else removed
+        return ImportChanges(
             plan,
-            new=len(planned_references - live.keys()),
-            reversals=await self._reversals(previous, reversing),
+            new_count=len(planned_references - live.keys()),
+            reversals=await self._plan_reversals(previous, reversing),
             kept=tuple(legs for reference, legs in removed.items() if reference not in reversing),
-            apart=len(catalogued.live.keys() - live.keys() - planned_references),
-            starts=tuple(min(accounts) for accounts in connected(used) if not accounts & catalogued.accounts),
+            disconnected_count=len(catalogued.live.keys() - live.keys() - planned_references),
+            start_accounts=tuple(
+                min(accounts) for accounts in find_connected_accounts(used) if not accounts & catalogued.accounts
+            ),
         )
 
-    async def _require_same(self, live: Mapping[bytes, Legs], gone: Mapping[bytes, Legs]) -> None:
+    async def _require_same_book(
+        self, live: Mapping[bytes, ImportedLegs], removed: Mapping[bytes, ImportedLegs]
+    ) -> None:
         """Raise `EngineStopped` if the file may not be the book that was imported before.
 
         That is the case if the book has several files, or if the file has a new path and is missing the earliest
         transactions or most of them.
         """
-        from_here, from_several = await self.catalogue.origins()
+        from_here, from_several = await self.catalogue.load_origins()
         first_ns = min(legs[0].effective_at_ns for legs in live.values())
         has_earliest = any(
-            legs[0].effective_at_ns == first_ns for reference, legs in live.items() if reference not in gone
+            legs[0].effective_at_ns == first_ns for reference, legs in live.items() if reference not in removed
         )
-        if from_several or not (from_here or (has_earliest and 2 * len(gone) <= len(live))):
+        if from_several or not (from_here or (has_earliest and 2 * len(removed) <= len(live))):
             message = (
-                f"{self._path} lacks {len(gone)} of the {len(live)} transactions that were imported to its accounts"
+                f"{self._path} lacks {len(removed)} of the {len(live)} transactions that were imported to its accounts"
             )
-            raise EngineStopped(ExitCode.USAGE, f"{message}: {CHOICES}")
+            raise EngineStopped(ExitCode.USAGE, f"{message}: {BOOK_MISMATCH_ADVICE}")
 
-    async def _reversals(self, earlier: Earlier, gone: Mapping[bytes, Legs]) -> tuple[tuple[PlannedTransfer, ...], ...]:
+    async def _plan_reversals(
+        self, previous: PreviousImports, removed: Mapping[bytes, ImportedLegs]
+    ) -> tuple[tuple[PlannedTransfer, ...], ...]:
         """Plan the reversal of the transactions, using ids that have not been refused before."""
         commodities = {number: code for code, number in self._ledgers.items()}
-        parents = {reference: digest_of("reversal", reference.hex(), 0) for reference in gone}
+        parents = {reference: hash_values("reversal", reference.hex(), 0) for reference in removed}
         attempt = 0
-        while refused := await earlier.spent(set(parents.values())):
+        while refused := await previous.find_spent_references(set(parents.values())):
             attempt += 1
             to_retry = (reference for reference, parent in parents.items() if parent in refused)
-            parents |= {reference: digest_of("reversal", reference.hex(), attempt) for reference in to_retry}
+            parents |= {reference: hash_values("reversal", reference.hex(), attempt) for reference in to_retry}
         chains = (
-            (parents[original], reversal(original, legs, parents[original], commodities))
-            for original, legs in gone.items()
+            (parents[original], build_reversal_chain(original, legs, parents[original], commodities))
+            for original, legs in removed.items()
         )
-        return tuple(earlier.as_posted(parent, chain, late=self._book.late) for parent, chain in chains)
+        return tuple(previous.align_with_posted(parent, chain, late=self._book.late) for parent, chain in chains)
 
-    async def _existing(self, accounts: Sequence[bytes]) -> set[bytes]:
+    async def _filter_existing(self, accounts: Sequence[bytes]) -> set[bytes]:
         """Return the ids of those accounts that exist."""
         stub, existing = PostingServiceStub(self._channel), set[bytes]()
         for first in range(0, len(accounts), BATCH_TRANSFERS_MAX):
             request = GetAccountsRequest(ids=accounts[first : first + BATCH_TRANSFERS_MAX])
-            response = await ask(stub.GetAccounts, request, lambda reply: reply.accounts)
+            response = await call_with_retries(stub.GetAccounts, request, lambda reply: reply.accounts)
             existing |= {result.state.account.id for result in response.accounts if result.HasField("state")}
         return existing

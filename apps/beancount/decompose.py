@@ -48,7 +48,7 @@ class Movement(NamedTuple):
     """The amount in minor units, always positive."""
 
 
-class Decomposed(NamedTuple):
+class DecomposedTransaction(NamedTuple):
     """A Beancount transaction expressed as an ordered list of movements."""
 
     movements: tuple[Movement, ...]
@@ -62,13 +62,13 @@ class Decomposed(NamedTuple):
             yield movement.credit
 
 
-Amounts = list[tuple[str, int]]
+AccountAmounts = list[tuple[str, int]]
 """The (account, minor units) pairs of one commodity. A positive amount is a debit and a negative amount a credit."""
 
 
-def decompose(transaction: Transaction, scales: Mapping[str, int]) -> Decomposed:
+def decompose(transaction: Transaction, scales: Mapping[str, int]) -> DecomposedTransaction:
     """Split a transaction into movements. Raise `ValueError` if a number has more decimals than its ledger."""
-    by_commodity: dict[str, Amounts] = {}
+    by_commodity: dict[str, AccountAmounts] = {}
     for posting in transaction.postings:
         units = minor_units(posting.number, scales[posting.commodity])
         if units:
@@ -76,19 +76,19 @@ def decompose(transaction: Transaction, scales: Mapping[str, int]) -> Decomposed
     counterpart = ROUNDING if len(by_commodity) == 1 else TRADING
     movements: list[Movement] = []
     for commodity, amounts in by_commodity.items():
-        movements += _matched(commodity, _balanced(_netted(amounts), counterpart))
+        movements += _pair_postings(commodity, _add_counterpart(_net_accounts(amounts), counterpart))
     moving = sum(len(amounts) for amounts in by_commodity.values())
-    return Decomposed(tuple(movements), len(transaction.postings) - moving)
+    return DecomposedTransaction(tuple(movements), len(transaction.postings) - moving)
 
 
-def _netted(amounts: Amounts) -> Amounts:
+def _net_accounts(amounts: AccountAmounts) -> AccountAmounts:
     """Net each account that appears on both sides at its first posting, because a transfer needs two different
     accounts.
     """
     on_both_sides = {account for account, units in amounts if units > 0} & {
         account for account, units in amounts if units < 0
     }
-    netted: Amounts = []
+    netted: AccountAmounts = []
     for account, units in amounts:
         if account not in on_both_sides:
             netted.append((account, units))
@@ -97,13 +97,13 @@ def _netted(amounts: Amounts) -> Amounts:
     return [(account, units) for account, units in netted if units]
 
 
-def _balanced(amounts: Amounts, counterpart: str) -> Amounts:
+def _add_counterpart(amounts: AccountAmounts, counterpart: str) -> AccountAmounts:
     """Append a posting to `counterpart` that makes the amounts sum to zero, if they do not already."""
     imbalance = sum(units for _, units in amounts)
     return [*amounts, (counterpart, -imbalance)] if imbalance else amounts
 
 
-def _matched(commodity: str, amounts: Amounts) -> Iterable[Movement]:
+def _pair_postings(commodity: str, amounts: AccountAmounts) -> Iterable[Movement]:
     """Pair debits with credits greedily, in posting order. The amounts must sum to zero."""
     debits = [(AccountKey(account, commodity), units) for account, units in amounts if units > 0]
     credits = [(AccountKey(account, commodity), -units) for account, units in amounts if units < 0]

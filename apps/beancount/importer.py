@@ -9,13 +9,13 @@ from typing import NamedTuple
 
 import grpc
 
-from apps.beancount.assertions import EXACT, Failed, Kept, Reader, compare
-from apps.beancount.catalogue import ask, until_settled
-from apps.beancount.changes import Book, Changes, Comparison
-from apps.beancount.plan import Plan, PlannedAccount, make_plan, needed_scales
-from apps.beancount.posting import Pace, Poster, Progress
-from apps.beancount.source import Balances, Place, Source
-from apps.common.connection import LedgerInfo, name_of
+from apps.beancount.assertions import EXACT_CONTEXT, BalanceReader, FailedAssertion, KeptTransactions, compare_balances
+from apps.beancount.catalogue import call_with_retries, wait_until_settled
+from apps.beancount.changes import BookOptions, ImportChanges, ImportComparison
+from apps.beancount.plan import ImportPlan, PlannedAccount, compute_required_scales, make_plan
+from apps.beancount.posting import ChainPoster, PostingPace, ProgressCallback
+from apps.beancount.source import Balances, BeancountFile, SourceLocation
+from apps.common.connection import LedgerInfo, enum_value_name
 from apps.common.values import decimal_places
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.exit_codes import EngineStopped, ExitCode
@@ -25,7 +25,7 @@ from postingengine.v1.posting_service_pb2 import CreateAccountsRequest
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 
 
-class Report(NamedTuple):
+class ImportReport(NamedTuple):
     """The results of an import. `posting-engine import --json` prints these fields by name."""
 
     file: str
@@ -47,7 +47,7 @@ class Report(NamedTuple):
     """
     unknown_then_asked_again: int
     assertions: int
-    assertions_failed: list[Failed]
+    assertions_failed: list[FailedAssertion]
     balances: int
     balances_differing: list[str]
 
@@ -58,14 +58,14 @@ class Report(NamedTuple):
         if self.refused:
             transfer, outcome = self.refusals[0]
             message = f"{self.refused} transfers were refused, the first is {transfer}: {outcome}"
-            if outcome == name_of(Outcome, Outcome.OUTCOME_DAY_CLOSED):
+            if outcome == enum_value_name(Outcome, Outcome.OUTCOME_DAY_CLOSED):
                 message += "; --late posts them anyway"
             if self.held_back:
                 message += f"; new transactions that may replace these were not posted: {self.held_back}"
             raise EngineStopped(ExitCode.REFUSED, message)
         if self.assertions_failed:
             failure = self.assertions_failed[0]
-            location = Place(line=failure.line, file=failure.file).place
+            location = SourceLocation(line=failure.line, file=failure.file).location
             message = (
                 f"{location}: {failure.account} has {failure.found} {failure.commodity}, "
                 f"not {failure.expected}, on {failure.date}"
@@ -80,46 +80,48 @@ class Report(NamedTuple):
             raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}; was something else posted to that account?")
 
 
-class Import:
+class BeancountImport:
     """One import of a Beancount file over one connection."""
 
     def __init__(
         self,
-        source: Source,
+        source: BeancountFile,
         path: Path,
         channel: grpc.aio.Channel,
         ledgers: Sequence[LedgerInfo],
-        book: Book = Book(),  # noqa: B008
+        book: BookOptions = BookOptions(),  # noqa: B008
     ) -> None:
         """Plan the import. Raise `EngineStopped` if the cluster's ledgers cannot hold the file's amounts."""
         self.source = source
         self._path = path
         self._channel = channel
-        self._scales = {code: ledger_info.scale for code, ledger_info in matching_ledgers(source, ledgers).items()}
-        self._numbers = {ledger_info.code: ledger_info.number for ledger_info in ledgers}
-        self.plan: Plan = make_plan(source, self._scales, book.name)
-        self.reader = Reader(channel, self.plan.accounts, self._scales)
-        self._comparison = Comparison(channel, path, book, self._numbers)
+        self._scales = {code: ledger_info.scale for code, ledger_info in resolve_ledgers(source, ledgers).items()}
+        self._ledger_numbers = {ledger_info.code: ledger_info.number for ledger_info in ledgers}
+        self.plan: ImportPlan = make_plan(source, self._scales, book.name)
+        self.reader = BalanceReader(channel, self.plan.accounts, self._scales)
+        self._comparison = ImportComparison(channel, path, book, self._ledger_numbers)
 
-    async def prepare(self) -> Changes:
+    async def prepare(self) -> ImportChanges:
         """Compare the file with the cluster. Raise `EngineStopped` if the file seems to be a different book."""
-        return await self._comparison.changes(self.source, self._scales, self.plan)
+        return await self._comparison.compute_changes(self.source, self._scales, self.plan)
 
-    async def run(self, changes: Changes, pace: Pace, progress: Progress) -> Report:
+    async def run(self, changes: ImportChanges, pace: PostingPace, progress: ProgressCallback) -> ImportReport:
         """Apply the changes and verify the balances.
 
         Refusals appear in the report. Raise `EngineStopped` if the cluster is unavailable.
         """
         plan = changes.plan
         await self._comparison.catalogue.add_origin(several=bool(changes.kept))
-        created = await self._create_accounts(plan.accounts, self._numbers)
-        await self._comparison.catalogue.add_starts(changes.starts)
-        reversal_tally = await Poster(self._channel, self._numbers, pace, lambda _: None).post(changes.reversals)
+        created = await self._create_accounts(plan.accounts, self._ledger_numbers)
+        await self._comparison.catalogue.add_start_accounts(changes.start_accounts)
+        reversal_tally = await ChainPoster(self._channel, self._ledger_numbers, pace, lambda _: None).post(
+            changes.reversals
+        )
         chains = () if reversal_tally.refused else plan.chains
-        tally = await Poster(self._channel, self._numbers, pace, progress).post(chains)
-        await until_settled(self._channel)
-        balances = await self.reader.balances()
-        return Report(
+        tally = await ChainPoster(self._channel, self._ledger_numbers, pace, progress).post(chains)
+        await wait_until_settled(self._channel)
+        balances = await self.reader.read_balances()
+        return ImportReport(
             file=str(self._path),
             transactions=plan.transactions,
             empty_transactions=plan.empty_transactions,
@@ -132,23 +134,25 @@ class Import:
             refused=reversal_tally.refused + tally.refused,
             refusals=reversal_tally.refusals + tally.refusals,
             reversed=reversal_tally.posted + reversal_tally.replayed,
-            held_back=changes.new if reversal_tally.refused else 0,
+            held_back=changes.new_count if reversal_tally.refused else 0,
             unknown_then_asked_again=tally.unknown,
             assertions=len(self.source.assertions),
-            assertions_failed=await self.reader.failed(self.source.assertions, Kept(changes.kept)),
+            assertions_failed=await self.reader.check_assertions(
+                self.source.assertions, KeptTransactions(changes.kept)
+            ),
             balances=len(balances),
-            balances_differing=compare(balances, self._expected(changes)),
+            balances_differing=compare_balances(balances, self._compute_expected_balances(changes)),
         )
 
-    def _expected(self, changes: Changes) -> Balances:
+    def _compute_expected_balances(self, changes: ImportChanges) -> Balances:
         """Return the balances that the file's accounts should have: Beancount's balances plus the kept transactions."""
         expected = dict(self.source.balances)
         keys = {planned.id: planned.key for planned in changes.plan.accounts}
         for leg in (leg for legs in changes.kept for leg in legs):
-            for account, units in ((leg.debit, leg.left), (leg.credit, -leg.left)):
+            for account, units in ((leg.debit, leg.remaining), (leg.credit, -leg.remaining)):
                 if account in keys:
-                    kept_amount = EXACT.scaleb(Decimal(units), -self._scales[keys[account].commodity])
-                    expected[keys[account]] = EXACT.add(expected.get(keys[account], Decimal(0)), kept_amount)
+                    kept_amount = EXACT_CONTEXT.scaleb(Decimal(units), -self._scales[keys[account].commodity])
+                    expected[keys[account]] = EXACT_CONTEXT.add(expected.get(keys[account], Decimal(0)), kept_amount)
         return expected
 
     async def _create_accounts(self, accounts: Sequence[PlannedAccount], numbers: Mapping[str, int]) -> int:
@@ -160,7 +164,7 @@ class Import:
                 Account(id=planned.id, ledger=numbers[planned.key.commodity], code=planned.code, name=planned.key.name)
                 for planned in batch
             ]
-            response = await ask(
+            response = await call_with_retries(
                 stub.CreateAccounts, CreateAccountsRequest(accounts=messages), lambda reply: reply.results
             )
             for account, result in zip(batch, response.results, strict=True):
@@ -171,30 +175,30 @@ class Import:
         return created_count
 
 
-def missing_scales(source: Source, ledgers: Sequence[LedgerInfo]) -> dict[str, int]:
+def find_missing_ledgers(source: BeancountFile, ledgers: Sequence[LedgerInfo]) -> dict[str, int]:
     """Return the file's commodities that have no ledger, with the decimal places that each needs."""
     codes = {ledger_info.code for ledger_info in ledgers}
-    return {code: scale for code, scale in needed_scales(source).items() if code not in codes}
+    return {code: scale for code, scale in compute_required_scales(source).items() if code not in codes}
 
 
-def matching_ledgers(source: Source, ledgers: Sequence[LedgerInfo]) -> dict[str, LedgerInfo]:
+def resolve_ledgers(source: BeancountFile, ledgers: Sequence[LedgerInfo]) -> dict[str, LedgerInfo]:
     """Return the ledger of each commodity.
 
     Raise `EngineStopped` if a ledger is missing or has too few decimal places.
     """
     by_code = {ledger_info.code: ledger_info for ledger_info in ledgers}
-    needed = needed_scales(source)
+    needed = compute_required_scales(source)
     for transaction in source.transactions:
         for number, commodity in ((posting.number, posting.commodity) for posting in transaction.postings):
             ledger = by_code.get(commodity)
             if ledger is None:
-                missing = " ".join(f"{code}:{scale}" for code, scale in missing_scales(source, ledgers).items())
-                message = f"{transaction.place}: the cluster has no ledger for {commodity}"
+                missing = " ".join(f"{code}:{scale}" for code, scale in find_missing_ledgers(source, ledgers).items())
+                message = f"{transaction.location}: the cluster has no ledger for {commodity}"
                 remedy = f"`posting-engine ledgers add {missing}` adds the missing ledgers, as does --add-ledgers here"
                 raise EngineStopped(ExitCode.USAGE, f"{message}: {remedy}; decimal places cannot be changed later")
             if decimal_places(number) > ledger.scale:
                 message = (
-                    f"{transaction.place}: {number} {commodity} is finer than its ledger, which has {ledger.scale}"
+                    f"{transaction.location}: {number} {commodity} is finer than its ledger, which has {ledger.scale}"
                 )
                 raise EngineStopped(ExitCode.USAGE, f"{message} decimal places: import into a cluster with a finer one")
     return {code: by_code[code] for code in needed}

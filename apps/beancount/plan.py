@@ -14,17 +14,25 @@ from collections.abc import Collection, Mapping, Sequence
 from decimal import Decimal
 from typing import Final, NamedTuple
 
-from apps.beancount.decompose import ROUNDING, TRADING, AccountKey, Decomposed, Movement, decompose
-from apps.beancount.source import Source, Transaction
+from apps.beancount.decompose import ROUNDING, TRADING, AccountKey, DecomposedTransaction, Movement, decompose
+from apps.beancount.source import BeancountFile, Transaction
 from apps.common.values import TIME_NS_MAX, day_start_ns, decimal_places, id_of_name
-from apps.matching.amounts import digits_of
+from apps.matching.amounts import get_currency_decimals
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.texts import fitted
 
-LEDGER_CODES: Final = {"Assets": 1, "Liabilities": 2, "Equity": 3, "Income": 4, "Expenses": 5, TRADING: 6, ROUNDING: 7}
+ACCOUNT_CODE_BY_ROOT: Final = {
+    "Assets": 1,
+    "Liabilities": 2,
+    "Equity": 3,
+    "Income": 4,
+    "Expenses": 5,
+    TRADING: 6,
+    ROUNDING: 7,
+}
 """The account code for each root account name. Other root names get the code 0."""
 ID_BYTES: Final = 16
-_PERSON: Final = b"pe-beancount-1"
+_HASH_PERSONALIZATION: Final = b"pe-beancount-1"
 """The BLAKE2 personalization that separates these ids from all others.
 
 A changed derivation needs a new number, so that it cannot collide with old imports.
@@ -61,7 +69,7 @@ class PlannedTransfer(NamedTuple):
     """Whether to post the transfer even if its business day is closed."""
 
 
-class Plan(NamedTuple):
+class ImportPlan(NamedTuple):
     """All accounts and transfers of an import."""
 
     accounts: tuple[PlannedAccount, ...]
@@ -73,7 +81,9 @@ class Plan(NamedTuple):
     """The number of transactions that move no money, for which nothing is posted."""
 
 
-def make_plan(source: Source, scales: Mapping[str, int], book: str = "", spent: Collection[bytes] = ()) -> Plan:
+def make_plan(
+    source: BeancountFile, scales: Mapping[str, int], book: str = "", spent: Collection[bytes] = ()
+) -> ImportPlan:
     """Plan the import, given each commodity's scale. Raise `EngineStopped` if a number does not fit its ledger.
 
     `book` separates these accounts and ids from those of other books. `spent` holds references that must not be used
@@ -82,37 +92,37 @@ def make_plan(source: Source, scales: Mapping[str, int], book: str = "", spent: 
     chains, zero_postings, occurrences = [], 0, Counter[bytes]()
     accounts: dict[AccountKey, PlannedAccount] = {}
     for transaction in source.transactions:
-        content = content_digest(transaction, book)
+        content = hash_transaction(transaction, book)
         decomposed = _decompose(transaction, scales)
         for key in decomposed.accounts():
-            accounts.setdefault(key, planned_account(key, book))
-        while (reference := part_digest(content, occurrences[content])) in spent:
+            accounts.setdefault(key, plan_account(key, book))
+        while (reference := derive_child_id(content, occurrences[content])) in spent:
             occurrences[content] += 1
-        chains.append(_chain(transaction, reference, decomposed.movements, accounts))
+        chains.append(_build_chain(transaction, reference, decomposed.movements, accounts))
         occurrences[content] += 1
         zero_postings += decomposed.zero_postings
     moving = tuple(chain for chain in chains if chain)
-    return Plan(tuple(accounts.values()), moving, len(chains), zero_postings, len(chains) - len(moving))
+    return ImportPlan(tuple(accounts.values()), moving, len(chains), zero_postings, len(chains) - len(moving))
 
 
-def _decompose(transaction: Transaction, scales: Mapping[str, int]) -> Decomposed:
+def _decompose(transaction: Transaction, scales: Mapping[str, int]) -> DecomposedTransaction:
     try:
         return decompose(transaction, scales)
     except ValueError as error:
-        raise EngineStopped(ExitCode.USAGE, f"{transaction.place}: {error}") from error
+        raise EngineStopped(ExitCode.USAGE, f"{transaction.location}: {error}") from error
 
 
-def _chain(
+def _build_chain(
     transaction: Transaction,
     reference: bytes,
     movements: Sequence[Movement],
     accounts: Mapping[AccountKey, PlannedAccount],
 ) -> tuple[PlannedTransfer, ...]:
-    effective_at_ns = _day_ns(transaction)
+    effective_at_ns = _business_date_ns(transaction)
     description = fitted(" | ".join(text for text in (transaction.payee, transaction.narration) if text))
     return tuple(
         PlannedTransfer(
-            id=part_digest(reference, leg),
+            id=derive_child_id(reference, leg),
             debit=accounts[movement.debit].id,
             credit=accounts[movement.credit].id,
             commodity=movement.debit.commodity,
@@ -126,56 +136,58 @@ def _chain(
     )
 
 
-def planned_account(key: AccountKey, book: str = "") -> PlannedAccount:
+def plan_account(key: AccountKey, book: str = "") -> PlannedAccount:
     """Return the engine account for a Beancount account and commodity."""
     name = f"{book}/{key.name}" if book else key.name
-    return PlannedAccount(key, id_of_name(name), LEDGER_CODES.get(key.account.split(":")[0], 0))
+    return PlannedAccount(key, id_of_name(name), ACCOUNT_CODE_BY_ROOT.get(key.account.split(":")[0], 0))
 
 
-def needed_scales(source: Source) -> dict[str, int]:
+def compute_required_scales(source: BeancountFile) -> dict[str, int]:
     """Return the decimal places that each commodity needs to hold all of its numbers exactly, and at least those of the
     currency.
     """
     scales: dict[str, int] = {}
     for transaction in source.transactions:
         for posting in transaction.postings:
-            scale_so_far = scales.get(posting.commodity) or digits_of(posting.commodity)
+            scale_so_far = scales.get(posting.commodity) or get_currency_decimals(posting.commodity)
             scales[posting.commodity] = max(decimal_places(posting.number), scale_so_far)
     return scales
 
 
-def content_digest(transaction: Transaction, book: str = "") -> bytes:
+def hash_transaction(transaction: Transaction, book: str = "") -> bytes:
     """Return a 16-byte hash of the transaction's contents. Equal numbers hash equally, such as 5 and 5.00."""
-    postings = [[posting.account, _number(posting.number), posting.commodity] for posting in transaction.postings]
+    postings = [
+        [posting.account, _format_canonical(posting.number), posting.commodity] for posting in transaction.postings
+    ]
     content = [str(transaction.date), transaction.payee, transaction.narration, postings]
-    return digest_of(*content, *([book] if book else []))
+    return hash_values(*content, *([book] if book else []))
 
 
-def digest_of(*content: object) -> bytes:
+def hash_values(*content: object) -> bytes:
     """Return a 16-byte hash of strings, numbers and lists of them."""
-    return _blake(json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode(errors="surrogatepass"))
+    return _hash_bytes(json.dumps(content, ensure_ascii=False, separators=(",", ":")).encode(errors="surrogatepass"))
 
 
-def part_digest(parent: bytes, number: int) -> bytes:
+def derive_child_id(parent: bytes, number: int) -> bytes:
     """Derive the numbered child of a digest: a transaction's reference from its contents, or a leg's id from the
     reference.
     """
-    return _blake(parent + number.to_bytes(8, "big"))
+    return _hash_bytes(parent + number.to_bytes(8, "big"))
 
 
-def _day_ns(transaction: Transaction) -> int:
+def _business_date_ns(transaction: Transaction) -> int:
     """Return the transaction's date in nanoseconds since the epoch.
 
     Raise `EngineStopped` if the engine cannot store it.
     """
     day_ns = day_start_ns(transaction.date)
     if day_ns > TIME_NS_MAX:
-        message = f"{transaction.place}: the date {transaction.date} cannot be recorded; the last is in April 2262"
+        message = f"{transaction.location}: the date {transaction.date} cannot be recorded; the last is in April 2262"
         raise EngineStopped(ExitCode.USAGE, message)
     return day_ns
 
 
-def _number(number: Decimal) -> str:
+def _format_canonical(number: Decimal) -> str:
     """Format a number in canonical form. `Decimal.normalize` is not used, because it rounds to 28 digits."""
     if number == 0:
         return "0"
@@ -183,5 +195,5 @@ def _number(number: Decimal) -> str:
     return text.rstrip("0").rstrip(".") if "." in text else text
 
 
-def _blake(content: bytes) -> bytes:
-    return hashlib.blake2b(content, digest_size=ID_BYTES, person=_PERSON).digest()
+def _hash_bytes(content: bytes) -> bytes:
+    return hashlib.blake2b(content, digest_size=ID_BYTES, person=_HASH_PERSONALIZATION).digest()

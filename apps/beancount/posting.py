@@ -10,7 +10,7 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from apps.beancount.plan import PlannedTransfer
-from apps.common.connection import fault_sentence, logged_nothing, name_of, status_of
+from apps.common.connection import enum_value_name, format_fault, is_known_not_logged, status_of
 from apps.common.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import open_channel
@@ -23,7 +23,7 @@ from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind, 
 RETRY_PAUSE_S_MIN: Final = 0.05
 RETRY_PAUSE_S_MAX: Final = 0.3
 REFUSALS_KEPT_MAX: Final = 20
-NEVER_RETRIED: Final = frozenset(
+PERMANENT_ERROR_CODES: Final = frozenset(
     code.value[0]
     for code in (
         grpc.StatusCode.INVALID_ARGUMENT,
@@ -40,11 +40,11 @@ After any other code, the outcome is unknown or the batch was not admitted.
 
 Chain = Sequence[PlannedTransfer]
 
-ATTEMPT_S_MAX: Final = 5.0
-DOUBLINGS_MAX: Final = 30
+ATTEMPT_TIMEOUT_S_MAX: Final = 5.0
+TIMEOUT_DOUBLINGS_MAX: Final = 30
 
 
-class Pace(NamedTuple):
+class PostingPace(NamedTuple):
     """The batch size, concurrency, rate limit and timeouts for posting."""
 
     batch_transfers: int = 64
@@ -52,17 +52,17 @@ class Pace(NamedTuple):
     in_flight_batches: int = 4
     transfers_per_s: float = 0
     """The rate limit, or 0 for no limit."""
-    attempt_s: float = 5.0
+    attempt_timeout_s: float = 5.0
     """Timeout of the first attempt.
 
     It doubles with each retry up to `ATTEMPT_TIMEOUT_S_MAX`, because constant short timeouts would add load to a slow
     machine.
     """
-    give_up_s: float = 120.0
+    retry_timeout_s: float = 120.0
     """How long one batch is retried before the import stops. Running the import again resumes it."""
 
 
-class Tally:
+class PostingTally:
     """Counts the transfers that have been posted, replayed (already known to the engine) or refused so far."""
 
     def __init__(self) -> None:
@@ -75,7 +75,7 @@ class Tally:
         """The number of transfers that were retried because an attempt left their outcome unknown."""
         self.in_flight = 0
         """The number of batches that are awaiting a response."""
-        self.asked_at_s = 0.0
+        self.last_sent_at_s = 0.0
         """The monotonic time at which the most recently answered attempt was sent."""
 
     @property
@@ -88,46 +88,48 @@ class Tally:
         if result.outcome != Outcome.OUTCOME_POSTED:
             self.refused += 1
             if len(self.refusals) < REFUSALS_KEPT_MAX:
-                self.refusals.append((id_text(transfer.id), name_of(Outcome, result.outcome)))
+                self.refusals.append((id_text(transfer.id), enum_value_name(Outcome, result.outcome)))
         elif result.replayed:
             self.replayed += 1
         else:
             self.posted += 1
 
 
-Progress = Callable[[Tally], Awaitable[object] | None]
+ProgressCallback = Callable[[PostingTally], Awaitable[object] | None]
 """A callback that runs after each response.
 
 If it returns an awaitable, the worker awaits it before sending its next request.
 """
 
 
-class Poster:
+class ChainPoster:
     """Posts chains of transfers through one router or node."""
 
-    def __init__(self, channel: grpc.aio.Channel, ledgers: Mapping[str, int], pace: Pace, progress: Progress) -> None:
+    def __init__(
+        self, channel: grpc.aio.Channel, ledgers: Mapping[str, int], pace: PostingPace, progress: ProgressCallback
+    ) -> None:
         """Create a poster. `ledgers` maps each commodity to its ledger number."""
-        self.tally = Tally()
+        self.tally = PostingTally()
         self._stub = PostingServiceStub(channel)
         self._ledgers = ledgers
         self._pace = pace
         self._progress = progress
         self._next_start_s = 0.0
 
-    async def post(self, chains: Iterable[Chain]) -> Tally:
+    async def post(self, chains: Iterable[Chain]) -> PostingTally:
         """Post all chains. Raise `EngineStopped` if a batch times out or fails with an error that cannot be retried."""
-        batches = batches_of(chains, self._pace.batch_transfers)
+        batches = split_into_batches(chains, self._pace.batch_transfers)
         try:
             async with asyncio.TaskGroup() as group:
                 for _ in range(self._pace.in_flight_batches):
-                    group.create_task(self._work(batches))
+                    group.create_task(self._run_worker(batches))
         except* EngineStopped as stopped:
             failure = stopped.exceptions[0]
         else:
             return self.tally
         raise failure
 
-    async def _work(self, batches: Iterator[list[Chain]]) -> None:
+    async def _run_worker(self, batches: Iterator[list[Chain]]) -> None:
         for batch in batches:  # All workers share this iterator.
             await self._wait_for_turn(sum(map(len, batch)))
             await self._post_until_answered(batch)
@@ -142,14 +144,14 @@ class Poster:
         await asyncio.sleep(start_s - now_s)
 
     async def _post_until_answered(self, chains: list[Chain]) -> None:
-        deadline_s = time.monotonic() + self._pace.give_up_s
+        deadline_s = time.monotonic() + self._pace.retry_timeout_s
         attempt, pause_s = 0, RETRY_PAUSE_S_MIN
         while chains:
             attempt += 1
             chains = await self._attempt(chains, attempt)
             if chains and time.monotonic() > deadline_s:
                 message = (
-                    f"no answer within {self._pace.give_up_s:g} s: start the import again, and it resumes "
+                    f"no answer within {self._pace.retry_timeout_s:g} s: start the import again, and it resumes "
                     "where it stopped"
                 )
                 raise EngineStopped(ExitCode.UNREACHABLE, message)
@@ -159,30 +161,30 @@ class Poster:
 
     async def _attempt(self, chains: list[Chain], attempt: int) -> list[Chain]:
         """Send the chains once, and return those that must be retried."""
-        transfers = [self._message(planned) for chain in chains for planned in chain]
+        transfers = [self._build_message(planned) for chain in chains for planned in chain]
         request = PostTransfersRequest(transfers=transfers, attempt=attempt)
         self.tally.in_flight += 1
         sent_at_s = time.monotonic()
         try:
-            response = await self._stub.PostTransfers(request, timeout=self._patience_s(attempt))
+            response = await self._stub.PostTransfers(request, timeout=self._attempt_timeout_s(attempt))
         except grpc.aio.AioRpcError as error:
             self._note_fault(status_of(error), len(transfers))
             return chains
         finally:
             self.tally.in_flight -= 1
-        self.tally.asked_at_s = sent_at_s
+        self.tally.last_sent_at_s = sent_at_s
         results = iter(response.results)
-        to_retry = [chain for chain in chains if not self._counted(chain, [next(results) for _ in chain])]
+        to_retry = [chain for chain in chains if not self._count_outcomes(chain, [next(results) for _ in chain])]
         wait = self._progress(self.tally)
         if wait is not None:
             await wait
         return to_retry
 
-    def _patience_s(self, attempt: int) -> float:
-        first_s = self._pace.attempt_s
-        return max(first_s, min(first_s * 2.0 ** min(attempt - 1, DOUBLINGS_MAX), ATTEMPT_S_MAX))
+    def _attempt_timeout_s(self, attempt: int) -> float:
+        first_s = self._pace.attempt_timeout_s
+        return max(first_s, min(first_s * 2.0 ** min(attempt - 1, TIMEOUT_DOUBLINGS_MAX), ATTEMPT_TIMEOUT_S_MAX))
 
-    def _counted(self, chain: Chain, results: list[TransferResult]) -> bool:
+    def _count_outcomes(self, chain: Chain, results: list[TransferResult]) -> bool:
         """Count a chain's outcomes.
 
         Return False if any leg got a fault, in which case the whole chain must be retried.
@@ -196,12 +198,12 @@ class Poster:
         return True
 
     def _note_fault(self, fault: Status, transfers: int) -> None:
-        if fault.code in NEVER_RETRIED:
-            raise EngineStopped(ExitCode.REFUSED, f"the engine rejected a transfer: {fault_sentence(fault)}")
-        if not logged_nothing(fault):
+        if fault.code in PERMANENT_ERROR_CODES:
+            raise EngineStopped(ExitCode.REFUSED, f"the engine rejected a transfer: {format_fault(fault)}")
+        if not is_known_not_logged(fault):
             self.tally.unknown += transfers
 
-    def _message(self, planned: PlannedTransfer) -> Transfer:
+    def _build_message(self, planned: PlannedTransfer) -> Transfer:
         flags = {TransferFlag.TRANSFER_FLAG_LINKED: planned.linked, TransferFlag.TRANSFER_FLAG_LATE: planned.late}
         return Transfer(
             id=planned.id,
@@ -228,10 +230,10 @@ async def connect(address: str, credentials: grpc.ChannelCredentials | None = No
         try:
             yield channel
         except grpc.aio.AioRpcError as error:
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{address}: {fault_sentence(status_of(error))}") from error
+            raise EngineStopped(ExitCode.UNREACHABLE, f"{address}: {format_fault(status_of(error))}") from error
 
 
-def batches_of(chains: Iterable[Chain], transfers: int) -> Iterator[list[Chain]]:
+def split_into_batches(chains: Iterable[Chain], transfers: int) -> Iterator[list[Chain]]:
     """Yield batches of about `transfers` transfers each, without splitting a chain."""
     batch: list[Chain] = []
     for chain in chains:

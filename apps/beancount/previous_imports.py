@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 import grpc
 
-from apps.beancount.catalogue import ask
-from apps.beancount.plan import PlannedTransfer, part_digest
-from apps.common.transfer_display import reversed_not_told
+from apps.beancount.catalogue import call_with_retries
+from apps.beancount.plan import PlannedTransfer, derive_child_id
+from apps.common.transfer_display import explain_unknown_reversed_amount
 from apps.common.values import id_text
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.amounts import unsigned
@@ -21,19 +21,19 @@ from postingengine.v1.posting_service_pb2 import GetTransfersRequest, ListEntrie
 from postingengine.v1.posting_service_pb2_grpc import PostingServiceStub
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferFlag, TransferKind
 
-READS_AT_ONCE_MAX: Final = 16
+CONCURRENT_READS_MAX: Final = 16
 IDS_PER_READ_MAX: Final = 1000
 ENTRIES_PER_PAGE: Final = 8190
 
 
-class Leg(NamedTuple):
+class ImportedLeg(NamedTuple):
     """A transfer that an earlier import posted."""
 
     id: bytes
     debit: bytes
     credit: bytes
     ledger: int
-    left: int
+    remaining: int
     """The amount that was moved and not reversed, in minor units. It is 0 if the transfer was refused."""
     effective_at_ns: int
     linked: bool
@@ -43,18 +43,18 @@ class Leg(NamedTuple):
     """Whether the transfer was allowed to post into a closed business day."""
 
 
-Legs = tuple[Leg, ...]
+ImportedLegs = tuple[ImportedLeg, ...]
 
 
-class Explored(NamedTuple):
+class ReachableImports(NamedTuple):
     """The accounts and imported transactions that are reachable from some starting accounts."""
 
     accounts: set[bytes]
-    live: dict[bytes, Legs]
+    live: dict[bytes, ImportedLegs]
     """The transactions that are not fully reversed, by reference."""
 
 
-class Earlier:
+class PreviousImports:
     """Looks up previously imported transactions and caches the results."""
 
     def __init__(self, channel: grpc.aio.Channel, shared: Collection[bytes]) -> None:
@@ -63,12 +63,12 @@ class Earlier:
         The walk does not pass through the `shared` accounts, because unrelated books all use them.
         """
         self._stub = PostingServiceStub(channel)
-        self._permits = asyncio.Semaphore(READS_AT_ONCE_MAX)
+        self._permits = asyncio.Semaphore(CONCURRENT_READS_MAX)
         self._shared = frozenset(shared)
-        self._known: dict[bytes, Legs] = {}
+        self._legs_by_reference: dict[bytes, ImportedLegs] = {}
         self._references: dict[bytes, set[bytes]] = {}
 
-    async def spent(self, references: Collection[bytes]) -> set[bytes]:
+    async def find_spent_references(self, references: Collection[bytes]) -> set[bytes]:
         """Return the references of transactions that were refused or reversed.
 
         Posting their ids again would only replay the old outcome.
@@ -77,17 +77,20 @@ class Earlier:
         return {
             reference
             for reference in references
-            if self._known[reference] and not any(leg.left for leg in self._known[reference])
+            if self._legs_by_reference[reference]
+            and not any(leg.remaining for leg in self._legs_by_reference[reference])
         }
 
-    def as_posted(self, parent: bytes, chain: Sequence[PlannedTransfer], *, late: bool) -> tuple[PlannedTransfer, ...]:
+    def align_with_posted(
+        self, parent: bytes, chain: Sequence[PlannedTransfer], *, late: bool
+    ) -> tuple[PlannedTransfer, ...]:
         """Return the chain with the descriptions and flags of the legs that are already posted, because the same ids
         would be refused with different values.
 
         `parent` is the digest from which the chain's ids are derived, and must have been looked up. `late` applies to
         legs that are not posted yet.
         """
-        posted = {leg.id: leg for leg in self._known[parent]}
+        posted = {leg.id: leg for leg in self._legs_by_reference[parent]}
         return tuple(
             planned._replace(description=posted[planned.id].description, late=posted[planned.id].late)
             if planned.id in posted
@@ -95,26 +98,26 @@ class Earlier:
             for planned in chain
         )
 
-    async def explore(self, accounts: Iterable[bytes]) -> Explored:
+    async def explore(self, accounts: Iterable[bytes]) -> ReachableImports:
         """Find all imported transactions of these accounts and of every account that is connected to them."""
-        reached, live = set[bytes](), dict[bytes, Legs]()
+        reached, live = set[bytes](), dict[bytes, ImportedLegs]()
         frontier = set(accounts) - self._shared
         while frontier:
             reached |= frontier
             references = set[bytes]().union(
-                *await asyncio.gather(*(self._references_of(account_id) for account_id in frontier))
+                *await asyncio.gather(*(self._get_references(account_id) for account_id in frontier))
             )
             await self._look_up(references)
             live |= {
-                reference: self._known[reference]
+                reference: self._legs_by_reference[reference]
                 for reference in references
-                if any(leg.left for leg in self._known[reference])
+                if any(leg.remaining for leg in self._legs_by_reference[reference])
             }
-            legs = [leg for reference in references for leg in self._known[reference]]
+            legs = [leg for reference in references for leg in self._legs_by_reference[reference]]
             frontier = {account for leg in legs for account in (leg.debit, leg.credit)} - reached - self._shared
-        return Explored(reached, live)
+        return ReachableImports(reached, live)
 
-    async def _references_of(self, account: bytes) -> set[bytes]:
+    async def _get_references(self, account: bytes) -> set[bytes]:
         """Return the references of the transfers on an account, reading them only once."""
         if account not in self._references:
             self._references[account] = await self._read_references(account)
@@ -125,7 +128,7 @@ class Earlier:
         references: set[bytes] = set()
         while True:
             async with self._permits:
-                page = await ask(self._stub.ListEntries, request)
+                page = await call_with_retries(self._stub.ListEntries, request)
             references |= {entry.reference for entry in page.entries if entry.kind == TransferKind.TRANSFER_KIND_POST}
             if not page.next_page_token:
                 return references - {b""}
@@ -133,14 +136,16 @@ class Earlier:
 
     async def _look_up(self, references: Collection[bytes]) -> None:
         """Read and cache the legs of each transaction. A transaction that was never imported has no legs."""
-        legs: dict[bytes, list[Leg]] = {reference: [] for reference in references if reference not in self._known}
+        legs: dict[bytes, list[ImportedLeg]] = {
+            reference: [] for reference in references if reference not in self._legs_by_reference
+        }
         pending, first, count = list(legs), 0, 1
         while pending:
             ids = {
-                reference: [part_digest(reference, number) for number in range(first, first + count)]
+                reference: [derive_child_id(reference, number) for number in range(first, first + count)]
                 for reference in pending
             }
-            legs_by_id = await self._transfers([leg_id for members in ids.values() for leg_id in members])
+            legs_by_id = await self._read_transfers([leg_id for members in ids.values() for leg_id in members])
             for reference, members in ids.items():
                 legs[reference] += [legs_by_id[leg_id] for leg_id in members if leg_id in legs_by_id]
             pending = [
@@ -149,31 +154,33 @@ class Earlier:
                 if len(legs[reference]) == first + count and legs[reference][-1].linked
             ]
             first, count = first + count, 2 * count
-        self._known |= {reference: tuple(members) for reference, members in legs.items()}
+        self._legs_by_reference |= {reference: tuple(members) for reference, members in legs.items()}
 
-    async def _transfers(self, ids: list[bytes]) -> dict[bytes, Leg]:
+    async def _read_transfers(self, ids: list[bytes]) -> dict[bytes, ImportedLeg]:
         """Read the transfers with these ids, omitting those that do not exist."""
         batches = [ids[first : first + IDS_PER_READ_MAX] for first in range(0, len(ids), IDS_PER_READ_MAX)]
-        results = await asyncio.gather(*map(self._transfers_of, batches))
+        results = await asyncio.gather(*map(self._read_transfer_batch, batches))
         return {leg.id: leg for batch in results for leg in batch}
 
-    async def _transfers_of(self, ids: list[bytes]) -> list[Leg]:
+    async def _read_transfer_batch(self, ids: list[bytes]) -> list[ImportedLeg]:
         async with self._permits:
-            response = await ask(self._stub.GetTransfers, GetTransfersRequest(ids=ids), lambda reply: reply.transfers)
-        return [leg_of(result.stored) for result in response.transfers if result.HasField("stored")]
+            response = await call_with_retries(
+                self._stub.GetTransfers, GetTransfersRequest(ids=ids), lambda reply: reply.transfers
+            )
+        return [to_imported_leg(result.stored) for result in response.transfers if result.HasField("stored")]
 
 
-def leg_of(stored: StoredTransfer) -> Leg:
+def to_imported_leg(stored: StoredTransfer) -> ImportedLeg:
     """Convert a stored transfer to an `ImportedLeg`. Raise `EngineStopped` if its reversed amount is not available."""
     transfer = stored.transfer
     # A cross-group transfer in progress has no outcome yet. Its import may have been interrupted.
     moved = stored.moved if stored.outcome == Outcome.OUTCOME_POSTED else transfer.amount
     refused = stored.outcome not in (Outcome.OUTCOME_POSTED, Outcome.OUTCOME_UNSPECIFIED)
-    if unavailable_reason := reversed_not_told(stored):
+    if unavailable_reason := explain_unknown_reversed_amount(stored):
         message = f"how much of transfer {id_text(transfer.id)} was reversed is {unavailable_reason}"
         raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: start the import again once it does")
     remaining = 0 if refused else unsigned(moved) - unsigned(stored.reversed)
-    return Leg(
+    return ImportedLeg(
         transfer.id,
         transfer.debit_account,
         transfer.credit_account,
@@ -186,21 +193,21 @@ def leg_of(stored: StoredTransfer) -> Leg:
     )
 
 
-def reversal(
-    reference: bytes, legs: Legs, parent: bytes, commodities: Mapping[int, str]
+def build_reversal_chain(
+    reference: bytes, legs: ImportedLegs, parent: bytes, commodities: Mapping[int, str]
 ) -> tuple[PlannedTransfer, ...]:
     """Build the chain that reverses the remainder of a transaction at its original business date.
 
     The ids are derived from `parent`.
     """
-    moving = [leg for leg in legs if leg.left]
+    moving = [leg for leg in legs if leg.remaining]
     return tuple(
         PlannedTransfer(
-            id=part_digest(parent, number),
+            id=derive_child_id(parent, number),
             debit=leg.debit,
             credit=leg.credit,
             commodity=commodities[leg.ledger],
-            amount=leg.left,
+            amount=leg.remaining,
             effective_at_ns=leg.effective_at_ns,
             reference=reference,
             linked=number + 1 < len(moving),

@@ -11,19 +11,19 @@ from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 
-from apps.common.extras import how_to_install
-from apps.matching.decoding import marked
-from apps.matching.formats import START_BYTES, wrong_format
+from apps.common.extras import install_command
+from apps.matching.decoding import detect_bom
+from apps.matching.formats import START_BYTES, explain_wrong_format
 from engine.exit_codes import EngineStopped, ExitCode
 
 EXPORT_SCRIPT: Final = Path(__file__).parent / "scripts" / "beancount_export.py"
-EXPORT_S_MAX: Final = 600
-NOT_INSTALLED: Final = 3
+EXPORT_TIMEOUT_S: Final = 600
+NOT_INSTALLED_EXIT_CODE: Final = 3
 """The export script's exit code if Beancount is not installed."""
 ERRORS_SHOWN_MAX: Final = 3
 
 
-class Place(msgspec.Struct, frozen=True, kw_only=True):
+class SourceLocation(msgspec.Struct, frozen=True, kw_only=True):
     """The file and line of a Beancount directive."""
 
     line: int = 0
@@ -32,12 +32,12 @@ class Place(msgspec.Struct, frozen=True, kw_only=True):
     """The path of the included file, or empty for the main file."""
 
     @property
-    def place(self) -> str:
+    def location(self) -> str:
         """The location as text for messages: the line, preceded by the file if that is an included one."""
         return f"{self.file}, line {self.line}" if self.file else f"line {self.line}"
 
 
-class SourceError(Place, tag_field="type", tag="error", frozen=True, kw_only=True):
+class SourceError(SourceLocation, tag_field="type", tag="error", frozen=True, kw_only=True):
     """An error that Beancount reports for the file."""
 
     message: str
@@ -57,7 +57,7 @@ class Posting(msgspec.Struct, frozen=True):
     commodity: str
 
 
-class Transaction(Place, tag_field="type", tag="transaction", frozen=True, kw_only=True):
+class Transaction(SourceLocation, tag_field="type", tag="transaction", frozen=True, kw_only=True):
     """A Beancount transaction. Prices and costs are omitted, because they move no money."""
 
     date: date
@@ -66,7 +66,7 @@ class Transaction(Place, tag_field="type", tag="transaction", frozen=True, kw_on
     postings: tuple[Posting, ...]
 
 
-class Assertion(Place, tag_field="type", tag="assertion", frozen=True, kw_only=True):
+class Assertion(SourceLocation, tag_field="type", tag="assertion", frozen=True, kw_only=True):
     """A Beancount `balance` directive: the total of an account and its subaccounts at the start of `date`."""
 
     date: date
@@ -84,30 +84,30 @@ class FinalBalance(msgspec.Struct, tag_field="type", tag="balance", frozen=True)
     commodity: str
 
 
-Line: TypeAlias = SourceError | OpenedAccount | Transaction | Assertion | FinalBalance
+ExportRecord: TypeAlias = SourceError | OpenedAccount | Transaction | Assertion | FinalBalance
 Balances = Mapping[tuple[str, str], Decimal]
 """Balances by (account, commodity), with Beancount's signs: a positive number is a debit."""
 
 
-class Source(NamedTuple):
+class BeancountFile(NamedTuple):
     """The contents of a Beancount file, in Beancount's order."""
 
     transactions: tuple[Transaction, ...]
     assertions: tuple[Assertion, ...] = ()
-    final: tuple[FinalBalance, ...] = ()
+    final_balances: tuple[FinalBalance, ...] = ()
     """The non-zero final balances."""
-    opened: tuple[OpenedAccount, ...] = ()
+    opened_accounts: tuple[OpenedAccount, ...] = ()
 
     @property
     def balances(self) -> Balances:
         """Beancount's final balances by (account, commodity)."""
-        return {(balance.account, balance.commodity): balance.number for balance in self.final}
+        return {(balance.account, balance.commodity): balance.number for balance in self.final_balances}
 
 
-def read_source(path: Path) -> Source:
+def read_source(path: Path) -> BeancountFile:
     """Read a Beancount file. Raise `EngineStopped` if Beancount is not installed or reports an error in the file."""
     try:
-        lines = _export(path)
+        lines = _run_export(path)
     except EngineStopped:
         _refuse_known_format(path)
         raise
@@ -115,16 +115,18 @@ def read_source(path: Path) -> Source:
     if errors or not lines:  # Beancount skips lines that start with some signs, so another format may look empty.
         _refuse_known_format(path)
     if errors:
-        if marked(_start_of(bad_file := Path(errors[0].file or path))):
+        if detect_bom(_read_start(bad_file := Path(errors[0].file or path))):
             message = (
                 f"{bad_file} begins with a byte-order mark, which Beancount cannot read: save it as UTF-8 without one"
             )
             raise EngineStopped(ExitCode.CHECK_FAILED, message)
-        details = "; ".join(f"{error.place}: {' '.join(error.message.split())}" for error in errors[:ERRORS_SHOWN_MAX])
+        details = "; ".join(
+            f"{error.location}: {' '.join(error.message.split())}" for error in errors[:ERRORS_SHOWN_MAX]
+        )
         raise EngineStopped(
             ExitCode.CHECK_FAILED, f"Beancount finds {len(errors)} errors in {path}, correct them first: {details}"
         )
-    return Source(
+    return BeancountFile(
         tuple(line for line in lines if isinstance(line, Transaction)),
         tuple(line for line in lines if isinstance(line, Assertion)),
         tuple(line for line in lines if isinstance(line, FinalBalance)),
@@ -134,11 +136,11 @@ def read_source(path: Path) -> Source:
 
 def _refuse_known_format(path: Path) -> None:
     """Raise `EngineStopped` if the file is in another well-known format."""
-    if reason := wrong_format(_start_of(path), "a Beancount ledger"):
+    if reason := explain_wrong_format(_read_start(path), "a Beancount ledger"):
         raise EngineStopped(ExitCode.CHECK_FAILED, f"{path}: {reason}")
 
 
-def _start_of(path: Path) -> bytes:
+def _read_start(path: Path) -> bytes:
     """Return the first bytes of a regular file, or no bytes if it cannot be read."""
     if not path.is_file():
         return b""
@@ -149,7 +151,7 @@ def _start_of(path: Path) -> bytes:
         return b""
 
 
-def _export(path: Path) -> list[Line]:
+def _run_export(path: Path) -> list[ExportRecord]:
     """Run the export script on a file and decode its JSON lines."""
     if not path.is_file():
         raise EngineStopped(ExitCode.USAGE, f"{path} is not a file: name the Beancount ledger to import")
@@ -159,18 +161,20 @@ def _export(path: Path) -> list[Line]:
             [sys.executable, "-P", str(EXPORT_SCRIPT), str(path)],
             stdin=subprocess.DEVNULL,
             capture_output=True,
-            timeout=EXPORT_S_MAX,
+            timeout=EXPORT_TIMEOUT_S,
             check=False,
             # Beancount would otherwise write a pickled cache next to the file.
             env={**os.environ, "BEANCOUNT_DISABLE_LOAD_CACHE": "1"},
         )
     except subprocess.TimeoutExpired as error:
-        message = f"Beancount did not finish with {path} within {EXPORT_S_MAX} s: does a plug-in wait for something?"
+        message = (
+            f"Beancount did not finish with {path} within {EXPORT_TIMEOUT_S} s: does a plug-in wait for something?"
+        )
         raise EngineStopped(ExitCode.FAILED, message) from error
-    if process.returncode == NOT_INSTALLED:
-        raise EngineStopped(ExitCode.USAGE, f"Beancount is not installed: {how_to_install('beancount')} installs it")
+    if process.returncode == NOT_INSTALLED_EXIT_CODE:
+        raise EngineStopped(ExitCode.USAGE, f"Beancount is not installed: {install_command('beancount')} installs it")
     if process.returncode != 0:
         last_error = (process.stderr.decode(errors="replace").strip().splitlines() or ["it printed nothing"])[-1]
         raise EngineStopped(ExitCode.FAILED, f"Beancount could not read {path}: {last_error}")
-    decoder = msgspec.json.Decoder(Line)
+    decoder = msgspec.json.Decoder(ExportRecord)
     return [decoder.decode(line) for line in process.stdout.splitlines()]

@@ -4,26 +4,34 @@ from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
-from apps.cluster_watch.metrics import Figures, are_of_one, observed, per_s, per_s_by, quantile, quantile_of
-from apps.cluster_watch.snapshot import Snapshot
+from apps.cluster_watch.metrics import (
+    ScrapedMetrics,
+    are_comparable,
+    combined_quantile,
+    counter_rate,
+    counter_rates_by_label,
+    histogram_counts,
+    quantile,
+)
+from apps.cluster_watch.snapshot import ClusterSnapshot
 
 POINTS_MAX: Final = 600
-ENDS_S: Final = 300
+OUTCOME_WINDOW_S: Final = 300
 """Length of the window over which transfer outcomes are counted."""
-WAITED_LOOKS: Final = 5
+LATENCY_WINDOW_POLLS: Final = 5
 """Number of polls over which latency is computed, because a single interval may contain few requests."""
-LINES_MAX: Final = 8
+PLOT_LINES_MAX: Final = 8
 """Maximum number of groups with their own plot line. More lines would be indistinguishable."""
 MS_PER_S: Final = 1000
-TRANSFERS: Final = ("post", "reserve", "commit", "release", "reverse")
-DECIDED: Final = ("local", "decide")
+TRANSFER_KINDS: Final = ("post", "reserve", "commit", "release", "reverse")
+DECIDING_STEPS: Final = ("local", "decide")
 """The journal steps in which a group decides a transfer. In other steps it acts as a participant."""
-POSTING: Final = ("PostTransfers", "StreamTransfers")
+POSTING_METHODS: Final = ("PostTransfers", "StreamTransfers")
 
-Pair = tuple[Figures, Figures]
+MetricsPair = tuple[ScrapedMetrics, ScrapedMetrics]
 
 
-class Point(NamedTuple):
+class PlotPoint(NamedTuple):
     """The rates and latencies measured at one poll. The field names are JSON keys that console.js reads."""
 
     at_s: float
@@ -36,62 +44,62 @@ class Point(NamedTuple):
     """Median and 99th percentile of request latency, in milliseconds."""
 
 
-class History:
+class MetricsHistory:
     """The plot points of about the last 15 minutes, with recent outcome counts and disk sync latencies."""
 
     def __init__(self) -> None:
-        self.points: deque[Point] = deque(maxlen=POINTS_MAX)
-        self._seen: deque[Snapshot] = deque(maxlen=WAITED_LOOKS)
-        self._ends: deque[tuple[float, Counter[str]]] = deque()
-        self.ends_s: float = 0
+        self.points: deque[PlotPoint] = deque(maxlen=POINTS_MAX)
+        self._snapshots: deque[ClusterSnapshot] = deque(maxlen=LATENCY_WINDOW_POLLS)
+        self._outcomes: deque[tuple[float, Counter[str]]] = deque()
+        self.outcome_window_s: float = 0
         """The time that `outcome_counts` covers. It is shorter than `OUTCOME_WINDOW_S` just after polling starts."""
 
-    def add(self, now: Snapshot) -> Point:
+    def add(self, now: ClusterSnapshot) -> PlotPoint:
         """Record a new snapshot, and return its plot point."""
-        before = self._seen[-1] if self._seen else None
-        routers = list(_pairs(before, now))
-        self._ends.append((now.at_s, _ends(routers)))
-        self.ends_s = min(ENDS_S, self.ends_s + (now.at_s - before.at_s if before else 0))
-        while self._ends[0][0] < now.at_s - ENDS_S:
-            self._ends.popleft()
+        before = self._snapshots[-1] if self._snapshots else None
+        routers = list(_router_metric_pairs(before, now))
+        self._outcomes.append((now.at_s, _count_outcomes(routers)))
+        self.outcome_window_s = min(OUTCOME_WINDOW_S, self.outcome_window_s + (now.at_s - before.at_s if before else 0))
+        while self._outcomes[0][0] < now.at_s - OUTCOME_WINDOW_S:
+            self._outcomes.popleft()
         latencies = [
-            observed(earlier, metrics, "router_request_seconds", method=method)
-            for earlier, metrics in _pairs(self._seen[0] if self._seen else None, now)
-            for method in POSTING
+            histogram_counts(earlier, metrics, "router_request_seconds", method=method)
+            for earlier, metrics in _router_metric_pairs(self._snapshots[0] if self._snapshots else None, now)
+            for method in POSTING_METHODS
         ]
-        point = Point(
+        point = PlotPoint(
             now.at_s,
-            [_decided_per_s(before, now, number) for number in range(min(LINES_MAX, len(now.groups)))],
+            [_decided_per_s(before, now, number) for number in range(min(PLOT_LINES_MAX, len(now.groups)))],
             [_refused_per_s(routers)],
-            [_ms(quantile_of(latencies, share)) for share in (0.5, 0.99)],
+            [_to_ms(combined_quantile(latencies, share)) for share in (0.5, 0.99)],
         )
-        self._seen.append(now)
+        self._snapshots.append(now)
         self.points.append(point)
         return point
 
     @property
-    def syncs(self) -> dict[str, float | None]:
+    def sync_p99_ms(self) -> dict[str, float | None]:
         """The recent 99th percentile of disk sync latency for each replica, in milliseconds."""
-        if not self._seen:
+        if not self._snapshots:
             return {}
-        earlier = {process.name: process.figures for process in self._seen[0].processes}
-        replicas = (replica for group in self._seen[-1].groups for replica in group.replicas)
+        earlier = {process.name: process.figures for process in self._snapshots[0].processes}
+        replicas = (replica for group in self._snapshots[-1].groups for replica in group.replicas)
         return {
-            replica.name: _ms(quantile(earlier.get(replica.name), replica.figures, "sync_seconds", 0.99))
+            replica.name: _to_ms(quantile(earlier.get(replica.name), replica.figures, "sync_seconds", 0.99))
             for replica in replicas
         }
 
     @property
-    def ends(self) -> list[tuple[str, int]]:
+    def outcome_counts(self) -> list[tuple[str, int]]:
         """Recent transfer counts by outcome, most frequent first.
 
         Transfers that received no outcome are counted by fault reason. Each retry is counted separately.
         """
-        total: Counter[str] = sum((counts for _, counts in self._ends), Counter())
+        total: Counter[str] = sum((counts for _, counts in self._outcomes), Counter())
         return total.most_common()
 
 
-def _decided_per_s(before: Snapshot | None, now: Snapshot, number: int) -> float | None:
+def _decided_per_s(before: ClusterSnapshot | None, now: ClusterSnapshot, number: int) -> float | None:
     """Return the transfers that a group decided per second, or None unless both polls have its leader's metrics."""
     group = now.groups[number]
     if before is None or group.figures is None or number >= len(before.groups):
@@ -99,15 +107,16 @@ def _decided_per_s(before: Snapshot | None, now: Snapshot, number: int) -> float
     earlier = next(
         (replica.figures for replica in before.groups[number].replicas if replica.name == group.leader_name), None
     )
-    if not are_of_one(earlier, group.figures):
+    if not are_comparable(earlier, group.figures):
         return None
-    label_pairs = [(kind, step) for kind in TRANSFERS for step in DECIDED]
+    label_pairs = [(kind, step) for kind in TRANSFER_KINDS for step in DECIDING_STEPS]
     return sum(
-        per_s(earlier, group.figures, "journal_rows_total", kind=kind, step=step) or 0.0 for kind, step in label_pairs
+        counter_rate(earlier, group.figures, "journal_rows_total", kind=kind, step=step) or 0.0
+        for kind, step in label_pairs
     )
 
 
-def _pairs(before: Snapshot | None, now: Snapshot) -> Iterator[Pair]:
+def _router_metric_pairs(before: ClusterSnapshot | None, now: ClusterSnapshot) -> Iterator[MetricsPair]:
     """Yield the earlier and current metrics of each router that responded to both polls."""
     previous = {} if before is None else {router.name: router.figures for router in before.routers}
     for router in now.routers:
@@ -115,19 +124,19 @@ def _pairs(before: Snapshot | None, now: Snapshot) -> Iterator[Pair]:
             yield earlier, router.figures
 
 
-def _ends(routers: Iterable[Pair]) -> Counter[str]:
+def _count_outcomes(routers: Iterable[MetricsPair]) -> Counter[str]:
     counts: Counter[str] = Counter()
     for before, now in routers:
-        for outcome, rate in per_s_by(before, now, "router_transfers_total", "outcome").items():
+        for outcome, rate in counter_rates_by_label(before, now, "router_transfers_total", "outcome").items():
             counts[outcome] += round(rate * (now.at_s - before.at_s))
-        for reason, rate in per_s_by(before, now, "router_transfers_unanswered_total", "reason").items():
+        for reason, rate in counter_rates_by_label(before, now, "router_transfers_unanswered_total", "reason").items():
             counts[f"unanswered: {reason}"] += round(rate * (now.at_s - before.at_s))
     return counts
 
 
-def _refused_per_s(routers: Sequence[Pair]) -> float | None:
+def _refused_per_s(routers: Sequence[MetricsPair]) -> float | None:
     """Return the transfers refused per second, or None if no router responded to both polls."""
-    rates = [per_s_by(before, now, "router_transfers_total", "outcome") for before, now in routers]
+    rates = [counter_rates_by_label(before, now, "router_transfers_total", "outcome") for before, now in routers]
     return (
         sum(rate for router_rates in rates for outcome, rate in router_rates.items() if outcome != "posted")
         if rates
@@ -135,5 +144,5 @@ def _refused_per_s(routers: Sequence[Pair]) -> float | None:
     )
 
 
-def _ms(seconds: float | None) -> float | None:
+def _to_ms(seconds: float | None) -> float | None:
     return None if seconds is None else round(seconds * MS_PER_S, 2)

@@ -9,14 +9,14 @@ from typing import Final
 
 from prometheus_client.parser import text_string_to_metric_families
 
-PREFIX: Final = "posting_engine_"
+METRIC_PREFIX: Final = "posting_engine_"
 """Prefix that is removed from metric names when they are parsed."""
-STARTED: Final = "process_start_time_seconds"
+START_TIME_METRIC: Final = "process_start_time_seconds"
 
 Labels = Mapping[str, str]
 
 
-class Figures:
+class ScrapedMetrics:
     """All samples from one scrape of a process, by metric name, such as `journal_rows_total`."""
 
     def __init__(self, at_s: float, text: str) -> None:
@@ -25,36 +25,40 @@ class Figures:
         self._samples: dict[str, list[tuple[Labels, float]]] = {}
         for family in text_string_to_metric_families(text):
             for sample in family.samples:
-                self._samples.setdefault(sample.name.removeprefix(PREFIX), []).append((sample.labels, sample.value))
+                self._samples.setdefault(sample.name.removeprefix(METRIC_PREFIX), []).append(
+                    (sample.labels, sample.value)
+                )
 
     def total(self, name: str, **labels: str) -> float | None:
         """Return the sum of a metric's samples that have the given labels, or None if there are none."""
-        samples = self._having(name, labels)
+        samples = self._matching_samples(name, labels)
         return sum(value for _, value in samples) if samples else None
 
-    def by(self, name: str, label: str, **labels: str) -> dict[str, float]:
+    def totals_by_label(self, name: str, label: str, **labels: str) -> dict[str, float]:
         """Return the sum of a metric's matching samples for each value of `label`."""
         sums: dict[str, float] = {}
-        for sample_labels, value in self._having(name, labels):
+        for sample_labels, value in self._matching_samples(name, labels):
             if label in sample_labels:
                 sums[sample_labels[label]] = sums.get(sample_labels[label], 0.0) + value
         return sums
 
-    def _having(self, name: str, labels: Labels) -> list[tuple[Labels, float]]:
+    def _matching_samples(self, name: str, labels: Labels) -> list[tuple[Labels, float]]:
         samples = self._samples.get(name, [])
         return [sample for sample in samples if labels.items() <= sample[0].items()] if labels else samples
 
 
-def are_of_one(before: Figures | None, now: Figures | None) -> bool:
+def are_comparable(before: ScrapedMetrics | None, now: ScrapedMetrics | None) -> bool:
     """Return whether two scrapes come from the same run of a process, with `now` later than `before`."""
     if before is None or now is None or now.at_s <= before.at_s:
         return False
-    return before.total(STARTED) == now.total(STARTED)
+    return before.total(START_TIME_METRIC) == now.total(START_TIME_METRIC)
 
 
-def per_s(before: Figures | None, now: Figures | None, counter: str, **labels: str) -> float | None:
+def counter_rate(
+    before: ScrapedMetrics | None, now: ScrapedMetrics | None, counter: str, **labels: str
+) -> float | None:
     """Return a counter's increase per second between two scrapes, or None if it is unknown."""
-    if before is None or now is None or not are_of_one(before, now):
+    if before is None or now is None or not are_comparable(before, now):
         return None
     after = now.total(counter, **labels)
     # A labelled counter does not exist until its first event.
@@ -62,33 +66,41 @@ def per_s(before: Figures | None, now: Figures | None, counter: str, **labels: s
     return None if after is None or after < earlier else (after - earlier) / (now.at_s - before.at_s)
 
 
-def per_s_by(before: Figures | None, now: Figures | None, counter: str, label: str, **labels: str) -> dict[str, float]:
+def counter_rates_by_label(
+    before: ScrapedMetrics | None, now: ScrapedMetrics | None, counter: str, label: str, **labels: str
+) -> dict[str, float]:
     """Return a counter's increase per second for each value of `label`, omitting values that did not increase."""
-    if before is None or now is None or not are_of_one(before, now):
+    if before is None or now is None or not are_comparable(before, now):
         return {}
-    earlier, seconds = before.by(counter, label, **labels), now.at_s - before.at_s
-    increases = {value: count - earlier.get(value, 0.0) for value, count in now.by(counter, label, **labels).items()}
+    earlier, seconds = before.totals_by_label(counter, label, **labels), now.at_s - before.at_s
+    increases = {
+        value: count - earlier.get(value, 0.0) for value, count in now.totals_by_label(counter, label, **labels).items()
+    }
     return {value: count / seconds for value, count in increases.items() if count > 0}
 
 
-def quantile(before: Figures | None, now: Figures | None, histogram: str, share: float, **labels: str) -> float | None:
+def quantile(
+    before: ScrapedMetrics | None, now: ScrapedMetrics | None, histogram: str, share: float, **labels: str
+) -> float | None:
     """Estimate a histogram's quantile between two scrapes in the same way as Prometheus.
 
     `share` is the quantile, from 0 to 1. Returns None if there were no observations.
     """
-    return quantile_of([observed(before, now, histogram, **labels)], share)
+    return combined_quantile([histogram_counts(before, now, histogram, **labels)], share)
 
 
-def observed(before: Figures | None, now: Figures | None, histogram: str, **labels: str) -> dict[float, float]:
+def histogram_counts(
+    before: ScrapedMetrics | None, now: ScrapedMetrics | None, histogram: str, **labels: str
+) -> dict[float, float]:
     """Return a histogram's cumulative count of observations between two scrapes, by upper bound."""
-    if before is None or now is None or not are_of_one(before, now):
+    if before is None or now is None or not are_comparable(before, now):
         return {}
-    earlier = before.by(f"{histogram}_bucket", "le", **labels)
-    counts = now.by(f"{histogram}_bucket", "le", **labels)
+    earlier = before.totals_by_label(f"{histogram}_bucket", "le", **labels)
+    counts = now.totals_by_label(f"{histogram}_bucket", "le", **labels)
     return {float(bound): count - earlier.get(bound, 0.0) for bound, count in counts.items()}
 
 
-def quantile_of(observations: Iterable[Mapping[float, float]], share: float) -> float | None:
+def combined_quantile(observations: Iterable[Mapping[float, float]], share: float) -> float | None:
     """Estimate a quantile across several histograms that have the same bounds. Returns None if they are empty."""
     counts: dict[float, float] = {}
     for histogram in observations:

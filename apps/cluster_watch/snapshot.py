@@ -3,13 +3,13 @@
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from apps.cluster_watch.metrics import Figures
-from apps.common.cluster_reader import Hold, Transaction
-from apps.common.connection import age_text, name_of
+from apps.cluster_watch.metrics import ScrapedMetrics
+from apps.common.cluster_reader import MergedReservation, MergedTransaction
+from apps.common.connection import enum_value_name, format_age
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupHeat, ReplicaDescription, ReplicaRole
 
 
-class Process(NamedTuple):
+class ProcessStatus(NamedTuple):
     """The status of a replica or a router at one poll."""
 
     name: str
@@ -24,16 +24,16 @@ class Process(NamedTuple):
     """Seconds since the process last responded, or None if it never has."""
     said: ReplicaDescription | None
     """The replica's last description of itself. None for a router, or for a replica that has never responded."""
-    figures: Figures | None
+    figures: ScrapedMetrics | None
     """The metrics from this poll, or None if the scrape failed or the process has no metrics address."""
 
     @property
     def role(self) -> str:
         """The replica's last known Raft role in lowercase, or "" if it is unknown."""
-        return name_of(ReplicaRole, self.said.role).lower() if self.said else ""
+        return enum_value_name(ReplicaRole, self.said.role).lower() if self.said else ""
 
 
-class Group(NamedTuple):
+class GroupStatus(NamedTuple):
     """The status of a group, as reported by its leader or else by its most up-to-date replica."""
 
     number: int
@@ -46,10 +46,10 @@ class Group(NamedTuple):
     open_reservations: int | None
     heard_s: float | None
     """Age of `accounts` and `open_reservations` in seconds, or None if the group has never reported them."""
-    replicas: tuple[Process, ...]
+    replicas: tuple[ProcessStatus, ...]
 
     @property
-    def figures(self) -> Figures | None:
+    def figures(self) -> ScrapedMetrics | None:
         """The leader's metrics, which count the group's work, or None if they are unavailable."""
         return next(
             (replica.figures for replica in self.replicas if self.leader and replica.name == self.leader_name), None
@@ -64,22 +64,22 @@ class Group(NamedTuple):
 class OpenList(NamedTuple):
     """The open cross-group transactions and reservations, merged across groups, oldest first."""
 
-    transactions: list[Transaction]
-    holds: list[Hold]
+    transactions: list[MergedTransaction]
+    holds: list[MergedReservation]
     missing: tuple[int, ...]
     """The groups whose open items could not be read."""
     more_follow: bool
 
 
-class Snapshot(NamedTuple):
+class ClusterSnapshot(NamedTuple):
     """The state of the entire cluster at one poll."""
 
     at_s: float
     """Time of the poll, in seconds since 1970."""
     description: DescribeClusterResponse
     """The most recent description of the cluster."""
-    groups: tuple[Group, ...]
-    routers: tuple[Process, ...]
+    groups: tuple[GroupStatus, ...]
+    routers: tuple[ProcessStatus, ...]
     """The routers in cluster.yml, or only the server that the user named."""
     heat: list[GroupHeat] | None = None
     """The hot accounts of the responding groups. None if they were not requested or could not be read."""
@@ -87,24 +87,24 @@ class Snapshot(NamedTuple):
     """The open transactions and reservations. None if they were not requested or could not be read."""
 
     @property
-    def processes(self) -> Iterator[Process]:
+    def processes(self) -> Iterator[ProcessStatus]:
         """All replicas, followed by all routers."""
         for group in self.groups:
             yield from group.replicas
         yield from self.routers
 
     @property
-    def silent_alone(self) -> list[Process]:
+    def silent_alone(self) -> list[ProcessStatus]:
         """The unresponsive processes, except replicas of unavailable groups, which the group's fault already names."""
         replicas = [replica for group in self.groups if not group.fault for replica in group.replicas]
         return [process for process in (*replicas, *self.routers) if process.fault]
 
     @property
-    def silent(self) -> list[str]:
+    def outage_messages(self) -> list[str]:
         """A message for each unavailable group and then each unresponsive process, with the time since last contact."""
         groups = [_with_age(group.fault, group.heard_s) for group in self.groups if group.fault]
         return groups + [_with_age(process.fault, process.heard_s) for process in self.silent_alone]
 
 
-def _with_age(fault: str, heard_s: float | None) -> str:
-    return fault if heard_s is None else f"{fault} (heard {age_text(int(heard_s * 1000))})"
+def _with_age(fault: str, last_contact_s: float | None) -> str:
+    return fault if last_contact_s is None else f"{fault} (heard {format_age(int(last_contact_s * 1000))})"

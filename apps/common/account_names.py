@@ -9,26 +9,26 @@ from typing import Final
 import click
 
 from apps.common.values import id_of_name, id_text
-from engine.core.account_metadata import composed
+from engine.core.account_metadata import normalize_account_name
 from engine.exit_codes import EngineStopped
 from postingengine.ids import NAME_PREFIX
 
 ACCOUNT_COLUMNS: Final = frozenset({"account", "debit", "credit", "other account", "bucket of"})
 IDS_PER_CALL_MAX: Final = 1000
-PAIR: Final = 2
+KEY_VALUE_COLUMNS: Final = 2
 UUID: Final = re.compile(r"[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}")
-UNKNOWN: Final = re.compile("there is no account|ACCOUNT_UNKNOWN")
-TYPED: Final = "posting-engine.typed"
+UNKNOWN_ACCOUNT_PATTERN: Final = re.compile("there is no account|ACCOUNT_UNKNOWN")
+TYPED_IDS_KEY: Final = "posting-engine.typed"
 """Key in the click context's `meta` for the text that the user typed for each id."""
-_READ: Final = "posting-engine names"
+_NAME_READER_KEY: Final = "posting-engine names"
 
 ReadNames = Callable[[Sequence[bytes]], Mapping[bytes, str]]
 """Returns the names of up to `IDS_PER_CALL_MAX` accounts, by id."""
-FindNamed = Callable[[str], Sequence[bytes]]
+FindAccountsByName = Callable[[str], Sequence[bytes]]
 """Returns the ids of a few accounts that have the given name."""
 
 
-def renamed(typed: str, find: FindNamed) -> str:
+def build_rename_hint(typed: str, find: FindAccountsByName) -> str:
     """Return a hint that lists the accounts now named as in `name:TEXT`, or "" if there are none.
 
     `name:TEXT` always means the id derived from the text, because otherwise renaming an account would redirect
@@ -37,26 +37,30 @@ def renamed(typed: str, find: FindNamed) -> str:
     name, other_ids = typed.removeprefix(NAME_PREFIX), list[str]()
     with suppress(EngineStopped):
         if name != typed:
-            other_ids = [id_text(account_id) for account_id in find(composed(name)) if account_id != id_of_name(name)]
+            other_ids = [
+                id_text(account_id)
+                for account_id in find(normalize_account_name(name))
+                if account_id != id_of_name(name)
+            ]
     return f"; {name} is the name of {' and '.join(other_ids)}: write that id" if other_ids else ""
 
 
-def tell_renamed(stopped: EngineStopped, find: FindNamed) -> None:
+def add_rename_hint(stopped: EngineStopped, find: FindAccountsByName) -> None:
     """Append a hint to an "unknown account" error, naming the accounts that the user may have meant."""
     ctx = click.get_current_context(silent=True)
-    if ctx is not None and UNKNOWN.search(str(stopped)):
-        hints = dict.fromkeys(renamed(typed, find) for typed in ctx.meta.pop(TYPED, {}).values())
+    if ctx is not None and UNKNOWN_ACCOUNT_PATTERN.search(str(stopped)):
+        hints = dict.fromkeys(build_rename_hint(typed, find) for typed in ctx.meta.pop(TYPED_IDS_KEY, {}).values())
         stopped.args = (str(stopped) + "".join(hints),)
 
 
-def read_names_by(read: ReadNames | None) -> None:
+def set_name_reader(read: ReadNames | None) -> None:
     """Set the function that reads account names for this command's tables. None disables the lookup."""
     ctx = click.get_current_context(silent=True)
     if ctx is not None:
-        ctx.meta[_READ] = read
+        ctx.meta[_NAME_READER_KEY] = read
 
 
-def shown(account: bytes, name: str) -> str:
+def format_account(account: bytes, name: str) -> str:
     """Format an account for display, in a form that includes an id that the user can type again."""
     if not name:
         return id_text(account)
@@ -66,7 +70,7 @@ def shown(account: bytes, name: str) -> str:
     return f"{name} ({id_text(account)})"
 
 
-def names_of(accounts: Iterable[bytes], read: ReadNames) -> dict[bytes, str]:
+def read_names(accounts: Iterable[bytes], read: ReadNames) -> dict[bytes, str]:
     """Return account names by id, omitting names that cannot be read now."""
     ids, names = list(dict.fromkeys(accounts)), dict[bytes, str]()
     with suppress(EngineStopped):
@@ -85,18 +89,18 @@ def with_names(columns: Sequence[str], rows: Sequence[Sequence[str]]) -> list[li
     id_cells = [
         (row, index)
         for row in cells
-        for index in ([1] if len(row) == PAIR and row[0] in ACCOUNT_COLUMNS else account_columns)
+        for index in ([1] if len(row) == KEY_VALUE_COLUMNS and row[0] in ACCOUNT_COLUMNS else account_columns)
         if UUID.fullmatch(row[index])
     ]
     ids = {row[index]: uuid.UUID(row[index]).bytes for row, index in id_cells}
-    read = _reader() if ids else None
-    names = {} if read is None else names_of(ids.values(), read)
+    read = _current_name_reader() if ids else None
+    names = {} if read is None else read_names(ids.values(), read)
     for row, index in id_cells:
         account = ids[row[index]]
-        row[index] = shown(account, names.get(account, ""))
+        row[index] = format_account(account, names.get(account, ""))
     return cells
 
 
-def _reader() -> ReadNames | None:
+def _current_name_reader() -> ReadNames | None:
     ctx = click.get_current_context(silent=True)
-    return None if ctx is None else ctx.meta.get(_READ)
+    return None if ctx is None else ctx.meta.get(_NAME_READER_KEY)

@@ -9,7 +9,7 @@ from typing import Final
 PR_SET_PDEATHSIG: Final = 1
 
 
-def end_with_parent(parent: int) -> None:
+def exit_with_parent(parent: int) -> None:
     """Arrange for this process to receive SIGTERM when `parent` exits, or now if it already has. Linux only."""
     if not sys.platform.startswith("linux"):
         return

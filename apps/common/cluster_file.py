@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Sequence
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from engine.config import ClusterConfig, ledger_entry, load_config, parse_config
+from engine.config import ClusterConfig, format_ledger_entry, load_config, parse_config
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.files import sync_descriptor, sync_folder, sync_parent
@@ -20,12 +20,12 @@ PORT_LAST: Final = 30_000
 """Upper bound for chosen ports. It is below the ephemeral range, so that a restarted process finds its port free."""
 PORT_TRIES_MAX: Final = 1000
 REPLICA_NAMES: Final = "abcdefghi"
-PORTS: Final = ("peer", "grpc", "link", "metrics")
+REPLICA_PORT_KEYS: Final = ("peer", "grpc", "link", "metrics")
 """The port keys of each replica. Replicas of a single-group cluster also get a `callers` port."""
 DEFAULT_LEDGERS: Final = (Ledger(1, "EUR", 2), Ledger(2, "USD", 2))
 LEDGER_PATTERN: Final = re.compile(r"([^:]{1,32}):([0-9]{1,2})")
 
-_HEAD: Final = """\
+_FILE_TEMPLATE: Final = """\
 # A cluster on one machine, written by `posting-engine init`. The initial settings (cluster_id, hash_seed, ledgers) go
 # into the log when the cluster first starts; from then on only the log counts, and a file that differs is reported.
 cluster_id: "{cluster_id}"
@@ -48,7 +48,7 @@ routers:
 """
 
 
-def config_of(folder: Path) -> ClusterConfig:
+def load_folder_config(folder: Path) -> ClusterConfig:
     """Load a folder's cluster.yml. Raises `EngineStopped` if the file is missing or invalid."""
     path = folder / FILE_NAME
     if not path.exists():
@@ -58,7 +58,7 @@ def config_of(folder: Path) -> ClusterConfig:
     return load_config(path)
 
 
-class Shape(NamedTuple):
+class ClusterShape(NamedTuple):
     """The size of a new cluster, and the port of its first router."""
 
     groups: int
@@ -69,7 +69,7 @@ class Shape(NamedTuple):
     """Port of the first router, or None for any free port."""
 
 
-class Known(NamedTuple):
+class ExistingCluster(NamedTuple):
     """The settings that a new cluster.yml must keep in order to match existing data."""
 
     cluster_id: str
@@ -78,23 +78,27 @@ class Known(NamedTuple):
     """The group numbers."""
 
 
-def new_cluster_text(ledgers: Sequence[Ledger], shape: Shape, known: Known | None = None) -> str:
+def new_cluster_text(ledgers: Sequence[Ledger], shape: ClusterShape, existing: ExistingCluster | None = None) -> str:
     """Return the text of a cluster.yml that uses free ports on this machine."""
-    known = known or Known(secrets.token_hex(16), secrets.randbits(64), tuple(range(shape.groups)))
-    keys = PORTS if shape.groups > 1 else (*PORTS, "callers")
+    existing = existing or ExistingCluster(secrets.token_hex(16), secrets.randbits(64), tuple(range(shape.groups)))
+    keys = REPLICA_PORT_KEYS if shape.groups > 1 else (*REPLICA_PORT_KEYS, "callers")
     count = len(keys) * shape.groups * shape.replicas + 3 * shape.routers
-    addresses = map(loopback, free_ports(count, () if shape.port is None else (shape.port,), after=shape.port))
-    requested_addresses = iter([] if shape.port is None else [loopback(shape.port)])
-    return _HEAD.format(
-        cluster_id=known.cluster_id,
-        hash_seed=known.hash_seed,
-        ledgers="\n".join(f"  - {ledger_entry(ledger)}" for ledger in ledgers),
-        groups="\n".join(group_lines(group, shape.replicas, addresses, keys=keys) for group in known.groups),
+    addresses = map(
+        loopback_address, find_free_ports(count, () if shape.port is None else (shape.port,), after=shape.port)
+    )
+    requested_addresses = iter([] if shape.port is None else [loopback_address(shape.port)])
+    return _FILE_TEMPLATE.format(
+        cluster_id=existing.cluster_id,
+        hash_seed=existing.hash_seed,
+        ledgers="\n".join(f"  - {format_ledger_entry(ledger)}" for ledger in ledgers),
+        groups="\n".join(
+            format_group_section(group, shape.replicas, addresses, keys=keys) for group in existing.groups
+        ),
         routers="\n".join(_router_line(next(requested_addresses, None), addresses) for _ in range(shape.routers)),
     )
 
 
-def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: Shape) -> ClusterConfig:
+def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape) -> ClusterConfig:
     """Write a new `cluster.yml`, creating the folder if necessary. Raises `EngineStopped` if the file exists."""
     path = folder / FILE_NAME
     text = new_cluster_text(ledgers, shape)
@@ -116,7 +120,7 @@ def write_new_cluster(folder: Path, ledgers: Sequence[Ledger], shape: Shape) -> 
     return config
 
 
-def open_or_make(folder: Path, ledgers: Sequence[Ledger], shape: Shape) -> ClusterConfig:
+def load_or_create_config(folder: Path, ledgers: Sequence[Ledger], shape: ClusterShape) -> ClusterConfig:
     """Load the folder's `cluster.yml`, creating it first if it does not exist."""
     path = folder / FILE_NAME
     return load_config(path) if path.exists() else write_new_cluster(folder, ledgers, shape)
@@ -133,18 +137,18 @@ def parse_ledgers(texts: Sequence[str]) -> tuple[Ledger, ...]:
     return tuple(ledgers)
 
 
-BEHIND_MAX: Final = 100
+PORT_OFFSET_MAX: Final = 100
 """Maximum distance from a requested port to the start of the range for the other ports."""
 
 
-def free_ports(count: int, taken: Collection[int] = (), after: int | None = None) -> list[int]:
+def find_free_ports(count: int, taken: Collection[int] = (), after: int | None = None) -> list[int]:
     """Return `count` consecutive ports that are currently free and not in `taken`.
 
     The ports are consecutive so that a cluster created while one process of this cluster is down does not fit into that
     process's ports. Ranges just above the port `after` are tried first, which makes the ports predictable. Raises
     `EngineStopped` if no range is free.
     """
-    for first in () if after is None else range(after + 1, min(after + BEHIND_MAX, 65536 - count) + 1):
+    for first in () if after is None else range(after + 1, min(after + PORT_OFFSET_MAX, 65536 - count) + 1):
         if _are_free(ports := range(first, first + count), taken):
             return list(ports)
     # A random start keeps clusters that are created at the same time from trying the same ports.
@@ -156,11 +160,11 @@ def free_ports(count: int, taken: Collection[int] = (), after: int | None = None
     raise EngineStopped(ExitCode.ADDRESS_IN_USE, f"no {count} ports in a row from {PORT_FIRST} to {PORT_LAST} are free")
 
 
-def _are_free(row: range, taken: Collection[int]) -> bool:
-    return not any(port in row for port in taken) and all(map(is_free, row))
+def _are_free(ports: range, taken: Collection[int]) -> bool:
+    return not any(port in ports for port in taken) and all(map(is_port_free, ports))
 
 
-def is_free(port: int, host: str = LOOPBACK) -> bool:
+def is_port_free(port: int, host: str = LOOPBACK) -> bool:
     """Return whether a server could bind to the port now."""
     with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -171,8 +175,12 @@ def is_free(port: int, host: str = LOOPBACK) -> bool:
         return True
 
 
-def group_lines(
-    group: int, replicas: int, addresses: Iterator[str], splits: int | None = None, keys: Sequence[str] = PORTS
+def format_group_section(
+    group: int,
+    replicas: int,
+    addresses: Iterator[str],
+    splits: int | None = None,
+    keys: Sequence[str] = REPLICA_PORT_KEYS,
 ) -> str:
     """Return a group's section of cluster.yml.
 
@@ -182,20 +190,20 @@ def group_lines(
     return "\n".join([*head, *(_replica_line(group, name, keys, addresses) for name in REPLICA_NAMES[:replicas])])
 
 
-def loopback(port: int) -> str:
+def loopback_address(port: int) -> str:
     """Return the loopback address (host:port) for a port."""
     return f"{LOOPBACK}:{port}"
 
 
 def _replica_line(group: int, name: str, keys: Sequence[str], addresses: Iterator[str]) -> str:
     ports = ", ".join(f'{key}: "{next(addresses)}"' for key in keys)
-    return f"      - {{id: {name}, {ports}, folder: {folder_of_replica(group, name)}}}"
+    return f"      - {{id: {name}, {ports}, folder: {replica_folder(group, name)}}}"
 
 
-def folder_of_replica(group: int, name: str) -> str:
+def replica_folder(group: int, name: str) -> str:
     """Return a replica's default data folder, relative to the folder of cluster.yml."""
     return f"group-{group}/{name}"
 
 
-def _router_line(wanted: str | None, addresses: Iterator[str]) -> str:
-    return f'  - {{grpc: "{wanted or next(addresses)}", link: "{next(addresses)}", metrics: "{next(addresses)}"}}'
+def _router_line(grpc_address: str | None, addresses: Iterator[str]) -> str:
+    return f'  - {{grpc: "{grpc_address or next(addresses)}", link: "{next(addresses)}", metrics: "{next(addresses)}"}}'

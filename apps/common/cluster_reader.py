@@ -13,21 +13,21 @@ import grpc
 from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 
-from apps.common.cluster_file import config_of
+from apps.common.cluster_file import load_folder_config
 from apps.common.connection import (
-    NOT_ANSWERED,
-    PAGE_MAX,
+    NO_RESPONSE_CODES,
+    PAGE_SIZE_MAX,
     STALE,
     Request,
     Response,
     Server,
-    answering,
-    is_denied,
-    missing_sentence,
+    check_routers,
+    format_unreachable_group,
+    is_permission_denied,
 )
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.adaptive_timeout import spare_s
-from engine.rpc.faults import NOT_FOUND, UNAVAILABLE, Reason, fault_of
+from engine.rpc.adaptive_timeout import unresponsive_wait_s
+from engine.rpc.faults import NOT_FOUND, UNAVAILABLE, Reason, fault_from_status
 from postingengine.amounts import unsigned
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import (
@@ -60,7 +60,7 @@ DECISIONS: Final = {
 """Display text for the coordinator's decision on a cross-group transaction."""
 
 
-class Hold(NamedTuple):
+class MergedReservation(NamedTuple):
     """An open reservation, merged from the parts that its groups reported."""
 
     parts: list[OpenReservation]
@@ -76,7 +76,7 @@ class Hold(NamedTuple):
         return sorted({self.own.decider, *(part.group for part in self.parts)})
 
 
-class Transaction(NamedTuple):
+class MergedTransaction(NamedTuple):
     """An open cross-group transaction (one transfer or a chain), merged from the parts that its groups reported."""
 
     parts: list[OpenChain]
@@ -102,54 +102,54 @@ class Transaction(NamedTuple):
         return sorted({group for part in self.parts for group in part.waits_for})
 
 
-def holds_of(found: Iterable[OpenReservation]) -> list[Hold]:
+def merge_reservations(entries: Iterable[OpenReservation]) -> list[MergedReservation]:
     """Merge the groups' parts into reservations, oldest first."""
-    return [Hold(parts) for parts in _by_id(found)]
+    return [MergedReservation(parts) for parts in _group_by_id(entries)]
 
 
-def transactions_of(found: Iterable[OpenChain]) -> list[Transaction]:
+def merge_transactions(entries: Iterable[OpenChain]) -> list[MergedTransaction]:
     """Merge the groups' parts into cross-group transactions, oldest first."""
-    return [Transaction(parts) for parts in _by_id(found)]
+    return [MergedTransaction(parts) for parts in _group_by_id(entries)]
 
 
-def oldest(limit: int, found: Iterable[Entry]) -> tuple[list[Entry], bool]:
+def take_oldest(limit: int, entries: Iterable[Entry]) -> tuple[list[Entry], bool]:
     """Return all parts of the oldest `limit` reservations or transactions, and whether more exist."""
-    merged = _by_id(found)
+    merged = _group_by_id(entries)
     return [part for parts in merged[:limit] for part in parts], len(merged) > limit
 
 
-def committed_of(one: OpenReservation) -> int:
+def committed_amount(reservation: OpenReservation) -> int:
     """Return the committed amount of an open reservation, in minor units.
 
     Only a commit can reduce the remaining amount, because a release or an expiry ends the entire reservation.
     """
-    return unsigned(one.amount) - unsigned(one.remaining)
+    return unsigned(reservation.amount) - unsigned(reservation.remaining)
 
 
-def is_over(one: OpenReservation) -> bool:
+def is_past_deadline(reservation: OpenReservation) -> bool:
     """Return whether a reservation had passed its deadline when its group listed it.
 
     The group keeps the funds reserved until the coordinator reports how the reservation ended.
     """
-    return 0 < one.deadline <= one.timestamp + one.age_ns
+    return 0 < reservation.deadline <= reservation.timestamp + reservation.age_ns
 
 
-def _by_id(found: Iterable[Entry]) -> list[list[Entry]]:
+def _group_by_id(entries: Iterable[Entry]) -> list[list[Entry]]:
     parts: dict[bytes, list[Entry]] = {}
-    for entry in sorted(found, key=lambda entry: entry.timestamp):
+    for entry in sorted(entries, key=lambda entry: entry.timestamp):
         parts.setdefault(entry.id, []).append(entry)
     return list(parts.values())
 
 
-GROUPS_AT_ONCE: Final = 64
-LISTINGS_MAX: Final = 5
+CONCURRENT_GROUPS_MAX: Final = 64
+LIST_ATTEMPTS_MAX: Final = 5
 """Maximum number of attempts to read a list while resharding moves accounts between groups."""
 
-Ask = Callable[[str, Message], Any]
+AdminCall = Callable[[str, Message], Any]
 """Calls an AdminService RPC by name and returns the response. Raises `EngineStopped`."""
 
 
-class Listed(NamedTuple):
+class OpenItems(NamedTuple):
     """Open transactions and reservations, oldest first, with one entry per participating group."""
 
     chains: list[OpenChain]
@@ -157,7 +157,7 @@ class Listed(NamedTuple):
     more_follow: bool = False
 
 
-class _OfGroup(NamedTuple):
+class _GroupOpenItems(NamedTuple):
     """The open items of one group, and the placement epochs under which its pages were read."""
 
     chains: list[OpenChain]
@@ -171,36 +171,36 @@ class ClusterReader:
     After each read, `missing` lists the groups that are absent from the result.
     """
 
-    def __init__(self, ask: Ask, deadline_s: float, routers: Mapping[str, bool] | None = None) -> None:
+    def __init__(self, call_admin: AdminCall, deadline_s: float, routers: Mapping[str, bool] | None = None) -> None:
         """Create a reader that sends its requests through `call_admin`.
 
         `deadline_s` is the timeout that `call_admin` applies. `routers` maps each known router's address to whether it
         is serving.
         """
-        self._ask, self.deadline_s = ask, deadline_s
+        self._call_admin, self.deadline_s = call_admin, deadline_s
         self.routers = routers or {}
         self.missing: list[UnreachableGroup] = []
 
-    def wait_for_late(self) -> "ClusterReader":
+    def wait_for_slow_groups(self) -> "ClusterReader":
         """Give unresponsive groups part of a long deadline to respond, and return this reader.
 
         If a slow group responds in that time, the server adapts its timeout and waits for the group in later requests.
         Raises `EngineStopped`.
         """
-        if timeout_ms := int(1000 * spare_s(self.deadline_s)):
+        if timeout_ms := int(1000 * unresponsive_wait_s(self.deadline_s)):
             try:
-                self._ask(
+                self._call_admin(
                     "DescribeCluster", DescribeClusterRequest(return_partial_success=True, patience_ms=timeout_ms)
                 )
             except EngineStopped as stopped:
-                if not is_denied(stopped):
+                if not is_permission_denied(stopped):
                     raise
         return self
 
     @cached_property
     def description(self) -> DescribeClusterResponse:
         """The cluster's description, read on first access and then cached."""
-        response: DescribeClusterResponse = self._ask(
+        response: DescribeClusterResponse = self._call_admin(
             "DescribeCluster", DescribeClusterRequest(return_partial_success=True)
         )
         return response
@@ -211,7 +211,7 @@ class ClusterReader:
         return [group.group for group in self.description.groups if group.replicas]
 
     @property
-    def elsewhere(self) -> list[UnreachableGroup]:
+    def unknown_groups(self) -> list[UnreachableGroup]:
         """The groups that the server cannot reach, because it is a node of another group or has an old cluster.yml."""
         message = "a node of another group was asked, which knows nothing of group {}: ask a router"
         reported = {group.group: group for group in self.description.unreachable}
@@ -223,60 +223,60 @@ class ClusterReader:
         ]
 
     @property
-    def lacking(self) -> list[UnreachableGroup]:
+    def undescribed_groups(self) -> list[UnreachableGroup]:
         """The groups that are missing from the description, because they are unavailable or unknown to the server."""
-        return list({group.group: group for group in (*self.description.unreachable, *self.elsewhere)}.values())
+        return list({group.group: group for group in (*self.description.unreachable, *self.unknown_groups)}.values())
 
     def require_all_groups(self) -> None:
         """Raise `EngineStopped` if the server knows only some groups, because a partial result would look complete."""
-        if self.elsewhere:
-            own, others = (_listed(one) for one in (self.groups, [one.group for one in self.elsewhere]))
+        if self.unknown_groups:
+            own, others = (_format_groups(one) for one in (self.groups, [one.group for one in self.unknown_groups]))
             message = f"a node of {own} was asked, which knows nothing of {others}: name a router by --server"
             raise EngineStopped(ExitCode.REFUSED, message)
 
-    def audits(self, groups: Collection[int] = ()) -> list[GroupAudit]:
+    def read_audits(self, groups: Collection[int] = ()) -> list[GroupAudit]:
         """Return the audits of the given groups (default: all groups), omitting groups that do not respond."""
-        response = self._of_any("Audit", AuditRequest(groups=groups, return_partial_success=True))
+        response = self._call_all_groups("Audit", AuditRequest(groups=groups, return_partial_success=True))
         faults = {audit.read_at.group: audit.fault for audit in response.groups if audit.HasField("fault")}
-        self._miss(faults, [*response.unreachable, *([] if groups else self.elsewhere)])
+        self._record_missing(faults, [*response.unreachable, *([] if groups else self.unknown_groups)])
         return [audit for audit in response.groups if not audit.HasField("fault")]
 
-    def heat(self, accounts: int) -> list[GroupHeat]:
+    def read_hot_accounts(self, accounts: int) -> list[GroupHeat]:
         """Return the hot accounts of each responding group. A group that does not track them reports a fault."""
-        response = self._of_any(
+        response = self._call_all_groups(
             "ReportHeat", ReportHeatRequest(accounts_per_group=accounts, return_partial_success=True)
         )
-        self._miss({}, [*response.unreachable, *self.elsewhere])
+        self._record_missing({}, [*response.unreachable, *self.unknown_groups])
         unavailable = {report.group for report in response.unreachable}
         return [report for report in response.groups if report.group not in unavailable]
 
-    def open(self, limit: int, groups: Collection[int] = (), *, with_holds: bool = True) -> Listed:
+    def list_open(self, limit: int, groups: Collection[int] = (), *, with_reservations: bool = True) -> OpenItems:
         """Return the oldest open items of the given groups (default: all reachable groups), read concurrently.
 
         The result has up to `limit` items, each with all its parts. Cross-group transactions come first, followed by
-        reservations if `with_reservations` is set.
+        reservations if `grow_reservation_table` is set.
         """
         # The extra item shows if more follow.
-        read = partial(self._open_in, limit=limit + 1, with_holds=with_holds)
-        for _ in range(LISTINGS_MAX):
-            with ThreadPoolExecutor(GROUPS_AT_ONCE) as pool:
+        read = partial(self._list_open_in_group, limit=limit + 1, with_reservations=with_reservations)
+        for _ in range(LIST_ATTEMPTS_MAX):
+            with ThreadPoolExecutor(CONCURRENT_GROUPS_MAX) as pool:
                 results = list(pool.map(read, groups or self.groups))
             epochs = set() if groups else {self.description.placement_epoch}
             if len(epochs.union(*(listed.epochs for listed, _ in results)) - {0}) < 2:
                 break
             vars(self).pop("description", None)  # Resharding may have added a group.
         unavailable = [missing for _, group_missing in results for missing in group_missing]
-        self._miss({}, [*unavailable, *([] if groups else self.elsewhere)])
-        chains, more_chains = oldest(limit, (chain for listed, _ in results for chain in listed.chains))
+        self._record_missing({}, [*unavailable, *([] if groups else self.unknown_groups)])
+        chains, more_chains = take_oldest(limit, (chain for listed, _ in results for chain in listed.chains))
         remaining = limit - len({entry.id for entry in chains})
-        reservations, more_reservations = oldest(
+        reservations, more_reservations = take_oldest(
             remaining, (entry for listed, _ in results for entry in listed.reservations)
         )
-        return Listed(chains, reservations, more_chains or more_reservations)
+        return OpenItems(chains, reservations, more_chains or more_reservations)
 
-    def ask(self, rpc: str, request: Message) -> Any:
+    def call(self, rpc: str, request: Message) -> Any:
         """Call a cluster-wide AdminService RPC by name. Raises `EngineStopped`."""
-        return self._ask(rpc, request)
+        return self._call_admin(rpc, request)
 
     def scale(self, ledger: int) -> int:
         """Return a ledger's number of decimal places, or 0 if the ledger is unknown."""
@@ -290,42 +290,44 @@ class ClusterReader:
     def _ledgers(self) -> dict[int, Ledger]:
         return {ledger.ledger: ledger for ledger in self.description.ledgers}
 
-    def _of_any(self, rpc: str, request: Message) -> Any:
+    def _call_all_groups(self, rpc: str, request: Message) -> Any:
         """Call an RPC that collects a result from each group.
 
         If no group has ever responded, the cluster may be starting, so wait for it and retry once.
         """
-        response = self._ask(rpc, request)
+        response = self._call_admin(rpc, request)
         has_responded = any(group.HasField("last_heard_ms") for group in response.unreachable)
         if has_responded or len(response.unreachable) < len(response.groups):
             return response
         _ = self.description  # Waits for the cluster, and raises `EngineStopped` at the deadline.
-        return self._ask(rpc, request)
+        return self._call_admin(rpc, request)
 
-    def _open_in(self, group: int, limit: int, *, with_holds: bool) -> tuple[_OfGroup, list[UnreachableGroup]]:
+    def _list_open_in_group(
+        self, group: int, limit: int, *, with_reservations: bool
+    ) -> tuple[_GroupOpenItems, list[UnreachableGroup]]:
         """Read up to `limit` open items of one group, and return them with any groups reported as unreachable.
 
         Pages are as large as possible, because the group scans all its reservations, possibly millions, for each page.
         """
-        items = _OfGroup([], [], set())
-        request = ListOpenRequest(groups=[group], page_size=min(limit, PAGE_MAX), return_partial_success=True)
+        items = _GroupOpenItems([], [], set())
+        request = ListOpenRequest(groups=[group], page_size=min(limit, PAGE_SIZE_MAX), return_partial_success=True)
         while len(items.chains) + len(items.reservations) < limit:
-            page = self._ask("ListOpen", request)
+            page = self._call_admin("ListOpen", request)
             items.chains.extend(page.chains)
-            items.reservations.extend(page.reservations if with_holds else ())
+            items.reservations.extend(page.reservations if with_reservations else ())
             items.epochs.add(page.placement_epoch)
-            if page.unreachable or not page.next_page_token or (page.reservations and not with_holds):
+            if page.unreachable or not page.next_page_token or (page.reservations and not with_reservations):
                 return items, list(page.unreachable)
             request.page_token = page.next_page_token
         return items, []
 
-    def _miss(self, faults: Mapping[int, Status], unreachable: list[UnreachableGroup]) -> None:
+    def _record_missing(self, faults: Mapping[int, Status], unreachable: list[UnreachableGroup]) -> None:
         by_group = {group: UnreachableGroup(group=group, fault=fault) for group, fault in faults.items()}
         by_group |= {entry.group: entry for entry in unreachable}
         self.missing = [by_group[group] for group in sorted(by_group)]
 
 
-def _listed(groups: Sequence[int]) -> str:
+def _format_groups(groups: Sequence[int]) -> str:
     return f"group{'s' if len(groups) > 1 else ''} {', '.join(map(str, groups))}"
 
 
@@ -339,28 +341,28 @@ def cluster_reader(
     """
     routers: dict[str, bool] = {}
     if address is None:
-        config = config_of(folder)
-        routers = answering([router.grpc for router in config.routers], credentials)
+        config = load_folder_config(folder)
+        routers = check_routers([router.grpc for router in config.routers], credentials)
         address = next((candidate for candidate, is_serving in routers.items() if is_serving), None)
-    elif not answering([address], credentials)[address]:
+    elif not check_routers([address], credentials)[address]:
         click.echo(f"{address} does not serve; waiting for it for up to {deadline_s:g} s (--deadline)", err=True)
     if address is None:
         # Imported late because commands do not need this module while a router is serving.
-        from apps.common.direct_nodes import Nodes
+        from apps.common.direct_nodes import DirectNodeClient
 
         if routers:
             click.echo(f"no router serves at {', '.join(routers)}: asking the nodes themselves", err=True)
-        with Nodes(config, deadline_s, credentials) as nodes:
-            yield ClusterReader(nodes.ask, deadline_s, routers).wait_for_late()
+        with DirectNodeClient(config, deadline_s, credentials) as nodes:
+            yield ClusterReader(nodes.call, deadline_s, routers).wait_for_slow_groups()
         return
     with Server(address, deadline_s, credentials) as server:
-        yield reader_of(server, routers).wait_for_late()
+        yield build_cluster_reader(server, routers).wait_for_slow_groups()
 
 
-def reader_of(server: Server, routers: Mapping[str, bool] | None = None) -> ClusterReader:
+def build_cluster_reader(server: Server, routers: Mapping[str, bool] | None = None) -> ClusterReader:
     """Return a cluster reader that sends its requests to `server`."""
     return ClusterReader(
-        lambda rpc, request: server.ask(getattr(server.admin, rpc), request), server.deadline_s, routers
+        lambda rpc, request: server.call(getattr(server.admin, rpc), request), server.deadline_s, routers
     )
 
 
@@ -373,178 +375,192 @@ class AllGroupsServer(Server):
     A node that knows only its own group is rejected, because its accounts would look like all accounts.
     """
 
-    _is_known = False
+    _is_checked = False
 
-    def ask(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
+    def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
         """Call an RPC method, checking first that the server knows every group. Raises `EngineStopped`."""
-        if not self._is_known:
-            self._is_known = True
+        if not self._is_checked:
+            self._is_checked = True
             try:
-                reader_of(self).require_all_groups()
+                build_cluster_reader(self).require_all_groups()
             except EngineStopped:
-                self._is_known = False
+                self._is_checked = False
                 raise
-        return super().ask(method, request)
+        return super().call(method, request)
 
 
 # The connection for read-only commands, which do not wait for an unavailable group.
 
-LOOK_AFTER_S: Final = 0.1
+AVAILABILITY_CHECK_DELAY_S: Final = 0.1
 """Time to wait for a response before checking whether a group is unavailable."""
-LOOK_S: Final = 1.5
+AVAILABILITY_CHECK_TIMEOUT_S: Final = 1.5
 """Time to wait for the availability check. After this time, the check is abandoned if the response arrives first."""
-REST_S: Final = 0.7
+DEGRADED_TIMEOUT_S: Final = 0.7
 """Request timeout after a group is found to be unavailable. Available groups respond within this time."""
 
 
-class _Away(Exception):
+class _GroupUnavailable(Exception):
     """Raised internally to abandon a request because a group is unavailable."""
 
 
-class ReadingServer(Server):
+class ReadOnlyServer(Server):
     """A `Server` for read-only commands that falls back to stale reads if a group is unavailable."""
 
     _missing: tuple[UnreachableGroup, ...] = ()
-    _lacks = False
+    _used_stale_read = False
     """Whether a response was less current than the caller requested."""
 
     def __init__(self, *args: Any, **options: Any) -> None:
         """Connect with the same arguments as `Server`."""
         super().__init__(*args, **options)
-        self._asked, self._heard = set[bytes](), set[int]()
+        self._queried_accounts, self._responding_groups = set[bytes](), set[int]()
         """The queried account ids (an empty id means a search of all groups), and the groups that responded."""
         self._is_split = dict[bytes, bool]()
 
-    def ask(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
+    def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
         """Call an RPC method, using a stale read if a group is unavailable. Raises `EngineStopped`."""
         if not self._missing:
             try:
-                current_response = super().ask(method, request)
-                self._note(request, current_response)
+                current_response = super().call(method, request)
+                self._record_request(request, current_response)
                 return current_response
-            except _Away:
-                self.deadline_s = min(self.deadline_s, REST_S)
-        stale_request = _as_known(request)
-        response = super().ask(method, stale_request)
-        self._lacks |= stale_request is not request
-        self._note(request, response)
+            except _GroupUnavailable:
+                self.deadline_s = min(self.deadline_s, DEGRADED_TIMEOUT_S)
+        stale_request = _with_stale_consistency(request)
+        response = super().call(method, stale_request)
+        self._used_stale_read |= stale_request is not request
+        self._record_request(request, response)
         return response
 
-    def names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
+    def read_account_names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
         """Return account names by id. A split account does not make this result partial, so it is not recorded."""
         is_split = self._is_split.copy()
         try:
-            return super().names(accounts)
+            return super().read_account_names(accounts)
         finally:
             self._is_split = is_split
 
-    def require_whole(self) -> None:
+    def require_complete_results(self) -> None:
         """Raise `EngineStopped` if the printed results may be incomplete.
 
         Results may omit in-flight transfers with an unavailable group, or data of groups that the server does not know.
         """
-        if len(self._heard) < 2 and self._is_over_groups() and (elsewhere := reader_of(self).elsewhere):
-            message = "this is" if b"" in self._asked else "an account here is split, and this is"
-            raise EngineStopped(self.without_group, f"{message} one group's part: {_sentences(elsewhere)}")
-        if self._lacks:
+        if (
+            len(self._responding_groups) < 2
+            and self._spans_groups()
+            and (elsewhere := build_cluster_reader(self).unknown_groups)
+        ):
+            message = "this is" if b"" in self._queried_accounts else "an account here is split, and this is"
+            raise EngineStopped(
+                self.without_group, f"{message} one group's part: {_format_unreachable_groups(elsewhere)}"
+            )
+        if self._used_stale_read:
             message = "cross-group transfers in flight are not counted here"
-            raise EngineStopped(self.without_group, f"{message}, as {self._sentence}")
+            raise EngineStopped(self.without_group, f"{message}, as {self._missing_groups_text}")
 
     @property
-    def _sentence(self) -> str:
-        return _sentences(self._missing)
+    def _missing_groups_text(self) -> str:
+        return _format_unreachable_groups(self._missing)
 
-    def _note(self, request: Message, answer: Any) -> None:
+    def _record_request(self, request: Message, response: Any) -> None:
         """Record which accounts a request queried, and which groups responded."""
         if isinstance(request, GetAccountsRequest):
-            states = (result.state.account for result in answer.accounts)
+            states = (result.state.account for result in response.accounts)
             split = [AccountFlag.ACCOUNT_FLAG_BUCKET in account.flags for account in states]
             self._is_split.update(zip(request.ids, split, strict=True))
         elif isinstance(request, ListAccountsRequest):
-            self._asked.add(b"")
-            self._heard.update(result.read_at.group for result in answer.accounts)
+            self._queried_accounts.add(b"")
+            self._responding_groups.update(result.read_at.group for result in response.accounts)
         elif isinstance(request, ListTransfersRequest):
-            self._asked.add(request.account)
-            self._heard.update(point.group for point in answer.read_at)
+            self._queried_accounts.add(request.account)
+            self._responding_groups.update(point.group for point in response.read_at)
         elif isinstance(request, ListEntriesRequest | GetBalanceAtRequest):
-            self._asked.add(request.account)
+            self._queried_accounts.add(request.account)
 
-    def _is_over_groups(self) -> bool:
+    def _spans_groups(self) -> bool:
         """Return whether the requests so far concern data in several groups."""
-        if b"" not in self._asked and (unknown := self._asked - self._is_split.keys()):
-            self.ask(self.posting.GetAccounts, GetAccountsRequest(ids=unknown, consistency=STALE))
-        return b"" in self._asked or any(self._is_split.values())
+        if b"" not in self._queried_accounts and (unknown := self._queried_accounts - self._is_split.keys()):
+            self.call(self.posting.GetAccounts, GetAccountsRequest(ids=unknown, consistency=STALE))
+        return b"" in self._queried_accounts or any(self._is_split.values())
 
-    def _call(
-        self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request, left_s: float
+    def _call_once(
+        self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request, timeout_s: float
     ) -> Response:
         if self._missing or getattr(request, "return_partial_success", False):
-            return super()._call(method, request, left_s)
-        pending = method.future(request, timeout=left_s, wait_for_ready=self._leader is None)
+            return super()._call_once(method, request, timeout_s)
+        pending = method.future(request, timeout=timeout_s, wait_for_ready=self._leader is None)
         try:
-            return pending.result(LOOK_AFTER_S)
+            return pending.result(AVAILABILITY_CHECK_DELAY_S)
         except grpc.FutureTimeoutError:
-            self._missing = self._away(pending, left_s)
+            self._missing = self._find_unavailable_groups(pending, timeout_s)
         if self._missing and not pending.done():
             pending.cancel()
-            raise _Away
+            raise _GroupUnavailable
         return pending.result()
 
-    def _away(self, asked: "grpc.Future[Any]", left_s: float) -> tuple[UnreachableGroup, ...]:
+    def _find_unavailable_groups(self, pending: "grpc.Future[Any]", timeout_s: float) -> tuple[UnreachableGroup, ...]:
         """Return the groups that have lost their majority, checking while the `pending` request is in progress.
 
         Returns nothing if the check fails or is abandoned, or if every group has lost its majority.
         """
-        check = self.admin.DescribeCluster.future(DescribeClusterRequest(return_partial_success=True), timeout=left_s)
+        check = self.admin.DescribeCluster.future(
+            DescribeClusterRequest(return_partial_success=True), timeout=timeout_s
+        )
         with suppress(grpc.FutureTimeoutError):
-            check.exception(LOOK_S)
+            check.exception(AVAILABILITY_CHECK_TIMEOUT_S)
         either_done = threading.Event()
-        asked.add_done_callback(lambda _: either_done.set())
+        pending.add_done_callback(lambda _: either_done.set())
         check.add_done_callback(lambda _: either_done.set())
-        either_done.wait(left_s)
+        either_done.wait(timeout_s)
         if check.cancel() or check.exception() is not None:
             return ()
         description = check.result()
-        unavailable = without_majority(description)
+        unavailable = groups_without_majority(description)
         unreachable = tuple(entry for entry in description.unreachable if entry.group in unavailable)
         return unreachable if len(unavailable) < len(description.groups) else ()
 
-    def not_told(self, what: str, fault: Status) -> EngineStopped:
+    def build_item_error(self, subject: str, fault: Status) -> EngineStopped:
         """Build the error for a requested item that has a fault.
 
         "Not found" is reported as inconclusive if a group is unavailable, because a replica without a majority may be
         missing acknowledged writes.
         """
         if self._missing and fault.code == NOT_FOUND:
-            return EngineStopped(self.without_group, f"{what}: not found, which proves nothing, as {self._sentence}")
-        engine_fault = fault_of(fault)
+            return EngineStopped(
+                self.without_group, f"{subject}: not found, which proves nothing, as {self._missing_groups_text}"
+            )
+        engine_fault = fault_from_status(fault)
         if (
             engine_fault is not None
             and engine_fault.reason == Reason.TRANSFER_NOT_FOUND
-            and (others := reader_of(self).elsewhere)
+            and (others := build_cluster_reader(self).unknown_groups)
         ):
-            return EngineStopped(self.without_group, f"{what}: not found, which proves nothing: {_sentences(others)}")
-        return super().not_told(what, fault)
+            return EngineStopped(
+                self.without_group, f"{subject}: not found, which proves nothing: {_format_unreachable_groups(others)}"
+            )
+        return super().build_item_error(subject, fault)
 
-    def _failure(self, fault: Status) -> EngineStopped:
-        if self._missing and fault.code in {*NOT_ANSWERED, NOT_FOUND}:
-            return EngineStopped(self.without_group, f"{self.address} could not complete the request: {self._sentence}")
-        return super()._failure(fault)
+    def _build_call_error(self, fault: Status) -> EngineStopped:
+        if self._missing and fault.code in {*NO_RESPONSE_CODES, NOT_FOUND}:
+            return EngineStopped(
+                self.without_group, f"{self.address} could not complete the request: {self._missing_groups_text}"
+            )
+        return super()._build_call_error(fault)
 
 
-def _sentences(missing: Iterable[UnreachableGroup]) -> str:
-    return "; ".join(map(missing_sentence, missing))
+def _format_unreachable_groups(missing: Iterable[UnreachableGroup]) -> str:
+    return "; ".join(map(format_unreachable_group, missing))
 
 
-def without_majority(described: DescribeClusterResponse) -> set[int]:
+def groups_without_majority(description: DescribeClusterResponse) -> set[int]:
     """Return the groups in which at least half of the replicas are unresponsive."""
-    replicas = {group.group: [replica.HasField("fault") for replica in group.replicas] for group in described.groups}
+    replicas = {group.group: [replica.HasField("fault") for replica in group.replicas] for group in description.groups}
     return {
         group for group, unresponsive in replicas.items() if unresponsive and 2 * sum(unresponsive) >= len(unresponsive)
     }
 
 
-def _as_known(request: Request) -> Request:
+def _with_stale_consistency(request: Request) -> Request:
     """Return a copy of the request that allows a stale read, or the same request if that changes nothing."""
     if "consistency" not in request.DESCRIPTOR.fields_by_name:
         return request

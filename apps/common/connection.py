@@ -15,10 +15,10 @@ from google.protobuf.message import Message
 from google.rpc.status_pb2 import Status
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from apps.common.account_names import read_names_by, tell_renamed
+from apps.common.account_names import add_rename_hint, set_name_reader
 from apps.common.credentials import speaks_tls
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.adaptive_timeout import Lateness
+from engine.rpc.adaptive_timeout import AdaptiveTimeout
 from engine.rpc.faults import (
     ABORTED,
     DEADLINE_EXCEEDED,
@@ -30,9 +30,9 @@ from engine.rpc.faults import (
     Fault,
     Logged,
     Reason,
-    fault_of,
+    fault_from_status,
 )
-from engine.rpc.sockets import GONE_S, open_blocking_channel, open_channel
+from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, open_blocking_channel, open_channel
 from postingengine import NotAllowed
 from postingengine.certificates import Shown, refused_by_grpc
 from postingengine.faults import MESSAGE_TOO_LARGE, told_by_error
@@ -45,51 +45,58 @@ from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 # Standard gRPC health checks.
 
-CHECK_S_MAX: Final = 1.0
-PAUSE_S: Final = 0.05
+HEALTH_CHECK_TIMEOUT_S: Final = 1.0
+HEALTH_POLL_INTERVAL_S: Final = 0.05
 
 
-async def until_serving(address: str, credentials: grpc.ChannelCredentials | None = None, service: str = "") -> None:
+async def wait_until_serving(
+    address: str, credentials: grpc.ChannelCredentials | None = None, service: str = ""
+) -> None:
     """Wait until the server's health check reports SERVING for `service`. The caller must set a deadline."""
     async with open_channel(address, credentials) as channel:
-        while not await _serving(channel, service):
-            await asyncio.sleep(PAUSE_S)
+        while not await _is_serving(channel, service):
+            await asyncio.sleep(HEALTH_POLL_INTERVAL_S)
 
 
-async def holds(address: str, credentials: grpc.ChannelCredentials | None, what: str) -> bool:
+async def check_health(address: str, credentials: grpc.ChannelCredentials | None, service: str) -> bool:
     """Return whether one health check reports SERVING for `service`. Returns False if the server does not respond."""
     async with open_channel(address, credentials) as channel:
-        return await _serving(channel, what)
+        return await _is_serving(channel, service)
 
 
-async def _serving(channel: grpc.aio.Channel, service: str) -> bool:
+async def _is_serving(channel: grpc.aio.Channel, service: str) -> bool:
     try:
-        response = await _check(channel)(health_pb2.HealthCheckRequest(service=service), timeout=CHECK_S_MAX)
+        response = await _health_check_method(channel)(
+            health_pb2.HealthCheckRequest(service=service), timeout=HEALTH_CHECK_TIMEOUT_S
+        )
     except grpc.aio.AioRpcError:
         return False
     return bool(response.status == health_pb2.HealthCheckResponse.SERVING)
 
 
-def _check(channel: grpc.Channel | grpc.aio.Channel) -> Any:
+def _health_check_method(channel: grpc.Channel | grpc.aio.Channel) -> Any:
     stub: Any = health_pb2_grpc.HealthStub(channel)
     return stub.Check
 
 
-def answering(addresses: Sequence[str], credentials: grpc.ChannelCredentials | None = None) -> dict[str, bool]:
+def check_routers(addresses: Sequence[str], credentials: grpc.ChannelCredentials | None = None) -> dict[str, bool]:
     """Check the health of all routers concurrently, and return by address whether each router is serving.
 
     A router starts serving after it has received a response from a node.
     """
     with ExitStack() as stack:
         channels = [stack.enter_context(open_blocking_channel(address, credentials)) for address in addresses]
-        checks = [_check(channel).future(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX) for channel in channels]
+        checks = [
+            _health_check_method(channel).future(health_pb2.HealthCheckRequest(), timeout=HEALTH_CHECK_TIMEOUT_S)
+            for channel in channels
+        ]
         return {
             address: check.exception() is None and check.result().status == health_pb2.HealthCheckResponse.SERVING
             for address, check in zip(addresses, checks, strict=True)
         }
 
 
-def tls_mismatch(address: str, credentials: grpc.ChannelCredentials | None) -> str:
+def diagnose_tls_problem(address: str, credentials: grpc.ChannelCredentials | None) -> str:
     """Describe the TLS problem that prevents a connection to the server, or return "" if there is none."""
     if credentials is None:
         advice = "requires TLS with a client certificate: pass yours with --ca, --cert and --key"
@@ -97,7 +104,7 @@ def tls_mismatch(address: str, credentials: grpc.ChannelCredentials | None) -> s
     try:
         # gRPC gives the cause only without wait_for_ready.
         with open_blocking_channel(address, credentials) as channel:
-            _check(channel)(health_pb2.HealthCheckRequest(), timeout=CHECK_S_MAX)
+            _health_check_method(channel)(health_pb2.HealthCheckRequest(), timeout=HEALTH_CHECK_TIMEOUT_S)
     except grpc.RpcError as error:
         if problem := refused_by_grpc(status_of(error).message):
             return f"{address} {problem}"
@@ -108,15 +115,17 @@ Request = TypeVar("Request", bound=Message)
 Response = TypeVar("Response", bound=Message)
 
 RETRY_PAUSE_S: Final = 0.1
-LEADER_CONNECTS_S: Final = 2.0
+LEADER_CONNECT_TIMEOUT_S: Final = 2.0
 """Minimum timeout for connecting to a leader that a follower named.
 
 It is short because that leader may have crashed.
 """
-ASK_AGAIN: Final = frozenset({grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.RESOURCE_EXHAUSTED})
+RETRYABLE_CODES: Final = frozenset(
+    {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.ABORTED, grpc.StatusCode.RESOURCE_EXHAUSTED}
+)
 """Status codes that are retried. Retries are safe because ids make every request idempotent."""
-NOT_ANSWERED: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED})
-NOT_YET: Final[dict[str, ExitCode]] = {
+NO_RESPONSE_CODES: Final = frozenset({UNAVAILABLE, DEADLINE_EXCEEDED})
+EXIT_CODES_BY_REASON: Final[dict[str, ExitCode]] = {
     Reason.MERGE_UNFINISHED: ExitCode.REFUSED,
     Reason.BUCKETS_CONTENDED: ExitCode.UNREACHABLE,
     Reason.MOMENT_UNKNOWN: ExitCode.UNREACHABLE,
@@ -126,7 +135,7 @@ NOT_YET: Final[dict[str, ExitCode]] = {
 
 Brief conditions use `UNREACHABLE`, because scripts retry that exit code.
 """
-PASSING: Final = frozenset({*NOT_ANSWERED, ABORTED, RESOURCE_EXHAUSTED})
+TRANSIENT_CODES: Final = frozenset({*NO_RESPONSE_CODES, ABORTED, RESOURCE_EXHAUSTED})
 """Status codes of faults that clear without operator action."""
 STALE: Final = Consistency(stale=Consistency.Stale())
 
@@ -152,89 +161,95 @@ class Server:
         credentials: grpc.ChannelCredentials | Shown | None = None,
         *,
         without_group: ExitCode = ExitCode.UNREACHABLE,
-        connects_s: float = GONE_S,
+        connect_timeout_s: float = DEAD_PEER_TIMEOUT_S,
     ) -> None:
         """Connect to `address` (host:port), using TLS if credentials are given.
 
         `deadline_s` is the timeout for each request, including retries. `without_group` is the exit code to use if a
         request fails because a group is unavailable. `connect_timeout_s` is the timeout for connecting.
         """
-        self.without_group, self._connects_s, self._leaders = without_group, connects_s, Lateness()
+        self.without_group, self._connect_timeout_s, self._leader_timeout = (
+            without_group,
+            connect_timeout_s,
+            AdaptiveTimeout(),
+        )
         self.address = address
         self.deadline_s = deadline_s
-        self.shown = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
+        self.identity = Shown(credentials) if isinstance(credentials, grpc.ChannelCredentials) else credentials
         """The client's TLS credentials, or None for a plaintext connection."""
         self._connect()
         self._leader: Server | None = None
         """Connection to the leader, which receives the requests instead if this server is a follower."""
 
     def _connect(self) -> None:
-        self.credentials = None if self.shown is None else self.shown.channel
-        self._channel = open_blocking_channel(self.address, self.credentials, self._connects_s)
+        self.credentials = None if self.identity is None else self.identity.channel
+        self._channel = open_blocking_channel(self.address, self.credentials, self._connect_timeout_s)
         self.posting = PostingServiceStub(self._channel)
         self.admin = AdminServiceStub(self._channel)
 
-    def _renew(self) -> None:
+    def _refresh_credentials(self) -> None:
         """Reconnect if the credentials have changed since this connection was opened."""
-        if self.shown is not None:
-            self.shown.look()
-            if self.shown.channel is not self.credentials:
+        if self.identity is not None:
+            self.identity.look()
+            if self.identity.channel is not self.credentials:
                 self._leader = None
                 self._connect()  # Other threads may still use the old channel, so it is not closed here.
 
     def __enter__(self) -> Self:
         """Register this connection as the source of account names for printed tables."""
-        read_names_by(self.names)
+        set_name_reader(self.read_account_names)
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         """Close the connection."""
-        read_names_by(None)
+        set_name_reader(None)
         if isinstance(error, EngineStopped):
-            tell_renamed(error, self.named)
+            add_rename_hint(error, self.find_accounts_by_name)
         for server in (self, self._leader):
             if server is not None:
                 server._channel.close()
 
-    def names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
+    def read_account_names(self, accounts: Sequence[bytes]) -> dict[bytes, str]:
         """Return account names by id. The read may be stale, so that any replica can serve it."""
         request = GetAccountsRequest(ids=accounts, consistency=STALE)
-        records = (result.state.account for result in self.ask(self.posting.GetAccounts, request).accounts)
+        records = (result.state.account for result in self.call(self.posting.GetAccounts, request).accounts)
         return {account.id: account.name for account in records if account.name}
 
-    def named(self, name: str) -> list[bytes]:
+    def find_accounts_by_name(self, name: str) -> list[bytes]:
         """Return the ids of up to three accounts that have the given name."""
         request = ListAccountsRequest(name=name, page_size=3, return_partial_success=True)
-        records = (result.state.account for result in self.ask(self.posting.ListAccounts, request).accounts)
+        records = (result.state.account for result in self.call(self.posting.ListAccounts, request).accounts)
         return [account.id for account in records if account.name == name]
 
-    def ask(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
+    def call(self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request) -> Response:
         """Call an RPC method, retrying transient failures until the deadline. Raises `EngineStopped`."""
         deadline, status = time.monotonic() + self.deadline_s, Status()
         while True:
             sent_s = time.monotonic()
             try:
-                return self._call(self._at_leader(method), request, max(deadline - sent_s, 0.001))
+                return self._call_once(self._route_to_leader(method), request, max(deadline - sent_s, 0.001))
             except grpc.RpcError as error:
                 _raise_if_too_large(self.address, error)
-                self._leaders.missed(time.monotonic() - sent_s)
-                status = worth_telling(status_of(error), status)
-                if self._follow(leader_named(status_of(error))) and time.monotonic() < deadline:
+                self._leader_timeout.record_timeout(time.monotonic() - sent_s)
+                status = most_informative_status(status_of(error), status)
+                if self._switch_leader(leader_address_in(status_of(error))) and time.monotonic() < deadline:
                     continue
-                if status_code(error) not in ASK_AGAIN or time.monotonic() + RETRY_PAUSE_S > deadline:
-                    failure = self._failure(status)
-                    self._renew()
+                if status_code(error) not in RETRYABLE_CODES or time.monotonic() + RETRY_PAUSE_S > deadline:
+                    failure = self._build_call_error(status)
+                    self._refresh_credentials()
                     raise failure from error
                 time.sleep(RETRY_PAUSE_S)
 
-    def _call(
-        self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request, left_s: float
+    def _call_once(
+        self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]", request: Request, timeout_s: float
     ) -> Response:
         """Make one attempt at a call. Raises `grpc.RpcError`."""
         # Never wait for a crashed leader.
-        return method(request, timeout=left_s, wait_for_ready=self._leader is None)
+        return method(request, timeout=timeout_s, wait_for_ready=self._leader is None)
 
-    def _at_leader(
+    def _route_to_leader(
         self, method: "grpc.UnaryUnaryMultiCallable[Request, Response]"
     ) -> "grpc.UnaryUnaryMultiCallable[Request, Response]":
         """Return the leader's version of `method` if a follower has named a leader, and otherwise `method` itself."""
@@ -249,21 +264,25 @@ class Server:
         )
         return next(matches, method)
 
-    def _follow(self, address: str) -> bool:
+    def _switch_leader(self, address: str) -> bool:
         """Send later requests to the leader at `address`, or to this server if `address` is empty.
 
         Returns whether `address` names a new leader.
         """
         previous = self._leader  # Not closed, because other threads may still use it.
-        connect_timeout_s = self._leaders.patience_s(LEADER_CONNECTS_S, GONE_S)
-        self._leader = Server(address, self.deadline_s, self.shown, connects_s=connect_timeout_s) if address else None
+        connect_timeout_s = self._leader_timeout.timeout_s(LEADER_CONNECT_TIMEOUT_S, DEAD_PEER_TIMEOUT_S)
+        self._leader = (
+            Server(address, self.deadline_s, self.identity, connect_timeout_s=connect_timeout_s) if address else None
+        )
         return bool(address) and (previous is None or previous.address != address)
 
     @cached_property
     def ledgers(self) -> dict[int, LedgerInfo]:
         """The cluster's ledgers by number."""
         ledgers = (
-            ledger for page in pages(self, self.posting.ListLedgers, ListLedgersRequest()) for ledger in page.ledgers
+            ledger
+            for page in read_pages(self, self.posting.ListLedgers, ListLedgersRequest())
+            for ledger in page.ledgers
         )
         return {ledger.ledger: LedgerInfo(ledger.ledger, ledger.code, ledger.scale) for ledger in ledgers}
 
@@ -287,24 +306,24 @@ class Server:
         """Return a ledger's code, or its number if the ledger is unknown."""
         return self.ledgers[ledger].code if ledger in self.ledgers else str(ledger)
 
-    def not_told(self, what: str, fault: Status) -> EngineStopped:
+    def build_item_error(self, subject: str, fault: Status) -> EngineStopped:
         """Build the error that ends a command because a requested item, described by `subject`, has a fault."""
-        code = self.without_group if names_missing_group(fault) else ExitCode.REFUSED
-        return EngineStopped(code, f"{what}: {fault_sentence(fault)}")
+        code = self.without_group if is_group_unavailable(fault) else ExitCode.REFUSED
+        return EngineStopped(code, f"{subject}: {format_fault(fault)}")
 
-    def _failure(self, fault: Status) -> EngineStopped:
-        if names_missing_group(fault):
+    def _build_call_error(self, fault: Status) -> EngineStopped:
+        if is_group_unavailable(fault):
             return EngineStopped(self.without_group, f"{self.address} could not complete the request: {fault.message}")
-        if (engine_fault := fault_of(fault)) is not None and engine_fault.reason in NOT_YET:
-            return EngineStopped(NOT_YET[engine_fault.reason], f"{self.address} answered: {fault.message}")
-        if fault.code in NOT_ANSWERED and (tls_problem := tls_mismatch(self.address, self.credentials)):
+        if (engine_fault := fault_from_status(fault)) is not None and engine_fault.reason in EXIT_CODES_BY_REASON:
+            return EngineStopped(EXIT_CODES_BY_REASON[engine_fault.reason], f"{self.address} answered: {fault.message}")
+        if fault.code in NO_RESPONSE_CODES and (tls_problem := diagnose_tls_problem(self.address, self.credentials)):
             return EngineStopped(ExitCode.UNREACHABLE, tls_problem)
-        if fault.code in NOT_ANSWERED:
+        if fault.code in NO_RESPONSE_CODES:
             message = (
                 f"{self.address} gave no answer within {self.deadline_s:g} s ({fault.message}); is the cluster up?"
             )
             return EngineStopped(ExitCode.UNREACHABLE, message)
-        problem = f"refused: {fault_sentence(fault)}"
+        problem = f"refused: {format_fault(fault)}"
         if fault.code == grpc.StatusCode.UNIMPLEMENTED.value[0]:
             problem = "does not support this request: upgrade it or, if it is a node, connect to a router"
         return EngineStopped(ExitCode.REFUSED, f"{self.address} {problem}")
@@ -321,31 +340,31 @@ def _raise_if_too_large(address: str, error: Any) -> None:
         raise EngineStopped(ExitCode.REFUSED, f"{address}: {status.message}{warning}") from error
 
 
-def worth_telling(fault: Status, before: Status) -> Status:
+def most_informative_status(fault: Status, previous: Status) -> Status:
     """Return the more informative of the latest attempt's status and the previous status.
 
     An earlier fault from the engine is preferred to a bare gRPC error, such as an expired deadline.
     """
-    return before if fault_of(fault) is None and fault_of(before) is not None else fault
+    return previous if fault_from_status(fault) is None and fault_from_status(previous) is not None else fault
 
 
-def fault_behind(stopped: EngineStopped) -> Fault | None:
+def underlying_fault(stopped: EngineStopped) -> Fault | None:
     """Return the engine fault that caused a failed request, or None if the engine did not report one."""
     cause = stopped.__cause__
     if isinstance(cause, CallFailed):
         return cause.fault
-    return fault_of(status_of(cause)) if isinstance(cause, grpc.RpcError) else None
+    return fault_from_status(status_of(cause)) if isinstance(cause, grpc.RpcError) else None
 
 
-def leader_named(fault: Status) -> str:
+def leader_address_in(fault: Status) -> str:
     """Return the leader's address from a NOT_LEADER fault. Returns "" for other faults and if the leader is unknown."""
-    engine_fault = fault_of(fault)
+    engine_fault = fault_from_status(fault)
     return engine_fault.leader if engine_fault is not None and engine_fault.reason == Reason.NOT_LEADER else ""
 
 
-def names_missing_group(fault: Status) -> bool:
+def is_group_unavailable(fault: Status) -> bool:
     """Return whether a fault means that the cluster is running but one of its groups is unavailable."""
-    engine_fault = fault_of(fault)
+    engine_fault = fault_from_status(fault)
     return engine_fault is not None and engine_fault.reason in (
         Reason.GROUP_UNREACHABLE,
         Reason.FATE_UNKNOWN,
@@ -367,19 +386,19 @@ def status_of(error: grpc.RpcError) -> Status:
     return Status(code=call.code().value[0], message=call.details() or "")
 
 
-def logged_nothing(fault: Status) -> bool:
+def is_known_not_logged(fault: Status) -> bool:
     """Return whether the engine confirmed that the request was not logged. Otherwise its outcome is unknown."""
-    engine_fault = fault_of(fault)
+    engine_fault = fault_from_status(fault)
     return engine_fault is not None and engine_fault.logged is Logged.NO
 
 
-def fault_sentence(fault: Status) -> str:
+def format_fault(fault: Status) -> str:
     """Format a fault as its message followed by the name of its status code."""
     names = {code.value[0]: code.name for code in grpc.StatusCode}
     return f"{fault.message} ({names.get(fault.code, fault.code)})"
 
 
-def name_of(enum: Any, number: int) -> str:
+def enum_value_name(enum: Any, number: int) -> str:
     """Return the name of a protobuf enum value without the enum's common prefix, or "" for the unspecified value 0."""
     return str(enum.Name(number)).removeprefix(enum.Name(0).removesuffix("UNSPECIFIED")) if number else ""
 
@@ -387,9 +406,9 @@ def name_of(enum: Any, number: int) -> str:
 # Permission errors. Commands omit optional details that the caller is not allowed to read.
 
 
-def is_denied(stopped: EngineStopped) -> bool:
+def is_permission_denied(stopped: EngineStopped) -> bool:
     """Return whether a request failed because the caller is missing a required role."""
-    fault = fault_behind(stopped)
+    fault = underlying_fault(stopped)
     return isinstance(stopped.__cause__, NotAllowed) or (fault is not None and fault.code == PERMISSION_DENIED)
 
 
@@ -397,64 +416,66 @@ def is_denied(stopped: EngineStopped) -> bool:
 
 T = TypeVar("T")
 
-PAGE_MAX: Final = 8190
+PAGE_SIZE_MAX: Final = 8190
 
 
-def pages(server: Server, method: Any, request: Any, limit: int | None = None) -> Iterator[Any]:
+def read_pages(server: Server, method: Any, request: Any, limit: int | None = None) -> Iterator[Any]:
     """Yield the response pages of a list request.
 
     If `limit` is given, the page size includes one extra entry, which shows whether more entries follow.
     """
     if limit is not None:
-        request.page_size = min(limit + 1, PAGE_MAX)
+        request.page_size = min(limit + 1, PAGE_SIZE_MAX)
     while True:
-        page = server.ask(method, request)
+        page = server.call(method, request)
         yield page
         if not page.next_page_token:
             return
         request.page_token = page.next_page_token
 
 
-def up_to(limit: int, found: Iterable[T]) -> Iterator[tuple[T, bool]]:
+def limit_entries(limit: int, entries: Iterable[T]) -> Iterator[tuple[T, bool]]:
     """Yield the first `limit` entries, each with a flag that is True if the list is truncated after that entry."""
-    remaining = iter(found)
+    remaining = iter(entries)
     for number, entry in enumerate(itertools.islice(remaining, limit), 1):
         yield entry, number == limit and any(True for _ in remaining)
 
 
-def first_of(limit: int, found: Iterable[T]) -> tuple[list[T], bool]:
+def take_first(limit: int, entries: Iterable[T]) -> tuple[list[T], bool]:
     """Return the first `limit` entries, and whether more follow."""
-    flagged = list(up_to(limit, found))
+    flagged = list(limit_entries(limit, entries))
     return [entry for entry, _ in flagged], any(is_cut_off for _, is_cut_off in flagged)
 
 
-PART: Final = 1000
+PRINT_CHUNK_ENTRIES: Final = 1000
 """Number of entries of a long list that are held in memory and printed together."""
 
 
-class Listing(Generic[T]):
+class LimitedListing(Generic[T]):
     """Streams the first `limit` entries of a list, so that a command can print them while it reads."""
 
-    def __init__(self, limit: int, found: Iterable[T]) -> None:
-        self._found = up_to(limit, found)
+    def __init__(self, limit: int, entries: Iterable[T]) -> None:
+        self._entries = limit_entries(limit, entries)
         self.more_follow = False
         """Whether the list was truncated after the last entry that was read."""
 
     def __iter__(self) -> Iterator[T]:
         """Yield each entry as soon as it is read. A listing can be iterated only once."""
-        for entry, is_cut_off in self._found:
+        for entry, is_cut_off in self._entries:
             self.more_follow = is_cut_off
             yield entry
 
-    def parts(self) -> Iterator[list[T]]:
+    def chunks(self) -> Iterator[list[T]]:
         """Yield the entries in chunks of `PRINT_CHUNK_ENTRIES`. An empty list yields one empty chunk."""
         remaining = iter(self)
-        chunk = list(itertools.islice(remaining, PART))
+        chunk = list(itertools.islice(remaining, PRINT_CHUNK_ENTRIES))
         yield chunk
-        while chunk := list(itertools.islice(remaining, PART)):
+        while chunk := list(itertools.islice(remaining, PRINT_CHUNK_ENTRIES)):
             yield chunk
 
-    def told(self, tell: Callable[[T], dict[str, object]], read_at: Iterable[ReadPoint] = ()) -> Iterator[Any]:
+    def json_entries(
+        self, to_json: Callable[[T], dict[str, object]], read_at: Iterable[ReadPoint] = ()
+    ) -> Iterator[Any]:
         """Yield the entries as JSON objects, with the markers of `mark_last_entry` on the last object.
 
         `read_at` is used only after all entries have been read, so the caller may fill it during iteration.
@@ -463,55 +484,55 @@ class Listing(Generic[T]):
         for entry in self:
             if pending is not None:
                 yield pending
-            pending = tell(entry)
-        yield from marked([] if pending is None else [pending], more_follow=self.more_follow, read_at=read_at)
+            pending = to_json(entry)
+        yield from mark_last_entry([] if pending is None else [pending], more_follow=self.more_follow, read_at=read_at)
 
 
-def keep_read_at(points: dict[int, ReadPoint], one: ReadPoint) -> None:
+def record_stalest_read(points: dict[int, ReadPoint], point: ReadPoint) -> None:
     """Record `point` in `points` if it is the stalest read point seen for its group.
 
     The point is copied, because a reference to a submessage keeps the entire response in memory.
     """
-    stalest = points.get(one.group)
-    if stalest is None or _stale_ms(one) > _stale_ms(stalest):
-        points[one.group] = ReadPoint()
-        points[one.group].CopyFrom(one)
+    stalest = points.get(point.group)
+    if stalest is None or _stale_ms(point) > _stale_ms(stalest):
+        points[point.group] = ReadPoint()
+        points[point.group].CopyFrom(point)
 
 
 def _stale_ms(point: ReadPoint) -> int:
     return point.stale_ms if point.HasField("stale_ms") else -1
 
 
-def say_more(limit: int) -> None:
+def warn_truncated(limit: int) -> None:
     """Print a notice on standard error that the list was truncated at `limit` entries."""
     click.echo(f"more follow: the list was cut off at --limit {limit}, and a higher one shows them", err=True)
 
 
-def say_if_nothing_fits(from_ns: int, to_ns: int, least: int = 0, most: int | None = None) -> None:
+def warn_if_range_empty(from_ns: int, to_ns: int, amount_min: int = 0, amount_max: int | None = None) -> None:
     """Warn about an empty time or amount range, because its result is easily mistaken for an absence of data."""
     if to_ns and from_ns >= to_ns:
         click.echo("nothing can be found: --from is not before --to", err=True)
-    if most is not None and least > most:
+    if amount_max is not None and amount_min > amount_max:
         click.echo("nothing can be found: --min is above --max", err=True)
 
 
-def marked(
+def mark_last_entry(
     entries: Sequence[dict[str, object]], *, more_follow: bool, read_at: Iterable[ReadPoint] = ()
 ) -> list[dict[str, object]]:
     """Return JSON list entries, adding `more_follow` and `stale_ms` to the last entry where they apply."""
-    age_ms = age_ms_of(read_at)
+    age_ms = staleness_ms(read_at)
     marks = ({"more_follow": True} if more_follow else {}) | ({} if age_ms is None else {"stale_ms": age_ms})
     return [*entries[:-1], entries[-1] | marks] if entries and marks else list(entries)
 
 
-def say_age(read_at: Iterable[ReadPoint]) -> None:
+def print_staleness(read_at: Iterable[ReadPoint]) -> None:
     """Print the maximum age of a stale response. Prints nothing for a current response."""
-    age_ms = age_ms_of(read_at)
+    age_ms = staleness_ms(read_at)
     if age_ms is not None:
         click.echo(f"stale: at most {age_ms} ms old")
 
 
-def age_ms_of(read_at: Iterable[ReadPoint]) -> int | None:
+def staleness_ms(read_at: Iterable[ReadPoint]) -> int | None:
     """Return the maximum age of a response that was read at these points, or None if it is not stale."""
     return max((point.stale_ms for point in read_at if point.HasField("stale_ms")), default=None)
 
@@ -519,30 +540,33 @@ def age_ms_of(read_at: Iterable[ReadPoint]) -> int | None:
 # Reporting of unavailable groups: the cause, their last known state and a dedicated exit code.
 
 
-def missing_sentence(one: UnreachableGroup) -> str:
+def format_unreachable_group(group: UnreachableGroup) -> str:
     """Describe why a group is unavailable, with its last known counts if there are any."""
-    if not one.HasField("last_heard_ms"):
-        return str(one.fault.message)
-    counts = f"accounts {one.last_accounts}, open reservations {one.last_open_reservations}"
-    return f"{one.fault.message} (heard {age_text(one.last_heard_ms)}: log index {one.last_applied_index}, {counts})"
+    if not group.HasField("last_heard_ms"):
+        return str(group.fault.message)
+    counts = f"accounts {group.last_accounts}, open reservations {group.last_open_reservations}"
+    return (
+        f"{group.fault.message} (heard {format_age(group.last_heard_ms)}: log index "
+        f"{group.last_applied_index}, {counts})"
+    )
 
 
-def missing_json(one: UnreachableGroup) -> dict[str, object]:
+def unreachable_group_json(group: UnreachableGroup) -> dict[str, object]:
     """Describe an unavailable group as JSON. `last` is null if the group has never responded."""
     last = {
-        "heard_ms_ago": one.last_heard_ms,
-        "accounts": one.last_accounts,
-        "open_reservations": one.last_open_reservations,
-        "applied_index": one.last_applied_index,
+        "heard_ms_ago": group.last_heard_ms,
+        "accounts": group.last_accounts,
+        "open_reservations": group.last_open_reservations,
+        "applied_index": group.last_applied_index,
     }
     return {
-        "group": one.group,
-        "fault": fault_sentence(one.fault),
-        "last": last if one.HasField("last_heard_ms") else None,
+        "group": group.group,
+        "fault": format_fault(group.fault),
+        "last": last if group.HasField("last_heard_ms") else None,
     }
 
 
-def age_text(age_ms: int) -> str:
+def format_age(age_ms: int) -> str:
     """Format an age, such as "5 s ago" or "just now"."""
     return f"{age_ms // 1000} s ago" if age_ms >= 1000 else "just now"
 
@@ -558,15 +582,16 @@ def require_complete(missing: Collection[UnreachableGroup], read_at: Iterable[Re
     stale = {point.group: point.HasField("stale_ms") for point in read_at}
     stale_groups = [unreachable.group for unreachable in missing if stale.get(unreachable.group)]
     absent_groups = [unreachable.group for unreachable in missing if unreachable.group not in stale_groups]
-    sentences = [f"{_named(absent_groups)} missing in this answer"] if absent_groups else []
+    sentences = [f"{_format_groups_subject(absent_groups)} missing in this answer"] if absent_groups else []
     if stale_groups:
         sentences.append(
-            f"{_named(stale_groups)} read from one replica, without a majority: recent changes may be missing"
+            f"{_format_groups_subject(stale_groups)} read from one replica, without a majority: "
+            "recent changes may be missing"
         )
     if absent_groups or stale.keys() - set(stale_groups):
         sentences.append("the rest of it is right")
     raise EngineStopped(ExitCode.INCOMPLETE, "; ".join(sentences))
 
 
-def _named(groups: Sequence[int]) -> str:
+def _format_groups_subject(groups: Sequence[int]) -> str:
     return f"group {groups[0]} is" if len(groups) == 1 else f"groups {', '.join(map(str, groups))} are"

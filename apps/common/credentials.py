@@ -8,44 +8,44 @@ from typing import Final
 import grpc
 
 from apps.common.cluster_file import FILE_NAME
-from engine.config import ClusterConfig, PlainText, SecurityConfig, load_config, split_address
+from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, load_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_of
+from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name
 from postingengine.certificates import Shown, chosen, token_credentials
 
 OPERATOR: Final = "operator"
 """Name of the client certificate that commands use by default."""
-PROBE_S_MAX: Final = 2.0
+TLS_PROBE_TIMEOUT_S: Final = 2.0
 
 
-def own_credentials(config: ClusterConfig) -> grpc.ChannelCredentials | None:
+def load_operator_credentials(config: ClusterConfig) -> grpc.ChannelCredentials | None:
     """Return the operator's gRPC credentials, or None if the cluster is not secure. Raises `EngineStopped`."""
-    identity = _own(config)
+    identity = _load_operator_identity(config)
     return None if identity is None else identity.channel
 
 
-def _own(config: ClusterConfig) -> Shown | None:
-    if not isinstance(config.security, SecurityConfig) or config.security.plain is PlainText.PREFERRED:
+def _load_operator_identity(config: ClusterConfig) -> Shown | None:
+    if not isinstance(config.security, SecurityConfig) or config.security.plain is PlainTextMode.PREFERRED:
         return None
     folder = Path(config.security.folder)
     try:
-        return chosen(None, folder / AUTHORITY_FILE, *files_of(folder, client_name(OPERATOR)))
+        return chosen(None, folder / AUTHORITY_FILE, *certificate_paths(folder, client_name(OPERATOR)))
     except ValueError as error:
         message = f"{error}; `posting-engine certs` makes it, or name your own by --ca, --cert and --key"
         raise EngineStopped(ExitCode.USAGE, message) from error
 
 
-def shown_to(
+def select_credentials(
     server: str | None, folder: Path, ca: Path | None, cert: Path | None, key: Path | None, token: Path | None = None
 ) -> Shown | None:
     """Return the credentials for `server`, or for the cluster in `folder` if `server` is None.
 
     Returns None if the connection does not use TLS. Raises `EngineStopped`.
     """
-    config = _config_asked(server, folder) if ca is None else None
+    config = _load_target_config(server, folder) if ca is None else None
     if not any((token, ca, cert, key)):
-        return None if config is None else _own(config)
-    ca = ca or _authority_of(config)
+        return None if config is None else _load_operator_identity(config)
+    ca = ca or _find_ca_file(config)
     if token is not None:
         if cert is not None or key is not None:
             raise EngineStopped(
@@ -61,16 +61,16 @@ def shown_to(
         raise EngineStopped(ExitCode.USAGE, str(error)) from error
 
 
-def _config_asked(server: str | None, folder: Path) -> ClusterConfig | None:
+def _load_target_config(server: str | None, folder: Path) -> ClusterConfig | None:
     """Return the folder's cluster.yml, or None if there is none or `server` belongs to another cluster."""
     path = folder / FILE_NAME
     if not path.exists():
         return None
-    config = load_config(path) if server is None else _config_if_any(path)
+    config = load_config(path) if server is None else _load_config_if_valid(path)
     return None if config is None or (server is not None and server not in _addresses(config)) else config
 
 
-def _authority_of(config: ClusterConfig | None) -> Path | None:
+def _find_ca_file(config: ClusterConfig | None) -> Path | None:
     """Return the path of the cluster's CA certificate, or None if the system's trusted CAs must be used instead."""
     if config is None or not isinstance(config.security, SecurityConfig):
         return None
@@ -85,7 +85,7 @@ def speaks_tls(address: str) -> bool:
     context.verify_mode = ssl.CERT_NONE  # Safe, because the probe sends no data.
     try:
         with (
-            socket.create_connection(split_address(address), PROBE_S_MAX) as raw,
+            socket.create_connection(split_address(address), TLS_PROBE_TIMEOUT_S) as raw,
             context.wrap_socket(raw, do_handshake_on_connect=True),
         ):
             return True
@@ -93,7 +93,7 @@ def speaks_tls(address: str) -> bool:
         return False
 
 
-def _config_if_any(path: Path) -> ClusterConfig | None:
+def _load_config_if_valid(path: Path) -> ClusterConfig | None:
     """Load a cluster.yml that the user did not explicitly request. Returns None if the file is invalid."""
     try:
         return load_config(path)

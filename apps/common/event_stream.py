@@ -7,7 +7,7 @@ from time import monotonic
 from typing import Final
 
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import Server, fault_behind
+from apps.common.connection import Server, underlying_fault
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Client, Event, EventBatch, EventKind, Fault
 from postingengine.events import Place, places_of
@@ -18,37 +18,37 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, Unreachab
 from postingengine.v1.event_pb2 import KeepPlaceRequest, SubscriptionAction
 
 
-def in_time(batches: Iterable[EventBatch], end: Mapping[int, int]) -> Iterator[Event]:
+def merge_by_time(batches: Iterable[EventBatch], end: Mapping[int, int]) -> Iterator[Event]:
     """Merge the groups' events in time order, up to each group's position in `end`.
 
     An event is yielded as soon as no group can still deliver an earlier event. Each event's cursor resumes after that
     event in the merged order.
     """
-    groups = dict[int, _Group]()
+    groups = dict[int, _GroupEventBuffer]()
     for batch in batches:
         for group, cursor in batch.places.items():
-            groups.setdefault(group, _Group(cursor, end.get(group, 0)))
+            groups.setdefault(group, _GroupEventBuffer(cursor, end.get(group, 0)))
         if batch.group in groups:
-            groups[batch.group].take(batch)
+            groups[batch.group].add_batch(batch)
         while True:
             waiting = [buffer for buffer in groups.values() if buffer.next is not None]
             first = min(waiting, key=lambda buffer: buffer.next_ns, default=None)
-            if first is None or any(buffer.may_tell_before(first.next_ns) for buffer in groups.values()):
+            if first is None or any(buffer.may_deliver_before(first.next_ns) for buffer in groups.values()):
                 break
             event = first.pop()
-            event.before = {group: buffer.place for group, buffer in groups.items()}
+            event.before = {group: buffer.cursor for group, buffer in groups.items()}
             yield event
-        if all(buffer.is_told for buffer in groups.values()):
+        if all(buffer.is_complete for buffer in groups.values()):
             return
 
 
-class _Group:
+class _GroupEventBuffer:
     """Buffers one group's events until they are yielded. Only the next event is unpacked."""
 
-    def __init__(self, place: Place, end: int) -> None:
-        self.place = place
+    def __init__(self, cursor: Place, end: int) -> None:
+        self.cursor = cursor
         """The cursor after the last yielded event."""
-        self._told, self._end, self._until_ns = place, end, 0
+        self._received_cursor, self._end, self._until_ns = cursor, end, 0
         self._batches = deque[EventBatch]()
         self._events: Iterator[Event] = iter(())
         self.next: Event | None = None
@@ -56,52 +56,52 @@ class _Group:
         """Booking time of the next event. It never decreases, so that the group's own order is kept."""
 
     @property
-    def is_told(self) -> bool:
+    def is_complete(self) -> bool:
         """Whether all events up to the end position have been received."""
-        return self._told.position >= self._end
+        return self._received_cursor.position >= self._end
 
-    def may_tell_before(self, time_ns: int) -> bool:
+    def may_deliver_before(self, time_ns: int) -> bool:
         """Return whether the group may still deliver an event earlier than `time_ns`."""
-        return self.next is None and not self.is_told and self._until_ns < time_ns
+        return self.next is None and not self.is_complete and self._until_ns < time_ns
 
-    def take(self, batch: EventBatch) -> None:
+    def add_batch(self, batch: EventBatch) -> None:
         """Add a batch to the buffer."""
-        self._told, self._until_ns = batch.places[batch.group], max(self._until_ns, batch.as_of)
+        self._received_cursor, self._until_ns = batch.places[batch.group], max(self._until_ns, batch.as_of)
         self._batches.append(batch)
         if self.next is None:
-            self._step()
+            self._advance()
 
     def pop(self) -> Event:
         """Remove and return the next event."""
         event = self.next
         if event is None:
             raise IndexError("no event is held")
-        self.place = Place(event.position + 1, event.timestamp)
-        self._step()
+        self.cursor = Place(event.position + 1, event.timestamp)
+        self._advance()
         return event
 
-    def _step(self) -> None:
+    def _advance(self) -> None:
         self.next = next(self._events, None)
         while self.next is None and self._batches:
             batch = self._batches.popleft()
             self._events = (event for event in batch if event.position < self._end)
             self.next = next(self._events, None)
             if self.next is None and batch.places[batch.group].position <= self._end:
-                self.place = batch.places[batch.group]
+                self.cursor = batch.places[batch.group]
         if self.next is not None:
             self.next_ns = max(self.next_ns, self.next.timestamp)
 
 
-ACCOUNTS: Final = frozenset({EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT})
+ACCOUNT_EVENT_KINDS: Final = frozenset({EventKind.CREATE_ACCOUNT, EventKind.UPDATE_ACCOUNT})
 """The event kinds that describe an account rather than a transfer."""
 
 
-def missing_subscription(server: Server, name: str) -> str:
+def describe_missing_subscription(server: Server, name: str) -> str:
     """Return an error message that lists the existing subscriptions if `name` is not among them, or "" if it is.
 
     Raises `EngineStopped`.
     """
-    response = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+    response = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
     names = sorted({cursor.subscription for group in response.groups for cursor in group.subscriptions})
     if name in names:
         return ""
@@ -116,27 +116,27 @@ def forget_subscription(server: Server, name: str) -> str:
     instance = new_id().bytes
 
     def ask(action: SubscriptionAction) -> None:
-        server.ask(server.posting.KeepPlace, KeepPlaceRequest(subscription=name, action=action, instance=instance))
+        server.call(server.posting.KeepPlace, KeepPlaceRequest(subscription=name, action=action, instance=instance))
 
     ask(SubscriptionAction.SUBSCRIPTION_ACTION_FORGET)
     try:
         ask(SubscriptionAction.SUBSCRIPTION_ACTION_TAKE)
         ask(SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE)
     except EngineStopped as stopped:
-        fault = fault_behind(stopped)
+        fault = underlying_fault(stopped)
         if fault is not None and fault.reason == TAKEN:
             warning = f"A consumer is using subscription {name}, or was a moment ago, and will recreate it"
             return f"{warning}: stop the consumer, then forget the subscription again."
     return ""
 
 
-def client_of(server: Server) -> Client:
+def build_event_client(server: Server) -> Client:
     """Return a `Client` for the same server, which picks up renewed certificates while it streams events."""
-    return Client(server.address, credentials=server.shown, timeout_s=server.deadline_s)
+    return Client(server.address, credentials=server.identity, timeout_s=server.deadline_s)
 
 
-def until(
-    batches: Iterable[EventBatch], end: Mapping[int, int], patience_s: float, else_said: str
+def read_batches_until(
+    batches: Iterable[EventBatch], end: Mapping[int, int], timeout_s: float, error_prefix: str
 ) -> Iterator[EventBatch]:
     """Yield batches until every group has reached its position in `end`.
 
@@ -154,13 +154,13 @@ def until(
         yield batch
         if not unfinished:
             return
-        if waited_s > patience_s:
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{else_said}: group {min(unfinished)} stopped sending events")
+        if waited_s > timeout_s:
+            raise EngineStopped(ExitCode.UNREACHABLE, f"{error_prefix}: group {min(unfinished)} stopped sending events")
         requested_s = monotonic()
 
 
 @contextmanager
-def explained(server: Server) -> Iterator[None]:
+def translate_stream_faults(server: Server) -> Iterator[None]:
     """Convert a client `Fault` that is raised while reading events into `EngineStopped`."""
     try:
         yield
@@ -170,7 +170,7 @@ def explained(server: Server) -> Iterator[None]:
 
 
 def events_until_now(
-    client: Client, cluster: ClusterReader, begin: Begin, wanted: Wanted, away: list[UnreachableGroup]
+    client: Client, cluster: ClusterReader, begin: Begin, filters: Wanted, unavailable: list[UnreachableGroup]
 ) -> Generator[Event, None, None]:
     """Yield events in time order, up to the current end of each group's journal.
 
@@ -179,20 +179,22 @@ def events_until_now(
     """
 
     def ends(*groups: int) -> dict[int, Place]:
-        ledgers = wanted.get("ledgers", ())  # The caller may be allowed to read only these ledgers.
+        ledgers = filters.get("ledgers", ())  # The caller may be allowed to read only these ledgers.
         with closing(client.event_batches(groups=groups, ledgers=ledgers)) as batches:
             return dict(next(batches).places)
 
     cursors, timeout_s = ends(), cluster.deadline_s
     for group in [group for group, cursor in cursors.items() if cursor.was_away]:
-        if all(missing.group != group for missing in cluster.lacking):  # The group is only slow, so wait for it alone.
+        if all(
+            missing.group != group for missing in cluster.undescribed_groups
+        ):  # The group is only slow, so wait for it alone.
             with suppress(Fault):
                 cursors |= ends(group)
-    away += [UnreachableGroup(group=group) for group, cursor in cursors.items() if cursor.was_away]
+    unavailable += [UnreachableGroup(group=group) for group, cursor in cursors.items() if cursor.was_away]
     end = {group: cursor.position for group, cursor in cursors.items()}
     for group, (position, _) in places_of(begin).items() if isinstance(begin, str) else ():
         if position > end.get(group, position):
             message = f"position {position} is past the end of group {group}, which is at {end[group]}"
             raise EngineStopped(ExitCode.REFUSED, f"{message}; the cursor is of another cluster")
-    with closing(client.event_batches(begin, **Wanted(**wanted, wait_s=timeout_s))) as batches:
-        yield from in_time(until(batches, end, timeout_s, "the output is incomplete"), end)
+    with closing(client.event_batches(begin, **Wanted(**filters, wait_s=timeout_s))) as batches:
+        yield from merge_by_time(read_batches_until(batches, end, timeout_s, "the output is incomplete"), end)

@@ -8,7 +8,7 @@ from typing import Any, Final
 from engine.exit_codes import EngineStopped, ExitCode
 
 CHECKOUT: Final = Path(__file__).resolve().parents[2]
-TARGETS: Final = {"kafka": "relay", "nats": "relay", "parquet": "relay"}
+MAKE_TARGETS: Final = {"kafka": "relay", "nats": "relay", "parquet": "relay"}
 """Makefile targets whose names differ from their extra. The `relay` target installs the extras of all relays."""
 
 
@@ -17,12 +17,12 @@ def import_extra(module: str, extra: str) -> Any:
     try:
         return importlib.import_module(module)
     except ImportError as error:
-        message = f"{error.name or error} is not installed: {how_to_install(extra)} installs it"
+        message = f"{error.name or error} is not installed: {install_command(extra)} installs it"
         raise EngineStopped(ExitCode.USAGE, message) from error
 
 
-def how_to_install(extra: str) -> str:
+def install_command(extra: str) -> str:
     """Return the command that installs an extra. A checkout uses `make`, because its environment has no pip."""
     if Path(sys.prefix).resolve() == CHECKOUT / ".venv":
-        return f"`make {TARGETS.get(extra, extra)}` in {CHECKOUT}"
+        return f"`make {MAKE_TARGETS.get(extra, extra)}` in {CHECKOUT}"
     return f"`pip install 'posting-engine[{extra}]'`"

@@ -18,8 +18,8 @@ from rich.table import Table
 from rich.text import Text
 
 from apps.common.account_names import with_names
-from engine.formatting import as_text, plain_json
-from engine.rpc.process.logs import utc_text
+from engine.formatting import escape_for_terminal, escape_json_for_terminal
+from engine.rpc.process.logs import format_utc_time
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
@@ -32,7 +32,7 @@ def json_option(command: Command) -> Command:
     return click.option("--json", "as_json", is_flag=True, help="Print JSON for programs, not a table.")(command)
 
 
-EXACT_MAX: Final = 1 << 53
+JSON_SAFE_INTEGER_LIMIT: Final = 1 << 53
 """Magnitude from which jq 1.6 and JavaScript silently round integers."""
 
 
@@ -41,41 +41,41 @@ def print_json(value: object) -> None:
 
     A number that some parsers would round also gets a string field, such as `balance_text` for `balance`.
     """
-    click.echo(plain_json(json.dumps(with_texts(value), indent=2, ensure_ascii=False)))
+    click.echo(escape_json_for_terminal(json.dumps(add_large_number_strings(value), indent=2, ensure_ascii=False)))
 
 
 def print_json_list(entries: Iterable[object]) -> None:
     """Print a list in the format of `print_json`, writing each entry as soon as it is available."""
     separator = "["
     for entry in entries:
-        text = json.dumps(with_texts(entry), indent=2, ensure_ascii=False).replace("\n", "\n  ")
-        click.echo(f"{separator}\n  {plain_json(text)}", nl=False)
+        text = json.dumps(add_large_number_strings(entry), indent=2, ensure_ascii=False).replace("\n", "\n  ")
+        click.echo(f"{separator}\n  {escape_json_for_terminal(text)}", nl=False)
         separator = ","
     click.echo("[]" if separator == "[" else "\n]")
 
 
-def with_texts(value: Any) -> Any:
+def add_large_number_strings(value: Any) -> Any:
     """Return a copy of a JSON value in which each large integer field has an additional `<name>_text` string."""
     if isinstance(value, list | tuple):
-        return [with_texts(item) for item in value]
+        return [add_large_number_strings(item) for item in value]
     if not isinstance(value, dict):
         return value
     result: dict[Any, Any] = {}
     for name, field in value.items():
-        result[name] = with_texts(field)
-        if isinstance(field, int) and abs(field) >= EXACT_MAX:
+        result[name] = add_large_number_strings(field)
+        if isinstance(field, int) and abs(field) >= JSON_SAFE_INTEGER_LIMIT:
             result.setdefault(f"{name}_text", str(field))
     return result
 
 
-def say(line: str) -> None:
+def print_line(line: str) -> None:
     """Print one line of text."""
-    click.echo(as_text(line))
+    click.echo(escape_for_terminal(line))
 
 
-def say_now(line: str) -> None:
+def print_timestamped(line: str) -> None:
     """Print one line with a UTC timestamp, for long-running commands."""
-    say(f"{utc_text(time.time())} {line}")
+    print_line(f"{format_utc_time(time.time())} {line}")
 
 
 def print_table(
@@ -83,7 +83,7 @@ def print_table(
     rows: Iterable[Sequence[str]],
     *,
     numbers: Sequence[str] = (),
-    above: dict[str, int] | None = None,
+    previous_widths: dict[str, int] | None = None,
 ) -> None:
     """Print a table. The columns named in `numbers` are right-aligned.
 
@@ -93,10 +93,10 @@ def print_table(
     On a narrow terminal only prose cells wrap, because a wrapped id cannot be copied. If the table still does not fit,
     each cell is printed on its own line.
     """
-    cells = [[as_text(cell) for cell in row] for row in with_names(columns, list(rows))]
+    cells = [[escape_for_terminal(cell) for cell in row] for row in with_names(columns, list(rows))]
     console = Console(highlight=False)
     if not console.is_terminal:
-        _print_lines(columns, cells, numbers, {} if above is None else above)
+        _print_lines(columns, cells, numbers, {} if previous_widths is None else previous_widths)
         return
     table = Table(box=None, pad_edge=False, header_style="bold")
     for number, column in enumerate(columns):
@@ -107,18 +107,23 @@ def print_table(
     for row in cells:
         table.add_row(*map(Text, row))
     if console.measure(table, options=console.options.update_width(LINE_CHARACTERS_MAX)).minimum > console.width:
-        _print_rows(console, columns, cells)
+        _print_vertically(console, columns, cells)
     else:
         console.print(table)
 
 
-def _print_lines(columns: Sequence[str], rows: list[list[str]], numbers: Sequence[str], above: dict[str, int]) -> None:
+def _print_lines(
+    columns: Sequence[str], rows: list[list[str]], numbers: Sequence[str], previous_widths: dict[str, int]
+) -> None:
     """Print one line per row, for files and pipes. This avoids Rich, which needs a second per 2000 rows."""
-    if list(above) != list(columns):
-        above.clear()
+    if list(previous_widths) != list(columns):
+        previous_widths.clear()
         rows = [list(columns), *rows]
-    widths = [max([above.get(name, 0), *(cell_len(row[index]) for row in rows)]) for index, name in enumerate(columns)]
-    above |= zip(columns, widths, strict=True)
+    widths = [
+        max([previous_widths.get(name, 0), *(cell_len(row[index]) for row in rows)])
+        for index, name in enumerate(columns)
+    ]
+    previous_widths |= zip(columns, widths, strict=True)
 
     def padded(name: str, width: int, cell: str) -> str:
         padding = " " * (width - cell_len(cell))
@@ -127,7 +132,7 @@ def _print_lines(columns: Sequence[str], rows: list[list[str]], numbers: Sequenc
     click.echo("".join("  ".join(map(padded, columns, widths, row)) + "\n" for row in rows), nl=False)
 
 
-def _print_rows(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
+def _print_vertically(console: Console, columns: Sequence[str], rows: Sequence[Sequence[str]]) -> None:
     """Print each non-empty cell on its own line, labelled with its column name."""
     width = max(map(len, columns))
     for number, row in enumerate(rows):
@@ -140,18 +145,18 @@ def _print_rows(console: Console, columns: Sequence[str], rows: Sequence[Sequenc
 
 # Progress of long-running commands, for terminals and for logs.
 
-LINE_EVERY_S: Final = 10.0
+PROGRESS_LINE_INTERVAL_S: Final = 10.0
 
 
-def progress_bar(words: str, what: str = "transfers") -> Progress:
+def progress_bar(label: str, unit: str = "transfers") -> Progress:
     """Return a progress bar on standard error that counts `unit`. The bar is shown only on a terminal."""
-    columns = (TextColumn(words), BarColumn(), MofNCompleteColumn(), TextColumn(what), TimeElapsedColumn())
+    columns = (TextColumn(label), BarColumn(), MofNCompleteColumn(), TextColumn(unit), TimeElapsedColumn())
     console = Console(stderr=True)
     return Progress(*columns, console=console, transient=True, disable=not console.is_terminal)
 
 
 @contextmanager
-def progress_told(words: str, total: int | None, what: str = "transfers") -> Iterator[Callable[[int], None]]:
+def report_progress(label: str, total: int | None, unit: str = "transfers") -> Iterator[Callable[[int], None]]:
     """Show a progress bar, or periodic progress lines if standard error is not a terminal.
 
     Yields a function to call with the number of newly completed items. `total` is None if it is unknown.
@@ -162,11 +167,11 @@ def progress_told(words: str, total: int | None, what: str = "transfers") -> Ite
         nonlocal done, reported_s
         done += more
         bar.advance(task, more)
-        if bar.disable and time.monotonic() - reported_s >= LINE_EVERY_S:
+        if bar.disable and time.monotonic() - reported_s >= PROGRESS_LINE_INTERVAL_S:
             reported_s = time.monotonic()
-            click.echo(f"{words}: {done}{'' if total is None else f' of {total}'} {what}", err=True)
+            click.echo(f"{label}: {done}{'' if total is None else f' of {total}'} {unit}", err=True)
 
-    with progress_bar(words, what) as bar:
+    with progress_bar(label, unit) as bar:
         task = bar.add_task("", total=total)
         yield advance
 
@@ -174,7 +179,7 @@ def progress_told(words: str, total: int | None, what: str = "transfers") -> Ite
 # Descriptions of outcomes, faults and exit codes, which are read from their docstrings in the source.
 
 
-def member_sentences(members: type[Enum]) -> dict[str, str]:
+def read_member_docstrings(members: type[Enum]) -> dict[str, str]:
     """Return the docstring of each enum member by name, parsed from the enum's source code."""
     (definition,) = ast.parse(inspect.getsource(members)).body
     body = definition.body if isinstance(definition, ast.ClassDef) else []

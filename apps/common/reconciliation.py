@@ -14,7 +14,7 @@ from postingengine.amounts import signed, unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit, OpenChain, OpenLeg, ReusedId, UnreachableGroup
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferKind
 
-MOVES = frozenset(
+MONEY_MOVING_KINDS = frozenset(
     {TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_COMMIT, TransferKind.TRANSFER_KIND_REVERSE}
 )
 SHARE_PREFIX: Final = b"\xff" * 8 + b"\x02\x00"
@@ -22,11 +22,11 @@ SHARE_PREFIX: Final = b"\xff" * 8 + b"\x02\x00"
 
 The value is duplicated because importing that module loads the compiled kernels, which is slow.
 """
-Pair = tuple[int, int, int]
+GroupPairKey = tuple[int, int, int]
 """Key of a transit balance: (lower group, higher group, ledger)."""
 
 
-class PairState(NamedTuple):
+class GroupPairBalance(NamedTuple):
     """The reconciliation of the transit balances of two groups in one ledger, in minor units."""
 
     groups: tuple[int, int]
@@ -60,77 +60,81 @@ class PairState(NamedTuple):
     @property
     def difference(self) -> int | None:
         """The sum of the two transit balances, or None if either is unknown."""
-        return None if self.lower is None or self.higher is None else records.signed(self.lower + self.higher)
+        return None if self.lower is None or self.higher is None else records.to_signed(self.lower + self.higher)
 
 
-class _Between:
+class _OpenTransactionTotals:
     """Totals of the open cross-group transactions between two groups."""
 
     def __init__(self) -> None:
         self.on_its_way = self.undecided = self.moves = self.unknown = 0
 
-    def add(self, chain: OpenChain, amount: int) -> None:
-        self.moves += is_move(chain)
-        if chain.state == ChainState.CHAIN_STATE_POSTED:
+    def add(self, transaction: OpenChain, amount: int) -> None:
+        self.moves += is_bucket_move(transaction)
+        if transaction.state == ChainState.CHAIN_STATE_POSTED:
             self.on_its_way += amount
-        elif chain.state == ChainState.CHAIN_STATE_UNSPECIFIED:
+        elif transaction.state == ChainState.CHAIN_STATE_UNSPECIFIED:
             self.unknown += 1
         else:
             self.undecided += 1
 
 
-def pair_states(
-    audits: Iterable[GroupAudit], opened: Iterable[OpenChain], missing: Collection[int] = ()
-) -> list[PairState]:
+def reconcile_pairs(
+    audits: Iterable[GroupAudit], open_transactions: Iterable[OpenChain], missing: Collection[int] = ()
+) -> list[GroupPairBalance]:
     """Reconcile the transit balances of every pair of groups.
 
     `open_transactions` includes each coordinator's decision. `missing` lists the groups that did not respond.
     """
-    balances: dict[Pair, dict[int, int]] = defaultdict(dict)
-    totals: dict[Pair, _Between] = defaultdict(_Between)
+    balances: dict[GroupPairKey, dict[int, int]] = defaultdict(dict)
+    totals: dict[GroupPairKey, _OpenTransactionTotals] = defaultdict(_OpenTransactionTotals)
     for audit in audits:
         group = audit.read_at.group
         for transit in audit.transit_balances:
-            balances[_pair(group, transit.peer_group, transit.ledger)][group] = signed(transit.balance)
-    for transaction in opened:
-        for pair, amount in _moves(transaction).items():
+            balances[_pair_key(group, transit.peer_group, transit.ledger)][group] = signed(transit.balance)
+    for transaction in open_transactions:
+        for pair, amount in _transit_changes(transaction).items():
             totals[pair].add(transaction, amount)
-    return [_state(pair, balances[pair], totals[pair], missing) for pair in sorted(balances.keys() | totals.keys())]
+    return [
+        _reconcile_pair(pair, balances[pair], totals[pair], missing) for pair in sorted(balances.keys() | totals.keys())
+    ]
 
 
-def _state(pair: Pair, at: Mapping[int, int], between: _Between, missing: Collection[int]) -> PairState:
+def _reconcile_pair(
+    pair: GroupPairKey, balances: Mapping[int, int], totals: _OpenTransactionTotals, missing: Collection[int]
+) -> GroupPairBalance:
     low, high, ledger = pair
-    lower, higher = (None if group in missing else at.get(group, 0) for group in (low, high))
+    lower, higher = (None if group in missing else balances.get(group, 0) for group in (low, high))
     if lower is None or higher is None:
         # Transactions that are open only in the unresponsive group are unknown.
-        return PairState((low, high), ledger, lower, higher, None, None, None, between.unknown, None)
-    unexplained: int | None = records.signed(lower + higher + between.on_its_way)
-    in_flight: int | None = between.on_its_way
-    undecided: int | None = between.undecided
-    if between.unknown:
+        return GroupPairBalance((low, high), ledger, lower, higher, None, None, None, totals.unknown, None)
+    unexplained: int | None = records.to_signed(lower + higher + totals.on_its_way)
+    in_flight: int | None = totals.on_its_way
+    undecided: int | None = totals.undecided
+    if totals.unknown:
         in_flight, undecided, unexplained = None, None, None if unexplained else 0
-    return PairState(
-        (low, high), ledger, lower, higher, in_flight, undecided, between.moves, between.unknown, unexplained
+    return GroupPairBalance(
+        (low, high), ledger, lower, higher, in_flight, undecided, totals.moves, totals.unknown, unexplained
     )
 
 
-def is_move(chain: OpenChain) -> bool:
+def is_bucket_move(transaction: OpenChain) -> bool:
     """Return whether a transaction is an internal move between the buckets of a split account."""
-    return all(_is_share(leg.debit_account) and _is_share(leg.credit_account) for leg in chain.legs)
+    return all(_is_share(leg.debit_account) and _is_share(leg.credit_account) for leg in transaction.legs)
 
 
 def _is_share(account: bytes) -> bool:
     return account.startswith(SHARE_PREFIX)
 
 
-def _moves(chain: OpenChain) -> Mapping[Pair, int]:
+def _transit_changes(transaction: OpenChain) -> Mapping[GroupPairKey, int]:
     """Return the amounts that an open transaction will add to the transit balances of the group that listed it."""
-    changes: dict[Pair, int] = defaultdict(int)
-    for leg in chain.legs:
+    changes: dict[GroupPairKey, int] = defaultdict(int)
+    for leg in transaction.legs:
         debited, credited = _direction(leg)
-        if debited != credited and chain.group in (debited, credited) and leg.kind in MOVES:
+        if debited != credited and transaction.group in (debited, credited) and leg.kind in MONEY_MOVING_KINDS:
             amount = unsigned(leg.amount)
-            changes[_pair(debited, credited, leg.ledger)] += amount if chain.group == debited else -amount
+            changes[_pair_key(debited, credited, leg.ledger)] += amount if transaction.group == debited else -amount
     return changes
 
 
@@ -141,21 +145,21 @@ def _direction(leg: OpenLeg) -> tuple[int, int]:
     return leg.debit_group, leg.credit_group
 
 
-def _pair(one: int, other: int, ledger: int) -> Pair:
-    return min(one, other), max(one, other), ledger
+def _pair_key(group: int, peer: int, ledger: int) -> GroupPairKey:
+    return min(group, peer), max(group, peer), ledger
 
 
-ReusedPair = tuple[StoredTransfer, StoredTransfer]
+ReusedIdPair = tuple[StoredTransfer, StoredTransfer]
 """Two transfers that share an id, with the transfer of the lower group first."""
 
 
-def reused_ids(audits: Iterable[GroupAudit]) -> list[ReusedPair]:
+def reused_ids(audits: Iterable[GroupAudit]) -> list[ReusedIdPair]:
     """Return the pairs of transfers that share an id, without duplicates, because both groups may report a pair."""
-    pairs = [_in_order(pair) for audit in audits for pair in audit.reused_ids]
+    pairs = [_sort_by_group(pair) for audit in audits for pair in audit.reused_ids]
     return list({(first.transfer.id, first.group, second.group): (first, second) for first, second in pairs}.values())
 
 
-def sentence(pairs: list[ReusedPair]) -> str:
+def format_reused_ids(pairs: list[ReusedIdPair]) -> str:
     """Return the error message for reused ids, including the steps to correct them."""
     first, second = pairs[0]
     count_note = f", one of {len(pairs)} such ids," if len(pairs) > 1 else ""
@@ -165,16 +169,16 @@ def sentence(pairs: list[ReusedPair]) -> str:
     )
 
 
-def _in_order(pair: ReusedId) -> ReusedPair:
+def _sort_by_group(pair: ReusedId) -> ReusedIdPair:
     return (pair.own, pair.other) if pair.own.group < pair.other.group else (pair.other, pair.own)
 
 
-TRIES_MAX: Final = 50
-PAUSE_S: Final = 0.1
-CHAINS_MAX: Final = 100_000
+AUDIT_ATTEMPTS_MAX: Final = 50
+AUDIT_RETRY_PAUSE_S: Final = 0.1
+OPEN_TRANSACTIONS_MAX: Final = 100_000
 
 
-class Cut(NamedTuple):
+class AuditSnapshot(NamedTuple):
     """The groups' audits and open transactions, which are from one point in time only if `at_rest` is set."""
 
     audits: list[GroupAudit]
@@ -185,24 +189,26 @@ class Cut(NamedTuple):
     """Whether no group logged anything during the read, and all open transactions were listed."""
 
     @property
-    def pairs(self) -> list[PairState]:
+    def pairs(self) -> list[GroupPairBalance]:
         """The reconciliation of each pair of groups for which a responding group reported cross-group activity."""
-        return pair_states(self.audits, self.chains, self.missing)
+        return reconcile_pairs(self.audits, self.chains, self.missing)
 
     @property
-    def reused(self) -> list[ReusedPair]:
+    def reused(self) -> list[ReusedIdPair]:
         """The pairs of transfers that share an id but have no group in common."""
         return reused_ids(self.audits)
 
 
-def findings(cluster: ClusterReader, cut: Cut, pairs: list[PairState]) -> Iterator[EngineStopped]:
+def find_accounting_problems(
+    cluster: ClusterReader, snapshot: AuditSnapshot, pairs: list[GroupPairBalance]
+) -> Iterator[EngineStopped]:
     """Yield an error, with its exit code, for each accounting problem. The most serious problem comes first."""
     try:
-        require_balanced(cut.audits)
+        require_balanced(snapshot.audits)
     except EngineStopped as unbalanced:
         yield unbalanced
     mismatched = [pair for pair in pairs if pair.unexplained]
-    if mismatched and not cut.at_rest:
+    if mismatched and not snapshot.at_rest:
         message = "transfers went on while the groups were read: compare them again when there is less traffic"
         yield EngineStopped(ExitCode.REFUSED, message)
     elif mismatched:
@@ -210,38 +216,41 @@ def findings(cluster: ClusterReader, cut: Cut, pairs: list[PairState]) -> Iterat
         location = f"groups {first.groups[0]} and {first.groups[1]}, ledger {cluster.code(first.ledger)}"
         message = f"{location} differ by {first.unexplained}: stop posting, keep their data"
         yield EngineStopped(ExitCode.CHECK_FAILED, message)
-    if cut.reused:
-        yield EngineStopped(ExitCode.CHECK_FAILED, sentence(cut.reused))
+    if snapshot.reused:
+        yield EngineStopped(ExitCode.CHECK_FAILED, format_reused_ids(snapshot.reused))
 
 
-def fitting_cut(cluster: ClusterReader) -> Cut:
+def read_consistent_audit(cluster: ClusterReader) -> AuditSnapshot:
     """Audit the groups repeatedly until all differences are explained or the groups are idle.
 
     After the deadline or `AUDIT_ATTEMPTS_MAX` attempts, the last snapshot is returned as it is.
     """
     deadline_s = time.monotonic() + cluster.deadline_s
-    missing = {group.group: group for group in (*cluster.description.unreachable, *cluster.elsewhere)}
-    for _ in range(TRIES_MAX):
-        snapshot = _read(cluster, missing)
+    missing = {group.group: group for group in (*cluster.description.unreachable, *cluster.unknown_groups)}
+    for _ in range(AUDIT_ATTEMPTS_MAX):
+        snapshot = _read_audit_snapshot(cluster, missing)
         if snapshot.at_rest or time.monotonic() > deadline_s or not any(pair.unexplained for pair in snapshot.pairs):
             break
         missing = snapshot.missing
-        time.sleep(PAUSE_S)
+        time.sleep(AUDIT_RETRY_PAUSE_S)
     return snapshot
 
 
-def _read(cluster: ClusterReader, missing: dict[int, UnreachableGroup]) -> Cut:
+def _read_audit_snapshot(cluster: ClusterReader, missing: dict[int, UnreachableGroup]) -> AuditSnapshot:
     """Audit the groups that are not already in `missing`. The result also lists any newly unresponsive groups."""
     groups = [group for group in cluster.groups if group not in missing]
     if not groups:
-        return Cut([], [], missing, at_rest=True)
-    audits = cluster.audits(groups)
+        return AuditSnapshot([], [], missing, at_rest=True)
+    audits = cluster.read_audits(groups)
     unresponsive = cluster.missing
-    open_items = cluster.open(CHAINS_MAX, groups, with_holds=False)
+    open_items = cluster.list_open(OPEN_TRANSACTIONS_MAX, groups, with_reservations=False)
     unresponsive = [*unresponsive, *cluster.missing]
     positions_before, positions_after = (
-        {audit.read_at.group: audit.next_position for audit in reading} for reading in (audits, cluster.audits(groups))
+        {audit.read_at.group: audit.next_position for audit in reading}
+        for reading in (audits, cluster.read_audits(groups))
     )
     unresponsive = [*unresponsive, *cluster.missing]
     at_rest = positions_before == positions_after and not open_items.more_follow
-    return Cut(audits, open_items.chains, missing | {entry.group: entry for entry in unresponsive}, at_rest=at_rest)
+    return AuditSnapshot(
+        audits, open_items.chains, missing | {entry.group: entry for entry in unresponsive}, at_rest=at_rest
+    )

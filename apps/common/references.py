@@ -3,7 +3,7 @@
 from typing import Final, NamedTuple
 
 from apps.common.values import id_text
-from engine.rpc.texts import Worded
+from engine.rpc.texts import MessageWithTexts
 from postingengine.texts import REFERENCE_BYTES_MAX, fault_in
 
 TEXT_PREFIX: Final = "text:"
@@ -17,12 +17,12 @@ class Reference(NamedTuple):
     reference_text: str = ""
 
 
-def either_of(read: Reference, typed: str) -> tuple[Reference, ...]:
+def candidate_references(parsed: Reference, typed: str) -> tuple[Reference, ...]:
     """Return the references to search for: the parsed reference, plus its text form if the input could be either."""
-    is_text = not read.reference or fault_in(typed, "the reference", REFERENCE_BYTES_MAX)
-    return (read,) if is_text else (read, Reference(reference_text=typed))
+    is_text = not parsed.reference or fault_in(typed, "the reference", REFERENCE_BYTES_MAX)
+    return (parsed,) if is_text else (parsed, Reference(reference_text=typed))
 
 
-def reference_of(one: Worded) -> str:
+def format_reference(record: MessageWithTexts) -> str:
     """Format the reference of a transfer or account for display. Returns "" if there is no reference."""
-    return one.reference_text or (id_text(one.reference) if one.reference else "")
+    return record.reference_text or (id_text(record.reference) if record.reference else "")

@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 from apps.common.connection import Server
 from apps.common.transfer_display import (
-    chain_of,
+    chain_state_name,
 )
-from apps.common.values import NS_PER_S, time_text
+from apps.common.values import NS_PER_S, format_timestamp
 from engine.core.outcomes import took_effect
 from engine.exit_codes import EngineStopped
 from postingengine.amounts import signed, unsigned
@@ -26,29 +26,31 @@ from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, Tran
 from postingengine.v1.types_pb2 import Consistency
 
 
-def waits_text(one: StoredTransfer, life: GetTransferHistoryResponse, time: Callable[[int], str] = time_text) -> str:
+def describe_wait(
+    stored: StoredTransfer, history: GetTransferHistoryResponse, format_time: Callable[[int], str] = format_timestamp
+) -> str:
     """Describe what an open transfer is waiting for, or return "" if it is not open.
 
     `format_time` formats a timestamp.
     """
-    if life.waits_for:
-        return " and ".join(f"group {group}" for group in life.waits_for) + " to decide"
-    if one.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
+    if history.waits_for:
+        return " and ".join(f"group {group}" for group in history.waits_for) + " to decide"
+    if stored.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
         return ""
-    if not one.transfer.timeout_s:
+    if not stored.transfer.timeout_s:
         return "a commit or release"
-    expiry_ns = one.timestamp + one.transfer.timeout_s * NS_PER_S
+    expiry_ns = stored.timestamp + stored.transfer.timeout_s * NS_PER_S
     if expiry_ns <= time_ns():  # Expired, but the coordinator has not reported the result.
-        return f"group {one.coordinator} to say how it ended: its time was up at {time(expiry_ns)}"
-    return f"a commit or release, until {time(expiry_ns)}"
+        return f"group {stored.coordinator} to say how it ended: its time was up at {format_time(expiry_ns)}"
+    return f"a commit or release, until {format_time(expiry_ns)}"
 
 
-def refuses(one: TransferEvent) -> bool:
+def is_prepare_refusal(event: TransferEvent) -> bool:
     """Return whether an event records that a group refused to prepare its part of a transfer."""
-    return one.step == TransferStep.TRANSFER_STEP_RESERVED and bool(one.outcome) and not took_effect(one.outcome)
+    return event.step == TransferStep.TRANSFER_STEP_RESERVED and bool(event.outcome) and not took_effect(event.outcome)
 
 
-class Funds(NamedTuple):
+class PayerFunds(NamedTuple):
     """The balance and reserved amount of the paying account, in minor units."""
 
     balance: int
@@ -57,16 +59,16 @@ class Funds(NamedTuple):
 
 
 def funds_at_refusal(
-    server: Server, one: StoredTransfer, life: GetTransferHistoryResponse, consistency: Consistency | None
-) -> Funds | None:
+    server: Server, stored: StoredTransfer, history: GetTransferHistoryResponse, consistency: Consistency | None
+) -> PayerFunds | None:
     """Return the payer's funds at the time that a transfer was refused with INSUFFICIENT_FUNDS.
 
     Returns None for other outcomes, and if the funds do not explain the refusal. That happens if earlier legs of the
     chain had spent money, or if cross-group transactions had prepared the remainder.
     """
-    transfer, outcome = one.transfer, int(ClientOutcome.INSUFFICIENT_FUNDS)
-    refused = [event for event in life.events if event.transfer_id == transfer.id and int(event.outcome) == outcome]
-    if int(one.outcome) != outcome or chain_of(one) or not refused:
+    transfer, outcome = stored.transfer, int(ClientOutcome.INSUFFICIENT_FUNDS)
+    refused = [event for event in history.events if event.transfer_id == transfer.id and int(event.outcome) == outcome]
+    if int(stored.outcome) != outcome or chain_state_name(stored) or not refused:
         return None
     is_reversal = transfer.kind == TransferKind.TRANSFER_KIND_REVERSE
     request = GetBalanceAtRequest(
@@ -76,9 +78,9 @@ def funds_at_refusal(
         consistency=consistency,
     )
     try:
-        response: GetBalanceAtResponse = server.ask(server.posting.GetBalanceAt, request)
+        response: GetBalanceAtResponse = server.call(server.posting.GetBalanceAt, request)
     except EngineStopped:  # The payer's group is unavailable.
         return None
     balance, reserved = signed(response.balance.balance), unsigned(response.balance.debits_reserved)
     explains = response.balance.HasField("debits_reserved") and balance - reserved < unsigned(transfer.amount)
-    return Funds(balance, reserved) if explains else None
+    return PayerFunds(balance, reserved) if explains else None

@@ -6,7 +6,13 @@ from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance
 
-SUMS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "reservations_remaining")
+TOTAL_FIELDS: Final = (
+    "debits_posted",
+    "credits_posted",
+    "debits_reserved",
+    "credits_reserved",
+    "reservations_remaining",
+)
 
 
 def require_balanced(groups: list[GroupAudit]) -> None:
@@ -23,11 +29,14 @@ def require_balanced(groups: list[GroupAudit]) -> None:
             )
 
 
-def _sums(one: LedgerTrialBalance) -> dict[str, int]:
+def _sums(trial_balance: LedgerTrialBalance) -> dict[str, int]:
     """Return the totals by field name, including their carries, because a total may exceed 128 bits."""
-    return {name: unsigned(getattr(one, name)) + (getattr(one.carries, name) << 128) for name in SUMS}
+    return {
+        name: unsigned(getattr(trial_balance, name)) + (getattr(trial_balance.carries, name) << 128)
+        for name in TOTAL_FIELDS
+    }
 
 
-def _difference(one: LedgerTrialBalance) -> int:
-    sums = _sums(one)
+def _difference(trial_balance: LedgerTrialBalance) -> int:
+    sums = _sums(trial_balance)
     return sums["debits_posted"] - sums["credits_posted"]

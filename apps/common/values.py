@@ -7,7 +7,7 @@ from decimal import Decimal, InvalidOperation
 from typing import Final
 
 from engine.core.records import AMOUNT_ALL
-from engine.formatting import EARLY_DAYS, EPOCH, NS_PER_S, NS_PER_US, amount_text, time_text
+from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH, NS_PER_S, NS_PER_US, format_amount, format_timestamp
 from postingengine import ids
 from postingengine.ids import ID_BYTES, NAME_PREFIX
 
@@ -26,9 +26,9 @@ def parse_id(text: str) -> bytes:
     if text.startswith(NAME_PREFIX):
         return id_of_name(text.removeprefix(NAME_PREFIX))
     if _UUID.fullmatch(text) or _HEXADECIMAL.fullmatch(text):
-        return _checked(bytes.fromhex(text.replace("-", "")))
+        return _require_nonzero(bytes.fromhex(text.replace("-", "")))
     if _DECIMAL.fullmatch(text) and int(text) <= ID_MAX:
-        return _checked(int(text).to_bytes(ID_BYTES, "big"))
+        return _require_nonzero(int(text).to_bytes(ID_BYTES, "big"))
     raise ValueError(f"{text!r} is not an id: write a UUID, 32 hexadecimal digits, a decimal number, or name:TEXT")
 
 
@@ -42,7 +42,7 @@ def id_text(value: bytes) -> str:
     return str(uuid.UUID(bytes=value))
 
 
-def _checked(value: bytes) -> bytes:
+def _require_nonzero(value: bytes) -> bytes:
     if not any(value):
         raise ValueError("an id must not be all zeros: choose another id")
     return value
@@ -53,7 +53,7 @@ def _checked(value: bytes) -> bytes:
 AMOUNT_MAX: Final = (1 << 127) - 1
 """The largest total that one side of an account can hold, in minor units."""
 AMOUNT_DIGITS_MAX: Final = len(str(AMOUNT_MAX))
-SHOWN_CHARACTERS_MAX: Final = 50
+QUOTED_CHARACTERS_MAX: Final = 50
 
 
 def minor_units(number: Decimal, scale: int) -> int:
@@ -72,17 +72,17 @@ def minor_units(number: Decimal, scale: int) -> int:
     shift = exponent + scale
     integer_digits, fraction_digits = (text[:shift], text[shift:]) if shift < 0 else (text, "")
     if fraction_digits.strip("0"):
-        raise ValueError(f"{_shortened(number)} has more than the {scale} decimal places of its ledger")
+        raise ValueError(f"{_abbreviate(number)} has more than the {scale} decimal places of its ledger")
     too_long = len(integer_digits) + max(shift, 0) > AMOUNT_DIGITS_MAX
     units = 0 if too_long else int(integer_digits + "0" * shift or 0)
     if too_long or units > AMOUNT_MAX:
-        raise ValueError(f"{_shortened(number)} is more than an account can hold")
+        raise ValueError(f"{_abbreviate(number)} is more than an account can hold")
     return -units if sign else units
 
 
-def _shortened(number: Decimal) -> str:
+def _abbreviate(number: Decimal) -> str:
     text = str(number)
-    return text if len(text) <= SHOWN_CHARACTERS_MAX else f"{text[:SHOWN_CHARACTERS_MAX]}..."
+    return text if len(text) <= QUOTED_CHARACTERS_MAX else f"{text[:QUOTED_CHARACTERS_MAX]}..."
 
 
 def parse_amount(text: str, scale: int) -> int:
@@ -96,9 +96,9 @@ def parse_amount(text: str, scale: int) -> int:
     return units
 
 
-def amount_or_all(units: int, scale: int) -> str:
+def format_requested_amount(units: int, scale: int) -> str:
     """Format a requested amount, or return "all" if the request is for the entire remaining amount."""
-    return "all" if units == AMOUNT_ALL else amount_text(units, scale)
+    return "all" if units == AMOUNT_ALL else format_amount(units, scale)
 
 
 def decimal_places(number: Decimal) -> int:
@@ -116,14 +116,23 @@ def decimal_places(number: Decimal) -> int:
 
 # Conversion between ISO 8601 times in UTC and nanoseconds since 1970.
 
-__all__ = ["EARLY_DAYS", "EPOCH", "NS_PER_S", "NS_PER_US", "amount_text", "day_start_ns", "parse_time", "time_text"]
+__all__ = [
+    "EARLY_DATE_ORDINAL_MAX",
+    "EPOCH",
+    "NS_PER_S",
+    "NS_PER_US",
+    "day_start_ns",
+    "format_amount",
+    "format_timestamp",
+    "parse_time",
+]
 
 TIME_NS_MAX: Final = (1 << 63) - 1
 
 
 def day_start_ns(day: date) -> int:
     """Return a day's midnight UTC in nanoseconds since 1970. A date up to 1970-01-01 is encoded as its ordinal."""
-    if day.toordinal() <= EARLY_DAYS:
+    if day.toordinal() <= EARLY_DATE_ORDINAL_MAX:
         return day.toordinal()
     return (datetime(day.year, day.month, day.day, tzinfo=UTC) - EPOCH) // timedelta(microseconds=1) * NS_PER_US
 
@@ -138,7 +147,7 @@ def parse_time(text: str) -> int:
     except ValueError as error:
         raise ValueError(f"{text!r} is not a time: write 2026-01-31 or 2026-01-31T12:00:00") from error
     if parsed.tzinfo is None:
-        if parsed.time() == time.min and parsed.toordinal() <= EARLY_DAYS:
+        if parsed.time() == time.min and parsed.toordinal() <= EARLY_DATE_ORDINAL_MAX:
             return day_start_ns(parsed.date())
         parsed = parsed.replace(tzinfo=UTC)
     time_ns = (parsed - EPOCH) // timedelta(microseconds=1) * NS_PER_US
@@ -147,10 +156,10 @@ def parse_time(text: str) -> int:
     return time_ns
 
 
-def restored_text(until_ns: int, *, beyond: bool) -> str:
+def describe_restored_data(until_ns: int, *, beyond: bool) -> str:
     """Describe the data in a cluster that was restored from an archive up to `until_ns`.
 
     `beyond` means that later records were also restored if they depend on no lost record (see `archive.beyond`).
     """
     later = ", plus each group's later records that depend on no lost record" if beyond else ""
-    return f"all that was there at {time_text(until_ns)}{later}"
+    return f"all that was there at {format_timestamp(until_ns)}{later}"

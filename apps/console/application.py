@@ -26,185 +26,220 @@ from starlette.staticfiles import StaticFiles
 from apps.common.cluster_reader import ClusterReader
 from apps.common.connection import STALE
 from apps.common.values import NS_PER_S, TIME_NS_MAX, id_text, parse_id
-from apps.console.live import Live, Moment, Servers
-from apps.console.queries import FOUND_MAX, Account, Books, NothingFound, Reading, Wanted, books_of
+from apps.console.live import LiveFeed, PollResult, ServerPool
+from apps.console.queries import (
+    SEARCH_RESULTS_MAX,
+    AccountDetails,
+    AuditReport,
+    NothingFound,
+    PageQueries,
+    SearchQuery,
+    build_audit_report,
+)
 from apps.console.rendering import Renderer
-from apps.console.views import OF_ACCOUNTS, OF_HEALTH, balance_curve, context_of, parts
-from apps.console.visitors import ANYBODY, VISITOR, Visitor
-from apps.statements.spreadsheet import statement_csv
+from apps.console.views import ACCOUNT_FRAGMENTS, HEALTH_FRAGMENTS, balance_curve, build_live_context, render_fragments
+from apps.console.visitors import UNRESTRICTED_VISITOR, VISITOR_SCOPE_KEY, Visitor
+from apps.statements.spreadsheet import render_entries_csv
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.types_pb2 import Consistency, Ledger
 
 STATIC: Final = Path(__file__).parent / "static"
 STREAMS_MAX: Final = 256
-AUDITED_NS: Final = 3 * NS_PER_S
+AUDIT_AGE_NS_MAX: Final = 3 * NS_PER_S
 """Maximum age of a cached audit that the Books page may show."""
-HEALTH: Final = (("/", "Health"),)
-PAGES: Final = (*HEALTH, ("/load", "Load"), ("/open", "Open"), ("/books", "Books"), ("/subscriptions", "Subscriptions"))
-STATUS: Final = {ExitCode.REFUSED: 403, ExitCode.UNREACHABLE: 503, ExitCode.INCOMPLETE: 503}
+HEALTH_PAGES: Final = (("/", "Health"),)
+PAGES: Final = (
+    *HEALTH_PAGES,
+    ("/load", "Load"),
+    ("/open", "Open"),
+    ("/books", "Books"),
+    ("/subscriptions", "Subscriptions"),
+)
+HTTP_STATUS_BY_EXIT_CODE: Final = {ExitCode.REFUSED: 403, ExitCode.UNREACHABLE: 503, ExitCode.INCOMPLETE: 503}
 """The HTTP status of the error page for each exit code."""
 
-Answer = Callable[[Request], Awaitable[Response]]
+RequestHandler = Callable[[Request], Awaitable[Response]]
 
 
 class Console:
     """The console's web application, which handles all page and event requests."""
 
     def __init__(
-        self, live: Live, reader: Callable[[], ClusterReader], servers: Servers, reading: Reading, *, only_health: bool
+        self,
+        live: LiveFeed,
+        reader: Callable[[], ClusterReader],
+        servers: ServerPool,
+        queries: PageQueries,
+        *,
+        only_health: bool,
     ) -> None:
         """Create the application. `reader` returns a new cluster reader for each audit."""
         self._live, self._reader, self._servers, self._only_health = live, reader, servers, only_health
-        self._reading = reading
-        pages = HEALTH if only_health else PAGES
-        self._renderer = Renderer(only_health=only_health, pages=pages, found_max=FOUND_MAX)
-        self._parts = OF_HEALTH if only_health else (*OF_HEALTH, *OF_ACCOUNTS)
-        self._auditing, self._audited = asyncio.Lock(), cast(Books | None, None)
-        self._streams = 0
+        self._queries = queries
+        pages = HEALTH_PAGES if only_health else PAGES
+        self._renderer = Renderer(only_health=only_health, pages=pages, found_max=SEARCH_RESULTS_MAX)
+        self._fragment_names = HEALTH_FRAGMENTS if only_health else (*HEALTH_FRAGMENTS, *ACCOUNT_FRAGMENTS)
+        self._audit_lock, self._cached_audit = asyncio.Lock(), cast(AuditReport | None, None)
+        self._stream_count = 0
 
     def close(self) -> None:
         """Shut down the console's threads and close its connections."""
-        self._reading.close()
+        self._queries.close()
         self._servers.close()
 
     def application(self) -> Starlette:
         """Build the ASGI application."""
         routes: list[Route | Mount] = [
-            self._route("/", partial(self._shown, "health")),
-            self._route("/now", self._now),
+            self._route("/", partial(self._live_page, "health")),
+            self._route("/now", self._current_state),
             self._route("/events", self._events),
             Mount("/static", StaticFiles(directory=STATIC)),
         ]
         if not self._only_health:
             routes += [
-                *(self._route(f"/{name}", partial(self._shown, name)) for name in ("load", "open", "subscriptions")),
-                self._route("/books", self._books),
-                self._route("/find", self._find),
-                self._route("/transfer/{id}", self._transfer),
-                self._route("/account/{id}", self._account),
-                self._route("/account/{id}/statement.csv", self._statement),
+                *(
+                    self._route(f"/{name}", partial(self._live_page, name))
+                    for name in ("load", "open", "subscriptions")
+                ),
+                self._route("/books", self._books_page),
+                self._route("/find", self._search_page),
+                self._route("/transfer/{id}", self._transfer_page),
+                self._route("/account/{id}", self._account_page),
+                self._route("/account/{id}/statement.csv", self._statement_download),
             ]
-        not_found = self._answering(_nowhere)
+        not_found = self._with_error_pages(_raise_not_found)
 
         async def elsewhere(request: Request, _: Exception) -> Response:
             return await not_found(request)
 
         return Starlette(routes=routes, middleware=[Middleware(GZipMiddleware)], exception_handlers={404: elsewhere})
 
-    def _route(self, path: str, answer: Answer) -> Route:
-        return Route(path, self._answering(answer))
+    def _route(self, path: str, handler: RequestHandler) -> Route:
+        return Route(path, self._with_error_pages(handler))
 
-    def _answering(self, answer: Answer) -> Answer:
+    def _with_error_pages(self, handler: RequestHandler) -> RequestHandler:
         """Wrap a handler so that it requires a role, and renders its failures as error pages."""
 
         async def page(request: Request) -> Response:
             try:
-                _visitor(request).require_any()
+                _visitor(request).require_any_role()
             except EngineStopped as denied:  # A visitor without a role must learn nothing about the cluster.
-                return PlainTextResponse(f"{denied}\n", STATUS[denied.code])
+                return PlainTextResponse(f"{denied}\n", HTTP_STATUS_BY_EXIT_CODE[denied.code])
             try:
-                return await answer(request)
+                return await handler(request)
             except NothingFound as not_found:
-                return await self._page(request, "said", heading="Not found", sentence=str(not_found), status=404)
+                return await self._render_page(
+                    request, "said", heading="Not found", sentence=str(not_found), status=404
+                )
             except ValueError as error:
-                return await self._page(request, "said", heading="Invalid request", sentence=str(error), status=400)
+                return await self._render_page(
+                    request, "said", heading="Invalid request", sentence=str(error), status=400
+                )
             except EngineStopped as stopped:
-                status = STATUS.get(stopped.code, 500)
-                return await self._page(request, "said", heading="No answer", sentence=str(stopped), status=status)
+                status = HTTP_STATUS_BY_EXIT_CODE.get(stopped.code, 500)
+                return await self._render_page(
+                    request, "said", heading="No answer", sentence=str(stopped), status=status
+                )
 
         return page
 
-    async def _page(self, request: Request, name: str, status: int = 200, **context: Any) -> Response:
-        result = await self._live.moment()
+    async def _render_page(self, request: Request, name: str, status: int = 200, **context: Any) -> Response:
+        result = await self._live.latest_result()
         variables = (
-            context_of(self._live, result, _visitor(request)) | {"here": request.url.path, "query": ""} | context
+            build_live_context(self._live, result, _visitor(request))
+            | {"here": request.url.path, "query": ""}
+            | context
         )
-        self._know_ledgers(result)
-        return HTMLResponse(below(request.url.path, self._renderer.page(name, **variables)), status)
+        self._update_ledgers(result)
+        return HTMLResponse(make_links_relative(request.url.path, self._renderer.render(name, **variables)), status)
 
-    def _know_ledgers(self, moment: Moment | None) -> None:
-        if moment is not None:
-            self._renderer.ledgers = {ledger.ledger: ledger for ledger in moment.seen.description.ledgers}
+    def _update_ledgers(self, result: PollResult | None) -> None:
+        if result is not None:
+            self._renderer.ledgers = {ledger.ledger: ledger for ledger in result.snapshot.description.ledgers}
 
     # Live pages.
 
-    async def _shown(self, name: str, request: Request) -> Response:
+    async def _live_page(self, name: str, request: Request) -> Response:
         if name != "health":
-            await self._live.whole_moment()
-        return await self._page(request, name)
+            await self._live.detailed_result()
+        return await self._render_page(request, name)
 
-    async def _now(self, request: Request) -> Response:
+    async def _current_state(self, request: Request) -> Response:
         """Return the plot history and the current live fragments to a page that has just loaded."""
-        result = await self._live.moment()
-        fragments = self._markup(result, _visitor(request))
+        result = await self._live.latest_result()
+        fragments = self._render_fragments(result, _visitor(request))
         return JSONResponse({"parts": fragments, "points": [point._asdict() for point in self._live.history.points]})
 
-    def _markup(self, moment: Moment | None, visitor: Visitor) -> dict[str, str]:
-        self._know_ledgers(moment)
-        return parts(self._renderer, context_of(self._live, moment, visitor), self._parts)
+    def _render_fragments(self, result: PollResult | None, visitor: Visitor) -> dict[str, str]:
+        self._update_ledgers(result)
+        return render_fragments(self._renderer, build_live_context(self._live, result, visitor), self._fragment_names)
 
     async def _events(self, request: Request) -> Response:
-        if self._streams >= STREAMS_MAX:
+        if self._stream_count >= STREAMS_MAX:
             return PlainTextResponse("Too many console pages are open: close some of them.\n", 503)
-        return StreamingResponse(self._told(_visitor(request)), media_type="text/event-stream")
+        return StreamingResponse(self._stream_updates(_visitor(request)), media_type="text/event-stream")
 
-    async def _told(self, visitor: Visitor) -> AsyncIterator[str]:
+    async def _stream_updates(self, visitor: Visitor) -> AsyncIterator[str]:
         """Yield a server-sent event per poll, with the changed page fragments and the next plot point."""
-        self._streams += 1
+        self._stream_count += 1
         try:
             previous: dict[str, str] = {}
-            async for result in self._live.moments():
-                visitor.require_any()  # End the stream if the visitor has lost all roles.
-                fragments = self._markup(result, visitor)
+            async for result in self._live.stream_results():
+                visitor.require_any_role()  # End the stream if the visitor has lost all roles.
+                fragments = self._render_fragments(result, visitor)
                 changed = {name: markup for name, markup in fragments.items() if previous.get(name) != markup}
                 previous = fragments
                 yield f"data: {json.dumps({'parts': changed, 'point': result.point._asdict()})}\n\n"
         finally:
-            self._streams -= 1
+            self._stream_count -= 1
 
     # Pages that are read on request.
 
-    async def _books(self, request: Request) -> Response:
+    async def _books_page(self, request: Request) -> Response:
         ledgers = _visitor(request).ledgers(Role.AUDIT)
-        report: Books | None = None
+        report: AuditReport | None = None
         if ledgers is None or ledgers:
-            async with self._auditing:  # Audits load every group, so concurrent visitors share one.
-                if self._audited is None or abs(time.time_ns() - self._audited.at_ns) > AUDITED_NS:
-                    self._audited = await asyncio.to_thread(books_of, self._reader())
-                report = self._audited
-        return await self._page(request, "books", books=report if ledgers is None or not report else report.of(ledgers))
+            async with self._audit_lock:  # Audits load every group, so concurrent visitors share one.
+                if self._cached_audit is None or abs(time.time_ns() - self._cached_audit.at_ns) > AUDIT_AGE_NS_MAX:
+                    self._cached_audit = await asyncio.to_thread(build_audit_report, self._reader())
+                report = self._cached_audit
+        return await self._render_page(
+            request, "books", books=report if ledgers is None or not report else report.restrict_to_ledgers(ledgers)
+        )
 
-    async def _find(self, request: Request) -> Response:
+    async def _search_page(self, request: Request) -> Response:
         query = request.query_params.get("q", "").strip()
-        search = Wanted.read(query)
-        result = await self._live.moment()
-        snapshot = result and result.seen
+        search = SearchQuery.parse(query)
+        result = await self._live.latest_result()
+        snapshot = result and result.snapshot
         server, leaders = self._servers.router(snapshot), self._servers.leaders(snapshot)
-        run_search, at_ns = partial(self._reading.found, _visitor(request), server, leaders), time.time_ns()
-        results = await asyncio.to_thread(run_search, search, _freshness(result))
-        if results.only:
-            return RedirectResponse(results.only.removeprefix("/"), 303)
-        return await self._page(request, "find", query=query, found=results, at_ns=at_ns)
+        run_search, at_ns = partial(self._queries.search, _visitor(request), server, leaders), time.time_ns()
+        results = await asyncio.to_thread(run_search, search, _choose_consistency(result))
+        if results.single_result_path:
+            return RedirectResponse(results.single_result_path.removeprefix("/"), 303)
+        return await self._render_page(request, "find", query=query, found=results, at_ns=at_ns)
 
-    async def _transfer(self, request: Request) -> Response:
-        requested_id, server, consistency = await self._asked(request)
+    async def _transfer_page(self, request: Request) -> Response:
+        requested_id, server, consistency = await self._resolve_request(request)
         at_ns = time.time_ns()
-        details = await asyncio.to_thread(self._reading.transfer, _visitor(request), server, requested_id, consistency)
+        details = await asyncio.to_thread(
+            self._queries.read_transfer, _visitor(request), server, requested_id, consistency
+        )
         ledger, query = details.life.transfer.transfer.ledger, id_text(requested_id)
-        return await self._page(
+        return await self._render_page(
             request, "transfer", wanted=requested_id, found=details, ledger=ledger, at_ns=at_ns, query=query
         )
 
-    async def _account(self, request: Request) -> Response:
+    async def _account_page(self, request: Request) -> Response:
         at_ns = time.time_ns()
-        requested_id, until_ns, details = await self._account_asked(request)
+        requested_id, until_ns, details = await self._read_requested_account(request)
         curve, query = balance_curve(details, self._renderer.ledgers), id_text(requested_id)
         context: dict[str, Any] = {"found": details, "until_ns": until_ns, "curve": curve, "at_ns": at_ns}
-        return await self._page(request, "account", wanted=requested_id, query=query, **context)
+        return await self._render_page(request, "account", wanted=requested_id, query=query, **context)
 
-    async def _statement(self, request: Request) -> Response:
-        requested_id, _, details = await self._account_asked(request)
+    async def _statement_download(self, request: Request) -> Response:
+        requested_id, _, details = await self._read_requested_account(request)
         # An empty file would wrongly imply that there are no entries.
         if not details.answer or not details.are_lines_told:
             raise EngineStopped(ExitCode.INCOMPLETE, "the group of this account did not answer in time: try again")
@@ -212,46 +247,46 @@ class Console:
         ledger = self._renderer.ledgers.get(number, Ledger(ledger=number, code=str(number)))
         name = f'attachment; filename="statement-{id_text(requested_id)}.csv"'
         return Response(
-            statement_csv(details.lines, ledger), headers={"Content-Disposition": name}, media_type="text/csv"
+            render_entries_csv(details.lines, ledger), headers={"Content-Disposition": name}, media_type="text/csv"
         )
 
-    async def _account_asked(self, request: Request) -> tuple[bytes, int, Account]:
+    async def _read_requested_account(self, request: Request) -> tuple[bytes, int, AccountDetails]:
         """Return the account id from the path, the statement's end time (0 means now) and the account's details."""
-        requested_id, server, consistency = await self._asked(request)
+        requested_id, server, consistency = await self._resolve_request(request)
         until = request.query_params.get("until", "0")
         if not until.isdecimal() or int(until) > TIME_NS_MAX:
             raise ValueError(f"{until!r} is not a time in nanoseconds since 1970")
-        read_account = partial(self._reading.account, _visitor(request), server)
+        read_account = partial(self._queries.read_account, _visitor(request), server)
         return requested_id, int(until), await asyncio.to_thread(read_account, requested_id, int(until), consistency)
 
-    async def _asked(self, request: Request) -> tuple[bytes, Any, Consistency | None]:
+    async def _resolve_request(self, request: Request) -> tuple[bytes, Any, Consistency | None]:
         """Return the id from the request's path, the server to query and the read consistency to use."""
-        result = await self._live.moment()
-        self._know_ledgers(result)
-        server = self._servers.router(result and result.seen)
-        return parse_id(request.path_params["id"]), server, _freshness(result)
+        result = await self._live.latest_result()
+        self._update_ledgers(result)
+        server = self._servers.router(result and result.snapshot)
+        return parse_id(request.path_params["id"]), server, _choose_consistency(result)
 
 
-def _freshness(moment: Moment | None) -> Consistency | None:
+def _choose_consistency(result: PollResult | None) -> Consistency | None:
     """Return the read consistency for a page: stale reads while any group is unavailable, and otherwise the default.
 
     Stale reads also apply to the available groups, because they would wait for their in-flight transfers with the
     unavailable group.
     """
-    is_healthy = moment is not None and not any(group.fault for group in moment.seen.groups)
+    is_healthy = result is not None and not any(group.fault for group in result.snapshot.groups)
     return None if is_healthy else STALE
 
 
-async def _nowhere(request: Request) -> Response:
+async def _raise_not_found(request: Request) -> Response:
     raise NothingFound(f"there is no page {request.url.path}")
 
 
 def _visitor(request: Request) -> Visitor:
-    visitor: Visitor = request.scope.get(VISITOR, ANYBODY)
+    visitor: Visitor = request.scope.get(VISITOR_SCOPE_KEY, UNRESTRICTED_VISITOR)
     return visitor
 
 
-def below(path: str, markup: str) -> str:
+def make_links_relative(path: str, markup: str) -> str:
     """Rewrite a page's absolute links as relative links, because a proxy may serve the console under a path prefix.
 
     `static/console.js` does the same for live updates.

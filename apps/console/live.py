@@ -10,196 +10,206 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from typing import Final, NamedTuple
 
-from apps.cluster_watch.history import History, Point
-from apps.cluster_watch.snapshot import Snapshot
-from apps.cluster_watch.watch import LOOK_S, Watch
+from apps.cluster_watch.history import MetricsHistory, PlotPoint
+from apps.cluster_watch.snapshot import ClusterSnapshot
+from apps.cluster_watch.watch import POLL_TIMEOUT_S, ClusterPoller
 from apps.common.connection import Server
-from apps.console.queries import Reading
+from apps.console.queries import PageQueries
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.certificates import Shown
 from postingengine.v1.account_pb2 import Account
 
-LOOK_EVERY_S: Final = 1.5
+POLL_INTERVAL_S: Final = 1.5
 """Interval between poll starts. With the one-second timeout, an outage is shown within three seconds."""
 PAUSE_S_MIN: Final = 0.2
 HOT_ACCOUNTS: Final = 10
-OPENED_MAX: Final = 100
-WATCHED_S: Final = 15.0
+OPEN_ITEMS_MAX: Final = 100
+DETAILED_POLLING_S: Final = 15.0
 """Polls include hot accounts and open items for this long after a page last requested them."""
 
 LOG: Final = logging.getLogger(__name__)
 
 
-class Moment(NamedTuple):
+class PollResult(NamedTuple):
     """The result of one poll, as shown on the live pages."""
 
     number: int
     """Sequence number of the poll, starting at 1."""
-    seen: Snapshot
-    point: Point
-    is_whole: bool
+    snapshot: ClusterSnapshot
+    point: PlotPoint
+    is_detailed: bool
     """Whether the poll included hot accounts and open items."""
     accounts: Mapping[bytes, Account]
     """The hot accounts and the parties of open transfers, by id, for their names."""
 
 
-ReadAccounts = Callable[[Snapshot, Set[bytes]], Mapping[bytes, Account]]
+ReadAccounts = Callable[[ClusterSnapshot, Set[bytes]], Mapping[bytes, Account]]
 """Returns those of the given accounts that can be read now. The call blocks."""
 
 
-class Live:
+class LiveFeed:
     """Polls the cluster while `run` is active, and shares the latest result with all pages."""
 
-    def __init__(self, watch: Watch, *, only_health: bool, read_accounts: ReadAccounts | None = None) -> None:
+    def __init__(self, poller: ClusterPoller, *, only_health: bool, read_accounts: ReadAccounts | None = None) -> None:
         """Create the feed. If `only_health` is set, polls never request account data."""
         self._read_accounts = read_accounts
-        self._watch, self._only_health = watch, only_health
+        self._poller, self._only_health = poller, only_health
         self._thread = ThreadPoolExecutor(1, "look")
         """A dedicated thread, so that slow searches during an outage cannot delay polling."""
-        self.history = History()
-        self.now: Moment | None = None
-        self.trouble = ""
+        self.history = MetricsHistory()
+        self.latest: PollResult | None = None
+        self.poll_error = ""
         """The reason that the last poll failed, or "" if it succeeded."""
-        self._wanted_until_s, self._is_over = 0.0, False
-        self._is_wanted, self._looked = asyncio.Event(), asyncio.Event()
+        self._detailed_until_s, self._is_stopped = 0.0, False
+        self._details_requested, self._polled = asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
         """Poll the cluster until the feed is stopped or the task is cancelled."""
-        while not self._is_over:
-            next_s = time.monotonic() + LOOK_EVERY_S
-            self._is_wanted.clear()
-            await self._look(not self._only_health and time.monotonic() < self._wanted_until_s)
-            polled, self._looked = self._looked, asyncio.Event()
+        while not self._is_stopped:
+            next_s = time.monotonic() + POLL_INTERVAL_S
+            self._details_requested.clear()
+            await self._poll(not self._only_health and time.monotonic() < self._detailed_until_s)
+            polled, self._polled = self._polled, asyncio.Event()
             polled.set()
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(self._is_wanted.wait(), max(PAUSE_S_MIN, next_s - time.monotonic()))
+                await asyncio.wait_for(self._details_requested.wait(), max(PAUSE_S_MIN, next_s - time.monotonic()))
 
-    async def moment(self) -> Moment | None:
+    async def latest_result(self) -> PollResult | None:
         """Return the latest poll result, waiting briefly for the first poll. Returns None if there is no result yet."""
-        if self.now is None:
-            await self._next()
-        return self.now
+        if self.latest is None:
+            await self._wait_for_poll()
+        return self.latest
 
-    async def whole_moment(self) -> Moment | None:
+    async def detailed_result(self) -> PollResult | None:
         """Return a poll result that includes hot accounts and open items, if the cluster provides them in time."""
-        self._want_all()
+        self._request_details()
         for _ in range(2):  # The poll in progress may have started without these details.
-            if self._only_health or (self.now is not None and self.now.is_whole):
+            if self._only_health or (self.latest is not None and self.latest.is_detailed):
                 break
-            await self._next()
-        return self.now
+            await self._wait_for_poll()
+        return self.latest
 
     def stop(self) -> None:
         """Stop polling, and end all `stream_results` iterators."""
-        self._is_over = True
-        self._looked.set()
+        self._is_stopped = True
+        self._polled.set()
         self._thread.shutdown(wait=False)
 
-    async def moments(self) -> AsyncIterator[Moment]:
+    async def stream_results(self) -> AsyncIterator[PollResult]:
         """Yield the latest poll result, and then each new result."""
-        while not self._is_over:
-            self._want_all()
-            if self.now is not None:
-                yield self.now
-            while not (await self._next() or self._is_over):
+        while not self._is_stopped:
+            self._request_details()
+            if self.latest is not None:
+                yield self.latest
+            while not (await self._wait_for_poll() or self._is_stopped):
                 pass  # The browser shows its own warning if updates stop.
 
-    def _want_all(self) -> None:
-        if time.monotonic() > self._wanted_until_s:
-            self._is_wanted.set()
-        self._wanted_until_s = time.monotonic() + WATCHED_S
+    def _request_details(self) -> None:
+        if time.monotonic() > self._detailed_until_s:
+            self._details_requested.set()
+        self._detailed_until_s = time.monotonic() + DETAILED_POLLING_S
 
-    async def _next(self) -> bool:
+    async def _wait_for_poll(self) -> bool:
         """Wait for the next poll, and return whether it finished in the expected time."""
         with contextlib.suppress(TimeoutError):
-            return await asyncio.wait_for(self._looked.wait(), LOOK_EVERY_S + LOOK_S)
+            return await asyncio.wait_for(self._polled.wait(), POLL_INTERVAL_S + POLL_TIMEOUT_S)
         return False
 
-    async def _look(self, is_whole: bool) -> None:
-        hot_accounts_max, open_items_max = (HOT_ACCOUNTS, OPENED_MAX) if is_whole else (0, 0)
+    async def _poll(self, is_detailed: bool) -> None:
+        hot_accounts_max, open_items_max = (HOT_ACCOUNTS, OPEN_ITEMS_MAX) if is_detailed else (0, 0)
         try:
-            poll = partial(self._watch.look, hot=hot_accounts_max, opened=open_items_max)
+            poll = partial(self._poller.poll, hot_accounts_max=hot_accounts_max, open_items_max=open_items_max)
             snapshot = await asyncio.get_running_loop().run_in_executor(self._thread, poll)
-            accounts = await self._accounts_in(snapshot)
-            self.now = Moment(
-                self.now.number + 1 if self.now else 1, snapshot, self.history.add(snapshot), is_whole, accounts
+            accounts = await self._read_mentioned_accounts(snapshot)
+            self.latest = PollResult(
+                self.latest.number + 1 if self.latest else 1,
+                snapshot,
+                self.history.add(snapshot),
+                is_detailed,
+                accounts,
             )
-            self.trouble = ""
+            self.poll_error = ""
         except EngineStopped as stopped:
-            self.trouble = str(stopped)
+            self.poll_error = str(stopped)
         except Exception:
             LOG.exception("polling the cluster failed")
-            self.trouble = "polling the cluster failed: see the console's log for the cause"
+            self.poll_error = "polling the cluster failed: see the console's log for the cause"
 
-    async def _accounts_in(self, seen: Snapshot) -> dict[bytes, Account]:
+    async def _read_mentioned_accounts(self, snapshot: ClusterSnapshot) -> dict[bytes, Account]:
         """Return the accounts that a snapshot mentions.
 
         An account that cannot be read now keeps its last known name.
         """
-        ids = set(_account_ids(seen))
+        ids = set(_account_ids(snapshot))
         if not ids or self._read_accounts is None:
             return {}
-        accounts = {id: account for id, account in self.now.accounts.items() if id in ids} if self.now else {}
-        if not self._is_over:
-            accounts |= await asyncio.get_running_loop().run_in_executor(self._thread, self._read_accounts, seen, ids)
+        accounts = {id: account for id, account in self.latest.accounts.items() if id in ids} if self.latest else {}
+        if not self._is_stopped:
+            accounts |= await asyncio.get_running_loop().run_in_executor(
+                self._thread, self._read_accounts, snapshot, ids
+            )
         return accounts
 
 
-def _account_ids(seen: Snapshot) -> Iterator[bytes]:
-    yield from (hot.account for group in seen.heat or () for hot in group.accounts)
-    if seen.opened is not None:
-        for reservation in seen.opened.holds:
+def _account_ids(snapshot: ClusterSnapshot) -> Iterator[bytes]:
+    yield from (hot.account for group in snapshot.heat or () for hot in group.accounts)
+    if snapshot.opened is not None:
+        for reservation in snapshot.opened.holds:
             yield from (reservation.own.debit_account, reservation.own.credit_account)
-        for leg in (leg for transaction in seen.opened.transactions for leg in transaction.own.legs):
+        for leg in (leg for transaction in snapshot.opened.transactions for leg in transaction.own.legs):
             yield from (leg.debit_account, leg.credit_account)
 
 
 # The console's connections to routers and group leaders.
 
-ANSWER_S: Final = 1.3
+REQUEST_TIMEOUT_S: Final = 1.3
 """Timeout for one request. It is short because a page may make two requests in sequence."""
 
 
-class Servers:
+class ServerPool:
     """Opens connections to routers and leaders on first use, and reuses them."""
 
-    def __init__(self, named: str | None, shown: Shown | None) -> None:
+    def __init__(self, fixed_address: str | None, identity: Shown | None) -> None:
         """Create an empty pool. If `fixed_address` is given, it is used instead of any router."""
-        self._named, self._shown = named, shown
-        self._open: dict[str, Server] = {}
+        self._fixed_address, self._identity = fixed_address, identity
+        self._connections: dict[str, Server] = {}
         self._lock = threading.Lock()
 
     def close(self) -> None:
         """Close all connections."""
-        for server in self._open.values():
+        for server in self._connections.values():
             server.__exit__(None, None, None)
 
-    def router(self, seen: Snapshot | None) -> Server:
+    def router(self, snapshot: ClusterSnapshot | None) -> Server:
         """Return a connection to a serving router. Raises `EngineStopped` if no router is serving."""
-        if self._named is not None:
-            return self._to(self._named)
-        serving = [router.address for router in seen.routers if not router.fault] if seen else []
+        if self._fixed_address is not None:
+            return self._connect(self._fixed_address)
+        serving = [router.address for router in snapshot.routers if not router.fault] if snapshot else []
         if not serving:
             message = "no router serves: start one to read accounts and transfers; the health of the cluster needs none"
             raise EngineStopped(ExitCode.UNREACHABLE, message)
-        return self._to(serving[0])
+        return self._connect(serving[0])
 
-    def leaders(self, seen: Snapshot | None) -> list[Server]:
+    def leaders(self, snapshot: ClusterSnapshot | None) -> list[Server]:
         """Return connections to the leaders of all groups that have one."""
-        groups = seen.groups if seen else ()
+        groups = snapshot.groups if snapshot else ()
         candidates = ((group.leader_name, replica) for group in groups if group.leader for replica in group.replicas)
-        return [self._to(replica.address) for name, replica in candidates if replica.name == name]
+        return [self._connect(replica.address) for name, replica in candidates if replica.name == name]
 
-    def read_accounts(self, reading: Reading, seen: Snapshot, ids: Set[bytes]) -> Mapping[bytes, Account]:
+    def read_accounts(
+        self, queries: PageQueries, snapshot: ClusterSnapshot, ids: Set[bytes]
+    ) -> Mapping[bytes, Account]:
         """Read accounts through a router; return none if no router serves."""
         try:
-            router = self.router(seen)
+            router = self.router(snapshot)
         except EngineStopped:
             return {}
-        return reading.accounts(router, ids, is_partial=any(group.fault for group in seen.groups))
+        return queries.read_accounts(router, ids, is_partial=any(group.fault for group in snapshot.groups))
 
-    def _to(self, address: str) -> Server:
+    def _connect(self, address: str) -> Server:
         with self._lock:
-            if address not in self._open:
-                self._open[address] = Server(address, ANSWER_S, self._shown, without_group=ExitCode.INCOMPLETE)
-            return self._open[address]
+            if address not in self._connections:
+                self._connections[address] = Server(
+                    address, REQUEST_TIMEOUT_S, self._identity, without_group=ExitCode.INCOMPLETE
+                )
+            return self._connections[address]

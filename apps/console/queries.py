@@ -13,12 +13,12 @@ from google.protobuf.message import Message
 
 from apps.common.account_names import IDS_PER_CALL_MAX
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import STALE, Server, names_missing_group
-from apps.common.reconciliation import PairState, ReusedPair, findings, fitting_cut
-from apps.common.references import TEXT_PREFIX, Reference, either_of
-from apps.common.transfer_history import Funds, funds_at_refusal
+from apps.common.connection import STALE, Server, is_group_unavailable
+from apps.common.reconciliation import GroupPairBalance, ReusedIdPair, find_accounting_problems, read_consistent_audit
+from apps.common.references import TEXT_PREFIX, Reference, candidate_references
+from apps.common.transfer_history import PayerFunds, funds_at_refusal
 from apps.common.values import NS_PER_S, NS_PER_US, id_text, parse_id
-from apps.console.visitors import ANYBODY, Visitor
+from apps.console.visitors import UNRESTRICTED_VISITOR, Visitor
 from engine.core.roles import Role
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.ids import NAME_PREFIX
@@ -48,26 +48,28 @@ from postingengine.v1.types_pb2 import Consistency
 # Reading the end of a statement. Servers list entries oldest first, so the code searches for a start time that puts the
 # newest entries on the first page.
 
-LINES_MIN: Final = 50
-LINES_MAX: Final = 1000
-SPANS_S: Final = (1, 60, 3600, 86_400, 30 * 86_400)
+STATEMENT_ENTRIES_MIN: Final = 50
+STATEMENT_PAGE_SIZE: Final = 1000
+LOOKBACK_PERIODS_S: Final = (1, 60, 3600, 86_400, 30 * 86_400)
 """Successively longer periods to search for enough entries, before searching the entire history."""
-MOMENT_NS: Final = 1000 * NS_PER_US
+SEARCH_RESOLUTION_NS: Final = 1000 * NS_PER_US
 """Resolution of the search for a start time. All entries within this interval are read, however many there are."""
 
 
-Ask = Callable[[str, ListEntriesRequest, ListEntriesResponse], Callable[[], ListEntriesResponse]]
+StartListEntries = Callable[[str, ListEntriesRequest, ListEntriesResponse], Callable[[], ListEntriesResponse]]
 """Starts an RPC and returns a function that waits for the response.
 
 That function returns the third argument instead if a group is unavailable.
 """
 
 
-class _KeptBack(Exception):
+class _GroupUnavailable(Exception):
     """Raised internally if the account's group does not respond."""
 
 
-def last_lines(ask: Ask, account: bytes, until_ns: int, consistency: Consistency | None) -> tuple[list[Entry], bool]:
+def read_latest_entries(
+    start_call: StartListEntries, account: bytes, until_ns: int, consistency: Consistency | None
+) -> tuple[list[Entry], bool]:
     """Return an account's latest entries before `until_ns` (0 means now), and whether they are its entire history.
 
     The entries are ordered oldest first. The list is empty if the account's group does not respond.
@@ -80,34 +82,34 @@ def last_lines(ask: Ask, account: bytes, until_ns: int, consistency: Consistency
             account=account,
             from_time=end_ns - span_ns,
             to_time=until_ns,
-            page_size=LINES_MAX,
+            page_size=STATEMENT_PAGE_SIZE,
             page_token=token,
             consistency=consistency,
         )
-        response = ask("ListEntries", request, fallback)()
+        response = start_call("ListEntries", request, fallback)()
         if response is fallback:
-            raise _KeptBack
+            raise _GroupUnavailable
         return response
 
     try:
-        return _last_lines(read, end_ns)
-    except _KeptBack:
+        return _search_latest_entries(read, end_ns)
+    except _GroupUnavailable:
         return [], False
 
 
-def _last_lines(read: Callable[..., ListEntriesResponse], end_ns: int) -> tuple[list[Entry], bool]:
+def _search_latest_entries(read: Callable[..., ListEntriesResponse], end_ns: int) -> tuple[list[Entry], bool]:
     too_short_ns = 0
-    for span_ns in (*(span_s * NS_PER_S for span_s in SPANS_S if span_s * NS_PER_S < end_ns), end_ns):
+    for span_ns in (*(span_s * NS_PER_S for span_s in LOOKBACK_PERIODS_S if span_s * NS_PER_S < end_ns), end_ns):
         response = read(span_ns)
-        if _are_enough(response):
+        if _has_enough_entries(response):
             break
         too_short_ns = span_ns
     while (
-        response.next_page_token and span_ns - too_short_ns > MOMENT_NS
+        response.next_page_token and span_ns - too_short_ns > SEARCH_RESOLUTION_NS
     ):  # Shorten the period until one page holds it.
         middle_ns = (too_short_ns + span_ns) // 2
         shorter = read(middle_ns)
-        if _are_enough(shorter):
+        if _has_enough_entries(shorter):
             response, span_ns = shorter, middle_ns
         else:
             too_short_ns = middle_ns
@@ -118,22 +120,22 @@ def _last_lines(read: Callable[..., ListEntriesResponse], end_ns: int) -> tuple[
     return entries, span_ns == end_ns
 
 
-def _are_enough(found: ListEntriesResponse) -> bool:
-    return bool(found.next_page_token) or len(found.entries) >= LINES_MIN
+def _has_enough_entries(response: ListEntriesResponse) -> bool:
+    return bool(response.next_page_token) or len(response.entries) >= STATEMENT_ENTRIES_MIN
 
 
-FOUND_MAX: Final = 100
-SHOWN_LINES: Final = 50
-HOLDS_MAX: Final = 100
-NAMES_S: Final = 0.4
+SEARCH_RESULTS_MAX: Final = 100
+DISPLAYED_ENTRIES: Final = 50
+RESERVATIONS_MAX: Final = 100
+NAME_LOOKUP_TIMEOUT_S: Final = 0.4
 """Timeout for reading account names while a group is unavailable."""
-QUESTIONS: Final = 32
+CONCURRENT_REQUESTS_MAX: Final = 32
 """Maximum number of concurrent cluster requests, across all visitors."""
 
-Answer = TypeVar("Answer", bound=Message)
+ResponseT = TypeVar("ResponseT", bound=Message)
 
 
-class Wanted(NamedTuple):
+class SearchQuery(NamedTuple):
     """The possible interpretations of a search box's text: an id, references and an account name."""
 
     id: bytes
@@ -143,7 +145,7 @@ class Wanted(NamedTuple):
     """The text as an account name."""
 
     @classmethod
-    def read(cls, query: str) -> "Wanted":
+    def parse(cls, query: str) -> "SearchQuery":
         """Parse a query into all its interpretations. Raises ValueError if it has none."""
         text = query.removeprefix(TEXT_PREFIX)
         fault = fault_in(text, "what you look for", REFERENCE_BYTES_MAX)
@@ -153,14 +155,14 @@ class Wanted(NamedTuple):
             if fault is not None or not text:
                 raise
             return cls(b"", (Reference(reference_text=text),), text)
-        return cls(id, either_of(Reference(id), query), query.removeprefix(NAME_PREFIX))
+        return cls(id, candidate_references(Reference(id), query), query.removeprefix(NAME_PREFIX))
 
 
 class NothingFound(Exception):
     """Raised if the requested page, account or transfer does not exist. The message is shown to the visitor."""
 
 
-class Found(NamedTuple):
+class SearchResults(NamedTuple):
     """The transfers and accounts that match a search."""
 
     transfers: list[StoredTransfer]
@@ -179,7 +181,7 @@ class Found(NamedTuple):
         return not any(self[:4])
 
     @property
-    def only(self) -> str:
+    def single_result_path(self) -> str:
         """The path of the result's page if the search has exactly one result, and otherwise ""."""
         if self.is_partial or self.with_reference or self.accounts_with_reference:
             return ""
@@ -188,7 +190,7 @@ class Found(NamedTuple):
         return pages[0] if len(pages) == 1 else ""
 
 
-class Account(NamedTuple):
+class AccountDetails(NamedTuple):
     """The data for an account's page: its state, open reservations and latest statement entries."""
 
     answer: AccountAnswer | None
@@ -208,67 +210,67 @@ class Account(NamedTuple):
     is_partial: bool
 
 
-class Transfer(NamedTuple):
+class TransferDetails(NamedTuple):
     """The data for a transfer's page: its stored records and its history in each group."""
 
     stored: list[StoredTransfer]
     life: GetTransferHistoryResponse
-    funds: list[Funds | None]
+    funds: list[PayerFunds | None]
     """For each stored transfer, the payer's funds if they explain a refusal."""
     accounts: dict[bytes, AccountMessage]
     """The payer and payee accounts that could be read, by id."""
     is_partial: bool
 
 
-class Reading:
+class PageQueries:
     """Runs the queries for console pages on a shared thread pool. Each call names the server to use."""
 
     def __init__(self) -> None:
-        self._pool = ThreadPoolExecutor(QUESTIONS, "reading")
+        self._pool = ThreadPoolExecutor(CONCURRENT_REQUESTS_MAX, "reading")
 
     def close(self) -> None:
         """Shut down the thread pool, and cancel queued requests."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
-    def found(
+    def search(
         self,
         visitor: Visitor,
         server: Server,
         leaders: Sequence[Server],
-        wanted: Wanted,
+        search: SearchQuery,
         consistency: Consistency | None,
-    ) -> Found:
+    ) -> SearchResults:
         """Find the transfers and accounts that match an id, a reference or a name.
 
         If a group is unavailable, references are searched on `leaders` directly, because a router's search by reference
         needs every group.
         """
         calls, ids = (
-            _Questions(self._pool, server, visitor, is_partial=consistency is not None),
-            [wanted.id] if wanted.id else [],
+            _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None),
+            [search.id] if search.id else [],
         )
         transfer_request = GetTransfersRequest(ids=ids, consistency=consistency)
         account_request = GetAccountsRequest(ids=ids, consistency=consistency)
         transfers = [calls("GetTransfers", transfer_request, GetTransfersResponse()) for _ in ids]
         accounts = [calls("GetAccounts", account_request, GetAccountsResponse()) for _ in ids]
-        name_request = ListAccountsRequest(name=wanted.name, page_size=FOUND_MAX, consistency=consistency)
+        name_request = ListAccountsRequest(name=search.name, page_size=SEARCH_RESULTS_MAX, consistency=consistency)
         name_request.return_partial_success = calls.is_partial
         name_response = calls("ListAccounts", name_request, ListAccountsResponse())
-        by_reference = _referring([calls], wanted.references, None)
+        by_reference = _find_by_reference([calls], search.references, None)
         if calls.is_partial:
-            leader_calls = [_Questions(self._pool, leader, visitor) for leader in leaders]
-            by_reference = _referring(leader_calls, wanted.references, STALE)
-        stored = [record for wait in transfers for record in calls.stored(wait())]
-        matches = [account for wait in accounts for account in calls.known(wait())]
+            leader_calls = [_ConcurrentCalls(self._pool, leader, visitor) for leader in leaders]
+            by_reference = _find_by_reference(leader_calls, search.references, STALE)
+        stored = [record for wait in transfers for record in calls.extract_transfers(wait())]
+        matches = [account for wait in accounts for account in calls.extract_accounts(wait())]
         # A group that runs a version without account names ignores the name filter.
-        matches += [account for account in calls.known(name_response()) if account.state.account.name]
+        matches += [account for account in calls.extract_accounts(name_response()) if account.state.account.name]
         accounts_by_id = {account.state.account.id: account for account in matches}
         transfers_shown = [record.transfer for record in (*stored, *by_reference[0])]
         sides = {side for transfer in transfers_shown for side in (transfer.debit_account, transfer.credit_account)}
-        parties = readable_by(visitor, self.accounts(server, sides, is_partial=calls.is_partial))
-        return Found(stored, list(accounts_by_id.values()), *by_reference, parties, calls.is_partial)
+        parties = readable_by(visitor, self.read_accounts(server, sides, is_partial=calls.is_partial))
+        return SearchResults(stored, list(accounts_by_id.values()), *by_reference, parties, calls.is_partial)
 
-    def accounts(self, server: Server, ids: Iterable[bytes], *, is_partial: bool) -> dict[bytes, AccountMessage]:
+    def read_accounts(self, server: Server, ids: Iterable[bytes], *, is_partial: bool) -> dict[bytes, AccountMessage]:
         """Return accounts by id, for their names. Pass the result through `readable_by` before showing it.
 
         Accounts that cannot be read are left out, because a page is still useful with ids in place of names.
@@ -279,53 +281,57 @@ class Reading:
             unique_ids[start : start + IDS_PER_CALL_MAX] for start in range(0, len(unique_ids), IDS_PER_CALL_MAX)
         )
         try:
-            return _Questions(self._pool, server, ANYBODY, is_partial=is_partial).named(batches)
+            return _ConcurrentCalls(self._pool, server, UNRESTRICTED_VISITOR, is_partial=is_partial).read_accounts(
+                batches
+            )
         except EngineStopped:
             return {}
 
-    def transfer(self, visitor: Visitor, server: Server, wanted: bytes, consistency: Consistency | None) -> Transfer:
+    def read_transfer(
+        self, visitor: Visitor, server: Server, transfer_id: bytes, consistency: Consistency | None
+    ) -> TransferDetails:
         """Read a transfer and its history in each group."""
-        calls = _Questions(self._pool, server, visitor, is_partial=consistency is not None)
-        request = GetTransferHistoryRequest(id=wanted, consistency=consistency)
+        calls = _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None)
+        request = GetTransferHistoryRequest(id=transfer_id, consistency=consistency)
         wait_for_history = calls("GetTransferHistory", request, GetTransferHistoryResponse())
-        transfer_request = GetTransfersRequest(ids=[wanted], consistency=consistency)
-        stored = calls.stored(calls("GetTransfers", transfer_request, GetTransfersResponse())())
+        transfer_request = GetTransfersRequest(ids=[transfer_id], consistency=consistency)
+        stored = calls.extract_transfers(calls("GetTransfers", transfer_request, GetTransfersResponse())())
         if not stored and not calls.is_partial:
             raise NothingFound("nothing is stored under this id: the transfer never arrived")
         sides = {side for record in stored for side in (record.transfer.debit_account, record.transfer.credit_account)}
         history = wait_for_history()
         calls.is_partial |= bool(history.missing)
         funds = [funds_at_refusal(server, record, history, consistency) for record in stored]
-        return Transfer(stored, history, funds, calls.named([side] for side in sides), calls.is_partial)
+        return TransferDetails(stored, history, funds, calls.read_accounts([side] for side in sides), calls.is_partial)
 
-    def account(
-        self, visitor: Visitor, server: Server, wanted: bytes, until_ns: int, consistency: Consistency | None
-    ) -> Account:
+    def read_account(
+        self, visitor: Visitor, server: Server, account_id: bytes, until_ns: int, consistency: Consistency | None
+    ) -> AccountDetails:
         """Read an account and one page of its statement, ending at `until_ns` (0 means now)."""
-        calls = _Questions(self._pool, server, visitor, is_partial=consistency is not None)
-        account_request = GetAccountsRequest(ids=[wanted], consistency=consistency, with_buckets=True)
+        calls = _ConcurrentCalls(self._pool, server, visitor, is_partial=consistency is not None)
+        account_request = GetAccountsRequest(ids=[account_id], consistency=consistency, with_buckets=True)
         reservations_request = ListTransfersRequest(
-            account=wanted, open_holds=True, page_size=HOLDS_MAX, consistency=consistency
+            account=account_id, open_holds=True, page_size=RESERVATIONS_MAX, consistency=consistency
         )
         wait_for_account = calls("GetAccounts", account_request, GetAccountsResponse())
         wait_for_reservations = calls("ListTransfers", reservations_request, ListTransfersResponse())
-        matches = calls.known(wait_for_account())
+        matches = calls.extract_accounts(wait_for_account())
         if not matches and not calls.is_partial:
             raise NothingFound("there is no account of this id")
-        lines, is_complete = last_lines(calls, wanted, until_ns, consistency) if matches else ([], False)
+        lines, is_complete = read_latest_entries(calls, account_id, until_ns, consistency) if matches else ([], False)
         # Entries with the same timestamp stay on one page, because the next page would skip the remaining ones.
-        first_ns = lines[-SHOWN_LINES].timestamp if len(lines) > SHOWN_LINES else 0
+        first_ns = lines[-DISPLAYED_ENTRIES].timestamp if len(lines) > DISPLAYED_ENTRIES else 0
         displayed = [entry for entry in lines if entry.timestamp >= first_ns]
         earlier_ns = 0 if not displayed or (is_complete and len(displayed) == len(lines)) else displayed[0].timestamp
         account, counterparty_ids = (
             matches[0] if matches else None,
             sorted({entry.counter_account for entry in displayed}),
         )
-        counterparties = calls.named([counterparty_ids] if counterparty_ids else [])
+        counterparties = calls.read_accounts([counterparty_ids] if counterparty_ids else [])
         response = wait_for_reservations()
         reservations, more_reservations = list(response.transfers), bool(response.next_page_token)
         has_entries_response = bool(lines) or is_complete
-        return Account(
+        return AccountDetails(
             account,
             lines,
             has_entries_response,
@@ -344,7 +350,7 @@ def readable_by(visitor: Visitor, accounts: Mapping[bytes, AccountMessage]) -> d
     return {id: account for id, account in accounts.items() if ledgers is None or account.ledger in ledgers}
 
 
-class _Questions:
+class _ConcurrentCalls:
     """Runs concurrent requests to one server for one visitor.
 
     A permission failure raises `EngineStopped`. An unavailable group only sets `is_partial`.
@@ -355,75 +361,83 @@ class _Questions:
         self.is_partial = is_partial
         """Whether results may be missing or stale because a group was unavailable."""
 
-    def __call__(self, rpc: str, request: Message, nothing: Answer) -> Callable[..., Answer]:
+    def __call__(self, rpc: str, request: Message, fallback: ResponseT) -> Callable[..., ResponseT]:
         """Start an RPC, and return a function that waits for the response with an optional timeout in seconds.
 
         That function returns `fallback` if it times out or a group is unavailable.
         """
-        future: Future[Answer] = self._pool.submit(self._server.ask, getattr(self._server.posting, rpc), request)
+        future: Future[ResponseT] = self._pool.submit(self._server.call, getattr(self._server.posting, rpc), request)
 
-        def wait(within_s: float | None = None) -> Answer:
+        def wait(timeout_s: float | None = None) -> ResponseT:
             try:
-                response = future.result(within_s)
+                response = future.result(timeout_s)
             except TimeoutError:
                 self.is_partial = True
-                return nothing
+                return fallback
             except EngineStopped as stopped:
                 if stopped.code not in (ExitCode.INCOMPLETE, ExitCode.UNREACHABLE):
                     raise
                 self.is_partial = True
-                return nothing
-            self._visitor.require(rpc, response)
+                return fallback
+            self._visitor.require_read_access(rpc, response)
             return response
 
         return wait
 
-    def stored(self, answer: GetTransfersResponse) -> list[StoredTransfer]:
+    def extract_transfers(self, response: GetTransfersResponse) -> list[StoredTransfer]:
         """Return the transfers in a response, including duplicates, and record any unavailable group."""
-        self.is_partial |= any(names_missing_group(result.fault) for result in answer.transfers)
-        results = (result for result in answer.transfers if result.HasField("stored"))
+        self.is_partial |= any(is_group_unavailable(result.fault) for result in response.transfers)
+        results = (result for result in response.transfers if result.HasField("stored"))
         return [stored for result in results for stored in (result.stored, *result.duplicates)]
 
-    def named(self, asked: Iterable[Sequence[bytes]]) -> dict[bytes, AccountMessage]:
+    def read_accounts(self, batches: Iterable[Sequence[bytes]]) -> dict[bytes, AccountMessage]:
         """Read accounts by id for their names. Each batch of ids succeeds or fails independently."""
-        timeout_s = NAMES_S if self.is_partial else None
-        requests = [GetAccountsRequest(ids=ids, consistency=STALE) for ids in asked]
+        timeout_s = NAME_LOOKUP_TIMEOUT_S if self.is_partial else None
+        requests = [GetAccountsRequest(ids=ids, consistency=STALE) for ids in batches]
         waits = [self("GetAccounts", request, GetAccountsResponse()) for request in requests]
         return {
-            result.state.account.id: result.state.account for wait in waits for result in self.known(wait(timeout_s))
+            result.state.account.id: result.state.account
+            for wait in waits
+            for result in self.extract_accounts(wait(timeout_s))
         }
 
-    def known(self, answer: GetAccountsResponse | ListAccountsResponse) -> list[AccountAnswer]:
+    def extract_accounts(self, response: GetAccountsResponse | ListAccountsResponse) -> list[AccountAnswer]:
         """Return the accounts in a response, and record any unavailable group."""
-        self.is_partial |= any(names_missing_group(result.fault) for result in answer.accounts)
-        return [result for result in answer.accounts if result.HasField("state")]
+        self.is_partial |= any(is_group_unavailable(result.fault) for result in response.accounts)
+        return [result for result in response.accounts if result.HasField("state")]
 
 
-def _referring(
-    questions: Iterable[_Questions], references: Sequence[Reference], consistency: Consistency | None
+def _find_by_reference(
+    servers: Iterable[_ConcurrentCalls], references: Sequence[Reference], consistency: Consistency | None
 ) -> tuple[list[StoredTransfer], list[AccountAnswer]]:
     """Return the transfers and accounts that have any of the references.
 
     The transfers are ordered newest first and deduplicated, because several servers may report the same transfer.
     """
     pending = []
-    for start_call, reference in itertools.product(questions, references):
+    for start_call, reference in itertools.product(servers, references):
         transfers = ListTransfersRequest(
-            **reference._asdict(), with_refusals=True, newest_first=True, page_size=FOUND_MAX, consistency=consistency
+            **reference._asdict(),
+            with_refusals=True,
+            newest_first=True,
+            page_size=SEARCH_RESULTS_MAX,
+            consistency=consistency,
         )
-        accounts = ListAccountsRequest(**reference._asdict(), page_size=FOUND_MAX, consistency=consistency)
+        accounts = ListAccountsRequest(**reference._asdict(), page_size=SEARCH_RESULTS_MAX, consistency=consistency)
         listing = start_call("ListTransfers", transfers, ListTransfersResponse())
         pending.append((listing, start_call("ListAccounts", accounts, ListAccountsResponse())))
     matches = [result for wait, _ in pending for result in wait().transfers]
     matches.sort(key=lambda result: (result.outcome != 0, result.timestamp))  # Decided records win the deduplication.
     unique = sorted({result.transfer.id: result for result in matches}.values(), key=lambda result: -result.timestamp)
-    return unique[:FOUND_MAX], [result for _, wait in pending for result in wait().accounts if result.HasField("state")]
+    return unique[:SEARCH_RESULTS_MAX], [
+        result for _, wait in pending for result in wait().accounts if result.HasField("state")
+    ]
 
 
 # The Books page, which shows the results of `audit` and `reconcile`.
 
 
-class Books(NamedTuple):
+class AuditReport(NamedTuple):
     """The audit and reconciliation results of the groups that responded."""
 
     at_ns: int
@@ -433,10 +447,10 @@ class Books(NamedTuple):
     missing: list[str]
     """A message for each group that could not be audited."""
     audits: list[GroupAudit]
-    pairs: list[PairState]
-    reused: list[ReusedPair]
+    pairs: list[GroupPairBalance]
+    reused: list[ReusedIdPair]
 
-    def of(self, ledgers: Collection[int]) -> "Books":
+    def restrict_to_ledgers(self, ledgers: Collection[int]) -> "AuditReport":
         """Return a copy of the report that is restricted to the given ledgers."""
         audits = []
         for audit in self.audits:
@@ -451,13 +465,13 @@ class Books(NamedTuple):
         )
 
 
-def books_of(cluster: ClusterReader) -> Books:
+def build_audit_report(cluster: ClusterReader) -> AuditReport:
     """Audit and reconcile the cluster. Raises `EngineStopped` if no node responds."""
-    snapshot = fitting_cut(cluster)
+    snapshot = read_consistent_audit(cluster)
     pairs = snapshot.pairs
-    return Books(
+    return AuditReport(
         time.time_ns(),
-        [str(problem) for problem in findings(cluster, snapshot, pairs)],
+        [str(problem) for problem in find_accounting_problems(cluster, snapshot, pairs)],
         [
             f"Group {unreachable.group} does not answer: its books are not among these"
             for unreachable in snapshot.missing.values()

@@ -13,50 +13,50 @@ from starlette.responses import PlainTextResponse
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 from uvicorn.protocols.http.h11_impl import H11Protocol
 
-from apps.cluster_watch.watch import watching
-from apps.common.cluster_file import FILE_NAME, config_of
-from apps.common.target import Target
+from apps.cluster_watch.watch import open_poller
+from apps.common.cluster_file import FILE_NAME, load_folder_config
+from apps.common.target import ClusterTarget
 from apps.console.application import Console
-from apps.console.live import Live, Servers
-from apps.console.queries import Reading
-from apps.console.visitors import VISITOR, Visitors
+from apps.console.live import LiveFeed, ServerPool
+from apps.console.queries import PageQueries
+from apps.console.visitors import VISITOR_SCOPE_KEY, VisitorAuthenticator
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
-from engine.rpc.process.process import Lifetime
+from engine.rpc.process.process import ProcessLifetime
 from engine.rpc.security.callers import AUTHORIZATION
-from engine.rpc.security.certificates import CONSOLE, Security, security_of
-from engine.rpc.security.tls_listener import bound
+from engine.rpc.security.certificates import CONSOLE, Security, load_security
+from engine.rpc.security.tls_listener import bind_sockets
 from engine.rpc.sockets import address_in_use
-from engine.rpc.tcp_transport.caller_connections import shown_in
+from engine.rpc.tcp_transport.caller_connections import build_auth_context
 from router.tokens import KEYS_FILE, load_tokens
 
 # Authentication for a secure cluster's console. Each visitor must present a certificate or a token.
 
-SHOWN: Final = "certificate"
+CERTIFICATE_STATE_KEY: Final = "certificate"
 
 
-class ShownProtocol(H11Protocol):
+class ClientCertificateProtocol(H11Protocol):
     """An HTTP protocol that attaches the client's certificate to each request, in gRPC's auth context format."""
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         """Read the client's certificate once per connection."""
         super().connection_made(transport)
-        self.app_state = {**self.app_state, SHOWN: shown_in(transport)}
+        self.app_state = {**self.app_state, CERTIFICATE_STATE_KEY: build_auth_context(transport)}
 
 
-class Door:
+class AuthenticationMiddleware:
     """ASGI middleware that authenticates each visitor by certificate or token."""
 
-    def __init__(self, application: ASGIApp, visitors: Visitors) -> None:
+    def __init__(self, application: ASGIApp, visitors: VisitorAuthenticator) -> None:
         self._application, self._visitors = application, visitors
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Store the authenticated visitor in the request's scope, or respond with 401."""
         authorization = dict(scope["headers"]).get(AUTHORIZATION.encode(), b"").decode("latin-1")
-        certificate = cast(dict[str, Any], scope["state"]).get(SHOWN, {})
+        certificate = cast(dict[str, Any], scope["state"]).get(CERTIFICATE_STATE_KEY, {})
         try:
-            scope[VISITOR] = self._visitors.of(
+            scope[VISITOR_SCOPE_KEY] = self._visitors.authenticate(
                 certificate, authorization, str((scope.get("client") or ["a browser"])[0])
             )
         except CallFailed as error:
@@ -68,10 +68,10 @@ class Door:
 
 # Protections for every response: the console is read-only, and other sites cannot embed or read it.
 
-FILES: Final = "/static/"
+STATIC_PATH_PREFIX: Final = "/static/"
 """Path prefix of static files, which are the same for all visitors and may be cached."""
-METHODS: Final = ("GET", "HEAD")
-HEADERS: Final = {
+ALLOWED_METHODS: Final = ("GET", "HEAD")
+SECURITY_HEADERS: Final = {
     "Content-Security-Policy": "default-src 'self'; frame-ancestors 'none'; base-uri 'none'; form-action 'self'",
     "Cross-Origin-Opener-Policy": "same-origin",
     "Cross-Origin-Resource-Policy": "same-origin",
@@ -81,7 +81,7 @@ HEADERS: Final = {
 }
 
 
-class Guard:
+class SecurityMiddleware:
     """ASGI middleware that rejects write methods and unknown hosts, and adds security headers."""
 
     def __init__(self, application: ASGIApp, hosts: Collection[str]) -> None:
@@ -100,39 +100,39 @@ class Guard:
         async def send_guarded(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = MutableHeaders(scope=message)
-                headers.update(HEADERS)
-                headers["Cache-Control"] = "no-cache" if scope["path"].startswith(FILES) else "no-store"
+                headers.update(SECURITY_HEADERS)
+                headers["Cache-Control"] = "no-cache" if scope["path"].startswith(STATIC_PATH_PREFIX) else "no-store"
             await send(message)
 
         await (self._refusal(scope) or self._application)(scope, receive, send_guarded)
 
     def _refusal(self, scope: Scope) -> ASGIApp | None:
-        if scope["method"] not in METHODS:
+        if scope["method"] not in ALLOWED_METHODS:
             return PlainTextResponse(
                 "The console changes nothing: it takes GET and HEAD.\n", 405, {"Allow": "GET, HEAD"}
             )
         host_headers = [value.decode("latin-1") for name, value in scope["headers"] if name == b"host"]
-        if len(host_headers) != 1 or host_of(host_headers[0]) not in self._hosts:
+        if len(host_headers) != 1 or parse_host(host_headers[0]) not in self._hosts:
             return PlainTextResponse(
                 "The console does not accept this host name: see `posting-engine console --host`.\n", 421
             )
         return None
 
 
-def host_of(address: str) -> str:
+def parse_host(address: str) -> str:
     """Return the host of a Host header in lowercase, without the port or IPv6 brackets."""
     host = address.rpartition("]")[0] if address.startswith("[") else address.partition(":")[0]
     return host.removeprefix("[").lower()
 
 
 CONNECTIONS_MAX: Final = 1024
-PAGES_AT_ONCE: Final = 32
+CONCURRENT_PAGES_MAX: Final = 32
 """Maximum number of pages that can wait for the cluster at the same time."""
-STOP_S_MAX: Final = 3
+SHUTDOWN_TIMEOUT_S: Final = 3
 """Time that requests in progress get to finish during shutdown."""
 
 
-class Place(NamedTuple):
+class ConsoleEndpoint(NamedTuple):
     """The address on which the console listens, and the host names that it accepts."""
 
     host: str
@@ -142,36 +142,41 @@ class Place(NamedTuple):
 
 
 async def serve(
-    target: Target, place: Place, lifetime: Lifetime, greet: Callable[[], None], *, only_health: bool
+    target: ClusterTarget,
+    endpoint: ConsoleEndpoint,
+    lifetime: ProcessLifetime,
+    on_ready: Callable[[], None],
+    *,
+    only_health: bool,
 ) -> None:
     """Serve the console until `lifetime` ends. Raises `EngineStopped`.
 
     `on_ready` is called as soon as browsers can connect.
     """
-    identity, secure = target.shown(), secure_config(target)
-    security = None if secure is None else security_of(secure, CONSOLE)
+    identity, secure = target.load_identity(), secure_config(target)
+    security = None if secure is None else load_security(secure, CONSOLE)
     try:
-        sockets = await bound(place.host, place.port)
+        sockets = await bind_sockets(endpoint.host, endpoint.port)
     except OSError as error:
-        raise address_in_use(f"{place.host}:{place.port}") from error
-    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(PAGES_AT_ONCE, "page"))
-    with watching(target) as poller:
-        servers, queries = Servers(target.server, identity), Reading()
-        live = Live(poller, only_health=only_health, read_accounts=partial(servers.read_accounts, queries))
+        raise address_in_use(f"{endpoint.host}:{endpoint.port}") from error
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(CONCURRENT_PAGES_MAX, "page"))
+    with open_poller(target) as poller:
+        servers, queries = ServerPool(target.server, identity), PageQueries()
+        live = LiveFeed(poller, only_health=only_health, read_accounts=partial(servers.read_accounts, queries))
         console = Console(live, poller.reader, servers, queries, only_health=only_health)
         background: list[Coroutine[None, None, None]] = [live.run()]
         application: ASGIApp = console.application()
         if secure is not None and security is not None:
             tokens = load_tokens(secure, security) if (security.folder / KEYS_FILE).exists() else None
-            visitors = Visitors(secure.cluster_id, security, tokens)
-            background += [visitors.keep_roles(poller.reader), security.keep_fresh()]
-            application = Door(application, visitors)
+            visitors = VisitorAuthenticator(secure.cluster_id, security, tokens)
+            background += [visitors.reload_roles_forever(poller.reader), security.watch_files()]
+            application = AuthenticationMiddleware(application, visitors)
         tasks = [asyncio.create_task(coroutine) for coroutine in background]
-        server = _Server(_config(Guard(application, place.names), security))
+        server = _Server(_build_uvicorn_config(SecurityMiddleware(application, endpoint.names), security))
         server_task = asyncio.create_task(server.serve(sockets))
-        greet()
+        on_ready()
         try:
-            await lifetime.over()
+            await lifetime.wait_for_shutdown()
         finally:
             live.stop()
             server.should_exit = True
@@ -191,29 +196,29 @@ class _Server(uvicorn.Server):
         yield
 
 
-def secure_config(target: Target) -> ClusterConfig | None:
+def secure_config(target: ClusterTarget) -> ClusterConfig | None:
     """Return the cluster's configuration if the cluster authenticates callers, and otherwise None."""
-    if target.server is not None and target.shown() is None:
+    if target.server is not None and target.load_identity() is None:
         return None
     if target.server is not None and not (target.folder / FILE_NAME).exists():
         message = "the console of a secure cluster has a certificate of its own: name the --folder of the cluster"
         raise EngineStopped(ExitCode.USAGE, message)
-    config = config_of(target.folder)
+    config = load_folder_config(target.folder)
     return config if isinstance(config.security, SecurityConfig) else None
 
 
-def _config(application: ASGIApp, security: Security | None) -> uvicorn.Config:
-    context_factory = None if security is None else lambda *_: security.inviting
+def _build_uvicorn_config(application: ASGIApp, security: Security | None) -> uvicorn.Config:
+    context_factory = None if security is None else lambda *_: security.optional_cert_context
     return uvicorn.Config(
         application,
         access_log=False,
-        http=ShownProtocol,
+        http=ClientCertificateProtocol,
         lifespan="off",
         limit_concurrency=CONNECTIONS_MAX,
         log_config=None,
         proxy_headers=False,
         server_header=False,
         ssl_context_factory=context_factory,
-        timeout_graceful_shutdown=STOP_S_MAX,
+        timeout_graceful_shutdown=SHUTDOWN_TIMEOUT_S,
         ws="none",
     )

@@ -15,17 +15,17 @@ from apps.common.cluster_reader import ClusterReader
 from engine.core.roles import ALL_LEDGERS, Grant, Policy, Role, Roles
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
-from engine.rpc.security.access import NEEDS, Access
-from engine.rpc.security.callers import AUTHORIZATION, Askers, Tokens
+from engine.rpc.security.access import ROLE_REQUIREMENTS, AccessControl
+from engine.rpc.security.callers import AUTHORIZATION, CallerAuthenticator, TokenVerifier
 from engine.rpc.security.certificates import Security
 from engine.rpc.server import Context
 from postingengine.v1.admin_service_pb2 import ReadSettingsRequest
 
-READ_AGAIN_S: Final = 5.0
-POLICY: Final = "roles"
-GRANTS_OF: Final = "roles of "
-IN_LEDGER: Final = " in ledger "
-POSTING: Final = "/postingengine.v1.PostingService/"
+ROLE_RELOAD_INTERVAL_S: Final = 5.0
+POLICY_SETTING: Final = "roles"
+GRANT_SETTING_PREFIX: Final = "roles of "
+LEDGER_SEPARATOR: Final = " in ledger "
+POSTING_METHOD_PREFIX: Final = "/postingengine.v1.PostingService/"
 _ROLES: Final = frozenset(map(str, Role))
 _POLICIES: Final = frozenset(map(str, Policy))
 
@@ -37,109 +37,109 @@ class Visitor(NamedTuple):
 
     name: str = ""
     """The name in the visitor's certificate or token."""
-    access: Access | None = None
+    access: AccessControl | None = None
     """The cluster's access rules, or None if the cluster is not secure."""
 
-    def require_any(self) -> None:
+    def require_any_role(self) -> None:
         """Raise `EngineStopped` if the visitor has no role, or if the roles have not been loaded yet."""
-        self._require_known()
-        if not self._is_free and not self._held(*Role):
+        self._require_roles_loaded()
+        if not self._is_unrestricted and not self._granted_ledgers(*Role):
             raise EngineStopped(
                 ExitCode.REFUSED, f"{self.name} has no role in this cluster: an administrator grants it"
             )
 
-    def ledgers(self, *one_of: Role) -> Collection[int] | None:
+    def ledgers(self, *roles: Role) -> Collection[int] | None:
         """Return the ledgers in which the visitor has any of the given roles, or None for all ledgers."""
-        granted = frozenset({ALL_LEDGERS}) if self._is_free else self._held(*one_of)
+        granted = frozenset({ALL_LEDGERS}) if self._is_unrestricted else self._granted_ledgers(*roles)
         return None if ALL_LEDGERS in granted else granted
 
-    def require(self, rpc: str, answer: Message) -> None:
+    def require_read_access(self, rpc: str, response: Message) -> None:
         """Raise `EngineStopped` unless the visitor may read this response of a PostingService RPC."""
-        self._require_known()
-        if self.access is None or self._is_free:
+        self._require_roles_loaded()
+        if self.access is None or self._is_unrestricted:
             return
-        requirement = NEEDS[POSTING + rpc]
-        entries = getattr(answer, "entries", ())
+        requirement = ROLE_REQUIREMENTS[POSTING_METHOD_PREFIX + rpc]
+        entries = getattr(response, "entries", ())
         ledgers = (
-            requirement.in_answer(answer.SerializeToString())
-            if requirement.in_answer
+            requirement.response_ledgers(response.SerializeToString())
+            if requirement.response_ledgers
             else {entry.ledger for entry in entries}
         )
         try:
-            self.access.require(self.name, requirement.one_of, ledgers)
+            self.access.require(self.name, requirement.accepted_roles, ledgers)
         except CallFailed as error:
             raise EngineStopped(ExitCode.REFUSED, str(error)) from error
 
-    def _require_known(self) -> None:
-        if self.access is not None and not self.access.is_known:
+    def _require_roles_loaded(self) -> None:
+        if self.access is not None and not self.access.has_roles:
             raise EngineStopped(ExitCode.UNREACHABLE, "no node answers that knows what you may see: try again shortly")
 
     @property
-    def _is_free(self) -> bool:
-        return self.access is None or (self.access.is_known and self.access.policy is not Policy.ENFORCED)
+    def _is_unrestricted(self) -> bool:
+        return self.access is None or (self.access.has_roles and self.access.policy is not Policy.ENFORCED)
 
-    def _held(self, *one_of: Role) -> frozenset[int]:
-        return self.access.ledgers_of(self.name, one_of) if self.access is not None else frozenset()
+    def _granted_ledgers(self, *roles: Role) -> frozenset[int]:
+        return self.access.granted_ledgers(self.name, roles) if self.access is not None else frozenset()
 
 
-ANYBODY: Final = Visitor()
-VISITOR: Final = "visitor"
+UNRESTRICTED_VISITOR: Final = Visitor()
+VISITOR_SCOPE_KEY: Final = "visitor"
 """Key of the `Visitor` in a request's ASGI scope."""
 
 
-class Visitors:
+class VisitorAuthenticator:
     """Authenticates the visitors of a secure cluster's console, and keeps their roles up to date."""
 
-    def __init__(self, cluster_id: str, security: Security, tokens: Tokens | None) -> None:
-        self._askers, self._roles = Askers(security, tokens), cast(Roles | None, None)
-        self._access = Access(cluster_id, lambda: self._roles)
+    def __init__(self, cluster_id: str, security: Security, tokens: TokenVerifier | None) -> None:
+        self._callers, self._roles = CallerAuthenticator(security, tokens), cast(Roles | None, None)
+        self._access = AccessControl(cluster_id, lambda: self._roles)
 
-    def of(self, shown: Mapping[str, Any], authorization: str, peer: str) -> Visitor:
+    def authenticate(self, certificate: Mapping[str, Any], authorization: str, peer: str) -> Visitor:
         """Identify a visitor by certificate (in gRPC's auth context format) or token.
 
         Raises `CallFailed` on failure.
         """
-        context = cast(Context, _Request(shown, authorization, peer))
-        return Visitor(self._askers.of(context).name, self._access)
+        context = cast(Context, _BrowserCallContext(certificate, authorization, peer))
+        return Visitor(self._callers.authenticate(context).name, self._access)
 
-    async def keep_roles(self, reader: Callable[[], ClusterReader]) -> None:
+    async def reload_roles_forever(self, reader: Callable[[], ClusterReader]) -> None:
         """Reload the roles periodically until cancelled. If a reload fails, the previous roles stay in effect."""
         while True:
             try:
-                response = await asyncio.to_thread(reader().ask, "ReadSettings", ReadSettingsRequest())
-                roles = roles_of({setting.name: setting.value for setting in response.settings})
+                response = await asyncio.to_thread(reader().call, "ReadSettings", ReadSettingsRequest())
+                roles = parse_roles({setting.name: setting.value for setting in response.settings})
                 self._roles = roles if self._roles is None or roles != self._roles else self._roles
             except EngineStopped as stopped:
                 LOG.warning("the roles of visitors cannot be read: %s", stopped)
             except Exception:  # Keep reloading, or revoked roles would stay valid.
                 LOG.exception("the roles of visitors cannot be read")
-            await asyncio.sleep(READ_AGAIN_S)
+            await asyncio.sleep(ROLE_RELOAD_INTERVAL_S)
 
 
-def roles_of(settings: Mapping[str, str]) -> Roles:
-    """Parse the roles from the settings that `engine.core.roles.described_roles` writes.
+def parse_roles(settings: Mapping[str, str]) -> Roles:
+    """Parse the roles from the settings that `engine.core.roles.describe_roles` writes.
 
     A role from a newer version grants nothing, and a policy from a newer version is treated as enforced.
     """
-    grants, policy = [], settings.get(POLICY, Policy.OFF)
+    grants, policy = [], settings.get(POLICY_SETTING, Policy.OFF)
     for name, value in settings.items():
-        for grant in value.split(", ") if name.startswith(GRANTS_OF) else ():
-            role, _, ledger = grant.partition(IN_LEDGER)
+        for grant in value.split(", ") if name.startswith(GRANT_SETTING_PREFIX) else ():
+            role, _, ledger = grant.partition(LEDGER_SEPARATOR)
             if role in _ROLES:
-                grants.append(Grant(name.removeprefix(GRANTS_OF), Role(role), int(ledger or ALL_LEDGERS)))
+                grants.append(Grant(name.removeprefix(GRANT_SETTING_PREFIX), Role(role), int(ledger or ALL_LEDGERS)))
     effective_policy = Policy(policy) if policy in _POLICIES else Policy.ENFORCED
-    return Roles(int(POLICY in settings), effective_policy, tuple(sorted(grants)))
+    return Roles(int(POLICY_SETTING in settings), effective_policy, tuple(sorted(grants)))
 
 
-class _Request:
+class _BrowserCallContext:
     """Adapts a browser's request to the gRPC context interface that caller authentication expects."""
 
-    def __init__(self, shown: Mapping[str, Any], authorization: str, peer: str) -> None:
-        self._shown, self._authorization, self._peer = shown, authorization, peer
+    def __init__(self, certificate: Mapping[str, Any], authorization: str, peer: str) -> None:
+        self._certificate, self._authorization, self._peer = certificate, authorization, peer
 
     def auth_context(self) -> Mapping[str, Any]:
         """Return the properties of the client certificate."""
-        return self._shown
+        return self._certificate
 
     def peer(self) -> str:
         """Return the browser's network address."""

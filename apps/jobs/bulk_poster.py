@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from apps.jobs.transfers import READ_AT_ONCE, another_try, as_ids
+from apps.jobs.transfers import IDS_PER_READ_MAX, as_ids, derive_retry_id
 from engine.core.records import ID, REFERENCE, Words
 from postingengine import AsyncClient, Fault
 from postingengine.ids import ID_BYTES
@@ -23,20 +23,20 @@ from postingengine.statements import ChainState
 from postingengine.texts import Record
 from postingengine.v1.outcomes import Outcome
 
-STEPS_PER_S: Final = 10
+BATCHES_PER_S_MIN: Final = 10
 """At a low rate limit, batches are made small enough to send this many per second."""
-UNDECIDED: Final = "a cross-group transfer with this id and other fields is in progress, and may still be paid"
-_RESULT: Final = np.dtype(
+UNDECIDED_MESSAGE: Final = "a cross-group transfer with this id and other fields is in progress, and may still be paid"
+_RESULT_DTYPE: Final = np.dtype(
     [("position", "<u8"), ("timestamp", "<u8"), ("outcome", "<u2"), ("flags", "<u2"), ("group", "<u4")]
 )
 """The layout of a packed result, the same as `postingengine.results.PACKED_RESULT`."""
 
-Places = npt.NDArray[np.intp]
-Texts = Mapping[bytes, bytes]
+RowIndexes = npt.NDArray[np.intp]
+TextsByReference = Mapping[bytes, bytes]
 """Maps each 16-byte reference in the rows to the packed texts that it stands for. See `postingengine.texts.Record`."""
 
 
-class State(IntEnum):
+class PaymentState(IntEnum):
     """The result of one transfer of a job."""
 
     UNSERVED = 0
@@ -49,7 +49,7 @@ class State(IntEnum):
     """The id was already posted with different fields, because a user corrected the payment."""
 
 
-class Pace(NamedTuple):
+class JobPace(NamedTuple):
     """The rate limit, batch size, concurrency and timeout for posting a job."""
 
     transfers_per_s: float = 0
@@ -57,25 +57,25 @@ class Pace(NamedTuple):
     batch_transfers: int = 512
     """Transfers per batch. Larger or more concurrent batches are hardly faster and would delay live traffic."""
     in_flight_batches: int = 2
-    patience_s: float = 120
+    timeout_s: float = 120
     """How long a batch is retried before the run ends with a fault. Running the job again resumes it."""
 
     @property
-    def step(self) -> int:
+    def batch_size(self) -> int:
         """The number of transfers per batch, reduced if the rate limit is low."""
         if self.transfers_per_s <= 0:
             return self.batch_transfers
-        return max(1, min(self.batch_transfers, int(self.transfers_per_s / STEPS_PER_S)))
+        return max(1, min(self.batch_transfers, int(self.transfers_per_s / BATCHES_PER_S_MIN)))
 
 
-class Turns:
+class RateLimiter:
     """Schedules the batches of all workers so that together they stay within a rate limit."""
 
     def __init__(self, transfers_per_s: float) -> None:
         self._transfers_per_s = transfers_per_s
         self._next_s = 0.0
 
-    def begins_s(self, transfers: int, now_s: float) -> float:
+    def reserve_start_s(self, transfers: int, now_s: float) -> float:
         """Reserve a slot for a batch that is ready at `now_s`, and return the time at which it may be sent, on the same
         clock.
         """
@@ -85,7 +85,7 @@ class Turns:
         return start_s
 
 
-class Paid(NamedTuple):
+class JobResults(NamedTuple):
     """The results of posting a job's transfers, indexed by row."""
 
     rows: Words
@@ -96,93 +96,97 @@ class Paid(NamedTuple):
     """The last outcome of each row, or 0 if it got a fault instead."""
     faults: dict[int, str]
 
-    def count(self, state: State) -> int:
+    def count(self, state: PaymentState) -> int:
         """Count the transfers that are in a state."""
         return int((self.states == state).sum())
 
-    def by_nobody_else(self) -> "Paid":
+    def as_sole_run(self) -> "JobResults":
         """Return the results with replayed transfers counted as paid by this run.
 
         Use this only if no other run of the job exists.
         """
-        states = np.where(self.states == State.PAID_BEFORE, np.uint8(State.PAID), self.states)
+        states = np.where(self.states == PaymentState.PAID_BEFORE, np.uint8(PaymentState.PAID), self.states)
         return self._replace(states=states)
 
-    def unserved(self) -> Iterator[tuple[int, str]]:
+    def list_unserved(self) -> Iterator[tuple[int, str]]:
         """Yield the index of each unpaid row, with its fault message or the name of its outcome."""
-        for index in np.flatnonzero(self.states == State.UNSERVED).tolist():
+        for index in np.flatnonzero(self.states == PaymentState.UNSERVED).tolist():
             yield index, self.faults.get(index) or Outcome(int(self.outcomes[index])).name
 
 
-Progress = Callable[[int], object]
+ProgressCallback = Callable[[int], object]
 """A callback that receives the number of transfers that were just answered."""
 
 
-async def pay(client: AsyncClient, rows: Words, pace: Pace, progress: Progress, texts: Texts | None = None) -> Paid:
+async def post_rows(
+    client: AsyncClient, rows: Words, pace: JobPace, progress: ProgressCallback, texts: TextsByReference | None = None
+) -> JobResults:
     """Post rows that `apps.jobs.transfers` built, in no particular order.
 
     Raise `Fault` if some rows got no answer. It is always safe to post the same rows again.
     """
-    return await _Payer(client, rows.copy(), pace, progress, texts or {}).pay()
+    return await _BulkPoster(client, rows.copy(), pace, progress, texts or {}).run()
 
 
-class _Payer:
+class _BulkPoster:
     """The state of one run over a job's rows."""
 
-    def __init__(self, client: AsyncClient, rows: Words, pace: Pace, progress: Progress, texts: Texts) -> None:
+    def __init__(
+        self, client: AsyncClient, rows: Words, pace: JobPace, progress: ProgressCallback, texts: TextsByReference
+    ) -> None:
         self._client, self._rows, self._pace, self._progress, self._texts = client, rows, pace, progress, texts
         self._states, self._outcomes = np.zeros(len(rows), np.uint8), np.zeros(len(rows), np.uint16)
-        self._known = np.zeros(len(rows), np.bool_)
+        self._is_replayed = np.zeros(len(rows), np.bool_)
         """For each row, whether its last outcome was replayed rather than newly decided."""
         self._faults: dict[int, str] = {}
-        self._turns = Turns(pace.transfers_per_s)
+        self._rate_limiter = RateLimiter(pace.transfers_per_s)
 
-    async def pay(self) -> Paid:
+    async def run(self) -> JobResults:
         indexes = np.arange(len(self._rows))
         progress = self._progress
         while len(indexes):
             await self._post(indexes, progress)
-            progress = _untold
-            indexes = await self._to_try_again(indexes)
-        return Paid(self._rows, self._states, self._outcomes, self._faults)
+            progress = _ignore_progress
+            indexes = await self._prepare_retries(indexes)
+        return JobResults(self._rows, self._states, self._outcomes, self._faults)
 
-    async def _post(self, places: Places, progress: Progress) -> None:
+    async def _post(self, indexes: RowIndexes, progress: ProgressCallback) -> None:
         """Post the rows at these indexes, several batches at a time."""
-        step = self._pace.step
-        batches = (places[start : start + step] for start in range(0, len(places), step))
+        step = self._pace.batch_size
+        batches = (indexes[start : start + step] for start in range(0, len(indexes), step))
         try:
             async with asyncio.TaskGroup() as group:
                 for _ in range(self._pace.in_flight_batches):
-                    group.create_task(self._work(batches, progress))
+                    group.create_task(self._run_worker(batches, progress))
         except* Fault as faults:
-            fault = _first(faults)
+            fault = _first_fault(faults)
         else:
             return
         raise fault
 
-    async def _work(self, batches: Iterator[Places], progress: Progress) -> None:
+    async def _run_worker(self, batches: Iterator[RowIndexes], progress: ProgressCallback) -> None:
         for batch in batches:  # All workers share this iterator.
             now_s = time.monotonic()
-            await asyncio.sleep(self._turns.begins_s(len(batch), now_s) - now_s)
+            await asyncio.sleep(self._rate_limiter.reserve_start_s(len(batch), now_s) - now_s)
             await self._post_batch(batch)
             progress(len(batch))
 
-    async def _post_batch(self, places: Places) -> None:
-        rows = self._rows[places]
-        response = await self._client.post_batch(self._with_texts(rows), timeout_s=self._pace.patience_s)
+    async def _post_batch(self, indexes: RowIndexes) -> None:
+        rows = self._rows[indexes]
+        response = await self._client.post_batch(self._pack_with_texts(rows), timeout_s=self._pace.timeout_s)
         for position, fault in response.faults.items():
             if fault.told.is_transient:  # The outcome may be unknown.
                 raise fault
-            self._faults[int(places[position])] = fault.told.message
-        results = np.frombuffer(response.packed, _RESULT)
+            self._faults[int(indexes[position])] = fault.told.message
+        results = np.frombuffer(response.packed, _RESULT_DTYPE)
         outcomes, is_replayed = results["outcome"], results["flags"] & REPLAYED != 0
         took_effect = (outcomes > 0) & (outcomes <= TOOK_EFFECT_MAX)
-        self._states[places] = np.where(
-            took_effect, np.where(is_replayed, State.PAID_BEFORE, State.PAID), State.UNSERVED
+        self._states[indexes] = np.where(
+            took_effect, np.where(is_replayed, PaymentState.PAID_BEFORE, PaymentState.PAID), PaymentState.UNSERVED
         )
-        self._outcomes[places], self._known[places] = outcomes, is_replayed
+        self._outcomes[indexes], self._is_replayed[indexes] = outcomes, is_replayed
 
-    def _with_texts(self, rows: Words) -> bytes:
+    def _pack_with_texts(self, rows: Words) -> bytes:
         packed = rows.tobytes()
         if not self._texts:
             return packed
@@ -194,38 +198,40 @@ class _Payer:
             packed, b"".join(self._texts[reference] for reference in distinct_references if reference in self._texts)
         )
 
-    async def _to_try_again(self, places: Places) -> Places:
+    async def _prepare_retries(self, indexes: RowIndexes) -> RowIndexes:
         """Give the next id to each of these rows that was refused before this run, and return their indexes.
 
         If a row's id belongs to a transfer with different fields, a user corrected and retried the payment. The stored
         outcome of that transfer then decides.
         """
-        outcomes = self._outcomes[places]
+        outcomes = self._outcomes[indexes]
         is_conflict = (outcomes >= CONFLICT_MIN) & (outcomes <= CONFLICT_MAX)
-        refused = places[self._known[places] & (self._states[places] == State.UNSERVED) & ~is_conflict].tolist()
-        conflicting = places[is_conflict].tolist()
-        for start in range(0, len(conflicting), READ_AT_ONCE):
-            batch = conflicting[start : start + READ_AT_ONCE]
-            stored = await self._client.transfers(map(self._id, batch), timeout_s=self._pace.patience_s)
+        refused = indexes[
+            self._is_replayed[indexes] & (self._states[indexes] == PaymentState.UNSERVED) & ~is_conflict
+        ].tolist()
+        conflicting = indexes[is_conflict].tolist()
+        for start in range(0, len(conflicting), IDS_PER_READ_MAX):
+            batch = conflicting[start : start + IDS_PER_READ_MAX]
+            stored = await self._client.transfers(map(self._get_row_id, batch), timeout_s=self._pace.timeout_s)
             for index, record in zip(batch, stored, strict=True):
                 if record is not None and 1 <= record.outcome <= TOOK_EFFECT_MAX:
-                    self._states[index] = State.PAID_OTHERWISE
+                    self._states[index] = PaymentState.PAID_OTHERWISE
                 elif record is not None and record.chain_state is ChainState.OPEN:
-                    self._faults[index] = UNDECIDED
+                    self._faults[index] = UNDECIDED_MESSAGE
                 elif record is not None:
                     refused.append(index)
         if refused:
-            self._rows[refused, ID : ID + 2] = as_ids(another_try(self._id(index)) for index in refused)
+            self._rows[refused, ID : ID + 2] = as_ids(derive_retry_id(self._get_row_id(index)) for index in refused)
         return np.array(refused, np.intp)
 
-    def _id(self, place: int) -> bytes:
-        return self._rows[place, ID : ID + 2].tobytes()
+    def _get_row_id(self, index: int) -> bytes:
+        return self._rows[index, ID : ID + 2].tobytes()
 
 
-def _untold(_: int) -> None:
+def _ignore_progress(_: int) -> None:
     """Ignore progress, so that a retried transfer is not counted twice."""
 
 
-def _first(faults: BaseExceptionGroup[Fault]) -> Fault:
+def _first_fault(faults: BaseExceptionGroup[Fault]) -> Fault:
     first_error = faults.exceptions[0]
-    return _first(first_error) if isinstance(first_error, BaseExceptionGroup) else first_error
+    return _first_fault(first_error) if isinstance(first_error, BaseExceptionGroup) else first_error

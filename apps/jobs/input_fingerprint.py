@@ -11,51 +11,53 @@ from collections.abc import Iterable
 from datetime import date
 from typing import Final
 
-from apps.jobs.transfers import READ_AT_ONCE, Ids, Job
-from apps.matching.lines import Refused
+from apps.jobs.transfers import IDS_PER_READ_MAX, IdArray, Job
+from apps.matching.lines import MatchingError
 from postingengine import Account, AccountFlag, AsyncClient, as_id
 from postingengine.accounts import AccountState
 from postingengine.ids import IdBytes
 from postingengine.results import Result
 
-DIGITS: Final = 16
+FINGERPRINT_DIGITS: Final = 16
 """The number of hexadecimal digits in an input fingerprint."""
-REFERENCE: Final = "job "
+JOB_NOTE_PREFIX: Final = "job "
 """The reference of a job's note is this prefix followed by the kind of job."""
-AGREED: Final = "interest of "
+PRODUCT_NOTE_PREFIX: Final = "interest of "
 """The reference of a note of `apps.jobs.products` is this prefix followed by the account code."""
 
-LIST: Final = "list"
-AGAIN: Final = "again"
-ENDED: Final = "ended"
-REPLACED: Final = "replaced"
+INPUT_NOTE: Final = "list"
+RESTART_NOTE: Final = "again"
+ENDED_NOTE: Final = "ended"
+REPLACED_NOTE: Final = "replaced"
 """The four notes that a job can have: its first start, a restart, the end of a payroll, and the replacement of a
 payroll's list.
 """
 
-REPEATED_S: Final = 1.0
+RETRY_THRESHOLD_S: Final = 1.0
 """If creating a new note took this long, the client retried.
 
 A replayed result then comes from this run rather than from a concurrent one.
 """
-AWAY_DAYS_MAX: Final = 31
+DATE_DISTANCE_DAYS_MAX: Final = 31
 """Most days between today and a job's date before starting the job needs confirmation."""
 
 
-def digest_of(parts: Iterable[bytes]) -> str:
+def compute_fingerprint(parts: Iterable[bytes]) -> str:
     """Return the hexadecimal fingerprint of the byte strings that make up a job's input."""
     digest = hashlib.sha256()
     for part in parts:
         digest.update(len(part).to_bytes(8, "big") + part)
-    return digest.hexdigest()[:DIGITS]
+    return digest.hexdigest()[:FINGERPRINT_DIGITS]
 
 
 def is_note(account: AccountState) -> bool:
     """Return whether the account is a note of a job or of an interest product."""
-    return bool(account.flags & AccountFlag.FROZEN) and account.reference.text.startswith((REFERENCE, AGREED))
+    return bool(account.flags & AccountFlag.FROZEN) and account.reference.text.startswith(
+        (JOB_NOTE_PREFIX, PRODUCT_NOTE_PREFIX)
+    )
 
 
-def wrong_day(day: date, closed: date, today: date) -> str:
+def explain_unusual_day(day: date, closed: date, today: date) -> str:
     """Return why starting a job on this day needs confirmation, or an empty string.
 
     `closed` is the last closed business day.
@@ -63,55 +65,55 @@ def wrong_day(day: date, closed: date, today: date) -> str:
     if day <= closed:
         return f"the business day {day} is closed"
     days = (day - today).days
-    return f"{day} is {abs(days)} days {'ahead' if days > 0 else 'ago'}" if abs(days) > AWAY_DAYS_MAX else ""
+    return f"{day} is {abs(days)} days {'ahead' if days > 0 else 'ago'}" if abs(days) > DATE_DISTANCE_DAYS_MAX else ""
 
 
-async def is_begun(client: AsyncClient, job: Job) -> bool:
+async def has_started(client: AsyncClient, job: Job) -> bool:
     """Return whether the job was started before."""
-    return (await client.accounts([job.key(LIST)]))[0] is not None
+    return (await client.accounts([job.derive_key(INPUT_NOTE)]))[0] is not None
 
 
-async def end(client: AsyncClient, job: Job) -> None:
+async def mark_ended(client: AsyncClient, job: Job) -> None:
     """Record that the job has finished or was abandoned."""
-    await _note(client, job, ENDED, f"{job} has ended")
+    await _create_note(client, job, ENDED_NOTE, f"{job} has ended")
 
 
-async def replace_list(client: AsyncClient, job: Job) -> None:
+async def mark_list_replaced(client: AsyncClient, job: Job) -> None:
     """Record that the list of a payroll's first start was replaced by a corrected list."""
-    await _note(client, job, REPLACED, f"{job} has a corrected list")
+    await _create_note(client, job, REPLACED_NOTE, f"{job} has a corrected list")
 
 
-async def require_refused(client: AsyncClient, job: Job, transfers: Ids, accounts: Ids) -> None:
+async def require_refused_payments(client: AsyncClient, job: Job, transfers: IdArray, accounts: IdArray) -> None:
     """Raise `MatchingError` unless a file with a `transfer` column really lists refused payroll payments.
 
     If the column held a spreadsheet's own numbers, they would repeat next month and count as already paid. If the file
     listed refused fees, the payroll would credit the accounts that owe them.
     """
-    stored = await client.transfers([id.tobytes() for id in transfers[:READ_AT_ONCE]])
+    stored = await client.transfers([id.tobytes() for id in transfers[:IDS_PER_READ_MAX]])
     if any(
         record and as_id(record.transfer.debit) == id.tobytes() for record, id in zip(stored, accounts, strict=False)
     ):
         message = "these accounts were to be debited, and a payroll would credit them"
-        raise Refused(f"{message}; nothing was posted: fix them, and rerun the job that wrote this file")
-    if not any(stored) and not await is_begun(client, job):
+        raise MatchingError(f"{message}; nothing was posted: fix them, and rerun the job that wrote this file")
+    if not any(stored) and not await has_started(client, job):
         message = f"its column 'transfer' names none that was refused, and the {job} was not begun; nothing was posted"
-        raise Refused(f"{message}: use the options of the run that wrote it, or give the column another title")
+        raise MatchingError(f"{message}: use the options of the run that wrote it, or give the column another title")
 
 
-async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
+async def record_input(client: AsyncClient, job: Job, summary: str, digest: str) -> bool:
     """Record the job's input fingerprint, and return whether this is the job's first start.
 
     `summary` describes the input in a few words, such as its length and total. Raise `MatchingError` if the job was
     started with a different input.
     """
-    described = f"{job}: {told}, list {digest}"
-    is_new, now_s = not await is_begun(client, job), asyncio.get_running_loop().time
+    described = f"{job}: {summary}, list {digest}"
+    is_new, now_s = not await has_started(client, job), asyncio.get_running_loop().time
     sent_s = now_s()
-    result = await _note(client, job, LIST, described)
-    if result.posted and (not result.replayed or (is_new and now_s() - sent_s >= REPEATED_S)):
+    result = await _create_note(client, job, INPUT_NOTE, described)
+    if result.posted and (not result.replayed or (is_new and now_s() - sent_s >= RETRY_THRESHOLD_S)):
         return True
     if result.conflict:
-        stored_description = (await client.account(job.key(LIST))).description
+        stored_description = (await client.account(job.derive_key(INPUT_NOTE))).description
         if not stored_description.endswith(digest):  # Otherwise only the ledger was renamed.
             message = f"it was started as {stored_description!r}, and this is {described!r}"
             advice = (
@@ -122,29 +124,31 @@ async def fix(client: AsyncClient, job: Job, told: str, digest: str) -> bool:
                 if job.kind == "payroll"
                 else ""
             )
-            raise Refused(f"{message}; nothing was posted: {advice}{corrected}")
-    await _note(client, job, AGAIN, f"{job} was started again")
+            raise MatchingError(f"{message}; nothing was posted: {advice}{corrected}")
+    await _create_note(client, job, RESTART_NOTE, f"{job} was started again")
     return False
 
 
-async def is_alone(client: AsyncClient, jobs: Iterable[Job]) -> bool:
+async def is_only_run(client: AsyncClient, jobs: Iterable[Job]) -> bool:
     """Return whether none of the jobs was ever restarted or had its list replaced.
 
     If so, their first start posted all of their transfers.
     """
-    return not any(await client.accounts([job.key(purpose) for job in jobs for purpose in (AGAIN, REPLACED)]))
+    return not any(
+        await client.accounts([job.derive_key(purpose) for job in jobs for purpose in (RESTART_NOTE, REPLACED_NOTE)])
+    )
 
 
-async def _note(client: AsyncClient, job: Job, what: str, text: str) -> Result:
+async def _create_note(client: AsyncClient, job: Job, purpose: str, text: str) -> Result:
     """Create one of the job's notes.
 
     Raise `MatchingError` if the engine refuses it for any reason other than a conflict.
     """
-    id = job.key(what)
+    id = job.derive_key(purpose)
     note = Account(
-        id, job.ledger, flags=AccountFlag.FROZEN, reference=REFERENCE + job.kind, description=text, kept_by="job"
+        id, job.ledger, flags=AccountFlag.FROZEN, reference=JOB_NOTE_PREFIX + job.kind, description=text, kept_by="job"
     )
     result = await client.create_account(note)
     if result.posted or result.conflict:
         return result
-    raise Refused(f"the engine refused the job's note account {IdBytes(id)} with {result.outcome.name}")
+    raise MatchingError(f"the engine refused the job's note account {IdBytes(id)} with {result.outcome.name}")

@@ -14,26 +14,26 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from apps.jobs.day_counts import BASES
-from apps.jobs.transfers import Amounts, Ids
+from apps.jobs.day_counts import CONVENTIONS
+from apps.jobs.transfers import AmountArray, IdArray
 from engine.core.records import Words
 
 PERCENT_DECIMALS: Final = 6
 PERCENT_MAX: Final = 1000
-_YEAR: Final = 365 * 72
+_COMMON_YEAR_DAYS: Final = 365 * 72
 """A common multiple of the year lengths of all conventions, 360 and 365."""
-DIVISOR: Final = 100 * 10**PERCENT_DECIMALS * _YEAR
+WEIGHTED_UNITS_PER_MINOR_UNIT: Final = 100 * 10**PERCENT_DECIMALS * _COMMON_YEAR_DAYS
 _DAY: Final = timedelta(days=1)
-_SIGN: Final = np.uint64(63)
-_FULL: Final = np.uint64((1 << 64) - 1)
-_16: Final = np.uint64(16)
-_DIGIT: Final = np.uint64(0xFFFF)
+_SIGN_SHIFT: Final = np.uint64(63)
+_ALL_BITS: Final = np.uint64((1 << 64) - 1)
+_DIGIT_BITS: Final = np.uint64(16)
+_DIGIT_MASK: Final = np.uint64(0xFFFF)
 
-Wide = npt.NDArray[np.uint64]
+Int192Array = npt.NDArray[np.uint64]
 """Signed 192-bit integers as little-endian 64-bit words, shape (n, 3)."""
 
 
-class Terms(NamedTuple):
+class InterestTerms(NamedTuple):
     """The interest rate and day count convention that apply from a date onwards."""
 
     since: date
@@ -47,16 +47,16 @@ class Terms(NamedTuple):
         return f"{self.percent} % {self.basis}"
 
 
-class Due(NamedTuple):
+class InterestDue(NamedTuple):
     """The interest that each account is to receive or to pay."""
 
-    accounts: Ids
-    amounts: Amounts
+    accounts: IdArray
+    amounts: AmountArray
     owes: npt.NDArray[np.bool_]
     """Whether each account pays, because it was overdrawn or received too much before. Shape (n,)."""
 
 
-def weights(terms: Sequence[Terms], last: date) -> list[int]:
+def compute_weights(terms: Sequence[InterestTerms], last: date) -> list[int]:
     """Return the weight of each date from the start of the first terms through `last`, for interest earned through
     `last`.
 
@@ -66,20 +66,20 @@ def weights(terms: Sequence[Terms], last: date) -> list[int]:
     ends = [*(period.since for period in terms[1:]), last + _DAY]
     for period, next_since in zip(terms, ends, strict=True):
         end = min(next_since, last + _DAY)
-        basis = BASES[period.basis]
-        factor = int(period.percent.scaleb(PERCENT_DECIMALS)) * (_YEAR // basis.year)
+        basis = CONVENTIONS[period.basis]
+        factor = int(period.percent.scaleb(PERCENT_DECIMALS)) * (_COMMON_YEAR_DAYS // basis.days_per_year)
         since = (period.since - terms[0].since).days
         if period.since > last:
             break
-        held_weight = factor * basis.held(period.since, end)
+        held_weight = factor * basis.count_days_held(period.since, end)
         for index in range(since):
             date_weights[index] += held_weight
         for index in range(since, (end - terms[0].since).days):
-            date_weights[index] += factor * basis.earned(terms[0].since + timedelta(days=index), end)
+            date_weights[index] += factor * basis.count_days_since_arrival(terms[0].since + timedelta(days=index), end)
     return date_weights
 
 
-def due(packed: bytes) -> Due:
+def compute_due(packed: bytes) -> InterestDue:
     """Return each account's earned interest, rounded down to minor units, minus the interest already paid. Zero amounts
     are omitted.
 
@@ -87,17 +87,17 @@ def due(packed: bytes) -> Due:
     times. Raise `OverflowError` if an amount is too large for a transfer.
     """
     rows = np.frombuffer(packed, "<u8").reshape(-1, 8)
-    accounts, sums = _by_account(rows)
-    unpaid = _plus(_whole(sums[:, :3]), _negative(sums[:, 3:]))
-    owes = unpaid[:, 2] >> _SIGN != 0
-    unpaid[owes] = _negative(unpaid[owes])
-    if unpaid[:, 2].any() or (unpaid[:, 1] >> _SIGN).any():
+    accounts, sums = _sum_by_account(rows)
+    unpaid = _add(_to_minor_units(sums[:, :3]), _negate(sums[:, 3:]))
+    owes = unpaid[:, 2] >> _SIGN_SHIFT != 0
+    unpaid[owes] = _negate(unpaid[owes])
+    if unpaid[:, 2].any() or (unpaid[:, 1] >> _SIGN_SHIFT).any():
         raise OverflowError
     is_nonzero = unpaid.any(axis=1)
-    return Due(accounts[is_nonzero], unpaid[is_nonzero, :2], owes[is_nonzero])
+    return InterestDue(accounts[is_nonzero], unpaid[is_nonzero, :2], owes[is_nonzero])
 
 
-def _by_account(rows: Words) -> tuple[Ids, Words]:
+def _sum_by_account(rows: Words) -> tuple[IdArray, Words]:
     """Add up the rows of each account.
 
     Return the account ids, shape (n, 2), and the earned and paid sums, shape (n, 6).
@@ -110,35 +110,39 @@ def _by_account(rows: Words) -> tuple[Ids, Words]:
     for repeat in range(1, int(counts.max(initial=1))):
         repeated = np.flatnonzero(counts > repeat)
         others = ordered[run_starts[repeated] + repeat, 2:]
-        sums[repeated, :3] = _plus(sums[repeated, :3], others[:, :3])
-        sums[repeated, 3:] = _plus(sums[repeated, 3:], others[:, 3:])
+        sums[repeated, :3] = _add(sums[repeated, :3], others[:, :3])
+        sums[repeated, 3:] = _add(sums[repeated, 3:], others[:, 3:])
     return ordered[run_starts, :2], sums
 
 
-def _plus(some: Wide, others: Wide) -> Wide:
-    total, carry = np.empty_like(some), np.zeros(len(some), np.uint64)
-    for word in range(some.shape[1]):
-        partial_sum = some[:, word] + others[:, word]
+def _add(left: Int192Array, right: Int192Array) -> Int192Array:
+    total, carry = np.empty_like(left), np.zeros(len(left), np.uint64)
+    for word in range(left.shape[1]):
+        partial_sum = left[:, word] + right[:, word]
         total[:, word] = partial_sum + carry
-        carry = ((partial_sum < some[:, word]) | (total[:, word] < partial_sum)).astype(np.uint64)
+        carry = ((partial_sum < left[:, word]) | (total[:, word] < partial_sum)).astype(np.uint64)
     return total
 
 
-def _negative(numbers: Wide) -> Wide:
+def _negate(numbers: Int192Array) -> Int192Array:
     ones = np.zeros_like(numbers)
     ones[:, 0] = 1
-    return _plus(numbers ^ _FULL, ones)
+    return _add(numbers ^ _ALL_BITS, ones)
 
 
-def _whole(totals: Wide) -> Wide:
+def _to_minor_units(totals: Int192Array) -> Int192Array:
     """Convert weighted totals to minor units, rounding down, by long division with 16-bit digits."""
     # For a negative a, ~(~a // b) equals a // b.
-    mask = np.where(totals[:, 2] >> _SIGN != 0, _FULL, np.uint64(0))
-    quotient, remainder, divisor = np.zeros_like(totals), np.zeros(len(totals), np.uint64), np.uint64(DIVISOR)
+    mask = np.where(totals[:, 2] >> _SIGN_SHIFT != 0, _ALL_BITS, np.uint64(0))
+    quotient, remainder, divisor = (
+        np.zeros_like(totals),
+        np.zeros(len(totals), np.uint64),
+        np.uint64(WEIGHTED_UNITS_PER_MINOR_UNIT),
+    )
     for word in (2, 1, 0):
         digits = totals[:, word] ^ mask
         for shift in map(np.uint64, (48, 32, 16, 0)):
-            remainder = remainder << _16 | (digits >> shift & _DIGIT)
+            remainder = remainder << _DIGIT_BITS | (digits >> shift & _DIGIT_MASK)
             digit = remainder // divisor
             quotient[:, word] |= digit << shift
             remainder -= digit * divisor

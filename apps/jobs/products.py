@@ -12,16 +12,16 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from apps.jobs.day_counts import TOLD
-from apps.jobs.interest import Terms
-from apps.matching.lines import Refused
+from apps.jobs.day_counts import CONVENTION_NAMES
+from apps.jobs.interest import InterestTerms
+from apps.matching.lines import MatchingError
 from postingengine.ids import IdBytes, custom
 
 BASIS_DEFAULT: Final = "ACT/365"
-_NOTE: Final = b"posting-engine interest note\0"
+_NOTE_HASH_PREFIX: Final = b"posting-engine interest note\0"
 
 
-class Agreed(msgspec.Struct, frozen=True, tag="agreed", tag_field="note"):
+class TermsNote(msgspec.Struct, frozen=True, tag="agreed", tag_field="note"):
     """A note with the interest terms that apply from a day onwards."""
 
     since: date
@@ -37,7 +37,7 @@ class Agreed(msgspec.Struct, frozen=True, tag="agreed", tag_field="note"):
     """
 
 
-class Asked(NamedTuple):
+class TermsRequest(NamedTuple):
     """The interest terms given on the command line. A field that is None keeps its stored value."""
 
     percent: Decimal | None = None
@@ -45,115 +45,123 @@ class Asked(NamedTuple):
     expense: bytes | None = None
     accrued: bytes | None = None
     since: date | None = None
-    changes: bool = False
+    allow_change: bool = False
     """Whether the rate or the convention may differ from the stored terms (`--change`)."""
 
 
-class Begun(msgspec.Struct, frozen=True, tag="capitalising", tag_field="note"):
+class CapitalisationStarted(msgspec.Struct, frozen=True, tag="capitalising", tag_field="note"):
     """A note that the crediting of interest through a day has started."""
 
     day: date
 
 
-class Done(msgspec.Struct, frozen=True, tag="capitalised", tag_field="note"):
+class CapitalisationFinished(msgspec.Struct, frozen=True, tag="capitalised", tag_field="note"):
     """A note that the interest through a day was posted or refused for every account."""
 
     day: date
 
 
-Note = Agreed | Begun | Done
+ProductNote = TermsNote | CapitalisationStarted | CapitalisationFinished
 
 
-class Product(NamedTuple):
+class InterestProduct(NamedTuple):
     """The accounts of one code in a ledger, with all notes about their interest."""
 
     ledger: int
     code: int
-    notes: tuple[Note, ...] = ()
+    notes: tuple[ProductNote, ...] = ()
 
     @property
-    def agreed(self) -> list[Agreed]:
+    def terms_notes(self) -> list[TermsNote]:
         """The notes with interest terms, oldest first."""
-        return [note for note in self.notes if isinstance(note, Agreed)]
+        return [note for note in self.notes if isinstance(note, TermsNote)]
 
     @property
-    def terms(self) -> list[Terms]:
+    def terms(self) -> list[InterestTerms]:
         """The interest terms in the form used for calculation, oldest first."""
-        return [Terms(note.since, note.percent, note.basis) for note in self.agreed]
+        return [InterestTerms(note.since, note.percent, note.basis) for note in self.terms_notes]
 
     @property
-    def begun(self) -> date | None:
+    def last_capitalisation_day(self) -> date | None:
         """The day through which the latest capitalisation credits interest, or None if there was none."""
-        return max((note.day for note in self.notes if isinstance(note, Begun)), default=None)
+        return max((note.day for note in self.notes if isinstance(note, CapitalisationStarted)), default=None)
 
     @property
-    def is_done(self) -> bool:
+    def is_capitalisation_finished(self) -> bool:
         """Whether the latest capitalisation, if any, has finished."""
-        return self.begun is None or Done(self.begun) in self.notes
+        return (
+            self.last_capitalisation_day is None or CapitalisationFinished(self.last_capitalisation_day) in self.notes
+        )
 
     @property
     def expense(self) -> bytes:
         """The id of the expense account that pays the interest."""
-        return bytes.fromhex(self.agreed[0].expense)
+        return bytes.fromhex(self.terms_notes[0].expense)
 
     @property
     def accrued(self) -> bytes:
         """The id of the account that holds accrued interest until it is credited."""
-        return bytes.fromhex(self.agreed[0].accrued)
+        return bytes.fromhex(self.terms_notes[0].accrued)
 
 
-def newly_agreed(product: Product, asked: Asked, day: date, booked: date | None) -> Agreed | None:
+def resolve_new_terms(
+    product: InterestProduct, request: TermsRequest, day: date, booked: date | None
+) -> TermsNote | None:
     """Return the note for the terms that the request sets from `day` on, or None if the terms do not change.
 
     `booked` is the last day whose interest has been posted. Raise `MatchingError` if the request is incomplete or
     conflicts with the stored terms.
     """
-    if not product.agreed:
-        if asked.percent is None or asked.expense is None or asked.accrued is None:
-            raise Refused("nothing was agreed about these accounts yet: say --percent, --from and --to")
-        if asked.since is not None and asked.since > day:
-            raise Refused(f"--since {asked.since} is after --day {day}")
-        accounts = asked.expense.hex(), asked.accrued.hex()
-        return Agreed(asked.since or day, asked.percent, asked.basis or BASIS_DEFAULT, *accounts)
-    first = product.agreed[0]
-    if asked.since not in (None, first.since):
-        raise Refused(f"these accounts earn interest since {first.since}, which cannot be changed: leave --since out")
-    if asked.expense not in (None, product.expense) or asked.accrued not in (None, product.accrued):
+    if not product.terms_notes:
+        if request.percent is None or request.expense is None or request.accrued is None:
+            raise MatchingError("nothing was agreed about these accounts yet: say --percent, --from and --to")
+        if request.since is not None and request.since > day:
+            raise MatchingError(f"--since {request.since} is after --day {day}")
+        accounts = request.expense.hex(), request.accrued.hex()
+        return TermsNote(request.since or day, request.percent, request.basis or BASIS_DEFAULT, *accounts)
+    first = product.terms_notes[0]
+    if request.since not in (None, first.since):
+        raise MatchingError(
+            f"these accounts earn interest since {first.since}, which cannot be changed: leave --since out"
+        )
+    if request.expense not in (None, product.expense) or request.accrued not in (None, product.accrued):
         text = f"--from {IdBytes(product.expense)} --to {IdBytes(product.accrued)}"
-        raise Refused(f"the interest of these accounts was agreed {text}, which cannot be changed: leave both out")
-    current = next((note for note in reversed(product.agreed) if note.since <= day), None)
+        raise MatchingError(
+            f"the interest of these accounts was agreed {text}, which cannot be changed: leave both out"
+        )
+    current = next((note for note in reversed(product.terms_notes) if note.since <= day), None)
     if current is None:
-        raise Refused(f"these accounts earn interest since {first.since}, and not yet on {day}")
-    percent = current.percent if asked.percent is None else asked.percent
-    basis = asked.basis or current.basis
+        raise MatchingError(f"these accounts earn interest since {first.since}, and not yet on {day}")
+    percent = current.percent if request.percent is None else request.percent
+    basis = request.basis or current.basis
     if (percent, basis) == (current.percent, current.basis):
         return None
-    if not asked.changes:
-        text = f"these accounts earn {current.percent} % {TOLD[current.basis]} since {current.since}"
-        raise Refused(f"{text}: add --change if it is {percent} % {TOLD[basis]} from {day} on")
+    if not request.allow_change:
+        text = f"these accounts earn {current.percent} % {CONVENTION_NAMES[current.basis]} since {current.since}"
+        raise MatchingError(f"{text}: add --change if it is {percent} % {CONVENTION_NAMES[basis]} from {day} on")
     if booked is not None and day <= booked:
-        raise Refused(f"interest is in the books until {booked}: it can change from a later day on")
-    if day < (last := product.agreed[-1]).since:
-        text = f"{last.percent} % {TOLD[last.basis]} was agreed from {last.since} on"
-        raise Refused(f"{text}: it can change from that day on, and not before")
-    return Agreed(day, percent, basis, first.expense, first.accrued)
+        raise MatchingError(f"interest is in the books until {booked}: it can change from a later day on")
+    if day < (last := product.terms_notes[-1]).since:
+        text = f"{last.percent} % {CONVENTION_NAMES[last.basis]} was agreed from {last.since} on"
+        raise MatchingError(f"{text}: it can change from that day on, and not before")
+    return TermsNote(day, percent, basis, first.expense, first.accrued)
 
 
-def note_id(product: Product, place: int) -> bytes:
+def derive_note_id(product: InterestProduct, index: int) -> bytes:
     """Return the id of the account that holds the product's note at an index."""
-    text = f"{product.ledger}\0{product.code}\0{place}"
-    return custom(hashlib.sha256(_NOTE + text.encode()).digest())
+    text = f"{product.ledger}\0{product.code}\0{index}"
+    return custom(hashlib.sha256(_NOTE_HASH_PREFIX + text.encode()).digest())
 
 
-def note_text(note: Note) -> str:
+def encode_note(note: ProductNote) -> str:
     """Encode a note as an account description."""
     return msgspec.json.encode(note).decode()
 
 
-def read_note(text: str) -> Note:
+def decode_note(text: str) -> ProductNote:
     """Decode a note from an account description. Raise `MatchingError` if only a newer version can read it."""
     try:
-        note: Note = msgspec.json.decode(text, type=Note)
+        note: ProductNote = msgspec.json.decode(text, type=ProductNote)
     except msgspec.DecodeError as error:
-        raise Refused("a newer version keeps notes that this one cannot read: upgrade this command") from error
+        raise MatchingError("a newer version keeps notes that this one cannot read: upgrade this command") from error
     return note

@@ -20,7 +20,7 @@ from engine.core.records import (
     FLAGS_SHIFT,
     ID,
     KIND_SHIFT,
-    LAST,
+    LAST_WORD,
     LEDGER,
     LIMIT_EXEMPT_BIT,
     RECORD_WORDS,
@@ -34,18 +34,18 @@ from postingengine.ids import ID_BYTES, custom
 from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
 
-Ids: TypeAlias = npt.NDArray[np.uint64]
+IdArray: TypeAlias = npt.NDArray[np.uint64]
 """An array of 16-byte ids, each as two little-endian words. Shape (n, 2)."""
-Amounts: TypeAlias = npt.NDArray[np.uint64]
+AmountArray: TypeAlias = npt.NDArray[np.uint64]
 """An array of amounts in minor units, each as a low and a high word. Shape (n, 2)."""
 
 T = TypeVar("T")
 
-READ_AT_ONCE: Final = 8190
+IDS_PER_READ_MAX: Final = 8190
 """Most transfers or accounts that are read in one request."""
-_JOB: Final = b"posting-engine job\0"
-_AGAIN: Final = b"posting-engine another try\0"
-_POST: Final = np.uint64(Kind.POST) << KIND_SHIFT | np.uint64(Flag.LATE) << FLAGS_SHIFT
+_JOB_HASH_PREFIX: Final = b"posting-engine job\0"
+_RETRY_HASH_PREFIX: Final = b"posting-engine another try\0"
+_LATE_POST_BITS: Final = np.uint64(Kind.POST) << KIND_SHIFT | np.uint64(Flag.LATE) << FLAGS_SHIFT
 """The kind and flags of a job's transfers. LATE lets a job resume after its business day has been closed."""
 
 
@@ -66,36 +66,36 @@ class Job(NamedTuple):
         named = f"{self.kind} {self.name}" if self.name else self.kind
         return f"{named} of {self.period or self.day}"
 
-    def key(self, what: str) -> bytes:
+    def derive_key(self, purpose: str) -> bytes:
         """Derive a 16-byte id that is unique to this job and `purpose`."""
-        identity = "\0".join([self.kind, self.day.isoformat(), str(self.ledger), self.name, what])
-        return custom(hashlib.sha256(_JOB + identity.encode()).digest())
+        identity = "\0".join([self.kind, self.day.isoformat(), str(self.ledger), self.name, purpose])
+        return custom(hashlib.sha256(_JOB_HASH_PREFIX + identity.encode()).digest())
 
-    def mask(self, nth: int) -> bytes:
+    def derive_mask(self, nth: int) -> bytes:
         """Return the XOR mask that turns an account's id into the id of its nth transfer in this job, counting
         from 0.
         """
-        return self.key(f"transfer {nth}")
+        return self.derive_key(f"transfer {nth}")
 
-    def ids(self, accounts: Ids) -> Ids:
+    def derive_transfer_ids(self, accounts: IdArray) -> IdArray:
         """Return the id of each account's transfer: the account's id XOR a mask, so that no two accounts share an id.
 
         If an account appears several times, each occurrence has its own mask. The same list always gives the same ids.
         """
-        nth = _nth(accounts)
-        masks = as_ids(self.mask(number) for number in range(int(nth.max(initial=0)) + 1))
+        nth = _count_occurrences(accounts)
+        masks = as_ids(self.derive_mask(number) for number in range(int(nth.max(initial=0)) + 1))
         return accounts ^ masks[nth]
 
 
-def transfers(
+def build_transfer_rows(
     job: Job,
-    accounts: Ids,
-    debits: Ids,
-    credits: Ids,
-    amounts: Amounts,
+    accounts: IdArray,
+    debits: IdArray,
+    credits: IdArray,
+    amounts: AmountArray,
     *,
     code: int = 0,
-    reference: Ids | None = None,
+    reference: IdArray | None = None,
     is_dated: bool = True,
 ) -> Words:
     """Build one POST row for each account of a job, shape (n, 16).
@@ -104,14 +104,19 @@ def transfers(
     transfers take effect on the job's day, and otherwise when they are posted.
     """
     rows = np.zeros((len(accounts), RECORD_WORDS), np.uint64)
-    for column, values in ((ID, job.ids(accounts)), (DEBIT, debits), (CREDIT, credits), (AMOUNT, amounts)):
+    for column, values in (
+        (ID, job.derive_transfer_ids(accounts)),
+        (DEBIT, debits),
+        (CREDIT, credits),
+        (AMOUNT, amounts),
+    ):
         rows[:, column : column + 2] = values
     if reference is not None:
         rows[:, REFERENCE : REFERENCE + 2] = reference
     if is_dated:
         rows[:, EFFECTIVE_AT] = ClosedDay(job.day.toordinal(), 0).date_ns
     rows[:, LEDGER] = job.ledger
-    rows[:, LAST] = _POST | np.uint64(code)
+    rows[:, LAST_WORD] = _LATE_POST_BITS | np.uint64(code)
     return rows
 
 
@@ -122,7 +127,7 @@ async def may_exempt(client: AsyncClient, rows: Words) -> bool:
     """
     probe = rows[:1].copy()
     probe[:, ID : ID + 2] = probe[:, REFERENCE : REFERENCE + 2] = 0
-    probe[:, LAST] |= LIMIT_EXEMPT_BIT
+    probe[:, LAST_WORD] |= LIMIT_EXEMPT_BIT
     try:
         response = await client.post_batch(probe.tobytes())
     except NotAllowed:
@@ -137,8 +142,8 @@ async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -
     or undecided therefore keeps its stored flag, so that it is replayed. A refused transfer moves on to its next id.
     """
     rows, exempt = rows.copy(), np.full(len(rows), is_exempt)
-    for start in range(0, len(rows), READ_AT_ONCE):
-        pending = list(range(start, min(start + READ_AT_ONCE, len(rows))))
+    for start in range(0, len(rows), IDS_PER_READ_MAX):
+        pending = list(range(start, min(start + IDS_PER_READ_MAX, len(rows))))
         while pending:
             ids, refused = [rows[index, ID : ID + 2].tobytes() for index in pending], []
             for index, id, stored in zip(pending, ids, await client.transfers(ids), strict=True):
@@ -147,39 +152,41 @@ async def with_exemption(client: AsyncClient, rows: Words, *, is_exempt: bool) -
                 if stored.chain_state is ChainState.OPEN or 1 <= stored.outcome <= TOOK_EFFECT_MAX:
                     exempt[index] = bool(stored.transfer.flags & Flag.LIMIT_EXEMPT)
                 else:
-                    rows[index, ID : ID + 2] = as_ids([another_try(id)])[0]
+                    rows[index, ID : ID + 2] = as_ids([derive_retry_id(id)])[0]
                     refused.append(index)
             pending = refused
-    rows[:, LAST] = np.where(exempt, rows[:, LAST] | LIMIT_EXEMPT_BIT, rows[:, LAST] & ~LIMIT_EXEMPT_BIT)
+    rows[:, LAST_WORD] = np.where(exempt, rows[:, LAST_WORD] | LIMIT_EXEMPT_BIT, rows[:, LAST_WORD] & ~LIMIT_EXEMPT_BIT)
     return rows
 
 
 async def read_all(read: Callable[[Sequence[bytes]], Awaitable[Sequence[T]]], ids: Sequence[bytes]) -> list[T]:
     """Call a client's bulk read in as many batches as the ids need, and return the results in order."""
     return [
-        result for start in range(0, len(ids), READ_AT_ONCE) for result in await read(ids[start : start + READ_AT_ONCE])
+        result
+        for start in range(0, len(ids), IDS_PER_READ_MAX)
+        for result in await read(ids[start : start + IDS_PER_READ_MAX])
     ]
 
 
-def as_ids(ids: Iterable[bytes]) -> Ids:
+def as_ids(ids: Iterable[bytes]) -> IdArray:
     """Convert 16-byte ids to an array of shape (n, 2)."""
     return np.frombuffer(b"".join(ids), "<u8").reshape(-1, 2)
 
 
-def as_amounts(amounts: Iterable[int]) -> Amounts:
+def as_amounts(amounts: Iterable[int]) -> AmountArray:
     """Convert amounts to an array of shape (n, 2). Raise `OverflowError` for an amount outside 0 to 2^128 - 1."""
     return np.frombuffer(b"".join(amount.to_bytes(ID_BYTES, "little") for amount in amounts), "<u8").reshape(-1, 2)
 
 
-def another_try(id: bytes) -> bytes:
+def derive_retry_id(id: bytes) -> bytes:
     """Return the id for retrying a transfer that was refused under `id`, because a refusal is permanent for its id.
 
     The new id depends only on `id`, so concurrent retries use the same id and only one of them posts.
     """
-    return custom(hashlib.sha256(_AGAIN + id).digest())
+    return custom(hashlib.sha256(_RETRY_HASH_PREFIX + id).digest())
 
 
-def _nth(accounts: Ids) -> npt.NDArray[np.intp]:
+def _count_occurrences(accounts: IdArray) -> npt.NDArray[np.intp]:
     """Return for each row how many earlier rows have the same account, shape (n,)."""
     order = np.lexsort((accounts[:, 1], accounts[:, 0]))  # The sort is stable.
     ordered = accounts[order]

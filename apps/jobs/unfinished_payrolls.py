@@ -12,8 +12,15 @@ from datetime import date
 from itertools import chain, count
 from typing import Final, NamedTuple
 
-from apps.jobs.input_fingerprint import AWAY_DAYS_MAX, ENDED, LIST, REFERENCE, end, is_begun
-from apps.jobs.transfers import READ_AT_ONCE, Job, another_try, as_ids, read_all
+from apps.jobs.input_fingerprint import (
+    DATE_DISTANCE_DAYS_MAX,
+    ENDED_NOTE,
+    INPUT_NOTE,
+    JOB_NOTE_PREFIX,
+    has_started,
+    mark_ended,
+)
+from apps.jobs.transfers import IDS_PER_READ_MAX, Job, as_ids, derive_retry_id, read_all
 from engine.core.records import ID, Words
 from postingengine import AsyncClient, Side, StoredTransfer, as_id
 from postingengine.accounts import AccountState
@@ -22,13 +29,13 @@ from postingengine.results import TOOK_EFFECT_MAX
 from postingengine.statements import ChainState
 from postingengine.v1.outcomes import Outcome
 
-AGAIN_DAYS_MIN: Final = 7
+FINISHED_AFTER_DAYS: Final = 7
 """Days after which a payroll that was refused only by some payees counts as finished, so that the same lines are a new
 payroll.
 """
-CLOCKS_APART_NS: Final = 3600 * 10**9
+CLOCK_SKEW_NS_MAX: Final = 3600 * 10**9
 """Allowance for the clock of the group that stores a note being ahead of the clock of the payer's group."""
-_NOTED: Final = re.compile(
+_INPUT_NOTE_PATTERN: Final = re.compile(
     r"payroll (?:(?P<name>.+) )?of (?P<day>[0-9]{4}-[0-9]{2}-[0-9]{2}): (?P<count>[0-9]+) payments of (?P<sum>[0-9.]+)"
     r" \S+(?: from (?P<payer>\S+))?, list \w+"
 )
@@ -38,7 +45,7 @@ Payment = tuple[bytes, int]
 """A payee's account id and an amount in minor units."""
 
 
-class Begun(NamedTuple):
+class StartedPayroll(NamedTuple):
     """A payroll as described by the note from its first start."""
 
     job: Job
@@ -47,14 +54,14 @@ class Begun(NamedTuple):
     """The sum of all payments, in minor units."""
     payer: str
     """The payer's id as text, or empty if an earlier version started the payroll."""
-    began_ns: int
+    started_ns: int
 
-    def is_by(self, payer: bytes) -> bool:
+    def may_have_payer(self, payer: bytes) -> bool:
         """Return whether the account could be this payroll's payer. Any account could if the payer was not recorded."""
         return self.payer in ("", str(IdBytes(payer)))
 
 
-class Record(NamedTuple):
+class PayrollResults(NamedTuple):
     """The results of a payroll's lines, keyed by the id of each line's first attempt."""
 
     paid: dict[bytes, Payment]
@@ -65,11 +72,11 @@ class Record(NamedTuple):
     """Whether any payment was refused at its first attempt."""
     owed: dict[bytes, Payment]
     """The payments whose last attempt was refused."""
-    kept: dict[bytes, tuple[bytes, int]]
+    unreversed: dict[bytes, tuple[bytes, int]]
     """For each paid line, the id of its transfer and the amount that has not been reversed."""
 
 
-def told_of(payments: int, total: str, payer: bytes) -> str:
+def format_input_summary(payments: int, total: str, payer: bytes) -> str:
     """Return the summary for a payroll's input note.
 
     `total` includes the currency. The text is stored and parsed back, so it must not change.
@@ -77,26 +84,28 @@ def told_of(payments: int, total: str, payer: bytes) -> str:
     return f"{payments} payments of {total} from {IdBytes(payer)}"
 
 
-async def unfinished(
+async def find_unfinished_payrolls(
     client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
-) -> AsyncGenerator[tuple[Begun, Record], None]:
+) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults], None]:
     """Yield the payer's other unfinished payrolls that have paid or still owe some of these lines."""
-    others = (payroll for payroll, has_ended in await _begun(client, job) if not has_ended)
-    async for other, record in _records(client, others, payer, lines):
+    others = (payroll for payroll, has_ended in await _list_other_payrolls(client, job) if not has_ended)
+    async for other, record in _load_related_results(client, others, payer, lines):
         if _is_finished(other, record, job.day):
             if not record.refused:
-                await end(client, other.job)
+                await mark_ended(client, other.job)
         elif _has_paid(other, record, lines):
             yield other, record
 
 
-async def paid_today(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> tuple[Job, int] | None:
+async def find_same_day_payroll(
+    client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
+) -> tuple[Job, int] | None:
     """Return another payroll of this payer and day that overlaps this list, and the number of shared lines.
 
     More than half of the shorter list must be shared, because a few lines can be equal by chance.
     """
-    others = (payroll for payroll, _ in await _begun(client, job) if payroll.job.day == job.day)
-    async with aclosing(_records(client, others, payer, lines)) as records:
+    others = (payroll for payroll, _ in await _list_other_payrolls(client, job) if payroll.job.day == job.day)
+    async with aclosing(_load_related_results(client, others, payer, lines)) as records:
         async for other, record in records:
             shared_count = (Counter(lines) & Counter(record.paid.values())).total()
             if 2 * shared_count > min(len(lines), other.payments):
@@ -104,22 +113,26 @@ async def paid_today(client: AsyncClient, job: Job, payer: bytes, lines: Sequenc
     return None
 
 
-async def paid_since(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> tuple[Job, int] | None:
+async def find_follow_up_payroll(
+    client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]
+) -> tuple[Job, int] | None:
     """Return a later payroll, within a month, that mostly consists of this payroll's unpaid lines, and the number of
     those lines.
 
     Such a payroll exists if a user made a separate list of the remaining payments.
     """
-    (note,) = await client.accounts([job.key(LIST)])
-    if not (own_payroll := note and begun_as(job, note)):
+    (note,) = await client.accounts([job.derive_key(INPUT_NOTE)])
+    if not (own_payroll := note and parse_input_note(job, note)):
         return None
-    later = (payroll for payroll, _ in await _begun(client, job) if payroll.began_ns > own_payroll.began_ns)
-    others = (payroll for payroll in later if abs((payroll.job.day - job.day).days) <= AWAY_DAYS_MAX)
+    later = (
+        payroll for payroll, _ in await _list_other_payrolls(client, job) if payroll.started_ns > own_payroll.started_ns
+    )
+    others = (payroll for payroll in later if abs((payroll.job.day - job.day).days) <= DATE_DISTANCE_DAYS_MAX)
     unpaid = None
-    async with aclosing(_records(client, others, payer, lines)) as records:
+    async with aclosing(_load_related_results(client, others, payer, lines)) as records:
         async for other, record in records:
             if unpaid is None:
-                paid = (await record_of(client, job, payer, own_payroll.payments + len(lines))).paid
+                paid = (await load_payroll_results(client, job, payer, own_payroll.payments + len(lines))).paid
                 unpaid = Counter(lines) - Counter(paid.values())
             if not unpaid:
                 break
@@ -129,65 +142,67 @@ async def paid_since(client: AsyncClient, job: Job, payer: bytes, lines: Sequenc
     return None
 
 
-async def _records(
-    client: AsyncClient, others: Iterable[Begun], payer: bytes, lines: Sequence[Payment]
-) -> AsyncGenerator[tuple[Begun, Record], None]:
+async def _load_related_results(
+    client: AsyncClient, others: Iterable[StartedPayroll], payer: bytes, lines: Sequence[Payment]
+) -> AsyncGenerator[tuple[StartedPayroll, PayrollResults], None]:
     """Yield each of the payer's payrolls that has a transfer for any of these accounts, with its results."""
     accounts = as_ids(account for account, _ in lines)
     for other in others:
-        is_far_shorter = len(lines) > max(READ_AT_ONCE, 2 * other.payments)
-        if not other.is_by(payer) or (is_far_shorter and not other.payer):
+        is_far_shorter = len(lines) > max(IDS_PER_READ_MAX, 2 * other.payments)
+        if not other.may_have_payer(payer) or (is_far_shorter and not other.payer):
             continue
-        transfers = await read_all(client.transfers, [id.tobytes() for id in other.job.ids(accounts)])
+        transfers = await read_all(client.transfers, [id.tobytes() for id in other.job.derive_transfer_ids(accounts)])
         if known := [stored for stored in transfers if stored is not None and as_id(stored.transfer.debit) == payer]:
-            yield other, await record_of(client, other.job, payer, other.payments, known)
+            yield other, await load_payroll_results(client, other.job, payer, other.payments, known)
 
 
 async def has_posted(client: AsyncClient, job: Job, lines: Sequence[Payment]) -> bool:
     """Return whether the payroll was started and has a stored transfer for any of these lines."""
-    ids = job.ids(as_ids(account for account, _ in lines)) if await is_begun(client, job) else ()
-    for start in range(0, len(ids), READ_AT_ONCE):
-        if any(await client.transfers([id.tobytes() for id in ids[start : start + READ_AT_ONCE]])):
+    ids = job.derive_transfer_ids(as_ids(account for account, _ in lines)) if await has_started(client, job) else ()
+    for start in range(0, len(ids), IDS_PER_READ_MAX):
+        if any(await client.transfers([id.tobytes() for id in ids[start : start + IDS_PER_READ_MAX]])):
             return True
     return False
 
 
-async def give_up(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
+async def abandon_replaced_payrolls(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
     """Mark the unfinished payrolls that this list replaces as ended, so that they do not block later payrolls.
 
     A list does not replace a payroll that has at least twice as many lines.
     """
-    async for other, _ in unfinished(client, job, payer, lines):
+    async for other, _ in find_unfinished_payrolls(client, job, payer, lines):
         if 2 * len(lines) > other.payments:
-            await end(client, other.job)
+            await mark_ended(client, other.job)
 
 
-async def _begun(client: AsyncClient, job: Job) -> list[tuple[Begun, bool]]:
+async def _list_other_payrolls(client: AsyncClient, job: Job) -> list[tuple[StartedPayroll, bool]]:
     """Return all other payrolls in the job's ledger, each with whether it has ended."""
-    payrolls, ids = list[Begun](), set[bytes]()
-    async for note in client.find_accounts(ledger=job.ledger, reference=REFERENCE + job.kind):
+    payrolls, ids = list[StartedPayroll](), set[bytes]()
+    async for note in client.find_accounts(ledger=job.ledger, reference=JOB_NOTE_PREFIX + job.kind):
         ids.add(bytes(note.id))
-        if payroll := begun_as(job, note):
+        if payroll := parse_input_note(job, note):
             payrolls.append(payroll)
-    return sorted((payroll, payroll.job.key(ENDED) in ids) for payroll in payrolls if payroll.job != job)
+    return sorted((payroll, payroll.job.derive_key(ENDED_NOTE) in ids) for payroll in payrolls if payroll.job != job)
 
 
-def begun_as(like: Job, note: AccountState) -> Begun | None:
+def parse_input_note(template: Job, note: AccountState) -> StartedPayroll | None:
     """Parse the payroll that an input note describes, or return None for any other note.
 
     `template` is any payroll of the same ledger.
     """
-    match = _NOTED.fullmatch(note.description)
+    match = _INPUT_NOTE_PATTERN.fullmatch(note.description)
     if match is None:
         return None
-    job = like._replace(day=date.fromisoformat(match["day"]), name=match["name"] or "")
-    payroll = Begun(job, int(match["count"]), int(match["sum"].replace(".", "")), match["payer"] or "", note.created_at)
-    return payroll if job.key(LIST) == note.id else None
+    job = template._replace(day=date.fromisoformat(match["day"]), name=match["name"] or "")
+    payroll = StartedPayroll(
+        job, int(match["count"]), int(match["sum"].replace(".", "")), match["payer"] or "", note.created_at
+    )
+    return payroll if job.derive_key(INPUT_NOTE) == note.id else None
 
 
-async def record_of(
+async def load_payroll_results(
     client: AsyncClient, job: Job, payer: bytes, payments: int, known: Iterable[StoredTransfer] | None = None
-) -> Record:
+) -> PayrollResults:
     """Load the results of a started payroll without its list, by recognizing its transfers from their ids.
 
     `payments` is an upper bound on its number of lines. If `known` gives some of its transfers, the search stops after
@@ -195,8 +210,8 @@ async def record_of(
     """
     first_attempts = {as_id(stored.transfer.id): stored for stored in known or ()}
     if known is None or len(first_attempts) < payments:
-        masks = {int.from_bytes(job.mask(nth)) for nth in range(payments)}
-        since_ns = (await client.account(job.key(LIST))).created_at - CLOCKS_APART_NS
+        masks = {int.from_bytes(job.derive_mask(nth)) for nth in range(payments)}
+        since_ns = (await client.account(job.derive_key(INPUT_NOTE))).created_at - CLOCK_SKEW_NS_MAX
         pages = client.transfer_pages(account=payer, side=Side.DEBIT, from_time=since_ns, refusals=True)
         async with aclosing(pages):
             async for page in pages:
@@ -213,7 +228,7 @@ async def record_of(
     was_refused = bool(to_follow)
     while to_follow:
         retries = await read_all(
-            client.transfers, [another_try(as_id(last_attempts[id].transfer.id)) for id in to_follow]
+            client.transfers, [derive_retry_id(as_id(last_attempts[id].transfer.id)) for id in to_follow]
         )
         later = {id: stored for id, stored in zip(to_follow, retries, strict=True) if stored is not None}
         last_attempts |= later
@@ -228,24 +243,24 @@ async def record_of(
         id: (as_id(last_attempts[id].transfer.id), amount - (last_attempts[id].reversed or 0))
         for id, (_, amount) in paid.items()
     }
-    return Record(paid, refused, was_refused, owed, unreversed)
+    return PayrollResults(paid, refused, was_refused, owed, unreversed)
 
 
-def _is_refused(one: StoredTransfer) -> bool:
-    return one.outcome > TOOK_EFFECT_MAX and one.chain_state is not ChainState.OPEN
+def _is_refused(stored: StoredTransfer) -> bool:
+    return stored.outcome > TOOK_EFFECT_MAX and stored.chain_state is not ChainState.OPEN
 
 
-def _is_finished(other: Begun, record: Record, day: date) -> bool:
+def _is_finished(other: StartedPayroll, record: PayrollResults, day: date) -> bool:
     """Return whether a payroll counts as finished on `day`, so that the same lines would be a new payroll."""
     if len(record.paid) + len(record.refused) < other.payments:
         return False
     if not record.refused:  # A clean run without an end note was stopped before it could write one.
         return record.was_refused or not other.payer
     by_receivers = all(outcome.name.startswith("CREDIT_") for outcome in record.refused.values())
-    return by_receivers and abs((day - other.job.day).days) >= AGAIN_DAYS_MIN
+    return by_receivers and abs((day - other.job.day).days) >= FINISHED_AFTER_DAYS
 
 
-def _has_paid(other: Begun, record: Record, lines: Sequence[Payment]) -> bool:
+def _has_paid(other: StartedPayroll, record: PayrollResults, lines: Sequence[Payment]) -> bool:
     """Return whether a payroll has paid or still owes any of these lines.
 
     It also counts if the lines for the accounts that it has not paid add up to its unpaid total, because then all of
@@ -259,35 +274,39 @@ def _has_paid(other: Begun, record: Record, lines: Sequence[Payment]) -> bool:
     return 0 < len(unserved_amounts) < len(lines) and sum(unserved_amounts) == unpaid_total
 
 
-def continued(job: Job, rows: Words, lines: Sequence[Payment], record: Record) -> list[tuple[bytes, Payment]]:
+def assign_corrected_ids(
+    job: Job, rows: Words, lines: Sequence[Payment], record: PayrollResults
+) -> list[tuple[bytes, Payment]]:
     """Assign ids to the rows of a corrected list, so that paid lines replay and all other lines get ids that have paid
     nothing.
 
     Return the transfer id and the payment of everything that was paid, is not reversed, and is no longer in the list.
     """
     ids_by_payment: dict[Payment, list[bytes]] = defaultdict(list)
-    for id, payment in sorted(record.paid.items(), key=lambda item: record.kept[item[0]][1]):
+    for id, payment in sorted(record.paid.items(), key=lambda item: record.unreversed[item[0]][1]):
         ids_by_payment[payment].append(id)
     ids = [ids_by_payment[line].pop() if ids_by_payment.get(line) else b"" for line in lines]
     unlisted_by_account: dict[bytes, list[bytes]] = defaultdict(list)
     for (account, _), remaining_ids in ids_by_payment.items():
-        unlisted_by_account[account] += (id for id in remaining_ids if record.kept[id][1])
+        unlisted_by_account[account] += (id for id in remaining_ids if record.unreversed[id][1])
     unlisted = [
-        (record.kept[id], account) for account, remaining_ids in unlisted_by_account.items() for id in remaining_ids
+        (record.unreversed[id], account)
+        for account, remaining_ids in unlisted_by_account.items()
+        for id in remaining_ids
     ]
     nth: dict[bytes, count[int]] = defaultdict(count)
     for index, (account, _) in enumerate(lines):
         if not ids[index] and unlisted_by_account.get(account):
             ids[index] = unlisted_by_account[account].pop()
         while not ids[index]:
-            id = (int.from_bytes(account) ^ int.from_bytes(job.mask(next(nth[account])))).to_bytes(ID_BYTES)
+            id = (int.from_bytes(account) ^ int.from_bytes(job.derive_mask(next(nth[account])))).to_bytes(ID_BYTES)
             ids[index] = b"" if id in record.paid else id
-    rows[:, ID : ID + 2] = as_ids(_with_refused(ids, lines, record))
+    rows[:, ID : ID + 2] = as_ids(_reuse_refused_ids(ids, lines, record))
     unpaid = {line for line, id in zip(lines, ids, strict=True) if record.paid.get(id) != line}
     return [(id, (account, amount)) for (id, amount), account in unlisted if (account, amount) not in unpaid]
 
 
-def _with_refused(ids: list[bytes], lines: Sequence[Payment], record: Record) -> list[bytes]:
+def _reuse_refused_ids(ids: list[bytes], lines: Sequence[Payment], record: PayrollResults) -> list[bytes]:
     """Give new lines the ids of refused lines that are no longer listed, preferring equal amounts.
 
     A line whose account is corrected both here and in the `--unserved` file is then a single transfer.

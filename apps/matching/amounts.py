@@ -9,23 +9,23 @@ from typing import Final
 from postingengine.amounts import minor_units
 
 _PLAIN: Final = re.compile(r"[0-9]+(\.[0-9]*)?|\.[0-9]+", re.ASCII)
-_BLANKS: Final = re.compile(r"[\s'’_$€£¥\u200e\u200f\u202a-\u202e]")
+_IGNORED_CHARACTERS: Final = re.compile(r"[\s'’_$€£¥\u200e\u200f\u202a-\u202e]")
 """Characters that are ignored within an amount, including currency symbols."""
 _NEGATIVE: Final = re.compile(r"[-−](.*)|(.*[0-9])[-−]|\((.*)\)")
 """Matches a negative amount. A dash after the decimal separator means zero cents, so `12,-` is not negative."""
-_NOTHING: Final = frozenset({"", "-", "−"})
+_ZERO_CELLS: Final = frozenset({"", "-", "−"})
 """Cells that mean zero. Accounting formats in spreadsheets show zero as a dash."""
-SHORTENED: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+", re.IGNORECASE)
+SCIENTIFIC_NOTATION: Final = re.compile(r"[0-9][.,][0-9]+E\+[0-9]+", re.IGNORECASE)
 """Matches the scientific notation to which a spreadsheet shortens a long number."""
-_COUNTED: Final = re.compile(r"([0-9]{1,3}(?:[., '’][0-9]{3})+|[0-9]+)(?:[.,]0+)?", re.ASCII)
-SIGNS: Final = (".", ",")
+_FORMATTED_COUNTER: Final = re.compile(r"([0-9]{1,3}(?:[., '’][0-9]{3})+|[0-9]+)(?:[.,]0+)?", re.ASCII)
+DECIMAL_SEPARATORS: Final = (".", ",")
 THOUSAND_DIGITS: Final = 3
 _FIRST_GROUP: Final = re.compile(r"[1-9][0-9]{0,2}", re.ASCII)
 """Matches the digits before the first thousands separator. In `0,123` and `1234,567`, the comma cannot be one."""
-_FIX: Final = "write it with two decimals, or say --decimal . or --decimal ,"
+_AMBIGUITY_ADVICE: Final = "write it with two decimals, or say --decimal . or --decimal ,"
 _CURRENCY: Final = re.compile(r"[A-Z]{3}")
 _PLAIN_SIGNED: Final = re.compile(r"[-+0-9.,]*", re.ASCII)
-_NAMED: Final = re.compile(r"([A-Z]{3})?([^A-Za-z]*)([A-Z]{3})?")
+_WITH_CURRENCY_CODE: Final = re.compile(r"([A-Z]{3})?([^A-Za-z]*)([A-Z]{3})?")
 _LAKHS: Final = re.compile(r"[1-9][0-9]?(?:,[0-9]{2})+,[0-9]{3}", re.ASCII)
 """Matches Indian digit grouping, such as 1,23,456."""
 _NO_CENTS: Final = frozenset({"-", "--", "–", "—"})
@@ -33,29 +33,29 @@ _NO_CENTS: Final = frozenset({"-", "--", "–", "—"})
 _DOLLARS: Final = (
     "USD ARS AUD BBD BMD BND BRL BSD BZD CAD CLP COP FJD GYD HKD JMD KYD LRD MXN NAD NZD SBD SGD SRD TTD TWD UYU XCD"
 )
-SYMBOLS: Final = {
+CURRENCIES_BY_SYMBOL: Final = {
     "€": frozenset({"EUR"}),
     "£": frozenset({"GBP", "EGP", "FKP", "GIP", "LBP", "SHP", "SYP"}),
     "¥": frozenset({"JPY", "CNY"}),
     "$": frozenset(_DOLLARS.split()),
 }
 """The currencies that use each currency symbol."""
-_AROUND: Final = "-−+()" + ascii_uppercase
-_QUICK_DIGITS: Final = 38
+_SURROUNDING_CHARACTERS: Final = "-−+()" + ascii_uppercase
+_FAST_PATH_DIGITS_MAX: Final = 38
 """Any number with at most this many digits fits into an amount."""
 
 
-def counted_number(text: str) -> str:
+def normalize_counter(text: str) -> str:
     """Undo spreadsheet formatting of a counter such as a batch number, so that 1380, 01380, 1,380 and 1.380,00 compare
     equal.
 
     Other texts are returned unchanged.
     """
-    match = _COUNTED.fullmatch(text)
+    match = _FORMATTED_COUNTER.fullmatch(text)
     return re.sub("[^0-9]", "", match[1]).lstrip("0") if match else text
 
 
-def units_of(text: str, scale: int, decimal: str = ".") -> int:
+def parse_units(text: str, scale: int, decimal: str = ".") -> int:
     """Parse an unsigned decimal number into minor units. Raise `ValueError` with a message for the user if it is
     invalid.
 
@@ -66,35 +66,35 @@ def units_of(text: str, scale: int, decimal: str = ".") -> int:
         raise ValueError(f"{text!r} is not an amount")
     integer_part, _, fraction = plain.partition(".")
     # The fast path, taken by nearly all rows.
-    if len(fraction) <= scale and len(integer_part) + scale <= _QUICK_DIGITS:
+    if len(fraction) <= scale and len(integer_part) + scale <= _FAST_PATH_DIGITS_MAX:
         return int(integer_part + fraction.ljust(scale, "0") or "0")
     return minor_units(Decimal(plain), scale)
 
 
-def signed_units(text: str, scale: int, decimal: str) -> int:
+def parse_signed_units(text: str, scale: int, decimal: str) -> int:
     """Parse an amount as spreadsheets write it, with a sign or brackets and thousands separators.
 
     An empty cell is 0.
     """
-    bare = _BLANKS.sub("", text)
-    if bare in _NOTHING:
+    bare = _IGNORED_CHARACTERS.sub("", text)
+    if bare in _ZERO_CELLS:
         return 0
     negative = _NEGATIVE.fullmatch(bare)
     if negative:
         bare = next(part for part in negative.groups() if part is not None)
-    thousands = SIGNS[decimal == "."]
+    thousands = DECIMAL_SEPARATORS[decimal == "."]
     integer_part, _, fraction = bare.removeprefix("+").partition(decimal)
     groups = [integer_part.replace(thousands, "")] if _LAKHS.fullmatch(integer_part) else integer_part.split(thousands)
     is_grouped = len(groups) == 1 or _FIRST_GROUP.fullmatch(groups[0])
     if thousands in fraction or not is_grouped or any(len(group) != THOUSAND_DIGITS for group in groups[1:]):
         raise ValueError(f"{text!r} is not an amount with the decimal separator {decimal!r}")
-    units = units_of(
+    units = parse_units(
         "".join(groups) + (f".{fraction}" if fraction and not (integer_part and fraction in _NO_CENTS) else ""), scale
     )
     return -units if negative else units
 
 
-class Amounts:
+class AmountParser:
     """Parses all amounts of one file with a single decimal separator, which is never guessed."""
 
     def __init__(self, cells: Iterable[tuple[int, str]], currency: str, scale: int, decimal: str | None = None) -> None:
@@ -104,24 +104,26 @@ class Amounts:
         Raise `ValueError` with the line, the value and the next step if the separator is ambiguous.
         """
         self._currency, self._scale = currency, scale
-        self.decimal = decimal or self._found(cells)
+        self.decimal = decimal or self._detect_separator(cells)
 
-    def units(self, text: str) -> int:
+    def parse(self, text: str) -> int:
         """Parse a cell into minor units. Raise `ValueError` if it is not a valid amount."""
-        return signed_units(self._bare(text), self._scale, self.decimal)
+        return parse_signed_units(self._strip_currency(text), self._scale, self.decimal)
 
-    def _bare(self, text: str) -> str:
+    def _strip_currency(self, text: str) -> str:
         """Return the amount without its currency code. Raise `ValueError` if the currency is not the account's."""
         if _PLAIN_SIGNED.fullmatch(text) or not _CURRENCY.fullmatch(self._currency):
             return text
-        match = _NAMED.fullmatch(text.strip())
+        match = _WITH_CURRENCY_CODE.fullmatch(text.strip())
         code = next((group for group in match.groups()[::2] if group), "") if match else ""
-        foreign_symbols = [sign for sign, codes in SYMBOLS.items() if sign in text and self._currency not in codes]
+        foreign_symbols = [
+            sign for sign, codes in CURRENCIES_BY_SYMBOL.items() if sign in text and self._currency not in codes
+        ]
         if foreign_symbols or code not in ("", self._currency):
             raise ValueError(f"{text!r} is in {code or foreign_symbols[0]}, and the account in {self._currency}")
         return match[2] if match and code else text
 
-    def _found(self, cells: Iterable[tuple[int, str]]) -> str:
+    def _detect_separator(self, cells: Iterable[tuple[int, str]]) -> str:
         """Return the file's decimal separator.
 
         Raise `ValueError` if the amounts are ambiguous or use both separators.
@@ -132,8 +134,8 @@ class Amounts:
         ambiguous: dict[str, tuple[int, str]] = {}
         """Separators followed by exactly three digits, which could be thousands, each with an example."""
         for line_number, text in cells:
-            bare = _BLANKS.sub("", text).strip(_AROUND)
-            marks = [character for character in bare if character in SIGNS]
+            bare = _IGNORED_CHARACTERS.sub("", text).strip(_SURROUNDING_CHARACTERS)
+            marks = [character for character in bare if character in DECIMAL_SEPARATORS]
             if not marks:
                 continue
             last = marks[-1]
@@ -141,7 +143,7 @@ class Amounts:
             if len(set(marks)) > 1:
                 example_by_separator.setdefault(last, (line_number, text))
             elif len(marks) > 1:
-                example_by_separator.setdefault(SIGNS[last == "."], (line_number, text))
+                example_by_separator.setdefault(DECIMAL_SEPARATORS[last == "."], (line_number, text))
             elif (
                 digits_after != THOUSAND_DIGITS or not 1 <= bare.index(last) <= THOUSAND_DIGITS or bare.startswith("0")
             ):
@@ -159,26 +161,33 @@ class Amounts:
             return "."
         if sign is None or (sign in ambiguous and sign not in decimals):
             line_number, text = ambiguous[sign] if sign else next(iter(ambiguous.values()))
-            raise ValueError(f"line {line_number}: {text!r} could have decimals or thousands: {_FIX}")
+            raise ValueError(f"line {line_number}: {text!r} could have decimals or thousands: {_AMBIGUITY_ADVICE}")
         return sign
 
 
 # The decimal places come from the currency and not from the file, because a file may happen to show only whole amounts.
 
-DIGITS: Final = {
+CURRENCIES_BY_DECIMALS: Final = {
     0: "BIF CLP DJF GNF ISK JPY KMF KRW PYG RWF UGX UYI VND VUV XAF XOF XPF",
     3: "BHD IQD JOD KWD LYD OMR TND",
     4: "CLF UYW",
 }
 """The ISO 4217 currencies that do not have two decimal places, by their number of places."""
 CURRENCIES: Final = frozenset(
-    " ".join([*DIGITS.values(), "CHF SEK NOK DKK PLN CZK HUF RON BGN TRY RUB UAH INR IDR THB ZAR AED SAR ILS"]).split()
-).union(*SYMBOLS.values())
+    " ".join(
+        [
+            *CURRENCIES_BY_DECIMALS.values(),
+            "CHF SEK NOK DKK PLN CZK HUF RON BGN TRY RUB UAH INR IDR THB ZAR AED SAR ILS",
+        ]
+    ).split()
+).union(*CURRENCIES_BY_SYMBOL.values())
 """The currency codes that are recognized in headings and mappings."""
-DIGITS_MOST: Final = 2
-_BY_CODE: Final = {code: digits for digits, codes in DIGITS.items() for code in codes.split()}
+DEFAULT_DECIMALS: Final = 2
+_DECIMALS_BY_CURRENCY: Final = {
+    code: digits for digits, codes in CURRENCIES_BY_DECIMALS.items() for code in codes.split()
+}
 
 
-def digits_of(commodity: str, otherwise: int = 0) -> int:
+def get_currency_decimals(commodity: str, default: int = 0) -> int:
     """Return the decimal places of a currency, or `default` if the commodity does not look like a currency code."""
-    return _BY_CODE.get(commodity, DIGITS_MOST) if _CURRENCY.fullmatch(commodity) else otherwise
+    return _DECIMALS_BY_CURRENCY.get(commodity, DEFAULT_DECIMALS) if _CURRENCY.fullmatch(commodity) else default

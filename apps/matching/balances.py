@@ -11,23 +11,23 @@ from datetime import date, timedelta
 from itertools import accumulate, groupby, pairwise
 from typing import Final, NamedTuple
 
-from apps.matching.lines import Kind, Stated, Statement, Stored, is_of_bank
+from apps.matching.lines import DayBalances, LineKind, ParsedStatement, StoredLine, is_bank_line
 
 STEPS_MIN: Final = 3
 """Fewest row-to-row steps needed to reject a column as not being a running balance."""
 
 
-class Step(NamedTuple):
+class BalanceStep(NamedTuple):
     """A row's amount and the balance after it, in minor units."""
 
     day: date
-    moved: int
+    amount: int
     balance: int
     is_line: bool = True
     """False for a row such as a provider's hold, which moves the balance but is not a statement line."""
 
 
-class Hole(NamedTuple):
+class BalanceGap(NamedTuple):
     """A period in which the imported lines do not lead from one stated balance to the next."""
 
     first: date
@@ -36,7 +36,7 @@ class Hole(NamedTuple):
     """The total of the missing lines, in minor units."""
 
 
-def stated_by(steps: Sequence[Step], *, of_bank: bool) -> tuple[Stated, ...]:
+def derive_day_balances(steps: Sequence[BalanceStep], *, is_bank_balance: bool) -> tuple[DayBalances, ...]:
     """Return each day's opening and closing balance, or nothing if the column is not a running balance.
 
     The rows may be newest first.
@@ -46,39 +46,42 @@ def stated_by(steps: Sequence[Step], *, of_bank: bool) -> tuple[Stated, ...]:
     for step, other in pairwise(steps):
         rise = other.balance - step.balance
         directions[step.day < other.day] += step.day != other.day
-        forward_fits, backward_fits = forward_fits + (rise == other.moved), backward_fits + (rise == -step.moved)
+        forward_fits, backward_fits = forward_fits + (rise == other.amount), backward_fits + (rise == -step.amount)
         # A credit card's balance is the amount owed, so it moves the other way.
-        inverted_fits += rise in (-other.moved, step.moved)
+        inverted_fits += rise in (-other.amount, step.amount)
     is_oldest_first = directions[True] > 0 if +directions else forward_fits >= backward_fits
     fits = forward_fits if is_oldest_first else backward_fits
     if len(+directions) > 1 or (inverted_fits and not fits) or len(steps) - 1 > max(2 * fits, STEPS_MIN - 1):
         return ()
     days = (list(day_steps) for _, day_steps in groupby(steps, lambda step: step.day))
-    return tuple(_of_day(day_steps if is_oldest_first else day_steps[::-1], of_bank=of_bank) for day_steps in days)
+    return tuple(
+        _summarize_day(day_steps if is_oldest_first else day_steps[::-1], is_bank_balance=is_bank_balance)
+        for day_steps in days
+    )
 
 
-def fitting(steps: Iterable[Step]) -> int:
+def count_consistent_steps(steps: Iterable[BalanceStep]) -> int:
     """Count the rows whose amount explains the change in balance from a neighbouring row."""
-    return sum(other.balance - step.balance in (other.moved, -step.moved) for step, other in pairwise(steps))
+    return sum(other.balance - step.balance in (other.amount, -step.amount) for step, other in pairwise(steps))
 
 
-def _of_day(steps: Sequence[Step], *, of_bank: bool) -> Stated:
+def _summarize_day(steps: Sequence[BalanceStep], *, is_bank_balance: bool) -> DayBalances:
     """Return the balances of one day. Its rows may be in any order, or may all show the end-of-day balance."""
-    before, after = Counter(step.balance - step.moved for step in steps), Counter(step.balance for step in steps)
+    before, after = Counter(step.balance - step.amount for step in steps), Counter(step.balance for step in steps)
     closing = next(reversed(after - before), steps[-1].balance)
     opening = next(iter(before - after), closing)
     if len(after) == 1:
-        opening = closing - sum(step.moved for step in steps)
-    return Stated(steps[0].day, opening, closing, of_bank, all(step.is_line for step in steps))
+        opening = closing - sum(step.amount for step in steps)
+    return DayBalances(steps[0].day, opening, closing, is_bank_balance, all(step.is_line for step in steps))
 
 
-def stated_in(statements: Sequence[Statement]) -> list[Stated]:
+def collect_day_balances(statements: Sequence[ParsedStatement]) -> list[DayBalances]:
     """Return the daily balances that a file states, or nothing if it has both an opening and a closing balance, which
     the import checks.
     """
     if statements[0].opening is not None and statements[-1].closing is not None:
         return []
-    balances = [day_balances for statement in statements for day_balances in statement.stated]
+    balances = [day_balances for statement in statements for day_balances in statement.day_balances]
     for statement in statements:
         line_total = (
             0
@@ -87,63 +90,65 @@ def stated_in(statements: Sequence[Statement]) -> list[Stated]:
         )
         closing = statement.closing if statement.opening is None else statement.opening + line_total
         if closing is not None and statement.first_day:
-            balances.append(Stated(statement.first_day, closing - line_total, closing))
+            balances.append(DayBalances(statement.first_day, closing - line_total, closing))
     return balances
 
 
-def holes(
-    stated: Collection[tuple[bytes, Stated]],
-    lines: Sequence[Stored],
+def find_balance_gaps(
+    day_balances: Collection[tuple[bytes, DayBalances]],
+    lines: Sequence[StoredLine],
     files: Mapping[bytes, Collection[bytes]],
     since: date | None,
-) -> list[Hole]:
+) -> list[BalanceGap]:
     """Return the periods in which lines are missing. Bank files and provider files are checked separately, because each
     has its own balance.
 
     `day_balances` pairs each stated balance with its file's id, in import order. Before the day `since`, the bank
     account was empty.
     """
-    gaps = list[Hole]()
-    for is_bank_balance in {balances.of_bank for _, balances in stated}:
+    gaps = list[BalanceGap]()
+    for is_bank_balance in {balances.is_bank_balance for _, balances in day_balances}:
         own_lines, other_lines = set[bytes](), set[bytes]()
-        for file, is_own in {(file, balances.of_bank == is_bank_balance) for file, balances in stated}:
+        for file, is_own in {(file, balances.is_bank_balance == is_bank_balance) for file, balances in day_balances}:
             (own_lines if is_own else other_lines).update(files.get(file, ()))
-        has_csv_rows = not is_bank_balance or any(line.id in own_lines and not is_of_bank(line) for line in lines)
+        has_csv_rows = not is_bank_balance or any(line.id in own_lines and not is_bank_line(line) for line in lines)
         counted = (
-            line for line in lines if line.kind != Kind.OPENING and line.id not in other_lines and not line.batch
+            line for line in lines if line.kind != LineKind.OPENING and line.id not in other_lines and not line.batch
         )
-        side_balances = [balances for _, balances in stated if balances.of_bank == is_bank_balance]
+        side_balances = [balances for _, balances in day_balances if balances.is_bank_balance == is_bank_balance]
         if is_bank_balance:
-            side_balances += _of_statements([line for line in lines if is_of_bank(line)], since, min(side_balances).day)
-        gaps += _holes(
-            side_balances, (line for line in counted if (is_bank_balance if is_of_bank(line) else has_csv_rows))
+            side_balances += _derive_statement_balance(
+                [line for line in lines if is_bank_line(line)], since, min(side_balances).day
+            )
+        gaps += _scan_for_gaps(
+            side_balances, (line for line in counted if (is_bank_balance if is_bank_line(line) else has_csv_rows))
         )
     return sorted(gaps)
 
 
-def _of_statements(banks: Sequence[Stored], since: date | None, first: date) -> list[Stated]:
+def _derive_statement_balance(bank_lines: Sequence[StoredLine], since: date | None, first: date) -> list[DayBalances]:
     """Return the last balance that complete statements give before the day `first`, or their opening balance if they
     start later.
     """
-    opening = next((line for line in banks if line.kind == Kind.OPENING), None)
+    opening = next((line for line in bank_lines if line.kind == LineKind.OPENING), None)
     if (begin := opening.day if opening else since) is None:
         return []
-    day = max((line.day for line in banks if line.day < first), default=begin - timedelta(days=1))
-    balance = sum(line.amount for line in banks if line is opening or line.day <= day)
-    day_total = sum(line.amount for line in banks if line is not opening and line.day == day)
-    return [Stated(day, balance - day_total, balance, is_whole=False)]
+    day = max((line.day for line in bank_lines if line.day < first), default=begin - timedelta(days=1))
+    balance = sum(line.amount for line in bank_lines if line is opening or line.day <= day)
+    day_total = sum(line.amount for line in bank_lines if line is not opening and line.day == day)
+    return [DayBalances(day, balance - day_total, balance, is_moved_by_lines_only=False)]
 
 
-def _holes(stated: Iterable[Stated], lines: Iterable[Stored]) -> Iterator[Hole]:
+def _scan_for_gaps(day_balances: Iterable[DayBalances], lines: Iterable[StoredLine]) -> Iterator[BalanceGap]:
     """Yield a gap wherever the stated balance minus the sum of all earlier lines changes.
 
     Files may start and end within a day, so it is enough that one file gives the day's opening balance and one its
     closing balance.
     """
-    day_totals, by_day = Counter[date](), defaultdict[date, list[Stated]](list)
+    day_totals, by_day = Counter[date](), defaultdict[date, list[DayBalances]](list)
     for line in lines:
         day_totals[line.day] += line.amount
-    for balances in stated:
+    for balances in day_balances:
         by_day[balances.day].append(balances)
     days = sorted(day_totals)
     sums = list(accumulate((day_totals[day] for day in days), initial=0))
@@ -158,9 +163,9 @@ def _holes(stated: Iterable[Stated], lines: Iterable[Stored]) -> Iterator[Hole]:
         continuing = [offset for offset in begins if offset in previous_ends]
         begin = (continuing or consistent or begins)[0]
         if previous_ends and not continuing:
-            yield Hole(last, day, begin - previous_ends[-1])
+            yield BalanceGap(last, day, begin - previous_ends[-1])
         last, previous_ends = day, sorted(ends, key=lambda offset: offset in consistent)
-        if not consistent and all(balances.is_whole for balances in stated_on_day):
+        if not consistent and all(balances.is_moved_by_lines_only for balances in stated_on_day):
             end = next(
                 (
                     offset
@@ -169,4 +174,4 @@ def _holes(stated: Iterable[Stated], lines: Iterable[Stored]) -> Iterator[Hole]:
                 ),
                 ends[-1],
             )
-            yield Hole(day, day, end - begin)
+            yield BalanceGap(day, day, end - begin)

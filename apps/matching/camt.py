@@ -10,47 +10,47 @@ from typing import Any, Final
 from xml.etree.ElementTree import Element, ParseError, XMLPullParser
 from xml.parsers import expat
 
-from apps.matching.amounts import units_of
-from apps.matching.dates import day_of
-from apps.matching.decoding import Decoded
-from apps.matching.input_files import Given
+from apps.matching.amounts import parse_units
+from apps.matching.dates import parse_day
+from apps.matching.decoding import DecodedText
+from apps.matching.input_files import InputFile
 from apps.matching.lines import (
-    FEE,
-    INTEREST,
-    Line,
-    Lines,
-    OtherCurrency,
-    Refused,
-    Statement,
-    Wanted,
-    clean,
-    of_another,
+    FEE_MARKER,
+    INTEREST_MARKER,
+    AccountCurrency,
+    CurrencyMismatch,
+    MatchingError,
+    ParsedLine,
+    ParsedLines,
+    ParsedStatement,
+    build_skipped_statement,
+    normalize_whitespace,
     require_currency,
 )
 
-MESSAGE: Final = re.compile(r"\b[a-z]{4}\.[0-9]{3}\b")
+MESSAGE_TYPE: Final = re.compile(r"\b[a-z]{4}\.[0-9]{3}\b")
 """Finds the message type within a namespace, because some countries use their own namespaces."""
 OTHER_MESSAGES: Final = {"camt.052": "an interim report", "camt.054": "a notification of individual bookings"}
-STATEMENTS: Final = "BkToCstmrStmt"
-MORE_WORDS: Final = ("RfrdDocInf/Nb", "AddtlRmtInf")
+STATEMENT_MESSAGE_TAG: Final = "BkToCstmrStmt"
+REMITTANCE_TEXT_PATHS: Final = ("RfrdDocInf/Nb", "AddtlRmtInf")
 """Paths within a structured remittance that hold the paid invoice numbers and the payer's message."""
-REFERENCES: Final = ("EndToEndId", "UETR", "TxId", "InstrId", "ChqNb", "PmtInfId", "MsgId", "AcctSvcrRef")
-NO_REFERENCE: Final = frozenset({"", "NOTPROVIDED", "NONREF"})
-OWN: Final = {"CHRG": FEE, "FEES": FEE, "COMM": FEE, "INTR": INTEREST}
+REFERENCE_TAGS: Final = ("EndToEndId", "UETR", "TxId", "InstrId", "ChqNb", "PmtInfId", "MsgId", "AcctSvcrRef")
+REFERENCE_PLACEHOLDERS: Final = frozenset({"", "NOTPROVIDED", "NONREF"})
+CHARGE_MARKER_BY_CODE: Final = {"CHRG": FEE_MARKER, "FEES": FEE_MARKER, "COMM": FEE_MARKER, "INTR": INTEREST_MARKER}
 """The fee or interest marker for each sub-family of bank transaction code."""
-CLOSED_BEFORE: Final = "PRCD"
-OPENS, CLOSES = ("OPBD", CLOSED_BEFORE), ("CLBD",)
-DAYS_OF_PAYMENTS: Final = tuple(
+PREVIOUS_CLOSING_CODE: Final = "PRCD"
+OPENING_BALANCE_CODES, CLOSING_BALANCE_CODES = ("OPBD", PREVIOUS_CLOSING_CODE), ("CLBD",)
+PAYMENT_DATE_PATHS: Final = tuple(
     f"NtryDtls/TxDtls/RltdDts/{element}" for element in ("IntrBkSttlmDt", "TxDtTm", "AccptncDtTm")
 )
 """Paths of the payment dates that are used if an entry has no date of its own."""
-NUMBERS: Final = ("ElctrncSeqNb", "LglSeqNb")
+SEQUENCE_NUMBER_TAGS: Final = ("ElctrncSeqNb", "LglSeqNb")
 """The elements that can hold the bank's statement number, in order of preference."""
 NUMBER_DIGITS_MAX: Final = 18
-BETWEEN_PAGES: Final = "ITBD"
-YES: Final = ("true", "1")
-DECLARED: Final = re.compile(rb"""encoding\s*=\s*["']([A-Za-z0-9._-]+)""")
-OF_ENCODINGS: Final = frozenset(
+INTERIM_BALANCE_CODE: Final = "ITBD"
+TRUE_VALUES: Final = ("true", "1")
+DECLARED_ENCODING: Final = re.compile(rb"""encoding\s*=\s*["']([A-Za-z0-9._-]+)""")
+ENCODING_ERROR_CODES: Final = frozenset(
     expat.errors.codes[element]
     for element in (
         expat.errors.XML_ERROR_INVALID_TOKEN,
@@ -66,7 +66,7 @@ DEPTH_MAX: Final = 1000
 """Deepest nesting of elements that is accepted. The depth is only estimated, by counting tags."""
 
 
-class Misread(Refused):
+class XmlEncodingError(MatchingError):
     """The XML is damaged, or is not in the encoding that it declares."""
 
 
@@ -74,12 +74,12 @@ class _RootSeen(Exception):
     """Raised to stop the DTD check at the root element, because no DTD can follow it."""
 
 
-def read_text(text: Iterable[str], wanted: Wanted) -> Iterator[Statement]:
+def read_decoded_camt(text: Iterable[str], account_currency: AccountCurrency) -> Iterator[ParsedStatement]:
     """Yield the statements of an already decoded file whose XML declaration names the wrong encoding."""
-    return read_camt(_undeclared(text), wanted)
+    return read_camt(_strip_declaration(text), account_currency)
 
 
-def read_camt(data: Given, wanted: Wanted) -> Iterator[Statement]:
+def read_camt(data: InputFile, account_currency: AccountCurrency) -> Iterator[ParsedStatement]:
     """Yield the statements in a camt.053 file. Raise `MatchingError` if the file is invalid.
 
     `data` holds the raw bytes, because XML declares its own encoding.
@@ -87,20 +87,20 @@ def read_camt(data: Given, wanted: Wanted) -> Iterator[Statement]:
     try:
         _require_no_dtd(data)
     except (LookupError, ValueError):  # The encoding is unknown, or multi-byte, which expat does not support.
-        data = _in_utf8(data)
+        data = _transcode_to_utf8(data)
         _require_no_dtd(data)
     parser: XMLPullParser[Any] = XMLPullParser(("end",))
     statement_count = 0
     names: dict[str, str] = {}
     """Cache of local tag names by namespaced tag."""
-    lines = Lines()
+    lines = ParsedLines()
     reversals = set[int]()
     """The indexes of the lines that are reversals."""
     entries = 0
     currencies, statement_day = set[str](), ""
     """The currencies of the statement's balances, which precede its entries, and the date of the last balance."""
     try:
-        for block in _blocks(data):
+        for block in _read_blocks(data):
             parser.feed(block)
             events: Iterable[Any] = parser.read_events()
             for _, element in events:
@@ -109,48 +109,52 @@ def read_camt(data: Given, wanted: Wanted) -> Iterator[Statement]:
                 element.tag = name  # Lookups by plain tag are many times faster.
                 if name == "Ntry":
                     entries += 1
-                    if wanted.currency.upper() in currencies or not currencies:
+                    if account_currency.currency.upper() in currencies or not currencies:
                         first = len(lines)
-                        lines.extend(_lines(element, entries, statement_count + 1, wanted, statement_day))
-                        if _text(element, "RvslInd") in YES:
+                        lines.extend(
+                            _parse_entry(element, entries, statement_count + 1, account_currency, statement_day)
+                        )
+                        if _get_text(element, "RvslInd") in TRUE_VALUES:
                             reversals.update(range(first, len(lines)))
                     element.clear()
                 elif name == "Bal":
                     amount = element.find("Amt")
                     currencies.add("" if amount is None else amount.get("Ccy", "").strip().upper())
-                    statement_day = _day_in(element, "Dt") or statement_day
+                    statement_day = _find_day_text(element, "Dt") or statement_day
                 elif name == "Stmt":
                     statement_count += 1
-                    yield _with_reversals(_statement(element, lines, statement_count, wanted), reversals)
-                    lines, entries = Lines(), 0
+                    yield _fix_reversal_signs(
+                        _parse_statement(element, lines, statement_count, account_currency), reversals
+                    )
+                    lines, entries = ParsedLines(), 0
                     reversals.clear()
                     currencies.clear()
                     element.clear()
         parser.close()
     except ParseError as error:
-        raise _damaged(error.position[0], error.code) from error
+        raise _build_parse_error(error.position[0], error.code) from error
     if not statement_count:
-        raise Refused("it has no statement")
+        raise MatchingError("it has no statement")
 
 
-def _blocks(data: Given) -> Iterator[bytes]:
+def _read_blocks(data: InputFile) -> Iterator[bytes]:
     """Yield the file in blocks from its first tag on. Raise `MatchingError` if elements are nested too deeply."""
-    depth, chunks = 0, chain([data.start.removeprefix(BOM_UTF8).lstrip()], islice(data, 1, None))
+    depth, chunks = 0, chain([data.first_chunk.removeprefix(BOM_UTF8).lstrip()], islice(data, 1, None))
     for block in (
         chunk[offset : offset + BLOCK_BYTES] for chunk in chunks for offset in range(0, len(chunk), BLOCK_BYTES)
     ):
         others = sum(map(block.count, (b"/>", b"<?", b"<!")))
         depth += block.count(b"<") - 2 * block.count(b"</") - others
         if depth > DEPTH_MAX:
-            raise Refused(f"its elements are nested more than {DEPTH_MAX} deep")
+            raise MatchingError(f"its elements are nested more than {DEPTH_MAX} deep")
         yield block
 
 
-def _require_no_dtd(data: Given) -> None:
+def _require_no_dtd(data: InputFile) -> None:
     """Refuse a file that has a DTD or is not a camt.053 message. Only the part up to the root element is parsed."""
 
     def refuse(*_: object) -> None:
-        raise Refused(
+        raise MatchingError(
             "it has a DTD, which no statement needs and which could make the parser fetch files or exhaust memory"
         )
 
@@ -162,197 +166,222 @@ def _require_no_dtd(data: Given) -> None:
     parser.StartDoctypeDeclHandler = refuse
     parser.StartElementHandler = end
     try:
-        for block in _blocks(data):
+        for block in _read_blocks(data):
             parser.Parse(block)
         parser.Parse(b"", True)
     except _RootSeen:
         pass
     except expat.ExpatError as error:
-        raise _damaged(error.lineno, error.code) from error
+        raise _build_parse_error(error.lineno, error.code) from error
 
 
-def _damaged(line: int, code: int) -> Refused:
-    kind = Misread if code in OF_ENCODINGS else Refused
+def _build_parse_error(line: int, code: int) -> MatchingError:
+    kind = XmlEncodingError if code in ENCODING_ERROR_CODES else MatchingError
     return kind(f"line {line}: the XML is truncated or damaged ({expat.ErrorString(code)})")
 
 
-def _in_utf8(data: Given) -> Given:
-    declaration = DECLARED.search(data.start.partition(b"?>")[0])
+def _transcode_to_utf8(data: InputFile) -> InputFile:
+    declaration = DECLARED_ENCODING.search(data.first_chunk.partition(b"?>")[0])
     encoding = declaration[1].decode() if declaration else "utf-8"
     try:
-        return _undeclared(Decoded(data, encoding))
+        return _strip_declaration(DecodedText(data, encoding))
     except (LookupError, UnicodeError) as error:
-        raise Refused(f"it is not in the encoding that it names, {encoding}") from error
+        raise MatchingError(f"it is not in the encoding that it names, {encoding}") from error
 
 
-def _undeclared(text: Iterable[str]) -> Given:
-    return Given((chunk if index else DECLARATION.sub("", chunk, count=1)).encode() for index, chunk in enumerate(text))
+def _strip_declaration(text: Iterable[str]) -> InputFile:
+    return InputFile(
+        (chunk if index else DECLARATION.sub("", chunk, count=1)).encode() for index, chunk in enumerate(text)
+    )
 
 
-def _require_statement(tag: str, data: Given) -> None:
+def _require_statement(tag: str, data: InputFile) -> None:
     """Check that the file is a camt.053 message. The root element may be an envelope or have no namespace."""
-    message_type = MESSAGE.search(tag)
+    message_type = MESSAGE_TYPE.search(tag)
     if message_type and message_type[0] in OTHER_MESSAGES:
-        raise Refused(
+        raise MatchingError(
             f"it is {message_type[0]}, {OTHER_MESSAGES[message_type[0]]}: import the end-of-day statement, camt.053"
         )
-    if not (message_type[0] == "camt.053" if message_type else STATEMENTS.encode() in data.start):
-        raise Refused(f"it is {message_type[0] if message_type else 'XML'}, not camt.053")
+    if not (message_type[0] == "camt.053" if message_type else STATEMENT_MESSAGE_TAG.encode() in data.first_chunk):
+        raise MatchingError(f"it is {message_type[0] if message_type else 'XML'}, not camt.053")
 
 
-def _statement(parts: Element, lines: Lines, place: int, wanted: Wanted) -> Statement:
-    location = f"statement {place} ({_text(parts, 'Id')})"
+def _parse_statement(
+    statement_element: Element, lines: ParsedLines, statement_index: int, account_currency: AccountCurrency
+) -> ParsedStatement:
+    location = f"statement {statement_index} ({_get_text(statement_element, 'Id')})"
     balances: dict[str, list[Element]] = {}
-    for balance in parts.findall("Bal"):
-        balances.setdefault(_text(balance, "Tp/CdOrPrtry/Cd") or _text(balance, "Tp/CdOrPrtry/Prtry"), []).append(
-            balance
-        )
-    pages = balances.get(BETWEEN_PAGES, [])
-    opens = next((balances[code][0] for code in OPENS if code in balances), pages[0] if pages else None)
-    closes = next((balances[code][-1] for code in CLOSES if code in balances), pages[-1] if pages else None)
+    for balance in statement_element.findall("Bal"):
+        balances.setdefault(
+            _get_text(balance, "Tp/CdOrPrtry/Cd") or _get_text(balance, "Tp/CdOrPrtry/Prtry"), []
+        ).append(balance)
+    pages = balances.get(INTERIM_BALANCE_CODE, [])
+    opens = next((balances[code][0] for code in OPENING_BALANCE_CODES if code in balances), pages[0] if pages else None)
+    closes = next(
+        (balances[code][-1] for code in CLOSING_BALANCE_CODES if code in balances), pages[-1] if pages else None
+    )
     if opens is None or closes is None:
-        raise Refused(f"{location} has no {'opening' if opens is None else 'closing'} balance")
-    number = _text(parts, "Acct/Id/IBAN") or _text(parts, "Acct/Id/Othr/Id")
+        raise MatchingError(f"{location} has no {'opening' if opens is None else 'closing'} balance")
+    number = _get_text(statement_element, "Acct/Id/IBAN") or _get_text(statement_element, "Acct/Id/Othr/Id")
     try:
-        opening = _amount(opens, f"{location}, opening balance", wanted)
-    except OtherCurrency as mismatch:
-        return of_another(location, number, mismatch)
-    closing = _amount(closes, f"{location}, closing balance", wanted)
-    number_texts = (_text(parts, tag) for tag in NUMBERS)
+        opening = _parse_amount(opens, f"{location}, opening balance", account_currency)
+    except CurrencyMismatch as mismatch:
+        return build_skipped_statement(location, number, mismatch)
+    closing = _parse_amount(closes, f"{location}, closing balance", account_currency)
+    number_texts = (_get_text(statement_element, tag) for tag in SEQUENCE_NUMBER_TAGS)
     sequence = next((int(text) for text in number_texts if text.isdecimal() and len(text) <= NUMBER_DIGITS_MAX), None)
-    day, last_day = _day(opens, "Dt", location), _day(closes, "Dt", location)
-    is_over = _text(opens, "Tp/CdOrPrtry/Cd") == CLOSED_BEFORE and all(line.day > day for line in lines)
-    return Statement(location, number, opening, closing, lines, day, last_day, sequence, is_over)
+    day, last_day = _parse_day_element(opens, "Dt", location), _parse_day_element(closes, "Dt", location)
+    is_over = _get_text(opens, "Tp/CdOrPrtry/Cd") == PREVIOUS_CLOSING_CODE and all(line.day > day for line in lines)
+    return ParsedStatement(location, number, opening, closing, lines, day, last_day, sequence, is_over)
 
 
-def _with_reversals(told: Statement, reversals: Collection[int]) -> Statement:
+def _fix_reversal_signs(statement: ParsedStatement, reversals: Collection[int]) -> ParsedStatement:
     """Return the statement with each reversal signed in the direction that it moves money.
 
     Some banks give the direction of the reversed entry instead. The balances show which convention the file uses.
     """
     if not reversals:
-        return told
-    reversed_total = sum(line.amount for index, line in enumerate(told.lines) if index in reversals)
-    discrepancy = (told.closing or 0) - (told.opening or 0) - sum(line.amount for line in told.lines)
+        return statement
+    reversed_total = sum(line.amount for index, line in enumerate(statement.lines) if index in reversals)
+    discrepancy = (statement.closing or 0) - (statement.opening or 0) - sum(line.amount for line in statement.lines)
     if not reversed_total or discrepancy != -2 * reversed_total:
-        return told
-    lines = Lines(
-        line._replace(amount=-line.amount) if index in reversals else line for index, line in enumerate(told.lines)
+        return statement
+    lines = ParsedLines(
+        line._replace(amount=-line.amount) if index in reversals else line for index, line in enumerate(statement.lines)
     )
-    return told._replace(lines=lines)
+    return statement._replace(lines=lines)
 
 
-def _lines(entry: Element, number: int, statement: int, wanted: Wanted, until: str) -> list[Line]:
+def _parse_entry(
+    entry: Element, number: int, statement: int, account_currency: AccountCurrency, statement_day: str
+) -> list[ParsedLine]:
     """Convert an entry to one line, or to one line per payment if it gives their amounts.
 
     `statement_day` is used if the entry has no date.
     """
     location = f"entry {number} of statement {statement}"
-    if (_text(entry, "Sts/Cd") or _text(entry, "Sts")).upper() not in ("BOOK", ""):
+    if (_get_text(entry, "Sts/Cd") or _get_text(entry, "Sts")).upper() not in ("BOOK", ""):
         return []  # The entry is pending or informational.
-    amount = _amount(entry, location, wanted)
-    day_text = next(filter(None, (_day_in(entry, path) for path in ("BookgDt", "ValDt", *DAYS_OF_PAYMENTS))), until)
+    amount = _parse_amount(entry, location, account_currency)
+    day_text = next(
+        filter(None, (_find_day_text(entry, path) for path in ("BookgDt", "ValDt", *PAYMENT_DATE_PATHS))), statement_day
+    )
     day = _read_day(day_text, location)
-    common = [_text(entry, name) for name in ("NtryRef", "AcctSvcrRef")]
-    common += [_text(element, name) for element in _all(entry, "NtryDtls/Btch") for name in ("PmtInfId", "MsgId")]
-    entry_text = _text(entry, "AddtlNtryInf")
-    details = _all(entry, "NtryDtls/TxDtls")
-    parts = [_part(element, amount, wanted) for element in details] if len(details) > 1 else []
+    common = [_get_text(entry, name) for name in ("NtryRef", "AcctSvcrRef")]
+    common += [
+        _get_text(element, name) for element in _find_all(entry, "NtryDtls/Btch") for name in ("PmtInfId", "MsgId")
+    ]
+    entry_text = _get_text(entry, "AddtlNtryInf")
+    details = _find_all(entry, "NtryDtls/TxDtls")
+    parts = (
+        [_parse_payment_amount(element, amount, account_currency) for element in details] if len(details) > 1 else []
+    )
     if parts and None not in parts and sum(part or 0 for part in parts) == amount:
         return [
-            _line(day, part or 0, [element], common, entry_text) for element, part in zip(details, parts, strict=True)
+            _build_line(day, part or 0, [element], common, entry_text)
+            for element, part in zip(details, parts, strict=True)
         ]
     line, charge_marker = (
-        _line(day, amount, details, common, entry_text),
-        OWN.get(_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd")),
+        _build_line(day, amount, details, common, entry_text),
+        CHARGE_MARKER_BY_CODE.get(_get_text(entry, "BkTxCd/Domn/Fmly/SubFmlyCd")),
     )
-    return [line._replace(own=charge_marker) if charge_marker else line]
+    return [line._replace(charge_marker=charge_marker) if charge_marker else line]
 
 
-def _line(day: date, amount: int, details: list[Element], common: list[str], told: str) -> Line:
-    references, text = _references(details, common), " ".join([*map(_words, details), told]).strip()
-    remitted = [element for detail in details for element in _all(detail, "RmtInf/Strd")]
+def _build_line(day: date, amount: int, details: list[Element], common: list[str], entry_text: str) -> ParsedLine:
+    references, text = (
+        _collect_references(details, common),
+        " ".join([*map(_collect_text, details), entry_text]).strip(),
+    )
+    remitted = [element for detail in details for element in _find_all(detail, "RmtInf/Strd")]
     extra_text = [
-        _text(element) for remittance in remitted for path in MORE_WORDS for element in _all(remittance, path)
+        _get_text(element)
+        for remittance in remitted
+        for path in REMITTANCE_TEXT_PATHS
+        for element in _find_all(remittance, path)
     ]
-    extra_text += [_text(element) for detail in details for element in _all(detail, "Refs/Prtry/Ref")]
-    return Line(
+    extra_text += [_get_text(element) for detail in details for element in _find_all(detail, "Refs/Prtry/Ref")]
+    return ParsedLine(
         day,
         amount,
         references,
         " ".join([text, *extra_text]).strip(),
-        before=(references, text) if extra_text else None,
+        legacy_fields=(references, text) if extra_text else None,
     )
 
 
-def _part(detail: Element, total: int, wanted: Wanted) -> int | None:
+def _parse_payment_amount(detail: Element, total: int, account_currency: AccountCurrency) -> int | None:
     """Return the signed amount of one payment within an entry, or None if it is not given in the account's currency."""
     for path in ("Amt", "AmtDtls/TxAmt/Amt"):
         element = _find(detail, path)
-        if element is not None and element.get("Ccy") == wanted.currency:
+        if element is not None and element.get("Ccy") == account_currency.currency:
             try:
-                units = units_of(element.text or "", wanted.scale)
+                units = parse_units(element.text or "", account_currency.scale)
             except ValueError:
                 return None
-            side = _text(detail, "CdtDbtInd").upper()
+            side = _get_text(detail, "CdtDbtInd").upper()
             return -units if side == "DBIT" or (not side and total < 0) else units
     return None
 
 
-def _references(details: list[Element], common: list[str]) -> tuple[str, ...]:
+def _collect_references(details: list[Element], common: list[str]) -> tuple[str, ...]:
     refs_by_detail = [
-        {element.tag: _text(element) for element in refs} for detail in details for refs in detail.findall("Refs")
+        {element.tag: _get_text(element) for element in refs} for detail in details for refs in detail.findall("Refs")
     ]
-    references = [refs[name] for name in REFERENCES for refs in refs_by_detail if name in refs]
-    references += [_text(element) for detail in details for element in _all(detail, "RmtInf/Strd/CdtrRefInf/Ref")]
+    references = [refs[name] for name in REFERENCE_TAGS for refs in refs_by_detail if name in refs]
+    references += [
+        _get_text(element) for detail in details for element in _find_all(detail, "RmtInf/Strd/CdtrRefInf/Ref")
+    ]
     return tuple(
-        dict.fromkeys(reference for reference in [*references, *common] if reference.upper() not in NO_REFERENCE)
+        dict.fromkeys(
+            reference for reference in [*references, *common] if reference.upper() not in REFERENCE_PLACEHOLDERS
+        )
     )
 
 
-def _words(detail: Element) -> str:
-    messages = [_text(element) for element in _all(detail, "RmtInf/Ustrd")]
-    parties = [element for role in ("Dbtr", "Cdtr") for element in _all(detail, f"RltdPties/{role}")]
-    names = [_text(element, path) for element in parties for path in ("Nm", "Pty/Nm")]
-    return " ".join(text for text in [*messages, *names, _text(detail, "AddtlTxInf")] if text)
+def _collect_text(detail: Element) -> str:
+    messages = [_get_text(element) for element in _find_all(detail, "RmtInf/Ustrd")]
+    parties = [element for role in ("Dbtr", "Cdtr") for element in _find_all(detail, f"RltdPties/{role}")]
+    names = [_get_text(element, path) for element in parties for path in ("Nm", "Pty/Nm")]
+    return " ".join(text for text in [*messages, *names, _get_text(detail, "AddtlTxInf")] if text)
 
 
-def _amount(parent: Element, where: str, wanted: Wanted) -> int:
+def _parse_amount(parent: Element, location: str, account_currency: AccountCurrency) -> int:
     """Return the signed amount of a balance or an entry, in minor units."""
-    amount, side = _find(parent, "Amt"), _text(parent, "CdtDbtInd").upper()
+    amount, side = _find(parent, "Amt"), _get_text(parent, "CdtDbtInd").upper()
     if amount is None or side not in ("CRDT", "DBIT"):
-        raise Refused(f"{where} has no amount with its side")
-    require_currency(amount.get("Ccy", ""), wanted, where)
+        raise MatchingError(f"{location} has no amount with its side")
+    require_currency(amount.get("Ccy", ""), account_currency, location)
     try:
-        units = units_of(_text(amount).removeprefix("+"), wanted.scale)
+        units = parse_units(_get_text(amount).removeprefix("+"), account_currency.scale)
     except ValueError as error:
-        raise Refused(f"{where}: {error}") from error
+        raise MatchingError(f"{location}: {error}") from error
     return units if side == "CRDT" else -units
 
 
-def _day(parent: Element, name: str, where: str) -> date:
-    return _read_day(_day_in(parent, name), where)
+def _parse_day_element(parent: Element, name: str, location: str) -> date:
+    return _read_day(_find_day_text(parent, name), location)
 
 
-def _day_in(parent: Element, name: str) -> str:
-    return _text(parent, f"{name}/Dt") or _text(parent, f"{name}/DtTm") or _text(parent, name)
+def _find_day_text(parent: Element, name: str) -> str:
+    return _get_text(parent, f"{name}/Dt") or _get_text(parent, f"{name}/DtTm") or _get_text(parent, name)
 
 
-def _read_day(text: str, where: str) -> date:
+def _read_day(text: str, location: str) -> date:
     try:
-        return day_of(text)
+        return parse_day(text)
     except ValueError as error:
-        raise Refused(f"{where}: {error}") from error
+        raise MatchingError(f"{location}: {error}") from error
 
 
 @cache
-def _names(path: str) -> list[str]:
+def _split_path(path: str) -> list[str]:
     return path.split("/")
 
 
 def _find(parent: Element, path: str) -> Element | None:
     """Return the first element at a path. The lookup goes one tag at a time, because ElementTree does that in C."""
-    for name in _names(path):
+    for name in _split_path(path):
         element = parent.find(name)
         if element is None:
             return None
@@ -360,14 +389,14 @@ def _find(parent: Element, path: str) -> Element | None:
     return parent
 
 
-def _all(parent: Element, path: str) -> list[Element]:
+def _find_all(parent: Element, path: str) -> list[Element]:
     """Return all elements at a path."""
     elements = [parent]
-    for name in _names(path):
+    for name in _split_path(path):
         elements = [element for ancestor in elements for element in ancestor.findall(name)]
     return elements
 
 
-def _text(parent: Element, path: str = "") -> str:
+def _get_text(parent: Element, path: str = "") -> str:
     element = _find(parent, path) if path else parent
-    return "" if element is None or not element.text else clean(element.text)
+    return "" if element is None or not element.text else normalize_whitespace(element.text)

@@ -11,84 +11,84 @@ from itertools import islice
 from typing import Any, Final, NamedTuple
 
 from apps.matching.amounts import CURRENCIES
-from apps.matching.decoding import Text, last_of, lines_of_text, pieces_of, start_of
-from apps.matching.lines import Refused, clean
+from apps.matching.decoding import FileText, get_first_chunk, get_last_character, split_into_chunks, split_into_lines
+from apps.matching.lines import MatchingError, normalize_whitespace
 
 SEPARATORS: Final = ",;\t|"
 HEADER_ROWS_MAX: Final = 30
 """Number of leading rows that are searched for the header row."""
-CELLS_KEPT: Final = 1000
+CELL_CACHE_SIZE: Final = 1000
 """Size of the cache that lets rows share the strings of common cells."""
-CUT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?:\.[0-9]+)?")
+SPLIT_AMOUNT: Final = re.compile(r"[0-9]+(?:\.[0-9]{3})*,[0-9]{1,2}|[0-9]{1,3},[0-9]{3}(?:\.[0-9]+)?")
 """Matches two adjacent cells that may be one amount that was split at an unquoted comma."""
 WITH_CENTS: Final = re.compile(r".*(?:,[0-9]{2}|,[0-9]{3}\.[0-9]+)")
 DAY: Final = re.compile(r"(?:[0-9]{1,4}[./-][0-9]{1,2}[./-][0-9]{2,4}|20[0-9]{6})(?:[ T][0-9:]+.*)?")
-HEADING: Final = re.compile(r"(?i:\bin |\ben |\(|(?:currency|währung|devise|valuta)\W+)([A-Z]{3})\b")
+HEADING_CURRENCY: Final = re.compile(r"(?i:\bin |\ben |\(|(?:currency|währung|devise|valuta)\W+)([A-Z]{3})\b")
 """Matches a currency named in the text above the header row."""
 
 
-class Titles(NamedTuple):
+class HeaderRow(NamedTuple):
     """A candidate for the header row of a CSV file."""
 
     separator: str
     number: int
     """The row's index in the file, starting at 0."""
     cells: list[str]
-    below: list[list[str]]
+    sample_rows: list[list[str]]
     """The first non-empty rows below the header."""
 
 
-class Row(NamedTuple):
+class CsvRow(NamedTuple):
     """A data row of a CSV file."""
 
-    place: int
+    line_number: int
     """The row's line number in the file."""
     cells: tuple[str, ...]
     """The cells of the selected columns."""
-    places: Mapping[str, int]
+    index_by_title: Mapping[str, int]
     """The index into `cells` for each lower-case title. All rows share this mapping."""
     length: int
     """The number of cells in the original row, including empty cells beyond the last title."""
-    word: str = ""
+    label: str = ""
     """The first of the searched labels that equals one of the row's cells, or empty."""
 
     def cell(self, title: str) -> str:
         """Return the cell under a title, or an empty string if there is no such column."""
-        index = self.places.get(title.lower())
+        index = self.index_by_title.get(title.lower())
         return "" if index is None else self.cells[index]
 
 
-def possible_titles(text: Text) -> Iterator[Titles]:
+def list_header_candidates(text: FileText) -> Iterator[HeaderRow]:
     """Yield each leading row, split with each possible separator, as a header candidate.
 
     Raise `MatchingError` for invalid CSV.
     """
-    head = "\n".join(start_of(text).splitlines()[:HEADER_ROWS_MAX])
+    head = "\n".join(get_first_chunk(text).splitlines()[:HEADER_ROWS_MAX])
     for separator in SEPARATORS:
-        rows = list(_read(csv.reader(io.StringIO(head), delimiter=separator)))
+        rows = list(_read_csv_rows(csv.reader(io.StringIO(head), delimiter=separator)))
         cells = [[cell.strip() for cell in row] for _, row in rows]
         for number, row in enumerate(cells):
-            yield Titles(separator, number, row, [later_row for later_row in cells[number + 1 :] if any(later_row)])
+            yield HeaderRow(separator, number, row, [later_row for later_row in cells[number + 1 :] if any(later_row)])
 
 
-def require_heading(text: Text, found: Titles, currency: str) -> None:
+def require_heading_currency(text: FileText, header: HeaderRow, currency: str) -> None:
     """Raise `MatchingError` if the text above the header row names currencies, but not this one."""
-    named = CURRENCIES.intersection(HEADING.findall("\n".join(islice(lines_of_text(text), found.number))))
+    named = CURRENCIES.intersection(HEADING_CURRENCY.findall("\n".join(islice(split_into_lines(text), header.number))))
     if named and currency.upper() not in named:
-        raise Refused(f"its heading says {min(named)}, and the accounts are in {currency}")
+        raise MatchingError(f"its heading says {min(named)}, and the accounts are in {currency}")
 
 
-def rows_below(
-    text: Text,
-    found: Titles,
+def read_data_rows(
+    text: FileText,
+    header: HeaderRow,
     titles: Sequence[str],
-    tidy: Callable[[str], str] = clean,
+    tidy: Callable[[str], str] = normalize_whitespace,
     *,
-    may_lack: bool = False,
+    allow_short_last_row: bool = False,
     only: Collection[str] | None = None,
-    dated: str | None = None,
-    words: frozenset[str] = frozenset(),
-) -> Iterator[Row]:
+    date_title: str | None = None,
+    labels: frozenset[str] = frozenset(),
+) -> Iterator[CsvRow]:
     """Yield the non-empty rows below the header. Raise `MatchingError` if the file is malformed.
 
     - `allow_short_last_row`: accept a last row with missing cells instead of treating the file as truncated.
@@ -96,36 +96,42 @@ def rows_below(
     - `date_title`: the title of the date column, which is used to detect stray quotes.
     - `labels`: lower-case labels to search for in all cells.
     """
-    lines = (line for chunk in pieces_of(text) for line in io.StringIO(chunk, newline=""))
-    reader = csv.reader(lines, delimiter=found.separator, strict=True)
+    lines = (line for chunk in split_into_chunks(text) for line in io.StringIO(chunk, newline=""))
+    reader = csv.reader(lines, delimiter=header.separator, strict=True)
     columns = {title: index for index, title in enumerate(titles) if only is None or title in only}
     index_by_title = {title: index for index, title in enumerate(columns)}
-    tidy = lru_cache(CELLS_KEPT)(tidy)
-    is_complete = may_lack or last_of(text) in ("\n", "\r")
+    tidy = lru_cache(CELL_CACHE_SIZE)(tidy)
+    is_complete = allow_short_last_row or get_last_character(text) in ("\n", "\r")
     line_number, cells = 0, list[str]()
-    for number, (line_number, cells) in enumerate(_read(reader)):
-        if number <= found.number or not any(map(str.strip, cells)):
+    for number, (line_number, cells) in enumerate(_read_csv_rows(reader)):
+        if number <= header.number or not any(map(str.strip, cells)):
             continue
         if len(cells) > len(titles) and any(cells[len(titles) :]):
-            raise Refused(f"line {line_number} has more cells than there are titles: is a text without quotes?")
-        if dated in columns and "\n" in "".join(cells) and _has_rows(cells, found.separator, columns[dated]):
-            raise Refused(f"line {line_number} ends a cell that has other rows in it: remove the quote that begins it")
+            raise MatchingError(f"line {line_number} has more cells than there are titles: is a text without quotes?")
+        if (
+            date_title in columns
+            and "\n" in "".join(cells)
+            and _has_swallowed_rows(cells, header.separator, columns[date_title])
+        ):
+            raise MatchingError(
+                f"line {line_number} ends a cell that has other rows in it: remove the quote that begins it"
+            )
         selected = [tidy(cells[index]) if index < len(cells) else "" for index in columns.values()]
-        label = min(words.intersection(cell.strip(" :").lower() for cell in cells), default="") if words else ""
-        yield Row(line_number, tuple(selected), index_by_title, len(cells), label)
+        label = min(labels.intersection(cell.strip(" :").lower() for cell in cells), default="") if labels else ""
+        yield CsvRow(line_number, tuple(selected), index_by_title, len(cells), label)
     if not is_complete and len(cells) < len(titles):
-        raise Refused(f"line {line_number} ends within a row: the file is truncated")
+        raise MatchingError(f"line {line_number} ends within a row: the file is truncated")
 
 
-def _has_rows(cells: Sequence[str], separator: str, dated: int) -> bool:
+def _has_swallowed_rows(cells: Sequence[str], separator: str, date_title: int) -> bool:
     """Return whether a stray quote has swallowed other rows into a cell, recognized by a date in the date column's
     position.
     """
     within = ((index, line.split(separator)) for index, cell in enumerate(cells) for line in cell.splitlines()[1:])
-    return any(len(row) > max(index, dated, 1) and DAY.fullmatch(row[dated]) for index, row in within)
+    return any(len(row) > max(index, date_title, 1) and DAY.fullmatch(row[date_title]) for index, row in within)
 
 
-class Commas:
+class SplitAmountDetector:
     """Detects amounts that were split at an unquoted comma, as when `1,234.50` is read as the amount 1 and a
     reference.
     """
@@ -136,41 +142,41 @@ class Commas:
         `has_numbers` says whether the next column is known to hold numbers.
         """
         self._amount = amount
-        self.behind, self._shortest = titles[titles.index(amount) + 1], len(titles)
-        self._longest: Row | None = None
-        self._with_cents: Row | None = None
+        self.next_title, self._shortest = titles[titles.index(amount) + 1], len(titles)
+        self._longest: CsvRow | None = None
+        self._with_cents: CsvRow | None = None
         """The first row that may be split and whose second part looks like cents."""
         self._has_numbers = has_numbers
         """Whether the next column holds a number that cannot be part of an amount."""
 
-    def see(self, row: Row) -> None:
+    def observe(self, row: CsvRow) -> None:
         """Examine the next row."""
-        joined = self._both(row)
+        joined = self._join_cells(row)
         self._shortest = min(self._shortest, row.length)
-        if not CUT.fullmatch(joined):
-            self._has_numbers |= row.cell(self.behind).replace(".", "").isdecimal()
+        if not SPLIT_AMOUNT.fullmatch(joined):
+            self._has_numbers |= row.cell(self.next_title).replace(".", "").isdecimal()
             return
         if self._longest is None or row.length > self._longest.length:
             self._longest = row
-        self._has_numbers |= len(row.cell(self.behind)) == 1  # A single digit is probably a row counter.
+        self._has_numbers |= len(row.cell(self.next_title)) == 1  # A single digit is probably a row counter.
         if self._with_cents is None and WITH_CENTS.fullmatch(joined):
             self._with_cents = row
 
-    def require_whole(self) -> None:
+    def require_no_split_amount(self) -> None:
         """Raise `MatchingError` if a row that may be split is longer than other rows, or has cents in a column without
         numbers.
         """
         is_longer = self._longest is not None and self._longest.length > self._shortest
         row = self._longest if is_longer else None if self._has_numbers else self._with_cents
         if row is not None:
-            reason = f"line {row.place}: {self._both(row)} could be one amount, or two cells"
-            raise Refused(f"{reason}: put it in quotes if it is one, and give all amounts decimals")
+            reason = f"line {row.line_number}: {self._join_cells(row)} could be one amount, or two cells"
+            raise MatchingError(f"{reason}: put it in quotes if it is one, and give all amounts decimals")
 
-    def _both(self, row: Row) -> str:
-        return f"{row.cell(self._amount)},{row.cell(self.behind)}"
+    def _join_cells(self, row: CsvRow) -> str:
+        return f"{row.cell(self._amount)},{row.cell(self.next_title)}"
 
 
-def _read(reader: Any) -> Iterator[tuple[int, list[str]]]:
+def _read_csv_rows(reader: Any) -> Iterator[tuple[int, list[str]]]:
     """Yield each row with the number of the line on which it ends."""
     try:
         for cells in reader:
@@ -178,5 +184,5 @@ def _read(reader: Any) -> Iterator[tuple[int, list[str]]]:
     except csv.Error as error:
         if "field limit" in str(error):
             reason = f"a cell has more than {csv.field_size_limit()} characters: is a quote not closed?"
-            raise Refused(f"line {reader.line_num}: {reason}") from error
-        raise Refused(f"line {reader.line_num}: {error}") from error
+            raise MatchingError(f"line {reader.line_num}: {reason}") from error
+        raise MatchingError(f"line {reader.line_num}: {error}") from error

@@ -6,34 +6,36 @@ from datetime import date
 from functools import lru_cache
 from typing import Final
 
-ORDERS: Final = ("dmy", "mdy")
-DAYS_KEPT: Final = 1000
+DATE_ORDERS: Final = ("dmy", "mdy")
+DATE_CACHE_SIZE: Final = 1000
 """Size of the cache of parsed dates. Most rows of a file share a few dates."""
 _ISO: Final = re.compile(r"([0-9]{4})([-/.]?)([0-9]{1,2})\2([0-9]{1,2})(?:[ T].*|Z|[+-][0-9]{2}:[0-9]{2})?", re.ASCII)
 """Matches a year-first date, which in XML may have a time zone."""
-_LATE_YEAR: Final = re.compile(r"([0-9]{1,2})([-/.])([0-9]{1,2})\2([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII)
+_YEAR_LAST: Final = re.compile(r"([0-9]{1,2})([-/.])([0-9]{1,2})\2([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII)
 _DOTTED: Final = re.compile(r"([0-9]{1,4})(?:\. ?|年)([0-9]{1,2})(?:\. ?|月)([0-9]{1,4})[.日]?", re.ASCII)
 """Matches dates such as `13. 1. 2027` and `2027.01.13.`."""
-_NAMED: Final = re.compile(r"([0-9]{1,2})[- .]+([A-Za-z]{3,9})[- .,]+([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII)
+_DAY_THEN_MONTH_NAME: Final = re.compile(
+    r"([0-9]{1,2})[- .]+([A-Za-z]{3,9})[- .,]+([0-9]{4}|[0-9]{2})(?:[ ,T].*)?", re.ASCII
+)
 _MONTH_FIRST: Final = re.compile(r"([A-Za-z]{3,9})[- .]+([0-9]{1,2}),? +([0-9]{4})(?:[ ,T].*)?", re.ASCII)
-_NAMES: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
-_MONTHS: Final = len(_NAMES)
+_MONTH_NAMES: Final = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
+_MONTHS: Final = len(_MONTH_NAMES)
 _CENTURY: Final = 2000
 
 
-@lru_cache(DAYS_KEPT)
-def day_of(text: str, order: str = "dmy") -> date:
+@lru_cache(DATE_CACHE_SIZE)
+def parse_day(text: str, order: str = "dmy") -> date:
     """Parse the date in a date or timestamp. Raise `ValueError` with a message for the user if it is invalid."""
-    bare = _bare(text)
+    bare = _normalize_dotted(text)
     if iso := _ISO.fullmatch(bare):
         year, month, day = int(iso[1]), int(iso[3]), int(iso[4])
-    elif year_last := _LATE_YEAR.fullmatch(bare):
-        first, second, year = int(year_last[1]), int(year_last[3]), _year(year_last[4])
+    elif year_last := _YEAR_LAST.fullmatch(bare):
+        first, second, year = int(year_last[1]), int(year_last[3]), _parse_year(year_last[4])
         is_month_first = order == "mdy" and year_last[2] != "."
         month, day = (first, second) if is_month_first else (second, first)
-    elif month_name := _NAMED.fullmatch(bare) or _MONTH_FIRST.fullmatch(bare):
+    elif month_name := _DAY_THEN_MONTH_NAME.fullmatch(bare) or _MONTH_FIRST.fullmatch(bare):
         number, name = (month_name[1], month_name[2]) if month_name[1].isdigit() else (month_name[2], month_name[1])
-        month, day, year = _month(name, text), int(number), _year(month_name[3])
+        month, day, year = _parse_month(name, text), int(number), _parse_year(month_name[3])
     else:
         raise ValueError(f"{text!r} is not a date")
     try:
@@ -42,22 +44,22 @@ def day_of(text: str, order: str = "dmy") -> date:
         raise ValueError(f"{text!r} is not a date: {error}") from error
 
 
-def _bare(text: str) -> str:
+def _normalize_dotted(text: str) -> str:
     dotted = _DOTTED.match(text := text.strip())
     return ".".join(dotted.groups()) + text[dotted.end() :] if dotted else text
 
 
-def _year(text: str) -> int:
+def _parse_year(text: str) -> int:
     return int(text) + (_CENTURY if len(text) == 2 else 0)
 
 
-def _month(name: str, text: str) -> int:
-    if name[:3].lower() not in _NAMES:
+def _parse_month(name: str, text: str) -> int:
+    if name[:3].lower() not in _MONTH_NAMES:
         raise ValueError(f"{text!r} has the month {name}: only numbers and English names are known")
-    return _NAMES.index(name[:3].lower()) + 1
+    return _MONTH_NAMES.index(name[:3].lower()) + 1
 
 
-def day_order(texts: Iterable[str]) -> str | None:
+def detect_date_order(texts: Iterable[str]) -> str | None:
     """Return "dmy" or "mdy" for the dates of one file, or None if they fit both orders.
 
     A date with dots always has the day first. Raise `ValueError` if two dates need different orders.
@@ -65,7 +67,7 @@ def day_order(texts: Iterable[str]) -> str | None:
     example_by_order: dict[str, str] = {}
     is_ambiguous = False
     for text in texts:
-        year_last = _LATE_YEAR.fullmatch(_bare(text))
+        year_last = _YEAR_LAST.fullmatch(_normalize_dotted(text))
         if year_last is None or year_last[2] == ".":
             continue
         first, second = int(year_last[1]), int(year_last[3])

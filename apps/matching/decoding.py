@@ -7,8 +7,8 @@ from itertools import chain
 from pathlib import PurePath
 from typing import Final
 
-from apps.matching.input_files import PIECE_BYTES, Given
-from apps.matching.lines import Refused
+from apps.matching.input_files import CHUNK_BYTES, InputFile
+from apps.matching.lines import MatchingError
 
 BOMS: Final = (
     (codecs.BOM_UTF8, "utf-8-sig"),
@@ -17,18 +17,18 @@ BOMS: Final = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-PACKED: Final = {
+BINARY_FORMAT_MESSAGES: Final = {
     b"PK\x03\x04": "an Excel workbook or a ZIP archive: save it as CSV, or unpack it",
     b"\xd0\xcf\x11\xe0": "an old Excel workbook: save it as CSV",
     b"%PDF": "a PDF: ask for camt.053, MT940 or CSV",
     b"\x1f\x8b": "compressed with gzip: unpack it",
 }
-ENDS: Final = "\x1a\0"
+TRAILING_PADDING: Final = "\x1a\0"
 """Characters that old programs append after the last line."""
-PIECE_CHARACTERS: Final = 1 << 16
+CHUNK_CHARACTERS: Final = 1 << 16
 CAMT, MT940, BAI2, CSV = "camt.053", "MT940", "BAI2", "CSV"
-MT940_BEGINS: Final = re.compile(r"\{[14]:|:[0-9]{2}[A-Z]?:|:940:")
-NAMED: Final = {
+MT940_START: Final = re.compile(r"\{[14]:|:[0-9]{2}[A-Z]?:|:940:")
+FORMAT_BY_EXTENSION: Final = {
     ".xml": CAMT,
     ".camt": CAMT,
     ".sta": MT940,
@@ -42,7 +42,7 @@ NAMED: Final = {
 """The format that each file extension implies. Other extensions, such as .txt, allow any format."""
 
 
-def format_of(name: str, start: str) -> str:
+def detect_format(name: str, start: str) -> str:
     """Return the format that the start of a file shows.
 
     Raise `MatchingError` if the file's extension implies another.
@@ -52,42 +52,42 @@ def format_of(name: str, start: str) -> str:
         detected = CAMT
     elif text.startswith("01,"):
         detected = BAI2
-    elif MT940_BEGINS.match(text) or "\n:61:" in start or "\n:60F:" in start:
+    elif MT940_START.match(text) or "\n:61:" in start or "\n:60F:" in start:
         detected = MT940
     else:
         detected = CSV
-    implied = NAMED.get(PurePath(name).suffix.lower(), detected)
+    implied = FORMAT_BY_EXTENSION.get(PurePath(name).suffix.lower(), detected)
     if implied != detected:
-        raise Refused(f"its name says {implied} and its content {detected}: rename it, or use the right file")
+        raise MatchingError(f"its name says {implied} and its content {detected}: rename it, or use the right file")
     return detected
 
 
-class Decoded:
+class DecodedText:
     """A file's text, decoded one chunk at a time, because the whole text could take four times the file's size."""
 
-    def __init__(self, data: Given, encoding: str) -> None:
+    def __init__(self, data: InputFile, encoding: str) -> None:
         """Check that the data decodes.
 
         Raise `UnicodeError` with the number of the first bad line, or `LookupError` for an unknown encoding.
         """
         self._data, self._encoding = data, encoding
-        self.length, self.last, self.is_blank = 0, "", True
+        self.length, self.last_character, self.is_blank = 0, "", True
         """The text's length, last character and blankness, ignoring `TRAILING_PADDING`."""
         seen = 0
-        for chunk in self._decoded():
-            if bare := chunk.rstrip(ENDS):
-                self.length, self.last = seen + len(bare), bare[-1]
+        for chunk in self._decode_chunks():
+            if bare := chunk.rstrip(TRAILING_PADDING):
+                self.length, self.last_character = seen + len(bare), bare[-1]
                 self.is_blank &= bare.isspace()
             seen += len(chunk)
 
     def __iter__(self) -> Iterator[str]:
         """Yield the text in chunks, which may end in the middle of a line."""
         remaining = self.length
-        for chunk in self._decoded():
+        for chunk in self._decode_chunks():
             yield chunk[:remaining]
             remaining -= min(remaining, len(chunk))
 
-    def _decoded(self) -> Iterator[str]:
+    def _decode_chunks(self) -> Iterator[str]:
         b"a".decode(self._encoding, "ignore")  # Rejects codecs that are not text encodings.
         decoder, line = codecs.getincrementaldecoder(self._encoding)(), 1
         for chunk in chain(self._data, [None]):
@@ -100,42 +100,42 @@ class Decoded:
             yield text
 
 
-Text = str | Decoded
+FileText = str | DecodedText
 
 
-def text_of(data: Given, encoding: str | None = None) -> Decoded:
+def decode_file(data: InputFile, encoding: str | None = None) -> DecodedText:
     """Decode a file. Raise `MatchingError` if it is empty or binary, or if its code page would have to be guessed."""
-    first = data.start
-    for start, description in PACKED.items():
+    first = data.first_chunk
+    for start, description in BINARY_FORMAT_MESSAGES.items():
         if first.startswith(start):
-            raise Refused(f"it is {description}")
-    bom_encoding = marked(first)
+            raise MatchingError(f"it is {description}")
+    bom_encoding = detect_bom(first)
     is_explicit = encoding and encoding.lower().replace("-", "") != "utf16"  # "utf-16" does not give the byte order.
-    chosen = bom_encoding or (is_explicit and encoding) or _unmarked(first)
+    chosen = bom_encoding or (is_explicit and encoding) or _guess_encoding(first)
     try:
-        text = Decoded(data, chosen)
+        text = DecodedText(data, chosen)
     except LookupError as error:
-        raise Refused(f"there is no encoding {chosen}") from error
+        raise MatchingError(f"there is no encoding {chosen}") from error
     except UnicodeError as error:
         if bom_encoding or encoding:
-            raise Refused(f"line {error} is not {chosen}: the file is damaged, or in another encoding") from error
-        raise Refused(f"line {error} is not UTF-8: name its code page, such as --encoding cp1252") from error
+            raise MatchingError(f"line {error} is not {chosen}: the file is damaged, or in another encoding") from error
+        raise MatchingError(f"line {error} is not UTF-8: name its code page, such as --encoding cp1252") from error
     if text.is_blank:
-        raise Refused("it is empty")
+        raise MatchingError("it is empty")
     return text
 
 
-def start_of(text: Text) -> str:
+def get_first_chunk(text: FileText) -> str:
     """Return the first chunk of a text."""
-    return text[:PIECE_BYTES] if isinstance(text, str) else next(iter(text))
+    return text[:CHUNK_BYTES] if isinstance(text, str) else next(iter(text))
 
 
-def last_of(text: Text) -> str:
+def get_last_character(text: FileText) -> str:
     """Return the last character of a text."""
-    return text[-1:] if isinstance(text, str) else text.last
+    return text[-1:] if isinstance(text, str) else text.last_character
 
 
-def pieces_of(text: Text) -> Iterator[str]:
+def split_into_chunks(text: FileText) -> Iterator[str]:
     """Yield a text in chunks that end at a line end, because a list of all lines would take several times the
     memory.
     """
@@ -143,7 +143,7 @@ def pieces_of(text: Text) -> Iterator[str]:
     for chunk in [text] if isinstance(text, str) else text:
         buffer, start = buffer + chunk, 0
         terminator = "\n" if "\n" in buffer else "\r"
-        while end := buffer.find(terminator, start + PIECE_CHARACTERS, -1) + 1:  # A final \r may be half of \r\n.
+        while end := buffer.find(terminator, start + CHUNK_CHARACTERS, -1) + 1:  # A final \r may be half of \r\n.
             yield buffer[start:end]
             start = end
         buffer = buffer[start:]
@@ -151,22 +151,22 @@ def pieces_of(text: Text) -> Iterator[str]:
         yield buffer
 
 
-def lines_of_text(text: Text) -> Iterator[str]:
+def split_into_lines(text: FileText) -> Iterator[str]:
     """Yield the lines of a text without their terminators."""
-    return (line for chunk in pieces_of(text) for line in chunk.splitlines())
+    return (line for chunk in split_into_chunks(text) for line in chunk.splitlines())
 
 
-def marked(data: bytes) -> str | None:
+def detect_bom(data: bytes) -> str | None:
     """Return the encoding that a byte-order mark indicates, or None if there is no mark."""
     return next((name for mark, name in BOMS if data.startswith(mark)), None)
 
 
-def encoding_of(start: bytes) -> str:
+def detect_encoding(start: bytes) -> str:
     """Return the Unicode encoding that the first bytes of a file suggest."""
-    return marked(start) or _unmarked(start)
+    return detect_bom(start) or _guess_encoding(start)
 
 
-def _unmarked(data: bytes) -> str:
+def _guess_encoding(data: bytes) -> str:
     """Guess the encoding of text without a byte-order mark. In UTF-16, every second byte of Latin text is zero."""
     start = data[:200]
     if start.count(0) * 3 > len(start):

@@ -11,32 +11,32 @@ from datetime import date, timedelta
 from itertools import accumulate, chain, zip_longest
 from typing import Final, NamedTuple
 
-from apps.matching.amounts import counted_number
+from apps.matching.amounts import normalize_counter
 from apps.matching.lines import (
-    Kind,
-    Line,
-    Refused,
-    Statement,
-    Stored,
-    Wanted,
-    digest_of,
-    is_of_bank,
-    numbered,
-    numbered_in,
-    stored,
+    AccountCurrency,
+    LineKind,
+    MatchingError,
+    ParsedLine,
+    ParsedStatement,
+    StoredLine,
+    assign_ids_per_statement,
+    assign_line_ids,
+    hash_line,
+    is_bank_line,
+    to_stored_line,
 )
-from apps.matching.ordering import Numbered, next_of
+from apps.matching.ordering import StatementNumber, find_next_statements
 from postingengine.ids import ID_BYTES, custom
 
 
-def new_lines(
+def find_new_lines(
     account: bytes,
-    statements: Sequence[Statement],
-    known: Sequence[Stored],
-    wanted: Wanted,
-    gone: Collection[bytes] = (),
-    numbers: Collection[Numbered] = (),
-) -> list[Stored]:
+    statements: Sequence[ParsedStatement],
+    imported: Sequence[StoredLine],
+    account_currency: AccountCurrency,
+    withdrawn: Collection[bytes] = (),
+    numbers: Collection[StatementNumber] = (),
+) -> list[StoredLine]:
     """Return the file's lines that the statement ledger does not have yet, in file order and with ids.
 
     Normally a line counts as imported if the ledger has as many identical lines on that day. If a bank issues several
@@ -46,18 +46,20 @@ def new_lines(
     Raise `MatchingError` if a statement is missing between the imported lines and the file.
     """
     opening, closing = statements[0].opening, statements[-1].closing
-    ids = {stored_line.id for stored_line in known}
+    ids = {stored_line.id for stored_line in imported}
     if opening is None or closing is None:
-        lines = lines_in(statements)
-        new = _lacking(account, lines, known)
-        _require_same_batches(account, lines, new, known)
-        return numbered(account, new, ids, gone)
-    bank_lines = [stored_line for stored_line in known if is_of_bank(stored_line)]
+        lines = list_lines(statements)
+        new = _drop_imported(account, lines, imported)
+        _require_same_batches(account, lines, new, imported)
+        return assign_line_ids(account, new, ids, withdrawn)
+    bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
     if not bank_lines:
-        return numbered(account, chain(opening_of(statements[0]), each_line(statements)), ids, gone)
-    running_balances = held_by(bank_lines)
-    if later := next_of(statements, numbers):
-        numbered_lines = counted_lines(account, later, gone)
+        return assign_line_ids(
+            account, chain(build_opening_lines(statements[0]), iterate_lines(statements)), ids, withdrawn
+        )
+    running_balances = compute_running_balances(bank_lines)
+    if later := find_next_statements(statements, numbers):
+        numbered_lines = list_numbered_lines(account, later, withdrawn)
         # An interrupted import is being retried.
         new = [stored_line for stored_line in numbered_lines if stored_line.id not in ids]
         balance_before = (
@@ -65,37 +67,44 @@ def new_lines(
             - sum(stored_line.amount for stored_line in numbered_lines)
             + sum(stored_line.amount for stored_line in new)
         )
-        if balance_before == later[0].opening and not _tells_again(
+        if balance_before == later[0].opening and not _repeats_past_days(
             account, later[0], numbered_lines, bank_lines, max(numbers)
         ):
             return new
-    lines = lines_in(statements)
+    lines = list_lines(statements)
     # The lines may have been posted in a different order.
-    for index in (*places_of(lines, bank_lines, running_balances, opening), 0):
-        new = _lacking(account, lines, bank_lines[index:])
+    for index in (*find_start_indexes(lines, bank_lines, running_balances, opening), 0):
+        new = _drop_imported(account, lines, bank_lines[index:])
         fits = (
             running_balances[-1] + sum(stored_line.amount for stored_line in new) == closing
             if new
-            else _is_past(running_balances, opening, closing)
+            else _had_balances(running_balances, opening, closing)
         )
         is_late = opening == closing and len(new) == len(lines)
-        if fits or (is_late and _is_between(new, bank_lines, running_balances, opening)):
-            return numbered(account, new, ids, gone)
-    reason = f"{statements[0].name} opens with {wanted.shown(opening)}, and the last one that was matched closed with"
+        if fits or (is_late and _fits_between_lines(new, bank_lines, running_balances, opening)):
+            return assign_line_ids(account, new, ids, withdrawn)
+    reason = (
+        f"{statements[0].name} opens with {account_currency.format_amount(opening)}, and the last one "
+        "that was matched closed with"
+    )
     advice = "a statement is missing in between, or this one is older than the first"
     if lines and any(
         index < len(bank_lines) and bank_lines[index].day == lines[0].day
-        for index in places_of(lines, bank_lines, running_balances, opening)
+        for index in find_start_indexes(lines, bank_lines, running_balances, opening)
     ):
         advice = (
             f"other lines of {lines[0].day} were imported from that balance on: --forget their file, or "
             "export from a later date"
         )
-    raise Refused(f"{reason} {wanted.shown(running_balances[-1])}: {advice}")
+    raise MatchingError(f"{reason} {account_currency.format_amount(running_balances[-1])}: {advice}")
 
 
-def _tells_again(
-    account: bytes, first: Statement, lines: Sequence[Stored], banks: Iterable[Stored], last: Numbered
+def _repeats_past_days(
+    account: bytes,
+    first: ParsedStatement,
+    lines: Sequence[StoredLine],
+    bank_lines: Iterable[StoredLine],
+    last: StatementNumber,
 ) -> bool:
     """Return whether statements that end after the last imported one repeat imported lines of completed days.
 
@@ -110,83 +119,93 @@ def _tells_again(
     ]
     ids = {stored_line.id for stored_line in lines}
     return bool(past_lines) and len(
-        _lacking(account, past_lines, (stored_line for stored_line in banks if stored_line.id not in ids))
+        _drop_imported(account, past_lines, (stored_line for stored_line in bank_lines if stored_line.id not in ids))
     ) < len(past_lines)
 
 
-def lines_in(statements: Iterable[Statement]) -> list[Stored]:
+def list_lines(statements: Iterable[ParsedStatement]) -> list[StoredLine]:
     """Return the file's lines that have a non-zero amount, without ids."""
-    return list(each_line(statements))
+    return list(iterate_lines(statements))
 
 
-def each_line(statements: Iterable[Statement]) -> Iterator[Stored]:
+def iterate_lines(statements: Iterable[ParsedStatement]) -> Iterator[StoredLine]:
     """Yield the file's lines that have a non-zero amount, without ids."""
-    return (stored(line) for statement in statements for line in statement.lines if line.amount)
+    return (to_stored_line(line) for statement in statements for line in statement.lines if line.amount)
 
 
-def counted_lines(account: bytes, statements: Iterable[Statement], gone: Collection[bytes] = ()) -> list[Stored]:
+def list_numbered_lines(
+    account: bytes, statements: Iterable[ParsedStatement], withdrawn: Collection[bytes] = ()
+) -> list[StoredLine]:
     """Return the lines of numbered statements, with the ids that they get if these statements are imported next."""
     keyed_lines = (
         (f"{statement.last_day} {statement.sequence}", line)
         for statement in statements
-        for line in each_line([statement])
+        for line in iterate_lines([statement])
     )
-    return numbered_in(account, keyed_lines, gone)
+    return assign_ids_per_statement(account, keyed_lines, withdrawn)
 
 
-def beginning_of(first: Statement) -> date | None:
+def first_complete_day(first: ParsedStatement) -> date | None:
     """Return the first day that the statement covers completely."""
     day = first.first_day or min((line.day for line in first.lines), default=None)
     return day + timedelta(days=1) if day and first.is_first_day_over else day
 
 
-def opening_of(first: Statement) -> list[Stored]:
+def build_opening_lines(first: ParsedStatement) -> list[StoredLine]:
     """Return the first statement's opening balance as a line, so that balances agree from then on.
 
     A zero balance gives no line.
     """
-    day = beginning_of(first)
-    return [stored(Line(day, first.opening, (), "opening balance", Kind.OPENING))] if first.opening and day else []
+    day = first_complete_day(first)
+    return (
+        [to_stored_line(ParsedLine(day, first.opening, (), "opening balance", LineKind.OPENING))]
+        if first.opening and day
+        else []
+    )
 
 
-def is_opening_of(account: bytes, first: Statement, rest: Sequence[Stored]) -> bool:
+def is_opening_balance(account: bytes, first: ParsedStatement, remaining: Sequence[StoredLine]) -> bool:
     """Return whether the lines are exactly the opening balance line of the first statement.
 
     Earlier versions always dated that line on the statement's first day, so both dates are accepted.
     """
     variants, digests = (
         (first, first._replace(is_first_day_over=False)),
-        [digest_of(account, stored_line) for stored_line in rest],
+        [hash_line(account, stored_line) for stored_line in remaining],
     )
-    return digests in [[digest_of(account, stored_line) for stored_line in opening_of(variant)] for variant in variants]
+    return digests in [
+        [hash_line(account, stored_line) for stored_line in build_opening_lines(variant)] for variant in variants
+    ]
 
 
-def held_by(banks: Iterable[Stored]) -> list[int]:
+def compute_running_balances(bank_lines: Iterable[StoredLine]) -> list[int]:
     """Return the bank balance before the first line and after each line."""
-    return list(accumulate((stored_line.amount for stored_line in banks), initial=0))
+    return list(accumulate((stored_line.amount for stored_line in bank_lines), initial=0))
 
 
-def places_of(lines: Sequence[Stored], banks: Sequence[Stored], held: Sequence[int], opening: int) -> Iterator[int]:
+def find_start_indexes(
+    lines: Sequence[StoredLine], bank_lines: Sequence[StoredLine], running_balances: Sequence[int], opening: int
+) -> Iterator[int]:
     """Yield the indexes among the imported bank lines at which a file could start.
 
     At such an index the running balance equals the file's opening balance, and the line there, if any, is not dated
     before the file's first day.
     """
     first_day = min((line.day for line in lines), default=date.max)
-    for index, (balance, line) in enumerate(zip_longest(held, banks)):
-        if balance == opening and (line is None or (line.kind != Kind.OPENING and line.day >= first_day)):
+    for index, (balance, line) in enumerate(zip_longest(running_balances, bank_lines)):
+        if balance == opening and (line is None or (line.kind != LineKind.OPENING and line.day >= first_day)):
             yield index
 
 
-def _lacking(account: bytes, lines: Sequence[Stored], known: Iterable[Stored]) -> list[Stored]:
+def _drop_imported(account: bytes, lines: Sequence[StoredLine], imported: Iterable[StoredLine]) -> list[StoredLine]:
     """Return the lines that are not imported yet. Of several identical lines, the last ones count as new."""
     days = {stored_line.day for stored_line in lines}
-    unmatched_counts = Counter(digest_of(account, stored_line) for stored_line in known if stored_line.day in days)
+    unmatched_counts = Counter(hash_line(account, stored_line) for stored_line in imported if stored_line.day in days)
     if not unmatched_counts:
         return list(lines)
     new = []
     for line in lines:
-        digest = digest_of(account, line)
+        digest = hash_line(account, line)
         if unmatched_counts[digest]:
             unmatched_counts[digest] -= 1
         else:
@@ -195,58 +214,62 @@ def _lacking(account: bytes, lines: Sequence[Stored], known: Iterable[Stored]) -
 
 
 def _require_same_batches(
-    account: bytes, lines: Sequence[Stored], new: Sequence[Stored], known: Iterable[Stored]
+    account: bytes, lines: Sequence[StoredLine], new: Sequence[StoredLine], imported: Iterable[StoredLine]
 ) -> None:
     """Raise `MatchingError` if a payout was imported with different lines than this file has.
 
     Saving a file in a spreadsheet can change its texts, and every payment would then be imported twice.
     """
-    batches = {counted_number(stored_line.batch) for stored_line in new if stored_line.batch}
+    batches = {normalize_counter(stored_line.batch) for stored_line in new if stored_line.batch}
     if not batches:
         return
-    digests = {digest_of(account, stored_line) for stored_line in lines}
+    digests = {hash_line(account, stored_line) for stored_line in lines}
     payouts = {
-        (counted_number(stored_line.batch), stored_line.amount)
+        (normalize_counter(stored_line.batch), stored_line.amount)
         for stored_line in lines
-        if stored_line.kind == Kind.PAYOUT
+        if stored_line.kind == LineKind.PAYOUT
     }
     imported_batch_lines = [
-        (counted_number(stored_line.batch), stored_line)
-        for stored_line in known
-        if stored_line.batch and not is_of_bank(stored_line)
+        (normalize_counter(stored_line.batch), stored_line)
+        for stored_line in imported
+        if stored_line.batch and not is_bank_line(stored_line)
     ]
     changed_batches = {
         batch
         for batch, stored_line in imported_batch_lines
-        if batch in batches and digest_of(account, stored_line) not in digests
+        if batch in batches and hash_line(account, stored_line) not in digests
     }
     for batch, stored_line in imported_batch_lines:
-        if stored_line.kind == Kind.PAYOUT and batch in changed_batches and (batch, stored_line.amount) in payouts:
+        if stored_line.kind == LineKind.PAYOUT and batch in changed_batches and (batch, stored_line.amount) in payouts:
             reason = (
                 f"batch {stored_line.batch} was imported before, and its lines had other references, dates or texts"
             )
             advice = "import the unedited file, or withdraw the earlier one with --forget"
-            raise Refused(f"{reason}: {advice}; another merchant account needs an account of its own")
+            raise MatchingError(f"{reason}: {advice}; another merchant account needs an account of its own")
     shared = {
         batch
         for batch, stored_line in imported_batch_lines
-        if batch in changed_batches and digest_of(account, stored_line) in digests
+        if batch in changed_batches and hash_line(account, stored_line) in digests
     }
     for stored_line in new:
-        if stored_line.kind == Kind.PAYOUT and counted_number(stored_line.batch) in shared:
+        if stored_line.kind == LineKind.PAYOUT and normalize_counter(stored_line.batch) in shared:
             reason = (
                 f"batch {stored_line.batch} was imported with some of these rows and another sum, and would be paid "
                 "out twice"
             )
-            raise Refused(f"{reason}: withdraw the partial file with --forget, then import the file that has all rows")
+            raise MatchingError(
+                f"{reason}: withdraw the partial file with --forget, then import the file that has all rows"
+            )
 
 
-def _is_past(held: Sequence[int], opening: int, closing: int) -> bool:
+def _had_balances(running_balances: Sequence[int], opening: int, closing: int) -> bool:
     """Return whether the running balance was once the opening balance and, then or later, the closing balance."""
-    return opening in held and closing in held[held.index(opening) :]
+    return opening in running_balances and closing in running_balances[running_balances.index(opening) :]
 
 
-def _is_between(new: Sequence[Stored], banks: Sequence[Stored], held: Sequence[int], opening: int) -> bool:
+def _fits_between_lines(
+    new: Sequence[StoredLine], bank_lines: Sequence[StoredLine], running_balances: Sequence[int], opening: int
+) -> bool:
     """Return whether the new lines fit between two imported lines, at a point where the balance was `opening`.
 
     A statement that adds up to zero can arrive late, because later statements fit without it.
@@ -254,104 +277,117 @@ def _is_between(new: Sequence[Stored], banks: Sequence[Stored], held: Sequence[i
     days = [stored_line.day for stored_line in new]
     if not days:
         return False
-    indexes = (index for index in range(1, len(banks)) if held[index] == opening)
-    return any(banks[index - 1].day <= min(days) and max(days) <= banks[index].day for index in indexes)
+    indexes = (index for index in range(1, len(bank_lines)) if running_balances[index] == opening)
+    return any(bank_lines[index - 1].day <= min(days) and max(days) <= bank_lines[index].day for index in indexes)
 
 
 # Finding a file's lines in order to withdraw them, without touching identical lines of other statements.
 
 
-def found_of(account: bytes, statements: Sequence[Statement], known: Sequence[Stored]) -> list[Stored] | None:
+def find_complete_file(
+    account: bytes, statements: Sequence[ParsedStatement], imported: Sequence[StoredLine]
+) -> list[StoredLine] | None:
     """Return the imported lines of a file, or None if some of its lines are not imported."""
-    searches = _tried(account, statements, known, set())
-    return next((search.lines for search in searches if search.is_whole), None)
+    searches = _search_each_start(account, statements, imported, set())
+    return next((search.lines for search in searches if search.is_complete), None)
 
 
-class _Found(NamedTuple):
+class _FileSearch(NamedTuple):
     """The result of searching for a file's lines among the imported lines from some index onwards."""
 
-    lines: list[Stored]
-    others: list[Stored]
+    lines: list[StoredLine]
+    others: list[StoredLine]
     """The searched lines that belong to other files."""
-    is_whole: bool
-    is_gone: bool
+    is_complete: bool
+    is_remainder_withdrawn: bool
     """Whether every line that was not found had been withdrawn."""
 
 
-def lines_of(
-    account: bytes, statements: Sequence[Statement], known: Sequence[Stored], gone: Mapping[bytes, Stored]
-) -> list[Stored]:
+def find_file_lines(
+    account: bytes,
+    statements: Sequence[ParsedStatement],
+    imported: Sequence[StoredLine],
+    withdrawn: Mapping[bytes, StoredLine],
+) -> list[StoredLine]:
     """Return the imported lines of a file, found by their contents, so that they can be withdrawn.
 
     `withdrawn` maps ids to withdrawn lines. It holds part of the file if an earlier withdrawal was interrupted. Raise
     `MatchingError` if the file was not imported, or if later files were.
     """
-    lines = lines_in(statements)
-    withdrawn_digests = {digest_of(account, stored_line) for stored_line in gone.values()}
-    searches = list(_tried(account, statements, known, withdrawn_digests))
+    lines = list_lines(statements)
+    withdrawn_digests = {hash_line(account, stored_line) for stored_line in withdrawn.values()}
+    searches = list(_search_each_start(account, statements, imported, withdrawn_digests))
     if statements[0].opening is None:
-        return _required(searches[0]).lines
-    bank_lines = [stored_line for stored_line in known if is_of_bank(stored_line)]
-    search = next((candidate for candidate in searches if candidate.is_whole), None)
+        return _require_imported(searches[0]).lines
+    bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
+    search = next((candidate for candidate in searches if candidate.is_complete), None)
     if search is None:  # The file was already withdrawn, completely or in part.
-        partial = (candidate for candidate in searches if candidate.is_gone and not _later(candidate, lines))
+        partial = (
+            candidate
+            for candidate in searches
+            if candidate.is_remainder_withdrawn and not _find_later_line(candidate, lines)
+        )
         search = max(partial, key=lambda candidate: len(candidate.lines), default=None)
     if search is None:  # A line was reversed by hand, so the running balances have changed.
-        search = _required(_among(account, _told(account, lines), withdrawn_digests, bank_lines))
-        if not search.is_whole:
+        search = _require_imported(
+            _search_lines(account, _count_digests(account, lines), withdrawn_digests, bank_lines)
+        )
+        if not search.is_complete:
             return []
         last_day = max(stored_line.day for stored_line in lines)
         search = search._replace(others=[stored_line for stored_line in search.others if stored_line.day > last_day])
-    if later := _later(search, lines):
-        raise Refused(f"lines of {later.day} were imported after it: forget the files that have them first")
+    if later := _find_later_line(search, lines):
+        raise MatchingError(f"lines of {later.day} were imported after it: forget the files that have them first")
     ids = {stored_line.id for stored_line in search.lines}
     remaining = [stored_line for stored_line in bank_lines if stored_line.id not in ids]
-    return [*search.lines, *remaining] if is_opening_of(account, statements[0], remaining) else search.lines
+    return [*search.lines, *remaining] if is_opening_balance(account, statements[0], remaining) else search.lines
 
 
-def _tried(
-    account: bytes, statements: Sequence[Statement], known: Sequence[Stored], taken_back: set[bytes]
-) -> Iterator[_Found]:
+def _search_each_start(
+    account: bytes, statements: Sequence[ParsedStatement], imported: Sequence[StoredLine], withdrawn_digests: set[bytes]
+) -> Iterator[_FileSearch]:
     """Search for a file's lines from each index at which the file could start, latest index first."""
-    lines, opening = lines_in(statements), statements[0].opening
-    digests = _told(account, lines)
+    lines, opening = list_lines(statements), statements[0].opening
+    digests = _count_digests(account, lines)
     if opening is None:
-        yield _among(account, digests, taken_back, known)
+        yield _search_lines(account, digests, withdrawn_digests, imported)
         return
-    bank_lines = [stored_line for stored_line in known if is_of_bank(stored_line)]
-    for index in reversed(list(places_of(lines, bank_lines, held_by(bank_lines), opening))):
-        yield _among(account, digests, taken_back, bank_lines[index:])
+    bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
+    for index in reversed(list(find_start_indexes(lines, bank_lines, compute_running_balances(bank_lines), opening))):
+        yield _search_lines(account, digests, withdrawn_digests, bank_lines[index:])
 
 
-def _told(account: bytes, lines: Iterable[Stored]) -> Counter[bytes]:
-    return Counter(digest_of(account, stored_line) for stored_line in lines)
+def _count_digests(account: bytes, lines: Iterable[StoredLine]) -> Counter[bytes]:
+    return Counter(hash_line(account, stored_line) for stored_line in lines)
 
 
-def _among(account: bytes, told: Counter[bytes], taken_back: set[bytes], known: Sequence[Stored]) -> _Found:
+def _search_lines(
+    account: bytes, digests: Counter[bytes], withdrawn_digests: set[bytes], imported: Sequence[StoredLine]
+) -> _FileSearch:
     """Search the imported lines for a file's lines, which are given as counts of their hashes."""
-    unmatched_counts = told.copy()
-    lines, others = list[Stored](), list[Stored]()
-    for stored_line in known:
-        digest = digest_of(account, stored_line)
+    unmatched_counts = digests.copy()
+    lines, others = list[StoredLine](), list[StoredLine]()
+    for stored_line in imported:
+        digest = hash_line(account, stored_line)
         (lines if unmatched_counts[digest] > 0 else others).append(stored_line)
         unmatched_counts[digest] -= 1
     missing = +unmatched_counts
-    return _Found(lines, others, not missing, missing.keys() <= taken_back)
+    return _FileSearch(lines, others, not missing, missing.keys() <= withdrawn_digests)
 
 
-def _required(found: _Found) -> _Found:
-    if not found.is_gone:
-        raise Refused("not all of its lines were imported: name the file that was imported")
-    return found
+def _require_imported(search: _FileSearch) -> _FileSearch:
+    if not search.is_remainder_withdrawn:
+        raise MatchingError("not all of its lines were imported: name the file that was imported")
+    return search
 
 
-def _later(found: _Found, lines: Iterable[Stored]) -> Stored | None:
+def _find_later_line(search: _FileSearch, lines: Iterable[StoredLine]) -> StoredLine | None:
     """Return a line that was imported after the file, or None.
 
     An older statement that adds up to zero and arrived late does not count.
     """
     first = min((stored_line.day for stored_line in lines), default=None)
-    others = [stored_line for stored_line in found.others if stored_line.kind != Kind.OPENING]
+    others = [stored_line for stored_line in search.others if stored_line.kind != LineKind.OPENING]
     is_late = (
         first is not None
         and all(stored_line.day < first for stored_line in others)
@@ -363,147 +399,156 @@ def _later(found: _Found, lines: Iterable[Stored]) -> Stored | None:
 # The lines of each file are recorded, because files overlap and a withdrawal must keep the lines that another file
 # contains.
 
-_FILE: Final = b"posting-engine file of statements\0"
-Files = dict[bytes, frozenset[bytes]]
+_FILE_HASH_PREFIX: Final = b"posting-engine file of statements\0"
+LineIdsByFile = dict[bytes, frozenset[bytes]]
 """Maps the id of each imported file to the ids of its lines."""
 
 
-class Own(NamedTuple):
+class Withdrawal(NamedTuple):
     """The effect of withdrawing a file: the lines to reverse and the statements that remain."""
 
-    lines: list[Stored]
-    kept: list[Statement]
+    lines: list[StoredLine]
+    shared_statements: list[ParsedStatement]
     """The file's statements that remain because another file also contains them."""
 
 
-def file_id(account: bytes, statements: Sequence[Statement]) -> bytes:
+def derive_file_id(account: bytes, statements: Sequence[ParsedStatement]) -> bytes:
     """Return a 16-byte id derived from the file's balances and lines, independent of its name and layout."""
-    digest = hashlib.sha256(_FILE + account)
+    digest = hashlib.sha256(_FILE_HASH_PREFIX + account)
     for statement in statements:
         digest.update(f"{statement.opening}\0{statement.closing}\0{statement.last_day}\0".encode())
-    for line in each_line(statements):
+    for line in iterate_lines(statements):
         digest.update(f"{line.amount}\0{line.reference}\0{line.description}\0".encode())
     return custom(digest.digest())
 
 
-def covered(
-    account: bytes, statements: Sequence[Statement], known: Sequence[Stored], new: Sequence[Stored]
+def collect_file_line_ids(
+    account: bytes, statements: Sequence[ParsedStatement], imported: Sequence[StoredLine], new: Sequence[StoredLine]
 ) -> frozenset[bytes]:
     """Return the ids of all lines of a file that was just imported. `new` holds the lines that this import added."""
-    line_ids = [stored_line.id for stored_line in new if stored_line.kind != Kind.OPENING]
+    line_ids = [stored_line.id for stored_line in new if stored_line.kind != LineKind.OPENING]
     if len(line_ids) < sum(1 for statement in statements for line in statement.lines if line.amount):
-        file_lines = found_of(account, statements, known)
+        file_lines = find_complete_file(account, statements, imported)
         line_ids = line_ids if file_lines is None else [stored_line.id for stored_line in file_lines]
     return frozenset(line_ids)
 
 
-def is_told(
+def is_file_record_valid(
     account: bytes,
-    statements: Sequence[Statement],
-    told: Collection[bytes],
-    known: Iterable[Stored],
-    gone: Mapping[bytes, Stored],
+    statements: Sequence[ParsedStatement],
+    recorded_ids: Collection[bytes],
+    imported: Iterable[StoredLine],
+    withdrawn: Mapping[bytes, StoredLine],
 ) -> bool:
     """Return whether the recorded ids are the lines of this file, some of which may have been withdrawn.
 
     The record can be incomplete, because earlier versions stored id ranges in file order while the engine had posted
     the lines in another order.
     """
-    if not told:
-        return next(each_line(statements), None) is None
-    file_digests = Counter(digest_of(account, stored_line) for stored_line in each_line(statements))
-    imported_digests = Counter(digest_of(account, stored_line) for stored_line in known if stored_line.id in told)
+    if not recorded_ids:
+        return next(iterate_lines(statements), None) is None
+    file_digests = Counter(hash_line(account, stored_line) for stored_line in iterate_lines(statements))
+    imported_digests = Counter(
+        hash_line(account, stored_line) for stored_line in imported if stored_line.id in recorded_ids
+    )
     return (
         imported_digests
         <= file_digests
-        <= imported_digests + Counter(digest_of(account, gone[id]) for id in told if id in gone)
+        <= imported_digests + Counter(hash_line(account, withdrawn[id]) for id in recorded_ids if id in withdrawn)
     )
 
 
-def own_lines(
+def plan_withdrawal(
     account: bytes,
-    statements: Sequence[Statement],
-    known: Sequence[Stored],
-    gone: Mapping[bytes, Stored],
-    files: Files,
-) -> Own:
+    statements: Sequence[ParsedStatement],
+    imported: Sequence[StoredLine],
+    withdrawn: Mapping[bytes, StoredLine],
+    files: LineIdsByFile,
+) -> Withdrawal:
     """Return the lines that only this file contains, so that they can be withdrawn.
 
     If the file's lines were not recorded, or were recorded wrongly, they are found by their contents. Raise
     `MatchingError` if later files depend on them.
     """
-    file = file_id(account, statements)
+    file = derive_file_id(account, statements)
     line_ids = files.get(file, frozenset())
-    numbered_ids = frozenset(stored_line.id for stored_line in counted_lines(account, statements, gone))
-    if numbered_ids and numbered_ids <= {stored_line.id for stored_line in known}:
+    numbered_ids = frozenset(stored_line.id for stored_line in list_numbered_lines(account, statements, withdrawn))
+    if numbered_ids and numbered_ids <= {stored_line.id for stored_line in imported}:
         line_ids = numbered_ids  # Another statement may have identical lines.
-    elif file not in files or not is_told(account, statements, line_ids, known, gone):
+    elif file not in files or not is_file_record_valid(account, statements, line_ids, imported, withdrawn):
         line_ids = frozenset(
             stored_line.id
-            for stored_line in lines_of(account, statements, known, gone)
-            if stored_line.kind != Kind.OPENING
+            for stored_line in find_file_lines(account, statements, imported, withdrawn)
+            if stored_line.kind != LineKind.OPENING
         )
     others = frozenset[bytes]().union(*(lines for id, lines in files.items() if id != file))
-    own = [stored_line for stored_line in known if stored_line.id in line_ids - others]
-    shared_statements = _within(
-        account, statements, [stored_line for stored_line in known if stored_line.id in line_ids & others]
+    own = [stored_line for stored_line in imported if stored_line.id in line_ids - others]
+    shared_statements = _find_contained_statements(
+        account, statements, [stored_line for stored_line in imported if stored_line.id in line_ids & others]
     )
-    remaining = _rest_of(own, known)
-    if is_opening_of(account, statements[0], remaining):
+    remaining = _list_remaining_bank_lines(own, imported)
+    if is_opening_balance(account, statements[0], remaining):
         own += remaining
-    return Own(own, shared_statements)
+    return Withdrawal(own, shared_statements)
 
 
-def _within(account: bytes, statements: Iterable[Statement], lines: Iterable[Stored]) -> list[Statement]:
+def _find_contained_statements(
+    account: bytes, statements: Iterable[ParsedStatement], lines: Iterable[StoredLine]
+) -> list[ParsedStatement]:
     """Return the statements whose lines are all among `lines`."""
-    unmatched_counts, contained = Counter(digest_of(account, stored_line) for stored_line in lines), list[Statement]()
+    unmatched_counts, contained = (
+        Counter(hash_line(account, stored_line) for stored_line in lines),
+        list[ParsedStatement](),
+    )
     for statement in statements:
-        digests = Counter(digest_of(account, line) for line in lines_in([statement]))
+        digests = Counter(hash_line(account, line) for line in list_lines([statement]))
         if digests and digests <= unmatched_counts:
             unmatched_counts -= digests
             contained.append(statement)
     return contained
 
 
-def _rest_of(own: Sequence[Stored], known: Sequence[Stored]) -> list[Stored]:
+def _list_remaining_bank_lines(file_lines: Sequence[StoredLine], imported: Sequence[StoredLine]) -> list[StoredLine]:
     """Return the bank lines that remain after a withdrawal.
 
     Raise `MatchingError` if the running balance at any of them would change.
     """
-    ids, removed_amount = {stored_line.id for stored_line in own}, 0
-    remaining = list[Stored]()
-    for stored_line in filter(is_of_bank, known):
+    ids, removed_amount = {stored_line.id for stored_line in file_lines}, 0
+    remaining = list[StoredLine]()
+    for stored_line in filter(is_bank_line, imported):
         if stored_line.id in ids:
             removed_amount += stored_line.amount
         elif removed_amount:
-            raise Refused(f"lines of {stored_line.day} were imported after it: forget the files that have them first")
+            raise MatchingError(
+                f"lines of {stored_line.day} were imported after it: forget the files that have them first"
+            )
         else:
             remaining.append(stored_line)
     return remaining
 
 
-def spans_of(lines: Collection[bytes], order: Iterable[bytes]) -> Iterator[str]:
+def encode_spans(lines: Collection[bytes], order: Iterable[bytes]) -> Iterator[str]:
     """Encode a set of line ids as text ranges, each holding the first and last id of a run in posting order."""
     first = last = b""
     for id in order:
         if id in lines:
             first, last = first or id, id
         elif first:
-            yield _span(first, last)
+            yield _encode_span(first, last)
             first = b""
     if first:
-        yield _span(first, last)
+        yield _encode_span(first, last)
 
 
-def lines_in_spans(spans: Sequence[str], places: Mapping[bytes, int], order: Sequence[bytes]) -> Iterator[bytes]:
+def decode_spans(spans: Sequence[str], index_by_id: Mapping[bytes, int], order: Sequence[bytes]) -> Iterator[bytes]:
     """Decode the ranges written by `encode_spans` into line ids. Raise `ValueError` for any other text."""
     for span in spans:
         ids = base64.urlsafe_b64decode(span + "=")
         first, last = ids[:ID_BYTES], ids[ID_BYTES:]
-        if first not in places or last not in places:
+        if first not in index_by_id or last not in index_by_id:
             raise ValueError(f"{span} names no lines")
-        yield from order[places[first] : places[last] + 1]
+        yield from order[index_by_id[first] : index_by_id[last] + 1]
 
 
-def _span(first: bytes, last: bytes) -> str:
+def _encode_span(first: bytes, last: bytes) -> str:
     return base64.urlsafe_b64encode(first + last).decode().rstrip("=")

@@ -11,64 +11,68 @@ from datetime import date
 from itertools import chain, islice, takewhile
 from typing import Final
 
-from apps.matching.amounts import counted_number
-from apps.matching.deduplicate import counted_lines, each_line, held_by
+from apps.matching.amounts import normalize_counter
+from apps.matching.deduplicate import compute_running_balances, iterate_lines, list_numbered_lines
 from apps.matching.lines import (
     DAY_CHARACTERS,
-    Kind,
-    Line,
-    Lines,
-    Refused,
-    Statement,
-    Stored,
-    digest_of,
-    is_named,
-    is_of_bank,
-    stored,
+    LineKind,
+    MatchingError,
+    ParsedLine,
+    ParsedLines,
+    ParsedStatement,
+    StoredLine,
+    hash_line,
+    have_compatible_references,
+    is_bank_line,
+    to_stored_line,
 )
 from apps.matching.matcher import NEAR_DAYS
-from apps.matching.ordering import Numbered, numbers_of, told_until
+from apps.matching.ordering import StatementNumber, collect_statement_numbers, last_covered_day
 
 ZONE_DAYS_MAX: Final = 1
 """Most days by which a different time zone can shift a row's date."""
 MONTHS: Final = 12
-_FORGET: Final = "--forget that file, which withdraws all of its days, and import one that covers them all"
-_ONCE: Final = re.compile(r"txn_\w+|(?:ch|py|po)_[0-9A-Za-z]{14,}")
+_FORGET_ADVICE: Final = "--forget that file, which withdraws all of its days, and import one that covers them all"
+_STRIPE_ROW_ID: Final = re.compile(r"txn_\w+|(?:ch|py|po)_[0-9A-Za-z]{14,}")
 """Matches Stripe's id for a balance transaction or its source.
 
 Every Stripe report has one as a row's first or second reference.
 """
 
 
-def as_taken(
+def reword_repeated_lines(
     account: bytes,
-    statements: Sequence[Statement],
-    known: Sequence[Stored],
-    gone: Collection[Stored],
-    numbers: Collection[Numbered] = (),
-) -> list[Statement]:
+    statements: Sequence[ParsedStatement],
+    imported: Sequence[StoredLine],
+    withdrawn: Collection[StoredLine],
+    numbers: Collection[StatementNumber] = (),
+) -> list[ParsedStatement]:
     """Return the statements with each repeated line reworded to equal the imported or withdrawn line that it
     repeats.
     """
-    if not (known or gone):
+    if not (imported or withdrawn):
         return list(statements)
-    unmatched = _told_about(account, (line for item in statements for line in item.lines), chain(gone, known))
+    unmatched = _index_nearby_lines(
+        account, (line for item in statements for line in item.lines), chain(withdrawn, imported)
+    )
     if not unmatched:
         return list(statements)
-    renumbered_count = len(list(takewhile(lambda item: _is_renumbered(account, item, known, numbers), statements)))
+    renumbered_count = len(list(takewhile(lambda item: _is_renumbered(account, item, imported, numbers), statements)))
     statements = [
         *(item._replace(sequence=None) for item in statements[:renumbered_count]),
         *statements[renumbered_count:],
     ]
     lines = [line for item in statements for line in item.lines]
-    new, withdrawn_ids = list[int](), {item.id for item in gone}
+    new, withdrawn_ids = list[int](), {item.id for item in withdrawn}
     for index, line in enumerate(lines):
-        legacy_variants = [line._replace(own="")] if line.own else []
+        legacy_variants = [line._replace(charge_marker="")] if line.charge_marker else []
         legacy_variants += (
-            [line._replace(references=line.before[0], text=line.before[1], own="")] if line.before else []
+            [line._replace(references=line.legacy_fields[0], text=line.legacy_fields[1], charge_marker="")]
+            if line.legacy_fields
+            else []
         )
         for variant in (line, *legacy_variants):
-            if candidates := unmatched.get(digest_of(account, stored(variant))):
+            if candidates := unmatched.get(hash_line(account, to_stored_line(variant))):
                 lines[index] = variant
                 if candidates.pop().id in withdrawn_ids and statements[0].opening is not None:
                     new.append(index)  # The withdrawn line may have been imported again with different wording.
@@ -76,7 +80,7 @@ def as_taken(
         else:
             new += [index] if line.amount else []
     if statements[0].opening is None:
-        pairs = _by_keys(
+        pairs = _pair_by_provider_id(
             lines,
             new,
             (
@@ -87,98 +91,112 @@ def as_taken(
             ),
         )
     else:
-        overlaps = new and (renumbered_count or _is_told(statements, known, numbers))
-        pairs = _by_balances(statements[0].opening, lines, new, known) if overlaps else iter(())
+        overlaps = new and (renumbered_count or _starts_within_imported(statements, imported, numbers))
+        pairs = _pair_by_balance(statements[0].opening, lines, new, imported) if overlaps else iter(())
     for index, original in list(pairs):
-        lines[index] = Line(
+        lines[index] = ParsedLine(
             original.day,
             original.amount,
             (original.reference,),
             original.description[DAY_CHARACTERS:],
-            Kind(original.kind),
+            LineKind(original.kind),
         )
     reworded = iter(lines)
-    return [item._replace(lines=Lines(islice(reworded, len(item.lines)))) for item in statements]
+    return [item._replace(lines=ParsedLines(islice(reworded, len(item.lines)))) for item in statements]
 
 
-def _told_about(account: bytes, lines: Iterable[Line], known: Iterable[Stored]) -> dict[bytes, list[Stored]]:
+def _index_nearby_lines(
+    account: bytes, lines: Iterable[ParsedLine], imported: Iterable[StoredLine]
+) -> dict[bytes, list[StoredLine]]:
     """Index by hash the imported lines that are dated within `ZONE_DAYS_MAX` of any of the given lines."""
     line_days = {line.day.toordinal() for line in lines}
     days = {day + shift for day in line_days for shift in range(-ZONE_DAYS_MAX, ZONE_DAYS_MAX + 1)}
-    by_digest: dict[bytes, list[Stored]] = defaultdict(list)
-    for stored_line in known:
+    by_digest: dict[bytes, list[StoredLine]] = defaultdict(list)
+    for stored_line in imported:
         if stored_line.day.toordinal() in days:
-            by_digest[digest_of(account, stored_line)].append(stored_line)
+            by_digest[hash_line(account, stored_line)].append(stored_line)
     return by_digest
 
 
-def _by_keys(lines: Sequence[Line], new: Sequence[int], others: Iterable[Stored]) -> Iterator[tuple[int, Stored]]:
+def _pair_by_provider_id(
+    lines: Sequence[ParsedLine], new: Sequence[int], others: Iterable[StoredLine]
+) -> Iterator[tuple[int, StoredLine]]:
     """Yield the index of each new provider line together with the imported line that has the same provider id and
     amount.
     """
-    index_by_key = {(word, lines[index].amount): index for index in new for word in lines[index].key.split()}
+    index_by_key = {(word, lines[index].amount): index for index in new for word in lines[index].provider_ids.split()}
     for stored_line in others if index_by_key else ():
-        if is_of_bank(stored_line) or stored_line.batch:
+        if is_bank_line(stored_line) or stored_line.batch:
             continue
         for word in (stored_line.reference, *stored_line.text.split()):
             index = index_by_key.get((word, stored_line.amount))
             if index is not None and abs((stored_line.day - lines[index].day).days) <= ZONE_DAYS_MAX:
-                for provider_id in lines[index].key.split():
+                for provider_id in lines[index].provider_ids.split():
                     index_by_key.pop((provider_id, stored_line.amount), None)
                 yield index, stored_line
                 break
 
 
-def _is_renumbered(account: bytes, told: Statement, known: Sequence[Stored], numbers: Collection[Numbered]) -> bool:
+def _is_renumbered(
+    account: bytes, statement: ParsedStatement, imported: Sequence[StoredLine], numbers: Collection[StatementNumber]
+) -> bool:
     """Return whether a statement that adds up to zero was already imported under another number.
 
     The balances of such a statement fit any number of times. If it has the next number, it counts as a new statement
     unless its references show otherwise, because a bank may sweep an account twice a day.
     """
-    own_numbers = numbers_of([told])
-    if told.opening is None or told.opening != told.closing or not own_numbers or not own_numbers.isdisjoint(numbers):
+    own_numbers = collect_statement_numbers([statement])
+    if (
+        statement.opening is None
+        or statement.opening != statement.closing
+        or not own_numbers
+        or not own_numbers.isdisjoint(numbers)
+    ):
         return False
-    lines = [line for line in told.lines if line.amount]
-    if not lines or max(line.day for line in lines) > (told_until(numbers) or date.min):
+    lines = [line for line in statement.lines if line.amount]
+    if not lines or max(line.day for line in lines) > (last_covered_day(numbers) or date.min):
         return False
-    is_next = any(number.number + 1 == told.sequence and number < min(own_numbers) for number in numbers)
+    is_next = any(number.number + 1 == statement.sequence and number < min(own_numbers) for number in numbers)
     if is_next and not any(map(str.isdigit, "".join(chain(*(line.references for line in lines))))):
         return False
-    ids = {stored_line.id for stored_line in counted_lines(account, [told])}
-    if any(stored_line.id in ids for stored_line in known):  # An interrupted import is being retried.
+    ids = {stored_line.id for stored_line in list_numbered_lines(account, [statement])}
+    if any(stored_line.id in ids for stored_line in imported):  # An interrupted import is being retried.
         return False
-    pairs = list(_by_balances(told.opening, lines, range(len(lines)), known))
+    pairs = list(_pair_by_balance(statement.opening, lines, range(len(lines)), imported))
     is_same = all(
-        digest_of(account, stored(lines[index])) == digest_of(account, stored_line) for index, stored_line in pairs
+        hash_line(account, to_stored_line(lines[index])) == hash_line(account, stored_line)
+        for index, stored_line in pairs
     )
     return len(pairs) == len(lines) and (is_same or not is_next)
 
 
-def _is_told(statements: Sequence[Statement], known: Iterable[Stored], numbers: Collection[Numbered]) -> bool:
+def _starts_within_imported(
+    statements: Sequence[ParsedStatement], imported: Iterable[StoredLine], numbers: Collection[StatementNumber]
+) -> bool:
     """Return whether the file starts within the imported lines.
 
     If it could also be the next statement, its number decides.
     """
-    balance = sum(stored_line.amount for stored_line in known if is_of_bank(stored_line))
-    own_numbers, last = numbers_of(statements[:1]), max(numbers, default=None)
+    balance = sum(stored_line.amount for stored_line in imported if is_bank_line(stored_line))
+    own_numbers, last = collect_statement_numbers(statements[:1]), max(numbers, default=None)
     skips = last and any(number > last and number.number > last.number + 1 for number in own_numbers)
     is_past = statements[0].opening not in (balance, statements[-1].closing) and not skips
     goes_back = last is not None and any(line.day < last.day for line in statements[0].lines)
     return is_past or (goes_back and statements[0].opening == balance) or not own_numbers.isdisjoint(numbers)
 
 
-def _by_balances(
-    opening: int, lines: Sequence[Line], new: Sequence[int], known: Iterable[Stored]
-) -> Iterator[tuple[int, Stored]]:
+def _pair_by_balance(
+    opening: int, lines: Sequence[ParsedLine], new: Sequence[int], imported: Iterable[StoredLine]
+) -> Iterator[tuple[int, StoredLine]]:
     """Yield the index of each bank line together with the imported line of the same date and amount, starting where the
     running balance equals `opening`.
     """
-    bank_lines = [stored_line for stored_line in known if is_of_bank(stored_line)]
-    running_balances = held_by(bank_lines)
+    bank_lines = [stored_line for stored_line in imported if is_bank_line(stored_line)]
+    running_balances = compute_running_balances(bank_lines)
     nonzero_indexes = [*sorted({index for index, line in enumerate(lines) if line.amount} - {*new}), *new]
     days = {line.day for line in lines}
     for start, first in enumerate(bank_lines):
-        if running_balances[start] != opening or first.kind == Kind.OPENING or first.day not in days:
+        if running_balances[start] != opening or first.kind == LineKind.OPENING or first.day not in days:
             continue
         unpaired: dict[tuple[date, int], list[int]] = defaultdict(list)
         for index in reversed(nonzero_indexes):
@@ -189,17 +207,19 @@ def _by_balances(
             for stored_line in run
             if (candidates := unpaired[stored_line.day, stored_line.amount])
         ]
-        if len(pairs) == len(run) and all(is_named(stored(lines[index]), stored_line) for index, stored_line in pairs):
+        if len(pairs) == len(run) and all(
+            have_compatible_references(to_stored_line(lines[index]), stored_line) for index, stored_line in pairs
+        ):
             yield from pairs
             return
 
 
-def require_untold(
+def require_no_duplicates(
     account: bytes,
-    statements: Sequence[Statement],
-    new: Sequence[Stored],
-    known: Sequence[Stored],
-    numbers: Collection[Numbered] = (),
+    statements: Sequence[ParsedStatement],
+    new: Sequence[StoredLine],
+    imported: Sequence[StoredLine],
+    numbers: Collection[StatementNumber] = (),
 ) -> None:
     """Raise `MatchingError` if new lines resemble lines that other files gave for the same days and no balance can
     decide.
@@ -208,34 +228,36 @@ def require_untold(
     """
     if new:
         _require_statements_once(statements)
-        _require_rows_once(new, known)
+        _require_rows_once(new, imported)
         if statements[0].opening is None:
-            _require_same_order(account, statements, new, known)
-    new = [stored_line for stored_line in new if stored_line.kind != Kind.OPENING and not stored_line.batch]
-    if not new or not known or any(line.key for statement in statements for line in statement.lines):
+            _require_same_date_order(account, statements, new, imported)
+    new = [stored_line for stored_line in new if stored_line.kind != LineKind.OPENING and not stored_line.batch]
+    if not new or not imported or any(line.provider_ids for statement in statements for line in statement.lines):
         return
-    is_repeat = statements[0].opening == statements[-1].closing and not numbers_of(statements).isdisjoint(numbers)
+    is_repeat = statements[0].opening == statements[-1].closing and not collect_statement_numbers(
+        statements
+    ).isdisjoint(numbers)
     if statements[0].opening is None or is_repeat:
-        _require_uncorrected(account, statements, new, known, is_again=is_repeat)
+        _require_uncorrected(account, statements, new, imported, is_repeat=is_repeat)
     days = {stored_line.day for stored_line in new}
     others = [
         stored_line
-        for stored_line in known
-        if stored_line.kind != Kind.OPENING and stored_line.day in days and not stored_line.batch
+        for stored_line in imported
+        if stored_line.kind != LineKind.OPENING and stored_line.day in days and not stored_line.batch
     ]
-    if is_of_bank(new[0]):
-        others = [stored_line for stored_line in others if not is_of_bank(stored_line)]
-    digests = {digest_of(account, stored_line) for stored_line in each_line(statements)} if others else set()
+    if is_bank_line(new[0]):
+        others = [stored_line for stored_line in others if not is_bank_line(stored_line)]
+    digests = {hash_line(account, stored_line) for stored_line in iterate_lines(statements)} if others else set()
     for of_bank in (True, False):
         candidates = [
             stored_line
             for stored_line in others
-            if is_of_bank(stored_line) == of_bank and digest_of(account, stored_line) not in digests
+            if is_bank_line(stored_line) == of_bank and hash_line(account, stored_line) not in digests
         ]
-        is_alike = of_bank == is_of_bank(new[0])  # Files of the same type have comparable references.
+        is_alike = of_bank == is_bank_line(new[0])  # Files of the same type have comparable references.
         imported_counts, new_counts = (
             Counter(
-                (stored_line.day, stored_line.amount, is_alike and counted_number(stored_line.reference))
+                (stored_line.day, stored_line.amount, is_alike and normalize_counter(stored_line.reference))
                 for stored_line in lines
             )
             for lines in (candidates, new)
@@ -247,29 +269,31 @@ def require_untold(
                 f"lines of {candidates[0].day} with the same amounts were imported from another file, with "
                 "different wording"
             )
-            advice = f"export from a later date, or {_FORGET}"
-            raise Refused(f"{reason}, and would be there twice: {advice}")
-    if statements[0].is_plain:
-        _require_other_days(new, known, numbers)
+            advice = f"export from a later date, or {_FORGET_ADVICE}"
+            raise MatchingError(f"{reason}, and would be there twice: {advice}")
+    if statements[0].is_plain_csv:
+        _require_uncovered_days(new, imported, numbers)
 
 
-def _require_other_days(new: Iterable[Stored], known: Iterable[Stored], numbers: Collection[Numbered]) -> None:
+def _require_uncovered_days(
+    new: Iterable[StoredLine], imported: Iterable[StoredLine], numbers: Collection[StatementNumber]
+) -> None:
     """Raise `MatchingError` if a bank's CSV export has new lines on days that imported statements cover completely."""
-    covered_days = {item.day for item in known if is_of_bank(item)} | {item.day for item in numbers}
+    covered_days = {item.day for item in imported if is_bank_line(item)} | {item.day for item in numbers}
     first, last = min(covered_days, default=date.max), max(covered_days, default=date.min)
     if day := next((item.day for item in new if first <= item.day <= last), None):
         reason = f"statements already cover {first} to {last}, and its lines of {day} would be there twice"
-        raise Refused(
+        raise MatchingError(
             f"{reason}: export from a later date, or if it is from another bank, give it an account of its own"
         )
 
 
-def _require_statements_once(statements: Sequence[Statement]) -> None:
+def _require_statements_once(statements: Sequence[ParsedStatement]) -> None:
     """Raise `MatchingError` if the file contains a statement twice.
 
     The balances miss this if the statement adds up to zero.
     """
-    seen = dict[tuple[object, ...], Statement]()
+    seen = dict[tuple[object, ...], ParsedStatement]()
     for statement in statements:
         if statement.sequence and statement.lines:
             other = seen.setdefault(
@@ -278,81 +302,92 @@ def _require_statements_once(statements: Sequence[Statement]) -> None:
             )
             if other is not statement and other.lines == statement.lines:
                 reason = f"statement {statement.sequence} of {statement.last_day} appears twice in it"
-                raise Refused(f"{reason}: remove one, or if the bank issued two, give the second the next number")
+                raise MatchingError(f"{reason}: remove one, or if the bank issued two, give the second the next number")
 
 
-def _require_same_order(
-    account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored]
+def _require_same_date_order(
+    account: bytes, statements: Sequence[ParsedStatement], new: Sequence[StoredLine], imported: Sequence[StoredLine]
 ) -> None:
     """Raise `MatchingError` if all new lines were already imported with day and month swapped."""
 
-    def turned(one: Stored) -> bytes:
-        description = one.description
-        return digest_of(
+    def turned(stored_line: StoredLine) -> bytes:
+        description = stored_line.description
+        return hash_line(
             account,
-            one._replace(description=f"{description[:5]}{description[8:10]}-{description[5:7]}{description[10:]}"),
+            stored_line._replace(
+                description=f"{description[:5]}{description[8:10]}-{description[5:7]}{description[10:]}"
+            ),
         )
 
     if any(stored_line.day.day > MONTHS or stored_line.day.day == stored_line.day.month for stored_line in new):
         return
     days = {(stored_line.day.month, stored_line.day.day) for stored_line in new}
     swapped_digests = {
-        digest_of(account, stored_line) for stored_line in known if (stored_line.day.day, stored_line.day.month) in days
+        hash_line(account, stored_line)
+        for stored_line in imported
+        if (stored_line.day.day, stored_line.day.month) in days
     }
-    if swapped_digests and (len(new) > 1 or any(line.key for statement in statements for line in statement.lines)):
-        swapped_digests.difference_update(digest_of(account, stored_line) for stored_line in each_line(statements))
+    if swapped_digests and (
+        len(new) > 1 or any(line.provider_ids for statement in statements for line in statement.lines)
+    ):
+        swapped_digests.difference_update(hash_line(account, stored_line) for stored_line in iterate_lines(statements))
         if swapped_digests.issuperset(map(turned, new)):
             reason = "its rows were imported with day and month the other way round, and would be there twice"
-            raise Refused(f"{reason}: if that was wrong, withdraw them with --forget and the other --dates")
+            raise MatchingError(f"{reason}: if that was wrong, withdraw them with --forget and the other --dates")
 
 
-def _require_rows_once(new: Iterable[Stored], known: Iterable[Stored]) -> None:
+def _require_rows_once(new: Iterable[StoredLine], imported: Iterable[StoredLine]) -> None:
     """Raise `MatchingError` if a provider's row id shows that the row would be imported twice."""
 
-    def named(lines: Iterable[Stored]) -> Iterator[tuple[str, int, int]]:
+    def named(lines: Iterable[StoredLine]) -> Iterator[tuple[str, int, int]]:
         for stored_line in lines:
             for match in (
                 ()
-                if is_of_bank(stored_line)
-                else filter(None, map(_ONCE.match, (stored_line.reference, stored_line.text)))
+                if is_bank_line(stored_line)
+                else filter(None, map(_STRIPE_ROW_ID.match, (stored_line.reference, stored_line.text)))
             ):
                 if match[0].startswith("txn_") or (
-                    match.string == stored_line.reference and stored_line.kind in (Kind.PAYMENT, Kind.PAYOUT)
+                    match.string == stored_line.reference and stored_line.kind in (LineKind.PAYMENT, LineKind.PAYOUT)
                 ):
                     yield match[0], stored_line.kind, stored_line.amount
 
     rows = Counter(named(new))
     if twice := next((row for row, count in rows.items() if count > 1), None):
-        raise Refused(f"the row {twice[0]} appears twice in it: remove one")
-    if repeated := next((row for row in named(known if rows else ()) if row in rows), None):
+        raise MatchingError(f"the row {twice[0]} appears twice in it: remove one")
+    if repeated := next((row for row in named(imported if rows else ()) if row in rows), None):
         reason = f"the row {repeated[0]} was imported from another file, with another payout, day or text"
-        raise Refused(f"{reason}, and would be there twice: if this one is right, {_FORGET}")
+        raise MatchingError(f"{reason}, and would be there twice: if this one is right, {_FORGET_ADVICE}")
 
 
 def _require_uncorrected(
-    account: bytes, statements: Sequence[Statement], new: Sequence[Stored], known: Sequence[Stored], *, is_again: bool
+    account: bytes,
+    statements: Sequence[ParsedStatement],
+    new: Sequence[StoredLine],
+    imported: Sequence[StoredLine],
+    *,
+    is_repeat: bool,
 ) -> None:
     """Raise `MatchingError` if the file seems to correct an imported line.
 
     That is the case if the file omits an imported line of its period, but has the same reference with another date or
     amount. `is_repeat` says whether the statement's number shows that it overlaps imported statements.
     """
-    new_by_reference: dict[tuple[str, int], list[Stored]] = defaultdict(list)
+    new_by_reference: dict[tuple[str, int], list[StoredLine]] = defaultdict(list)
     for stored_line in new:
         if any(map(str.isdigit, stored_line.reference)):
             new_by_reference[stored_line.reference, stored_line.kind].append(stored_line)
     candidates = [
         stored_line
-        for stored_line in known
+        for stored_line in imported
         if (stored_line.reference, stored_line.kind) in new_by_reference and not stored_line.batch
     ]
     if not candidates:
         return
-    lines = list(each_line(statements))
-    digests, overlaps = {digest_of(account, stored_line) for stored_line in lines}, is_again or len(new) < len(lines)
+    lines = list(iterate_lines(statements))
+    digests, overlaps = {hash_line(account, stored_line) for stored_line in lines}, is_repeat or len(new) < len(lines)
     first, last = min(stored_line.day for stored_line in lines), max(stored_line.day for stored_line in lines)
     for old in candidates:
-        if not first <= old.day <= last or (old.day == first and not overlaps) or digest_of(account, old) in digests:
+        if not first <= old.day <= last or (old.day == first and not overlaps) or hash_line(account, old) in digests:
             continue
         for stored_line in new_by_reference[old.reference, old.kind]:
             is_like = stored_line.amount == old.amount or (overlaps and stored_line.amount * old.amount > 0)
@@ -361,5 +396,5 @@ def _require_uncorrected(
                 reason = (
                     f"{old.reference} of {old.day} was imported from another file, and has another day or amount here"
                 )
-                advice = f"if they are two payments, put both into this file; otherwise {_FORGET}"
-                raise Refused(f"{reason}, and would be there twice: {advice}")
+                advice = f"if they are two payments, put both into this file; otherwise {_FORGET_ADVICE}"
+                raise MatchingError(f"{reason}, and would be there twice: {advice}")

@@ -19,7 +19,7 @@ from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntries
 
 PAGE_ENTRIES: Final = 8190
 NS_PER_DAY: Final = 86_400_000_000_000
-RECORD: Final = np.dtype(
+PACKED_ROW_DTYPE: Final = np.dtype(
     [
         ("id", "V16"),
         ("debit", "V16"),
@@ -41,12 +41,12 @@ RECORD: Final = np.dtype(
 """The layout of a packed transfer row, as documented at `PostTransfersRequest.packed`."""
 _SIGN_BIT: Final = np.uint64(1 << 63)
 
-Key = str | bytes
+ReferenceKey = str | bytes
 """A lookup key: a text reference, or 16 bytes that are a binary reference, a transfer id or a line id."""
 ReadPage = Callable[[ListEntriesRequest], ListEntriesResponse]
 
 
-class Columns(NamedTuple):
+class EntryPage(NamedTuple):
     """A page of one account's entries in posting order, stored as columns."""
 
     ids: list[bytes]
@@ -56,46 +56,46 @@ class Columns(NamedTuple):
     days: list[int]
     """Business dates, in days since 1970."""
     codes: list[int]
-    keys: list[Key]
+    keys: list[ReferenceKey]
     """The reference of each entry, or an empty value if it has none."""
     descriptions: dict[int, str]
     """The non-empty descriptions, by row index."""
-    followed: dict[int, bytes]
+    original_ids: dict[int, bytes]
     """The id of the original transfer, by row index, for entries that reverse or commit one."""
     last_ns: int
     """The engine's timestamp of the last entry."""
 
-    def without(self, known: Collection[object]) -> "Columns":
+    def drop_known(self, known_ids: Collection[object]) -> "EntryPage":
         """Return the page without repeated entries and without those whose id is in `known_ids`."""
         first_index_by_id = dict[bytes, int]()
         for index, id in enumerate(self.ids):
-            if id not in known:
+            if id not in known_ids:
                 first_index_by_id.setdefault(id, index)
         indexes = list(first_index_by_id.values())
         new_index = {index: position for position, index in enumerate(indexes)}
-        return Columns(
+        return EntryPage(
             [self.ids[index] for index in indexes],
             [self.amounts[index] for index in indexes],
             [self.days[index] for index in indexes],
             [self.codes[index] for index in indexes],
             [self.keys[index] for index in indexes],
             {new_index[index]: text for index, text in self.descriptions.items() if index in new_index},
-            {new_index[index]: id for index, id in self.followed.items() if index in new_index},
+            {new_index[index]: id for index, id in self.original_ids.items() if index in new_index},
             self.last_ns,
         )
 
 
-def pages_of(read: ReadPage, account: bytes, from_ns: int = 0, to_ns: int = 0) -> Iterator[Columns]:
+def read_entry_pages(read_page: ReadPage, account: bytes, from_ns: int = 0, to_ns: int = 0) -> Iterator[EntryPage]:
     """Yield pages of the account's entries that were posted from `from_ns` up to but excluding `to_ns` (0 means
     now).
     """
     request = ListEntriesRequest(account=account, from_time=from_ns, to_time=to_ns, page_size=PAGE_ENTRIES, packed=True)
     while True:
-        page = read(request)
+        page = read_page(request)
         if page.HasField("packed"):
-            yield _unpacked(account, page)
+            yield _unpack_page(account, page)
         elif page.entries:
-            yield columns_of(entry_of(entry, 0) for entry in page.entries)
+            yield to_entry_page(entry_of(entry, 0) for entry in page.entries)
         elif request.packed:  # An older router requested unpacked entries, and newer nodes returned none.
             request.packed = False
             continue
@@ -104,10 +104,10 @@ def pages_of(read: ReadPage, account: bytes, from_ns: int = 0, to_ns: int = 0) -
         request.page_token = page.next_page_token
 
 
-def columns_of(entries: Iterable[Entry]) -> Columns:
+def to_entry_page(entries: Iterable[Entry]) -> EntryPage:
     """Convert `Entry` objects to columns."""
     entry_list = list(entries)
-    return Columns(
+    return EntryPage(
         [bytes(entry.transfer_id) for entry in entry_list],
         [entry.amount if entry.side == Side.CREDIT else -entry.amount for entry in entry_list],
         [entry.effective_at // NS_PER_DAY for entry in entry_list],
@@ -119,10 +119,10 @@ def columns_of(entries: Iterable[Entry]) -> Columns:
     )
 
 
-def _unpacked(account: bytes, page: ListEntriesResponse) -> Columns:
-    rows = np.frombuffer(page.packed, RECORD)
+def _unpack_page(account: bytes, page: ListEntriesResponse) -> EntryPage:
+    rows = np.frombuffer(page.packed, PACKED_ROW_DTYPE)
     zero_id = np.void(NO_ID)
-    keys: list[Key] = rows["reference"].tolist()
+    keys: list[ReferenceKey] = rows["reference"].tolist()
     for index in np.flatnonzero(rows["reference"] == zero_id).tolist():
         keys[index] = b""
     descriptions = dict[int, str]()
@@ -135,9 +135,9 @@ def _unpacked(account: bytes, page: ListEntriesResponse) -> Columns:
                     descriptions[index] = description
     dependent_rows = np.flatnonzero(rows["followed"] != zero_id)
     effective_at = np.where(rows["effective_at"] == 0, rows["timestamp"], rows["effective_at"])
-    return Columns(
+    return EntryPage(
         rows["id"].tolist(),
-        _amounts(rows, (rows["debit"] == np.void(account)) == (rows["kind"] == Kind.REVERSE)),
+        _decode_signed_amounts(rows, (rows["debit"] == np.void(account)) == (rows["kind"] == Kind.REVERSE)),
         (effective_at // np.uint64(NS_PER_DAY)).tolist(),
         rows["code"].tolist(),
         keys,
@@ -147,7 +147,7 @@ def _unpacked(account: bytes, page: ListEntriesResponse) -> Columns:
     )
 
 
-def _amounts(rows: npt.NDArray[np.void], is_credited: npt.NDArray[np.bool_]) -> list[int]:
+def _decode_signed_amounts(rows: npt.NDArray[np.void], is_credited: npt.NDArray[np.bool_]) -> list[int]:
     low, high = rows["amount"], rows["amount_high"]
     if not high.any() and not (low & _SIGN_BIT).any():
         amounts: list[int] = np.where(is_credited, low.astype(np.int64), -low.astype(np.int64)).tolist()
@@ -160,75 +160,77 @@ def _amounts(rows: npt.NDArray[np.void], is_credited: npt.NDArray[np.bool_]) -> 
 
 
 EPOCH_DAY: Final = date(1970, 1, 1).toordinal()
-WORDS_MAX: Final = 4
+REFERENCE_WORDS_MAX: Final = 4
 """Most words in a reference that is searched for within a line's text."""
 WORD_CHARACTERS_MIN: Final = 5
 """Shortest word that can count as a reference. Shorter words, and words without a digit, would match by chance."""
-REPAIR: Final = "repair, "
+REPAIR_PREFIX: Final = "repair, "
 """The prefix of a repair's description."""
 _WORD: Final = re.compile(r"[^\s,;|()\[\]\"'+?]+")
-_PART: Final = re.compile(r"[^/\\:&=#*]+")
+_WORD_PART: Final = re.compile(r"[^/\\:&=#*]+")
 """Splits a word at the separators that payers put between invoice numbers.
 
 A reference may also contain these characters.
 """
-_BEFORE_CODE: Final = re.compile(r"(/{2,}|/(?=[a-z]{2,9}/)|[:&=#*])")
+_REFERENCE_BOUNDARY: Final = re.compile(r"(/{2,}|/(?=[a-z]{2,9}/)|[:&=#*])")
 """Finds where a reference that contains slashes may start or end within a word, including at any `/CODE/` tag of a
 bank.
 """
-_SHORTENED: Final = re.compile(r"^(?:[^\W\d]+\.)+")
+_ABBREVIATION_PREFIX: Final = re.compile(r"^(?:[^\W\d]+\.)+")
 """Matches abbreviations that precede a reference without a space, such as `inv.no.`."""
 _DIGIT: Final = re.compile(r"[0-9]")
 _HEXADECIMAL: Final = re.compile(r"[0-9A-Fa-f]{32}|[0-9A-Fa-f]{8}(-[0-9A-Fa-f]{4}){3}-[0-9A-Fa-f]{12}")
 _DECIMAL: Final = re.compile(r"[0-9]{1,38}", re.ASCII)
 
 
-class Entries:
+class EntryTable:
     """An account's entries, stored as columns and indexed by id and by reference.
 
     `money_in_side` is the side of the account on which money comes in.
     """
 
-    def __init__(self, entries: Iterable[Entry] = (), comes_in: Side = Side.DEBIT) -> None:
+    def __init__(self, entries: Iterable[Entry] = (), money_in_side: Side = Side.DEBIT) -> None:
         self.ids: list[bytes] = []
         self.amounts: list[int] = []
         """Amounts in minor units, positive if money came in."""
         self.days = array("i")
         """Business dates, as `date.toordinal` values."""
-        self.keys: list[Key] = []
+        self.keys: list[ReferenceKey] = []
         """The reference of each entry, or an empty value if it has none."""
-        self.followed: dict[int, bytes] = {}
+        self.original_ids: dict[int, bytes] = {}
         self.repairs: set[int] = set()
         """The indexes of repair entries, which no statement will ever report."""
         self.words_max = 1
         """The word count of the longest reference, capped at `REFERENCE_WORDS_MAX`."""
-        self._by_id: dict[Key, int] = {}
-        self._by_key: dict[Key, int | list[int]] = {}
+        self._by_id: dict[ReferenceKey, int] = {}
+        self._by_key: dict[ReferenceKey, int | list[int]] = {}
         """Entry indexes by reference. Text is case-folded, because banks often convert references to upper case."""
-        self._comes_in = comes_in
+        self._money_in_side = money_in_side
         self.last_ns = 0
         """The engine's timestamp of the latest entry."""
-        self.extend(columns_of(entries))
+        self.extend(to_entry_page(entries))
 
-    def extend(self, columns: Columns) -> None:
+    def extend(self, columns: EntryPage) -> None:
         """Append a page of entries, skipping those that are already present."""
         start = len(self.ids)
-        index_by_id = dict[Key, int](zip(columns.ids, range(start, start + len(columns.ids)), strict=True))
+        index_by_id = dict[ReferenceKey, int](zip(columns.ids, range(start, start + len(columns.ids)), strict=True))
         if len(index_by_id) < len(columns.ids) or not self._by_id.keys().isdisjoint(index_by_id):
-            columns = columns.without(self._by_id.keys())
-            index_by_id = dict[Key, int](zip(columns.ids, range(start, start + len(columns.ids)), strict=True))
+            columns = columns.drop_known(self._by_id.keys())
+            index_by_id = dict[ReferenceKey, int](zip(columns.ids, range(start, start + len(columns.ids)), strict=True))
         self._by_id |= index_by_id
         self.ids += columns.ids
         self.last_ns = max(self.last_ns, columns.last_ns)
-        self.amounts += columns.amounts if self._comes_in is Side.CREDIT else [-amount for amount in columns.amounts]
+        self.amounts += (
+            columns.amounts if self._money_in_side is Side.CREDIT else [-amount for amount in columns.amounts]
+        )
         self.days.extend([EPOCH_DAY + day for day in columns.days])
         self.keys += columns.keys
-        self.followed |= {start + index: original_id for index, original_id in columns.followed.items()}
-        repair_rows = (index for index, text in columns.descriptions.items() if text.startswith(REPAIR))
+        self.original_ids |= {start + index: original_id for index, original_id in columns.original_ids.items()}
+        repair_rows = (index for index, text in columns.descriptions.items() if text.startswith(REPAIR_PREFIX))
         self.repairs.update(start + row for row in repair_rows if (key := columns.keys[row]) and isinstance(key, bytes))
-        self._know(columns.keys, start)
+        self._index_references(columns.keys, start)
 
-    def _know(self, keys: Sequence[Key], start: int) -> None:
+    def _index_references(self, keys: Sequence[ReferenceKey], start: int) -> None:
         by_key = self._by_key
         for index, key in enumerate(keys, start):
             if not key:
@@ -238,7 +240,7 @@ class Entries:
             existing = by_key.setdefault(key, index)
             if existing == index:
                 if isinstance(key, str) and " " in key:
-                    self.words_max = max(self.words_max, min(key.count(" ") + 1, WORDS_MAX))
+                    self.words_max = max(self.words_max, min(key.count(" ") + 1, REFERENCE_WORDS_MAX))
             elif isinstance(existing, list):
                 existing.append(index)
             else:
@@ -248,19 +250,19 @@ class Entries:
         """Return the number of entries."""
         return len(self.amounts)
 
-    def id(self, place: int) -> bytes:
+    def id(self, index: int) -> bytes:
         """Return the id of an entry's transfer."""
-        return self.ids[place]
+        return self.ids[index]
 
-    def day(self, place: int) -> date:
+    def day(self, index: int) -> date:
         """Return the business date of an entry."""
-        return date.fromordinal(self.days[place])
+        return date.fromordinal(self.days[index])
 
-    def place(self, id: bytes) -> int | None:
+    def find_by_id(self, id: bytes) -> int | None:
         """Return the index of a transfer's entry, or None if the account has no such entry."""
         return self._by_id.get(id)
 
-    def places(self, key: Key) -> list[int]:
+    def find_by_key(self, key: ReferenceKey) -> list[int]:
         """Return the index of the entry with this id, followed by those with this reference.
 
         A text key must be case-folded.
@@ -270,35 +272,35 @@ class Entries:
         by_id = self._by_id.get(key)
         return by_reference if by_id is None else [by_id, *(entry for entry in by_reference if entry != by_id)]
 
-    def __contains__(self, key: Key) -> bool:
+    def __contains__(self, key: ReferenceKey) -> bool:
         """Return whether any entry has this key as its id or reference."""
         return key in self._by_id or key in self._by_key
 
-    def followers(self) -> Iterator[tuple[int, int]]:
+    def list_dependent_pairs(self) -> Iterator[tuple[int, int]]:
         """Yield (entry, original) index pairs in which the entry reverses, commits or refers to the original."""
-        for index, original in self.followed.items():
-            yield from ((index, entry) for entry in self.places(original) if entry != index)
+        for index, original in self.original_ids.items():
+            yield from ((index, entry) for entry in self.find_by_key(original) if entry != index)
         for key in self._by_key:
             if key in self._by_id:
-                referenced, *others = self.places(key)
+                referenced, *others = self.find_by_key(key)
                 yield from ((entry, referenced) for entry in others)
 
 
-def keys_of(reference: str) -> Iterator[Key]:
+def derive_reference_keys(reference: str) -> Iterator[ReferenceKey]:
     """Yield the keys that a line's reference could stand for: the text, an id written as text, or the id derived from
     it as a name.
     """
     if not reference:
         return
     yield reference.casefold()
-    yield from _ids_of(reference)
-    if "/" in reference and _DIGIT.search(first := _BEFORE_CODE.split(reference.casefold(), 1)[0]):
+    yield from _parse_ids(reference)
+    if "/" in reference and _DIGIT.search(first := _REFERENCE_BOUNDARY.split(reference.casefold(), 1)[0]):
         yield first
     if not reference.startswith(NAME_PREFIX):
         yield id_of_name(reference.strip()).bytes
 
 
-def _ids_of(text: str) -> Iterator[bytes]:
+def _parse_ids(text: str) -> Iterator[bytes]:
     """Yield the id that the text denotes in hexadecimal, UUID or decimal form, if it denotes one."""
     if _HEXADECIMAL.fullmatch(text):
         yield bytes.fromhex(text.replace("-", ""))
@@ -306,7 +308,7 @@ def _ids_of(text: str) -> Iterator[bytes]:
         yield int(text).to_bytes(ID_BYTES, "big")
 
 
-def keys_within(text: str, words_max: int = 1) -> Iterator[Key]:
+def extract_text_keys(text: str, words_max: int = 1) -> Iterator[ReferenceKey]:
     """Yield the possible references within a text: each word with a digit, alone and with its neighbours, and the parts
     of such words.
     """
@@ -321,20 +323,20 @@ def keys_within(text: str, words_max: int = 1) -> Iterator[Key]:
                 continue
             yield key
             if end == start + 1:
-                yield from _ids_of(key)
-                yield from _parts_of(key)
+                yield from _parse_ids(key)
+                yield from _split_word(key)
 
 
-def _parts_of(word: str) -> Iterator[str]:
-    parts = _PART.findall(word)
+def _split_word(word: str) -> Iterator[str]:
+    parts = _WORD_PART.findall(word)
     if "." in word:
-        parts.append(_SHORTENED.sub("", word))
+        parts.append(_ABBREVIATION_PREFIX.sub("", word))
     if len(parts) > 1:
-        segments = _BEFORE_CODE.split(word)
+        segments = _REFERENCE_BOUNDARY.split(word)
         runs = (
             "".join(segments[start : start + length])
             for start in range(0, len(segments), 2)
-            for length in range(1, 2 * WORDS_MAX, 2)
+            for length in range(1, 2 * REFERENCE_WORDS_MAX, 2)
         )
         candidates = dict.fromkeys(candidate.strip("./-") for candidate in (*parts, *runs))
         yield from (

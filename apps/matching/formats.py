@@ -8,11 +8,11 @@ import re
 from collections.abc import Collection
 from typing import Final
 
-from apps.matching.decoding import BAI2, MT940, MT940_BEGINS, PACKED, encoding_of
+from apps.matching.decoding import BAI2, BINARY_FORMAT_MESSAGES, MT940, MT940_START, detect_encoding
 
 START_BYTES: Final = 1 << 14
 """The number of bytes at the start of a file that are examined."""
-_CONTAINERS: Final = {magic: message.partition(":")[0] for magic, message in PACKED.items()}
+_CONTAINERS: Final = {magic: message.partition(":")[0] for magic, message in BINARY_FORMAT_MESSAGES.items()}
 _BINARY: Final = _CONTAINERS | {b"PAR1": "Parquet", b"SQLite format 3": "SQLite", b"7z\xbc\xaf": "a 7-Zip archive"}
 _ISO_20022: Final = re.compile(
     r"""xmlns[^=<>]{0,40}=\s*["'][^"']*?\b(?!head)([a-z]{4}\.[0-9]{3})\.[0-9]{3}\.[0-9]{2}"""
@@ -54,23 +54,23 @@ _TEXT: Final = {
 """Patterns that the first characters of a text file match."""
 
 
-def format_name(start: bytes) -> str | None:
+def detect_format_name(start: bytes) -> str | None:
     """Return the name of the format of a file that starts with these bytes, or None for CSV and unknown formats."""
     if name := next((name for magic, name in _BINARY.items() if start.startswith(magic)), None):
         return name
-    text = start[:START_BYTES].decode(encoding_of(start), "replace").lstrip("\x01\x02 \t\r\n")
+    text = start[:START_BYTES].decode(detect_encoding(start), "replace").lstrip("\x01\x02 \t\r\n")
     if text.startswith("<"):
         if namespace := _ISO_20022.search(text):
             return namespace[1]
         return next((name for name, pattern in _XML.items() if re.search(pattern, text)), None)
     if header := _SWIFT_HEADER.match(text):
         return f"MT{header[1]}"
-    if MT940_BEGINS.match(text):
-        return _swift_type(text)
+    if MT940_START.match(text):
+        return _detect_swift_type(text)
     return next((name for name, pattern in _TEXT.items() if re.match(pattern, text)), None)
 
 
-def _swift_type(text: str) -> str:
+def _detect_swift_type(text: str) -> str:
     """Return the type of a SWIFT message that has no header, judged by its fields."""
     fields = set(re.findall(r"^:([0-9]{2}[A-Z]?):", text, re.MULTILINE))
     if fields & {"60F", "60M"}:
@@ -78,13 +78,13 @@ def _swift_type(text: str) -> str:
     return next((name for field, name in _SWIFT_FIELDS.items() if field in fields), MT940)
 
 
-def wrong_format(start: bytes, expected: str, refusal: str = "", readable: Collection[str] = ()) -> str | None:
+def explain_wrong_format(start: bytes, expected: str, refusal: str = "", readable: Collection[str] = ()) -> str | None:
     """Return the reason to refuse a file in a known format, or None if its format is unknown or is in `readable`.
 
     `expected` names the formats that the command reads, such as "CSV". `refusal` is the reader's own reason. If it
     already names the format, the result is None too, because the reader's advice is more specific.
     """
-    name = format_name(start)
+    name = detect_format_name(start)
     if name is None or name in readable or refusal.startswith(f"it is {name}"):
         return None
     return f"it is {name}, a format that this command does not read: export it as {expected}"

@@ -13,15 +13,22 @@ from enum import Enum
 from itertools import islice
 from typing import Final, NamedTuple
 
-from apps.matching.entries import Entries, Key, keys_of, keys_within
-from apps.matching.lines import Kind, Stored, is_closing, is_fee_of, is_of_bank
-from apps.matching.suggestions import SEARCHED_MAX, WITHIN_DAYS, EverySum, Names, Part, Sums
+from apps.matching.entries import EntryTable, ReferenceKey, derive_reference_keys, extract_text_keys
+from apps.matching.lines import LineKind, StoredLine, is_bank_line, is_batch_end, is_fee_of
+from apps.matching.suggestions import (
+    SEARCHED_TERMS_MAX,
+    SUGGESTION_WINDOW_DAYS,
+    ExhaustiveSumSearch,
+    LooseReferenceIndex,
+    SumSearch,
+    SumTerm,
+)
 
 # References link a line to an entry, a provider's payout to the bank's line, and a repair to the item that it repairs.
 
 PAYOUT_WORD_CHARACTERS_MIN: Final = 6
 
-Accepted = Sequence[tuple[bytes, bytes]]
+AcceptedPairs = Sequence[tuple[bytes, bytes]]
 """The (line id, entry id) pairs that a user accepted as the same payment."""
 
 
@@ -32,113 +39,117 @@ class Component(NamedTuple):
     entries: list[int]
 
 
-def places_of_accepted(lines: Sequence[Stored], entries: Entries, accepted: Accepted) -> list[tuple[int, int]]:
+def index_accepted_pairs(
+    lines: Sequence[StoredLine], entries: EntryTable, accepted: AcceptedPairs
+) -> list[tuple[int, int]]:
     """Convert accepted matches from ids to (line index, entry index) pairs, skipping lines and entries that no longer
     exist.
     """
     index_by_id = (
-        {id: index for index, stored_line in enumerate(lines) for id in (stored_line.id, *stored_line.earlier)}
+        {id: index for index, stored_line in enumerate(lines) for id in (stored_line.id, *stored_line.previous_ids)}
         if accepted
         else {}
     )
     candidates = (
-        (index_by_id[line], entries.places(transfer)[:1]) for line, transfer in accepted if line in index_by_id
+        (index_by_id[line], entries.find_by_key(transfer)[:1]) for line, transfer in accepted if line in index_by_id
     )
     return [(line, entry) for line, entry_indexes in candidates for entry in entry_indexes]
 
 
-def inherited(lines: Sequence[Stored], entries: Entries, gone: Iterable[Stored]) -> Iterator[tuple[int, int]]:
+def inherit_repairs(
+    lines: Sequence[StoredLine], entries: EntryTable, withdrawn: Iterable[StoredLine]
+) -> Iterator[tuple[int, int]]:
     """Yield (line index, entry index) pairs that pass the repair of a withdrawn line on to the line that corrects it.
 
     The correcting line is dated within `NEAR_DAYS` and has the same reference or, without a reference, the same date
     and text.
     """
-    repaired = [candidate for candidate in gone if candidate.id in entries]
+    repaired = [candidate for candidate in withdrawn if candidate.id in entries]
     if not repaired:
         return
-    reimported_ids = {id for candidate in lines for id in candidate.earlier}
-    successors: dict[str, list[int]] = {_likeness(candidate): [] for candidate in repaired}
+    reimported_ids = {id for candidate in lines for id in candidate.previous_ids}
+    successors: dict[str, list[int]] = {_correction_key(candidate): [] for candidate in repaired}
     for index, line in enumerate(lines):
-        if line.kind != Kind.OPENING and _likeness(line) in successors:
-            successors[_likeness(line)].append(index)
+        if line.kind != LineKind.OPENING and _correction_key(line) in successors:
+            successors[_correction_key(line)].append(index)
     already_repaired = {
         index
         for indexes in successors.values()
         for index in indexes
-        if any(id in entries for id in lines[index].earlier)
+        if any(id in entries for id in lines[index].previous_ids)
     }
     for withdrawn_line in (candidate for candidate in repaired if candidate.id not in reimported_ids):
         ranked = [
             (days_apart, index in already_repaired, abs(lines[index].amount - withdrawn_line.amount), index)
-            for index in successors[_likeness(withdrawn_line)]
+            for index in successors[_correction_key(withdrawn_line)]
             if lines[index].kind == withdrawn_line.kind
             and (days_apart := abs((lines[index].day - withdrawn_line.day).days)) <= NEAR_DAYS
         ]
         if ranked:
             successor = min(ranked)[-1]
             already_repaired.add(successor)
-            yield from ((successor, entry) for entry in entries.places(withdrawn_line.id))
+            yield from ((successor, entry) for entry in entries.find_by_key(withdrawn_line.id))
 
 
-def _likeness(line: Stored) -> str:
+def _correction_key(line: StoredLine) -> str:
     return (line.reference or line.description).casefold()
 
 
-def linked(
-    lines: Sequence[Stored], entries: Entries, accepted: Sequence[tuple[int, int]]
+def link_by_reference(
+    lines: Sequence[StoredLine], entries: EntryTable, accepted: Sequence[tuple[int, int]]
 ) -> tuple[list[Component], list[int]]:
     """Return the components of linked or batched lines and entries, and the indexes of the remaining lines.
 
     Entries that are linked to nothing appear in neither result. `accepted` holds (line index, entry index) pairs.
     """
-    links = _Links()
-    payouts, accepted_lines = _payouts(lines), {line for line, _ in accepted}
+    links = _UnionFind()
+    payouts, accepted_lines = _index_payouts(lines), {line for line, _ in accepted}
     for index, line in enumerate(lines):
-        if line.kind != Kind.OPENING:
-            if line.batch or line.kind == Kind.PAYOUT or index in accepted_lines:
-                links.top(index)  # Add the line now, so that components keep the order of the lines.
+        if line.kind != LineKind.OPENING:
+            if line.batch or line.kind == LineKind.PAYOUT or index in accepted_lines:
+                links.find_root(index)  # Add the line now, so that components keep the order of the lines.
             _link_line(links, index, lines, entries, payouts)
-    for entry, other in entries.followers():
+    for entry, other in entries.list_dependent_pairs():
         links.join(~entry, ~other)
     for accepted_line, entry in accepted:
         links.join(accepted_line, ~entry)
-    unlinked_lines = [index for index, line in enumerate(lines) if index not in links and line.kind != Kind.OPENING]
+    unlinked_lines = [index for index, line in enumerate(lines) if index not in links and line.kind != LineKind.OPENING]
     return links.components(), unlinked_lines
 
 
-class _Links:
+class _UnionFind:
     """A union-find structure over lines and entries.
 
     A line is its index, and an entry is the complement of its index.
     """
 
     def __init__(self) -> None:
-        self._above: dict[int, int] = {}
-        self.whole: set[Key] = set()
+        self._parents: dict[int, int] = {}
+        self.joined_keys: set[ReferenceKey] = set()
         """Keys whose entries have already been joined to each other."""
 
-    def __contains__(self, one: int) -> bool:
+    def __contains__(self, node: int) -> bool:
         """Return whether the node has been added."""
-        return one in self._above
+        return node in self._parents
 
-    def top(self, one: int) -> int:
+    def find_root(self, node: int) -> int:
         """Return the representative of the node's set, adding the node if it is new."""
-        parents = self._above
-        parents.setdefault(one, one)
-        while parents[one] != one:
-            parents[one] = parents[parents[one]]
-            one = parents[one]
-        return one
+        parents = self._parents
+        parents.setdefault(node, node)
+        while parents[node] != node:
+            parents[node] = parents[parents[node]]
+            node = parents[node]
+        return node
 
-    def join(self, one: int, other: int) -> None:
+    def join(self, node: int, other: int) -> None:
         """Merge the sets of two nodes."""
-        self._above[self.top(other)] = self.top(one)
+        self._parents[self.find_root(other)] = self.find_root(node)
 
     def components(self) -> list[Component]:
         """Return each set as a component."""
         by_root: dict[int, Component] = defaultdict(lambda: Component([], []))
-        for node in list(self._above):
-            component = by_root[self.top(node)]
+        for node in list(self._parents):
+            component = by_root[self.find_root(node)]
             if node >= 0:
                 component.lines.append(node)
             else:
@@ -147,37 +158,41 @@ class _Links:
 
 
 def _link_line(
-    links: _Links, place: int, lines: Sequence[Stored], entries: Entries, payouts: Mapping[Key, Sequence[int]]
+    links: _UnionFind,
+    index: int,
+    lines: Sequence[StoredLine],
+    entries: EntryTable,
+    payouts: Mapping[ReferenceKey, Sequence[int]],
 ) -> None:
-    line = lines[place]
-    if not is_of_bank(line):
+    line = lines[index]
+    if not is_bank_line(line):
         payouts = {}
-    for key in _keys(line, entries.words_max):
+    for key in _list_line_keys(line, entries.words_max):
         if key in entries:
-            entry_indexes = entries.places(key)
-            for entry in entry_indexes[:1] if key in links.whole else entry_indexes:
-                links.join(place, ~entry)
-            links.whole.add(key)
+            entry_indexes = entries.find_by_key(key)
+            for entry in entry_indexes[:1] if key in links.joined_keys else entry_indexes:
+                links.join(index, ~entry)
+            links.joined_keys.add(key)
         for payout in payouts.get(key, ()) if payouts else ():
             if lines[payout].amount == -line.amount:
-                links.join(place, payout)
+                links.join(index, payout)
 
 
-def _keys(line: Stored, words_max: int) -> Iterator[Key]:
+def _list_line_keys(line: StoredLine, words_max: int) -> Iterator[ReferenceKey]:
     yield line.id
-    yield from line.earlier
-    yield from keys_of(line.reference)
-    yield from keys_within(f"{line.reference} {line.text}", words_max)
+    yield from line.previous_ids
+    yield from derive_reference_keys(line.reference)
+    yield from extract_text_keys(f"{line.reference} {line.text}", words_max)
     if line.batch:
         yield f"batch {line.batch}".casefold()
 
 
-def _payouts(lines: Sequence[Stored]) -> dict[Key, list[int]]:
+def _index_payouts(lines: Sequence[StoredLine]) -> dict[ReferenceKey, list[int]]:
     """Index the provider's payout lines by the words that the bank's line may repeat."""
-    payouts_by_word: dict[Key, list[int]] = defaultdict(list)
+    payouts_by_word: dict[ReferenceKey, list[int]] = defaultdict(list)
     for index, line in enumerate(lines):
-        if line.kind == Kind.PAYOUT:
-            for key in set(keys_within(f"{line.reference} {line.text}")):
+        if line.kind == LineKind.PAYOUT:
+            for key in set(extract_text_keys(f"{line.reference} {line.text}")):
                 if isinstance(key, str) and len(key) >= PAYOUT_WORD_CHARACTERS_MIN:
                     payouts_by_word[key].append(index)
     return payouts_by_word
@@ -186,11 +201,11 @@ def _payouts(lines: Sequence[Stored]) -> dict[Key, list[int]]:
 # Pairing of lines and entries that have the same amount. Closer dates pair first, and nothing is paired twice.
 
 
-def pairs(
+def pair_by_date(
     lines: list[int],
     entries: list[int],
     days: tuple[Sequence[int], Sequence[int]],
-    widest: Sequence[int | None],
+    windows: Sequence[int | None],
 ) -> Iterator[tuple[int, int]]:
     """Yield (line, entry) pairs by date and remove them from the two lists, which are left sorted by date.
 
@@ -200,7 +215,7 @@ def pairs(
     line_days, entry_days = days
     lines.sort(key=line_days.__getitem__)
     entries.sort(key=entry_days.__getitem__)
-    for window in widest:
+    for window in windows:
         if not (lines and entries):
             return
         unpaired_lines, skipped_entries, cursor = list[int](), list[int](), 0
@@ -229,84 +244,94 @@ EARLY_DAYS: Final = 21
 """Most days by which an entry from before the first statement may precede its line, regardless of the opening
 balance.
 """
-SHOWN_MAX: Final = 3
-Dated = list[tuple[int, int]]
+SUGGESTIONS_MAX: Final = 3
+DatedIndexes = list[tuple[int, int]]
 """A sorted list of (day ordinal, index) pairs."""
 
 
-class Suggestions:
+class AmountSuggestions:
     """Suggests matches by amount for lines and entries that no reference links.
 
     Lines with equal amounts get different first suggestions while there are enough entries, so a user who always
     accepts the first suggestion never uses an entry twice.
     """
 
-    def __init__(self, wanted: Mapping[int, int], days: Sequence[int], entries: Entries, free: Sequence[int]) -> None:
+    def __init__(
+        self, missing_amounts: Mapping[int, int], days: Sequence[int], entries: EntryTable, free_entries: Sequence[int]
+    ) -> None:
         """Index the candidates.
 
         `missing_amounts` maps each open line to its missing amount, `days` holds the dates of all lines, and
         `free_entries` lists the entries that belong to no line.
         """
-        self._wanted, self._days, self._of = wanted, days, entries
-        self._lines: dict[int, Dated] = defaultdict(list)
-        amounts = {entries.amounts[index] for index in free}
-        for index, amount in wanted.items():
+        self._missing_amounts, self._days, self._all_entries = missing_amounts, days, entries
+        self._lines: dict[int, DatedIndexes] = defaultdict(list)
+        amounts = {entries.amounts[index] for index in free_entries}
+        for index, amount in missing_amounts.items():
             if amount in amounts:
                 self._lines[amount].append((days[index], index))
-        self._entries: dict[int, Dated] = defaultdict(list)
-        for index in free:
+        self._entries: dict[int, DatedIndexes] = defaultdict(list)
+        for index in free_entries:
             if entries.amounts[index] in self._lines:
                 self._entries[entries.amounts[index]].append((entries.days[index], index))
         for dated in (*self._lines.values(), *self._entries.values()):
             dated.sort()
-        self._entry_of = dict(self._first())
-        self._line_of = {entry: line for line, entry in self._entry_of.items()}
+        self._first_entry_by_line = dict(self._pair_first_choices())
+        self._first_line_by_entry = {entry: line for line, entry in self._first_entry_by_line.items()}
 
-    def _first(self) -> Iterator[tuple[int, int]]:
+    def _pair_first_choices(self) -> Iterator[tuple[int, int]]:
         """Yield each line with the entry that is suggested to it first."""
         for amount, dated in self._entries.items():
             lines, entries = [index for _, index in self._lines[amount]], [index for _, index in dated]
-            yield from pairs(lines, entries, (self._days, self._of.days), (0, NEAR_DAYS, WITHIN_DAYS))
+            yield from pair_by_date(
+                lines, entries, (self._days, self._all_entries.days), (0, NEAR_DAYS, SUGGESTION_WINDOW_DAYS)
+            )
 
     def entries_for(self, line: int) -> Iterator[int]:
         """Yield up to `SUGGESTIONS_MAX` entries that could match the line."""
-        return _offered(self._entry_of.get(line), self._entries.get(self._wanted[line], []), self._days[line])
+        return _list_suggestions(
+            self._first_entry_by_line.get(line), self._entries.get(self._missing_amounts[line], []), self._days[line]
+        )
 
     def lines_for(self, entry: int) -> Iterator[int]:
         """Yield up to `SUGGESTIONS_MAX` lines that could match the entry."""
-        return _offered(self._line_of.get(entry), self._lines.get(self._of.amounts[entry], []), self._of.days[entry])
+        return _list_suggestions(
+            self._first_line_by_entry.get(entry),
+            self._lines.get(self._all_entries.amounts[entry], []),
+            self._all_entries.days[entry],
+        )
 
-    def is_first(self, entry: int) -> bool:
+    def is_first_choice(self, entry: int) -> bool:
         """Return whether the entry is some line's first suggestion."""
-        return entry in self._line_of
+        return entry in self._first_line_by_entry
 
-    def has_first(self, line: int) -> bool:
+    def has_first_choice(self, line: int) -> bool:
         """Return whether the line has a first suggestion that is not also another line's first."""
-        return line in self._entry_of
+        return line in self._first_entry_by_line
 
     def has_line(self, entry: int) -> bool:
         """Return whether any line could match the entry."""
-        return self._of.amounts[entry] in self._lines and next(self.lines_for(entry), None) is not None
+        return self._all_entries.amounts[entry] in self._lines and next(self.lines_for(entry), None) is not None
 
 
-def _offered(first: int | None, dated: Dated, day: int) -> Iterator[int]:
+def _list_suggestions(first: int | None, dated: DatedIndexes, day: int) -> Iterator[int]:
     if first is not None:
         yield first
-    others = (index for index in _near(dated, day) if index != first)
-    yield from islice(others, SHOWN_MAX - (first is not None))
+    others = (index for index in _find_near_day(dated, day) if index != first)
+    yield from islice(others, SUGGESTIONS_MAX - (first is not None))
 
 
-def _near(dated: Dated, day: int) -> Iterator[int]:
-    start = bisect_left(dated, (day - WITHIN_DAYS, -1))
-    for candidate_day, index in dated[start : start + SHOWN_MAX]:
-        if candidate_day <= day + WITHIN_DAYS:
+def _find_near_day(dated: DatedIndexes, day: int) -> Iterator[int]:
+    start = bisect_left(dated, (day - SUGGESTION_WINDOW_DAYS, -1))
+    for candidate_day, index in dated[start : start + SUGGESTIONS_MAX]:
+        if candidate_day <= day + SUGGESTION_WINDOW_DAYS:
             yield index
 
 
 # Each line and each entry has exactly one state.
 
 
-class State(Enum):
+class MatchState(Enum):
     """The reconciliation state of a statement line or a ledger entry."""
 
     MATCHED = "matched"
@@ -331,84 +356,84 @@ class State(Enum):
     """The opening balance of the first statement, or an entry from before that statement."""
 
 
-SETTLED: Final = frozenset({State.MATCHED, State.GROUPED, State.EARLIER})
-EXPECTED: Final = SETTLED | {State.TIMING}
+SETTLED_STATES: Final = frozenset({MatchState.MATCHED, MatchState.GROUPED, MatchState.EARLIER})
+NO_ACTION_STATES: Final = SETTLED_STATES | {MatchState.TIMING}
 """States that need no action from the user."""
 
 
 GRACE_DAYS: Final = 3
 
 
-class Item(NamedTuple):
+class OpenItem(NamedTuple):
     """An open item that needs the user's attention: the indexes of lines and entries that share a state."""
 
-    state: State
+    state: MatchState
     lines: tuple[int, ...]
     entries: tuple[int, ...]
     difference: int
     """The bank's amount minus our amount, in minor units. A repair posts this amount."""
     suggested: tuple[int, ...] = ()
     """Unmatched entries whose amount equals the difference. For an item without lines, these are lines instead."""
-    together: tuple[int, ...] = ()
+    combination: tuple[int, ...] = ()
     """Entries that add up to the difference or that the line's text mentions, if no single entry fits.
 
     For an item without lines, these are lines instead.
     """
-    among: int = 0
+    candidate_count: int = 0
     """If no match was found but one cannot be ruled out, the number of open entries that could be involved.
 
     Otherwise 0.
     """
 
 
-class Decision(NamedTuple):
+class MatchResult(NamedTuple):
     """The result of matching: a state for each line and each entry, by index."""
 
-    lines: list[State]
-    entries: list[State]
-    linked: list[Item]
+    lines: list[MatchState]
+    entries: list[MatchState]
+    linked_items: list[OpenItem]
     """The open items that have a line or that a reference links."""
-    suggested: Suggestions
+    suggested: AmountSuggestions
     amounts: Sequence[int]
     """The amount of each entry, in minor units."""
-    held: Mapping[int, Sequence[int]]
+    settled_lines_by_entry: Mapping[int, Sequence[int]]
     """Maps each settled entry to the lines that it is settled with."""
-    sums: Mapping[str, int]
+    payout_line_by_batch: Mapping[str, int]
     """Maps each batch whose payout may be booked as a single entry to the bank's line for that payout."""
-    parts: Mapping[int, Sequence[int]]
+    sum_lines_by_entry: Mapping[int, Sequence[int]]
     """Maps each entry that may be part of a sum to the lines that could be that sum."""
-    among: int
-    """The `Item.candidate_count` for entries, each of which may be part of a line whose search was inconclusive."""
+    candidate_count: int
+    """The `OpenItem.candidate_count` for entries, each of which may be part of a line whose search was inconclusive."""
 
-    def items(self) -> Iterator[Item]:
+    def items(self) -> Iterator[OpenItem]:
         """Yield all open items."""
-        yield from self.linked
-        linked = {index for item in self.linked for index in item.entries}
+        yield from self.linked_items
+        linked = {index for item in self.linked_items for index in item.entries}
         for index, state in enumerate(self.entries):
-            if state not in EXPECTED and index not in linked:
-                suggestions = tuple(self.suggested.lines_for(index)) if state is State.AMBIGUOUS else ()
-                together = () if suggestions else tuple(self.parts.get(index, ()))
-                yield Item(
+            if state not in NO_ACTION_STATES and index not in linked:
+                suggestions = tuple(self.suggested.lines_for(index)) if state is MatchState.AMBIGUOUS else ()
+                together = () if suggestions else tuple(self.sum_lines_by_entry.get(index, ()))
+                yield OpenItem(
                     state,
                     (),
                     (index,),
                     -self.amounts[index],
                     suggestions,
                     together,
-                    0 if suggestions or together else self.among,
+                    0 if suggestions or together else self.candidate_count,
                 )
 
 
-def decide(
-    lines: Sequence[Stored],
-    entries: Entries,
+def match_lines(
+    lines: Sequence[StoredLine],
+    entries: EntryTable,
     grace_days: int = GRACE_DAYS,
-    accepted: Accepted = (),
-    told_until: date | None = None,
+    accepted: AcceptedPairs = (),
+    covered_until: date | None = None,
     *,
-    gone: Iterable[Stored] = (),
+    withdrawn: Iterable[StoredLine] = (),
     since: date | None = None,
-) -> Decision:
+) -> MatchResult:
     """Match the lines with the entries and return the state of each.
 
     - `grace_days`: how many days after an entry's date the bank may still report it.
@@ -416,10 +441,10 @@ def decide(
     - `withdrawn`: the lines that were withdrawn.
     - `since`: the first day of the first statement, if its opening balance is zero.
     """
-    return _Deciding(lines, entries, accepted, gone, since).decided(grace_days, told_until)
+    return _Matcher(lines, entries, accepted, withdrawn, since).run(grace_days, covered_until)
 
 
-class _Dated:
+class _BookingDates:
     """The booking dates of amounts, excluding amounts that were returned, because those may legitimately be
     paid again.
     """
@@ -442,78 +467,88 @@ class _Dated:
         return index < len(days) and days[index] <= day + NEAR_DAYS
 
 
-def _places(parts: Iterable[Part]) -> tuple[int, ...]:
-    return tuple(index for part in parts for index in part.places)
+def _flatten_indexes(parts: Iterable[SumTerm]) -> tuple[int, ...]:
+    return tuple(index for part in parts for index in part.indexes)
 
 
-def _short(sums: Iterable[Sums], amount: int, day: int) -> tuple[int, ...] | None:
+def _find_with_deduction(sums: Iterable[SumSearch], amount: int, day: int) -> tuple[int, ...] | None:
     """Return entries that equal the amount plus a small deduction.
 
     Return None if so many entries are close that one fits by chance.
     """
-    near_matches = [(search, parts) for search in sums if (parts := search.nearly(amount, day))]
+    near_matches = [(search, parts) for search in sums if (parts := search.find_with_deduction(amount, day))]
     return (
-        next((_places(parts) for search, parts in near_matches if not search.is_crowded(amount, day)), None)
+        next((_flatten_indexes(parts) for search, parts in near_matches if not search.is_crowded(amount, day)), None)
         if near_matches
         else ()
     )
 
 
-class _Deciding:
+class _Matcher:
     """The working state of one matching run."""
 
     def __init__(
-        self, lines: Sequence[Stored], entries: Entries, accepted: Accepted, gone: Iterable[Stored], since: date | None
+        self,
+        lines: Sequence[StoredLine],
+        entries: EntryTable,
+        accepted: AcceptedPairs,
+        withdrawn: Iterable[StoredLine],
+        since: date | None,
     ) -> None:
         self._lines, self._entries = lines, entries
-        self._accepted = places_of_accepted(lines, entries, accepted)
+        self._accepted = index_accepted_pairs(lines, entries, accepted)
         accepted_entries = {entry for _, entry in self._accepted}
         inherited_repairs = {
-            entry: line for line, entry in inherited(lines, entries, gone) if entry not in accepted_entries
+            entry: line for line, entry in inherit_repairs(lines, entries, withdrawn) if entry not in accepted_entries
         }
         self._days = array("i", (stored_line.day.toordinal() for stored_line in lines))
         self._line_states = [
-            State.EARLIER if stored_line.kind == Kind.OPENING else State.MISSING_HERE for stored_line in lines
+            MatchState.EARLIER if stored_line.kind == LineKind.OPENING else MatchState.MISSING_HERE
+            for stored_line in lines
         ]
-        self._entry_states = [State.TIMING] * len(entries)
-        self._open: list[Item] = []
-        self._named = dict(entries.followers())
+        self._entry_states = [MatchState.TIMING] * len(entries)
+        self._open_items: list[OpenItem] = []
+        self._original_by_entry = dict(entries.list_dependent_pairs())
         """Maps an entry to the entry that it reverses or repairs."""
         self._repairs = inherited_repairs | {
             entry: index
             for index, stored_line in enumerate(lines)
-            for id in (stored_line.id, *stored_line.earlier)
-            for entry in entries.places(id)
+            for id in (stored_line.id, *stored_line.previous_ids)
+            for entry in entries.find_by_key(id)
         }
         """Maps a repair entry to the line that it repairs."""
-        self._said = {entry: line for line, entry in reversed(self._accepted)}
+        self._accepted_line_by_entry = {entry: line for line, entry in reversed(self._accepted)}
         """Maps an entry to the first line that a user accepted as its match."""
         self._accepted += [(line, entry) for entry, line in inherited_repairs.items()]
-        self._held: dict[int, Sequence[int]] = {}
-        self._told_twice: dict[int, str] = {}
+        self._settled_lines_by_entry: dict[int, Sequence[int]] = {}
+        self._batch_by_payout_line: dict[int, str] = {}
         """Maps each bank line that matches a provider's payout, but has no entry, to the payout's batch."""
-        self._parts: dict[int, list[int]] = defaultdict(list)
-        self._among = 0
-        self._told = {day for day, stored_line in zip(self._days, lines, strict=True) if is_of_bank(stored_line)}
-        self._told = (
-            self._told
-            or {stored_line.day.toordinal() for stored_line in lines if not is_closing(stored_line)}
+        self._sum_lines_by_entry: dict[int, list[int]] = defaultdict(list)
+        self._candidate_count = 0
+        self._covered_days = {
+            day for day, stored_line in zip(self._days, lines, strict=True) if is_bank_line(stored_line)
+        }
+        self._covered_days = (
+            self._covered_days
+            or {stored_line.day.toordinal() for stored_line in lines if not is_batch_end(stored_line)}
             or set(self._days)
         )
         """The days that the statements cover.
 
         Provider lines count only if there are no bank lines, because they may cover a different period.
         """
-        if since and not any(stored_line.kind == Kind.OPENING for stored_line in lines):
-            self._told = {since.toordinal(), *(self._told if any(map(is_of_bank, lines)) else ())}
+        if since and not any(stored_line.kind == LineKind.OPENING for stored_line in lines):
+            self._covered_days = {since.toordinal(), *(self._covered_days if any(map(is_bank_line, lines)) else ())}
 
-    def decided(self, grace_days: int, told_until: date | None) -> Decision:
+    def run(self, grace_days: int, covered_until: date | None) -> MatchResult:
         """Settle the items that references link, then the batches that a payout sums up, and classify everything that
         remains.
         """
-        components, unlinked_lines = linked(self._lines, self._entries, self._accepted)
+        components, unlinked_lines = link_by_reference(self._lines, self._entries, self._accepted)
         remainders = [
-            (linked_set, remainder) for linked_set in components if any(remainder := self._without_pairs(linked_set))
+            (linked_set, remainder)
+            for linked_set in components
+            if any(remainder := self._match_equal_amounts(linked_set))
         ]
         del components
         self._close_batches(remainders)
@@ -521,51 +556,64 @@ class _Deciding:
             if not component.entries and len(component.lines) == 1:
                 unlinked_lines += remainder.lines
             elif remainder.lines or remainder.entries:
-                self._explain(component, remainder)
-        self._tell(Component(sorted(unlinked_lines), []))
-        unlinked_entries = [index for index, state in enumerate(self._entry_states) if state is State.TIMING]
-        duplicate_entries = [index for item in self._open if not item.lines for index in item.entries]
-        missing_amounts = self._lacking()
-        suggestions = Suggestions(missing_amounts, self._days, self._entries, [*unlinked_entries, *duplicate_entries])
-        items = self._with_sums(
-            [self._with_suggestions(item, suggestions) for item in self._open],
+                self._classify_unbalanced(component, remainder)
+        self._record_open_items(Component(sorted(unlinked_lines), []))
+        unlinked_entries = [index for index, state in enumerate(self._entry_states) if state is MatchState.TIMING]
+        duplicate_entries = [index for item in self._open_items if not item.lines for index in item.entries]
+        missing_amounts = self._compute_missing_amounts()
+        suggestions = AmountSuggestions(
+            missing_amounts, self._days, self._entries, [*unlinked_entries, *duplicate_entries]
+        )
+        items = self._add_combinations(
+            [self._add_suggestions(item, suggestions) for item in self._open_items],
             [*unlinked_entries, *duplicate_entries],
             suggestions,
         )
-        self._judge_by_date(unlinked_entries, suggestions, grace_days, told_until)
-        payouts = ((batch, line) for line, batch in self._told_twice.items() if line in missing_amounts)
+        self._classify_by_date(unlinked_entries, suggestions, grace_days, covered_until)
+        payouts = ((batch, line) for line, batch in self._batch_by_payout_line.items() if line in missing_amounts)
         sums = {batch: line for batch, line in payouts if next(suggestions.entries_for(line), None) is not None}
         states, amounts = (self._line_states, self._entry_states), self._entries.amounts
-        return Decision(*states, items, suggestions, amounts, self._held, sums, self._parts, self._among)
+        return MatchResult(
+            *states,
+            items,
+            suggestions,
+            amounts,
+            self._settled_lines_by_entry,
+            sums,
+            self._sum_lines_by_entry,
+            self._candidate_count,
+        )
 
-    def _lacking(self) -> dict[int, int]:
+    def _compute_missing_amounts(self) -> dict[int, int]:
         """Return the amount for which each line needs an entry.
 
         This covers open lines, and payouts of which no part is booked, because such a payout may be booked as one sum.
         """
-        missing_amounts = {item.lines[0]: item.difference for item in self._open if item.lines}
+        missing_amounts = {item.lines[0]: item.difference for item in self._open_items if item.lines}
         open_by_batch = Counter[str]()
-        for index, amount in missing_amounts.items() if self._told_twice else ():
+        for index, amount in missing_amounts.items() if self._batch_by_payout_line else ():
             open_by_batch[self._lines[index].batch] += amount
-        amounts = {index: self._lines[index].amount for index in self._told_twice}
+        amounts = {index: self._lines[index].amount for index in self._batch_by_payout_line}
         return missing_amounts | {
             index: payout_amount
             for index, payout_amount in amounts.items()
-            if open_by_batch[self._told_twice[index]] == payout_amount
+            if open_by_batch[self._batch_by_payout_line[index]] == payout_amount
         }
 
-    def _with_suggestions(self, item: Item, found: Suggestions) -> Item:
+    def _add_suggestions(self, item: OpenItem, suggestions: AmountSuggestions) -> OpenItem:
         if not item.lines:
-            return item._replace(suggested=tuple(found.lines_for(item.entries[0])))
-        entries = tuple(found.entries_for(item.lines[0]))
+            return item._replace(suggested=tuple(suggestions.lines_for(item.entries[0])))
+        entries = tuple(suggestions.entries_for(item.lines[0]))
         if not entries:
             return item
-        if item.state is not State.MISSING_HERE:
+        if item.state is not MatchState.MISSING_HERE:
             return item._replace(suggested=entries)
-        self._line_states[item.lines[0]] = State.AMBIGUOUS
-        return item._replace(state=State.AMBIGUOUS, suggested=entries)
+        self._line_states[item.lines[0]] = MatchState.AMBIGUOUS
+        return item._replace(state=MatchState.AMBIGUOUS, suggested=entries)
 
-    def _with_sums(self, items: Sequence[Item], free: Sequence[int], offered: Suggestions) -> list[Item]:
+    def _add_combinations(
+        self, items: Sequence[OpenItem], free_entries: Sequence[int], suggestions: AmountSuggestions
+    ) -> list[OpenItem]:
         """Return the items, adding the combination of entries that could explain each line that no single entry
         explains.
 
@@ -576,52 +624,58 @@ class _Deciding:
         differing = [open_item for open_item in items if open_item.lines and open_item.entries]
         unexplained = (
             {open_item.lines[0]: open_item for open_item in items if open_item.lines and not open_item.suggested}
-            if free or differing
+            if free_entries or differing
             else {}
         )
         if not unexplained:
             return list(items)
-        open_parts = [Part(days[index], amounts[index], (index,)) for index in free]
+        open_parts = [SumTerm(days[index], amounts[index], (index,)) for index in free_entries]
         first_day = min(self._days)
         # The wider searches use fewer entries, because all entries together would give too many chance matches.
         spare_parts = [
             open_part
             for open_part in open_parts
-            if open_part.day >= first_day - EARLY_DAYS and not offered.is_first(open_part.places[0])
+            if open_part.day >= first_day - EARLY_DAYS and not suggestions.is_first_choice(open_part.indexes[0])
         ]
-        recent_sums = Sums(open_part for open_part in spare_parts if open_part.day >= first_day)
+        recent_sums = SumSearch(open_part for open_part in spare_parts if open_part.day >= first_day)
         open_parts += [
-            Part(self._days[open_item.lines[0]], -open_item.difference, open_item.entries) for open_item in differing
+            SumTerm(self._days[open_item.lines[0]], -open_item.difference, open_item.entries) for open_item in differing
         ]
-        names, sums, spare_sums = Names(self._entries, free, _places(spare_parts)), Sums(open_parts), Sums(spare_parts)
-        line_sums = Sums(
-            Part(self._days[index], open_item.difference, (index,)) for index, open_item in unexplained.items()
+        names, sums, spare_sums = (
+            LooseReferenceIndex(self._entries, free_entries, _flatten_indexes(spare_parts)),
+            SumSearch(open_parts),
+            SumSearch(spare_parts),
+        )
+        line_sums = SumSearch(
+            SumTerm(self._days[index], open_item.difference, (index,)) for index, open_item in unexplained.items()
         )
         part_of = dict[int, tuple[int, ...]]()
         for open_part in open_parts if len(unexplained) > 1 else ():
-            for part in line_sums.of_whole(open_part.amount, open_part.day, len(open_parts)):
-                part_of.setdefault(part.places[0], open_part.places)
-        explanations, unsure, totals = dict[int, tuple[int, ...]](), set[int](), spare_sums.totals()
+            for part in line_sums.find_instalments(open_part.amount, open_part.day, len(open_parts)):
+                part_of.setdefault(part.indexes[0], open_part.indexes)
+        explanations, unsure, totals = dict[int, tuple[int, ...]](), set[int](), spare_sums.build_day_totals()
         for index, item in unexplained.items():
             line, own_entries, day = self._lines[index], set(item.entries), self._days[index]
-            mentioned = self._named_by(item, names)
-            together = _places(sums.of(item.difference, day, several=False))
+            mentioned = self._find_mentioned_entries(item, names)
+            together = _flatten_indexes(sums.find(item.difference, day, several=False))
             if own_entries & set(together):
                 together = ()
             if mentioned and (
                 not together or sum(amounts[entry_index] for entry_index in mentioned) == item.difference
             ):
                 together = mentioned
-            any_day_sum = spare_sums.of_any_day(item.difference) if day <= first_day + EARLY_DAYS else ()
+            any_day_sum = spare_sums.find_on_any_day(item.difference) if day <= first_day + EARLY_DAYS else ()
             if not any_day_sum or any_day_sum[0].day < day - EARLY_DAYS:
-                any_day_sum = recent_sums.of_any_day(item.difference)
+                any_day_sum = recent_sums.find_on_any_day(item.difference)
             explanations[index] = (
-                together or part_of.get(index) or _places(any_day_sum or spare_sums.of_many(item.difference, day))
+                together
+                or part_of.get(index)
+                or _flatten_indexes(any_day_sum or spare_sums.find_large_subset(item.difference, day))
             )
             if not (explanations[index] or own_entries):
-                quoted = _places(spare_sums.told_in(line.text, item.difference, day))
-                near_match = quoted or _short(
-                    (spare_sums, totals, spare_sums.few_of(item.difference, day)), item.difference, day
+                quoted = _flatten_indexes(spare_sums.find_quoted_amount(line.text, item.difference, day))
+                near_match = quoted or _find_with_deduction(
+                    (spare_sums, totals, spare_sums.build_close_sums(item.difference, day)), item.difference, day
                 )
                 explanations[index] = near_match or ()
                 unsure.update([index] if near_match is None else [])
@@ -633,105 +687,120 @@ class _Deciding:
         # Try several lines against several entries.
         if len(remaining_lines) > 1 and (total := sum(unexplained[index].difference for index in remaining_lines)):
             explanations |= dict.fromkeys(
-                remaining_lines, _places(spare_sums.of(total, self._days[remaining_lines[-1]]))
+                remaining_lines, _flatten_indexes(spare_sums.find(total, self._days[remaining_lines[-1]]))
             )
         remaining_lines = [index for index in remaining_lines if not explanations[index]]
-        open_parts = self._outstanding(open_parts)
+        open_parts = self._drop_opening_entries(open_parts)
         for index, certain in (
-            self._tried([unexplained[line_index] for line_index in remaining_lines], items, open_parts, offered)
+            self._search_exhaustively(
+                [unexplained[line_index] for line_index in remaining_lines], items, open_parts, suggestions
+            )
             if open_parts
             else ()
         ):
             explanations[index] = certain or ()
             unsure.update([] if certain else [index])
-        self._among = max(len(open_parts), 1) if any(not explanations[index] for index in unsure) else 0
+        self._candidate_count = max(len(open_parts), 1) if any(not explanations[index] for index in unsure) else 0
         return [
-            self._explained(open_item, explanations, unsure) if open_item.lines else open_item for open_item in items
+            self._apply_explanation(open_item, explanations, unsure) if open_item.lines else open_item
+            for open_item in items
         ]
 
-    def _named_by(self, item: Item, names: Names) -> tuple[int, ...]:
+    def _find_mentioned_entries(self, item: OpenItem, names: LooseReferenceIndex) -> tuple[int, ...]:
         """Return the additional entries that the item's line mentions, unless they would not reduce an existing
         difference.
         """
         line, linked = self._lines[item.lines[0]], (self._entries.keys[entry] for entry in item.entries)
         mentioned = tuple(
-            entry for entry in names.within(f"{line.reference} {line.text}", linked) if entry not in item.entries
+            entry
+            for entry in names.find_mentioned(f"{line.reference} {line.text}", linked)
+            if entry not in item.entries
         )
         remaining = item.difference - sum(self._entries.amounts[entry] for entry in mentioned)
         return () if item.entries and abs(remaining) >= abs(item.difference) else mentioned
 
-    def _outstanding(self, ours: list[Part]) -> list[Part]:
+    def _drop_opening_entries(self, open_parts: list[SumTerm]) -> list[SumTerm]:
         """Drop the open entries from before the first statement if they add up to its opening balance.
 
         This keeps last month's fee from being suggested for this month's. If the totals differ, any of those entries
         may still be in transit, so all are kept.
         """
-        first_day = min(self._told)
-        opening = sum(line.amount for line in self._lines if line.kind == Kind.OPENING)
-        is_in_opening = opening == sum(part.amount for part in ours if part.day < first_day)
-        return [part for part in ours if part.day >= first_day] if is_in_opening else ours
+        first_day = min(self._covered_days)
+        opening = sum(line.amount for line in self._lines if line.kind == LineKind.OPENING)
+        is_in_opening = opening == sum(part.amount for part in open_parts if part.day < first_day)
+        return [part for part in open_parts if part.day >= first_day] if is_in_opening else open_parts
 
-    def _tried(
-        self, left: Sequence[Item], items: Sequence[Item], ours: Sequence[Part], offered: Suggestions
+    def _search_exhaustively(
+        self,
+        unexplained: Sequence[OpenItem],
+        items: Sequence[OpenItem],
+        open_parts: Sequence[SumTerm],
+        suggestions: AmountSuggestions,
     ) -> Iterator[tuple[int, tuple[int, ...] | None]]:
         """Yield each unexplained line that could be a sum of open entries or a part of such a sum.
 
         Each line comes with the entries, or with None if the search could not identify them.
         """
-        if not left:
+        if not unexplained:
             return
-        entries = EverySum(ours)
-        lines = EverySum(Part(0, open_item.difference, open_item.lines[:1]) for open_item in items if open_item.lines)
-        amounts = sorted({part.amount for part in ours if not offered.is_first(part.places[0])})
-        reachable_amounts = [total for total in amounts if lines.of(total) != ()]
+        entries = ExhaustiveSumSearch(open_parts)
+        lines = ExhaustiveSumSearch(
+            SumTerm(0, open_item.difference, open_item.lines[:1]) for open_item in items if open_item.lines
+        )
+        amounts = sorted({part.amount for part in open_parts if not suggestions.is_first_choice(part.indexes[0])})
+        reachable_amounts = [total for total in amounts if lines.find(total) != ()]
         """The entry amounts that some set of lines may add up to."""
-        is_few = len(lines.parts) <= SEARCHED_MAX and len(reachable_amounts) <= SEARCHED_MAX
-        for item in left:
-            amount, combination = item.difference, entries.of(item.difference)
+        is_few = len(lines.parts) <= SEARCHED_TERMS_MAX and len(reachable_amounts) <= SEARCHED_TERMS_MAX
+        for item in unexplained:
+            amount, combination = item.difference, entries.find(item.difference)
             # The sum includes the item's own difference.
-            if combination and item.entries in [part.places for part in combination]:
-                is_tried = len(ours) <= SEARCHED_MAX
+            if combination and item.entries in [part.indexes for part in combination]:
+                is_tried = len(open_parts) <= SEARCHED_TERMS_MAX
                 combination = (
-                    EverySum(part for part in ours if part.places != item.entries).of(amount) if is_tried else None
+                    ExhaustiveSumSearch(part for part in open_parts if part.indexes != item.entries).find(amount)
+                    if is_tried
+                    else None
                 )
             if combination != ():
-                yield item.lines[0], None if combination is None else _places(combination)
+                yield item.lines[0], None if combination is None else _flatten_indexes(combination)
             elif is_few:
-                if any(lines.of(total - amount) != () for total in reachable_amounts):
+                if any(lines.find(total - amount) != () for total in reachable_amounts):
                     yield item.lines[0], None
-            elif any(lines.may_have(total, amount) for total in (*reachable_amounts[:1], *reachable_amounts[-1:])):
+            elif any(lines.may_include(total, amount) for total in (*reachable_amounts[:1], *reachable_amounts[-1:])):
                 yield item.lines[0], None
 
-    def _explained(self, item: Item, found: Mapping[int, tuple[int, ...]], unsure: Collection[int]) -> Item:
+    def _apply_explanation(
+        self, item: OpenItem, explanations: Mapping[int, tuple[int, ...]], unsure: Collection[int]
+    ) -> OpenItem:
         line = item.lines[0]
-        together = found.get(line, ())
+        together = explanations.get(line, ())
         if not together and line not in unsure:
             return item
         for entry in together:
-            self._parts[entry].append(line)
-        item = item._replace(together=together, among=0 if together else self._among)
-        if item.state is not State.MISSING_HERE:
+            self._sum_lines_by_entry[entry].append(line)
+        item = item._replace(combination=together, candidate_count=0 if together else self._candidate_count)
+        if item.state is not MatchState.MISSING_HERE:
             return item
-        self._line_states[line] = State.AMBIGUOUS
-        return item._replace(state=State.AMBIGUOUS)
+        self._line_states[line] = MatchState.AMBIGUOUS
+        return item._replace(state=MatchState.AMBIGUOUS)
 
     def _match(self, line: int, entry: int) -> None:
-        self._line_states[line] = self._entry_states[entry] = State.MATCHED
-        self._held[entry] = (line,)
+        self._line_states[line] = self._entry_states[entry] = MatchState.MATCHED
+        self._settled_lines_by_entry[entry] = (line,)
 
-    def _without_pairs(self, whole: Component) -> Component:
+    def _match_equal_amounts(self, component: Component) -> Component:
         """Match equal amounts one to one, group the remainder if both sides have the same total, and return what is
         still open.
         """
         # The most common case.
-        if len(whole.lines) == 1 and len(whole.entries) == 1 and not self._difference(whole):
-            self._match(whole.lines[0], whole.entries[0])
+        if len(component.lines) == 1 and len(component.entries) == 1 and not self._difference(component):
+            self._match(component.lines[0], component.entries[0])
             return Component([], [])
-        if len(whole.lines) == 1 and not whole.entries:
-            return whole
+        if len(component.lines) == 1 and not component.entries:
+            return component
         by_amount: dict[int, Component] = defaultdict(lambda: Component([], []))
         remainder = Component([], [])
-        for index in self._without_undone(whole.entries):
+        for index in self._drop_reversed_repairs(component.entries):
             amount, repaired = self._entries.amounts[index], self._repairs.get(index)
             if repaired is None:
                 by_amount[amount].entries.append(index)
@@ -739,179 +808,187 @@ class _Deciding:
                 self._match(repaired, index)
             else:
                 remainder.entries.append(index)  # This repair balances a group, so it must not pair with another line.
-        for index in whole.lines:
-            if self._line_states[index] is not State.MATCHED:
+        for index in component.lines:
+            if self._line_states[index] is not MatchState.MATCHED:
                 by_amount[self._lines[index].amount].lines.append(index)
         for same_amount in by_amount.values():
             self._match_accepted(same_amount)
-            for line, entry in pairs(*same_amount, (self._days, self._entries.days), (NEAR_DAYS, None)):
+            for line, entry in pair_by_date(*same_amount, (self._days, self._entries.days), (NEAR_DAYS, None)):
                 self._match(line, entry)
             remainder.lines.extend(same_amount.lines)
             remainder.entries.extend(same_amount.entries)
-        self._cancel(remainder.entries)
-        return self._grouped(remainder)
+        self._cancel_reversed_entries(remainder.entries)
+        return self._settle_if_balanced(remainder)
 
-    def _without_undone(self, entries: Sequence[int]) -> list[int]:
+    def _drop_reversed_repairs(self, entries: Sequence[int]) -> list[int]:
         """Return the entries without reversed repairs and their reversals, so that the repaired lines are open
         again.
         """
         cancelled = set[int]()
         for index in entries:
-            original = self._named.get(index)
+            original = self._original_by_entry.get(index)
             if original in self._repairs and self._entries.amounts[index] == -self._entries.amounts[original]:
-                self._entry_states[index] = self._entry_states[original] = State.GROUPED
+                self._entry_states[index] = self._entry_states[original] = MatchState.GROUPED
                 cancelled |= {index, original}
         return [index for index in entries if index not in cancelled]
 
-    def _cancel(self, rest: list[int]) -> None:
+    def _cancel_reversed_entries(self, remainder: list[int]) -> None:
         """Settle and remove each pair of an entry and its reversal that the bank never reported."""
-        remaining = set(rest)
-        for index in rest:
-            original = self._named.get(index)
+        remaining = set(remainder)
+        for index in remainder:
+            original = self._original_by_entry.get(index)
             if (
                 index in remaining
                 and original in remaining
                 and self._entries.amounts[index] == -self._entries.amounts[original]
             ):
-                self._entry_states[index] = self._entry_states[original] = State.GROUPED
+                self._entry_states[index] = self._entry_states[original] = MatchState.GROUPED
                 remaining -= {index, original}
-        rest[:] = [index for index in rest if index in remaining]
+        remainder[:] = [index for index in remainder if index in remaining]
 
-    def _match_accepted(self, same: Component) -> None:
+    def _match_accepted(self, same_amount: Component) -> None:
         """Match the pairs that a user accepted, before dates decide among lines and entries of the same amount."""
-        if not self._said:
+        if not self._accepted_line_by_entry:
             return
-        lines = set(same.lines)
-        for entry in same.entries:
-            if (line := self._said.get(entry)) in lines:
+        lines = set(same_amount.lines)
+        for entry in same_amount.entries:
+            if (line := self._accepted_line_by_entry.get(entry)) in lines:
                 self._match(line, entry)
                 lines.remove(line)
-        same.lines[:] = [index for index in same.lines if not self._is_matched(index)]
-        same.entries[:] = [index for index in same.entries if not self._is_matched(~index)]
+        same_amount.lines[:] = [index for index in same_amount.lines if not self._is_matched(index)]
+        same_amount.entries[:] = [index for index in same_amount.entries if not self._is_matched(~index)]
 
-    def _grouped(self, rest: Component, *, is_booked: bool = False) -> Component:
+    def _settle_if_balanced(self, remainder: Component, *, is_booked: bool = False) -> Component:
         """Settle the component if both sides have the same total, and return an empty component. Otherwise return it
         unchanged.
 
         Lines without entries are not settled just because they add up to zero. They are settled only if the payout that
         they itemize `is_booked`, or if they are the bank's and the provider's line for the same payout.
         """
-        if self._difference(rest) or not (rest.lines or rest.entries):
-            return rest
-        kinds = {self._lines[index].kind for index in rest.lines}
-        if rest.lines and not (rest.entries or is_booked or kinds == {Kind.BANK, Kind.PAYOUT}):
-            return rest
-        state = State.MATCHED if self._is_row(rest) else State.GROUPED
-        for index in rest.lines:
+        if self._difference(remainder) or not (remainder.lines or remainder.entries):
+            return remainder
+        kinds = {self._lines[index].kind for index in remainder.lines}
+        if remainder.lines and not (remainder.entries or is_booked or kinds == {LineKind.BANK, LineKind.PAYOUT}):
+            return remainder
+        state = MatchState.MATCHED if self._is_payment_with_fee(remainder) else MatchState.GROUPED
+        for index in remainder.lines:
             self._line_states[index] = state
-        for index in rest.entries:
+        for index in remainder.entries:
             self._entry_states[index] = state
-        if rest.lines and rest.entries:
-            self._held |= dict.fromkeys(rest.entries, tuple(rest.lines))
-        elif kinds == {Kind.BANK, Kind.PAYOUT}:
-            batch = next(self._lines[index].batch for index in rest.lines if not is_of_bank(self._lines[index]))
-            self._told_twice |= {index: batch for index in rest.lines if is_of_bank(self._lines[index])}
+        if remainder.lines and remainder.entries:
+            self._settled_lines_by_entry |= dict.fromkeys(remainder.entries, tuple(remainder.lines))
+        elif kinds == {LineKind.BANK, LineKind.PAYOUT}:
+            batch = next(self._lines[index].batch for index in remainder.lines if not is_bank_line(self._lines[index]))
+            self._batch_by_payout_line |= {
+                index: batch for index in remainder.lines if is_bank_line(self._lines[index])
+            }
         return Component([], [])
 
-    def _is_row(self, rest: Component) -> bool:
+    def _is_payment_with_fee(self, remainder: Component) -> bool:
         """Return whether the component is a provider's payment, the fee from the same row, and one entry for the net
         amount.
         """
-        lines = [self._lines[index] for index in sorted(rest.lines)]
-        return len(rest.entries) == 1 and len(lines) == 2 and is_fee_of(lines[1], lines[0])
+        lines = [self._lines[index] for index in sorted(remainder.lines)]
+        return len(remainder.entries) == 1 and len(lines) == 2 and is_fee_of(lines[1], lines[0])
 
-    def _difference(self, rest: Component) -> int:
-        ours = sum(self._entries.amounts[index] for index in rest.entries)
-        return sum(self._lines[index].amount for index in rest.lines) - ours
+    def _difference(self, remainder: Component) -> int:
+        ours = sum(self._entries.amounts[index] for index in remainder.entries)
+        return sum(self._lines[index].amount for index in remainder.lines) - ours
 
-    def _close_batches(self, rests: Iterable[tuple[Component, Component]]) -> None:
+    def _close_batches(self, remainders: Iterable[tuple[Component, Component]]) -> None:
         """Settle the remainder of each provider batch that adds up, as it does if the payout is booked as one sum.
 
         `remainders` pairs each linked component with its unmatched part.
         """
         batches: dict[str, list[Component]] = defaultdict(list)
         booked = set[str]()
-        for component, remainder in rests:
+        for component, remainder in remainders:
             for index in remainder.lines:
                 line = self._lines[index]
-                if is_of_bank(line) or not line.batch:
+                if is_bank_line(line) or not line.batch:
                     continue
                 if not batches[line.batch] or batches[line.batch][-1] is not remainder:
                     batches[line.batch].append(remainder)
-                if line.kind == Kind.PAYOUT and self._is_received(component):
+                if line.kind == LineKind.PAYOUT and self._is_received(component):
                     booked.add(line.batch)
         for batch, members in batches.items():
             # Payments that are booked net of fees add up without the payout, which may come later.
             paid = [
-                member for member in members if all(self._lines[index].kind != Kind.PAYOUT for index in member.lines)
+                member
+                for member in members
+                if all(self._lines[index].kind != LineKind.PAYOUT for index in member.lines)
             ]
             for selection, is_booked in ((members, batch in booked), (paid, False)):
                 lines = [index for member in selection for index in member.lines]
                 entries = [index for member in selection for index in member.entries]
-                if not self._grouped(Component(lines, entries), is_booked=is_booked).lines:
+                if not self._settle_if_balanced(Component(lines, entries), is_booked=is_booked).lines:
                     for member in selection:
                         member.lines.clear()
                         member.entries.clear()
 
     def _is_received(self, payout: Component) -> bool:
         """Return whether the bank's line for a payout has a matching entry."""
-        return any(self._lines[index].kind == Kind.BANK and self._is_matched(index) for index in payout.lines)
+        return any(self._lines[index].kind == LineKind.BANK and self._is_matched(index) for index in payout.lines)
 
-    def _explain(self, whole: Component, rest: Component) -> None:
+    def _classify_unbalanced(self, component: Component, remainder: Component) -> None:
         """Classify linked lines and entries that do not add up as duplicates, differing amounts or missing entries."""
         amounts, days = self._entries.amounts, self._entries.days
-        lines = _Dated(
-            (self._lines[member].amount, self._days[member]) for member in whole.lines if self._is_matched(member)
+        lines = _BookingDates(
+            (self._lines[member].amount, self._days[member]) for member in component.lines if self._is_matched(member)
         )
-        matched = [member for member in whole.entries if self._is_matched(~member)]
+        matched = [member for member in component.entries if self._is_matched(~member)]
         # A repair is dated when it was made, but it stands for an entry on the date of its line.
         repairs = [
             (amounts[member], self._days[self._repairs[member]]) for member in matched if member in self._repairs
         ]
-        entries = _Dated([*((amounts[member], days[member]) for member in matched), *repairs])
+        entries = _BookingDates([*((amounts[member], days[member]) for member in matched), *repairs])
         unexplained = Component([], [])
-        for index in self._without_taken_back(rest.lines, lines):
+        for index in self._drop_reversed_duplicates(remainder.lines, lines):
             amount = self._lines[index].amount
             if lines.has_near(amount, self._days[index]):
-                self._line_states[index] = State.DUPLICATE
-                self._open.append(Item(State.DUPLICATE, (index,), (), amount))
+                self._line_states[index] = MatchState.DUPLICATE
+                self._open_items.append(OpenItem(MatchState.DUPLICATE, (index,), (), amount))
             else:
                 unexplained.lines.append(index)
-        for index in rest.entries:
+        for index in remainder.entries:
             is_duplicate = (
-                entries.has(amounts[index]) if index in self._said else entries.has_near(amounts[index], days[index])
+                entries.has(amounts[index])
+                if index in self._accepted_line_by_entry
+                else entries.has_near(amounts[index], days[index])
             )
             if is_duplicate and index not in self._repairs:
-                self._entry_states[index] = State.DUPLICATE
-                self._open.append(Item(State.DUPLICATE, (), (index,), -amounts[index]))
+                self._entry_states[index] = MatchState.DUPLICATE
+                self._open_items.append(OpenItem(MatchState.DUPLICATE, (), (index,), -amounts[index]))
             else:
                 unexplained.entries.append(index)
-        unexplained = self._grouped(unexplained)
+        unexplained = self._settle_if_balanced(unexplained)
         # If a reference recurs, an entry that is much later, or that only widens the difference, is the next payment.
         if unexplained.lines:
             last_day = max(self._days[member] for member in unexplained.lines)
             within_window, up_to_last_day = (
-                self._until(unexplained, day) for day in (last_day + (NEAR_DAYS if matched else EARLY_DAYS), last_day)
+                self._drop_later_entries(unexplained, day)
+                for day in (last_day + (NEAR_DAYS if matched else EARLY_DAYS), last_day)
             )
             is_nearer = up_to_last_day.entries and abs(self._difference(up_to_last_day)) < abs(
                 self._difference(within_window)
             )
-            unexplained = self._grouped(up_to_last_day if is_nearer else within_window)
-        self._tell(unexplained)
+            unexplained = self._settle_if_balanced(up_to_last_day if is_nearer else within_window)
+        self._record_open_items(unexplained)
 
-    def _until(self, some: Component, day: int) -> Component:
+    def _drop_later_entries(self, component: Component, day: int) -> Component:
         """Return the component without entries dated after `day` that only a reference links."""
-        days, tied = self._entries.days, (self._said, self._repairs, self._named)
+        days, tied = self._entries.days, (self._accepted_line_by_entry, self._repairs, self._original_by_entry)
         return Component(
-            some.lines, [entry for entry in some.entries if days[entry] <= day or any(entry in links for links in tied)]
+            component.lines,
+            [entry for entry in component.entries if days[entry] <= day or any(entry in links for links in tied)],
         )
 
-    def _without_taken_back(self, places: Sequence[int], matched: _Dated) -> list[int]:
+    def _drop_reversed_duplicates(self, indexes: Sequence[int], matched: _BookingDates) -> list[int]:
         """Settle each line that the bank duplicated together with the bank's reversal of it, and return the other
         lines.
         """
         by_amount: dict[int, list[int]] = defaultdict(list)
-        for index in places:
+        for index in indexes:
             by_amount[self._lines[index].amount].append(index)
         cancelled = set[int]()
         for amount, same_amount in by_amount.items():
@@ -919,86 +996,100 @@ class _Deciding:
                 line for line in same_amount if line not in cancelled and matched.has_near(amount, self._days[line])
             ]
             reversals = [line for line in by_amount.get(-amount, ()) if line not in cancelled]
-            for pair in pairs(duplicates, reversals, (self._days, self._days), (NEAR_DAYS, None)):
+            for pair in pair_by_date(duplicates, reversals, (self._days, self._days), (NEAR_DAYS, None)):
                 cancelled.update(pair)
         for index in cancelled:
-            self._line_states[index] = State.GROUPED
-        return [line for line in places if line not in cancelled]
+            self._line_states[index] = MatchState.GROUPED
+        return [line for line in indexes if line not in cancelled]
 
-    def _is_matched(self, one: int) -> bool:
+    def _is_matched(self, node: int) -> bool:
         """Return whether a line (given by its index) or an entry (given by the complement of its index) is matched."""
-        return (self._line_states[one] if one >= 0 else self._entry_states[~one]) is State.MATCHED
+        return (self._line_states[node] if node >= 0 else self._entry_states[~node]) is MatchState.MATCHED
 
-    def _tell(self, left: Component) -> None:
+    def _record_open_items(self, unmatched: Component) -> None:
         """Record unmatched lines and entries as open items."""
-        if left.lines and left.entries:
-            for index in left.lines:
-                self._line_states[index] = State.AMOUNT_DIFFERS
-            for index in left.entries:
-                self._entry_states[index] = State.AMOUNT_DIFFERS
-            difference = self._difference(left)
-            self._open.append(Item(State.AMOUNT_DIFFERS, tuple(left.lines), tuple(left.entries), difference))
+        if unmatched.lines and unmatched.entries:
+            for index in unmatched.lines:
+                self._line_states[index] = MatchState.AMOUNT_DIFFERS
+            for index in unmatched.entries:
+                self._entry_states[index] = MatchState.AMOUNT_DIFFERS
+            difference = self._difference(unmatched)
+            self._open_items.append(
+                OpenItem(MatchState.AMOUNT_DIFFERS, tuple(unmatched.lines), tuple(unmatched.entries), difference)
+            )
             return
-        for index in left.lines:
-            self._open.append(Item(State.MISSING_HERE, (index,), (), self._lines[index].amount))
+        for index in unmatched.lines:
+            self._open_items.append(OpenItem(MatchState.MISSING_HERE, (index,), (), self._lines[index].amount))
 
-    def _judge_by_date(
-        self, loose: Iterable[int], found: Suggestions, grace_days: int, told_until: date | None
+    def _classify_by_date(
+        self,
+        unlinked_entries: Iterable[int],
+        suggestions: AmountSuggestions,
+        grace_days: int,
+        covered_until: date | None,
     ) -> None:
         """Classify each entry without a line by whether the bank may still report it or should have done so already."""
-        covered_days = self._told
+        covered_days = self._covered_days
         if not covered_days:
             return
         first, days = min(covered_days), self._entries.days
-        last = max([*covered_days, told_until.toordinal() if told_until else 0]) - grace_days
-        for index in loose:
-            if found.has_line(index):
-                self._entry_states[index] = State.AMBIGUOUS
-            elif days[index] < first or (index == 0 and self._is_opening()):
-                self._entry_states[index] = State.EARLIER
+        last = max([*covered_days, covered_until.toordinal() if covered_until else 0]) - grace_days
+        for index in unlinked_entries:
+            if suggestions.has_line(index):
+                self._entry_states[index] = MatchState.AMBIGUOUS
+            elif days[index] < first or (index == 0 and self._is_first_entry_opening_balance()):
+                self._entry_states[index] = MatchState.EARLIER
             elif days[index] <= last or index in self._entries.repairs:
-                self._entry_states[index] = State.AMBIGUOUS if index in self._parts else State.MISSING_THERE
+                self._entry_states[index] = (
+                    MatchState.AMBIGUOUS if index in self._sum_lines_by_entry else MatchState.MISSING_THERE
+                )
 
-    def _is_opening(self) -> bool:
+    def _is_first_entry_opening_balance(self) -> bool:
         """Return whether the account's first entry is an opening balance that was posted without a business date.
 
         Such an entry has the amount of the bank's opening balance and no payment number as its reference.
         """
         key = self._entries.keys[0]
         is_numbered = bool(key) if isinstance(key, bytes) else any(map(str.isdigit, key))
-        if is_numbered or min(self._entries.days) < min(self._told):
+        if is_numbered or min(self._entries.days) < min(self._covered_days):
             return False
-        return any(line.kind == Kind.OPENING and line.amount == self._entries.amounts[0] for line in self._lines)
+        return any(line.kind == LineKind.OPENING and line.amount == self._entries.amounts[0] for line in self._lines)
 
 
 # An entry counts once, so an entry that is settled with one line cannot be accepted for another.
 
-FREE: Final = frozenset({State.TIMING, State.MISSING_THERE, State.DUPLICATE, State.AMBIGUOUS})
+UNMATCHED_STATES: Final = frozenset(
+    {MatchState.TIMING, MatchState.MISSING_THERE, MatchState.DUPLICATE, MatchState.AMBIGUOUS}
+)
 """The states of entries that belong to no line."""
 
 
-class Taken(NamedTuple):
+class EntryConflict(NamedTuple):
     """A conflict in which a requested entry is already settled with another line. All fields are indexes."""
 
     entry: int
     line: int
-    free: list[int]
+    alternatives: list[int]
     """A few unmatched entries with the same amount, nearest date first."""
 
 
-def taken(found: Decision, entries: Entries, line: int, asked: Collection[int]) -> Taken | None:
+def find_entry_conflict(
+    result: MatchResult, entries: EntryTable, line: int, requested: Collection[int]
+) -> EntryConflict | None:
     """Return the first requested entry that is settled with other lines, or None if the line may use all of them."""
-    for entry in asked:
-        lines = found.held.get(entry, ())
+    for entry in requested:
+        lines = result.settled_lines_by_entry.get(entry, ())
         if lines and line not in lines:
-            return Taken(entry, lines[0], _free_like(found, entries, entry, asked))
+            return EntryConflict(entry, lines[0], _find_alternative_entries(result, entries, entry, requested))
     return None
 
 
-def _free_like(found: Decision, entries: Entries, entry: int, asked: Collection[int]) -> list[int]:
+def _find_alternative_entries(
+    result: MatchResult, entries: EntryTable, entry: int, requested: Collection[int]
+) -> list[int]:
     amount, day = entries.amounts[entry], entries.days[entry]
     same_amount = (
-        index for index, entry_amount in enumerate(entries.amounts) if entry_amount == amount and index not in asked
+        index for index, entry_amount in enumerate(entries.amounts) if entry_amount == amount and index not in requested
     )
-    free_entries = [index for index in same_amount if found.entries[index] in FREE]
-    return sorted(free_entries, key=lambda index: (abs(entries.days[index] - day), index))[:SHOWN_MAX]
+    free_entries = [index for index in same_amount if result.entries[index] in UNMATCHED_STATES]
+    return sorted(free_entries, key=lambda index: (abs(entries.days[index] - day), index))[:SUGGESTIONS_MAX]

@@ -13,22 +13,28 @@ from datetime import date, timedelta
 from itertools import chain, groupby
 from typing import Final, NamedTuple
 
-from apps.matching.amounts import units_of
-from apps.matching.decoding import Text, lines_of_text, pieces_of, start_of
+from apps.matching.amounts import parse_units
+from apps.matching.decoding import FileText, get_first_chunk, split_into_chunks, split_into_lines
 from apps.matching.lines import (
-    FEE,
-    INTEREST,
-    Line,
-    Lines,
-    OtherCurrency,
-    Refused,
-    Statement,
-    Wanted,
-    clean,
-    of_another,
+    FEE_MARKER,
+    INTEREST_MARKER,
+    AccountCurrency,
+    CurrencyMismatch,
+    MatchingError,
+    ParsedLine,
+    ParsedLines,
+    ParsedStatement,
+    build_skipped_statement,
+    normalize_whitespace,
     require_currency,
 )
-from apps.matching.remittance import NO_REFERENCE, NO_REFERENCE_BEFORE, read_before, read_remittance, width_of
+from apps.matching.remittance import (
+    LEGACY_REFERENCE_PLACEHOLDERS,
+    REFERENCE_PLACEHOLDERS,
+    detect_wrap_width,
+    read_legacy_remittance,
+    read_remittance,
+)
 
 _TAG: Final = re.compile(r"(?:(?:\{1:.*)?\{4:)?:([0-9]{2}[A-Z]?|6[02][fm]) ?:(.*)", re.ASCII)
 _BALANCE: Final = re.compile(r"([CD]) *+([0-9]{6}|(?=[A-Z]{3})) *+([A-Z]{3})? *+([0-9,.]+)(?: *-}?)?", re.ASCII)
@@ -38,11 +44,11 @@ _BOOKING: Final = re.compile(
     r"(?:(?P<type>(?!NONREF)[A-Z][A-Z0-9 ]{3}|(?=NONREF|//))(?P<ours>.*?)(?://(?P<theirs>.*))?)?",
     re.ASCII,
 )
-_GOES_ON: Final = re.compile(r"[0-9,]* *+[NFS][A-Z0-9]{3}", re.ASCII)
+_BOOKING_CONTINUATION: Final = re.compile(r"[0-9,]* *+[NFS][A-Z0-9]{3}", re.ASCII)
 """Matches the continuation of a booking whose line was wrapped within or just after its amount."""
-_UNTIDY: Final = re.compile(r"[0-9\s]*+R?\s?[CD][0-9\s]*+[A-Z]{0,3}[0-9,.\s]*+[A-Z]{0,4}", re.IGNORECASE)
+_LOOSE_FIELD_START: Final = re.compile(r"[0-9\s]*+R?\s?[CD][0-9\s]*+[A-Z]{0,3}[0-9,.\s]*+[A-Z]{0,4}", re.IGNORECASE)
 """Matches a balance, or a booking up to its references. Spaces and letter case carry no meaning in that part."""
-_POINT: Final = re.compile(r"[0-9]+\.[0-9]{0,2}", re.ASCII)
+_DECIMAL_POINT_AMOUNT: Final = re.compile(r"[0-9]+\.[0-9]{0,2}", re.ASCII)
 """Matches an amount whose point can only be a decimal separator."""
 _THOUSANDS: Final = re.compile(r"[0-9]{1,3}(?:\.[0-9]{3})+,[0-9]*", re.ASCII)
 _HOUR: Final = re.compile(r"[ T][0-2][0-9]")
@@ -50,17 +56,20 @@ _MINUTES: Final = re.compile(r":[0-5][0-9]:[0-5][0-9](?![0-9A-Za-z/])")
 """Matches the minutes and seconds of a wrapped time, which look like a tag at the start of a line."""
 _FRAMING: Final = " \t\0\x01\x02\x03\x1a\ufeff"
 """Whitespace and control characters that may precede a tag."""
-NO_DAY: Final = "000000"
+PLACEHOLDER_DATE: Final = "000000"
 """The placeholder date that banks write in the opening balance of an account's first statement."""
-_OPENS, _CLOSES = frozenset({"60", "60F", "60M"}), frozenset({"62", "62F", "62M"})
-_INTERIM: Final = frozenset({"13", "13D", "34F", "90C", "90D"})
-_NUMBER: Final = re.compile(r"([0-9]{1,9})(?:/.*)?", re.ASCII)
+_OPENING_TAGS, _CLOSING_TAGS = frozenset({"60", "60F", "60M"}), frozenset({"62", "62F", "62M"})
+_INTERIM_TAGS: Final = frozenset({"13", "13D", "34F", "90C", "90D"})
+_STATEMENT_NUMBER: Final = re.compile(r"([0-9]{1,9})(?:/.*)?", re.ASCII)
 """Matches the statement number, optionally followed by a page number."""
-_OWN: Final = dict.fromkeys(("CHG", "COM", "805", "806", "807", "808", "809"), FEE) | {"INT": INTEREST, "814": INTEREST}
+_CHARGE_MARKER_BY_CODE: Final = dict.fromkeys(("CHG", "COM", "805", "806", "807", "808", "809"), FEE_MARKER) | {
+    "INT": INTEREST_MARKER,
+    "814": INTEREST_MARKER,
+}
 """The fee or interest marker for each booking type, and for each German transaction code at the start of `:86:`."""
-_BUSINESS: Final = re.compile(r"[0-9]{3}(?=\?)", re.ASCII)
+_GERMAN_TRANSACTION_CODE: Final = re.compile(r"[0-9]{3}(?=\?)", re.ASCII)
 _HALF_YEAR_MONTHS: Final = 6
-_ABOUT: Final = timedelta(days=31)
+_PERIOD_MARGIN: Final = timedelta(days=31)
 
 
 class _Field(NamedTuple):
@@ -69,15 +78,15 @@ class _Field(NamedTuple):
     tag: str
     text: str
     """The field's lines, joined with line feeds."""
-    place: int
+    line_number: int
     """The number of the field's first line in the file."""
 
     @property
-    def first(self) -> str:
+    def first_line(self) -> str:
         """The field's first line. Further lines below an account, a number or a balance carry no information."""
         return self.text.partition("\n")[0].strip()
 
-    def matched(self, pattern: re.Pattern[str]) -> tuple[re.Match[str] | None, list[str]]:
+    def match_pattern(self, pattern: re.Pattern[str]) -> tuple[re.Match[str] | None, list[str]]:
         """Match the pattern against the first line, or against the first two if the line was wrapped.
 
         Return the match and the remaining lines.
@@ -85,30 +94,30 @@ class _Field(NamedTuple):
         lines = self.text.split("\n")
         first, second, *_ = [*map(str.strip, lines[:2]), ""]
         match = pattern.fullmatch(first)
-        is_cut = match is None or (match.lastgroup == "amount" and _GOES_ON.match(second))
+        is_cut = match is None or (match.lastgroup == "amount" and _BOOKING_CONTINUATION.match(second))
         if is_cut and (joined_match := pattern.fullmatch(first + second)):
             return joined_match, lines[1 + bool(second) :]
-        if match or not (head := _UNTIDY.match(self.text)):
+        if match or not (head := _LOOSE_FIELD_START.match(self.text)):
             return match, lines[1:]
         rest, *lines = self.text[head.end() :].split("\n")
         return pattern.fullmatch("".join(head[0].upper().split()) + rest.strip()), lines
 
 
-def read_mt940(text: Text, wanted: Wanted) -> Iterator[Statement]:
+def read_mt940(text: FileText, account_currency: AccountCurrency) -> Iterator[ParsedStatement]:
     """Yield the statements in an MT940 file. Raise `MatchingError` if the file is invalid."""
-    if "@@" in (start := start_of(text)) and "\n:" not in start:
-        text = "".join(pieces_of(text)).replace("@@", "\n")  # An old German line terminator.
+    if "@@" in (start := get_first_chunk(text)) and "\n:" not in start:
+        text = "".join(split_into_chunks(text)).replace("@@", "\n")  # An old German line terminator.
     frames: list[list[_Field]] = []
     """Each statement's fields except its bookings, which are parsed after the balances and the line width are known."""
-    width = width_of(_told_in(_fields(text), frames))
+    width = detect_wrap_width(_scan_fields(_read_fields(text), frames))
     if not frames:
-        raise Refused("it has no statement")
-    starts = [frame[0].place for frame in frames]
-    for number, fields in groupby(_fields(text), lambda field: bisect_right(starts, field.place)):
-        yield _statement(frames[number - 1], _bookings(fields), wanted, width)
+        raise MatchingError("it has no statement")
+    starts = [frame[0].line_number for frame in frames]
+    for number, fields in groupby(_read_fields(text), lambda field: bisect_right(starts, field.line_number)):
+        yield _parse_statement(frames[number - 1], _group_bookings(fields), account_currency, width)
 
 
-def _told_in(fields: Iterable[_Field], frames: list[list[_Field]]) -> Iterator[str]:
+def _scan_fields(fields: Iterable[_Field], frames: list[list[_Field]]) -> Iterator[str]:
     """Yield the text of each `:86:` field, and append all fields that are not part of a booking to `frames`."""
     for field in fields:
         if (
@@ -123,11 +132,11 @@ def _told_in(fields: Iterable[_Field], frames: list[list[_Field]]) -> Iterator[s
             yield field.text
 
 
-def _fields(text: Text) -> Iterator[_Field]:
+def _read_fields(text: FileText) -> Iterator[_Field]:
     tag, lines, start_line = "", list[str](), 0
-    all_lines = lines_of_text(text)
+    all_lines = split_into_lines(text)
     # Padding, unlike a space between two words.
-    if all(line.endswith(" ") for line in lines_of_text(text) if line):
+    if all(line.endswith(" ") for line in split_into_lines(text) if line):
         all_lines = map(str.rstrip, all_lines)
     for number, line in enumerate(all_lines, 1):
         match = _TAG.match(line.lstrip(_FRAMING).removeprefix("-}{5:}").removeprefix("-}"))
@@ -144,53 +153,60 @@ def _fields(text: Text) -> Iterator[_Field]:
         yield _Field(tag, "\n".join(lines).rstrip(), start_line)
 
 
-def _statement(
-    fields: list[_Field], bookings: Iterable[tuple[_Field, list[str]]], wanted: Wanted, width: int
-) -> Statement:
+def _parse_statement(
+    fields: list[_Field], bookings: Iterable[tuple[_Field, list[str]]], account_currency: AccountCurrency, width: int
+) -> ParsedStatement:
     """Parse one statement.
 
     `fields` are its fields other than bookings, and `width` is the width at which the file wraps lines.
     """
     balances: dict[str, tuple[int, date | None]] = {}
-    label = f"the statement at line {fields[0].place}"
+    label = f"the statement at line {fields[0].line_number}"
     account, sequence = "", None
     for field in fields:
         if field.tag.startswith("25"):
-            account = field.first
-        elif field.tag in ("28", "28C") and (match := _NUMBER.fullmatch(field.first)):
+            account = field.first_line
+        elif field.tag in ("28", "28C") and (match := _STATEMENT_NUMBER.fullmatch(field.first_line)):
             sequence = int(match[1])
-        elif field.tag in _CLOSES or (field.tag in _OPENS and "opening" not in balances):  # Pages may omit :20:.
+        elif field.tag in _CLOSING_TAGS or (
+            field.tag in _OPENING_TAGS and "opening" not in balances
+        ):  # Pages may omit :20:.
             try:
-                default_currency = wanted.currency if balances else _currency_in(fields)
-                balances["opening" if field.tag in _OPENS else "closing"] = _balance(field, wanted, default_currency)
-            except OtherCurrency as mismatch:
+                default_currency = account_currency.currency if balances else _find_closing_currency(fields)
+                balances["opening" if field.tag in _OPENING_TAGS else "closing"] = _parse_balance(
+                    field, account_currency, default_currency
+                )
+            except CurrencyMismatch as mismatch:
                 if balances:
                     raise
-                return of_another(label, account, mismatch)
+                return build_skipped_statement(label, account, mismatch)
     for balance_name in ("opening", "closing"):
-        if balance_name not in balances and any(frame_field.tag in _INTERIM for frame_field in fields):
-            raise Refused(f"{label} is an interim report, MT942: import the end-of-day statement, MT940")
+        if balance_name not in balances and any(frame_field.tag in _INTERIM_TAGS for frame_field in fields):
+            raise MatchingError(f"{label} is an interim report, MT942: import the end-of-day statement, MT940")
         if balance_name not in balances:
-            raise Refused(f"{label} has no {balance_name} balance: the file is truncated")
+            raise MatchingError(f"{label} has no {balance_name} balance: the file is truncated")
     (opening, day), (closing, last_day) = balances["opening"], balances["closing"]
     days = day or last_day, last_day or day
-    lines = Lines(_line(booking, remittance_texts, wanted, days, width) for booking, remittance_texts in bookings)
+    lines = ParsedLines(
+        _parse_booking(booking, remittance_texts, account_currency, days, width)
+        for booking, remittance_texts in bookings
+    )
     line_days = {line.day for line in lines}
     last_day = last_day or max(chain(line_days, filter(None, [day])), default=None)
     day = day or min(chain(line_days, filter(None, [last_day])), default=None)
     is_over = (
         day is not None and last_day is not None and day < last_day and all(line_day > day for line_day in line_days)
     )
-    return Statement(label, account, opening, closing, lines, day, last_day, sequence, is_over)
+    return ParsedStatement(label, account, opening, closing, lines, day, last_day, sequence, is_over)
 
 
-def _currency_in(frame: Iterable[_Field]) -> str:
+def _find_closing_currency(frame: Iterable[_Field]) -> str:
     """Return the currency of the statement's closing balance."""
-    matches = (field.matched(_BALANCE)[0] for field in frame if field.tag in _CLOSES)
+    matches = (field.match_pattern(_BALANCE)[0] for field in frame if field.tag in _CLOSING_TAGS)
     return next((match[3] for match in matches if match and match[3]), "")
 
 
-def _bookings(fields: Iterable[_Field]) -> Iterator[tuple[_Field, list[str]]]:
+def _group_bookings(fields: Iterable[_Field]) -> Iterator[tuple[_Field, list[str]]]:
     """Yield each booking with its `:86:` fields. Some banks write one such field per line of text."""
     booking, remittance_texts = None, list[str]()
     for field in fields:
@@ -204,98 +220,117 @@ def _bookings(fields: Iterable[_Field]) -> Iterator[tuple[_Field, list[str]]]:
         yield booking, remittance_texts
 
 
-def _balance(field: _Field, wanted: Wanted, known: str) -> tuple[int, date | None]:
+def _parse_balance(field: _Field, account_currency: AccountCurrency, default_currency: str) -> tuple[int, date | None]:
     """Return a balance and its date, if it has one. `default_currency` applies if the balance names no currency."""
-    location = f"line {field.place}"
-    match, _ = field.matched(_BALANCE)
-    if not match or not (match[3] or known):
-        raise Refused(f"{location}: {field.first!r} is not a balance")
-    require_currency(match[3] or known, wanted, location)
-    day = None if match[2] in ("", NO_DAY) else _value_day(match[2], location)
-    return (1 if match[1] == "C" else -1) * _units(match[4], wanted, location), day
+    location = f"line {field.line_number}"
+    match, _ = field.match_pattern(_BALANCE)
+    if not match or not (match[3] or default_currency):
+        raise MatchingError(f"{location}: {field.first_line!r} is not a balance")
+    require_currency(match[3] or default_currency, account_currency, location)
+    day = None if match[2] in ("", PLACEHOLDER_DATE) else _parse_value_day(match[2], location)
+    return (1 if match[1] == "C" else -1) * _parse_units(match[4], account_currency, location), day
 
 
-def _line(
-    field: _Field, told: Sequence[str], wanted: Wanted, between: tuple[date | None, date | None], width: int
-) -> Line:
+def _parse_booking(
+    field: _Field,
+    remittance_texts: Sequence[str],
+    account_currency: AccountCurrency,
+    period: tuple[date | None, date | None],
+    width: int,
+) -> ParsedLine:
     """Parse a `:61:` booking with its `:86:` texts. `period` holds the dates of the statement's two balances."""
-    location = f"line {field.place}"
-    match, extra_lines = field.matched(_BOOKING)
+    location = f"line {field.line_number}"
+    match, extra_lines = field.match_pattern(_BOOKING)
     if not match:
-        raise Refused(f"{location}: {field.first!r} is not a booking")
+        raise MatchingError(f"{location}: {field.first_line!r} is not a booking")
     if len(match["funds"] or "") > 1:
-        require_currency(match["funds"], wanted, location)
-    amount = _units(match["amount"], wanted, location)
-    value_day = between[1] if match["value"] == NO_DAY and between[1] else _value_day(match["value"], location)
+        require_currency(match["funds"], account_currency, location)
+    amount = _parse_units(match["amount"], account_currency, location)
+    value_day = (
+        period[1] if match["value"] == PLACEHOLDER_DATE and period[1] else _parse_value_day(match["value"], location)
+    )
     is_credit = match["side"][-1] == "C"
     if match["side"][0] == "R":  # RC is the reversal of a credit.
         is_credit = not is_credit
     customer_reference, bank_reference = (match["ours"] or "").strip(), (match["theirs"] or "").strip()
-    remittance, legacy = read_remittance("\n".join(told), width), read_before("".join(told[:1]))
-    references = _unique([customer_reference, *remittance.references, bank_reference], NO_REFERENCE)
-    legacy_references = _unique([customer_reference, *legacy.references, bank_reference], NO_REFERENCE_BEFORE)
-    text, legacy_text = (clean(" ".join(filter(None, [parsed.text, *extra_lines]))) for parsed in (remittance, legacy))
+    remittance, legacy = (
+        read_remittance("\n".join(remittance_texts), width),
+        read_legacy_remittance("".join(remittance_texts[:1])),
+    )
+    references = _unique_references(
+        [customer_reference, *remittance.references, bank_reference], REFERENCE_PLACEHOLDERS
+    )
+    legacy_references = _unique_references(
+        [customer_reference, *legacy.references, bank_reference], LEGACY_REFERENCE_PLACEHOLDERS
+    )
+    text, legacy_text = (
+        normalize_whitespace(" ".join(filter(None, [parsed.text, *extra_lines]))) for parsed in (remittance, legacy)
+    )
     is_same = references == legacy_references and text == legacy_text
-    business = _BUSINESS.match("".join(told[:1]))
-    return Line(
-        _booked((match["booked"] or "").strip(), value_day, between, location),
+    business = _GERMAN_TRANSACTION_CODE.match("".join(remittance_texts[:1]))
+    return ParsedLine(
+        _infer_booking_day((match["booked"] or "").strip(), value_day, period, location),
         amount if is_credit else -amount,
         references,
         text,
-        before=None if is_same else (legacy_references, legacy_text),
-        own=_OWN.get(business[0] if business else (match["type"] or "")[1:], ""),
+        legacy_fields=None if is_same else (legacy_references, legacy_text),
+        charge_marker=_CHARGE_MARKER_BY_CODE.get(business[0] if business else (match["type"] or "")[1:], ""),
     )
 
 
-def _unique(references: Iterable[str], none: Collection[str]) -> tuple[str, ...]:
-    return tuple(dict.fromkeys(clean(reference) for reference in references if reference.upper() not in none))
+def _unique_references(references: Iterable[str], placeholders: Collection[str]) -> tuple[str, ...]:
+    return tuple(
+        dict.fromkeys(
+            normalize_whitespace(reference) for reference in references if reference.upper() not in placeholders
+        )
+    )
 
 
-def _booked(month_day: str, value: date, between: tuple[date | None, date | None], where: str) -> date:
+def _infer_booking_day(month_day: str, value_day: date, period: tuple[date | None, date | None], location: str) -> date:
     """Return the booking date, which the file gives without a year.
 
     The result is the candidate nearest to the value date among those near the statement's period, because a correction
     can have a value date long in the past.
     """
     if not month_day.strip("0"):
-        return value
-    first, last = (between[0] or value) - _ABOUT, (between[1] or value) + _ABOUT
-    days = list(_days_named(month_day, range(first.year, last.year + 1)))
-    if month_day in ("0229", "0230") and value.month == 2:
-        days = [_value_day(f"{value.year % 100:02}{month_day}", where)]
+        return value_day
+    first, last = (period[0] or value_day) - _PERIOD_MARGIN, (period[1] or value_day) + _PERIOD_MARGIN
+    days = list(_list_candidate_days(month_day, range(first.year, last.year + 1)))
+    if month_day in ("0229", "0230") and value_day.month == 2:
+        days = [_parse_value_day(f"{value_day.year % 100:02}{month_day}", location)]
     if likely := [day for day in days if first <= day <= last]:
-        return min(likely, key=lambda day: abs(day - value))
+        return min(likely, key=lambda day: abs(day - value_day))
     month = int(month_day[:2])
-    years = (month - value.month > _HALF_YEAR_MONTHS) - (value.month - month > _HALF_YEAR_MONTHS)
-    return _day(f"{(value.year - years) % 100:02}{month_day}", where)
+    years = (month - value_day.month > _HALF_YEAR_MONTHS) - (value_day.month - month > _HALF_YEAR_MONTHS)
+    return _parse_day(f"{(value_day.year - years) % 100:02}{month_day}", location)
 
 
-def _days_named(month_day: str, years: Iterable[int]) -> Iterator[date]:
+def _list_candidate_days(month_day: str, years: Iterable[int]) -> Iterator[date]:
     for year in years:
         with suppress(ValueError):  # Not every year has a 29 February.
             yield date(year, int(month_day[:2]), int(month_day[2:]))
 
 
-def _value_day(text: str, where: str) -> date:
+def _parse_value_day(text: str, location: str) -> date:
     """Parse a value date. 29 and 30 February become the month's last day, because some banks count 30 days in every
     month.
     """
     year, month_day = text[:2], text[2:]
     if month_day in ("0229", "0230"):
         month_day = f"02{min(int(month_day[2:]), monthrange(2000 + int(year), 2)[1])}"
-    return _day(year + month_day, where)
+    return _parse_day(year + month_day, location)
 
 
-def _day(text: str, where: str) -> date:
+def _parse_day(text: str, location: str) -> date:
     try:
         return date(2000 + int(text[:2]), int(text[2:4]), int(text[4:]))
     except ValueError as error:
-        raise Refused(f"{where}: {text} is not a date (YYMMDD)") from error
+        raise MatchingError(f"{location}: {text} is not a date (YYMMDD)") from error
 
 
-def _units(text: str, wanted: Wanted, where: str) -> int:
+def _parse_units(text: str, account_currency: AccountCurrency, location: str) -> int:
     try:
         text = text.replace(".", "") if _THOUSANDS.fullmatch(text) else text
-        return units_of(text, wanted.scale, "." if _POINT.fullmatch(text) else ",")
+        return parse_units(text, account_currency.scale, "." if _DECIMAL_POINT_AMOUNT.fullmatch(text) else ",")
     except ValueError as error:
-        raise Refused(f"{where}: {error}") from error
+        raise MatchingError(f"{location}: {error}") from error

@@ -7,80 +7,82 @@ from datetime import date
 from itertools import pairwise
 from typing import Final, NamedTuple
 
-from apps.matching.lines import Refused, Statement
+from apps.matching.lines import MatchingError, ParsedStatement
 
-Run = Sequence[Statement]
+FileStatements = Sequence[ParsedStatement]
 """The statements of one file."""
 
 
-def in_order(runs: Sequence[Run]) -> list[int]:
+def sort_files(files: Sequence[FileStatements]) -> list[int]:
     """Return the indexes of the files, oldest first. File names and argument order have no influence."""
     by_day: dict[date, list[int]] = defaultdict(list)
-    for index, file in enumerate(runs):
+    for index, file in enumerate(files):
         by_day[file[0].first_day or date.max].append(index)
-    return [index for day in sorted(by_day) for index in _of_a_day(runs, by_day[day])]
+    return [index for day in sorted(by_day) for index in _sort_same_day_files(files, by_day[day])]
 
 
-def _of_a_day(runs: Sequence[Run], places: Sequence[int]) -> Iterator[int]:
+def _sort_same_day_files(files: Sequence[FileStatements], indexes: Sequence[int]) -> Iterator[int]:
     """Order the files that start on the same day so that each opens with the previous file's closing balance, where
     possible.
     """
-    yield from (index for index in places if _ends(runs[index]) is None)
-    remaining = sorted((index for index in places if _ends(runs[index])), key=lambda index: _rank(runs[index]))
+    yield from (index for index in indexes if _get_balances(files[index]) is None)
+    remaining = sorted(
+        (index for index in indexes if _get_balances(files[index])), key=lambda index: _tie_break_key(files[index])
+    )
     while remaining:
-        balances = {index: _ends(runs[index]) or (0, 0) for index in remaining}
+        balances = {index: _get_balances(files[index]) or (0, 0) for index in remaining}
         surplus = Counter(opening for opening, _ in balances.values())
         surplus.subtract(closing for _, closing in balances.values())
         start = next((opening for opening, _ in balances.values() if surplus[opening] > 0), balances[remaining[0]][0])
-        trail = _trail(start, balances)
+        trail = _chain_by_balance(start, balances)
         yield from trail
         remaining = [index for index in remaining if index not in trail]
 
 
-def _trail(start: int, ends: dict[int, tuple[int, int]]) -> list[int]:
+def _chain_by_balance(start: int, balances: dict[int, tuple[int, int]]) -> list[int]:
     """Return the files that can be chained by their balances, starting from the balance `start`.
 
     This is an Eulerian trail, found with Hierholzer's algorithm, because the account may have the same balance several
     times a day.
     """
     leaving: dict[int, list[int]] = defaultdict(list)
-    for index in reversed(ends):
-        leaving[ends[index][0]].append(index)
+    for index in reversed(balances):
+        leaving[balances[index][0]].append(index)
     trail, stack = list[int](), list[int]()
     balance = start
     while True:
         if leaving[balance]:
             stack.append(leaving[balance].pop())
-            balance = ends[stack[-1]][1]
+            balance = balances[stack[-1]][1]
         elif stack:
             trail.append(stack.pop())
-            balance = ends[trail[-1]][0]
+            balance = balances[trail[-1]][0]
         else:
             return trail[::-1]
 
 
-def _ends(run: Run) -> tuple[int, int] | None:
+def _get_balances(file: FileStatements) -> tuple[int, int] | None:
     """Return the file's opening and closing balance, or None if either is not stated."""
-    opening, closing = run[0].opening, run[-1].closing
+    opening, closing = file[0].opening, file[-1].closing
     return None if opening is None or closing is None else (opening, closing)
 
 
-def _rank(run: Run) -> tuple[bool, int, date, tuple[int, int] | None]:
+def _tie_break_key(file: FileStatements) -> tuple[bool, int, date, tuple[int, int] | None]:
     """Return the sort key for files whose balances do not determine their order."""
-    number = run[0].sequence
-    return number is None, number or 0, run[-1].last_day or date.max, _ends(run)
+    number = file[0].sequence
+    return number is None, number or 0, file[-1].last_day or date.max, _get_balances(file)
 
 
 # Statement numbers reveal a missing statement whose lines add up to zero, which the balances cannot show.
 
-PLACES: Final = 100
-YEAR: Final = 1000
-LEAP_A_DAY: Final = 3
-DAYS_MIN: Final = 5
+DAY_COUNTER_BASE: Final = 100
+YEAR_PREFIX_BASE: Final = 1000
+SKIPPED_NUMBERS_PER_DAY_MAX: Final = 3
+DAY_NUMBERED_STATEMENTS_MIN: Final = 5
 """Fewest statements needed to conclude that the bank numbers them by day of the year. Fewer could agree by chance."""
 
 
-class Numbered(NamedTuple):
+class StatementNumber(NamedTuple):
     """The closing date and the bank's number of an imported statement."""
 
     day: date
@@ -88,11 +90,11 @@ class Numbered(NamedTuple):
     number: int
 
 
-class Gap(NamedTuple):
+class StatementGap(NamedTuple):
     """Two imported statements between which other statements are missing."""
 
-    before: Numbered
-    after: Numbered
+    before: StatementNumber
+    after: StatementNumber
 
     def __str__(self) -> str:
         """Describe the missing statements for the user."""
@@ -102,135 +104,145 @@ class Gap(NamedTuple):
         return f"the bank's {which} missing, {between}: import the file, even though its lines add up to zero"
 
 
-def numbers_of(statements: Iterable[Statement]) -> set[Numbered]:
+def collect_statement_numbers(statements: Iterable[ParsedStatement]) -> set[StatementNumber]:
     """Return the date and number of each statement that has both."""
     return {
-        Numbered(statement.last_day, statement.sequence)
+        StatementNumber(statement.last_day, statement.sequence)
         for statement in statements
         if statement.last_day and statement.sequence
     }
 
 
-def told_until(known: Iterable[Numbered]) -> date | None:
+def last_covered_day(imported: Iterable[StatementNumber]) -> date | None:
     """Return the last day that numbered statements cover, even if the last statements have no lines."""
-    return max((statement.day for statement in known), default=None)
+    return max((statement.day for statement in imported), default=None)
 
 
-def next_of(statements: Sequence[Statement], known: Collection[Numbered]) -> Sequence[Statement]:
+def find_next_statements(
+    statements: Sequence[ParsedStatement], imported: Collection[StatementNumber]
+) -> Sequence[ParsedStatement]:
     """Return the statements at the end of a file whose numbers come after all imported numbers.
 
     Return nothing if any statement before them in the file has not been imported.
     """
-    last, index = max(known, default=None), len(statements)
-    while last and index and (numbers := numbers_of([statements[index - 1]])) and min(numbers) > last:
+    last, index = max(imported, default=None), len(statements)
+    while last and index and (numbers := collect_statement_numbers([statements[index - 1]])) and min(numbers) > last:
         index -= 1
-    return statements[index:] if len(numbers_of(statements[:index]) & set(known)) == index else ()
+    return statements[index:] if len(collect_statement_numbers(statements[:index]) & set(imported)) == index else ()
 
 
-def gaps(known: Iterable[Numbered], retold: Collection[tuple[date, date]] = ()) -> list[Gap]:
+def find_statement_gaps(
+    imported: Iterable[StatementNumber], repeated_periods: Collection[tuple[date, date]] = ()
+) -> list[StatementGap]:
     """Return the gaps in the statement numbers, if the bank numbers its statements consecutively.
 
     A lower number restarts the series, as it does each year, and equal numbers are pages of one statement. A monthly
     statement among daily statements belongs to another series. `repeated_periods` holds the first and last day of each
     file that repeats other files.
     """
-    ordered = sorted(known)
+    ordered = sorted(imported)
     triples = zip(ordered, ordered[1:], ordered[2:], strict=False)
     others = {statement for before, statement, after in triples if _is_of_other_series(before, statement, after)}
     ordered = [statement for statement in ordered if statement not in others]
-    pairs = [Gap(*pair) for pair in pairwise(ordered)]
+    pairs = [StatementGap(*pair) for pair in pairwise(ordered)]
     steps = [gap.after.number - gap.before.number for gap in pairs]
-    if (1 not in steps and sum(step > 1 for step in steps) > 1) or _are_days(ordered):
+    if (1 not in steps and sum(step > 1 for step in steps) > 1) or _are_days_of_year(ordered):
         return []
-    candidates = (gap for gap, step in zip(pairs, steps, strict=True) if step > 1 and not _is_next_day(gap))
-    candidates = (gap for gap in candidates if not _is_leap(gap, ordered))
-    return [gap for gap in candidates if not any(first <= gap.before.day < last for first, last in retold)]
+    candidates = (gap for gap, step in zip(pairs, steps, strict=True) if step > 1 and not _has_date_based_numbers(gap))
+    candidates = (gap for gap in candidates if not _is_series_change(gap, ordered))
+    return [gap for gap in candidates if not any(first <= gap.before.day < last for first, last in repeated_periods)]
 
 
-def _is_leap(gap: Gap, known: Sequence[Numbered]) -> bool:
+def _is_series_change(gap: StatementGap, imported: Sequence[StatementNumber]) -> bool:
     """Return whether the numbers jump by far more than the days, at a bank that issues at most one statement a day.
 
     Such a jump means that the bank switched to another series, for example with a new format.
     """
     skipped, days = gap.after.number - gap.before.number - 1, (gap.after.day - gap.before.day).days
-    before = [statement.day for statement in known if statement <= gap.before]
-    return skipped > LEAP_A_DAY * days > 0 and len(set(before)) == len(before) > 1
+    before = [statement.day for statement in imported if statement <= gap.before]
+    return skipped > SKIPPED_NUMBERS_PER_DAY_MAX * days > 0 and len(set(before)) == len(before) > 1
 
 
-def _is_of_other_series(before: Numbered, one: Numbered, after: Numbered) -> bool:
-    is_between = before.number <= one.number <= after.number
+def _is_of_other_series(before: StatementNumber, statement: StatementNumber, after: StatementNumber) -> bool:
+    is_between = before.number <= statement.number <= after.number
     return not is_between and before.number < after.number and before.day.year == after.day.year
 
 
-def _is_next_day(gap: Gap) -> bool:
+def _has_date_based_numbers(gap: StatementGap) -> bool:
     """Return whether both statement numbers are derived from their dates, so that the gap means nothing."""
-    return gap.before.day != gap.after.day and all(map(_names_day, gap))
+    return gap.before.day != gap.after.day and all(map(_is_date_based, gap))
 
 
-def _names_day(one: Numbered) -> bool:
+def _is_date_based(statement: StatementNumber) -> bool:
     """Return whether the number is the day of the year followed by a counter (35001) or preceded by the year (26350,
     2026350).
     """
-    day = one.day.timetuple().tm_yday
-    year, rest = divmod(one.number, YEAR)
-    return one.number // PLACES == day or (rest == day and year in (one.day.year, one.day.year % 100))
+    day = statement.day.timetuple().tm_yday
+    year, rest = divmod(statement.number, YEAR_PREFIX_BASE)
+    return statement.number // DAY_COUNTER_BASE == day or (
+        rest == day and year in (statement.day.year, statement.day.year % 100)
+    )
 
 
-def _are_days(known: Sequence[Numbered]) -> bool:
+def _are_days_of_year(imported: Sequence[StatementNumber]) -> bool:
     """Return whether the statements are numbered by day of the year, which skips numbers on bank holidays."""
-    return len(known) >= DAYS_MIN and all(statement.number == statement.day.timetuple().tm_yday for statement in known)
+    return len(imported) >= DAY_NUMBERED_STATEMENTS_MIN and all(
+        statement.number == statement.day.timetuple().tm_yday for statement in imported
+    )
 
 
 # The bank account number is checked, because another account's statement could fit by its balance and be imported here.
 
-_BETWEEN: Final = re.compile(r"[^0-9A-Z]+")
-_CURRENCY: Final = re.compile(r"(?<=[0-9])[^0-9A-Z]*[A-Z]{3}$")
+_SEPARATORS: Final = re.compile(r"[^0-9A-Z]+")
+_CURRENCY_SUFFIX: Final = re.compile(r"(?<=[0-9])[^0-9A-Z]*[A-Z]{3}$")
 """Matches a currency code after an account number, as German banks write it in MT940."""
 _BIC: Final = re.compile(r"[A-Z]{6}[0-9A-Z]{2}([0-9A-Z]{3})?")
 
 
-def numbers_in(statements: Iterable[Statement]) -> set[str]:
+def collect_account_numbers(statements: Iterable[ParsedStatement]) -> set[str]:
     """Return the account numbers in a bank's statements.
 
     Provider reports are ignored, because providers use their own numbers.
     """
-    bank_statements = (statement for statement in statements if statement.opening is not None or statement.is_plain)
-    return {number for statement in bank_statements if (number := " ".join(statement.number.split()))}
+    bank_statements = (statement for statement in statements if statement.opening is not None or statement.is_plain_csv)
+    return {number for statement in bank_statements if (number := " ".join(statement.account_number.split()))}
 
 
-def new_number(statements: Iterable[Statement], known: Collection[str], *, chosen: bool) -> str | None:
+def check_account_number(
+    statements: Iterable[ParsedStatement], known_numbers: Collection[str], *, chosen: bool
+) -> str | None:
     """Return the file's bank account number if it is new, and None otherwise.
 
     Raise `MatchingError` if a different number is on record, unless the user chose this number explicitly.
     """
-    number = min(numbers_in(statements), default=None)
-    if number is None or any(is_same(number, known_number) for known_number in known):
+    number = min(collect_account_numbers(statements), default=None)
+    if number is None or any(is_same_account(number, known_number) for known_number in known_numbers):
         return None
-    if known and not chosen:
-        others = ", ".join(sorted(known))
+    if known_numbers and not chosen:
+        others = ", ".join(sorted(known_numbers))
         reason = f"it is for bank account {number}, but all earlier files were for {others}"
-        raise Refused(
+        raise MatchingError(
             f"{reason}: choose the --account that it belongs to, or pass --number '{number}' if the account "
             "has two numbers"
         )
     return number
 
 
-def is_same(one: str, other: str) -> bool:
+def is_same_account(number: str, other: str) -> bool:
     """Return whether two account numbers denote the same account.
 
     An IBAN contains the bank code and the account number that older formats use, and some banks add the currency or
     their BIC.
     """
-    return _is_in(one, other) or _is_in(other, one)
+    return _is_contained_in(number, other) or _is_contained_in(other, number)
 
 
-def _is_in(one: str, other: str) -> bool:
-    joined = "".join(_parts(other))
-    return all(part.lstrip("0") in joined for part in _parts(one))
+def _is_contained_in(number: str, other: str) -> bool:
+    joined = "".join(_split_account_number(other))
+    return all(part.lstrip("0") in joined for part in _split_account_number(number))
 
 
-def _parts(number: str) -> list[str]:
-    bare = _CURRENCY.sub("", "".join(number.upper().split()))
-    parts = [part for part in _BETWEEN.split(bare) if part]
+def _split_account_number(number: str) -> list[str]:
+    bare = _CURRENCY_SUFFIX.sub("", "".join(number.upper().split()))
+    parts = [part for part in _SEPARATORS.split(bare) if part]
     return [part for part in parts if not _BIC.fullmatch(part)] or parts

@@ -11,18 +11,18 @@ from functools import lru_cache
 from itertools import groupby, islice, pairwise
 from typing import Final, NamedTuple
 
-from apps.matching.amounts import SIGNS, signed_units
-from apps.matching.dates import day_of
+from apps.matching.amounts import DECIMAL_SEPARATORS, parse_signed_units
+from apps.matching.dates import parse_day
 
-NAME: Final = "paypal"
+MAPPING_NAME: Final = "paypal"
 """The name of the built-in mapping for PayPal. The constants below are its column titles, in lower case."""
-DATE, NAMED, TYPE, STATUS = "date", "name", "type", "status"
-MONEY: Final = ("currency", "gross", "fee", "net")
-ID, FOLLOWS, INVOICE, BALANCE = "transaction id", "reference txn id", "invoice number", "balance"
+DATE, COUNTERPARTY, TYPE, STATUS = "date", "name", "type", "status"
+MONEY_TITLES: Final = ("currency", "gross", "fee", "net")
+ID, RELATED_ID, INVOICE, BALANCE = "transaction id", "reference txn id", "invoice number", "balance"
 IMPACT: Final = "balance impact"
-TITLES: Final = {
+TITLE_TRANSLATIONS: Final = {
     DATE: "datum|fecha|data|dato|päiväys|dátum",
-    NAMED: "nom|nombre|nome|naam|nazwa|namn|navn",
+    COUNTERPARTY: "nom|nombre|nome|naam|nazwa|namn|navn",
     TYPE: "typ|tipo|description|beschreibung|descripción|descrizione|descrição|omschrijving|opis",
     STATUS: "état|estado|stato|stan",
     "currency": "währung|devise|divisa|moneda|moeda|valuta|waluta",
@@ -31,7 +31,7 @@ TITLES: Final = {
     "net": "netto|neto|líquido",
     ID: "transaktionscode|numéro de transaction|id\\.? de transacción|codice transazione|transactiereferentie"
     "|id da transação|numer transakcji|transaktions-id",
-    FOLLOWS: "zugehöriger transaktionscode|numéro de la transaction de référence|id\\.? de referencia de trans.*"
+    RELATED_ID: "zugehöriger transaktionscode|numéro de la transaction de référence|id\\.? de referencia de trans.*"
     "|codice transazione di riferimento|pomocniczy numer transakcji",
     INVOICE: "invoice id|rechnungsnummer|(numéro|identifiant) de facture|(número|id\\.?) de factura|numero fattura"
     "|n° ordine commerciante|n\\. fattura pro-forma|factuurnummer|numer faktury",
@@ -40,14 +40,14 @@ TITLES: Final = {
 }
 """Patterns for the translations of each English title. Files in these languages may have their columns in any order."""
 _MEMO: Final = re.compile(r"m[eé]mo|promemoria|nota", re.IGNORECASE)
-_MOVES: Final = re.compile(r"cr[eé]dit|d[eé]b[ie]t|soll|haben|addebito|accredito|abono|cargo", re.IGNORECASE)
+_CREDIT_OR_DEBIT: Final = re.compile(r"cr[eé]dit|d[eé]b[ie]t|soll|haben|addebito|accredito|abono|cargo", re.IGNORECASE)
 """Matches a value of the balance impact column that means that the row changed the balance."""
-ACTIVITY_BEFORE_MIN: Final = 4
+MONTHLY_LEADING_COLUMNS_MAX: Final = 4
 """Most columns before the currency in a monthly statement.
 
 An activity report has more, because it has a type and a status.
 """
-WORDS_KEPT: Final = 1000
+TYPE_CACHE_SIZE: Final = 1000
 TIME_COLUMNS: Final = 3
 """The number of leading columns that hold the date, the time and the time zone."""
 _CURRENCY: Final = re.compile(r"[A-Z]{3}")
@@ -64,7 +64,7 @@ _BALANCE: Final = re.compile(
 EVENT_CODE: Final = re.compile(r"T[0-9]{4}", re.ASCII)
 _HOLD_CODE: Final = re.compile(r"T1105|T15[0-9]{2}|T21[0-9]{2}", re.ASCII)
 """Matches the transaction event codes of holds and their releases."""
-_HOLD: Final = re.compile(
+_HOLD_WORDS: Final = re.compile(
     r"\bhold\b|\brelease\b|einbehalt|zahlungsfreigabe|blocage|retenue|suspension de compte|retenci|retenid|retenç"
     r"|trattenut|blocco|bloqueio|vastgehouden|vasthoud|inhouding|wstrzyman|blokad|bloka[cč]|zadrž|bloke|spärr|zárol"
     r"|tilba[gk]ehold|pidäty|penahanan|удерж|δέσμευσ|παρακράτ|עיכוב|ระงับ|冻结|凍結|保留|보류",
@@ -73,21 +73,21 @@ _HOLD: Final = re.compile(
 """Matches the words for a hold or a release in a row's type, in many languages."""
 
 
-def in_english(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str] | None:
+def translate_titles(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str] | None:
     """Return the lower-case English titles of a PayPal report, or None if the file is not one.
 
     `rows` are its first data rows.
     """
-    translated = _by_titles(titles)
-    if {DATE, ID, *MONEY} <= set(translated):
-        inferred = _by_places(titles, rows) or {}
+    translated = _translate_known_titles(titles)
+    if {DATE, ID, *MONEY_TITLES} <= set(translated):
+        inferred = _infer_titles(titles, rows) or {}
         additional = {
             column: title
             for column, title in inferred.items()
-            if title not in translated and translated[column] not in TITLES
+            if title not in translated and translated[column] not in TITLE_TRANSLATIONS
         }
         return [additional.get(column, title) for column, title in enumerate(translated)]
-    inferred_only = _by_places(titles, rows)
+    inferred_only = _infer_titles(titles, rows)
     return (
         None
         if inferred_only is None
@@ -95,16 +95,16 @@ def in_english(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> list[str
     )
 
 
-def _by_titles(titles: Sequence[str]) -> list[str]:
+def _translate_known_titles(titles: Sequence[str]) -> list[str]:
     translated = [title.lower() for title in titles]
-    for english, pattern in TITLES.items():
+    for english, pattern in TITLE_TRANSLATIONS.items():
         column = next((column for column, title in enumerate(translated) if re.fullmatch(pattern, title)), None)
         if column is not None and english not in translated:
             translated[column] = english
     return translated
 
 
-def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int, str] | None:
+def _infer_titles(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int, str] | None:
     """Infer English titles, by column index, from the order and the contents of the columns.
 
     Return None if the layout is not PayPal's.
@@ -112,15 +112,19 @@ def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int
     rows = [row for row in rows if len(row) >= len(titles)]
     if not rows or any(map(_DIGITS.fullmatch, titles)):
         return None
-    currency_column = next((index for index in range(3, len(titles) - len(MONEY)) if _is_money(rows, index)), None)
+    currency_column = next(
+        (index for index in range(3, len(titles) - len(MONEY_TITLES)) if _is_money(rows, index)), None
+    )
     if currency_column is None or not all(map(_is_day, (row[0] for row in rows))):
         return None
-    title_by_column = dict(enumerate(MONEY, currency_column))
-    leading_titles: tuple[str, ...] = (NAMED, TYPE, STATUS) if currency_column > ACTIVITY_BEFORE_MIN else (TYPE,)
+    title_by_column = dict(enumerate(MONEY_TITLES, currency_column))
+    leading_titles: tuple[str, ...] = (
+        (COUNTERPARTY, TYPE, STATUS) if currency_column > MONTHLY_LEADING_COLUMNS_MAX else (TYPE,)
+    )
     # The name column may have been removed.
     leading_titles = leading_titles[max(0, len(leading_titles) + TIME_COLUMNS - currency_column) :]
     title_by_column |= dict(enumerate(leading_titles, currency_column - len(leading_titles))) | {0: DATE}
-    later_columns = range(currency_column + len(MONEY), len(titles))
+    later_columns = range(currency_column + len(MONEY_TITLES), len(titles))
     id_column = next((index for index in later_columns if _are_ids(row[index] for row in rows)), None)
     if id_column is None:
         return None
@@ -131,8 +135,8 @@ def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int
             title_by_column[index] = ID
         elif _INVOICE.search(titles[index]) and INVOICE not in title_by_column.values():
             title_by_column[index] = INVOICE
-        elif cells & transaction_ids and FOLLOWS not in title_by_column.values():
-            title_by_column[index] = FOLLOWS
+        elif cells & transaction_ids and RELATED_ID not in title_by_column.values():
+            title_by_column[index] = RELATED_ID
         elif _BALANCE.search(titles[index]) and BALANCE not in title_by_column.values() and _are_amounts(rows, index):
             title_by_column[index] = BALANCE
     if BALANCE not in title_by_column.values():
@@ -147,50 +151,52 @@ def _by_places(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> dict[int
     return title_by_column
 
 
-def _is_balance(rows: Sequence[Sequence[str]], net: int, place: int) -> bool:
+def _is_balance(rows: Sequence[Sequence[str]], net: int, index: int) -> bool:
     """Return whether a column changes by the net amount in at least half of the rows, as a running balance does."""
-    for sign in SIGNS:
-        pairs = [pair for pair in _units(rows, (net, place), sign) if pair and pair[0]]
+    for sign in DECIMAL_SEPARATORS:
+        pairs = [pair for pair in _parse_columns(rows, (net, index), sign) if pair and pair[0]]
         steps = sum(after[1] - before[1] in (after[0], -before[0]) for before, after in pairwise(pairs))
         if steps and 2 * steps >= len(pairs) - 1:
             return True
     return False
 
 
-def _is_money(rows: Sequence[Sequence[str]], at: int) -> bool:
+def _is_money(rows: Sequence[Sequence[str]], column: int) -> bool:
     """Return whether the column holds a currency and is followed by gross, fee and net columns that add up."""
-    with_net = [row for row in rows if row[at + 3]]  # Cart items have no net amount.
+    with_net = [row for row in rows if row[column + 3]]  # Cart items have no net amount.
     return (
         bool(with_net)
-        and all(_CURRENCY.fullmatch(row[at]) for row in rows)
+        and all(_CURRENCY.fullmatch(row[column]) for row in rows)
         and any(
             all(
                 amounts is not None and amounts[0] + amounts[1] == amounts[2]
-                for amounts in _units(with_net, range(at + 1, at + 4), sign)
+                for amounts in _parse_columns(with_net, range(column + 1, column + 4), sign)
             )
-            for sign in SIGNS
+            for sign in DECIMAL_SEPARATORS
         )
     )
 
 
-def _units(rows: Sequence[Sequence[str]], places: Sequence[int], sign: str) -> Iterator[tuple[int, ...] | None]:
+def _parse_columns(
+    rows: Sequence[Sequence[str]], columns: Sequence[int], sign: str
+) -> Iterator[tuple[int, ...] | None]:
     for row in rows:
         try:
-            yield tuple(signed_units(row[index], 3, sign) for index in places)
+            yield tuple(parse_signed_units(row[index], 3, sign) for index in columns)
         except ValueError:
             yield None
 
 
 def _is_day(cell: str) -> bool:
     try:
-        return bool(day_of(cell))
+        return bool(parse_day(cell))
     except ValueError:
         return _is_month_first(cell)
 
 
 def _is_month_first(cell: str) -> bool:
     with suppress(ValueError):
-        return bool(day_of(cell, "mdy"))
+        return bool(parse_day(cell, "mdy"))
     return False
 
 
@@ -203,133 +209,144 @@ def _are_ids(cells: Iterator[str]) -> bool:
     return len(set(distinct_runs)) == len(distinct_runs) and all(map(_ID.fullmatch, distinct_runs))
 
 
-def _are_amounts(rows: Sequence[Sequence[str]], place: int) -> bool:
-    return any(None not in _units(rows, (place,), sign) for sign in SIGNS)
+def _are_amounts(rows: Sequence[Sequence[str]], index: int) -> bool:
+    return any(None not in _parse_columns(rows, (index,), sign) for sign in DECIMAL_SEPARATORS)
 
 
-class Row(NamedTuple):
+class PayPalRow(NamedTuple):
     """The fields of a PayPal row that show whether it moved money. Amounts are minor units of one currency."""
 
     id: str
-    follows: str
+    related_id: str
     """The id of the transaction that this row refers to."""
     status: str
-    moved: int
+    net_amount: int
     balance: int | None
     """The balance after the row."""
     has_impact: bool | None
     """Whether the row changed the balance, if the report has a column that says so."""
-    is_open: bool
+    is_pending_or_failed: bool
     """Whether the row's status is a known word for pending or failed."""
     is_hold: bool
     """Whether the row's type or event code denotes a hold or a release."""
     is_refund: bool
     """Whether the row's type is a known word for a refund."""
-    name: str
+    counterparty: str
     """The name of the counterparty."""
 
 
-def unmoved(rows: Sequence[Row]) -> set[int]:
+def find_unmoved_rows(rows: Sequence[PayPalRow]) -> set[int]:
     """Return the indexes of rows that moved no money: rows that left the balance unchanged, holds and releases.
 
     A pending row counts as moved if the balance changed, as it does for withdrawals and deposits.
     """
-    steps = _steps(rows)
-    is_consistent = all(step in (0, rows[index].moved) for index, step in steps.items())
+    steps = _compute_balance_changes(rows)
+    is_consistent = all(step in (0, rows[index].net_amount) for index, step in steps.items())
     indexes = set[int]()
     for index, row in enumerate(rows):
-        step = steps.get(index, row.moved if row.balance == row.moved or row.has_impact else None)
-        is_unchanged = row.has_impact is None and is_consistent and step == 0 and row.moved
-        is_moved = row.balance is not None and (step == row.moved or (row.has_impact and step))
-        is_sent = row.balance is None and row.has_impact and row.moved < 0
-        if row.has_impact is False or is_unchanged or (row.is_open and not (is_moved or is_sent)):
+        step = steps.get(index, row.net_amount if row.balance == row.net_amount or row.has_impact else None)
+        is_unchanged = row.has_impact is None and is_consistent and step == 0 and row.net_amount
+        is_moved = row.balance is not None and (step == row.net_amount or (row.has_impact and step))
+        is_sent = row.balance is None and row.has_impact and row.net_amount < 0
+        if row.has_impact is False or is_unchanged or (row.is_pending_or_failed and not (is_moved or is_sent)):
             indexes.add(index)
-    return indexes | _held(rows, indexes)
+    return indexes | _find_holds(rows, indexes)
 
 
-def held_aside(rows: Sequence[Row], still: set[int]) -> set[int]:
+def find_balance_only_rows(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[int]:
     """Return the indexes of the rows in `unmoved` that changed the balance anyway, such as holds."""
-    steps = _steps(rows)
-    first = {index for index in still if steps.get(index) is None and (rows[index].has_impact or rows[index].is_hold)}
-    indexes = first | {index for index in still if steps.get(index)}
+    steps = _compute_balance_changes(rows)
+    first = {index for index in unmoved if steps.get(index) is None and (rows[index].has_impact or rows[index].is_hold)}
+    indexes = first | {index for index in unmoved if steps.get(index)}
     return {index for index in indexes if rows[index].has_impact is not False}
 
 
-def behind_gaps(rows: Sequence[Row]) -> list[int]:
+def find_rows_after_gaps(rows: Sequence[PayPalRow]) -> list[int]:
     """Return the indexes of rows, except the oldest, whose balance does not follow from any other row's.
 
     Rows with the same timestamp may be in any order.
     """
     balances = {row.balance for row in rows if row.balance is not None}
     unknown = balances - {
-        row.balance for row in rows if row.moved and row.balance is not None and row.balance - row.moved in balances
+        row.balance
+        for row in rows
+        if row.net_amount and row.balance is not None and row.balance - row.net_amount in balances
     }
-    steps = _steps(rows) if len(unknown) > 1 else {}
+    steps = _compute_balance_changes(rows) if len(unknown) > 1 else {}
     return sorted(index for index, step in steps.items() if step and rows[index].balance in unknown)
 
 
-def _steps(rows: Sequence[Row]) -> dict[int, int | None]:
+def _compute_balance_changes(rows: Sequence[PayPalRow]) -> dict[int, int | None]:
     """Return the change in balance at each row except the oldest. The rows may be newest first."""
     orders = (range(len(rows)), range(len(rows) - 1, -1, -1))
     candidates = [
-        {current: _step(rows[previous], rows[current]) for previous, current in pairwise(order)} for order in orders
+        {current: _balance_change(rows[previous], rows[current]) for previous, current in pairwise(order)}
+        for order in orders
     ]
-    return max(candidates, key=lambda steps: sum(step in (0, rows[index].moved) for index, step in steps.items()))
+    return max(candidates, key=lambda steps: sum(step in (0, rows[index].net_amount) for index, step in steps.items()))
 
 
-def _held(rows: Sequence[Row], still: set[int]) -> set[int]:
+def _find_holds(rows: Sequence[PayPalRow], unmoved: set[int]) -> set[int]:
     """Return the indexes of holds and their releases.
 
     In any language, a hold refers to an authorization and has the same pending status. The payment refers to the
     authorization too, but has the status of completed rows.
     """
-    moving = {index: row for index, row in enumerate(rows) if index not in still}
+    moving = {index: row for index, row in enumerate(rows) if index not in unmoved}
     ids = {row.id for row in moving.values()}
-    authorizations = {(rows[index].id, rows[index].status) for index in still if rows[index].id not in ids}
-    dependent = {index for index, row in moving.items() if row.follows and (row.follows, row.status) in authorizations}
-    completed_statuses = {row.status for index, row in moving.items() if index not in dependent and not row.is_open}
+    authorizations = {(rows[index].id, rows[index].status) for index in unmoved if rows[index].id not in ids}
+    dependent = {
+        index for index, row in moving.items() if row.related_id and (row.related_id, row.status) in authorizations
+    }
+    completed_statuses = {
+        row.status for index, row in moving.items() if index not in dependent and not row.is_pending_or_failed
+    }
     indexes = {index for index, row in moving.items() if row.is_hold}
     indexes |= {
         index
         for index in dependent
-        if rows[index].is_open or (completed_statuses and rows[index].status not in completed_statuses)
+        if rows[index].is_pending_or_failed or (completed_statuses and rows[index].status not in completed_statuses)
     }
     offsetting: dict[tuple[str, int], list[int]] = defaultdict(list)
     for index in sorted(moving, key=lambda index: rows[index].is_hold):
-        offsetting[rows[index].follows, -rows[index].moved].append(index)
-    usual_statuses = {row.status for row in moving.values() if not (row.follows or row.is_open)}
+        offsetting[rows[index].related_id, -rows[index].net_amount].append(index)
+    usual_statuses = {row.status for row in moving.values() if not (row.related_id or row.is_pending_or_failed)}
     for index, row in enumerate(rows):
-        if row.moved >= 0 or row.has_impact is False or (index in still and not row.is_open):
+        if row.net_amount >= 0 or row.has_impact is False or (index in unmoved and not row.is_pending_or_failed):
             continue
-        offsets = offsetting.get((row.id, row.moved)) or (
-            index in indexes and row.follows and offsetting.get((row.follows, row.moved))
+        offsets = offsetting.get((row.id, row.net_amount)) or (
+            index in indexes and row.related_id and offsetting.get((row.related_id, row.net_amount))
         )
-        if offsets and (index in indexes or index in still or _is_released(row, rows[offsets[-1]], usual_statuses)):
+        if offsets and (index in indexes or index in unmoved or _is_released(row, rows[offsets[-1]], usual_statuses)):
             indexes |= {index, offsets.pop()}
     return indexes
 
 
-def _is_released(one: Row, back: Row, usual: Collection[str]) -> bool:
+def _is_released(debit: PayPalRow, credit: PayPalRow, usual: Collection[str]) -> bool:
     """Return whether a debit and the credit that offsets it can only be a hold and its release.
 
     A purchase with its funding or refund looks different: it has the usual status and another counterparty, or it
     overdraws the balance, or the offsetting row is pending.
     """
-    is_pending = one.status != back.status and one.status not in usual
-    is_held = bool(one.follows) and (is_pending or one.name.lower() == NAME) and (one.balance or 0) >= 0
-    return is_held and not (back.is_open or back.is_refund)
+    is_pending = debit.status != credit.status and debit.status not in usual
+    is_held = (
+        bool(debit.related_id)
+        and (is_pending or debit.counterparty.lower() == MAPPING_NAME)
+        and (debit.balance or 0) >= 0
+    )
+    return is_held and not (credit.is_pending_or_failed or credit.is_refund)
 
 
 def has_impact(cell: str) -> bool | None:
     """Parse a cell of the balance impact column. Return None if the cell is empty or its word is unknown."""
-    return False if _MEMO.match(cell) else True if _MOVES.match(cell) else None
+    return False if _MEMO.match(cell) else True if _CREDIT_OR_DEBIT.match(cell) else None
 
 
-@lru_cache(WORDS_KEPT)
+@lru_cache(TYPE_CACHE_SIZE)
 def is_hold(kind: str, code: str) -> bool:
     """Return whether a row's type or transaction event code denotes a hold or a release."""
-    return bool(_HOLD.search(kind) or _HOLD_CODE.fullmatch(code))
+    return bool(_HOLD_WORDS.search(kind) or _HOLD_CODE.fullmatch(code))
 
 
-def _step(one: Row, other: Row) -> int | None:
-    return None if one.balance is None or other.balance is None else other.balance - one.balance
+def _balance_change(previous: PayPalRow, current: PayPalRow) -> int | None:
+    return None if previous.balance is None or current.balance is None else current.balance - previous.balance

@@ -5,11 +5,11 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Final, NamedTuple
 
-from apps.matching.lines import clean
+from apps.matching.lines import normalize_whitespace
 
-_FIELDS_BEGIN: Final = re.compile(r"\s*[0-9]{0,3}([?>~<^])[0-9]{2}", re.ASCII)
+_SUBFIELDS_START: Final = re.compile(r"\s*[0-9]{0,3}([?>~<^])[0-9]{2}", re.ASCII)
 """Matches the start of structured subfields, such as the German `166?00`. Other countries use other separators."""
-_CUT_FIELD: Final = re.compile(r"\?[0-9]|.\?", re.ASCII)
+_SPLIT_SUBFIELD_NUMBER: Final = re.compile(r"\?[0-9]|.\?", re.ASCII)
 """Matches the end of a line that breaks in the middle of a subfield number."""
 FIELD_CHARACTERS: Final = 27
 """Length of a full subfield.
@@ -21,33 +21,33 @@ LINE_CHARACTERS: Final = (27, 35)
 LONG_LINE_CHARACTERS_MIN: Final = 60
 TAG_CHARACTERS: Final = 4
 """Length of the `:86:` tag, which some banks count towards the width of the first line."""
-_PLUS: Final = re.compile(
+_PLUS_TAG: Final = re.compile(
     r"(?:^|\n)([A-Z]{4})\+|(?:\b|(?-i:(?=[A-Z]{4}\+)))"
     r"(EREF|KREF|SVWZ|MREF|CRED|DEBT|IBAN|BIC|ABWA|ABWE|PURP|COAM|OAMT|BREF|RREF|PREF)[+:]",
     re.IGNORECASE,
 )
 """Matches German SEPA tags such as `EREF+`: any tag at the start of a subfield, and known tags anywhere."""
-_SLASHED: Final = re.compile(r"/([A-Z]{2,9})(?=/)", re.IGNORECASE)
+_SLASH_TAG: Final = re.compile(r"/([A-Z]{2,9})(?=/)", re.IGNORECASE)
 """Matches tags such as `/EREF/`, which are used in the Netherlands and elsewhere."""
-_CODES: Final = """
+_KNOWN_TAGS_TEXT: Final = """
 ABWA ABWE ACCW ADDR BENM BIC BREF CDTRREF CDTRREFTP CNTP COAM CRED CREF CSID CUR DEBT EREF IBAN ID ISDT ISSUER KREF MARF
 MREF NAME OAMT ORDP OREF PREF PURP REMI RREF RTRN STRD SVCL SVWZ TRCD TRTP ULTB ULTC ULTD USTD
 """
-_KNOWN: Final = frozenset(_CODES.split())
-REFERENCES: Final = ("EREF", "KREF")
+_KNOWN_TAGS: Final = frozenset(_KNOWN_TAGS_TEXT.split())
+REFERENCE_TAGS: Final = ("EREF", "KREF")
 """The tags that can carry our reference, most likely first."""
-ANY_REFERENCE: Final = frozenset({*REFERENCES, "PREF", "BREF", "RREF", "MREF", "MARF"})
+ALL_REFERENCE_TAGS: Final = frozenset({*REFERENCE_TAGS, "PREF", "BREF", "RREF", "MREF", "MARF"})
 """The tags whose value is a reference.
 
 An unknown four-letter tag ends such a value, but in other text it may be a word.
 """
-NO_REFERENCE: Final = frozenset(
+REFERENCE_PLACEHOLDERS: Final = frozenset(
     {"", "NONREF", "NOTPROVIDED", "NOT PROVIDED", "EREF", "KREF", "PREF", "MARF", "CREF", "OTHR"}
 )
 """Placeholders that banks write if there is no reference."""
 
 
-class Told(NamedTuple):
+class Remittance(NamedTuple):
     """The parsed remittance information of one booking."""
 
     references: list[str]
@@ -55,47 +55,47 @@ class Told(NamedTuple):
     text: str
 
 
-def width_of(told: Iterable[str]) -> int:
+def detect_wrap_width(fields: Iterable[str]) -> int:
     """Return the width at which the file wraps its `:86:` fields, or 0 if no line is full."""
-    widest = max((len(line) for field in told if "\n" in field for line in field.split("\n")[:-1]), default=0)
+    widest = max((len(line) for field in fields if "\n" in field for line in field.split("\n")[:-1]), default=0)
     return widest if widest >= LONG_LINE_CHARACTERS_MIN or widest in LINE_CHARACTERS else 0
 
 
-def read_remittance(told: str, width: int) -> Told:
+def read_remittance(field_text: str, width: int) -> Remittance:
     """Parse one `:86:` field, given the width at which the file wraps lines."""
-    unwrapped = _joined(told.split("\n"), width)
-    start_match = _FIELDS_BEGIN.match(unwrapped)
+    unwrapped = _unwrap_lines(field_text.split("\n"), width)
+    start_match = _SUBFIELDS_START.match(unwrapped)
     if start_match is None:
         names, plain = "", unwrapped
     else:
         fields = re.split(rf"{re.escape(start_match[1])}([0-9]{{2}})", unwrapped)
         pairs = list(zip(fields[1::2], fields[2::2], strict=True))
-        names = _words([text for key, text in pairs if key in ("32", "33")])
-        plain = _words([text for key, text in pairs if key[0] in "26"])
-    parts = _parts(plain)
-    references = [clean(parts.pop(key, "")) for key in REFERENCES]
-    return Told(references, clean(" ".join(filter(None, [names, *parts.values()]))))
+        names = _join_subfields([text for key, text in pairs if key in ("32", "33")])
+        plain = _join_subfields([text for key, text in pairs if key[0] in "26"])
+    parts = _split_by_tag(plain)
+    references = [normalize_whitespace(parts.pop(key, "")) for key in REFERENCE_TAGS]
+    return Remittance(references, normalize_whitespace(" ".join(filter(None, [names, *parts.values()]))))
 
 
-def _joined(lines: Sequence[str], width: int) -> str:
+def _unwrap_lines(lines: Sequence[str], width: int) -> str:
     if len(lines) == 1:
         return lines[0]
     pieces = []
     for index, line in enumerate(lines):
         is_full = width in (len(line), len(line) + TAG_CHARACTERS * (not index))
-        is_cut = _CUT_FIELD.fullmatch(line[-2:]) and _FIELDS_BEGIN.match(lines[0])
+        is_cut = _SPLIT_SUBFIELD_NUMBER.fullmatch(line[-2:]) and _SUBFIELDS_START.match(lines[0])
         pieces.append(line if is_full or is_cut else f"{line} ")
     return "".join(pieces)
 
 
-def _words(fields: Sequence[str]) -> str:
+def _join_subfields(fields: Sequence[str]) -> str:
     """Join the subfields into one text, starting a new line at each SEPA tag."""
     joined = ""
     full_length = max([FIELD_CHARACTERS, *map(len, fields)])
     is_full = True
     for field in fields:
         text = field.rstrip()
-        if _PLUS.match(text):
+        if _PLUS_TAG.match(text):
             joined += "\n"
         elif not is_full:
             joined += " "
@@ -104,57 +104,59 @@ def _words(fields: Sequence[str]) -> str:
     return joined
 
 
-def _parts(plain: str) -> dict[str, str]:
+def _split_by_tag(plain: str) -> dict[str, str]:
     """Split the text into values by upper-case tag. Untagged text comes first, under the key `text`."""
     values_by_tag: dict[str, list[str]] = defaultdict(list)
     start, key = 0, "text"
 
-    def end(at: int) -> None:
-        if value := plain[start:at].strip(" /\n"):
+    def end(offset: int) -> None:
+        if value := plain[start:offset].strip(" /\n"):
             values_by_tag[key].append(value)
 
-    marks = [(match.start(), match.end(), (match[1] or match[2]).upper()) for match in _PLUS.finditer(plain)]
-    marks += [(match.start(), match.end(), match[1].upper()) for match in _SLASHED.finditer(plain)]
+    marks = [(match.start(), match.end(), (match[1] or match[2]).upper()) for match in _PLUS_TAG.finditer(plain)]
+    marks += [(match.start(), match.end(), match[1].upper()) for match in _SLASH_TAG.finditer(plain)]
     for tag_start, tag_end, name in sorted(marks):
         is_word = (
-            name not in _KNOWN and plain[tag_start] == "/" and not _ends_by(key, name, plain[tag_start - 1 : tag_start])
+            name not in _KNOWN_TAGS
+            and plain[tag_start] == "/"
+            and not _tag_ends_reference(key, name, plain[tag_start - 1 : tag_start])
         )
         if tag_start < start or is_word:
             continue
         end(tag_start)
-        start, key = (tag_end if name in _KNOWN else tag_start), name
+        start, key = (tag_end if name in _KNOWN_TAGS else tag_start), name
     end(len(plain))
     return {name: " ".join(values) for name, values in values_by_tag.items()}
 
 
-def _ends_by(key: str, name: str, before: str) -> bool:
-    return key in ANY_REFERENCE and (len(name) == 4 or before == "/")
+def _tag_ends_reference(key: str, name: str, before: str) -> bool:
+    return key in ALL_REFERENCE_TAGS and (len(name) == 4 or before == "/")
 
 
-_FIELD_BEFORE: Final = re.compile(r"\?([0-9]{2})")
-_KEY_BEFORE: Final = re.compile(
+_LEGACY_SUBFIELD: Final = re.compile(r"\?([0-9]{2})")
+_LEGACY_TAG: Final = re.compile(
     r"\b(EREF|KREF|SVWZ|MREF|CRED|DEBT|IBAN|BIC|ABWA|ABWE)[+:]|/(EREF|REMI|BENM|ORDP|NAME|ISDT|ID)/"
 )
-NO_REFERENCE_BEFORE: Final = frozenset({"", "NONREF", "NOTPROVIDED", "EREF", "KREF", "PREF", "OTHR"})
+LEGACY_REFERENCE_PLACEHOLDERS: Final = frozenset({"", "NONREF", "NOTPROVIDED", "EREF", "KREF", "PREF", "OTHR"})
 
 
-def read_before(told: str) -> Told:
+def read_legacy_remittance(field_text: str) -> Remittance:
     """Parse a `:86:` field as versions up to December 2026 did, because the ids of the lines that they imported depend
     on it.
 
     Those versions joined subfields without spaces and knew fewer tags.
     """
-    fields = _FIELD_BEFORE.split(told.replace("\n", ""))
+    fields = _LEGACY_SUBFIELD.split(field_text.replace("\n", ""))
     pairs = list(zip(fields[1::2], fields[2::2], strict=True))
-    words = [f"\n{text}" if _KEY_BEFORE.match(text) else text for key, text in pairs if key[0] in "26"]
+    words = [f"\n{text}" if _LEGACY_TAG.match(text) else text for key, text in pairs if key[0] in "26"]
     plain = "".join(words) if pairs else fields[0]
     parts: dict[str, list[str]] = defaultdict(list)
     parts[""] = ["".join(text for key, text in pairs if key in ("32", "33"))]
     start, key = 0, "text"
-    for match in [*_KEY_BEFORE.finditer(plain), None]:
+    for match in [*_LEGACY_TAG.finditer(plain), None]:
         if value := plain[start : match.start() if match else None].strip(" /\n"):
             parts[key].append(value)
         if match:
             start, key = match.end(), match[1] or match[2]
     joined = {name: " ".join(values) for name, values in parts.items() if any(values)}
-    return Told([joined.pop(tag, "") for tag in REFERENCES], " ".join(joined.values()))
+    return Remittance([joined.pop(tag, "") for tag in REFERENCE_TAGS], " ".join(joined.values()))

@@ -12,42 +12,63 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from datetime import date, timedelta
 from typing import Final, NamedTuple
 
-from apps.matching.entries import Entries, Key
-from apps.matching.lines import FEE_OF, Kind, Stored, is_named, is_of_bank, is_own
-from apps.matching.matcher import EARLY_DAYS, FREE, NEAR_DAYS, SETTLED, Decision, Item, State
-from apps.matching.suggestions import KEPT_PERCENT_MAX, RUN_DAYS_MAX, WITHIN_DAYS, EverySum, Part
+from apps.matching.entries import EntryTable, ReferenceKey
+from apps.matching.lines import (
+    FEE_TEXT_PREFIX,
+    LineKind,
+    StoredLine,
+    have_compatible_references,
+    is_bank_line,
+    is_fee_or_interest,
+)
+from apps.matching.matcher import (
+    EARLY_DAYS,
+    NEAR_DAYS,
+    SETTLED_STATES,
+    UNMATCHED_STATES,
+    MatchResult,
+    MatchState,
+    OpenItem,
+)
+from apps.matching.suggestions import (
+    DEDUCTION_PERCENT_MAX,
+    RUN_DAYS_MAX,
+    SUGGESTION_WINDOW_DAYS,
+    ExhaustiveSumSearch,
+    SumTerm,
+)
 from postingengine.ids import IdBytes
 
-PARTS_MAX: Final = 8
+REPAIRED_PARTS_MAX: Final = 8
 """Most repaired lines, nearest date first, that are tried as parts of one entry. More would add up by chance."""
-WHOLE_TIMES_MAX, OWN_TIMES_MAX = 100, 2
+SUM_RATIO_MAX, FEE_ESTIMATE_RATIO_MAX = 100, 2
 """How many times larger than an amount a sum that contains it can be.
 
 The second bound is for a bank's fee or interest, which may be booked as an estimate.
 """
-LIKE_TIMES_MAX: Final = 10
+SIMILAR_AMOUNT_RATIO_MAX: Final = 10
 """Open amounts up to this many times an item's amount may have been booked in one sum with it."""
 CHARGE_PERCENT_MAX: Final = 15
 """Largest shortfall, in percent, that counts as a charge. A line that falls short by more may be a first instalment."""
 WEEKDAYS: Final = 5
 _DIGIT: Final = re.compile(r"[0-9]")
-_NUMBERED: Final = re.compile(r"[^\W\d_]{2}.*000")
+_SERIAL_REFERENCE_SHAPE: Final = re.compile(r"[^\W\d_]{2}.*000")
 """The shape of an invoice or order number after its digits are replaced by zeros.
 
 A bank's own references rarely have it.
 """
 
 
-class Doubt(NamedTuple):
+class RepairObjection(NamedTuple):
     """A reason not to repair an item."""
 
-    words: str
+    message: str
     """The message for the user, including what to do instead."""
     is_likely: bool
     """True if something specific looks like the same money, False if that merely cannot be ruled out."""
 
 
-class Open(NamedTuple):
+class OpenAmount(NamedTuple):
     """An amount on one side that has no known counterpart on the other side."""
 
     side: str
@@ -55,56 +76,62 @@ class Open(NamedTuple):
     id: bytes
     amount: int
     """Amount in minor units, positive if money came in."""
-    reference: Key = ""
-    is_own: bool = False
+    reference: ReferenceKey = ""
+    is_fee_or_interest: bool = False
     """Whether the bank labels the amount as its own fee or interest."""
 
 
-def doubts(
-    found: Decision, lines: Sequence[Stored], entries: Entries, item: Item, reserved: Iterable[Open] = ()
-) -> Iterator[Doubt]:
+def check_repair(
+    result: MatchResult,
+    lines: Sequence[StoredLine],
+    entries: EntryTable,
+    item: OpenItem,
+    reserved: Iterable[OpenAmount] = (),
+) -> Iterator[RepairObjection]:
     """Yield the objections to posting the item's difference."""
     free_entries = [
-        index for index, state in enumerate(found.entries) if state in FREE and index not in entries.repairs
+        index
+        for index, state in enumerate(result.entries)
+        if state in UNMATCHED_STATES and index not in entries.repairs
     ]
-    yield from _turned(found, lines, entries, item, free_entries)
-    open_amounts, in_transit = [_open(lines, entries, item)], list[int]()
+    yield from _check_money_in_side(result, lines, entries, item, free_entries)
+    open_amounts, in_transit = [_item_to_open_amount(lines, entries, item)], list[int]()
     if item.lines:
         line = lines[item.lines[0]]
-        in_transit = _under_way(found, lines, entries, line)
+        in_transit = _find_entries_in_transit(result, lines, entries, line)
         if not item.entries:
-            yield from _told_twice(found, lines, line)
-            yield from _last_part(found, lines, entries, line, free_entries)
+            yield from _check_csv_overlap(result, lines, line)
+            yield from _check_last_instalment(result, lines, entries, line, free_entries)
         else:
-            yield from _misnamed(entries, line, free_entries)
+            yield from _check_accidental_link(entries, line, free_entries)
             has_same_reference = line.reference and all(entries.keys[index] == line.reference for index in item.entries)
-            percent = CHARGE_PERCENT_MAX if has_same_reference and item.difference < 0 else KEPT_PERCENT_MAX
+            percent = CHARGE_PERCENT_MAX if has_same_reference and item.difference < 0 else DEDUCTION_PERCENT_MAX
             # The reference may have matched by chance.
             if 100 * abs(item.difference) > percent * abs(line.amount):
-                open_amounts.append(_of_line(line))
+                open_amounts.append(_line_to_open_amount(line))
     # An amount with an exact counterpart on the other side is accounted for, so it cannot explain this item.
     unpaired = (
         linked_item
-        for linked_item in found.linked
-        if linked_item.lines and linked_item != item and not found.suggested.has_first(linked_item.lines[0])
+        for linked_item in result.linked_items
+        if linked_item.lines and linked_item != item and not result.suggested.has_first_choice(linked_item.lines[0])
     )
     our_entries = (
         entry
         for entry in (*free_entries, *in_transit)
-        if entry not in item.entries and not found.suggested.is_first(entry)
+        if entry not in item.entries and not result.suggested.is_first_choice(entry)
     )
     others = [
-        *(_open(lines, entries, candidate) for candidate in unpaired),
-        *(_of_entry(entries, candidate) for candidate in our_entries),
+        *(_item_to_open_amount(lines, entries, candidate) for candidate in unpaired),
+        *(_entry_to_open_amount(entries, candidate) for candidate in our_entries),
         *reserved,
     ]
     for open_amount in open_amounts:
-        yield from _rivalled(open_amount, _rivals(open_amount, others))
+        yield from _check_counterparts(open_amount, _find_possible_counterparts(open_amount, others))
 
 
-def untold(
-    entries: Entries, item: Item, lacking: Iterable[tuple[date, date]], until: date, grace_days: int
-) -> Iterator[Doubt]:
+def check_statement_coverage(
+    entries: EntryTable, item: OpenItem, gaps: Iterable[tuple[date, date]], until: date, grace_days: int
+) -> Iterator[RepairObjection]:
     """Yield objections if lines that have not been imported yet could contain the item's entry.
 
     `gaps` holds the first and last day of each period that the files omit. `until` is the last day that the files
@@ -113,9 +140,9 @@ def untold(
     if not item.entries or item.difference * entries.amounts[item.entries[0]] > 0:
         return
     day = entries.day(item.entries[0])
-    for first, last in lacking:
+    for first, last in gaps:
         if first - timedelta(days=NEAR_DAYS) <= day <= last:
-            yield Doubt(
+            yield RepairObjection(
                 f"lines from {first} to {last} are missing, and may include it: import their file", is_likely=True
             )
     entry_amount, difference = abs(entries.amounts[item.entries[0]]), abs(item.difference)
@@ -125,148 +152,170 @@ def untold(
             (until - timedelta(days=days_back)).weekday() < WEEKDAYS for days_back in range((until - day).days)
         )
         if day > until or weekdays_passed < grace_days:
-            yield Doubt(
+            yield RepairObjection(
                 f"the statements end on {until}, and a later one may include it: wait for that statement",
                 is_likely=False,
             )
 
 
-def forgotten(entries: Entries, item: Item, gone: Iterable[Stored], told: Collection[date]) -> Iterator[Doubt]:
+def check_withdrawn_line(
+    entries: EntryTable, item: OpenItem, withdrawn: Iterable[StoredLine], covered_days: Collection[date]
+) -> Iterator[RepairObjection]:
     """Yield an objection if the item is the repair of a withdrawn line and may still be correct.
 
     `covered_days` are the days that the imported files cover now.
     """
     if item.lines or item.entries[0] not in entries.repairs:
         return
-    day = next((line.day for line in gone if item.entries[0] in entries.places(line.id)), None)
-    if day is not None and not min(told, default=date.max) <= day <= max(told, default=date.min):
+    day = next((line.day for line in withdrawn if item.entries[0] in entries.find_by_key(line.id)), None)
+    if day is not None and not min(covered_days, default=date.max) <= day <= max(covered_days, default=date.min):
         reason = f"it repaired a line of {day} that was withdrawn, and no imported file covers that day now"
-        yield Doubt(f"{reason}: import a file that does", is_likely=False)
+        yield RepairObjection(f"{reason}: import a file that does", is_likely=False)
 
 
-def is_repaired(found: Decision, lines: Sequence[Stored], entries: Entries, item: Item) -> bool:
+def is_duplicate_of_repair(
+    result: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, item: OpenItem
+) -> bool:
     """Return whether the item is a duplicate entry that was posted after its line, of the same day, had been
     repaired.
     """
-    if item.lines or item.state is not State.DUPLICATE:
+    if item.lines or item.state is not MatchState.DUPLICATE:
         return False
-    repaired_lines = (lines[index] for entry in entries.repairs for index in found.held.get(entry, ()))
+    repaired_lines = (
+        lines[index] for entry in entries.repairs for index in result.settled_lines_by_entry.get(entry, ())
+    )
     day = entries.day(item.entries[0])
     return any(line.amount == -item.difference and line.day == day for line in repaired_lines)
 
 
-def _open(lines: Sequence[Stored], entries: Entries, item: Item) -> Open:
+def _item_to_open_amount(lines: Sequence[StoredLine], entries: EntryTable, item: OpenItem) -> OpenAmount:
     """Return the item's open amount, attributed to the side that has more."""
     if item.lines and item.difference * lines[item.lines[0]].amount > 0:
-        return _of_line(lines[item.lines[0]])._replace(amount=item.difference)
-    return _of_entry(entries, item.entries[0])._replace(amount=-item.difference)
+        return _line_to_open_amount(lines[item.lines[0]])._replace(amount=item.difference)
+    return _entry_to_open_amount(entries, item.entries[0])._replace(amount=-item.difference)
 
 
-def _of_line(line: Stored) -> Open:
-    return Open("line", line.id, line.amount, line.reference, is_own(line))
+def _line_to_open_amount(line: StoredLine) -> OpenAmount:
+    return OpenAmount("line", line.id, line.amount, line.reference, is_fee_or_interest(line))
 
 
-def _of_entry(entries: Entries, place: int) -> Open:
-    return Open("entry", entries.id(place), entries.amounts[place], entries.keys[place])
+def _entry_to_open_amount(entries: EntryTable, index: int) -> OpenAmount:
+    return OpenAmount("entry", entries.id(index), entries.amounts[index], entries.keys[index])
 
 
-def _under_way(found: Decision, lines: Sequence[Stored], entries: Entries, line: Stored) -> list[int]:
+def _find_entries_in_transit(
+    result: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, line: StoredLine
+) -> list[int]:
     """Return the recent entries from before the first statement, unless the opening balance equals the total of all
     such entries.
     """
-    earlier = [index for index, state in enumerate(found.entries) if state is State.EARLIER]
+    earlier = [index for index, state in enumerate(result.entries) if state is MatchState.EARLIER]
     if sum(entries.amounts[member] for member in earlier) == sum(
-        member.amount for member in lines if member.kind == Kind.OPENING
+        member.amount for member in lines if member.kind == LineKind.OPENING
     ):
         return []
     return [entry for entry in earlier if entries.days[entry] >= line.day.toordinal() - EARLY_DAYS]
 
 
-def _rivals(one: Open, others: Iterable[Open]) -> list[Open]:
+def _find_possible_counterparts(subject: OpenAmount, others: Iterable[OpenAmount]) -> list[OpenAmount]:
     """Return the open amounts on the other side that could contain some or all of the same money.
 
     These are all amounts in the same direction, except those with another number of the same reference series, and
     those that dwarf the amount even after similar amounts are added to it.
     """
-    same_direction = [other for other in others if other.amount * one.amount > 0]
+    same_direction = [other for other in others if other.amount * subject.amount > 0]
     same_side = (
-        other for other in same_direction if (other.side == "line", other.is_own) == (one.side == "line", one.is_own)
+        other
+        for other in same_direction
+        if (other.side == "line", other.is_fee_or_interest) == (subject.side == "line", subject.is_fee_or_interest)
     )
-    similar_total = sum(other.amount for other in same_side if abs(other.amount) <= LIKE_TIMES_MAX * abs(one.amount))
-    amount_max = abs(one.amount + similar_total) * (OWN_TIMES_MAX if one.is_own else WHOLE_TIMES_MAX)
+    similar_total = sum(
+        other.amount for other in same_side if abs(other.amount) <= SIMILAR_AMOUNT_RATIO_MAX * abs(subject.amount)
+    )
+    amount_max = abs(subject.amount + similar_total) * (
+        FEE_ESTIMATE_RATIO_MAX if subject.is_fee_or_interest else SUM_RATIO_MAX
+    )
     opposite_side = (
         other
         for other in same_direction
-        if (other.side == "line") != (one.side == "line") and abs(other.amount) <= amount_max
+        if (other.side == "line") != (subject.side == "line") and abs(other.amount) <= amount_max
     )
-    return [other for other in opposite_side if not _is_another(one.reference, other.reference)]
+    return [other for other in opposite_side if not _is_other_serial_number(subject.reference, other.reference)]
 
 
-def _is_another(one: Key, other: Key) -> bool:
+def _is_other_serial_number(reference: ReferenceKey, other: ReferenceKey) -> bool:
     """Return whether two references are different numbers of one series, such as INV-1001 and INV-1002."""
-    if not (isinstance(one, str) and isinstance(other, str)) or one.casefold() == other.casefold():
+    if not (isinstance(reference, str) and isinstance(other, str)) or reference.casefold() == other.casefold():
         return False
-    shape = _DIGIT.sub("0", one.casefold())
-    return shape == _DIGIT.sub("0", other.casefold()) and bool(_NUMBERED.search(shape))
+    shape = _DIGIT.sub("0", reference.casefold())
+    return shape == _DIGIT.sub("0", other.casefold()) and bool(_SERIAL_REFERENCE_SHAPE.search(shape))
 
 
-def _rivalled(one: Open, others: Sequence[Open]) -> Iterator[Doubt]:
+def _check_counterparts(subject: OpenAmount, others: Sequence[OpenAmount]) -> Iterator[RepairObjection]:
     """Yield an objection if half of the amount or more may be on the other side, because a repair could then widen the
     difference.
     """
-    if 2 * sum(abs(other.amount) for other in others) < abs(one.amount):
+    if 2 * sum(abs(other.amount) for other in others) < abs(subject.amount):
         return
-    closest = min(others, key=lambda other: (abs(other.amount) < abs(one.amount), abs(other.amount - one.amount)))
+    closest = min(
+        others, key=lambda other: (abs(other.amount) < abs(subject.amount), abs(other.amount - subject.amount))
+    )
     reason = f"it may be a part of the open {closest.side} {IdBytes(closest.id)}, or all of it with charges"
     if len(others) > 1:
-        reason += f", or some of {len(others)} open {'entries' if one.side == 'line' else 'lines'}"
+        reason += f", or some of {len(others)} open {'entries' if subject.side == 'line' else 'lines'}"
     advice = "commit that first" if closest.side == "reservation" else "`match accept` each line as it comes"
-    yield Doubt(f"{reason}: if so, {advice}", is_likely=False)
+    yield RepairObjection(f"{reason}: if so, {advice}", is_likely=False)
 
 
-def turned_of(found: Decision, entries: Entries) -> list[Item]:
+def find_opposite_sign_items(result: MatchResult, entries: EntryTable) -> list[OpenItem]:
     """Return the linked items whose two sides have opposite signs, unless some match confirms the money-in side."""
-    if any(index not in entries.repairs for index in found.held):
+    if any(index not in entries.repairs for index in result.settled_lines_by_entry):
         return []
-    differing = (item for item in found.linked if item.state is State.AMOUNT_DIFFERS)
+    differing = (item for item in result.linked_items if item.state is MatchState.AMOUNT_DIFFERS)
     return [item for item in differing if item.difference == -2 * sum(entries.amounts[index] for index in item.entries)]
 
 
-def _turned(
-    found: Decision, lines: Sequence[Stored], entries: Entries, item: Item, free: Iterable[int]
-) -> Iterator[Doubt]:
-    if any(index not in entries.repairs for index in found.held):
+def _check_money_in_side(
+    result: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, item: OpenItem, free_entries: Iterable[int]
+) -> Iterator[RepairObjection]:
+    if any(index not in entries.repairs for index in result.settled_lines_by_entry):
         return
     if item.lines:
         day = lines[item.lines[0]].day.toordinal()
-        others = ((entries.days[index], -entries.amounts[index]) for index in free)
+        others = ((entries.days[index], -entries.amounts[index]) for index in free_entries)
     else:
         day = entries.days[item.entries[0]]
         others = (
             (lines[linked_item.lines[0]].day.toordinal(), linked_item.difference)
-            for linked_item in found.linked
+            for linked_item in result.linked_items
             if linked_item.lines
         )
-    is_linked = item in turned_of(found, entries)
+    is_linked = item in find_opposite_sign_items(result, entries)
     if is_linked or any(
         amount == item.difference and abs(other_day - day) <= NEAR_DAYS for other_day, amount in others
     ):
         reason = "the other side has this amount with the opposite sign, and nothing matches: was --money-in wrong?"
-        yield Doubt(f"{reason} If the entry is wrong, reverse it", is_linked)
+        yield RepairObjection(f"{reason} If the entry is wrong, reverse it", is_linked)
 
 
-def _told_twice(found: Decision, lines: Sequence[Stored], line: Stored) -> Iterator[Doubt]:
+def _check_csv_overlap(result: MatchResult, lines: Sequence[StoredLine], line: StoredLine) -> Iterator[RepairObjection]:
     """Yield an objection if a bank's CSV export and its statement may both contain the line.
 
     CSV rows without a payout or a fee do not itemize a bank line. They are bank lines themselves.
     """
-    rows = [index for index, other in enumerate(lines) if not is_of_bank(other) and not other.batch]
-    if line.batch or not rows or any(lines[other].kind == Kind.PAYOUT or FEE_OF in lines[other].text for other in rows):
+    rows = [index for index, other in enumerate(lines) if not is_bank_line(other) and not other.batch]
+    if (
+        line.batch
+        or not rows
+        or any(lines[other].kind == LineKind.PAYOUT or FEE_TEXT_PREFIX in lines[other].text for other in rows)
+    ):
         return
-    bank_lines = [other for other in lines if is_of_bank(other)]
-    nearby = [other for other in bank_lines if other.kind == Kind.BANK and other != line and _is_near(other, line)]
-    if is_of_bank(line):
-        booked = [lines[other] for other in rows if found.lines[other] in SETTLED and _is_near(lines[other], line)]
+    bank_lines = [other for other in lines if is_bank_line(other)]
+    nearby = [other for other in bank_lines if other.kind == LineKind.BANK and other != line and _is_near(other, line)]
+    if is_bank_line(line):
+        booked = [
+            lines[other] for other in rows if result.lines[other] in SETTLED_STATES and _is_near(lines[other], line)
+        ]
         unmatched_amounts = Counter(other.amount for other in booked) - Counter(other.amount for other in nearby)
         others = [other for other in booked if unmatched_amounts[other.amount]]
         is_covered = any(other.day == line.day and other.amount * line.amount > 0 for other in others)
@@ -275,50 +324,55 @@ def _told_twice(found: Decision, lines: Sequence[Stored], line: Stored) -> Itera
         is_covered = bool(bank_lines) and min(other.day for other in bank_lines) <= line.day <= max(
             other.day for other in bank_lines
         )
-    if is_covered or any(other.amount == line.amount and is_named(other, line) for other in others):
+    if is_covered or any(other.amount == line.amount and have_compatible_references(other, line) for other in others):
         reason = "a statement and a CSV file both cover these days, and may report this payment twice"
-        yield Doubt(f"{reason}: withdraw the CSV file with --forget", is_likely=True)
+        yield RepairObjection(f"{reason}: withdraw the CSV file with --forget", is_likely=True)
 
 
-def _is_near(one: Stored, other: Stored, days: int = NEAR_DAYS) -> bool:
-    return abs((one.day - other.day).days) <= days
+def _is_near(line: StoredLine, other: StoredLine, days: int = NEAR_DAYS) -> bool:
+    return abs((line.day - other.day).days) <= days
 
 
-def _last_part(
-    found: Decision, lines: Sequence[Stored], entries: Entries, line: Stored, free: Iterable[int]
-) -> Iterator[Doubt]:
+def _check_last_instalment(
+    result: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, line: StoredLine, free_entries: Iterable[int]
+) -> Iterator[RepairObjection]:
     """Yield an objection if the line and some lines that were already repaired add up to an open entry."""
-    repaired = {index for entry in entries.repairs for index in found.held.get(entry, ())}
+    repaired = {index for entry in entries.repairs for index in result.settled_lines_by_entry.get(entry, ())}
     parts = [
         part_line
         for part_line in repaired
         if lines[part_line].amount * line.amount > 0 and _is_near(lines[part_line], line, RUN_DAYS_MAX)
     ]
     parts.sort(key=lambda index: (abs((lines[index].day - line.day).days), index))
-    sums = EverySum(Part(0, lines[index].amount, (index,)) for index in parts[:PARTS_MAX])
-    larger_entries = (entry for entry in free if (entries.amounts[entry] - line.amount) * line.amount > 0)
-    for larger_entry in larger_entries if parts and line.kind not in (Kind.FEE, Kind.PAYOUT) else ():
+    sums = ExhaustiveSumSearch(SumTerm(0, lines[index].amount, (index,)) for index in parts[:REPAIRED_PARTS_MAX])
+    larger_entries = (entry for entry in free_entries if (entries.amounts[entry] - line.amount) * line.amount > 0)
+    for larger_entry in larger_entries if parts and line.kind not in (LineKind.FEE, LineKind.PAYOUT) else ():
         is_near = abs(entries.days[larger_entry] - line.day.toordinal()) <= RUN_DAYS_MAX
-        if is_near and (combination := sums.of(entries.amounts[larger_entry] - line.amount)):
-            line_ids = " and ".join(str(IdBytes(lines[part.places[0]].id)) for part in combination)
+        if is_near and (combination := sums.find(entries.amounts[larger_entry] - line.amount)):
+            line_ids = " and ".join(str(IdBytes(lines[part.indexes[0]].id)) for part in combination)
             reason = (
                 f"together with the repaired lines {line_ids} it adds up to the open entry "
                 f"{IdBytes(entries.id(larger_entry))}"
             )
-            yield Doubt(
+            yield RepairObjection(
                 f"{reason}: if they are that entry, reverse the repairs, and `match accept` each line", is_likely=True
             )
 
 
-def _misnamed(entries: Entries, line: Stored, free: Iterable[int]) -> Iterator[Doubt]:
+def _check_accidental_link(
+    entries: EntryTable, line: StoredLine, free_entries: Iterable[int]
+) -> Iterator[RepairObjection]:
     """Yield an objection if an open entry has exactly the line's amount, although the line is linked to another entry.
 
     The link may be accidental, because a postcode can look like an invoice number.
     """
-    for index in free:
-        if entries.amounts[index] == line.amount and abs(entries.days[index] - line.day.toordinal()) <= WITHIN_DAYS:
+    for index in free_entries:
+        if (
+            entries.amounts[index] == line.amount
+            and abs(entries.days[index] - line.day.toordinal()) <= SUGGESTION_WINDOW_DAYS
+        ):
             reason = (
                 f"the open entry {IdBytes(entries.id(index))} has exactly its amount, although its text "
                 "refers to another entry"
             )
-            yield Doubt(f"{reason}: if they are the same payment, use `match accept`", is_likely=True)
+            yield RepairObjection(f"{reason}: if they are the same payment, use `match accept`", is_likely=True)

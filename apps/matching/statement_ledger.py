@@ -11,23 +11,23 @@ from dataclasses import replace
 from datetime import date
 from typing import Final, NamedTuple
 
-from apps.matching.deduplicate import Files, lines_in_spans, spans_of
+from apps.matching.deduplicate import LineIdsByFile, decode_spans, encode_spans
 from apps.matching.entries import (
     PAGE_ENTRIES,
-    REPAIR,
-    WORDS_MAX,
-    Columns,
-    Entries,
+    REFERENCE_WORDS_MAX,
+    REPAIR_PREFIX,
+    EntryPage,
+    EntryTable,
     ReadPage,
-    keys_of,
-    keys_within,
-    pages_of,
+    derive_reference_keys,
+    extract_text_keys,
+    read_entry_pages,
 )
-from apps.matching.lines import Refused, Stated, Stored, unspent, with_earlier
-from apps.matching.matcher import Decision, Item, State
-from apps.matching.ordering import Numbered
-from apps.matching.repair_checks import Open
-from apps.matching.suggestions import EverySum, Part, Sums
+from apps.matching.lines import DayBalances, MatchingError, StoredLine, attach_previous_ids, first_unspent_id
+from apps.matching.matcher import MatchResult, MatchState, OpenItem
+from apps.matching.ordering import StatementNumber
+from apps.matching.repair_checks import OpenAmount
+from apps.matching.suggestions import ExhaustiveSumSearch, SumSearch, SumTerm
 from postingengine import Account, Client, Entry, Result, Side, StoredTransfer, Transfer, id_of_name
 from postingengine.ids import NO_ID, IdBytes, as_id, custom
 from postingengine.results import TOOK_EFFECT_MAX
@@ -35,31 +35,31 @@ from postingengine.texts import fitted
 
 BATCH_TRANSFERS: Final = 1500
 """Transfers per batch, small enough to fit into one request together with their texts."""
-KEPT_BY: Final = "match"
+ACCOUNT_OWNER: Final = "match"
 """The `kept_by` value that marks the statement ledger's accounts as owned by `match`."""
-_ACCEPTED: Final = b"posting-engine accepted\0"
-_TAKEN_BACK: Final = b"posting-engine taken back\0"
-_NUMBERED: Final = b"posting-engine number of a statement\0"
-_FILED: Final = b"posting-engine lines of a file\0"
-SPANS_TOLD_MAX: Final = 5
+_ACCEPTED_HASH_PREFIX: Final = b"posting-engine accepted\0"
+_REVERSAL_HASH_PREFIX: Final = b"posting-engine taken back\0"
+_NOTE_HASH_PREFIX: Final = b"posting-engine number of a statement\0"
+_FILE_NOTE_HASH_PREFIX: Final = b"posting-engine lines of a file\0"
+SPANS_PER_NOTE_MAX: Final = 5
 """Most ranges of line ids that are stored in one transfer's description."""
 LEDGER_SUFFIX: Final = "-STATEMENTS"
-_BANKS_ACCOUNT: Final = "account "
+_BANK_ACCOUNT_NOTE_PREFIX: Final = "account "
 """Prefix of the note that stores the account's number at the bank."""
-_EMPTY: Final = "nothing before "
+_ZERO_BALANCE_NOTE_PREFIX: Final = "nothing before "
 """Prefix of the note that stores the date of a zero opening balance.
 
 A line cannot store it, because it has no amount.
 """
-_STATED: Final = "balances "
+_BALANCES_NOTE_PREFIX: Final = "balances "
 """Prefix of the note that stores a file's opening and closing balance for one day."""
-_TURNED: Final = "money comes in on the other side"
+_SIDE_FLIPPED_NOTE: Final = "money comes in on the other side"
 """The note that is present while the money-in side is the opposite of the side chosen at the first import."""
-_CODES: Final = {Side.DEBIT: 0, Side.CREDIT: 1}
+_CODE_BY_MONEY_IN_SIDE: Final = {Side.DEBIT: 0, Side.CREDIT: 1}
 """The `code` of a statement account, by the side of our account on which money comes in."""
 
 
-class _Said(NamedTuple):
+class _AcceptedMatch(NamedTuple):
     """A user's stored decision that a line and an entry are the same payment."""
 
     id: bytes
@@ -68,66 +68,74 @@ class _Said(NamedTuple):
     entry: bytes
 
 
-def is_of_statements(ledger: str) -> bool:
+def is_statement_ledger(ledger: str) -> bool:
     """Return whether the ledger code names a statement ledger rather than one of the user's own ledgers."""
     return ledger.endswith(LEDGER_SUFFIX)
 
 
-class Books:
+class StatementLedger:
     """Reads and writes everything that matching stores for one account: lines, accepted matches and notes.
 
     A note is a transfer of one minor unit whose description records a fact. Reversing the transfer deletes the note.
     """
 
-    def __init__(self, client: Client, account: bytes, read: ReadPage, until_ns: int = 0) -> None:
+    def __init__(self, client: Client, account: bytes, read_page: ReadPage, until_ns: int = 0) -> None:
         """Derive the ids of the helper accounts.
 
         `read_page` fetches a page of entries. `until_ns` reads the state as of that time, or the current state if it is
         0.
         """
-        self._client, self.account, self._read = client, account, read
+        self._client, self.account, self._read_page = client, account, read_page
         self._to_ns = until_ns and until_ns + 1
         self.statements = id_of_name(f"statements of {uuid.UUID(bytes=account)}").bytes
         """The account whose entries are the statement lines, with the bank's signs.
 
         Without provider lines, its balance is the bank's.
         """
-        self._accepted = id_of_name(f"accepted for {uuid.UUID(bytes=account)}").bytes
+        self._matches_account = id_of_name(f"accepted for {uuid.UUID(bytes=account)}").bytes
         """The account whose notes each record that a line and an entry are the same payment."""
-        self._numbered = id_of_name(f"numbers of statements of {uuid.UUID(bytes=account)}").bytes
+        self._notes_account = id_of_name(f"numbers of statements of {uuid.UUID(bytes=account)}").bytes
         """The account whose notes record imported statement numbers, stated balances and the bank account number."""
-        self._files = id_of_name(f"files of statements of {uuid.UUID(bytes=account)}").bytes
+        self._files_account = id_of_name(f"files of statements of {uuid.UUID(bytes=account)}").bytes
         """The account whose notes record which lines each imported file contains."""
-        self._other_side = b""
+        self._counter_account = b""
         """The account that new lines are posted against, or empty until it has been looked up."""
-        self._order: dict[bytes, None] = {}
+        self._posting_order: dict[bytes, None] = {}
         """The ids of all lines in posting order, including withdrawn lines."""
-        self.gone: dict[bytes, Stored] = {}
+        self.withdrawn: dict[bytes, StoredLine] = {}
         """Withdrawn lines by id, as of the last call to `load_lines`."""
 
-    def kept_side(self) -> Side | None:
+    def load_money_in_side(self) -> Side | None:
         """Return the side of our account on which money comes in, or None before the first import."""
         (account,) = self._client.accounts([self.statements])
         if account is None:
             return None
-        return Side.CREDIT if (account.code == _CODES[Side.CREDIT]) != bool(self._turned()) else Side.DEBIT
+        return (
+            Side.CREDIT
+            if (account.code == _CODE_BY_MONEY_IN_SIDE[Side.CREDIT]) != bool(self._load_flip_notes())
+            else Side.DEBIT
+        )
 
-    def _turned(self) -> list[bytes]:
-        return [note.transfer_id for note in self._notes(self._numbered)[0] if note.description == _TURNED]
+    def _load_flip_notes(self) -> list[bytes]:
+        return [
+            note.transfer_id
+            for note in self._load_notes(self._notes_account)[0]
+            if note.description == _SIDE_FLIPPED_NOTE
+        ]
 
-    def keep_side(self, comes_in: Side, ledger: int) -> None:
+    def save_money_in_side(self, money_in_side: Side, ledger: int) -> None:
         """Store the side on which money comes in. Repeating the call changes nothing."""
-        flip_notes = self._turned()
-        if self.kept_side() is not comes_in:
-            self._forget_told(flip_notes, ledger)
-            self._keep_told([] if flip_notes else [_TURNED], ledger)
+        flip_notes = self._load_flip_notes()
+        if self.load_money_in_side() is not money_in_side:
+            self._delete_notes(flip_notes, ledger)
+            self._save_notes([] if flip_notes else [_SIDE_FLIPPED_NOTE], ledger)
 
-    def ledger(self) -> int | None:
+    def load_ledger_number(self) -> int | None:
         """Return the number of the statement ledger, or None before the first import."""
         (account,) = self._client.accounts([self.statements])
         return None if account is None else account.ledger
 
-    def open(self, ledger: int, comes_in: Side) -> None:
+    def create_accounts(self, ledger: int, money_in_side: Side) -> None:
         """Create the accounts that lines and decisions are posted to. Repeating the call changes nothing.
 
         `money_in_side` is the side of our account on which money comes in.
@@ -137,101 +145,123 @@ class Books:
             Account(
                 self.statements,
                 ledger,
-                code=_CODES[comes_in],
+                code=_CODE_BY_MONEY_IN_SIDE[money_in_side],
                 reference=self.account,
                 description=description,
-                kept_by=KEPT_BY,
+                kept_by=ACCOUNT_OWNER,
             ),
             Account(
-                self._accepted,
+                self._matches_account,
                 ledger,
                 reference=self.account,
                 description="which entries lines were said to be",
-                kept_by=KEPT_BY,
+                kept_by=ACCOUNT_OWNER,
             ),
-            Account(_banks(ledger), ledger, description="the other side of all statements", kept_by=KEPT_BY),
+            Account(
+                _shared_counter_account_id(ledger),
+                ledger,
+                description="the other side of all statements",
+                kept_by=ACCOUNT_OWNER,
+            ),
         ]
         _require_posted(self._client.create_accounts(accounts).results())
 
-    def lines(self) -> list[Stored]:
+    def load_lines(self) -> list[StoredLine]:
         """Return all imported lines that have not been reversed."""
-        if self.ledger() is None:
+        if self.load_ledger_number() is None:
             return []
-        lines_by_id, reversed_amounts = dict[bytes, Stored](), Counter[bytes]()
-        for page in pages_of(self._read, self.statements, to_ns=self._to_ns):
-            for index, line in enumerate(_stored(page)):
-                if (original_id := page.followed.get(index)) in lines_by_id:
+        lines_by_id, reversed_amounts = dict[bytes, StoredLine](), Counter[bytes]()
+        for page in read_entry_pages(self._read_page, self.statements, to_ns=self._to_ns):
+            for index, line in enumerate(_page_to_lines(page)):
+                if (original_id := page.original_ids.get(index)) in lines_by_id:
                     reversed_amounts[original_id] += abs(line.amount)
                 elif line.is_dated:
                     lines_by_id[line.id] = line
-        self._order = dict.fromkeys(lines_by_id)
-        self.gone = {
+        self._posting_order = dict.fromkeys(lines_by_id)
+        self.withdrawn = {
             id: lines_by_id[id] for id, amount in reversed_amounts.items() if amount >= abs(lines_by_id[id].amount)
         }
-        return with_earlier((line for line in lines_by_id.values() if line.id not in self.gone), self.gone)
+        return attach_previous_ids(
+            (line for line in lines_by_id.values() if line.id not in self.withdrawn), self.withdrawn
+        )
 
     def accept(
-        self, line: bytes, entries: Sequence[bytes], ledger: int, earlier: Collection[bytes] = ()
+        self, line: bytes, entries: Sequence[bytes], ledger: int, previous_ids: Collection[bytes] = ()
     ) -> list[bytes]:
         """Record that the line is the same payment as these entries, or a part of them, replacing any earlier decision.
 
         Return the ids of the transfers that record the decision. Repeating the call changes nothing. `previous_ids` are
         the ids that the line had in earlier imports.
         """
-        matches, reversed_ids = self._said()
-        previous_matches = {match.entry: match for match in matches if match.line == line or match.line in earlier}
+        matches, reversed_ids = self._load_matches()
+        previous_matches = {match.entry: match for match in matches if match.line == line or match.line in previous_ids}
         transfers = []
         for entry in entries:
-            id = unspent(custom(hashlib.sha256(_ACCEPTED + line + entry).digest()), reversed_ids)
+            id = first_unspent_id(custom(hashlib.sha256(_ACCEPTED_HASH_PREFIX + line + entry).digest()), reversed_ids)
             description = str(uuid.UUID(bytes=entry))
             transfers.append(
-                Transfer(_banks(ledger), self._accepted, 1, ledger, id=id, reference=line, description=description)
+                Transfer(
+                    _shared_counter_account_id(ledger),
+                    self._matches_account,
+                    1,
+                    ledger,
+                    id=id,
+                    reference=line,
+                    description=description,
+                )
             )
         for match in (note for entry, note in previous_matches.items() if entry not in entries):
-            note_transfer = Transfer(_banks(ledger), self._accepted, 1, ledger, id=match.id)
-            transfers.append(_reversed(note_transfer))
+            note_transfer = Transfer(_shared_counter_account_id(ledger), self._matches_account, 1, ledger, id=match.id)
+            transfers.append(_build_reversal(note_transfer))
         for transfer in transfers:
             _require_posted([self._client.post_transfer(transfer)])
         return [as_id(posted.id) for posted in transfers[: len(entries)]]
 
-    def accepted(self) -> list[tuple[bytes, bytes]]:
+    def load_accepted_pairs(self) -> list[tuple[bytes, bytes]]:
         """Return the (line id, entry id) pairs that users accepted and have not reversed."""
-        return [(match.line, match.entry) for match in self._said()[0]]
+        return [(match.line, match.entry) for match in self._load_matches()[0]]
 
-    def _said(self) -> tuple[list[_Said], set[bytes]]:
+    def _load_matches(self) -> tuple[list[_AcceptedMatch], set[bytes]]:
         """Return the accepted matches that are in force, and the ids of those that were reversed."""
-        notes, reversed_ids = self._notes(self._accepted)
-        matches = (_Said(bytes(note.transfer_id), bytes(note.reference), _entry_of(note.description)) for note in notes)
+        notes, reversed_ids = self._load_notes(self._matches_account)
+        matches = (
+            _AcceptedMatch(bytes(note.transfer_id), bytes(note.reference), _parse_entry_id(note.description))
+            for note in notes
+        )
         return [match for match in matches if match.entry], reversed_ids
 
-    def numbers(self) -> set[Numbered]:
+    def load_statement_numbers(self) -> set[StatementNumber]:
         """Return the numbers of the imported bank statements."""
-        return set(self._numbers()[0].values())
+        return set(self._load_number_notes()[0].values())
 
-    def banks_accounts(self) -> set[str]:
+    def load_bank_account_numbers(self) -> set[str]:
         """Return the bank account numbers that appeared in the imported statements."""
-        return {number for note in self._notes(self._numbered)[0] if (number := _banks_account_in(note.description))}
+        return {
+            number
+            for note in self._load_notes(self._notes_account)[0]
+            if (number := _parse_bank_account_number(note.description))
+        }
 
-    def empty_before(self) -> date | None:
+    def load_zero_balance_day(self) -> date | None:
         """Return the first day of the first statement if its opening balance was zero, and None otherwise."""
         days = []
-        for note in self._notes(self._numbered)[0]:
-            if note.description.startswith(_EMPTY):
+        for note in self._load_notes(self._notes_account)[0]:
+            if note.description.startswith(_ZERO_BALANCE_NOTE_PREFIX):
                 with suppress(ValueError):  # Ignore a transfer that was posted by hand.
-                    days.append(date.fromisoformat(note.description.removeprefix(_EMPTY)))
+                    days.append(date.fromisoformat(note.description.removeprefix(_ZERO_BALANCE_NOTE_PREFIX)))
         return min(days, default=None)
 
-    def keep_empty_before(self, day: date, ledger: int) -> None:
+    def save_zero_balance_day(self, day: date, ledger: int) -> None:
         """Record that the bank account's balance was zero before this day."""
-        self._keep_told([f"{_EMPTY}{day}"], ledger)
+        self._save_notes([f"{_ZERO_BALANCE_NOTE_PREFIX}{day}"], ledger)
 
-    def _numbers(self) -> tuple[dict[bytes, Numbered], set[bytes]]:
+    def _load_number_notes(self) -> tuple[dict[bytes, StatementNumber], set[bytes]]:
         """Return the stored statement numbers by the id of their note, and the ids of reversed notes."""
-        notes, reversed_ids = self._notes(self._numbered)
-        numbers = {bytes(note.transfer_id): _number_of(note.description) for note in notes}
+        notes, reversed_ids = self._load_notes(self._notes_account)
+        numbers = {bytes(note.transfer_id): _parse_statement_number(note.description) for note in notes}
         return {id: number for id, number in numbers.items() if number is not None}, reversed_ids
 
-    def _notes(self, account: bytes) -> tuple[list[Entry], set[bytes]]:
+    def _load_notes(self, account: bytes) -> tuple[list[Entry], set[bytes]]:
         """Return the account's notes that are in force, and the ids of reversed notes."""
         if self._client.accounts([account]) == [None]:
             return [], set()
@@ -241,176 +271,214 @@ class Books:
             entry for entry in entries if entry.side == Side.CREDIT and entry.transfer_id not in reversed_ids
         ], reversed_ids
 
-    def keep_numbers(self, numbers: Iterable[Numbered], ledger: int) -> None:
+    def save_statement_numbers(self, numbers: Iterable[StatementNumber], ledger: int) -> None:
         """Record that the statements with these numbers were imported."""
-        self._keep_told((f"{statement.day} {statement.number}" for statement in sorted(numbers)), ledger)
+        self._save_notes((f"{statement.day} {statement.number}" for statement in sorted(numbers)), ledger)
 
-    def keep_banks_account(self, number: str, ledger: int) -> None:
+    def save_bank_account_number(self, number: str, ledger: int) -> None:
         """Record the account's number at the bank."""
-        self._keep_told([_BANKS_ACCOUNT + number], ledger)
+        self._save_notes([_BANK_ACCOUNT_NOTE_PREFIX + number], ledger)
 
-    def stated(self) -> list[tuple[bytes, Stated]]:
+    def load_day_balances(self) -> list[tuple[bytes, DayBalances]]:
         """Return the daily balances that files stated, each with its file's id, in import order."""
-        notes = self._notes(self._numbered)[0]
-        return [(bytes(note.reference), balances) for note in notes if (balances := _stated_in(note.description))]
+        notes = self._load_notes(self._notes_account)[0]
+        return [
+            (bytes(note.reference), balances) for note in notes if (balances := _parse_day_balances(note.description))
+        ]
 
-    def keep_stated(self, file: bytes, stated: Iterable[Stated], ledger: int) -> None:
+    def save_day_balances(self, file: bytes, day_balances: Iterable[DayBalances], ledger: int) -> None:
         """Record the daily balances that a file states."""
         notes = (
-            " ".join([f"{_STATED}{balances.day}", *(f"{number:d}" for number in balances[1:])]) for balances in stated
+            " ".join([f"{_BALANCES_NOTE_PREFIX}{balances.day}", *(f"{number:d}" for number in balances[1:])])
+            for balances in day_balances
         )
-        self._keep_told(notes, ledger, file)
+        self._save_notes(notes, ledger, file)
 
-    def forget_stated(self, file: bytes, ledger: int) -> None:
+    def delete_day_balances(self, file: bytes, ledger: int) -> None:
         """Delete the daily balances that were recorded for a file."""
-        self._forget_told(
-            (note.transfer_id for note in self._notes(self._numbered)[0] if note.reference == file), ledger
+        self._delete_notes(
+            (note.transfer_id for note in self._load_notes(self._notes_account)[0] if note.reference == file), ledger
         )
 
-    def _keep_told(self, notes: Iterable[str], ledger: int, file: bytes = b"") -> None:
+    def _save_notes(self, notes: Iterable[str], ledger: int, file: bytes = b"") -> None:
         account = Account(
-            self._numbered, ledger, reference=self.account, description="which statements were taken", kept_by=KEPT_BY
+            self._notes_account,
+            ledger,
+            reference=self.account,
+            description="which statements were taken",
+            kept_by=ACCOUNT_OWNER,
         )
         _require_posted(self._client.create_accounts([account]).results())
-        reversed_ids = self._notes(self._numbered)[1]
+        reversed_ids = self._load_notes(self._notes_account)[1]
         for description in notes:
-            id = unspent(
-                custom(hashlib.sha256(_NUMBERED + self.account + file + description.encode()).digest()), reversed_ids
+            id = first_unspent_id(
+                custom(hashlib.sha256(_NOTE_HASH_PREFIX + self.account + file + description.encode()).digest()),
+                reversed_ids,
             )
             note_transfer = Transfer(
-                _banks(ledger), self._numbered, 1, ledger, id=id, reference=file or NO_ID, description=description
+                _shared_counter_account_id(ledger),
+                self._notes_account,
+                1,
+                ledger,
+                id=id,
+                reference=file or NO_ID,
+                description=description,
             )
             _require_posted([self._client.post_transfer(note_transfer)])
 
-    def forget_numbers(self, numbers: Collection[Numbered], ledger: int) -> None:
+    def delete_statement_numbers(self, numbers: Collection[StatementNumber], ledger: int) -> None:
         """Delete the records of these statement numbers."""
-        self._forget_told((id for id, number in self._numbers()[0].items() if number in numbers), ledger)
+        self._delete_notes((id for id, number in self._load_number_notes()[0].items() if number in numbers), ledger)
 
-    def forget_banks_accounts(self, ledger: int) -> None:
+    def delete_bank_account_notes(self, ledger: int) -> None:
         """Delete the stored bank account numbers and the zero-balance date.
 
         Call this after the last bank line is withdrawn.
         """
-        notes = self._notes(self._numbered)[0]
-        bank_notes = (note for note in notes if note.description.startswith((_BANKS_ACCOUNT, _EMPTY)))
-        self._forget_told((note.transfer_id for note in bank_notes), ledger)
+        notes = self._load_notes(self._notes_account)[0]
+        bank_notes = (
+            note
+            for note in notes
+            if note.description.startswith((_BANK_ACCOUNT_NOTE_PREFIX, _ZERO_BALANCE_NOTE_PREFIX))
+        )
+        self._delete_notes((note.transfer_id for note in bank_notes), ledger)
 
-    def _forget_told(self, ids: Iterable[bytes], ledger: int) -> None:
+    def _delete_notes(self, ids: Iterable[bytes], ledger: int) -> None:
         for id in ids:
-            note_transfer = Transfer(_banks(ledger), self._numbered, 1, ledger, id=id)
-            _require_posted([self._client.post_transfer(_reversed(note_transfer))])
+            note_transfer = Transfer(_shared_counter_account_id(ledger), self._notes_account, 1, ledger, id=id)
+            _require_posted([self._client.post_transfer(_build_reversal(note_transfer))])
 
-    def files(self) -> Files:
+    def load_files(self) -> LineIdsByFile:
         """Return the line ids of each imported file, as of the last call to `load_lines`."""
-        notes, order = self._notes(self._files)[0], list(self._order)
+        notes, order = self._load_notes(self._files_account)[0], list(self._posting_order)
         index_by_id = {id: index for index, id in enumerate(order)}
         lines_by_file: dict[bytes, set[bytes]] = defaultdict(set)
         for note in notes:
             with suppress(ValueError):  # Ignore a transfer that was posted by hand.
-                lines_by_file[bytes(note.reference)].update(
-                    lines_in_spans(note.description.split(), index_by_id, order)
-                )
+                lines_by_file[bytes(note.reference)].update(decode_spans(note.description.split(), index_by_id, order))
         return {file: frozenset(lines) for file, lines in lines_by_file.items()}
 
-    def keep_file(self, file: bytes, lines: Collection[bytes], ledger: int) -> None:
+    def save_file(self, file: bytes, lines: Collection[bytes], ledger: int) -> None:
         """Record which lines a file contains."""
         account = Account(
-            self._files, ledger, reference=self.account, description="which lines each file told", kept_by=KEPT_BY
+            self._files_account,
+            ledger,
+            reference=self.account,
+            description="which lines each file told",
+            kept_by=ACCOUNT_OWNER,
         )
         _require_posted(self._client.create_accounts([account]).results())
-        reversed_ids, spans = self._notes(self._files)[1], list(spans_of(lines, self._order))
+        reversed_ids, spans = self._load_notes(self._files_account)[1], list(encode_spans(lines, self._posting_order))
         transfers = []
-        for start in range(0, len(spans), SPANS_TOLD_MAX):
-            description = " ".join(spans[start : start + SPANS_TOLD_MAX])
-            id = unspent(
-                custom(hashlib.sha256(_FILED + self.account + file + description.encode()).digest()), reversed_ids
+        for start in range(0, len(spans), SPANS_PER_NOTE_MAX):
+            description = " ".join(spans[start : start + SPANS_PER_NOTE_MAX])
+            id = first_unspent_id(
+                custom(hashlib.sha256(_FILE_NOTE_HASH_PREFIX + self.account + file + description.encode()).digest()),
+                reversed_ids,
             )
             transfers.append(
-                Transfer(_banks(ledger), self._files, 1, ledger, id=id, reference=file, description=description)
+                Transfer(
+                    _shared_counter_account_id(ledger),
+                    self._files_account,
+                    1,
+                    ledger,
+                    id=id,
+                    reference=file,
+                    description=description,
+                )
             )
         for transfer in transfers:
             _require_posted([self._client.post_transfer(transfer)])
 
-    def forget_file(self, file: bytes, ledger: int) -> None:
+    def delete_file(self, file: bytes, ledger: int) -> None:
         """Delete the record of which lines a file contains."""
-        for id in (note.transfer_id for note in self._notes(self._files)[0] if note.reference == file):
+        for id in (note.transfer_id for note in self._load_notes(self._files_account)[0] if note.reference == file):
             _require_posted(
-                [self._client.post_transfer(_reversed(Transfer(_banks(ledger), self._files, 1, ledger, id=id)))]
+                [
+                    self._client.post_transfer(
+                        _build_reversal(
+                            Transfer(_shared_counter_account_id(ledger), self._files_account, 1, ledger, id=id)
+                        )
+                    )
+                ]
             )
 
-    def entries(self, from_ns: int = 0) -> Iterator[Columns]:
+    def read_entries(self, from_ns: int = 0) -> Iterator[EntryPage]:
         """Yield pages of our account's entries that were posted at or after `from_ns`."""
-        return pages_of(self._read, self.account, from_ns, self._to_ns)
+        return read_entry_pages(self._read_page, self.account, from_ns, self._to_ns)
 
-    def balance(self) -> int:
+    def load_balance(self) -> int:
         """Return our account's posted credits minus its posted debits."""
         (balance,) = self._client.balances([self.account])
         return 0 if balance is None else balance.credits_posted - balance.debits_posted
 
-    def turnover(self) -> int:
+    def load_turnover(self) -> int:
         """Return the sum of the absolute amounts of all lines."""
         (balance,) = self._client.balances([self.statements])
         return 0 if balance is None else balance.credits_posted + balance.debits_posted
 
-    def version(self) -> tuple[object, ...]:
+    def load_version(self) -> tuple[object, ...]:
         """Return a value that changes with each new entry, accepted match or file.
 
         Only the last two elements change with a file.
         """
-        balances = self._client.balances([self.account, self._accepted, self.statements, self._numbered])
+        balances = self._client.balances([self.account, self._matches_account, self.statements, self._notes_account])
         return tuple(
             None if balance is None else (balance.debits_posted, balance.credits_posted) for balance in balances
         )
 
-    def take(self, lines: Sequence[Stored], ledger: int) -> None:
+    def post_lines(self, lines: Sequence[StoredLine], ledger: int) -> None:
         """Post the lines in order.
 
         The first line is acknowledged before the others are sent, because it may be the opening balance, without which
         no later file would fit.
         """
-        counter_account = self._other_side or self._find_other_side(ledger)
+        counter_account = self._counter_account or self._find_counter_account(ledger)
         start, size = 0, 1
         while start < len(lines):
-            batch = [_transfer(line, self.statements, counter_account, ledger) for line in lines[start : start + size]]
+            batch = [
+                _build_line_transfer(line, self.statements, counter_account, ledger)
+                for line in lines[start : start + size]
+            ]
             _require_posted(self._client.post_batch(batch).results())
             start, size = start + size, BATCH_TRANSFERS
-        self._order |= dict.fromkeys(line.id for line in lines)
+        self._posting_order |= dict.fromkeys(line.id for line in lines)
 
-    def _find_other_side(self, ledger: int) -> bytes:
+    def _find_counter_account(self, ledger: int) -> bytes:
         """Return the account that lines are posted against, creating it if necessary.
 
         The account is in the same group as the statement account, because a batch keeps its order only within a group,
         and the running balance after each line shows where files begin. If several processes create such an account at
         once, all of them use the oldest.
         """
-        candidates = self._made_beside(ledger)
+        candidates = self._list_counter_accounts(ledger)
         if not candidates:
             description = f"the other side of what the bank says of {uuid.UUID(bytes=self.account)}"
             (id,) = self._client.ids_near(self.statements)
-            account = Account(id, ledger, reference=self.statements, description=description, kept_by=KEPT_BY)
+            account = Account(id, ledger, reference=self.statements, description=description, kept_by=ACCOUNT_OWNER)
             _require_posted(self._client.create_accounts([account]).results())
-            candidates = self._made_beside(ledger)
-        self._other_side = min(candidates)[1]
-        return self._other_side
+            candidates = self._list_counter_accounts(ledger)
+        self._counter_account = min(candidates)[1]
+        return self._counter_account
 
-    def _made_beside(self, ledger: int) -> list[tuple[int, bytes]]:
+    def _list_counter_accounts(self, ledger: int) -> list[tuple[int, bytes]]:
         accounts = self._client.find_accounts(ledger=ledger, reference=self.statements)
         return [(account.created_at, bytes(account.id)) for account in accounts]
 
-    def take_back(self, lines: Sequence[Stored]) -> None:
+    def withdraw_lines(self, lines: Sequence[StoredLine]) -> None:
         """Reverse the lines, whichever account they were posted against. Repeating the call changes nothing."""
         for start in range(0, len(lines), BATCH_TRANSFERS):
             records = self._client.transfers([line.id for line in lines[start : start + BATCH_TRANSFERS]])
             booked = (record.transfer for record in records if record is not None)
-            _require_posted(self._client.post_batch([_reversed(transfer) for transfer in booked]).results())
+            _require_posted(self._client.post_batch([_build_reversal(transfer) for transfer in booked]).results())
 
 
-def _banks(ledger: int) -> bytes:
+def _shared_counter_account_id(ledger: int) -> bytes:
     return id_of_name(f"banks of ledger {ledger}").bytes
 
 
-def _transfer(line: Stored, statements: bytes, banks: bytes, ledger: int) -> Transfer:
-    debit, credit = (banks, statements) if line.amount > 0 else (statements, banks)
+def _build_line_transfer(line: StoredLine, statements: bytes, counter_account: bytes, ledger: int) -> Transfer:
+    debit, credit = (counter_account, statements) if line.amount > 0 else (statements, counter_account)
     return Transfer(
         debit,
         credit,
@@ -423,12 +491,12 @@ def _transfer(line: Stored, statements: bytes, banks: bytes, ledger: int) -> Tra
     )
 
 
-def _reversed(transfer: Transfer) -> Transfer:
+def _build_reversal(transfer: Transfer) -> Transfer:
     """Return the reversal of a transfer. Its id is derived from the transfer's id, so that it posts only once."""
-    return transfer.reverse(id=custom(hashlib.sha256(_TAKEN_BACK + as_id(transfer.id)).digest()))
+    return transfer.reverse(id=custom(hashlib.sha256(_REVERSAL_HASH_PREFIX + as_id(transfer.id)).digest()))
 
 
-def _entry_of(description: str) -> bytes:
+def _parse_entry_id(description: str) -> bytes:
     """Parse the entry id in an accepted match's description. Return empty bytes for any other text."""
     try:
         return uuid.UUID(description).bytes
@@ -436,58 +504,60 @@ def _entry_of(description: str) -> bytes:
         return b""
 
 
-def _number_of(description: str) -> Numbered | None:
+def _parse_statement_number(description: str) -> StatementNumber | None:
     """Parse a statement number note. Return None for any other text."""
     day, _, number = description.partition(" ")
     try:
-        return Numbered(date.fromisoformat(day), int(number))
+        return StatementNumber(date.fromisoformat(day), int(number))
     except ValueError:
         return None
 
 
-def _stated_in(description: str) -> Stated | None:
+def _parse_day_balances(description: str) -> DayBalances | None:
     """Parse a daily balances note. Return None for any other text."""
     try:
-        day, opening, closing, of_bank, is_whole = description.removeprefix(_STATED).split()
-        return Stated(date.fromisoformat(day), int(opening), int(closing), of_bank == "1", is_whole == "1")
+        day, opening, closing, of_bank, is_whole = description.removeprefix(_BALANCES_NOTE_PREFIX).split()
+        return DayBalances(date.fromisoformat(day), int(opening), int(closing), of_bank == "1", is_whole == "1")
     except ValueError:
         return None
 
 
-def _banks_account_in(description: str) -> str:
+def _parse_bank_account_number(description: str) -> str:
     """Parse a bank account number note. Return an empty string for any other text."""
-    return description.removeprefix(_BANKS_ACCOUNT) if description.startswith(_BANKS_ACCOUNT) else ""
+    return (
+        description.removeprefix(_BANK_ACCOUNT_NOTE_PREFIX) if description.startswith(_BANK_ACCOUNT_NOTE_PREFIX) else ""
+    )
 
 
-def _stored(page: Columns) -> Iterator[Stored]:
+def _page_to_lines(page: EntryPage) -> Iterator[StoredLine]:
     for index, (id, amount, code, key) in enumerate(zip(page.ids, page.amounts, page.codes, page.keys, strict=True)):
-        yield Stored(id, amount, code, key if isinstance(key, str) else "", page.descriptions.get(index, ""))
+        yield StoredLine(id, amount, code, key if isinstance(key, str) else "", page.descriptions.get(index, ""))
 
 
 def _require_posted(results: Sequence[Result]) -> None:
     for result in results:
         if not result.posted:
-            raise Refused(f"the engine refused {IdBytes(result.id)} with {result.outcome.name}")
+            raise MatchingError(f"the engine refused {IdBytes(result.id)} with {result.outcome.name}")
 
 
 # A repair is an ordinary transfer on our account. Its reference names the repaired item, and its id is derived from the
 # item, so that it posts only once.
 
-_REPAIR: Final = b"posting-engine repair\0"
+_REPAIR_HASH_PREFIX: Final = b"posting-engine repair\0"
 
 
-class Settling(NamedTuple):
+class AcceptPreview(NamedTuple):
     """The predicted result of accepting that a line is the same payment as some entries."""
 
     lines: list[bytes]
     """The id of the line, followed by the ids of any other lines that are needed to add up to the entries."""
-    rest: int
+    remaining_difference: int
     """The bank's amount minus our amount after the match is accepted, in minor units."""
     is_free: bool
     """Whether no other line is linked to the entries."""
 
 
-def item_of(decision: Decision, lines: list[Stored], entries: Entries, id: bytes) -> Item | None:
+def find_open_item(decision: MatchResult, lines: list[StoredLine], entries: EntryTable, id: bytes) -> OpenItem | None:
     """Return the open item that contains the line or entry with this id, or None if there is none."""
     for item in decision.items():
         if id in (lines[index].id for index in item.lines) or id in (entries.id(index) for index in item.entries):
@@ -495,8 +565,8 @@ def item_of(decision: Decision, lines: list[Stored], entries: Entries, id: bytes
     return None
 
 
-def better_accepted(
-    decision: Decision, lines: Sequence[Stored], entries: Entries, item: Item
+def suggest_match_over_repair(
+    decision: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, item: OpenItem
 ) -> tuple[bytes, list[bytes]] | None:
     """Return a line id and entry ids to accept instead of repairing the item, or None if there is no such suggestion.
 
@@ -507,33 +577,33 @@ def better_accepted(
     elif item.suggested:
         line = item.suggested[0]
         linked = (
-            index for linked_item in decision.linked if line in linked_item.lines for index in linked_item.entries
+            index for linked_item in decision.linked_items if line in linked_item.lines for index in linked_item.entries
         )
         entry_indexes = [*linked, item.entries[0]]
-    elif item.lines and (batch := lines[item.lines[0]].batch) in decision.sums:
-        line = decision.sums[batch]
+    elif item.lines and (batch := lines[item.lines[0]].batch) in decision.payout_line_by_batch:
+        line = decision.payout_line_by_batch[batch]
         entry_indexes = list(decision.suggested.entries_for(line))[:1]
-    elif (sum_item := _summed(decision, item)) is not None:
-        line, entry_indexes = sum_item.lines[0], [*sum_item.entries, *sum_item.together]
+    elif (sum_item := _find_sum_item(decision, item)) is not None:
+        line, entry_indexes = sum_item.lines[0], [*sum_item.entries, *sum_item.combination]
     else:
         return None
     return lines[line].id, [entries.id(index) for index in entry_indexes]
 
 
-def settled_by(
-    decision: Decision, lines: Sequence[Stored], entries: Entries, line: bytes, found: Collection[bytes]
-) -> Settling:
+def preview_accept(
+    decision: MatchResult, lines: Sequence[StoredLine], entries: EntryTable, line: bytes, entry_ids: Collection[bytes]
+) -> AcceptPreview:
     """Predict the result of accepting that a line is the same payment as some entries. All arguments are ids."""
-    items = [item for item in decision.linked if item.lines]
-    entry_indexes = {index for id in found for index in entries.places(id)[:1]}
+    items = [item for item in decision.linked_items if item.lines]
+    entry_indexes = {index for id in entry_ids for index in entries.find_by_key(id)[:1]}
     line_item = next((item for item in items if line in (lines[index].id for index in item.lines)), None)
     if line_item is None:  # The line is a payout that is already settled.
-        return Settling([line], 0, is_free=True)
+        return AcceptPreview([line], 0, is_free=True)
     holding = [item for item in items if item is not line_item and not entry_indexes.isdisjoint(item.entries)]
     sharing = [
         item
         for item in items
-        if item is not line_item and item not in holding and item.together == line_item.together != ()
+        if item is not line_item and item not in holding and item.combination == line_item.combination != ()
     ]
     previews = []
     for combined in ([line_item], [line_item, *sharing]):
@@ -541,93 +611,109 @@ def settled_by(
         remaining = sum(note.difference for note in (*combined, *holding)) - sum(
             entries.amounts[note] for note in entry_indexes - linked
         )
-        previews.append(Settling([line, *(lines[item.lines[0]].id for item in combined[1:])], remaining, not holding))
-    return next((preview for preview in previews if not preview.rest), previews[0])
+        previews.append(
+            AcceptPreview([line, *(lines[item.lines[0]].id for item in combined[1:])], remaining, not holding)
+        )
+    return next((preview for preview in previews if not preview.remaining_difference), previews[0])
 
 
-def _summed(decision: Decision, item: Item) -> Item | None:
+def _find_sum_item(decision: MatchResult, item: OpenItem) -> OpenItem | None:
     """Return the item of the line that this item helps to add up to. That may be the item itself, or None."""
-    others = (line for entry in item.entries for line in decision.parts.get(entry, ()) if line not in item.lines)
+    others = (
+        line for entry in item.entries for line in decision.sum_lines_by_entry.get(entry, ()) if line not in item.lines
+    )
     line = next(others, None)
     if line is None:
-        return item if item.together else None
-    return next(linked_item for linked_item in decision.linked if line in linked_item.lines)
+        return item if item.combination else None
+    return next(linked_item for linked_item in decision.linked_items if line in linked_item.lines)
 
 
-def reserved(holds: Iterable[StoredTransfer], account: bytes, comes_in: Side) -> Iterator[Open]:
+def list_reserved_amounts(
+    reservations: Iterable[StoredTransfer], account: bytes, money_in_side: Side
+) -> Iterator[OpenAmount]:
     """Yield the amount that each open reservation on the account will move."""
-    for reservation in holds:
-        is_incoming = (as_id(reservation.transfer.debit) == account) == (comes_in is Side.DEBIT)
+    for reservation in reservations:
+        is_incoming = (as_id(reservation.transfer.debit) == account) == (money_in_side is Side.DEBIT)
         reference = reservation.transfer.reference
         key = reference if isinstance(reference, str) else getattr(reference, "text", "") or as_id(reference)
         amount = reservation.remaining if is_incoming else -reservation.remaining
-        yield Open(
+        yield OpenAmount(
             "reservation", as_id(reservation.transfer.id), amount, key.casefold() if isinstance(key, str) else key
         )
 
 
-def reserved_for(line: Stored, lacking: int, holds: Sequence[Open], *, free: Iterable[int]) -> list[bytes] | None:
+def find_matching_reservations(
+    line: StoredLine, missing_amount: int, reservations: Sequence[OpenAmount], *, free_amounts: Iterable[int]
+) -> list[bytes] | None:
     """Return the ids of the reservations that the line refers to, or that add up to its missing amount.
 
     Return None if there are too many reservations to rule that out. `free_amounts` are the amounts of open entries,
     which may supply the remainder of a sum.
     """
-    line_keys = {*keys_of(line.reference), *keys_within(f"{line.reference} {line.text}", WORDS_MAX)}
-    parts = [Part(0, reservation.amount, (index,)) for index, reservation in enumerate(holds)]
+    line_keys = {
+        *derive_reference_keys(line.reference),
+        *extract_text_keys(f"{line.reference} {line.text}", REFERENCE_WORDS_MAX),
+    }
+    parts = [SumTerm(0, reservation.amount, (index,)) for index, reservation in enumerate(reservations)]
     indexes = [
         position
-        for position, reservation in enumerate(holds)
-        if reservation.amount * lacking > 0 and line_keys & {reservation.id, reservation.reference}
+        for position, reservation in enumerate(reservations)
+        if reservation.amount * missing_amount > 0 and line_keys & {reservation.id, reservation.reference}
     ]
     if parts and not indexes:
-        sums, posted = Sums(parts), (Part(0, amount, ()) for amount in free)
-        summed = sums.of_any_day(lacking) or EverySum(parts).of(lacking)
-        if not summed and (near_match := sums.nearly(lacking, 0)):
-            summed = None if sums.is_crowded(lacking, 0) else near_match
+        sums, posted = SumSearch(parts), (SumTerm(0, amount, ()) for amount in free_amounts)
+        summed = sums.find_on_any_day(missing_amount) or ExhaustiveSumSearch(parts).find(missing_amount)
+        if not summed and (near_match := sums.find_with_deduction(missing_amount, 0)):
+            summed = None if sums.is_crowded(missing_amount, 0) else near_match
         if summed == ():
-            summed = EverySum([*parts, *posted]).of(lacking)
+            summed = ExhaustiveSumSearch([*parts, *posted]).find(missing_amount)
         if summed is None:
             return None
-        indexes = [index for part in summed for index in part.places]
-    return [holds[index].id for index in indexes]
+        indexes = [index for part in summed for index in part.indexes]
+    return [reservations[index].id for index in indexes]
 
 
-def with_free_id(client: Client, repair: Transfer, entries: Entries) -> Transfer:
+def assign_unused_id(client: Client, repair: Transfer, entries: EntryTable) -> Transfer:
     """Return the repair with the first of its derived ids that was neither refused nor reversed.
 
     Every caller finds the same id.
     """
-    id, spent_ids = as_id(repair.id), _undone(entries)
+    id, spent_ids = as_id(repair.id), _collect_undone_ids(entries)
     while (existing := client.transfers([id])[0]) is not None and existing.outcome > TOOK_EFFECT_MAX:
         spent_ids.add(id)
-        id = unspent(id, spent_ids)
+        id = first_unspent_id(id, spent_ids)
     return replace(repair, id=id)
 
 
-def is_tolerated(item: Item, lines: Sequence[Stored], entries: Entries, tolerance: int) -> bool:
+def is_tolerated(item: OpenItem, lines: Sequence[StoredLine], entries: EntryTable, tolerance: int) -> bool:
     """Return whether the item's difference may be repaired automatically.
 
     The difference must be at most `tolerance` minor units, the money must have moved in the same direction on both
     sides, and no earlier repair of the item may have been reversed.
     """
-    if item.state is not State.AMOUNT_DIFFERS or abs(item.difference) > tolerance:
+    if item.state is not MatchState.AMOUNT_DIFFERS or abs(item.difference) > tolerance:
         return False
     our_amount = sum(entries.amounts[index] for index in item.entries)
-    repairs = {entries.id(index) for line in item.lines for index in entries.places(lines[line].id)}
-    return our_amount * (our_amount + item.difference) >= 0 and not (repairs and repairs & _undone(entries))
+    repairs = {entries.id(index) for line in item.lines for index in entries.find_by_key(lines[line].id)}
+    return our_amount * (our_amount + item.difference) >= 0 and not (repairs and repairs & _collect_undone_ids(entries))
 
 
-def _undone(entries: Entries) -> set[bytes]:
-    return {*entries.followed.values(), *(entries.id(named) for _, named in entries.followers())}
+def _collect_undone_ids(entries: EntryTable) -> set[bytes]:
+    return {*entries.original_ids.values(), *(entries.id(named) for _, named in entries.list_dependent_pairs())}
 
 
-def knows(lines: list[Stored], entries: Entries, id: bytes) -> bool:
+def has_line_or_entry(lines: list[StoredLine], entries: EntryTable, id: bytes) -> bool:
     """Return whether a line or an entry has this id."""
     return id in entries or any(line.id == id for line in lines)
 
 
-def repair_of(
-    item: Item, lines: list[Stored], entries: Entries, accounts: tuple[bytes, bytes], ledger: int, comes_in: Side
+def build_repair(
+    item: OpenItem,
+    lines: list[StoredLine],
+    entries: EntryTable,
+    accounts: tuple[bytes, bytes],
+    ledger: int,
+    money_in_side: Side,
 ) -> Transfer:
     """Build the transfer that posts an item's difference.
 
@@ -636,18 +722,18 @@ def repair_of(
     """
     ids = [*(lines[index].id for index in item.lines), *(entries.id(index) for index in item.entries)]
     our_account, other_account = accounts
-    is_debit = (item.difference > 0) == (comes_in is Side.DEBIT)
+    is_debit = (item.difference > 0) == (money_in_side is Side.DEBIT)
     debit, credit = (our_account, other_account) if is_debit else (other_account, our_account)
-    id = custom(hashlib.sha256(_REPAIR + str(item.difference).encode() + b"".join(ids)).digest())
+    id = custom(hashlib.sha256(_REPAIR_HASH_PREFIX + str(item.difference).encode() + b"".join(ids)).digest())
     description = " ".join(filter(None, (lines[index].description for index in item.lines)))
     return Transfer(
         debit,
         credit,
         abs(item.difference),
         ledger,
-        id=unspent(id, _undone(entries)),
+        id=first_unspent_id(id, _collect_undone_ids(entries)),
         reference=ids[0],
         description=fitted(
-            f"{REPAIR}{item.state.value}: {description}" if description else f"{REPAIR}{item.state.value}"
+            f"{REPAIR_PREFIX}{item.state.value}: {description}" if description else f"{REPAIR_PREFIX}{item.state.value}"
         ),
     )

@@ -15,23 +15,23 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from apps.matching.entries import WORD_CHARACTERS_MIN, Entries, Key
+from apps.matching.entries import WORD_CHARACTERS_MIN, EntryTable, ReferenceKey
 
-WITHIN_DAYS: Final = 10
+SUGGESTION_WINDOW_DAYS: Final = 10
 """Most days between the two sides' bookings of a payment that no reference links."""
 RUN_DAYS_MAX: Final = 31
 """Most consecutive days whose amounts may be booked as one sum, such as a month of provider fees."""
-KEPT_PERCENT_MAX: Final = 3
+DEDUCTION_PERCENT_MAX: Final = 3
 """Largest deduction, in percent, for an early-payment discount or intermediary bank charges."""
-CHANCE_IN: Final = 100
+CHANCE_MATCH_ODDS: Final = 100
 """A match is ignored if it would occur by chance more often than once in this many tries."""
-FEW_MAX: Final = 4
+APPROXIMATE_TERMS_MAX: Final = 4
 """Most amounts whose subsets are tried as approximate matches. With more, some subset is always close by chance."""
-SEARCHED_MAX: Final = 28
+SEARCHED_TERMS_MAX: Final = 28
 """Most amounts whose subsets are all tried in one search."""
 SEARCH_STEPS_MAX: Final = 1 << 24
 """Work budget for the subset searches of one account, about a third of a second."""
-STEPS_OF_A_PART, STEPS_OF_A_SEARCH = 32, 4096
+STEPS_PER_TERM, STEPS_PER_SEARCH = 32, 4096
 FIRST_HALF_MAX: Final = 10
 """Most amounts in the first half of a meet-in-the-middle search.
 
@@ -41,14 +41,14 @@ CROWD_PERCENT, CROWD_MAX = 30, 5
 """An approximate match is treated as chance if more than `CROWD_MAX` amounts are within `CROWD_PERCENT` of the
 target.
 """
-SEARCHED_UNITS_MAX: Final = (1 << 63) // SEARCHED_MAX
-SUMS_MAX: Final = 5000
+SEARCHED_UNITS_MAX: Final = (1 << 63) // SEARCHED_TERMS_MAX
+CACHED_SUMS_MAX: Final = 5000
 """Most subset sums cached per date window: all subsets of 12 amounts, triples of 30, or pairs of 100."""
-PAIRED_MAX: Final = 1000
+PAIR_CANDIDATES_MAX: Final = 1000
 """Most amounts that are tried as the first of a pair in each lookup, if there are too many pairs to cache."""
-SLOT: Final = (1 << 20) - 1
+LOOKUP_MASK: Final = (1 << 20) - 1
 """Mask of the low bits that index the lookup table for pairs. Few amounts share the same bits."""
-NAMING_WORDS_MAX: Final = 8
+REFERENCE_PIECES_MAX: Final = 8
 _PIECE: Final = re.compile(r"[^\W\d_]+|[0-9]+")
 _DIGIT: Final = re.compile(r"[0-9]")
 _AMOUNT: Final = re.compile(r"(?<![0-9.,])[0-9][0-9.,]{0,20}[.,][0-9]{2}(?![.,]?[0-9])")
@@ -56,64 +56,64 @@ _SERIAL: Final = re.compile(r"(?<![0-9])(?!20[0-9]{2}(?![0-9]))[0-9]{4,}")
 """Matches a number of four or more digits that could identify an invoice and is not a year."""
 
 
-class Part(NamedTuple):
+class SumTerm(NamedTuple):
     """An open amount on one side, which may be a term of a sum."""
 
     day: int
     """The date, as a `date.toordinal` value."""
     amount: int
-    places: tuple[int, ...]
+    indexes: tuple[int, ...]
     """The indexes of the entries or lines that the amount comes from."""
 
 
-class Sums:
+class SumSearch:
     """Heuristic searches for open amounts that add up to a target, such as invoices paid together or one invoice paid
     in parts.
     """
 
-    def __init__(self, parts: Iterable[Part]) -> None:
+    def __init__(self, parts: Iterable[SumTerm]) -> None:
         self._parts = sorted(parts)
         self._days = [term.day for term in self._parts]
-        self._near: dict[tuple[int, int], _Near] = {}
-        self._runs: dict[int, dict[int, tuple[list[Part], int, int]]] = {}
-        self._steps = SEARCH_STEPS_MAX
+        self._windows: dict[tuple[int, int], _DateWindow] = {}
+        self._runs: dict[int, dict[int, tuple[list[SumTerm], int, int]]] = {}
+        self._steps_left = SEARCH_STEPS_MAX
 
-    def of(self, amount: int, day: int, *, several: bool = True) -> tuple[Part, ...]:
+    def find(self, amount: int, day: int, *, several: bool = True) -> tuple[SumTerm, ...]:
         """Return terms dated near the day that add up to the amount, or an empty tuple.
 
         If `several` is set, a single term does not count.
         """
-        start, end = self._about(day)
+        start, end = self._window_bounds(day)
         if start == end:
             return ()
-        return self._among(start, end).of(amount, several=several) or self._run(amount, day)
+        return self._get_window(start, end).find(amount, several=several) or self._find_day_run(amount, day)
 
-    def of_whole(self, amount: int, day: int, tries: int) -> tuple[Part, ...]:
+    def find_instalments(self, amount: int, day: int, tries: int) -> tuple[SumTerm, ...]:
         """Return several terms near the day that add up to the amount, which is one of `tries` amounts being tried.
 
         A combination with mixed signs is discarded if it could fit by chance.
         """
-        start, end = self._about(day)
-        combination = self.of(amount, day)
-        is_chance = comb(end - start, len(combination)) * tries * CHANCE_IN > abs(amount)
+        start, end = self._window_bounds(day)
+        combination = self.find(amount, day)
+        is_chance = comb(end - start, len(combination)) * tries * CHANCE_MATCH_ODDS > abs(amount)
         return (
-            self._run(amount, day)
+            self._find_day_run(amount, day)
             if is_chance and any(term.amount * amount < 0 for term in combination)
             else combination
         )
 
-    def of_any_day(self, amount: int) -> tuple[Part, ...]:
+    def find_on_any_day(self, amount: int) -> tuple[SumTerm, ...]:
         """Return one or more terms of any date that add up to the amount, or an empty tuple."""
-        return self._among(0, len(self._parts)).of(amount, several=False)
+        return self._get_window(0, len(self._parts)).find(amount, several=False)
 
-    def of_many(self, amount: int, day: int) -> tuple[Part, ...]:
+    def find_large_subset(self, amount: int, day: int) -> tuple[SumTerm, ...]:
         """Return any number of same-signed terms near the day that add up to the amount: a subset, or a whole day
         except a subset.
         """
-        start, end = self._about(day)
-        if self._steps < end - start:
+        start, end = self._window_bounds(day)
+        if self._steps_left < end - start:
             return ()
-        self._steps -= STEPS_OF_A_PART * (end - start)
+        self._steps_left -= STEPS_PER_TERM * (end - start)
         nearby = [term for term in self._parts[start:end] if 0 < term.amount * amount < amount * amount]
         nearby.sort(key=lambda term: (abs(term.day - day), term.day))
         days = [list(subset) for _, subset in groupby(nearby, lambda term: term.day)]
@@ -122,71 +122,73 @@ class Sums:
             if excess * amount < 0:
                 continue
             if abs(excess) >= abs(amount):
-                if combination := self._searched(subset, amount):
+                if combination := self._search_subsets(subset, amount):
                     return combination
-            elif (others := set(self._searched(subset, excess))) or not excess:
+            elif (others := set(self._search_subsets(subset, excess))) or not excess:
                 return tuple(term for term in subset if term not in others)
         return ()
 
-    def nearly(self, amount: int, day: int) -> tuple[Part, ...]:
+    def find_with_deduction(self, amount: int, day: int) -> tuple[SumTerm, ...]:
         """Return a term near the day that exceeds the amount by at most `DEDUCTION_PERCENT_MAX`, or an empty tuple."""
-        start, end = self._about(day)
-        term = self._among(start, end).above(amount)
-        return (term,) if term and (term.amount - amount) * 100 <= abs(term.amount) * KEPT_PERCENT_MAX else ()
+        start, end = self._window_bounds(day)
+        term = self._get_window(start, end).find_next_greater(amount)
+        return (term,) if term and (term.amount - amount) * 100 <= abs(term.amount) * DEDUCTION_PERCENT_MAX else ()
 
-    def told_in(self, text: str, amount: int, day: int) -> tuple[Part, ...]:
+    def find_quoted_amount(self, text: str, amount: int, day: int) -> tuple[SumTerm, ...]:
         """Return a term near the day whose amount is quoted in the text, as banks quote the amount sent before
         charges.
         """
         quoted_amounts = (
             int(re.sub("[.,]", "", number)) * (1 if amount > 0 else -1) for number in _AMOUNT.findall(text)
         )
-        matches = (self._among(*self._about(day)).of(quoted, several=False) for quoted in quoted_amounts)
+        matches = (self._get_window(*self._window_bounds(day)).find(quoted, several=False) for quoted in quoted_amounts)
         return next((match for match in matches if len(match) == 1), ())
 
-    def totals(self) -> "Sums":
+    def build_day_totals(self) -> "SumSearch":
         """Return a search over each day's incoming total and outgoing total, because a payout may be such a total minus
         a fee.
         """
-        day_totals = list[Part]()
-        for same_sign, _, _ in self._ways[:2]:
+        day_totals = list[SumTerm]()
+        for same_sign, _, _ in self._terms_by_sign[:2]:
             days = (list(subset) for _, subset in groupby(same_sign, lambda term: term.day))
-            day_totals += (_joined(subset, subset[0].day) for subset in days if len(subset) > 1)
-        return Sums(day_totals)
+            day_totals += (_merge_terms(subset, subset[0].day) for subset in days if len(subset) > 1)
+        return SumSearch(day_totals)
 
-    def few_of(self, amount: int, day: int) -> "Sums":
+    def build_close_sums(self, amount: int, day: int) -> "SumSearch":
         """Return a search over sums of same-signed terms up to the day that are within 10% of the amount.
 
         A bulk payment may be such a sum plus a charge. The total is always tried, and subsets only if there are few
         terms.
         """
-        start, end = self._about(day)[0], bisect_right(self._days, day)
-        if self._steps < end - start:
-            return Sums(())
-        self._steps -= end - start
+        start, end = self._window_bounds(day)[0], bisect_right(self._days, day)
+        if self._steps_left < end - start:
+            return SumSearch(())
+        self._steps_left -= end - start
         same_sign = [term for term in self._parts[start:end] if term.amount * amount > 0]
-        sizes = range(2, len(same_sign)) if len(same_sign) <= FEW_MAX else ()
+        sizes = range(2, len(same_sign)) if len(same_sign) <= APPROXIMATE_TERMS_MAX else ()
         chosen = [same_sign, *(subset for size in sizes for subset in combinations(same_sign, size))]
         close_subsets = (
             subset for subset in chosen if abs(sum(term.amount for term in subset) - amount) * 10 <= abs(amount)
         )
-        return Sums(_joined(subset, day) for subset in close_subsets)
+        return SumSearch(_merge_terms(subset, day) for subset in close_subsets)
 
     def is_crowded(self, amount: int, day: int) -> bool:
         """Return whether so many terms near the day are close to the amount that an approximate match means little."""
         margin = abs(amount) * CROWD_PERCENT // 100
-        return self._among(*self._about(day)).between(amount - margin, amount + margin) > CROWD_MAX
+        return self._get_window(*self._window_bounds(day)).count_between(amount - margin, amount + margin) > CROWD_MAX
 
-    def _about(self, day: int) -> tuple[int, int]:
-        return bisect_left(self._days, day - WITHIN_DAYS), bisect_right(self._days, day + WITHIN_DAYS)
+    def _window_bounds(self, day: int) -> tuple[int, int]:
+        return bisect_left(self._days, day - SUGGESTION_WINDOW_DAYS), bisect_right(
+            self._days, day + SUGGESTION_WINDOW_DAYS
+        )
 
-    def _among(self, start: int, end: int) -> "_Near":
-        if (start, end) not in self._near:
-            self._near[start, end] = _Near(self._parts[start:end])
-        return self._near[start, end]
+    def _get_window(self, start: int, end: int) -> "_DateWindow":
+        if (start, end) not in self._windows:
+            self._windows[start, end] = _DateWindow(self._parts[start:end])
+        return self._windows[start, end]
 
     @cached_property
-    def _ways(self) -> list[tuple[list[Part], list[int], list[int]]]:
+    def _terms_by_sign(self) -> list[tuple[list[SumTerm], list[int], list[int]]]:
         """The incoming terms, the outgoing terms and all terms, each with their dates and prefix sums."""
         by_sign = [[term for term in self._parts if term.amount * sign >= 0] for sign in (1, -1, 0)]
         return [
@@ -198,13 +200,13 @@ class Sums:
             for same_sign in by_sign
         ]
 
-    def _run(self, amount: int, day: int) -> tuple[Part, ...]:
+    def _find_day_run(self, amount: int, day: int) -> tuple[SumTerm, ...]:
         """Return all terms of one day, or of consecutive days ending near this day, if they add up to the amount."""
         if day not in self._runs:
             runs = self._runs[day] = {}
-            for same_sign, days, sums in self._ways:
+            for same_sign, days, sums in self._terms_by_sign:
                 ends = {last: bisect_right(days, last) for last in range(day - RUN_DAYS_MAX * 2, day + RUN_DAYS_MAX)}
-                for last in range(day - WITHIN_DAYS, day + WITHIN_DAYS + 1):
+                for last in range(day - SUGGESTION_WINDOW_DAYS, day + SUGGESTION_WINDOW_DAYS + 1):
                     end = ends[last]
                     for before in range(last - 1, last - RUN_DAYS_MAX - 1, -1) if end > ends[last - 1] else ():
                         if end - ends[before] > 1:
@@ -212,104 +214,109 @@ class Sums:
         same_sign, start, end = self._runs[day].get(amount, ([], 0, 0))
         return tuple(same_sign[start:end])
 
-    def _searched(self, parts: Sequence[Part], amount: int) -> tuple[Part, ...]:
+    def _search_subsets(self, parts: Sequence[SumTerm], amount: int) -> tuple[SumTerm, ...]:
         """Return the fewest terms that add up to the amount, unless such a combination would exist by chance."""
         if single := next((term for term in parts if term.amount == amount), None):
             return (single,)
-        subset = [term for term in parts if abs(term.amount) < abs(amount) < SEARCHED_UNITS_MAX][:SEARCHED_MAX]
+        subset = [term for term in parts if abs(term.amount) < abs(amount) < SEARCHED_UNITS_MAX][:SEARCHED_TERMS_MAX]
         half = len(subset) // 2
-        if not half or self._steps < 0:
+        if not half or self._steps_left < 0:
             return ()
-        self._steps -= STEPS_OF_A_SEARCH + (4 << half)
-        combination = _Halves(subset, half).of(amount)
+        self._steps_left -= STEPS_PER_SEARCH + (4 << half)
+        combination = _MeetInTheMiddle(subset, half).find(amount)
         return (
             ()
-            if _is_chance(len(combination), len(parts), amount // gcd(*(term.amount for term in subset)))
+            if _is_chance_match(len(combination), len(parts), amount // gcd(*(term.amount for term in subset)))
             else combination
         )
 
 
-def _joined(parts: Sequence[Part], day: int) -> Part:
-    return Part(day, sum(term.amount for term in parts), tuple(index for term in parts for index in term.places))
+def _merge_terms(parts: Sequence[SumTerm], day: int) -> SumTerm:
+    return SumTerm(day, sum(term.amount for term in parts), tuple(index for term in parts for index in term.indexes))
 
 
-def _is_chance(chosen: int, among: int, sums: int) -> bool:
+def _is_chance_match(subset_size: int, term_count: int, possible_sums: int) -> bool:
     """Return whether there are more combinations of this size than possible sums up to the target, so that one fits by
     chance.
     """
-    return chosen > 1 and comb(among, chosen) > abs(sums)
+    return subset_size > 1 and comb(term_count, subset_size) > abs(possible_sums)
 
 
-class EverySum:
+class ExhaustiveSumSearch:
     """A subset-sum search over terms of any date and sign, which can prove that no subset adds up to an amount."""
 
-    def __init__(self, parts: Iterable[Part]) -> None:
+    def __init__(self, parts: Iterable[SumTerm]) -> None:
         self.parts = sorted((term for term in parts if term.amount), key=lambda term: abs(term.amount))
-        self._alone = {term.amount: term for term in self.parts}
-        self._unit = gcd(*self._alone) or 1
-        self._ways = {sign: sum(abs(amount) for amount in self._amounts(0) if amount * sign > 0) for sign in (1, -1)}
+        self._term_by_amount = {term.amount: term for term in self.parts}
+        self._unit = gcd(*self._term_by_amount) or 1
+        self._total_by_sign = {
+            sign: sum(abs(amount) for amount in self._amounts(0) if amount * sign > 0) for sign in (1, -1)
+        }
         """The total of all incoming and of all outgoing amounts, by sign."""
-        self._tried = [term for term in self.parts[:SEARCHED_MAX] if abs(term.amount) < SEARCHED_UNITS_MAX]
+        self._searched_terms = [
+            term for term in self.parts[:SEARCHED_TERMS_MAX] if abs(term.amount) < SEARCHED_UNITS_MAX
+        ]
         smallest_untried = (
-            next((amount for amount in self._amounts(len(self._tried)) if amount * sign > 0), 0) for sign in (1, -1)
+            next((amount for amount in self._amounts(len(self._searched_terms)) if amount * sign > 0), 0)
+            for sign in (1, -1)
         )
         self._untried = [amount for amount in smallest_untried if amount]
         """The smallest amount of each sign that the search leaves out."""
 
-    def of(self, amount: int) -> tuple[Part, ...] | None:
+    def find(self, amount: int) -> tuple[SumTerm, ...] | None:
         """Return the fewest terms that add up to the amount, or an empty tuple if certainly none do.
 
         Return None if the answer is unknown, because there are too many terms to try or so many that some fit by
         chance.
         """
-        if amount in self._alone:
-            return (self._alone[amount],)
-        if not amount or amount % self._unit or abs(amount) > self._ways[1 if amount > 0 else -1]:
+        if amount in self._term_by_amount:
+            return (self._term_by_amount[amount],)
+        if not amount or amount % self._unit or abs(amount) > self._total_by_sign[1 if amount > 0 else -1]:
             return ()
-        if abs(amount) < SEARCHED_UNITS_MAX * len(self._tried) and (combination := self._halves.of(amount)):
-            return None if _is_chance(len(combination), len(self.parts), amount // self._unit) else combination
-        return None if any(self.may_have(amount, untried) for untried in self._untried) else ()
+        if abs(amount) < SEARCHED_UNITS_MAX * len(self._searched_terms) and (combination := self._halves.find(amount)):
+            return None if _is_chance_match(len(combination), len(self.parts), amount // self._unit) else combination
+        return None if any(self.may_include(amount, untried) for untried in self._untried) else ()
 
-    def may_have(self, amount: int, part: int) -> bool:
+    def may_include(self, amount: int, part: int) -> bool:
         """Return whether a sum equal to `amount` could include `part`.
 
         Terms of the opposite sign must be able to offset any excess.
         """
         sign = 1 if part > 0 else -1
-        return abs(part) - self._ways[-sign] <= amount * sign
+        return abs(part) - self._total_by_sign[-sign] <= amount * sign
 
     def _amounts(self, start: int) -> Iterator[int]:
         return (term.amount for term in islice(self.parts, start, None))
 
     @cached_property
-    def _halves(self) -> "_Halves":
-        return _Halves(self._tried, min(len(self._tried) // 2, FIRST_HALF_MAX))
+    def _halves(self) -> "_MeetInTheMiddle":
+        return _MeetInTheMiddle(self._searched_terms, min(len(self._searched_terms) // 2, FIRST_HALF_MAX))
 
 
-class _Halves:
+class _MeetInTheMiddle:
     """A meet-in-the-middle subset-sum search, which looks up the complement of each first-half sum among the
     second-half sums.
     """
 
-    def __init__(self, parts: Sequence[Part], first: int) -> None:
-        self._parts, self._first = parts, first
-        self._left, self._left_sizes = _all_sums(parts[:first])
-        right, sizes = _all_sums(parts[first:])
+    def __init__(self, parts: Sequence[SumTerm], first_half_size: int) -> None:
+        self._parts, self._first_half_size = parts, first_half_size
+        self._left, self._left_sizes = _compute_subset_sums(parts[:first_half_size])
+        right, sizes = _compute_subset_sums(parts[first_half_size:])
         self._order = np.lexsort((sizes, right))
         self._right, self._right_sizes = right[self._order], sizes[self._order]
 
-    def of(self, amount: int) -> tuple[Part, ...]:
+    def find(self, amount: int) -> tuple[SumTerm, ...]:
         """Return the fewest terms that add up to the amount, or an empty tuple."""
         complements = np.minimum(self._right.searchsorted(amount - self._left), len(self._right) - 1)
         (hits,) = (self._left + self._right[complements] == amount).nonzero()
         if not len(hits):
             return ()
         best = hits[np.argmin(self._left_sizes[hits] + self._right_sizes[complements[hits]])]
-        subset_mask = int(best) | int(self._order[complements[best]]) << self._first
+        subset_mask = int(best) | int(self._order[complements[best]]) << self._first_half_size
         return tuple(term for index, term in enumerate(self._parts) if subset_mask >> index & 1)
 
 
-def _all_sums(parts: Sequence[Part]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
+def _compute_subset_sums(parts: Sequence[SumTerm]) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.int64]]:
     """Return the sum and the size of every subset. The bits of an array index say which terms the subset contains."""
     sums, sizes = np.zeros(1, np.int64), np.zeros(1, np.int64)
     for term in parts:
@@ -317,74 +324,74 @@ def _all_sums(parts: Sequence[Part]) -> tuple[npt.NDArray[np.int64], npt.NDArray
     return sums, sizes
 
 
-class _Near:
+class _DateWindow:
     """The open amounts within a date window, with the sums of their small subsets."""
 
-    def __init__(self, parts: Sequence[Part]) -> None:
-        self._alone = {term.amount: term for term in reversed(parts)}
+    def __init__(self, parts: Sequence[SumTerm]) -> None:
+        self._term_by_amount = {term.amount: term for term in reversed(parts)}
         self._parts = parts
 
     @cached_property
-    def _sums(self) -> dict[int, tuple[Part, ...]]:
-        subsets_by_sum, tried, size = dict[int, tuple[Part, ...]](), 0, 2
-        while size <= len(self._parts) and (tried := tried + comb(len(self._parts), size)) <= SUMS_MAX:
+    def _sums(self) -> dict[int, tuple[SumTerm, ...]]:
+        subsets_by_sum, tried, size = dict[int, tuple[SumTerm, ...]](), 0, 2
+        while size <= len(self._parts) and (tried := tried + comb(len(self._parts), size)) <= CACHED_SUMS_MAX:
             for subset in combinations(self._parts, size):
                 subsets_by_sum.setdefault(sum([term.amount for term in subset]), subset)
             size += 1
         return subsets_by_sum
 
     @cached_property
-    def _pairing(self) -> "_Pairing | None":
-        return _Pairing(self._alone) if comb(len(self._parts), 2) > SUMS_MAX else None
+    def _pairing(self) -> "_PairSearch | None":
+        return _PairSearch(self._term_by_amount) if comb(len(self._parts), 2) > CACHED_SUMS_MAX else None
 
     @cached_property
-    def _ordered(self) -> list[int]:
-        return sorted(self._alone)
+    def _sorted_amounts(self) -> list[int]:
+        return sorted(self._term_by_amount)
 
-    def above(self, amount: int) -> Part | None:
+    def find_next_greater(self, amount: int) -> SumTerm | None:
         """Return the smallest term that is greater than the amount, or None."""
-        index = bisect_right(self._ordered, amount)
-        return self._alone[self._ordered[index]] if index < len(self._ordered) else None
+        index = bisect_right(self._sorted_amounts, amount)
+        return self._term_by_amount[self._sorted_amounts[index]] if index < len(self._sorted_amounts) else None
 
-    def between(self, least: int, most: int) -> int:
+    def count_between(self, least: int, most: int) -> int:
         """Return the number of distinct amounts above `least` and up to `most`."""
-        return bisect_right(self._ordered, most) - bisect_left(self._ordered, least)
+        return bisect_right(self._sorted_amounts, most) - bisect_left(self._sorted_amounts, least)
 
-    def of(self, amount: int, *, several: bool) -> tuple[Part, ...]:
+    def find(self, amount: int, *, several: bool) -> tuple[SumTerm, ...]:
         """Return the fewest terms that add up to the amount, or an empty tuple."""
-        if not several and (term := self._alone.get(amount)):
+        if not several and (term := self._term_by_amount.get(amount)):
             return (term,)
         if combination := self._sums.get(amount):
             return combination
-        return self._pairing.of(amount) if self._pairing else ()
+        return self._pairing.find(amount) if self._pairing else ()
 
 
-class _Pairing:
+class _PairSearch:
     """Finds two amounts with a given sum among many amounts."""
 
-    def __init__(self, alone: Mapping[int, Part]) -> None:
-        self._alone = alone
-        self._amounts = list(alone)[:PAIRED_MAX]
-        self._slots = np.array([amount & SLOT for amount in self._amounts], np.int32)
-        self._is_there = np.zeros(SLOT + 1, np.bool_)
-        self._is_there[[amount & SLOT for amount in alone]] = True
+    def __init__(self, term_by_amount: Mapping[int, SumTerm]) -> None:
+        self._term_by_amount = term_by_amount
+        self._amounts = list(term_by_amount)[:PAIR_CANDIDATES_MAX]
+        self._slots = np.array([amount & LOOKUP_MASK for amount in self._amounts], np.int32)
+        self._is_slot_used = np.zeros(LOOKUP_MASK + 1, np.bool_)
+        self._is_slot_used[[amount & LOOKUP_MASK for amount in term_by_amount]] = True
 
-    def of(self, amount: int) -> tuple[Part, ...]:
+    def find(self, amount: int) -> tuple[SumTerm, ...]:
         """Return two terms that add up to the amount, or an empty tuple."""
-        for index in np.flatnonzero(self._is_there[(amount & SLOT) - self._slots & SLOT]).tolist():
+        for index in np.flatnonzero(self._is_slot_used[(amount & LOOKUP_MASK) - self._slots & LOOKUP_MASK]).tolist():
             first_amount = self._amounts[index]
-            other = self._alone.get(amount - first_amount)
-            if other is not None and other is not self._alone[first_amount]:
-                return self._alone[first_amount], other
+            other = self._term_by_amount.get(amount - first_amount)
+            if other is not None and other is not self._term_by_amount[first_amount]:
+                return self._term_by_amount[first_amount], other
         return ()
 
 
-class Names:
+class LooseReferenceIndex:
     """Finds open entries whose reference a text spells loosely, such as `inv 1006` for INV-1006 or ORDER-5 for
     ORDER-5/2.
     """
 
-    def __init__(self, entries: Entries, free: Iterable[int], recent: Iterable[int]) -> None:
+    def __init__(self, entries: EntryTable, free_entries: Iterable[int], recent: Iterable[int]) -> None:
         """Index the open entries.
 
         Those in `recent` can also be found by their last number alone, such as 1007 for RE-2026-1007.
@@ -393,40 +400,40 @@ class Names:
         for index in recent:
             if isinstance(key := entries.keys[index], str) and (numbers := _SERIAL.findall(key)):
                 self._serials[numbers[-1].lstrip("0")].append(index)
-        self._whole: dict[str, list[int]] = defaultdict(list)
-        self._begins: dict[str, list[int]] = defaultdict(list)
-        for index in free:
+        self._by_full_reference: dict[str, list[int]] = defaultdict(list)
+        self._by_prefix: dict[str, list[int]] = defaultdict(list)
+        for index in free_entries:
             key = entries.keys[index]
             if not isinstance(key, str) or not key:
                 continue
-            pieces = _pieces(key)
-            for end in range(1, min(len(pieces), NAMING_WORDS_MAX) + 1):
+            pieces = _split_letters_and_digits(key)
+            for end in range(1, min(len(pieces), REFERENCE_PIECES_MAX) + 1):
                 prefix = "".join(pieces[:end])
                 if len(prefix) >= WORD_CHARACTERS_MIN and _DIGIT.search(prefix):
-                    (self._whole if end == len(pieces) else self._begins)[prefix].append(index)
+                    (self._by_full_reference if end == len(pieces) else self._by_prefix)[prefix].append(index)
 
-    def within(self, text: str, linked: Iterable[Key] = ()) -> list[int]:
+    def find_mentioned(self, text: str, linked: Iterable[ReferenceKey] = ()) -> list[int]:
         """Return the entries that the text mentions.
 
         `linked` holds references that already matched exactly, whose numbers are ignored.
         """
-        if not (self._whole or self._begins or self._serials):
+        if not (self._by_full_reference or self._by_prefix or self._serials):
             return []
         mentioned = dict[int, None]()
-        pieces = _pieces(text)
+        pieces = _split_letters_and_digits(text)
         for start in range(len(pieces)):
             name = ""
-            for piece in pieces[start : start + NAMING_WORDS_MAX]:
+            for piece in pieces[start : start + REFERENCE_PIECES_MAX]:
                 name += piece
-                mentioned |= dict.fromkeys(self._whole.get(name, ()))
-        for word in text.split() if self._begins else ():
-            mentioned |= dict.fromkeys(self._begins.get("".join(_pieces(word)), ()))
+                mentioned |= dict.fromkeys(self._by_full_reference.get(name, ()))
+        for word in text.split() if self._by_prefix else ():
+            mentioned |= dict.fromkeys(self._by_prefix.get("".join(_split_letters_and_digits(word)), ()))
         used_numbers = {number for key in linked if isinstance(key, str) for number in _SERIAL.findall(key)}
         for number in _SERIAL.findall(text):
             mentioned |= dict.fromkeys(() if number in used_numbers else self._serials.get(number.lstrip("0"), ()))
         return list(mentioned)
 
 
-def _pieces(text: str) -> list[str]:
+def _split_letters_and_digits(text: str) -> list[str]:
     """Split the text into runs of letters and runs of digits, without leading zeros."""
     return [piece.lstrip("0") or "0" for piece in _PIECE.findall(text.casefold())]

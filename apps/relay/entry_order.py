@@ -18,17 +18,17 @@ from engine.core.records import ID, TIMESTAMP, as_words
 from postingengine import Client, EventKind, IdBytes
 from postingengine.events import places_of
 
-CHEAP_S: Final = 0.1
+FAST_REORDER_S_MAX: Final = 0.1
 """If reordering takes at most this long, the next reordering is not postponed."""
-REST: Final = 9
+REORDER_PAUSE_FACTOR: Final = 9
 """After a slow reordering, the next one is postponed by this multiple of its duration."""
-FEW: Final = 1000
+INDEX_LOOKUP_ACCOUNTS_MAX: Final = 1000
 """Up to this many accounts are reordered with index lookups instead of a table scan."""
-ADD_LATE: Final = """
+RECORD_LATE_ENTRIES_SQL: Final = """
     INSERT INTO late_entries (account, since_ns) SELECT * FROM unnest(%b::uuid[], %b::bigint[])
     ON CONFLICT (account) DO UPDATE SET since_ns = least(late_entries.since_ns, excluded.since_ns)
 """
-NUMBER: Final = """
+RENUMBER_ENTRIES_SQL: Final = """
     WITH sound AS (
         SELECT late.account, coalesce(last.number, 0) AS number, coalesce(last.running_balance, 0) AS balance
         FROM unnest(%b::uuid[], %b::bigint[]) AS late(account, since_ns) LEFT JOIN LATERAL (
@@ -49,54 +49,58 @@ NUMBER: Final = """
 
 It writes the new numbers negated, because two entries must never share a number, even during the update.
 """
-TURN: Final = """
+RESTORE_NUMBER_SIGNS_SQL: Final = """
     UPDATE entries SET number = -number FROM unnest(%b::uuid[]) AS late(account)
     WHERE entries.account = late.account AND number < 0
 """
 
 
-class EntryOrder:
+class EntryReorderer:
     """Reorders late entries over one database connection, and postpones the work if it is slow."""
 
     def __init__(self, connection: "psycopg.Connection[Any]") -> None:
         """Check whether an earlier run of the relay left entries to reorder."""
         self._connection = connection
-        self._is_left = self._has_late()
-        self._due_s = 0.0
+        self._has_backlog = self._has_late_entries()
+        self._next_reorder_s = 0.0
 
-    def keep(self, late: Mapping[bytes, int], *, at_once: bool = False) -> None:
+    def reorder(self, late: Mapping[bytes, int], *, immediately: bool = False) -> None:
         """Reorder entries that were appended late, or record them in `late_entries` to be reordered later.
 
         `late` maps each account to the booking time of its earliest late entry, in nanoseconds. Call this inside the
         transaction that appended the entries. If that transaction fails, the connection must be closed.
         """
-        if not (late or self._is_left):
+        if not (late or self._has_backlog):
             return
         connection, started_s = self._connection, monotonic()
-        if self._is_left or (started_s < self._due_s and not at_once):
-            connection.execute(ADD_LATE, [*_columns(late)])
-            self._is_left = True
-            if started_s < self._due_s and not at_once:
+        if self._has_backlog or (started_s < self._next_reorder_s and not immediately):
+            connection.execute(RECORD_LATE_ENTRIES_SQL, [*_to_query_arrays(late)])
+            self._has_backlog = True
+            if started_s < self._next_reorder_s and not immediately:
                 return
             late = {id.bytes: since_ns for id, since_ns in connection.execute("DELETE FROM late_entries RETURNING *")}
-        put_in_order(connection, late)
-        self._is_left, duration_s = False, monotonic() - started_s
-        self._due_s = monotonic() + (REST * duration_s if duration_s > CHEAP_S else 0)
+        renumber_entries(connection, late)
+        self._has_backlog, duration_s = False, monotonic() - started_s
+        self._next_reorder_s = monotonic() + (
+            REORDER_PAUSE_FACTOR * duration_s if duration_s > FAST_REORDER_S_MAX else 0
+        )
 
-    def _has_late(self) -> bool:
+    def _has_late_entries(self) -> bool:
         return self._connection.execute("SELECT FROM late_entries LIMIT 1").fetchone() is not None
 
 
-def put_in_order(connection: "psycopg.Connection[Any]", late: Mapping[bytes, int]) -> None:
+def renumber_entries(connection: "psycopg.Connection[Any]", late: Mapping[bytes, int]) -> None:
     """Recompute entry numbers and running balances for each account in `late`, from the given booking time on."""
-    accounts, since_ns = _columns(late)
+    accounts, since_ns = _to_query_arrays(late)
     # The query planner cannot tell how few rows are affected, and would scan the whole of a large table.
-    connection.execute("SELECT set_config('enable_seqscan', %s, true)", ["off" if len(late) <= FEW else "on"])
-    connection.execute(NUMBER, [accounts, since_ns])
-    connection.execute(TURN, [accounts])
+    connection.execute(
+        "SELECT set_config('enable_seqscan', %s, true)", ["off" if len(late) <= INDEX_LOOKUP_ACCOUNTS_MAX else "on"]
+    )
+    connection.execute(RENUMBER_ENTRIES_SQL, [accounts, since_ns])
+    connection.execute(RESTORE_NUMBER_SIGNS_SQL, [accounts])
 
 
-def add_times(connection: "psycopg.Connection[Any]", client: Client) -> None:
+def backfill_booking_times(connection: "psycopg.Connection[Any]", client: Client) -> None:
     """Add booking times to entries that an earlier version numbered in arrival order, and reorder those entries.
 
     The times come from reading the engine's events again. Does nothing if there are no such entries. Raises `Fault`.
@@ -108,7 +112,7 @@ def add_times(connection: "psycopg.Connection[Any]", client: Client) -> None:
         connection.execute("CREATE TEMPORARY TABLE booked (id uuid, time_ns bigint) ON COMMIT DROP")
         with connection.cursor() as cursor, cursor.copy("COPY booked FROM STDIN (FORMAT BINARY)") as copy:
             copy.set_types(["uuid", "bigint"])
-            for row in _times_until(client, untimed_until):
+            for row in _read_booking_times(client, untimed_until):
                 copy.write_row(row)
         connection.execute("UPDATE entries SET timestamp_ns = time_ns FROM booked WHERE transfer_id = id")
         connection.execute(
@@ -116,11 +120,11 @@ def add_times(connection: "psycopg.Connection[Any]", client: Client) -> None:
             " (SELECT account, max(timestamp_ns) AS last FROM entries GROUP BY account) AS found WHERE id = account"
         )
         accounts = connection.execute("SELECT id FROM accounts WHERE entries > 0")
-        put_in_order(connection, {id.bytes: 0 for (id,) in accounts})
+        renumber_entries(connection, {id.bytes: 0 for (id,) in accounts})
         connection.execute("UPDATE relay SET untimed_until = NULL")
 
 
-def _times_until(client: Client, cursor: str) -> Iterator[tuple[IdBytes, int]]:
+def _read_booking_times(client: Client, cursor: str) -> Iterator[tuple[IdBytes, int]]:
     """Yield the id and booking time, in nanoseconds, of each transfer before `cursor` that moved money."""
     end, kinds = places_of(cursor), [EventKind.POST, EventKind.COMMIT, EventKind.REVERSE]
     with closing(client.event_batches(cursor)) as cursor_check:
@@ -139,5 +143,5 @@ def _times_until(client: Client, cursor: str) -> Iterator[tuple[IdBytes, int]]:
                 return
 
 
-def _columns(late: Mapping[bytes, int]) -> tuple[list[IdBytes], list[int]]:
+def _to_query_arrays(late: Mapping[bytes, int]) -> tuple[list[IdBytes], list[int]]:
     return [IdBytes(account) for account in late], list(late.values())

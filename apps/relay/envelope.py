@@ -3,51 +3,51 @@
 import json
 from typing import Any, Final
 
-from apps.common.event_stream import ACCOUNTS
-from apps.common.values import id_text, time_text
+from apps.common.event_stream import ACCOUNT_EVENT_KINDS
+from apps.common.values import format_timestamp, id_text
 from postingengine import AMOUNT_ALL, NO_LIMIT, Event, EventKind
 from postingengine.ids import NO_ID
 
 CONTENT_TYPE: Final = "application/cloudevents+json; charset=utf-8"
-SOURCE: Final = "/posting-engine/"
-CLUSTER_CHARACTERS: Final = 12
+SOURCE_PREFIX: Final = "/posting-engine/"
+CLUSTER_ID_PREFIX_LENGTH: Final = 12
 
 
-def name_of(event: Event, cluster: str) -> str:
+def format_event_id(event: Event, cluster: str) -> str:
     """Return the event's permanent id, which stays the same if the event is redelivered.
 
     The id includes the cluster id, because a restored cluster has a new id and different events at the same positions.
     """
-    return f"{cluster[:CLUSTER_CHARACTERS]}-{event.group}-{event.position}"
+    return f"{cluster[:CLUSTER_ID_PREFIX_LENGTH]}-{event.group}-{event.position}"
 
 
-def envelope(event: Event, cluster: str) -> bytes:
+def encode_envelope(event: Event, cluster: str) -> bytes:
     """Return the event's JSON envelope, which is the same bytes on every call.
 
     Its `subject` is the transfer or account id.
     """
     fields: dict[str, Any] = {
         "specversion": "1.0",
-        "id": name_of(event, cluster),
-        "source": SOURCE + cluster,
+        "id": format_event_id(event, cluster),
+        "source": SOURCE_PREFIX + cluster,
         "type": f"postingengine.v1.{event.kind.name.lower()}",
-        "subject": id_text(event.account if event.kind in ACCOUNTS else event.id),
+        "subject": id_text(event.account if event.kind in ACCOUNT_EVENT_KINDS else event.id),
         "time": f"{event.booked_at:%Y-%m-%dT%H:%M:%S.%fZ}",
         "datacontenttype": "application/json",
-        "data": data_of(event),
+        "data": build_event_data(event),
     }
     if event.kind is EventKind.SETTINGS:
         del fields["subject"]
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
 
 
-def named_in(body: bytes) -> tuple[str, str]:
+def parse_kind_and_subject(body: bytes) -> tuple[str, str]:
     """Return an envelope's event kind and subject. The subject is a transfer id, an account id or an empty string."""
     fields = json.loads(body)
     return fields["type"].rpartition(".")[2], fields.get("subject", "")
 
 
-def data_of(event: Event) -> dict[str, object]:
+def build_event_data(event: Event) -> dict[str, object]:
     """Return the `data` fields for the event's kind, with amounts in minor units.
 
     Numbers that can exceed 2^53 are strings, because JavaScript would round them. `requested` is null if the caller
@@ -56,11 +56,11 @@ def data_of(event: Event) -> dict[str, object]:
     fields: dict[str, object] = {"kind": event.kind.name}
     if event.kind is not EventKind.SETTINGS:
         fields |= {"ledger": event.ledger, "code": event.code, "outcome": event.outcome.name, "flags": event.flags}
-        fields |= {"reference": _id(event.reference), "asked_by": event.asked_by}
+        fields |= {"reference": _format_optional_id(event.reference), "asked_by": event.asked_by}
         fields |= {"reference_text": event.reference.text or None, "description": event.description or None}
-        if event.kind in ACCOUNTS:
+        if event.kind in ACCOUNT_EVENT_KINDS:
             fields |= {"account": id_text(event.account), "overdraft_limit": str(event.amount)}
-            for side, limits in limits_named(event).items():
+            for side, limits in get_changed_limits(event).items():
                 fields[side] = {name: None if limit is None else str(limit) for name, limit in limits.items()}
         else:
             fields |= {
@@ -69,21 +69,21 @@ def data_of(event: Event) -> dict[str, object]:
                 "credit_account": id_text(event.credit),
                 "amount": str(event.amount),
                 "requested": None if event.requested == AMOUNT_ALL else str(event.requested),
-                "followed": _id(event.followed),
+                "followed": _format_optional_id(event.followed),
                 "leg": event.leg,
-                "effective_at": time_text(event.effective_at),
+                "effective_at": format_timestamp(event.effective_at),
             }
-            fields |= {name: str(balance) for name, balance in balances_of(event).items()}
+            fields |= {name: str(balance) for name, balance in get_event_balances(event).items()}
     return fields | {"timestamp": str(event.timestamp), "group": event.group, "position": str(event.position)}
 
 
-def balances_of(event: Event) -> dict[str, int]:
+def get_event_balances(event: Event) -> dict[str, int]:
     """Return the balances of both accounts after the event, if the reader requested balances."""
     balances = {"debit_balance": event.debit_balance, "credit_balance": event.credit_balance}
     return {name: value for name, value in balances.items() if value is not None}
 
 
-def limits_named(event: Event) -> dict[str, dict[str, int | None]]:
+def get_changed_limits(event: Event) -> dict[str, dict[str, int | None]]:
     """Return the velocity limits that an account event sets, by debit and credit side. None marks a removed limit."""
     sides = {"debit_limits": event.debit_limits, "credit_limits": event.credit_limits}
     return {
@@ -95,5 +95,5 @@ def limits_named(event: Event) -> dict[str, dict[str, int | None]]:
     }
 
 
-def _id(value: bytes) -> str | None:
+def _format_optional_id(value: bytes) -> str | None:
     return None if value == NO_ID else id_text(value)

@@ -11,39 +11,39 @@ from typing import Any, Final, TypeVar
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Message, Producer, TopicPartition
 
-from apps.common.event_stream import ACCOUNTS
-from apps.relay.broker import PAGE, Broker
+from apps.common.event_stream import ACCOUNT_EVENT_KINDS
+from apps.relay.broker import SCAN_PAGE_MESSAGES, BrokerSink
 from apps.relay.envelope import CONTENT_TYPE
 from apps.relay.redaction import redact_address, redact_urls
-from apps.relay.runner import SinkAway
+from apps.relay.runner import SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Event, EventBatch, EventKind
 from postingengine.ids import NO_ID
 
 Value = TypeVar("Value")
 
-SILENT_S_MAX: Final = 20.0
+ACK_TIMEOUT_S: Final = 20.0
 """The batch is retried if Kafka acknowledges no event for this long."""
-REACHED_S_MAX: Final = 10.0
+BROKER_TIMEOUT_S: Final = 10.0
 """Timeout for a broker to respond to a metadata request or a read."""
-SLICE_S: Final = 0.5
+POLL_TIMEOUT_S: Final = 0.5
 """Duration of one blocking librdkafka call.
 
 It is short because signals are not handled during a call, which delays shutdown.
 """
 LOGGER: Final = logging.getLogger("posting-engine.kafka")
 """Discards librdkafka's connection logs, because the relay reports the important errors itself."""
-TOPIC_MS_MAX: Final = 10_000
+TOPIC_PROPAGATION_MS_MAX: Final = 10_000
 """A topic that the brokers do not know for this long is reported as missing.
 
 This is shorter than `ACK_TIMEOUT_S`, so that the operator sees the real cause.
 """
-READING: Final = {
+CONSUMER_SETTINGS: Final = {
     "enable.auto.commit": False,
     "enable.partition.eof": True,
     "auto.offset.reset": "earliest",
     "fetch.wait.max.ms": 50,
-    "queued.min.messages": PAGE,
+    "queued.min.messages": SCAN_PAGE_MESSAGES,
 }
 """Settings of the consumer that scans the latest messages.
 
@@ -52,7 +52,7 @@ It joins no consumer group, although librdkafka requires a group id.
 HEADERS: Final[list[tuple[str, str | bytes | None]]] = [("content-type", CONTENT_TYPE.encode())]
 
 
-class KafkaSink(Broker[int]):
+class KafkaSink(BrokerSink[int]):
     """Publishes events to one Kafka topic, keyed by their reference or by the debited account."""
 
     def __init__(self, servers: str, topic: str, properties: Path | None, *, by_reference: bool) -> None:
@@ -68,42 +68,42 @@ class KafkaSink(Broker[int]):
         self._settings: dict[str, Any] = {
             # Messages never time out, because later messages would overtake an expired one.
             "message.timeout.ms": 0,
-            "topic.metadata.propagation.max.ms": TOPIC_MS_MAX,
+            "topic.metadata.propagation.max.ms": TOPIC_PROPAGATION_MS_MAX,
             **(read_properties(properties) if properties else {}),
             "bootstrap.servers": servers,
-            "error_cb": self._note,
+            "error_cb": self._on_broker_error,
             "enable.idempotence": True,
         }
         self._servers, self._topic, self._by_reference = servers, topic, by_reference
         self._producer: Producer | None = None
         self._consumer: Consumer | None = None
-        self._failed: KafkaError | None = None
-        self._trouble = ""
+        self._delivery_error: KafkaError | None = None
+        self._last_broker_error = ""
         """The latest broker error that librdkafka reported."""
         LOGGER.propagate = False
         LOGGER.addHandler(logging.NullHandler())
 
     def open(self) -> str | None:
         """Create the producer and wait for the topic. Return None, because the engine stores the cursor."""
-        self._failed, self._trouble, self._seen = None, "", None
+        self._delivery_error, self._last_broker_error, self._published_digests = None, "", None
         try:
             self._producer = Producer(self._settings, logger=LOGGER)
         except (KafkaException, ValueError) as error:
-            raise EngineStopped(ExitCode.USAGE, f"invalid Kafka settings: {why(error)}") from error
-        self._reach(self._producer)
+            raise EngineStopped(ExitCode.USAGE, f"invalid Kafka settings: {format_kafka_error(error)}") from error
+        self._wait_for_topic(self._producer)
         return None
 
     def write(self, batch: EventBatch) -> None:
         """Publish the batch's unsent events, and wait until Kafka has acknowledged all of them."""
         producer = self._producer
         if producer is None:
-            raise SinkAway("Kafka is not connected")
+            raise SinkUnavailable("Kafka is not connected")
         try:
-            for event, value in self._unsent(batch):
-                self._produce(producer, self._key(event), value)
-            self._settle(producer)
+            for event, value in self._select_unsent(batch):
+                self._produce(producer, self._choose_message_key(event), value)
+            self._wait_for_acks(producer)
         except KafkaException as error:
-            raise SinkAway(f"cannot publish to Kafka at {self._servers}: {why(error)}") from error
+            raise SinkUnavailable(f"cannot publish to Kafka at {self._servers}: {format_kafka_error(error)}") from error
         finally:
             consumer, self._consumer = self._consumer, None
             if consumer is not None:
@@ -116,128 +116,140 @@ class KafkaSink(Broker[int]):
             producer.purge()
             producer.flush(0)
 
-    def _reach(self, producer: Producer) -> None:
+    def _wait_for_topic(self, producer: Producer) -> None:
         """Wait until a broker returns the topic's metadata, or raise `SinkUnavailable`.
 
         Without this check, an unreachable broker would go unnoticed until the first event.
         """
-        deadline_s = monotonic() + REACHED_S_MAX
+        deadline_s = monotonic() + BROKER_TIMEOUT_S
         while True:
             try:
-                topic = producer.list_topics(self._topic, timeout=SLICE_S).topics.get(self._topic)
+                topic = producer.list_topics(self._topic, timeout=POLL_TIMEOUT_S).topics.get(self._topic)
                 if topic is None or topic.error is None:
                     return
                 reason = f"topic {self._topic}: {topic.error.str()}"  # The topic may still be being created.
             except KafkaException as error:
-                reason = why(error)
-            producer.poll(SLICE_S)  # Polling also runs the error callback.
+                reason = format_kafka_error(error)
+            producer.poll(POLL_TIMEOUT_S)  # Polling also runs the error callback.
             if monotonic() >= deadline_s:
-                raise SinkAway(f"cannot publish to Kafka at {self._servers}: {self._trouble or reason}")
+                raise SinkUnavailable(
+                    f"cannot publish to Kafka at {self._servers}: {self._last_broker_error or reason}"
+                )
 
-    def _logs(self) -> dict[int, range]:
+    def _fetch_message_ranges(self) -> dict[int, range]:
         """Return the range of offsets in each partition of the topic."""
-        with self._looking() as consumer:
+        with self._use_consumer() as consumer:
             offset_ranges = dict[int, range]()
-            for partition in _asked(partial(consumer.list_topics, self._topic)).topics[self._topic].partitions:
+            for partition in (
+                _request_with_retries(partial(consumer.list_topics, self._topic)).topics[self._topic].partitions
+            ):
                 offset_ranges[partition] = range(
-                    *_asked(partial(consumer.get_watermark_offsets, TopicPartition(self._topic, partition)))
+                    *_request_with_retries(
+                        partial(consumer.get_watermark_offsets, TopicPartition(self._topic, partition))
+                    )
                 )
             return offset_ranges
 
-    def _read(self, wanted: Mapping[int, range]) -> dict[int, list[bytes]]:
+    def _read_messages(self, ranges: Mapping[int, range]) -> dict[int, list[bytes]]:
         """Read the messages in the given offset ranges, by partition."""
-        bodies, unfinished = {partition: list[bytes]() for partition in wanted}, set(wanted)
-        with self._looking() as consumer:
+        bodies, unfinished = {partition: list[bytes]() for partition in ranges}, set(ranges)
+        with self._use_consumer() as consumer:
             consumer.incremental_assign(
-                [TopicPartition(self._topic, partition, offsets.start) for partition, offsets in wanted.items()]
+                [TopicPartition(self._topic, partition, offsets.start) for partition, offsets in ranges.items()]
             )
-            deadline_s = monotonic() + REACHED_S_MAX
+            deadline_s = monotonic() + BROKER_TIMEOUT_S
             while unfinished:
                 if monotonic() >= deadline_s:
                     raise KafkaException(f"partition {min(unfinished)} is not responding")
-                message = consumer.poll(SLICE_S)
+                message = consumer.poll(POLL_TIMEOUT_S)
                 if message is None:
                     continue
                 partition, error = message.partition(), message.error()
                 if error is not None and error.code() == KafkaError.TOPIC_AUTHORIZATION_FAILED:
                     raise KafkaException(error)
                 if partition in unfinished and (error is None or error.code() == KafkaError._PARTITION_EOF):
-                    deadline_s = monotonic() + REACHED_S_MAX
+                    deadline_s = monotonic() + BROKER_TIMEOUT_S
                     bodies[partition] += [message.value() or b""] if error is None else []
-                    if error is not None or (message.offset() or 0) >= wanted[partition][-1]:
+                    if error is not None or (message.offset() or 0) >= ranges[partition][-1]:
                         unfinished.remove(partition)
                         consumer.incremental_unassign([TopicPartition(self._topic, partition)])
         return bodies
 
     @contextmanager
-    def _looking(self) -> Iterator[Consumer]:
+    def _use_consumer(self) -> Iterator[Consumer]:
         """Yield the consumer, which stays open until the batch is written.
 
         Converts Kafka errors to `SinkUnavailable`.
         """
         try:
             if self._consumer is None:
-                self._consumer = Consumer({"group.id": self._topic, **self._settings, **READING}, logger=LOGGER)
+                self._consumer = Consumer(
+                    {"group.id": self._topic, **self._settings, **CONSUMER_SETTINGS}, logger=LOGGER
+                )
             yield self._consumer
         except KafkaException as error:
-            raise SinkAway(f"cannot read the latest messages from Kafka at {self._servers}: {why(error)}") from error
+            raise SinkUnavailable(
+                f"cannot read the latest messages from Kafka at {self._servers}: {format_kafka_error(error)}"
+            ) from error
 
     def _produce(self, producer: Producer, key: bytes | None, value: bytes) -> None:
         while True:
             try:
-                producer.produce(self._topic, value, key, headers=HEADERS, on_delivery=self._delivered)
+                producer.produce(self._topic, value, key, headers=HEADERS, on_delivery=self._on_delivery)
                 producer.poll(0)
             except BufferError:  # The producer's queue is full.
-                self._settle(producer)
+                self._wait_for_acks(producer)
                 continue
-            if self._failed is not None:
-                self._settle(producer)
+            if self._delivery_error is not None:
+                self._wait_for_acks(producer)
             return
 
-    def _settle(self, producer: Producer) -> None:
+    def _wait_for_acks(self, producer: Producer) -> None:
         """Wait until Kafka has acknowledged every message, for as long as it makes progress.
 
         Raises `SinkUnavailable` if a message is rejected or the acknowledgements stop.
         """
-        pending, deadline_s = len(producer), monotonic() + SILENT_S_MAX
-        while self._failed is None and pending:
-            pending_before, pending = pending, producer.flush(SLICE_S)
+        pending, deadline_s = len(producer), monotonic() + ACK_TIMEOUT_S
+        while self._delivery_error is None and pending:
+            pending_before, pending = pending, producer.flush(POLL_TIMEOUT_S)
             if pending < pending_before:
-                deadline_s = monotonic() + SILENT_S_MAX
+                deadline_s = monotonic() + ACK_TIMEOUT_S
             elif monotonic() >= deadline_s:
                 break
-        if self._failed is not None or pending:
-            reason = self._failed.str() if self._failed else f"{pending} events were not acknowledged"
-            raise SinkAway(f"cannot publish all events to Kafka topic {self._topic}: {self._trouble or reason}")
+        if self._delivery_error is not None or pending:
+            reason = self._delivery_error.str() if self._delivery_error else f"{pending} events were not acknowledged"
+            raise SinkUnavailable(
+                f"cannot publish all events to Kafka topic {self._topic}: {self._last_broker_error or reason}"
+            )
 
-    def _key(self, event: Event) -> bytes | None:
+    def _choose_message_key(self, event: Event) -> bytes | None:
         """Return the event's message key. Events with the same key go to one partition, and so stay in order."""
         if event.kind is EventKind.SETTINGS:
             return None
         if self._by_reference and event.reference != NO_ID:
             return str(event.reference).encode()
-        return str(event.account if event.kind in ACCOUNTS else event.debit).encode()
+        return str(event.account if event.kind in ACCOUNT_EVENT_KINDS else event.debit).encode()
 
-    def _delivered(self, error: KafkaError | None, _message: Message) -> None:
+    def _on_delivery(self, error: KafkaError | None, _message: Message) -> None:
         if error is not None:
-            self._failed = error
+            self._delivery_error = error
 
-    def _note(self, error: KafkaError) -> None:
+    def _on_broker_error(self, error: KafkaError) -> None:
         if error.code() != KafkaError._ALL_BROKERS_DOWN:  # This error says less than the errors that precede it.
-            self._trouble = error.str().partition(" (after")[0]
+            self._last_broker_error = error.str().partition(" (after")[0]
 
 
-def _asked(ask: Callable[..., Value]) -> Value:
+def _request_with_retries(request: Callable[..., Value]) -> Value:
     """Retry a request with growing timeouts until a broker responds. Raises `KafkaException` at the deadline."""
-    deadline_s, timeout_s = monotonic() + REACHED_S_MAX, SLICE_S
+    deadline_s, timeout_s = monotonic() + BROKER_TIMEOUT_S, POLL_TIMEOUT_S
     while True:
         try:
-            return ask(timeout=timeout_s)
+            return request(timeout=timeout_s)
         except KafkaException:
             if monotonic() >= deadline_s:
                 raise
-        sleep(SLICE_S)
-        timeout_s += SLICE_S
+        sleep(POLL_TIMEOUT_S)
+        timeout_s += POLL_TIMEOUT_S
 
 
 def read_properties(path: Path) -> dict[str, str]:
@@ -257,7 +269,7 @@ def read_properties(path: Path) -> dict[str, str]:
     return properties
 
 
-def why(error: Exception) -> str:
+def format_kafka_error(error: Exception) -> str:
     """Return the message of a Kafka error, with any URLs redacted."""
     cause = error.args[0] if error.args else error
     return redact_urls(str(cause.str()) if isinstance(cause, KafkaError) else str(cause))

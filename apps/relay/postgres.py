@@ -16,23 +16,30 @@ from psycopg import sql
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
 
-from apps.relay.entry_order import EntryOrder, add_times
-from apps.relay.postgres_tables import ACCOUNTS, ASKED, ENTRIES, REFUSALS, TRANSFERS, prepare
+from apps.relay.entry_order import EntryReorderer, backfill_booking_times
+from apps.relay.postgres_tables import (
+    ACCOUNT_COLUMNS,
+    ENTRY_COLUMNS,
+    METADATA_COLUMNS,
+    REFUSAL_COLUMN_TYPES,
+    TRANSFER_COLUMN_TYPES,
+    migrate_schema,
+)
 from apps.relay.redaction import HIDDEN
 from apps.relay.rows import (
-    MOVES,
+    MONEY_MOVING_KINDS,
     TRANSFER_COLUMNS,
     TRANSFER_KINDS,
-    asked_of,
+    build_refusal_row,
+    build_transfer_row,
+    get_event_texts,
+    get_name_and_limits,
+    id_or_none,
     is_refusal,
-    moment,
-    names_of,
-    or_none,
-    refusal_row,
-    texts_of,
-    transfer_row,
+    list_flag_names,
+    to_datetime,
 )
-from apps.relay.runner import Merger, Sink, SinkAway
+from apps.relay.runner import EventMerger, Sink, SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, Event, EventBatch, EventKind, Fault, Flag, IdBytes
 from postingengine.ids import NO_ID
@@ -43,33 +50,33 @@ QUOTED_INPUT: Final = re.compile(r'(?<= )"(?![=\]:/]" ).*')
 MISPLACED_PASSWORD: Final = (
     "the error is not shown, because it may quote the password; in a password, write @ as %40 and / as %2F"
 )
-CONNECT_S_MAX: Final = 10
-SILENT_MS_MAX: Final = 25_000
+CONNECT_TIMEOUT_S: Final = 10
+TCP_USER_TIMEOUT_MS: Final = 25_000
 """Timeout for the remote machine to acknowledge sent data.
 
 TCP sends keepalives only on an idle connection, so without this timeout the relay would wait about 15 minutes for a
 dead machine.
 """
-PATIENCE: Final = {
-    "connect_timeout": CONNECT_S_MAX,
+CONNECTION_DEFAULTS: Final = {
+    "connect_timeout": CONNECT_TIMEOUT_S,
     "application_name": "posting-engine relay",
     "keepalives_idle": 10,
     "keepalives_interval": 5,
     "keepalives_count": 3,
-    "tcp_user_timeout": SILENT_MS_MAX,
+    "tcp_user_timeout": TCP_USER_TIMEOUT_MS,
     # The default is the database's encoding, and with SQL_ASCII text would arrive as bytes.
     "client_encoding": "UTF8",
 }
 """Connection settings that apply unless the URL overrides them."""
-SESSION: Final = f"""
+SESSION_KEEPALIVE_SQL: Final = f"""
     SET tcp_keepalives_idle = 10;
     SET tcp_keepalives_interval = 5;
     SET tcp_keepalives_count = 3;
-    SELECT set_config(name, '{SILENT_MS_MAX}', false) FROM pg_settings WHERE name = 'tcp_user_timeout'
+    SELECT set_config(name, '{TCP_USER_TIMEOUT_MS}', false) FROM pg_settings WHERE name = 'tcp_user_timeout'
 """
 """Makes the server drop the session of a relay whose machine has died, so that a standby relay can take over."""
-LOCK_SESSION: Final = "SELECT pg_try_advisory_lock(hashtextextended(%s, 0))"
-BEGIN_WORK: Final = """
+LOCK_SESSION_SQL: Final = "SELECT pg_try_advisory_lock(hashtextextended(%s, 0))"
+BEGIN_TRANSACTION_SQL: Final = """
     SELECT set_config('lock_timeout', '10s', true), set_config('idle_in_transaction_session_timeout', '60s', true),
         set_config('search_path', quote_ident(%s) || ', pg_catalog', true), {}(hashtextextended(%s, 0))
 """
@@ -78,34 +85,36 @@ BEGIN_WORK: Final = """
 Behind a connection pooler the lock lasts only for the transaction, so the conditional cursor update decides which relay
 writes.
 """
-ADD_DAYS: Final = "INSERT INTO closed_days SELECT * FROM unnest(%s::date[], %s::bigint[]) ON CONFLICT DO NOTHING"
-DAYS_AGAIN_S: Final = 60.0
-SET_REMAINING: Final = """
+INSERT_CLOSED_DAYS_SQL: Final = (
+    "INSERT INTO closed_days SELECT * FROM unnest(%s::date[], %s::bigint[]) ON CONFLICT DO NOTHING"
+)
+CLOSED_DAYS_RETRY_S: Final = 60.0
+SET_REMAINING_SQL: Final = """
     UPDATE transfers SET remaining = new.remaining
     FROM unnest(%b::uuid[], %b::integer[], %b::numeric[]) AS new(id, group_number, remaining)
     WHERE transfers.id = new.id AND transfers.group_number = new.group_number
 """
-SET_EXPIRED: Final = """
+SET_EXPIRED_SQL: Final = """
     UPDATE transfers SET expired_at = new.expired_at
     FROM unnest(%b::uuid[], %b::integer[], %b::timestamptz[]) AS new(id, group_number, expired_at)
     WHERE transfers.id = new.id AND transfers.group_number = new.group_number
 """
-UNNAMED: Final = "SELECT id FROM accounts WHERE name IS NULL LIMIT 1000"
-SET_ASKED: Final = sql.SQL(
+SELECT_UNNAMED_ACCOUNTS_SQL: Final = "SELECT id FROM accounts WHERE name IS NULL LIMIT 1000"
+SET_METADATA_SQL: Final = sql.SQL(
     "UPDATE accounts SET ({0}) = ({1}) FROM unnest(%b::uuid[], {2}) AS new(id, {0}) WHERE accounts.id = new.id"
 ).format(
-    sql.SQL(", ").join(map(sql.Identifier, ASKED)),
-    sql.SQL(", ").join(sql.Identifier("new", one) for one in ASKED),
-    sql.SQL(", ").join(sql.SQL(f"%b::{kind}[]") for kind in ASKED.values()),
+    sql.SQL(", ").join(map(sql.Identifier, METADATA_COLUMNS)),
+    sql.SQL(", ").join(sql.Identifier("new", one) for one in METADATA_COLUMNS),
+    sql.SQL(", ").join(sql.SQL(f"%b::{kind}[]") for kind in METADATA_COLUMNS.values()),
 )
-FORGET_NAMES: Final = "UPDATE accounts SET name = NULL WHERE id = ANY(%b::uuid[])"
-NAMES_S_MAX: Final = 0.5
+CLEAR_NAMES_SQL: Final = "UPDATE accounts SET name = NULL WHERE id = ANY(%b::uuid[])"
+NAME_LOOKUP_BUDGET_S: Final = 0.5
 """Time spent on account name lookups per batch. It is limited because events wait during the lookups."""
-ASKED_S_MAX: Final = 15.0
+NAME_LOOKUP_TIMEOUT_S: Final = 15.0
 """Timeout for one account lookup in the engine. A database transaction stays open during the lookup."""
-GROUP: Final = TRANSFER_COLUMNS.index("group")
-TIMES: Final = slice(TRANSFER_COLUMNS.index("timestamp"), TRANSFER_COLUMNS.index("effective_at") + 1)
-MARKS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
+GROUP_INDEX: Final = TRANSFER_COLUMNS.index("group")
+TIME_COLUMNS_SLICE: Final = slice(TRANSFER_COLUMNS.index("timestamp"), TRANSFER_COLUMNS.index("effective_at") + 1)
+UPDATABLE_FLAGS: Final = AccountFlag.FROZEN | AccountFlag.CLOSED
 """The flags that an account update replaces."""
 
 
@@ -121,7 +130,7 @@ class IdDumper(Dumper):
 
 
 @dataclass(slots=True)
-class Held:
+class AccountRow:
     """One row of the `accounts` table, with amounts in minor units."""
 
     ledger: int
@@ -139,12 +148,12 @@ class Held:
     reference_text: str | None = None
     description: str | None = None
     last_entry_ns: int = 0
-    asked: tuple[object, ...] = (None,)
+    metadata: tuple[object, ...] = (None,)
     """The stored values of `METADATA_COLUMNS`. The name is None until the relay has looked it up in the engine."""
 
-    def row(self, id: bytes) -> tuple[Any, ...]:
+    def to_row(self, id: bytes) -> tuple[Any, ...]:
         """Return the values for `ACCOUNT_COLUMNS`, with the flags as a comma-separated string."""
-        flags = ",".join(names_of(self.flags))
+        flags = ",".join(list_flag_names(self.flags))
         return (
             *(id, self.ledger, self.code, flags, self.overdraft_limit, self.reference, self.version, self.created_at),
             *(self.debits_posted, self.credits_posted, self.debits_reserved, self.credits_reserved, self.entries),
@@ -152,7 +161,7 @@ class Held:
         )
 
 
-class Reservation(NamedTuple):
+class ReservationKey(NamedTuple):
     """Identifies a reservation by id and group, because callers may have reused one id for payments in two groups."""
 
     id: bytes
@@ -160,76 +169,80 @@ class Reservation(NamedTuple):
 
 
 @dataclass(slots=True)
-class Rows:
+class TableChanges:
     """The table changes that result from a batch of events."""
 
-    accounts: dict[bytes, Held]
+    accounts: dict[bytes, AccountRow]
     """Every account that the batch refers to, by id."""
-    remaining: dict[Reservation, int]
+    remaining: dict[ReservationKey, int]
     """The remaining amount of each reservation that the batch refers to."""
     payers: dict[bytes, dict[int, bytes]] = field(default_factory=dict)
     """The debit account of each of those reservations, by reservation id and then by group."""
-    expired: dict[Reservation, datetime] = field(default_factory=dict)
+    expired: dict[ReservationKey, datetime] = field(default_factory=dict)
     transfers: list[list[Any]] = field(default_factory=list)
     entries: list[tuple[Any, ...]] = field(default_factory=list)
     refusals: list[tuple[Any, ...]] = field(default_factory=list)
-    late: dict[bytes, int] = field(default_factory=dict)
+    late_entries: dict[bytes, int] = field(default_factory=dict)
     """Maps each account with out-of-order entries to the booking time of its earliest such entry, in nanoseconds."""
 
-    def take(self, event: Event) -> None:
+    def apply_event(self, event: Event) -> None:
         """Apply one event to the in-memory rows."""
         kind = event.kind
         if is_refusal(event):
-            self.refusals += [refusal_row(event)] if kind in TRANSFER_KINDS else []
+            self.refusals += [build_refusal_row(event)] if kind in TRANSFER_KINDS else []
         elif kind is EventKind.CREATE_ACCOUNT:
-            self._create(event)
+            self._apply_account_creation(event)
         elif kind is EventKind.UPDATE_ACCOUNT:
-            account = self._account(event.debit, event.ledger)
-            account.flags = account.flags & ~MARKS | AccountFlag(event.flags) & MARKS
+            account = self._get_or_create_account(event.debit, event.ledger)
+            account.flags = account.flags & ~UPDATABLE_FLAGS | AccountFlag(event.flags) & UPDATABLE_FLAGS
             account.overdraft_limit, account.version = event.amount, account.version + 1
-            account.asked = (None,)
+            account.metadata = (None,)
         elif kind is EventKind.EXPIRE:
-            reservation = self._followed(event, event.id)
-            self._hold(event, reservation, -self.remaining[reservation])
-            self.expired[reservation] = moment(event.timestamp)
+            reservation = self._find_reservation(event, event.id)
+            self._adjust_reservation(event, reservation, -self.remaining[reservation])
+            self.expired[reservation] = to_datetime(event.timestamp)
         elif kind in TRANSFER_KINDS:
-            self._transfer(event)
+            self._apply_transfer(event)
 
-    def _create(self, event: Event) -> None:
-        account = self._account(event.id, event.ledger)
+    def _apply_account_creation(self, event: Event) -> None:
+        account = self._get_or_create_account(event.id, event.ledger)
         account.code, account.flags, account.overdraft_limit = event.code, AccountFlag(event.flags), event.amount
-        account.reference, account.created_at, account.version = or_none(event.reference), moment(event.timestamp), 1
-        account.reference_text, account.description = texts_of(event)
+        account.reference, account.created_at, account.version = (
+            id_or_none(event.reference),
+            to_datetime(event.timestamp),
+            1,
+        )
+        account.reference_text, account.description = get_event_texts(event)
 
-    def _transfer(self, event: Event) -> None:
+    def _apply_transfer(self, event: Event) -> None:
         kind = event.kind
         if kind is EventKind.RESERVE:
-            reservation = Reservation(event.id, event.group)
+            reservation = ReservationKey(event.id, event.group)
             self.remaining[reservation] = 0
             self.payers.setdefault(event.id, {})[event.group] = event.debit
-            self._hold(event, reservation, event.amount)
+            self._adjust_reservation(event, reservation, event.amount)
         elif kind in (EventKind.RELEASE, EventKind.COMMIT):
-            original = self._followed(event, event.followed)
+            original = self._find_reservation(event, event.followed)
             remaining = self.remaining[original]
             keeps_remaining = kind is EventKind.COMMIT and event.flags & Flag.KEEP_REST
-            self._hold(event, original, -min(event.amount, remaining) if keeps_remaining else -remaining)
-        row = transfer_row(event)
-        if kind in MOVES:
+            self._adjust_reservation(event, original, -min(event.amount, remaining) if keeps_remaining else -remaining)
+        row = build_transfer_row(event)
+        if kind in MONEY_MOVING_KINDS:
             debited, credited = event.debit, event.credit
             if kind is EventKind.REVERSE:
                 debited, credited = credited, debited
-            self._enter(event, debited, credited, "DEBIT", row[TIMES])
-            self._enter(event, credited, debited, "CREDIT", row[TIMES])
+            self._add_entry(event, debited, credited, "DEBIT", row[TIME_COLUMNS_SLICE])
+            self._add_entry(event, credited, debited, "CREDIT", row[TIME_COLUMNS_SLICE])
         self.transfers.append([*row, None])
 
-    def know(self, more: "Rows") -> None:
+    def add_missing(self, loaded: "TableChanges") -> None:
         """Add the accounts and reservations from `loaded` that are not in memory yet."""
-        self.accounts = more.accounts | self.accounts
-        self.remaining = more.remaining | self.remaining
-        for id, payers in more.payers.items():
+        self.accounts = loaded.accounts | self.accounts
+        self.remaining = loaded.remaining | self.remaining
+        for id, payers in loaded.payers.items():
             self.payers[id] = payers | self.payers.get(id, {})
 
-    def _followed(self, event: Event, id: IdBytes) -> Reservation:
+    def _find_reservation(self, event: Event, id: IdBytes) -> ReservationKey:
         """Return the reservation that an event commits, releases or expires. Raises `SinkUnavailable` if its row is
         missing.
 
@@ -238,21 +251,23 @@ class Rows:
         """
         payers = self.payers.get(id, {})
         if event.group in payers:
-            return Reservation(id, event.group)
+            return ReservationKey(id, event.group)
         for group, payer in payers.items():
             if payer == event.debit:
-                return Reservation(id, group)
+                return ReservationKey(id, group)
         message = f"reservation {id} is missing from table transfers"
-        raise SinkAway(f"{message}: restore the row, or drop the schema to rebuild all tables")
+        raise SinkUnavailable(f"{message}: restore the row, or drop the schema to rebuild all tables")
 
-    def _hold(self, event: Event, reservation: Reservation, amount: int) -> None:
+    def _adjust_reservation(self, event: Event, reservation: ReservationKey, amount: int) -> None:
         """Add `amount`, which may be negative, to a reservation and to the reserved totals of both accounts."""
         self.remaining[reservation] += amount
-        self._account(event.debit, event.ledger).debits_reserved += amount
-        self._account(event.credit, event.ledger).credits_reserved += amount
+        self._get_or_create_account(event.debit, event.ledger).debits_reserved += amount
+        self._get_or_create_account(event.credit, event.ledger).credits_reserved += amount
 
-    def _enter(self, event: Event, account: bytes, other: bytes, side: str, times: tuple[Any, ...]) -> None:
-        account_row = self._account(account, event.ledger)
+    def _add_entry(
+        self, event: Event, account: bytes, counter_account: bytes, side: str, times: tuple[Any, ...]
+    ) -> None:
+        account_row = self._get_or_create_account(account, event.ledger)
         account_row.entries += 1
         if side == "DEBIT":
             account_row.debits_posted += event.amount
@@ -260,24 +275,24 @@ class Rows:
             account_row.credits_posted += event.amount
         balance, time_ns = account_row.credits_posted - account_row.debits_posted, event.timestamp
         self.entries.append(
-            (account, account_row.entries, event.id, side, event.amount, balance, other, *times, time_ns)
+            (account, account_row.entries, event.id, side, event.amount, balance, counter_account, *times, time_ns)
         )
         if time_ns <= account_row.last_entry_ns:
-            self.late[account] = min(time_ns, self.late.get(account, time_ns))
+            self.late_entries[account] = min(time_ns, self.late_entries.get(account, time_ns))
         account_row.last_entry_ns = max(time_ns, account_row.last_entry_ns)
 
-    def _account(self, id: bytes, ledger: int) -> Held:
+    def _get_or_create_account(self, id: bytes, ledger: int) -> AccountRow:
         """Return an account's row.
 
         Create a placeholder if the account's creation event has not yet arrived from its group.
         """
         account = self.accounts.get(id)
         if account is None:
-            account = self.accounts[id] = Held(ledger)
+            account = self.accounts[id] = AccountRow(ledger)
         return account
 
 
-class Postgres(Sink):
+class PostgresSink(Sink):
     """Maintains tables of accounts, transfers and entries in one schema.
 
     If several relays run, one writes and the others stand by.
@@ -288,93 +303,95 @@ class Postgres(Sink):
     ) -> None:
         """Store the settings without connecting. Raises `EngineStopped` if `url` is malformed.
 
-        `client` looks up accounts and ledgers. `closed_days` fetches the closed business days, and may raise
+        `client` looks up accounts and ledgers. `load_closed_days` fetches the closed business days, and may raise
         `EngineStopped`.
         """
-        self._target = target_of(url)
+        self._connection_parameters = parse_connection_url(url)
         self._schema, self._client, self._closed_days = schema, client, closed_days
-        self._lock, self._days_due_s = f"posting-engine relay {schema}", math.inf
+        self._lock_name, self._days_due_s = f"posting-engine relay {schema}", math.inf
         self._was_overtaken = False
         """Whether another relay has advanced the cursor.
 
         This relay then stands by for as long as the cursor keeps advancing.
         """
         self._connection: psycopg.Connection[Any] | None = None
-        self._order: EntryOrder | None = None
-        self._merger = Merger()
+        self._reorderer: EntryReorderer | None = None
+        self._merger = EventMerger()
         self._cursor: str | None = None
         self._ledgers: Set[int] = frozenset()
 
     def open(self) -> str | None:
         """Connect, take the lock, create or migrate the tables, and return the saved cursor."""
-        self._merger, previous_cursor = Merger(), self._cursor
-        connection = self._connection = connect(self._target)
+        self._merger, previous_cursor = EventMerger(), self._cursor
+        connection = self._connection = connect(self._connection_parameters)
         try:
             # There is no pooler.
             if connection.execute("SELECT pg_backend_pid()").fetchone() == (connection.info.backend_pid,):
-                connection.execute(SESSION)
-                self._require_only(connection.execute(LOCK_SESSION, [self._lock]))
-            with self._working("pg_try_advisory_xact_lock"):
-                prepare(connection, self._schema)
+                connection.execute(SESSION_KEEPALIVE_SQL)
+                self._require_lock(connection.execute(LOCK_SESSION_SQL, [self._lock_name]))
+            with self._locked_transaction("pg_try_advisory_xact_lock"):
+                migrate_schema(connection, self._schema)
                 (self._cursor,) = connection.execute("SELECT cursor FROM relay").fetchone() or (None,)
             if self._was_overtaken and self._cursor != previous_cursor:
-                raise self._stands_by()
+                raise self._build_standby_error()
             self._was_overtaken, self._days_due_s = False, -math.inf
             # With a saved cursor, settings are written only after the engine accepts it, because it may belong to
             # another cluster.
             if self._cursor is None:
                 self._write_settings()
-            with self._working():
-                add_times(connection, self._client)
-                self._order = EntryOrder(connection)
+            with self._locked_transaction():
+                backfill_booking_times(connection, self._client)
+                self._reorderer = EntryReorderer(connection)
         except psycopg.Error as error:
-            raise self._away(error) from error
+            raise self._translate_error(error) from error
         return self._cursor
 
     @contextmanager
-    def _working(self, lock: str = "pg_advisory_xact_lock") -> Iterator["psycopg.Connection[Any]"]:
+    def _locked_transaction(self, lock: str = "pg_advisory_xact_lock") -> Iterator["psycopg.Connection[Any]"]:
         """Yield the connection inside a transaction that holds the relay's lock.
 
         The transaction leaves no session state behind, because a pooler may pass the connection to another client.
         """
         connection = self._connection
         if connection is None:
-            raise SinkAway("PostgreSQL is not connected")
+            raise SinkUnavailable("PostgreSQL is not connected")
         try:
             with connection.transaction():
-                self._require_only(connection.execute(BEGIN_WORK.format(lock), [self._schema, self._lock]))
+                self._require_lock(
+                    connection.execute(BEGIN_TRANSACTION_SQL.format(lock), [self._schema, self._lock_name])
+                )
                 yield connection
         except psycopg.Error as error:
-            raise self._away(error) from error
+            raise self._translate_error(error) from error
 
     def write(self, batch: EventBatch) -> None:
         """Buffer the batch, and write the events that are ready."""
         # Names are looked up one batch later, because the engine logs a name just after its account.
         self._write_names()
         if self._merger.add(batch):
-            self._write_held(at_once=False)
-        self.awaits_mark = bool(self._merger)
+            self._write_buffered(flush_all=False)
+        self.has_buffered_events = bool(self._merger)
 
     def finish(self) -> None:
         """Write all buffered events, reorder late entries and look up missing account names."""
-        self._write_held(at_once=True)
+        self._write_buffered(flush_all=True)
         self._write_names()
 
-    def _write_held(self, *, at_once: bool) -> None:
+    def _write_buffered(self, *, flush_all: bool) -> None:
         """Write the events that are ready, with their cursor.
 
         With `flush_all`, write every buffered event and reorder all late entries.
         """
-        if self._order is None:
-            raise SinkAway("PostgreSQL is not connected")
-        events, cursor = self._merger.take(all_of_them=at_once)
+        if self._reorderer is None:
+            raise SinkUnavailable("PostgreSQL is not connected")
+        events, cursor = self._merger.take(flush_all=flush_all)
         cursor = cursor or self._cursor
-        with self._working() as connection:
+        with self._locked_transaction() as connection:
             advance_cursor = "UPDATE relay SET cursor = %s, updated_at = now() WHERE cursor IS NOT DISTINCT FROM %s"
             if connection.execute(advance_cursor, [cursor, self._cursor]).rowcount != 1:
                 self._was_overtaken = True
-                raise SinkAway(f"another writer changed table {self._schema}.relay")
-            self._order.keep(self._write(connection, events) if events else {}, at_once=at_once)
+                raise SinkUnavailable(f"another writer changed table {self._schema}.relay")
+            self._reorderer.reorder(self._write_events(connection, events) if events else {}, immediately=flush_all)
         self._cursor = cursor
         is_changed = any(event.kind is EventKind.SETTINGS for event in events) or time.monotonic() >= self._days_due_s
         if is_changed or not {event.ledger for event in events} <= self._ledgers:
@@ -385,15 +402,17 @@ class Postgres(Sink):
 
         Events do not carry names, because a name can change and a redelivered event must be identical.
         """
-        deadline_s = time.monotonic() + NAMES_S_MAX
+        deadline_s = time.monotonic() + NAME_LOOKUP_BUDGET_S
         with suppress(Fault):  # The lookup is retried with the next batch.
             while time.monotonic() < deadline_s:
-                with self._working() as connection:
-                    ids = [id for (id,) in connection.execute(UNNAMED)]
+                with self._locked_transaction() as connection:
+                    ids = [id for (id,) in connection.execute(SELECT_UNNAMED_ACCOUNTS_SQL)]
                     if not ids:
                         return
-                    accounts = self._client.accounts(ids, timeout_s=ASKED_S_MAX)
-                    connection.execute(SET_ASKED, [ids, *map(list, zip(*map(asked_of, accounts), strict=True))])
+                    accounts = self._client.accounts(ids, timeout_s=NAME_LOOKUP_TIMEOUT_S)
+                    connection.execute(
+                        SET_METADATA_SQL, [ids, *map(list, zip(*map(get_name_and_limits, accounts), strict=True))]
+                    )
 
     def close(self) -> None:
         """Close the database connection."""
@@ -402,12 +421,12 @@ class Postgres(Sink):
             with suppress(psycopg.Error):
                 connection.close()
 
-    def _require_only(self, locked: "psycopg.Cursor[Any]") -> None:
-        if (locked.fetchone() or (False,))[-1] is False:
-            raise self._stands_by()
+    def _require_lock(self, lock_result: "psycopg.Cursor[Any]") -> None:
+        if (lock_result.fetchone() or (False,))[-1] is False:
+            raise self._build_standby_error()
 
-    def _stands_by(self) -> SinkAway:
-        return SinkAway(f"another relay is writing to schema {self._schema}, so this relay stands by")
+    def _build_standby_error(self) -> SinkUnavailable:
+        return SinkUnavailable(f"another relay is writing to schema {self._schema}, so this relay stands by")
 
     def _write_settings(self) -> None:
         """Copy the engine's ledgers and closed business days to their tables.
@@ -419,51 +438,51 @@ class Postgres(Sink):
         try:
             days, self._days_due_s = self._closed_days(), math.inf
         except EngineStopped:  # Events must not wait for the closed days, so retry later.
-            days, self._days_due_s = [], time.monotonic() + DAYS_AGAIN_S
-        with self._working() as connection, connection.cursor() as cursor:
+            days, self._days_due_s = [], time.monotonic() + CLOSED_DAYS_RETRY_S
+        with self._locked_transaction() as connection, connection.cursor() as cursor:
             cursor.executemany(
                 "INSERT INTO ledgers (ledger, code, scale) VALUES (%s, %s, %s)"
                 " ON CONFLICT (ledger) DO UPDATE SET code = excluded.code, scale = excluded.scale",
                 [tuple(ledger) for ledger in ledgers.values()],
             )
-            cursor.execute(ADD_DAYS, [[day.date for day in days], [day.cut for day in days]])
+            cursor.execute(INSERT_CLOSED_DAYS_SQL, [[day.date for day in days], [day.cut for day in days]])
         self._ledgers = ledgers.keys() | {0}
 
-    def _write(self, connection: "psycopg.Connection[Any]", events: list[Event]) -> Mapping[bytes, int]:
+    def _write_events(self, connection: "psycopg.Connection[Any]", events: list[Event]) -> Mapping[bytes, int]:
         """Write the rows for `events`.
 
         Return the accounts with out-of-order entries, each with the earliest such booking time.
         """
-        rows = rows_named(connection, events)
+        rows = load_referenced_rows(connection, events)
         for event in events:
-            rows.take(event)
+            rows.apply_event(event)
         for row in rows.transfers:
             if row[1] == EventKind.RESERVE.name:
-                row[-1] = rows.remaining.pop(Reservation(row[0], row[GROUP]))
-        _copy(connection, "transfers", TRANSFERS, rows.transfers)
-        _copy(connection, "entries", ENTRIES, rows.entries)
+                row[-1] = rows.remaining.pop(ReservationKey(row[0], row[GROUP_INDEX]))
+        _copy_rows(connection, "transfers", TRANSFER_COLUMN_TYPES, rows.transfers)
+        _copy_rows(connection, "entries", ENTRY_COLUMNS, rows.entries)
         if rows.refusals:
-            _copy(connection, "refusals", REFUSALS, rows.refusals)
+            _copy_rows(connection, "refusals", REFUSAL_COLUMN_TYPES, rows.refusals)
         if rows.accounts:
-            _put_accounts(connection, rows.accounts)
+            _upsert_accounts(connection, rows.accounts)
         if updated := [event.debit for event in events if event.kind is EventKind.UPDATE_ACCOUNT]:
-            connection.execute(FORGET_NAMES, [as_ids(updated)])
+            connection.execute(CLEAR_NAMES_SQL, [to_id_parameters(updated)])
         if rows.remaining:
-            connection.execute(SET_REMAINING, _columns(rows.remaining))
+            connection.execute(SET_REMAINING_SQL, _to_query_arrays(rows.remaining))
         if rows.expired:
-            connection.execute(SET_EXPIRED, _columns(rows.expired))
-        return rows.late
+            connection.execute(SET_EXPIRED_SQL, _to_query_arrays(rows.expired))
+        return rows.late_entries
 
-    def _away(self, error: psycopg.Error) -> SinkAway:
-        if is_lost(error):
-            return SinkAway(f"PostgreSQL is unavailable: {first_line(error)}")
+    def _translate_error(self, error: psycopg.Error) -> SinkUnavailable:
+        if is_connection_lost(error):
+            return SinkUnavailable(f"PostgreSQL is unavailable: {first_line(error)}")
         if isinstance(error, psycopg.errors.UntranslatableCharacter):
             message = f"the relay is blocked by text that the database's encoding cannot store: {first_line(error)}"
-            return SinkAway(f"{message}: use a database created WITH ENCODING 'UTF8'")
-        return SinkAway(f"PostgreSQL rejected a statement in schema {self._schema}: {first_line(error)}")
+            return SinkUnavailable(f"{message}: use a database created WITH ENCODING 'UTF8'")
+        return SinkUnavailable(f"PostgreSQL rejected a statement in schema {self._schema}: {first_line(error)}")
 
 
-def target_of(url: str) -> dict[str, Any]:
+def parse_connection_url(url: str) -> dict[str, Any]:
     """Return the connection parameters for a URL, including the relay's defaults.
 
     Raises `EngineStopped` if the URL is malformed.
@@ -473,7 +492,7 @@ def target_of(url: str) -> dict[str, Any]:
     except psycopg.ProgrammingError as error:
         reason = QUOTED_INPUT.sub(f'"{HIDDEN}"', first_line(error))
         raise EngineStopped(ExitCode.USAGE, f"{reason}: write postgresql://USER@HOST/DATABASE") from None
-    return {**PATIENCE, **{name: value for name, value in parameters.items() if value is not None}}
+    return {**CONNECTION_DEFAULTS, **{name: value for name, value in parameters.items() if value is not None}}
 
 
 def connect(target: Mapping[str, Any]) -> "psycopg.Connection[Any]":
@@ -483,7 +502,7 @@ def connect(target: Mapping[str, Any]) -> "psycopg.Connection[Any]":
         connection = psycopg.connect(**target, autocommit=True, prepare_threshold=None)
     except psycopg.Error as error:
         reason = MISPLACED_PASSWORD if _may_have_misplaced_password(target) else first_line(error)
-        raise SinkAway(f"cannot connect to PostgreSQL: {reason}") from None
+        raise SinkUnavailable(f"cannot connect to PostgreSQL: {reason}") from None
     connection.adapters.register_dumper(IdBytes, IdDumper)
     return connection
 
@@ -493,7 +512,7 @@ def _may_have_misplaced_password(target: Mapping[str, Any]) -> bool:
     return any("@" in str(target.get(field, "")) for field in ("host", "port", "dbname"))
 
 
-def is_lost(error: psycopg.Error) -> bool:
+def is_connection_lost(error: psycopg.Error) -> bool:
     """Return whether the error means a lost connection or a server shutdown, rather than a rejected statement."""
     shutdown_errors = (psycopg.errors.AdminShutdown, psycopg.errors.CrashShutdown, psycopg.errors.CannotConnectNow)
     return isinstance(error, shutdown_errors) or (
@@ -501,7 +520,7 @@ def is_lost(error: psycopg.Error) -> bool:
     )
 
 
-def rows_named(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> Rows:
+def load_referenced_rows(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> TableChanges:
     """Load the stored rows of the accounts and reservations that `events` refer to."""
     account_ids: set[bytes] = set()
     reservation_ids: set[bytes] = set()
@@ -515,23 +534,23 @@ def rows_named(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -
     with connection.cursor(binary=True) as cursor:
         columns = "id, group_number, debit_account, remaining"
         query = f"SELECT {columns} FROM transfers WHERE id = ANY(%b) AND remaining IS NOT NULL"
-        cursor.execute(query, [as_ids(reservation_ids)])
-        rows = Rows(accounts_in(connection, account_ids), {})
+        cursor.execute(query, [to_id_parameters(reservation_ids)])
+        rows = TableChanges(load_accounts(connection, account_ids), {})
         for id, group, payer, remaining in cursor:
-            rows.remaining[Reservation(id.bytes, group)] = int(remaining)
+            rows.remaining[ReservationKey(id.bytes, group)] = int(remaining)
             rows.payers.setdefault(id.bytes, {})[group] = payer.bytes
         return rows
 
 
-def accounts_in(connection: "psycopg.Connection[Any]", ids: Iterable[bytes]) -> dict[bytes, Held]:
+def load_accounts(connection: "psycopg.Connection[Any]", ids: Iterable[bytes]) -> dict[bytes, AccountRow]:
     """Load the stored accounts with the given ids. Ids without a row are omitted."""
     with connection.cursor(binary=True) as cursor:
-        columns = sql.SQL(", ").join(map(sql.Identifier, (*ACCOUNTS, *ASKED)))
-        cursor.execute(sql.SQL("SELECT {} FROM accounts WHERE id = ANY(%b)").format(columns), [as_ids(ids)])
-        return {id.bytes: _held(*values) for id, *values in cursor}
+        columns = sql.SQL(", ").join(map(sql.Identifier, (*ACCOUNT_COLUMNS, *METADATA_COLUMNS)))
+        cursor.execute(sql.SQL("SELECT {} FROM accounts WHERE id = ANY(%b)").format(columns), [to_id_parameters(ids)])
+        return {id.bytes: _parse_account_row(*values) for id, *values in cursor}
 
 
-def _held(
+def _parse_account_row(
     ledger: int,
     code: int,
     flags: list[str],
@@ -539,18 +558,20 @@ def _held(
     reference: Any,
     version: int,
     created_at: Any,
-    *rest: Any,
-) -> Held:
+    *other_columns: Any,
+) -> AccountRow:
     bits = AccountFlag.NONE
     for name in flags:
         bits |= AccountFlag[name]
     reference = None if reference is None else IdBytes(reference.bytes)
-    other_fields: tuple[Any, ...] = (*map(int, rest[:5]), *rest[5:8], rest[8:])
+    other_fields: tuple[Any, ...] = (*map(int, other_columns[:5]), *other_columns[5:8], other_columns[8:])
     leading_fields = ledger, code, bits, int(overdraft_limit), reference, version, created_at
-    return Held(*leading_fields, *other_fields)
+    return AccountRow(*leading_fields, *other_fields)
 
 
-def _copy(connection: "psycopg.Connection[Any]", table: str, columns: Mapping[str, str], rows: Iterable[Any]) -> None:
+def _copy_rows(
+    connection: "psycopg.Connection[Any]", table: str, columns: Mapping[str, str], rows: Iterable[Any]
+) -> None:
     column_list = sql.SQL(", ").join(map(sql.Identifier, columns))
     statement = sql.SQL("COPY {} ({}) FROM STDIN (FORMAT BINARY)").format(sql.Identifier(table), column_list)
     with connection.cursor() as cursor, cursor.copy(statement) as copy:
@@ -559,33 +580,35 @@ def _copy(connection: "psycopg.Connection[Any]", table: str, columns: Mapping[st
             copy.write_row(row)
 
 
-def _put_accounts(connection: "psycopg.Connection[Any]", accounts: Mapping[bytes, Held]) -> None:
+def _upsert_accounts(connection: "psycopg.Connection[Any]", accounts: Mapping[bytes, AccountRow]) -> None:
     """Insert or update the rows of the given accounts."""
-    columns = list(ACCOUNTS)
+    columns = list(ACCOUNT_COLUMNS)
     values = [
         sql.SQL("string_to_array(flags, ',')") if column == "flags" else sql.Identifier(column) for column in columns
     ]
-    arrays = [sql.SQL("%b::text[]" if column == "flags" else f"%b::{kind}[]") for column, kind in ACCOUNTS.items()]
+    arrays = [
+        sql.SQL("%b::text[]" if column == "flags" else f"%b::{kind}[]") for column, kind in ACCOUNT_COLUMNS.items()
+    ]
     identifiers = list(map(sql.Identifier, columns))
     assignments = [sql.SQL("{0} = excluded.{0}").format(column) for column in identifiers[1:]]
     comma = sql.SQL(", ")
     statement = sql.SQL(
         "INSERT INTO accounts ({0}) SELECT {1} FROM unnest({2}) AS new({0}) ON CONFLICT (id) DO UPDATE SET {3}"
     ).format(*[comma.join(parts) for parts in (identifiers, values, arrays, assignments)])
-    rows = [account.row(IdBytes(id)) for id, account in accounts.items()]
+    rows = [account.to_row(IdBytes(id)) for id, account in accounts.items()]
     connection.execute(statement, [list(column) for column in zip(*rows, strict=True)])
 
 
-def _columns(found: Mapping[Reservation, Any]) -> list[list[Any]]:
+def _to_query_arrays(values: Mapping[ReservationKey, Any]) -> list[list[Any]]:
     """Return the ids, groups and values of the reservations as three parallel arrays for `unnest`."""
     return [
-        [IdBytes(reservation.id) for reservation in found],
-        [reservation.group for reservation in found],
-        list(found.values()),
+        [IdBytes(reservation.id) for reservation in values],
+        [reservation.group for reservation in values],
+        list(values.values()),
     ]
 
 
-def as_ids(ids: Iterable[bytes]) -> list[IdBytes]:
+def to_id_parameters(ids: Iterable[bytes]) -> list[IdBytes]:
     """Convert ids to query parameters, omitting the all-zero id."""
     return [IdBytes(id) for id in ids if id != NO_ID]
 

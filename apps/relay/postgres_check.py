@@ -19,21 +19,21 @@ from psycopg import sql
 from psycopg.adapt import Loader
 from psycopg.pq import Format
 
-from apps.common.event_stream import until
+from apps.common.event_stream import read_batches_until
 from apps.relay.postgres import (
-    Held,
-    Rows,
-    accounts_in,
-    as_ids,
+    AccountRow,
+    TableChanges,
     connect,
     first_line,
-    is_lost,
-    rows_named,
-    target_of,
+    is_connection_lost,
+    load_accounts,
+    load_referenced_rows,
+    parse_connection_url,
+    to_id_parameters,
 )
-from apps.relay.postgres_tables import ASKED, TRANSFERS
-from apps.relay.rows import TRANSFER_KINDS, asked_of, moment, transfer_row
-from apps.relay.runner import SinkAway, end_of, require_same_history
+from apps.relay.postgres_tables import METADATA_COLUMNS, TRANSFER_COLUMN_TYPES
+from apps.relay.rows import TRANSFER_KINDS, build_transfer_row, get_name_and_limits, to_datetime
+from apps.relay.runner import SinkUnavailable, fetch_end_positions, require_same_history
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, AccountState, Client, Event, EventBatch, EventKind, IdBytes
 from postingengine.events import Place, places_of
@@ -41,17 +41,17 @@ from postingengine.events import Place, places_of
 # Each transfer row is compared with its event, up to the copy's cursor. Entries derive from transfers, and their
 # numbers and running balances derive from earlier entries, so SQL queries verify those inside the database.
 
-SHOWN_MAX: Final = 20
+REPORTED_MISMATCHES_MAX: Final = 20
 MISSING: Final = "missing"
-THERE: Final = "there"
-COLUMNS: Final = tuple(name for name in TRANSFERS if name != "remaining")
+PRESENT: Final = "there"
+COMPARED_COLUMNS: Final = tuple(name for name in TRANSFER_COLUMN_TYPES if name != "remaining")
 """The transfer columns that are compared row by row.
 
 The remaining amounts of reservations are compared as totals per account.
 """
-FOR_EVER: Final = ("reference", "reference_text", "description", "created_at")
-GROUP, PAYER = COLUMNS.index("group_number"), COLUMNS.index("debit_account")
-ENTRIES_AMISS: Final = """
+IMMUTABLE_ACCOUNT_FIELDS: Final = ("reference", "reference_text", "description", "created_at")
+GROUP_INDEX, DEBIT_ACCOUNT_INDEX = COMPARED_COLUMNS.index("group_number"), COMPARED_COLUMNS.index("debit_account")
+ENTRY_MISMATCHES_SQL: Final = """
     WITH reused AS (
         SELECT id FROM transfers GROUP BY id HAVING count(*) > 1
     ), moved AS (
@@ -76,7 +76,7 @@ ENTRIES_AMISS: Final = """
         (entered.account, counter_account, entered.amount, entered."timestamp", entered.effective_at)
 """
 """Finds entries that are missing, have no transfer, or differ from their transfer in account, amount or time."""
-LINES_AMISS: Final = """
+SEQUENCE_MISMATCHES_SQL: Final = """
     WITH lines AS (
         SELECT account, number, running_balance, timestamp_ns,
             CASE side WHEN 'CREDIT' THEN amount ELSE -amount END AS amount,
@@ -96,7 +96,7 @@ LINES_AMISS: Final = """
         OR timestamp_ns IS NULL
 """
 """Finds entries whose number, running balance or time does not follow from the account's previous entry."""
-SUMS_AMISS: Final = """
+TOTAL_MISMATCHES_SQL: Final = """
     WITH counted AS (SELECT account, count(*) AS entries FROM entries GROUP BY account),
     held AS (
         SELECT account, sum(debits) AS debits, sum(credits) AS credits FROM (
@@ -113,12 +113,12 @@ SUMS_AMISS: Final = """
 """Finds accounts whose entry count or reserved totals disagree with the `entries` and `transfers` tables."""
 
 
-COUNTS: Final = """
+COUNT_TRANSFERS_SQL: Final = """
     SELECT count(*) FILTER (WHERE "timestamp" >= %s), count(*) FILTER (WHERE expired_at >= %s) FROM transfers
 """
 
 
-class RowAmiss(NamedTuple):
+class RowMismatch(NamedTuple):
     """A value in the PostgreSQL copy that differs from the value expected from the engine's events."""
 
     transfer: IdBytes
@@ -128,13 +128,13 @@ class RowAmiss(NamedTuple):
     engine: str
 
 
-class RowsCompared(NamedTuple):
+class RowComparisonResult(NamedTuple):
     """The result of comparing the copy's rows with the engine's events."""
 
     transfers: int
     """Number of transfers that the engine reported."""
-    amiss: int
-    shown: list[RowAmiss]
+    mismatch_count: int
+    mismatches: list[RowMismatch]
     """The first mismatches, at most `REPORTED_MISMATCHES_MAX`."""
 
 
@@ -153,8 +153,8 @@ def compare_rows(
     connection: "psycopg.Connection[Any]",
     places: Mapping[int, Place],
     since_ns: int = 0,
-    patience_s: float = math.inf,
-) -> RowsCompared:
+    timeout_s: float = math.inf,
+) -> RowComparisonResult:
     """Compare the rows visible in the current transaction with the engine's events up to `places`.
 
     Transfers booked before `since_ns` are not compared with their events. Raises `EngineStopped` if the relay still has
@@ -165,95 +165,100 @@ def compare_rows(
         message = f"the entries of {late_accounts} accounts are still waiting to be reordered"
         raise EngineStopped(ExitCode.REFUSED, f"{message}: compare again once the relay has caught up")
     transfer_count = mismatch_count = expired_count = 0
-    reported = list[RowAmiss]()
+    reported = list[RowMismatch]()
     end = {group: place.position for group, place in places.items()}
     kinds = [*TRANSFER_KINDS, EventKind.EXPIRE, EventKind.CREATE_ACCOUNT]
-    with closing(client.event_batches(since_ns, kinds=kinds, wait_s=patience_s)) as batches:
-        for batch in until(batches, end, patience_s, "the comparison is incomplete"):
+    with closing(client.event_batches(since_ns, kinds=kinds, wait_s=timeout_s)) as batches:
+        for batch in read_batches_until(batches, end, timeout_s, "the comparison is incomplete"):
             relayed = [event for event in batch if event.position < end.get(batch.group, 0)]
             events = [event for event in relayed if event.kind is not EventKind.CREATE_ACCOUNT]
             created = [event for event in relayed if event.kind is EventKind.CREATE_ACCOUNT]
             transfers = [event for event in events if event.kind is not EventKind.EXPIRE]
-            for mismatch in (*_differing(connection, events), *_made_otherwise(connection, created)):
+            for mismatch in (
+                *_find_transfer_mismatches(connection, events),
+                *_find_creation_mismatches(connection, created),
+            ):
                 mismatch_count += 1
-                reported += [mismatch] if len(reported) < SHOWN_MAX else []
+                reported += [mismatch] if len(reported) < REPORTED_MISMATCHES_MAX else []
             transfer_count, expired_count = (
                 transfer_count + len(transfers),
                 expired_count + len(events) - len(transfers),
             )
-    (counts,) = connection.execute(COUNTS, [moment(since_ns or 1)] * 2).fetchall()
+    (counts,) = connection.execute(COUNT_TRANSFERS_SQL, [to_datetime(since_ns or 1)] * 2).fetchall()
     for label, count, expected in zip(
         ("transfers", "expired reservations"), counts, (transfer_count, expired_count), strict=True
     ):
         if count > expected:
             mismatch_count += count - expected
-            reported.append(RowAmiss(IdBytes(bytes(16)), label, str(count), str(expected)))
-    for query in (ENTRIES_AMISS, LINES_AMISS, SUMS_AMISS):
+            reported.append(RowMismatch(IdBytes(bytes(16)), label, str(count), str(expected)))
+    for query in (ENTRY_MISMATCHES_SQL, SEQUENCE_MISMATCHES_SQL, TOTAL_MISMATCHES_SQL):
         mismatches = connection.execute(
-            f"SELECT count(*) OVER (), * FROM ({query}) AS amiss LIMIT {SHOWN_MAX}"
+            f"SELECT count(*) OVER (), * FROM ({query}) AS amiss LIMIT {REPORTED_MISMATCHES_MAX}"
         ).fetchall()
         mismatch_count += mismatches[0][0] if mismatches else 0
-        reported += [RowAmiss(IdBytes(id.bytes), *texts) for _, id, *texts in mismatches]
-    return RowsCompared(transfer_count, mismatch_count, reported[:SHOWN_MAX])
+        reported += [RowMismatch(IdBytes(id.bytes), *texts) for _, id, *texts in mismatches]
+    return RowComparisonResult(transfer_count, mismatch_count, reported[:REPORTED_MISMATCHES_MAX])
 
 
-def _differing(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> Iterable[RowAmiss]:
+def _find_transfer_mismatches(connection: "psycopg.Connection[Any]", events: Iterable[Event]) -> Iterable[RowMismatch]:
     """Yield the mismatches between transfer or expiry events and their rows in `transfers`."""
     ids = {event.id for event in events}
     with connection.cursor(binary=True) as cursor:
         cursor.adapters.register_loader("uuid", IdLoader)
-        columns = sql.SQL(", ").join(map(sql.Identifier, (*COLUMNS, "expired_at")))
-        cursor.execute(sql.SQL("SELECT {} FROM transfers WHERE id = ANY(%b)").format(columns), [as_ids(ids)])
+        columns = sql.SQL(", ").join(map(sql.Identifier, (*COMPARED_COLUMNS, "expired_at")))
+        cursor.execute(sql.SQL("SELECT {} FROM transfers WHERE id = ANY(%b)").format(columns), [to_id_parameters(ids)])
         rows: dict[bytes, list[tuple[Any, ...]]] = {}
         for row in cursor:
             rows.setdefault(row[0], []).append(row)
     for event in events:
-        row = _row_of(event, rows.get(event.id, []))
-        expected: tuple[Any, ...] = transfer_row(event)
+        row = _select_matching_row(event, rows.get(event.id, []))
+        expected: tuple[Any, ...] = build_transfer_row(event)
         if row is not None and event.kind is EventKind.EXPIRE:
-            row, expected = row[-1:], (moment(event.timestamp),)
+            row, expected = row[-1:], (to_datetime(event.timestamp),)
         if row is None:
-            yield RowAmiss(event.id, "transfer", MISSING, THERE)
+            yield RowMismatch(event.id, "transfer", MISSING, PRESENT)
         elif row[: len(expected)] != expected:
-            names = COLUMNS if len(expected) > 1 else ("expired_at",)
+            names = COMPARED_COLUMNS if len(expected) > 1 else ("expired_at",)
             index = next(
                 index for index, (copied, reported) in enumerate(zip(row, expected, strict=False)) if copied != reported
             )
-            yield RowAmiss(event.id, names[index].replace("_", " "), str(row[index]), str(expected[index]))
+            yield RowMismatch(event.id, names[index].replace("_", " "), str(row[index]), str(expected[index]))
 
 
-def _made_otherwise(connection: "psycopg.Connection[Any]", created: list[Event]) -> Iterable[RowAmiss]:
+def _find_creation_mismatches(connection: "psycopg.Connection[Any]", created: list[Event]) -> Iterable[RowMismatch]:
     """Yield the mismatches in the immutable fields of accounts. The balance comparison reports missing accounts."""
     copied, expected_rows = (
-        accounts_in(connection, (creation.id for creation in created)) if created else {},
-        Rows({}, {}),
+        load_accounts(connection, (creation.id for creation in created)) if created else {},
+        TableChanges({}, {}),
     )
     for event in created:
-        expected_rows.take(event)
-        for name in FOR_EVER if event.id in copied else ():
+        expected_rows.apply_event(event)
+        for name in IMMUTABLE_ACCOUNT_FIELDS if event.id in copied else ():
             actual, expected = getattr(copied[event.id], name), getattr(expected_rows.accounts[event.id], name)
             if actual != expected:
-                yield RowAmiss(event.id, name.replace("_", " "), str(actual), str(expected))
+                yield RowMismatch(event.id, name.replace("_", " "), str(actual), str(expected))
 
 
-def _row_of(event: Event, rows: Iterable[tuple[Any, ...]]) -> tuple[Any, ...] | None:
+def _select_matching_row(event: Event, rows: Iterable[tuple[Any, ...]]) -> tuple[Any, ...] | None:
     """Return the row that best matches an event, among the rows with its id.
 
     An id has several rows if callers reused it in two groups. The debit account is the fallback, because after
     resharding a different group may report a reservation's expiry.
     """
-    return max(rows, key=lambda row: (row[GROUP] == event.group, row[PAYER] == event.debit), default=None)
+    return max(
+        rows, key=lambda row: (row[GROUP_INDEX] == event.group, row[DEBIT_ACCOUNT_INDEX] == event.debit), default=None
+    )
 
 
-NOTHING: Final = "nothing was compared"
+NOTHING_COMPARED_MESSAGE: Final = "nothing was compared"
 PAGE_ACCOUNTS: Final = 8190
-SUSPECTS_MAX: Final = 100_000
+DIFFERING_ACCOUNTS_MAX: Final = 100_000
 """If more accounts than this differ in the first pass, the copy is too far behind to compare in reasonable time."""
-OWN_FLAGS: Final = AccountFlag.TRANSIT | AccountFlag.BUCKET | AccountFlag.SHARE
+INTERNAL_FLAGS: Final = AccountFlag.TRANSIT | AccountFlag.BUCKET | AccountFlag.SHARE
 """Flags that the engine sets internally. They are not compared, because events do not report them."""
 
 
-class Shown(NamedTuple):
+class ComparedAccount(NamedTuple):
     """The account fields that are compared between the copy and the engine, with amounts in minor units."""
 
     ledger: int
@@ -268,42 +273,42 @@ class Shown(NamedTuple):
     """The name and velocity limits as text, or None if the relay has not looked them up yet."""
 
 
-def is_same(copy: Shown | None, engine: Shown | None) -> bool:
+def is_same_account(copy: ComparedAccount | None, engine: ComparedAccount | None) -> bool:
     """Return whether an account matches on both sides, ignoring metadata that the relay has not looked up yet."""
     if copy is not None and engine is not None and copy.name_and_limits is None:
         return copy[:-1] == engine[:-1]
     return copy == engine
 
 
-class Difference(NamedTuple):
+class AccountDifference(NamedTuple):
     """An account that differs between the PostgreSQL copy and the engine."""
 
     account: IdBytes
-    copy: Shown | None
+    copy: ComparedAccount | None
     """The account in the copy, or None if it is missing there."""
-    engine: Shown | None
+    engine: ComparedAccount | None
 
 
-class Compared(NamedTuple):
+class CopyComparisonResult(NamedTuple):
     """The result of comparing the PostgreSQL copy with the engine."""
 
     accounts: int
     """Number of accounts in the engine."""
     as_of: int
     """Booking time of the copy's last event, in nanoseconds since the Unix epoch."""
-    differences: list[Difference]
-    moving: list[IdBytes]
+    differences: list[AccountDifference]
+    changing_accounts: list[IdBytes]
     """Accounts that could not be compared, because they changed during every attempt."""
-    rows: RowsCompared
+    rows: RowComparisonResult
 
 
-def compare(client: Client, url: str, schema: str, patience_s: float, since_ns: int = 0) -> Compared:
+def compare_copy(client: Client, url: str, schema: str, timeout_s: float, since_ns: int = 0) -> CopyComparisonResult:
     """Compare the copy in `schema` with the engine: all accounts, and the transfers booked since `since_ns`.
 
     Raises `EngineStopped` if the comparison cannot be completed, and `Fault` if the engine does not respond.
     """
     try:
-        with closing(connect(target_of(url))) as connection:
+        with closing(connect(parse_connection_url(url))) as connection:
             # A pooler may pass the connection on, with its prepared statements.
             connection.prepare_threshold = None
             connection.execute("BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY")
@@ -313,54 +318,59 @@ def compare(client: Client, url: str, schema: str, patience_s: float, since_ns: 
                 raise EngineStopped(
                     ExitCode.REFUSED, f"no events have been relayed to schema {schema} yet: run the relay first"
                 )
-            return _Comparison(client, connection, cursor).run(patience_s, since_ns)
-    except SinkAway as unavailable:
-        raise EngineStopped(ExitCode.UNREACHABLE, f"{NOTHING}: {unavailable}") from unavailable
+            return _CopyComparison(client, connection, cursor).run(timeout_s, since_ns)
+    except SinkUnavailable as unavailable:
+        raise EngineStopped(ExitCode.UNREACHABLE, f"{NOTHING_COMPARED_MESSAGE}: {unavailable}") from unavailable
     except psycopg.Error as error:
-        if is_lost(error):
+        if is_connection_lost(error):
             message = f"the comparison is incomplete: the connection to PostgreSQL was lost: {first_line(error)}"
             raise EngineStopped(ExitCode.UNREACHABLE, message) from error
         message = f"schema {schema} does not have the tables that this version of the relay writes: {first_line(error)}"
         raise EngineStopped(ExitCode.REFUSED, message) from error
 
 
-class _Comparison:
+class _CopyComparison:
     """One comparison run, which brings the copy's rows up to date in memory by applying the events after its cursor."""
 
     def __init__(self, client: Client, connection: "psycopg.Connection[Any]", cursor: str) -> None:
         self._client, self._connection, self._cursor = client, connection, cursor
-        self._rows = Rows({}, {})
-        self._accounts = 0
+        self._rows = TableChanges({}, {})
+        self._account_count = 0
 
-    def run(self, patience_s: float, since_ns: int) -> Compared:
-        require_same_history(self._client, self._cursor, patience_s, NOTHING)
-        deadline_s, differences = monotonic() + patience_s, list[Difference]()
-        suspects = self._suspects()
-        self._rows.accounts |= accounts_in(self._connection, suspects)
-        with closing(self._client.event_batches(self._cursor, wait_s=patience_s)) as batches:
+    def run(self, timeout_s: float, since_ns: int) -> CopyComparisonResult:
+        require_same_history(self._client, self._cursor, timeout_s, NOTHING_COMPARED_MESSAGE)
+        deadline_s, differences = monotonic() + timeout_s, list[AccountDifference]()
+        suspects = self._find_differing_accounts()
+        self._rows.accounts |= load_accounts(self._connection, suspects)
+        with closing(self._client.event_batches(self._cursor, wait_s=timeout_s)) as batches:
             positions = dict[int, int]()
             while suspects:
-                touched = self._go_on(batches, positions, self._end(patience_s))
+                touched = self._apply_events_until(batches, positions, self._fetch_end_positions(timeout_s))
                 differences += [
-                    Difference(IdBytes(account), self._copied(account), engine)
+                    AccountDifference(IdBytes(account), self._get_copied_account(account), engine)
                     for account, engine in suspects.items()
                     if account not in touched
                 ]
-                refreshed = self._asked(suspects.keys() & touched)
+                refreshed = self._fetch_engine_accounts(suspects.keys() & touched)
                 suspects = {
                     account: engine
                     for account, engine in refreshed.items()
-                    if not is_same(self._copied(account), engine)
+                    if not is_same_account(self._get_copied_account(account), engine)
                 }
                 if monotonic() > deadline_s:
                     break
-        rows = compare_rows(self._client, self._connection, places_of(self._cursor), since_ns, patience_s)
-        ledgers = [*self._ledgers_amiss()]
-        rows = rows._replace(amiss=rows.amiss + len(ledgers), shown=[*ledgers, *rows.shown][:SHOWN_MAX])
+        rows = compare_rows(self._client, self._connection, places_of(self._cursor), since_ns, timeout_s)
+        ledgers = [*self._find_ledger_mismatches()]
+        rows = rows._replace(
+            mismatch_count=rows.mismatch_count + len(ledgers),
+            mismatches=[*ledgers, *rows.mismatches][:REPORTED_MISMATCHES_MAX],
+        )
         as_of = max((place.time for place in places_of(self._cursor).values()), default=0)
-        return Compared(self._accounts, as_of, sorted(differences), sorted(map(IdBytes, suspects)), rows)
+        return CopyComparisonResult(
+            self._account_count, as_of, sorted(differences), sorted(map(IdBytes, suspects)), rows
+        )
 
-    def _ledgers_amiss(self) -> Iterator[RowAmiss]:
+    def _find_ledger_mismatches(self) -> Iterator[RowMismatch]:
         """Yield the ledgers that differ from the engine's.
 
         They matter because the views use the scale to compute major units.
@@ -368,89 +378,102 @@ class _Comparison:
         ledgers = self._client.ledgers()
         for copied in self._connection.execute("SELECT ledger, code, scale FROM ledgers"):
             if copied != (expected := tuple(ledgers.get(copied[0], ()))):
-                yield RowAmiss(IdBytes(bytes(16)), "ledger", str(copied), str(expected) if expected else MISSING)
+                yield RowMismatch(IdBytes(bytes(16)), "ledger", str(copied), str(expected) if expected else MISSING)
 
-    def _suspects(self) -> dict[bytes, Shown | None]:
+    def _find_differing_accounts(self) -> dict[bytes, ComparedAccount | None]:
         """Return the engine's state of each account that differs from its stored row, or None if only the copy has the
         account.
         """
-        accounts, suspects, copied_count = self._client.find_accounts(with_kept=True), dict[bytes, Shown | None](), 0
+        accounts, suspects, copied_count = (
+            self._client.find_accounts(with_kept=True),
+            dict[bytes, ComparedAccount | None](),
+            0,
+        )
         while page := list(islice(accounts, PAGE_ACCOUNTS)):
-            rows = accounts_in(self._connection, (state.id for state in page))
-            self._accounts, copied_count = self._accounts + len(page), copied_count + len(rows)
-            engine_accounts = {bytes(state.id): _of_engine(state) for state in page}
+            rows = load_accounts(self._connection, (state.id for state in page))
+            self._account_count, copied_count = self._account_count + len(page), copied_count + len(rows)
+            engine_accounts = {bytes(state.id): _summarize_engine_account(state) for state in page}
             suspects |= {
                 account: engine
                 for account, engine in engine_accounts.items()
-                if not is_same(_of_row(rows.get(account)), engine)
+                if not is_same_account(_summarize_account_row(rows.get(account)), engine)
             }
-            if len(suspects) > SUSPECTS_MAX:
-                message = f"more than {SUSPECTS_MAX} accounts have changed since the copy's last event"
+            if len(suspects) > DIFFERING_ACCOUNTS_MAX:
+                message = f"more than {DIFFERING_ACCOUNTS_MAX} accounts have changed since the copy's last event"
                 raise EngineStopped(ExitCode.REFUSED, f"{message}: compare them once the relay has caught up")
         (count,) = self._connection.execute("SELECT count(*) FROM accounts").fetchone() or (0,)
         if count > copied_count:
             ids = (IdBytes(id.bytes) for (id,) in self._connection.execute("SELECT id FROM accounts"))
             while id_page := list(islice(ids, PAGE_ACCOUNTS)):
-                suspects |= {account: engine for account, engine in self._asked(id_page).items() if engine is None}
+                suspects |= {
+                    account: engine
+                    for account, engine in self._fetch_engine_accounts(id_page).items()
+                    if engine is None
+                }
         return suspects
 
-    def _end(self, patience_s: float) -> dict[int, int]:
+    def _fetch_end_positions(self, timeout_s: float) -> dict[int, int]:
         """Return each group's current position. Raises `EngineStopped` if the copy's cursor is missing a group."""
-        end = end_of(self._client, patience_s, NOTHING)
+        end = fetch_end_positions(self._client, timeout_s, NOTHING_COMPARED_MESSAGE)
         added = end.keys() - places_of(self._cursor).keys()
         if added:
             message = f"the copy has no events from the new group {min(added)}"
             raise EngineStopped(ExitCode.REFUSED, f"{message}: run the relay, then compare again")
         return end
 
-    def _go_on(self, batches: Iterator[EventBatch], positions: dict[int, int], end: Mapping[int, int]) -> set[bytes]:
+    def _apply_events_until(
+        self, batches: Iterator[EventBatch], positions: dict[int, int], end: Mapping[int, int]
+    ) -> set[bytes]:
         """Apply the events up to `end` to the in-memory rows, and return the accounts that they refer to."""
         touched = set[bytes]()
         while any(positions.get(group, -1) < end_position for group, end_position in end.items()):
             batch = next(batches)
             positions |= {group: place.position for group, place in batch.places.items()}
             events = list(batch)
-            self._rows.know(rows_named(self._connection, events))
+            self._rows.add_missing(load_referenced_rows(self._connection, events))
             for event in events:
-                self._rows.take(event)
-                touched |= _named_in(event)
+                self._rows.apply_event(event)
+                touched |= _get_event_accounts(event)
             self._rows.transfers.clear()
             self._rows.entries.clear()
-            self._rows.late.clear()
+            self._rows.late_entries.clear()
         return touched
 
-    def _asked(self, ids: Iterable[bytes]) -> dict[bytes, Shown | None]:
+    def _fetch_engine_accounts(self, ids: Iterable[bytes]) -> dict[bytes, ComparedAccount | None]:
         """Fetch the current state of accounts from the engine, with None for an unknown account."""
-        remaining_ids, summaries = iter(ids), dict[bytes, Shown | None]()
+        remaining_ids, summaries = iter(ids), dict[bytes, ComparedAccount | None]()
         while page := list(islice(remaining_ids, PAGE_ACCOUNTS)):
             states = self._client.accounts(page)
             summaries |= {
-                id: None if state is None else _of_engine(state) for id, state in zip(page, states, strict=True)
+                id: None if state is None else _summarize_engine_account(state)
+                for id, state in zip(page, states, strict=True)
             }
         return summaries
 
-    def _copied(self, account: bytes) -> Shown | None:
-        return _of_row(self._rows.accounts.get(account))
+    def _get_copied_account(self, account: bytes) -> ComparedAccount | None:
+        return _summarize_account_row(self._rows.accounts.get(account))
 
 
-def _named_in(event: Event) -> set[bytes]:
+def _get_event_accounts(event: Event) -> set[bytes]:
     if event.kind is EventKind.CREATE_ACCOUNT:
         return {event.id}
     return {event.debit, event.credit}
 
 
-def _of_engine(state: AccountState) -> Shown:
-    settings = state.ledger, state.code, state.flags & ~OWN_FLAGS, state.overdraft_limit
-    return Shown(*settings, *state.balance[:4], _said(asked_of(state)))
+def _summarize_engine_account(state: AccountState) -> ComparedAccount:
+    settings = state.ledger, state.code, state.flags & ~INTERNAL_FLAGS, state.overdraft_limit
+    return ComparedAccount(*settings, *state.balance[:4], _format_metadata(get_name_and_limits(state)))
 
 
-def _of_row(held: Held | None) -> Shown | None:
-    if held is None:
+def _summarize_account_row(row: AccountRow | None) -> ComparedAccount | None:
+    if row is None:
         return None
-    settings = held.ledger, held.code, held.flags & ~OWN_FLAGS, held.overdraft_limit
-    sums = held.debits_posted, held.credits_posted, held.debits_reserved, held.credits_reserved
-    return Shown(*settings, *sums, None if held.asked[0] is None else _said(held.asked))
+    settings = row.ledger, row.code, row.flags & ~INTERNAL_FLAGS, row.overdraft_limit
+    sums = row.debits_posted, row.credits_posted, row.debits_reserved, row.credits_reserved
+    return ComparedAccount(*settings, *sums, None if row.metadata[0] is None else _format_metadata(row.metadata))
 
 
-def _said(asked: Iterable[object]) -> str:
-    return ", ".join(f"{column} {value}" for column, value in zip(ASKED, asked, strict=True) if value not in (None, ""))
+def _format_metadata(metadata: Iterable[object]) -> str:
+    return ", ".join(
+        f"{column} {value}" for column, value in zip(METADATA_COLUMNS, metadata, strict=True) if value not in (None, "")
+    )

@@ -6,10 +6,10 @@ import psycopg
 from psycopg import sql
 
 from apps.relay.rows import LIMIT_COLUMNS
-from apps.relay.runner import SinkAway
+from apps.relay.runner import SinkUnavailable
 from postingengine import AMOUNT_ALL
 
-_MOVEMENTS: Final = """
+_MOVEMENTS_VIEW_SQL: Final = """
     SELECT entries.account, coalesce(nullif(own.name, ''), own.description) AS name,
         (entries.effective_at AT TIME ZONE 'UTC')::date AS day,
         CASE side WHEN 'CREDIT' THEN entries.amount ELSE -entries.amount END * unit AS amount,
@@ -25,7 +25,7 @@ _MOVEMENTS: Final = """
             AND entries.account IN (debit_account, credit_account),
         LATERAL (SELECT ('1e-' || scale)::numeric AS unit) AS units
 """
-_BUSINESS_DAY: Final = """,
+_BUSINESS_DAY_COLUMN_SQL: Final = """,
     (SELECT day FROM closed_days WHERE until_ns >= timestamp_ns ORDER BY until_ns LIMIT 1) AS business_day
 """
 MIGRATIONS: Final = (
@@ -199,7 +199,7 @@ MIGRATIONS: Final = (
             COMMENT ON VIEW balances IS 'accounts in whole units; reserved: held to come in, less held to go out';
         END IF;
         IF to_regclass('movements') IS NULL THEN
-            CREATE VIEW movements AS {_MOVEMENTS.format(more="")};
+            CREATE VIEW movements AS {_MOVEMENTS_VIEW_SQL.format(more="")};
             COMMENT ON VIEW movements IS 'entries in whole units, what goes out below zero; day: the business day';
         END IF;
     END $$;
@@ -209,7 +209,7 @@ MIGRATIONS: Final = (
     COMMENT ON TABLE closed_days IS 'business days, each with its last nanosecond of booking';
     DO $$ BEGIN
         IF obj_description(to_regclass('movements'), 'pg_class') LIKE 'entries in whole units, %' THEN
-            CREATE OR REPLACE VIEW movements AS {_MOVEMENTS.format(more=_BUSINESS_DAY)};
+            CREATE OR REPLACE VIEW movements AS {_MOVEMENTS_VIEW_SQL.format(more=_BUSINESS_DAY_COLUMN_SQL)};
             COMMENT ON VIEW movements IS 'entries in whole units, what goes out below zero';
             COMMENT ON COLUMN movements.day IS 'the date of effective_at, UTC';
             COMMENT ON COLUMN movements.business_day IS 'whose report has it; null until that day is closed';
@@ -228,8 +228,8 @@ MIGRATIONS: Final = (
 )
 """The schema migrations: item N upgrades version N to N + 1. Never change an existing migration; append a new one."""
 
-LEDGERS: Final = {"ledger": "bigint", "code": "text", "scale": "integer"}
-ACCOUNTS: Final = {
+LEDGER_COLUMNS: Final = {"ledger": "bigint", "code": "text", "scale": "integer"}
+ACCOUNT_COLUMNS: Final = {
     "id": "uuid",
     "ledger": "bigint",
     "code": "integer",
@@ -247,9 +247,9 @@ ACCOUNTS: Final = {
     "description": "text",
     "last_entry_ns": "bigint",
 }
-ASKED: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
+METADATA_COLUMNS: Final = {"name": "text", **dict.fromkeys(LIMIT_COLUMNS, "numeric")}
 """Columns of `accounts` that the relay looks up in the engine after an account is created or updated."""
-TRANSFERS: Final = {
+TRANSFER_COLUMN_TYPES: Final = {
     "id": "uuid",
     "kind": "text",
     "debit_account": "uuid",
@@ -272,11 +272,11 @@ TRANSFERS: Final = {
     "description": "text",
     "remaining": "numeric",
 }
-REFUSALS: Final = {
+REFUSAL_COLUMN_TYPES: Final = {
     "outcome": "text",
-    **{name: kind for name, kind in TRANSFERS.items() if name not in ("amount", "remaining")},
+    **{name: kind for name, kind in TRANSFER_COLUMN_TYPES.items() if name not in ("amount", "remaining")},
 }
-ENTRIES: Final = {
+ENTRY_COLUMNS: Final = {
     "account": "uuid",
     "number": "bigint",
     "transfer_id": "uuid",
@@ -288,65 +288,67 @@ ENTRIES: Final = {
     "effective_at": "timestamptz",
     "timestamp_ns": "bigint",
 }
-WRITTEN: Final = {
+COLUMNS_BY_TABLE: Final = {
     "relay": {"version": "integer", "cursor": "text", "updated_at": "timestamptz", "untimed_until": "text"},
-    "ledgers": LEDGERS,
-    "accounts": ACCOUNTS | ASKED,
-    "transfers": {**TRANSFERS, "expired_at": "timestamptz"},
-    "entries": ENTRIES,
-    "refusals": REFUSALS,
+    "ledgers": LEDGER_COLUMNS,
+    "accounts": ACCOUNT_COLUMNS | METADATA_COLUMNS,
+    "transfers": {**TRANSFER_COLUMN_TYPES, "expired_at": "timestamptz"},
+    "entries": ENTRY_COLUMNS,
+    "refusals": REFUSAL_COLUMN_TYPES,
     "closed_days": {"day": "date", "until_ns": "bigint"},
     "late_entries": {"account": "uuid", "since_ns": "bigint"},
 }
 """The columns that the relay writes, with their types, by table. The relay ignores columns that users add."""
 
 
-def prepare(connection: "psycopg.Connection[Any]", schema: str) -> None:
+def migrate_schema(connection: "psycopg.Connection[Any]", schema: str) -> None:
     """Create the tables or migrate them to the current version, then validate their columns.
 
     Call this inside a transaction that has the schema first in its search path. Raises `SinkUnavailable`.
     """
     if connection.execute("SELECT to_regnamespace(quote_ident(%s))", [schema]).fetchone() == (None,):
         connection.execute(sql.SQL("CREATE SCHEMA {}").format(sql.Identifier(schema)))
-    version = _version(connection, schema)
+    version = _read_schema_version(connection, schema)
     if version > len(MIGRATIONS):
         message = f"the tables in schema {schema} have version {version}, from a newer posting-engine"
-        raise SinkAway(f"{message}: upgrade this relay")
+        raise SinkUnavailable(f"{message}: upgrade this relay")
     for migration in MIGRATIONS[version:]:
         connection.execute(migration)
     if version < len(MIGRATIONS):
         connection.execute("UPDATE relay SET version = %s", [len(MIGRATIONS)])
-    _check(connection, schema)
+    _validate_columns(connection, schema)
 
 
-def _version(connection: "psycopg.Connection[Any]", schema: str) -> int:
-    tables = _columns(connection, schema)
+def _read_schema_version(connection: "psycopg.Connection[Any]", schema: str) -> int:
+    tables = _read_column_types(connection, schema)
     if "relay" not in tables:
-        conflicts = sorted(tables.keys() & WRITTEN.keys())
+        conflicts = sorted(tables.keys() & COLUMNS_BY_TABLE.keys())
         if conflicts:
-            raise SinkAway(
+            raise SinkUnavailable(
                 f"schema {schema} has a table {conflicts[0]} that the relay did not create: choose another --schema"
             )
         return 0
     rows = connection.execute("SELECT version FROM relay").fetchall()
     if len(rows) != 1:
-        raise SinkAway(f"table {schema}.relay must have one row but has {len(rows)}: restore it, or drop the schema")
+        raise SinkUnavailable(
+            f"table {schema}.relay must have one row but has {len(rows)}: restore it, or drop the schema"
+        )
     return int(rows[0][0])
 
 
-def _check(connection: "psycopg.Connection[Any]", schema: str) -> None:
+def _validate_columns(connection: "psycopg.Connection[Any]", schema: str) -> None:
     """Raise `SinkUnavailable` if a column that the relay writes is missing or has a different type."""
-    tables = _columns(connection, schema)
-    for table, columns in WRITTEN.items():
+    tables = _read_column_types(connection, schema)
+    for table, columns in COLUMNS_BY_TABLE.items():
         for column, expected_type in columns.items():
             actual_type = tables.get(table, {}).get(column)
             if actual_type != expected_type:
                 problem = f"is {actual_type}" if actual_type else "is missing"
                 message = f"column {column} of table {schema}.{table} {problem}, but was created as {expected_type}"
-                raise SinkAway(f"{message}: restore the column, or drop the schema to rebuild all tables")
+                raise SinkUnavailable(f"{message}: restore the column, or drop the schema to rebuild all tables")
 
 
-def _columns(connection: "psycopg.Connection[Any]", schema: str) -> dict[str, dict[str, str]]:
+def _read_column_types(connection: "psycopg.Connection[Any]", schema: str) -> dict[str, dict[str, str]]:
     """Return the type of each column in the schema, by table and column name."""
     rows = connection.execute(
         """

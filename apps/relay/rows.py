@@ -3,7 +3,7 @@
 from datetime import datetime, timedelta
 from typing import Any, Final
 
-from apps.common.values import EARLY_DAYS, EPOCH, NS_PER_US
+from apps.common.values import EARLY_DATE_ORDINAL_MAX, EPOCH, NS_PER_US
 from postingengine import AMOUNT_ALL, AccountFlag, AccountState, Event, EventKind, Flag, IdBytes, Limits
 from postingengine.ids import NO_ID
 from postingengine.results import TOOK_EFFECT_MAX
@@ -13,14 +13,14 @@ TRANSFER_COLUMNS: Final = (
     *("followed", "timestamp", "effective_at", "timeout_s", "asked_by", "leg", "group", "position"),
     *("reference_text", "description"),
 )
-AMOUNT: Final = TRANSFER_COLUMNS.index("amount")
-REFUSAL_COLUMNS: Final = ("outcome", *TRANSFER_COLUMNS[:AMOUNT], *TRANSFER_COLUMNS[AMOUNT + 1 :])
+AMOUNT_INDEX: Final = TRANSFER_COLUMNS.index("amount")
+REFUSAL_COLUMNS: Final = ("outcome", *TRANSFER_COLUMNS[:AMOUNT_INDEX], *TRANSFER_COLUMNS[AMOUNT_INDEX + 1 :])
 """Columns of a refused transfer. They omit `amount`, because no money moved."""
-MOVES: Final = frozenset({EventKind.POST, EventKind.COMMIT, EventKind.REVERSE})
-TRANSFER_KINDS: Final = MOVES | {EventKind.RESERVE, EventKind.RELEASE}
+MONEY_MOVING_KINDS: Final = frozenset({EventKind.POST, EventKind.COMMIT, EventKind.REVERSE})
+TRANSFER_KINDS: Final = MONEY_MOVING_KINDS | {EventKind.RESERVE, EventKind.RELEASE}
 
 
-def transfer_row(event: Event) -> tuple[Any, ...]:
+def build_transfer_row(event: Event) -> tuple[Any, ...]:
     """Return the event's values for `TRANSFER_COLUMNS`.
 
     `requested` is None if the whole remaining amount was requested.
@@ -28,9 +28,15 @@ def transfer_row(event: Event) -> tuple[Any, ...]:
     requested = None if event.requested == AMOUNT_ALL else event.requested
     return (
         *(event.id, event.kind.name, event.debit, event.credit, event.amount, requested, event.ledger),
-        *(event.code, names_of(Flag(event.flags)), or_none(event.reference), or_none(event.followed)),
-        *(moment(event.timestamp), moment(event.effective_at), event.expires_after_s, event.asked_by, event.leg),
-        *(event.group, event.position, *texts_of(event)),
+        *(event.code, list_flag_names(Flag(event.flags)), id_or_none(event.reference), id_or_none(event.followed)),
+        *(
+            to_datetime(event.timestamp),
+            to_datetime(event.effective_at),
+            event.expires_after_s,
+            event.asked_by,
+            event.leg,
+        ),
+        *(event.group, event.position, *get_event_texts(event)),
     )
 
 
@@ -42,30 +48,30 @@ def is_refusal(event: Event) -> bool:
     return event.outcome > TOOK_EFFECT_MAX
 
 
-def refusal_row(event: Event) -> tuple[Any, ...]:
+def build_refusal_row(event: Event) -> tuple[Any, ...]:
     """Return the event's values for `REFUSAL_COLUMNS`."""
-    row = transfer_row(event)
-    return event.outcome.name, *row[:AMOUNT], *row[AMOUNT + 1 :]
+    row = build_transfer_row(event)
+    return event.outcome.name, *row[:AMOUNT_INDEX], *row[AMOUNT_INDEX + 1 :]
 
 
-def texts_of(event: Event) -> tuple[str | None, str | None]:
+def get_event_texts(event: Event) -> tuple[str | None, str | None]:
     """Return the event's reference text and description, with None for an empty value."""
     return event.reference.text or None, event.description or None
 
 
-def names_of(flags: AccountFlag | Flag) -> list[str]:
+def list_flag_names(flags: AccountFlag | Flag) -> list[str]:
     """Return the names of the flags that are set."""
     return [str(flag.name) for flag in flags] if flags else []
 
 
-def or_none(id: IdBytes) -> IdBytes | None:
+def id_or_none(id: IdBytes) -> IdBytes | None:
     """Return the id, or None if it is all zeros."""
     return None if id == NO_ID else id
 
 
-def moment(time_ns: int) -> datetime:
+def to_datetime(time_ns: int) -> datetime:
     """Convert an engine timestamp to a UTC datetime with microsecond precision."""
-    if time_ns <= EARLY_DAYS:
+    if time_ns <= EARLY_DATE_ORDINAL_MAX:
         return datetime.fromordinal(time_ns).replace(tzinfo=EPOCH.tzinfo)
     return EPOCH + timedelta(microseconds=time_ns // NS_PER_US)
 
@@ -73,7 +79,7 @@ def moment(time_ns: int) -> datetime:
 LIMIT_COLUMNS: Final = tuple(f"{side}_{span}" for side in ("debit", "credit") for span in Limits._fields)
 
 
-def asked_of(account: AccountState | None) -> tuple[object, ...]:
+def get_name_and_limits(account: AccountState | None) -> tuple[object, ...]:
     """Return the account metadata that is looked up rather than read from events: the name, then the `LIMIT_COLUMNS`
     values.
     """

@@ -15,39 +15,39 @@ from typing import Final, Protocol, Unpack
 
 import click
 
-from apps.common.event_stream import until
+from apps.common.event_stream import read_batches_until
 from apps.relay.redaction import redact_urls
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import as_text
+from engine.formatting import escape_for_terminal
 from postingengine import Client, Event, EventBatch, Fault
 from postingengine.events import Place, cursor_of, places_of
 from postingengine.following import Begin, Wanted
 from postingengine.subscriptions import TAKEN
 
-PAUSE_S_MIN: Final = 0.25
-PAUSE_S_MAX: Final = 15.0
-ANEW: Final = "; to start again, use a new schema, folder, state file or subscription"
+BACKOFF_S_MIN: Final = 0.25
+BACKOFF_S_MAX: Final = 15.0
+START_AGAIN_ADVICE: Final = "; to start again, use a new schema, folder, state file or subscription"
 """Advice appended to an error if the engine does not recognize the relay's cursor, for example after a restore."""
-NOT_ALL: Final = "not all events were relayed, and the next run resumes where this one stopped"
-FREE_S: Final = 12.0
+INCOMPLETE_RUN_MESSAGE: Final = "not all events were relayed, and the next run resumes where this one stopped"
+SUBSCRIPTION_RELEASE_S: Final = 12.0
 """Time after which the engine has released the subscription of a relay that was killed."""
-MARK_S: Final = 10.0
+IDLE_CHECKPOINT_INTERVAL_S: Final = 10.0
 """Interval at which an idle sink receives an empty batch, so that it can save the cursor."""
 
-TWICE_S_MAX: Final = 2.0
+SIGNAL_DEBOUNCE_S: Final = 2.0
 """Signals that arrive within this interval count as one request to stop."""
 
 
-class SinkAway(Exception):
+class SinkUnavailable(Exception):
     """The sink cannot accept events now, and the relay will retry. The message gives the reason and the next step."""
 
-    def __init__(self, words: str, retry_after_s: float = 0.0) -> None:
+    def __init__(self, message: str, retry_after_s: float = 0.0) -> None:
         """Create the error. `retry_after_s` is the minimum delay before a retry that the sink requested."""
-        super().__init__(redact_urls(words))  # A library's error may quote a URL.
+        super().__init__(redact_urls(message))  # A library's error may quote a URL.
         self.retry_after_s = retry_after_s
 
 
-class SinkRefuses(SinkAway):
+class EventRejected(SinkUnavailable):
     """The sink is reachable but rejected an event. The sink itself decides when to stop retrying that event."""
 
 
@@ -57,16 +57,16 @@ class Sink(Protocol):
     cluster: str = ""
     """The id of the source cluster. The relay sets it before the first write."""
 
-    taken: int = 0
+    delivered_count: int = 0
     """Number of events delivered for good.
 
     If it grows during a batch that later fails, the relay resets its backoff.
     """
 
-    awaits_mark: bool = False
+    has_buffered_events: bool = False
     """Whether the sink is buffering events until it receives another batch, even an empty one."""
 
-    may_have_more: bool = False
+    may_be_ahead_of_cursor: bool = False
     """Whether the sink may already have events after the cursor that the engine stores, because this is not the first
     start.
     """
@@ -96,164 +96,175 @@ class Relay:
     def __init__(
         self,
         client: Client,
-        cluster_of: Callable[[bool], str],
+        fetch_cluster_id: Callable[[bool], str],
         sink: Sink,
         begin: Begin,
-        say: Callable[[str], None],
-        **wanted: Unpack[Wanted],
+        report: Callable[[str], None],
+        **options: Unpack[Wanted],
     ) -> None:
         """Set up the relay, which starts at `begin` if the sink has no cursor yet.
 
         `fetch_cluster_id` returns the cluster's id, or raises `EngineStopped`. Its argument is true if the relay starts
         at the present unless the engine has stored a cursor. `report` prints a status line for the operator.
         """
-        self._cluster_of = cluster_of
-        self._client, self._sink, self._begin, self._say, self._wanted = client, sink, begin, say, wanted
+        self._fetch_cluster_id = fetch_cluster_id
+        self._client, self._sink, self._begin, self._report, self._event_options = client, sink, begin, report, options
         self._failures = 0
-        self._told = ""
-        self._patience_s, self._progress_s = math.inf, monotonic()
+        self._reported_reason = ""
+        self._timeout_s, self._last_progress_s = math.inf, monotonic()
         """How long a run with `once` waits for an unavailable side, and the monotonic time of the last progress."""
-        self._is_at_work = False
+        self._has_reported_start = False
         """Whether the relay has reached both sides and told the operator that it is running."""
 
-    def run(self, *, once: bool = False, patience_s: float = math.inf) -> None:
+    def run(self, *, once: bool = False, timeout_s: float = math.inf) -> None:
         """Relay events indefinitely or, with `once`, up to the current end of the journal.
 
         Raises `EngineStopped` if a retry cannot help. With `once`, also raises it if the sink or a group is unavailable
         for `timeout_s`.
         """
-        self._patience_s, self._progress_s = patience_s if once else math.inf, monotonic()
+        self._timeout_s, self._last_progress_s = timeout_s if once else math.inf, monotonic()
         while True:
             try:
                 with closing(self._sink):
-                    self._carry(once=once)
+                    self._relay_events(once=once)
                 return
-            except SinkRefuses as rejection:
-                self._progress_s = monotonic()
-                self._wait(str(rejection), least_s=min(rejection.retry_after_s, self._patience_s))
-            except SinkAway as error:
-                self._wait(str(error), self._patient_until_s(str(error)), error.retry_after_s)
+            except EventRejected as rejection:
+                self._last_progress_s = monotonic()
+                self._back_off(str(rejection), delay_s_min=min(rejection.retry_after_s, self._timeout_s))
+            except SinkUnavailable as error:
+                self._back_off(str(error), self._check_retry_deadline(str(error)), error.retry_after_s)
             except Fault as fault:
                 if fault.reason == TAKEN:
-                    raise EngineStopped(ExitCode.UNREACHABLE, f"{NOT_ALL}: {fault.told.message}") from fault
+                    raise EngineStopped(
+                        ExitCode.UNREACHABLE, f"{INCOMPLETE_RUN_MESSAGE}: {fault.told.message}"
+                    ) from fault
                 if not fault.told.is_transient:
-                    raise _refused(fault) from fault
+                    raise _build_refusal_error(fault) from fault
                 reason = f"cannot read events from the engine: {fault}"
-                self._wait(reason, self._patient_until_s(reason))
+                self._back_off(reason, self._check_retry_deadline(reason))
 
-    def _carry(self, *, once: bool) -> None:
-        cursor = self._opened()
-        self._sink.cluster = self._cluster(begins_now=cursor is None and self._begin is None)
-        end = end_of(self._client, self._patience_s, "no events were relayed") if once else {}
-        _require_reached(cursor, end)
+    def _relay_events(self, *, once: bool) -> None:
+        cursor = self._open_sink()
+        self._sink.cluster = self._resolve_cluster_id(begins_now=cursor is None and self._begin is None)
+        end = fetch_end_positions(self._client, self._timeout_s, "no events were relayed") if once else {}
+        _require_cursor_within_journal(cursor, end)
         last_write_s = -math.inf if cursor is None else monotonic()
-        options = Wanted(**self._wanted, wait_s=max(self._patience_s, FREE_S)) if once else self._wanted
+        options = (
+            Wanted(**self._event_options, wait_s=max(self._timeout_s, SUBSCRIPTION_RELEASE_S))
+            if once
+            else self._event_options
+        )
         with closing(self._client.event_batches(self._begin if cursor is None else cursor, **options)) as batches:
-            for batch in until(batches, end, self._patience_s, NOT_ALL) if once else batches:
-                if not (once or self._is_at_work):
-                    self._is_at_work = True
-                    self._say("relaying events; press Ctrl-C to stop")
+            for batch in read_batches_until(batches, end, self._timeout_s, INCOMPLETE_RUN_MESSAGE) if once else batches:
+                if not (once or self._has_reported_start):
+                    self._has_reported_start = True
+                    self._report("relaying events; press Ctrl-C to stop")
                 is_end = once and all(place.position >= end.get(group, 0) for group, place in batch.places.items())
-                if batch or is_end or self._sink.awaits_mark or monotonic() - last_write_s >= MARK_S:
+                if (
+                    batch
+                    or is_end
+                    or self._sink.has_buffered_events
+                    or monotonic() - last_write_s >= IDLE_CHECKPOINT_INTERVAL_S
+                ):
                     self._write(batch)
                     last_write_s = monotonic()
                     if batch.worked_on is not None:  # The engine stores the cursor.
                         batch.worked_on(batch)
                     if batch or cursor is not None:  # An empty first batch does not show that the sink works.
-                        self._goes_on()
+                        self._record_progress()
                 if is_end:
                     self._sink.finish()
                     return
 
     def _write(self, batch: EventBatch) -> None:
-        delivered_before = self._sink.taken
+        delivered_before = self._sink.delivered_count
         try:
             self._sink.write(batch)
-        except SinkAway:
-            if self._sink.taken > delivered_before:
-                self._failures, self._progress_s = 0, monotonic()
+        except SinkUnavailable:
+            if self._sink.delivered_count > delivered_before:
+                self._failures, self._last_progress_s = 0, monotonic()
             raise
         finally:
-            self._sink.may_have_more |= bool(batch)
+            self._sink.may_be_ahead_of_cursor |= bool(batch)
 
-    def _cluster(self, *, begins_now: bool) -> str:
+    def _resolve_cluster_id(self, *, begins_now: bool) -> str:
         try:
-            return self._sink.cluster or self._cluster_of(begins_now)
+            return self._sink.cluster or self._fetch_cluster_id(begins_now)
         except EngineStopped as stopped:
             if stopped.code is not ExitCode.UNREACHABLE:
                 raise
-            raise SinkAway(f"cannot read events from the engine: {stopped}") from stopped
+            raise SinkUnavailable(f"cannot read events from the engine: {stopped}") from stopped
 
-    def _opened(self) -> str | None:
+    def _open_sink(self) -> str | None:
         """Open the sink and return its cursor, retrying until the timeout."""
-        deadline_s = monotonic() + self._patience_s
+        deadline_s = monotonic() + self._timeout_s
         while True:
             try:
                 return self._sink.open()
-            except SinkAway as error:
+            except SinkUnavailable as error:
                 self._sink.close()
                 if monotonic() >= deadline_s:
                     raise EngineStopped(ExitCode.UNREACHABLE, f"no events were relayed: {error}") from error
-                self._wait(str(error), deadline_s)
+                self._back_off(str(error), deadline_s)
 
-    def _patient_until_s(self, why: str) -> float:
+    def _check_retry_deadline(self, reason: str) -> float:
         """Return the deadline for retrying an unavailable side. Raises `EngineStopped` if it has passed."""
-        deadline_s = self._progress_s + self._patience_s
+        deadline_s = self._last_progress_s + self._timeout_s
         if monotonic() >= deadline_s:
-            raise EngineStopped(ExitCode.UNREACHABLE, f"{NOT_ALL}: {why}")
+            raise EngineStopped(ExitCode.UNREACHABLE, f"{INCOMPLETE_RUN_MESSAGE}: {reason}")
         return deadline_s
 
-    def _goes_on(self) -> None:
-        self._failures, self._progress_s = 0, monotonic()
-        if self._told:
-            self._told = ""
-            self._say("resumed")
+    def _record_progress(self) -> None:
+        self._failures, self._last_progress_s = 0, monotonic()
+        if self._reported_reason:
+            self._reported_reason = ""
+            self._report("resumed")
 
-    def _wait(self, why: str, until_s: float = math.inf, least_s: float = 0.0) -> None:
+    def _back_off(self, reason: str, deadline_s: float = math.inf, delay_s_min: float = 0.0) -> None:
         """Report `reason` if it is new, then sleep with exponential backoff for at least `delay_s_min`, but not past
         `deadline_s`.
         """
-        if why != self._told:
-            self._told = why
-            self._say(f"{why}; retrying")
-        pause_s = max(min(PAUSE_S_MIN * 2**self._failures, PAUSE_S_MAX), least_s)
-        sleep(max(0.0, min(pause_s, until_s - monotonic())))
+        if reason != self._reported_reason:
+            self._reported_reason = reason
+            self._report(f"{reason}; retrying")
+        pause_s = max(min(BACKOFF_S_MIN * 2**self._failures, BACKOFF_S_MAX), delay_s_min)
+        sleep(max(0.0, min(pause_s, deadline_s - monotonic())))
         self._failures = min(self._failures + 1, 30)
 
 
-def say_on_stderr(line: str) -> None:
+def print_relay_status(line: str) -> None:
     """Print a status line for the operator on stderr."""
-    click.echo(f"posting-engine relay: {as_text(line)}", err=True)
+    click.echo(f"posting-engine relay: {escape_for_terminal(line)}", err=True)
 
 
-def _require_reached(cursor: str | None, end: dict[int, int]) -> None:
+def _require_cursor_within_journal(cursor: str | None, end: dict[int, int]) -> None:
     """Raise `EngineStopped` if the cursor is past the end of a group's journal, which would otherwise look like being
     caught up.
     """
     for group, place in ({} if cursor is None else places_of(cursor)).items():
         if place.position > end.get(group, place.position):
             message = f"the relay reached position {place.position}, but group {group} ends at {end[group]}"
-            raise EngineStopped(ExitCode.REFUSED, f"{message}: it was restored from a backup{ANEW}")
+            raise EngineStopped(ExitCode.REFUSED, f"{message}: it was restored from a backup{START_AGAIN_ADVICE}")
 
 
-def _refused(fault: Fault) -> EngineStopped:
-    message = f"the engine refused to send events: {fault}{ANEW if fault.field == 'begin' else ''}"
+def _build_refusal_error(fault: Fault) -> EngineStopped:
+    message = f"the engine refused to send events: {fault}{START_AGAIN_ADVICE if fault.field == 'begin' else ''}"
     return EngineStopped(ExitCode.REFUSED, message)
 
 
-def require_same_history(client: Client, cursor: str, patience_s: float, else_said: str) -> None:
+def require_same_history(client: Client, cursor: str, timeout_s: float, error_prefix: str) -> None:
     """Raise `EngineStopped` if the engine's history before `cursor` differs from the relayed one, for example after a
     restore.
 
     Also raises it if a group does not respond. Only groups that are in both the engine and the cursor are checked.
     """
-    deadline_s, end = monotonic() + patience_s, end_of(client, patience_s, else_said)
-    _require_reached(cursor, end)
+    deadline_s, end = monotonic() + timeout_s, fetch_end_positions(client, timeout_s, error_prefix)
+    _require_cursor_within_journal(cursor, end)
     places = {group: place for group, place in places_of(cursor).items() if group in end}
     if not places:
         return
     try:
-        with closing(client.event_batches(cursor_of(places), wait_s=patience_s)) as batches:
+        with closing(client.event_batches(cursor_of(places), wait_s=timeout_s)) as batches:
             next(batches)  # The router's first batch only echoes the cursor.
             unconfirmed_groups = set(places)
             while unconfirmed_groups and monotonic() < deadline_s:
@@ -261,15 +272,15 @@ def require_same_history(client: Client, cursor: str, patience_s: float, else_sa
     except Fault as fault:
         if fault.told.is_transient:
             raise
-        raise _refused(fault) from fault
+        raise _build_refusal_error(fault) from fault
 
 
-def end_of(client: Client, patience_s: float, else_said: str) -> dict[int, int]:
+def fetch_end_positions(client: Client, timeout_s: float, error_prefix: str) -> dict[int, int]:
     """Return each group's current journal position, waiting until all groups respond.
 
     After `timeout_s`, raises `EngineStopped` with a message that starts with `error_prefix`.
     """
-    deadline_s = monotonic() + patience_s
+    deadline_s = monotonic() + timeout_s
     while True:
         with closing(client.event_batches(None)) as batches:
             places = next(batches).places
@@ -277,13 +288,13 @@ def end_of(client: Client, patience_s: float, else_said: str) -> dict[int, int]:
             return {group: place.position for group, place in places.items()}
         if monotonic() >= deadline_s:
             unavailable_groups = " and ".join(f"group {group}" for group, place in places.items() if place.was_away)
-            message = f"{else_said}: no response from {unavailable_groups}, so the end of the journal is unknown"
+            message = f"{error_prefix}: no response from {unavailable_groups}, so the end of the journal is unknown"
             raise EngineStopped(ExitCode.UNREACHABLE, message)
-        sleep(PAUSE_S_MIN)
+        sleep(BACKOFF_S_MIN)
 
 
 @contextmanager
-def stopped_by_sigterm() -> Iterator[None]:
+def stop_on_sigterm() -> Iterator[None]:
     """Make SIGTERM stop the relay cleanly, like Ctrl-C. Work in progress is rolled back and redelivered later.
 
     A signal that is repeated immediately, as `timeout` does, is ignored because it would interrupt the cleanup.
@@ -292,7 +303,7 @@ def stopped_by_sigterm() -> Iterator[None]:
 
     def stop(number: int, _frame: object) -> None:
         nonlocal first_signal_s
-        if first_signal_s is not None and monotonic() - first_signal_s < TWICE_S_MAX:
+        if first_signal_s is not None and monotonic() - first_signal_s < SIGNAL_DEBOUNCE_S:
             return
         first_signal_s = monotonic()
         raise (
@@ -314,58 +325,62 @@ def stopped_by_sigterm() -> Iterator[None]:
 #
 # Buffered events exist only in memory. The returned cursor stops before them, so they are redelivered after a failure.
 
-MANY: Final = 4096
+FULL_BATCH_EVENTS: Final = 4096
 """A batch with at least this many events suggests that more events are waiting."""
-BATCHES: Final = 8
+MERGED_BATCHES_MAX: Final = 8
 """Number of full batches that are merged at a time."""
-HELD_MAX: Final = 32_768
+BUFFERED_EVENTS_MAX: Final = 32_768
 """Limit on the buffered events from groups that are ahead of another group."""
 
 
-class Merger:
+class EventMerger:
     """Buffers batches from several groups and releases their events in booking order."""
 
     def __init__(self) -> None:
         """Start with an empty buffer."""
-        self._held = list[Event]()
-        self._last: EventBatch | None = None
-        self._batches = 0
-        self._is_calm = True
+        self._buffered = list[Event]()
+        self._last_batch: EventBatch | None = None
+        self._batch_count = 0
+        self._is_caught_up = True
 
     def __bool__(self) -> bool:
         """Return whether any events are buffered."""
-        return bool(self._held)
+        return bool(self._buffered)
 
     def add(self, batch: EventBatch) -> bool:
         """Buffer a batch, and return whether the caller should now call `take`."""
-        self._held += batch
-        self._last, self._batches, self._is_calm = batch, self._batches + 1, len(batch) < MANY
-        return self._is_calm or self._batches >= BATCHES
+        self._buffered += batch
+        self._last_batch, self._batch_count, self._is_caught_up = (
+            batch,
+            self._batch_count + 1,
+            len(batch) < FULL_BATCH_EVENTS,
+        )
+        return self._is_caught_up or self._batch_count >= MERGED_BATCHES_MAX
 
-    def take(self, *, all_of_them: bool = False) -> tuple[list[Event], str | None]:
+    def take(self, *, flush_all: bool = False) -> tuple[list[Event], str | None]:
         """Remove and return the events that are ready, in booking order, with the cursor after them.
 
         The cursor is None if no batch has been added yet.
         """
-        if self._last is None:
+        if self._last_batch is None:
             return [], None
-        events, self._batches = sorted(self._held, key=_time), 0
+        events, self._batch_count = sorted(self._buffered, key=_get_timestamp), 0
         newest = {event.group: event.timestamp for event in events}
         count = len(events)
-        if not (self._is_calm or all_of_them):
-            count = bisect_right(events, min(newest.values()), key=_time)
-        if len(events) - count > HELD_MAX:
+        if not (self._is_caught_up or flush_all):
+            count = bisect_right(events, min(newest.values()), key=_get_timestamp)
+        if len(events) - count > BUFFERED_EVENTS_MAX:
             count = len(events)
-        ready, self._held = events[:count], events[count:]
-        places = dict(self._last.places)
-        for event in reversed(self._held):
+        ready, self._buffered = events[:count], events[count:]
+        places = dict(self._last_batch.places)
+        for event in reversed(self._buffered):
             places[event.group] = event.before[event.group]
-        ahead = {event.group for event in self._held}
+        ahead = {event.group for event in self._buffered}
         for event in ready:
             if event.group in ahead and event.position >= places[event.group].position:
                 places[event.group] = Place(event.position + 1, event.timestamp)
         return ready, cursor_of(places)
 
 
-def _time(event: Event) -> int:
+def _get_timestamp(event: Event) -> int:
     return event.timestamp

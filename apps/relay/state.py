@@ -9,11 +9,11 @@ from pathlib import Path
 from typing import Final, NamedTuple, TextIO
 
 from apps.relay.redaction import redact_urls
-from apps.relay.runner import SinkAway
+from apps.relay.runner import SinkUnavailable
 from engine.exit_codes import EngineStopped, ExitCode
 
-BUSY_S_MAX: Final = 10.0
-TABLES: Final = """
+BUSY_TIMEOUT_S: Final = 10.0
+CREATE_TABLES_SQL: Final = """
     CREATE TABLE IF NOT EXISTS place (cursor TEXT NOT NULL);
     CREATE TABLE IF NOT EXISTS dead (
         number INTEGER PRIMARY KEY, id TEXT NOT NULL, body BLOB NOT NULL, why TEXT NOT NULL, at INTEGER NOT NULL
@@ -32,7 +32,7 @@ class DeadLetter(NamedTuple):
     """When the relay stopped retrying, in seconds since the Unix epoch."""
 
 
-class State:
+class RelayStateFile:
     """The state file of one relay. A lock makes any second relay wait."""
 
     def __init__(self, path: Path) -> None:
@@ -47,8 +47,8 @@ class State:
 
         Raises `SinkUnavailable` while another relay holds the lock.
         """
-        self._lock = locked(self._path.with_name(f"{self._path.name}.lock"), self._path)
-        with _told(self._path):
+        self._lock = acquire_file_lock(self._path.with_name(f"{self._path.name}.lock"), self._path)
+        with _translate_sqlite_errors(self._path):
             self._database = connect(self._path)
             if not self._is_redacted:
                 _redact_reasons(self._database)
@@ -56,21 +56,21 @@ class State:
             row = self._database.execute("SELECT cursor FROM place").fetchone()
         return row[0] if row else None
 
-    def keep(self, cursor: str, given_up: DeadLetter | None = None) -> None:
+    def save(self, cursor: str, dead_letter: DeadLetter | None = None) -> None:
         """Save the cursor and an optional dead letter in one transaction. Raises `SinkUnavailable`."""
         database = self._database
         if database is None:
-            raise SinkAway(f"{self._path} is not open")
-        with _told(self._path):
+            raise SinkUnavailable(f"{self._path} is not open")
+        with _translate_sqlite_errors(self._path):
             # Sync a dead letter to disk, because the engine will not redeliver the event if it stores the cursor.
-            if given_up is not None:
+            if dead_letter is not None:
                 database.execute("PRAGMA synchronous = FULL")
             with database:
-                if given_up is not None:
-                    database.execute("INSERT INTO dead VALUES (NULL, ?, ?, ?, ?)", given_up[1:])
+                if dead_letter is not None:
+                    database.execute("INSERT INTO dead VALUES (NULL, ?, ?, ?, ?)", dead_letter[1:])
                 if not database.execute("UPDATE place SET cursor = ?", [cursor]).rowcount:
                     database.execute("INSERT INTO place VALUES (?)", [cursor])
-            if given_up is not None:
+            if dead_letter is not None:
                 database.execute("PRAGMA synchronous = NORMAL")
 
     def close(self) -> None:
@@ -84,17 +84,17 @@ class State:
             lock.close()
 
 
-def locked(lock: Path, what: Path) -> TextIO:
+def acquire_file_lock(lock: Path, resource: Path) -> TextIO:
     """Take an exclusive lock that lasts until the returned file is closed. Raises `SinkUnavailable` if that fails."""
     try:
         file = lock.open("a")
     except OSError as error:
-        raise SinkAway(f"{lock} cannot be written: {error.strerror}") from error
+        raise SinkUnavailable(f"{lock} cannot be written: {error.strerror}") from error
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError as error:
         file.close()
-        raise SinkAway(f"another relay is using {what}, so this relay stands by") from error
+        raise SinkUnavailable(f"another relay is using {resource}, so this relay stands by") from error
     return file
 
 
@@ -103,10 +103,10 @@ def connect(path: Path) -> sqlite3.Connection:
 
     A power failure may lose the latest cursors, which causes redelivery.
     """
-    database = sqlite3.connect(path, timeout=BUSY_S_MAX)
+    database = sqlite3.connect(path, timeout=BUSY_TIMEOUT_S)
     database.execute("PRAGMA journal_mode = WAL")
     database.execute("PRAGMA synchronous = NORMAL")
-    database.executescript(TABLES)
+    database.executescript(CREATE_TABLES_SQL)
     return database
 
 
@@ -121,7 +121,7 @@ def _redact_reasons(database: sqlite3.Connection) -> None:
 
 
 @contextmanager
-def dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
+def open_dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
     """Open the state file of a relay, which may be running.
 
     Raises `EngineStopped` if the file is missing or unusable.
@@ -135,7 +135,7 @@ def dead_letters(path: Path) -> Iterator[sqlite3.Connection]:
         raise EngineStopped(ExitCode.FAILED, f"{path} cannot be used: {error}") from error
 
 
-def letters_in(database: sqlite3.Connection) -> Iterator[DeadLetter]:
+def read_dead_letters(database: sqlite3.Connection) -> Iterator[DeadLetter]:
     """Yield the dead letters, oldest first, reading one row at a time."""
     query, last_number = "SELECT * FROM dead WHERE number > ? ORDER BY number LIMIT 1", 0
     while row := database.execute(query, [last_number]).fetchone():
@@ -144,14 +144,14 @@ def letters_in(database: sqlite3.Connection) -> Iterator[DeadLetter]:
         yield letter._replace(why=redact_urls(letter.why))
 
 
-def given_up(id: str, body: bytes, why: str) -> DeadLetter:
+def build_dead_letter(id: str, body: bytes, reason: str) -> DeadLetter:
     """Return a dead letter stamped with the current time. It gets its number when it is saved."""
-    return DeadLetter(0, id, body, why, int(time.time()))
+    return DeadLetter(0, id, body, reason, int(time.time()))
 
 
 @contextmanager
-def _told(path: Path) -> Iterator[None]:
+def _translate_sqlite_errors(path: Path) -> Iterator[None]:
     try:
         yield
     except sqlite3.Error as error:
-        raise SinkAway(f"{path} cannot be used: {error}") from error
+        raise SinkUnavailable(f"{path} cannot be used: {error}") from error

@@ -16,35 +16,35 @@ import urllib3
 from standardwebhooks import Webhook
 from standardwebhooks.webhooks import EmptyWebhookSecretError
 
-from apps.relay.envelope import CONTENT_TYPE, envelope, name_of
+from apps.relay.envelope import CONTENT_TYPE, encode_envelope, format_event_id
 from apps.relay.redaction import HIDDEN, redact_address
-from apps.relay.runner import Sink, SinkAway, SinkRefuses, say_on_stderr
-from apps.relay.state import State, given_up
+from apps.relay.runner import EventRejected, Sink, SinkUnavailable, print_relay_status
+from apps.relay.state import RelayStateFile, build_dead_letter
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import EventBatch
 
-ANSWER_S_MAX: Final = 15.0
-REST_S_MAX: Final = 2.0
-ANSWER_BYTES_MAX: Final = 4096
+RESPONSE_TIMEOUT_S: Final = 15.0
+BODY_DRAIN_TIMEOUT_S: Final = 2.0
+RESPONSE_BODY_BYTES_MAX: Final = 4096
 """Limit for draining a response body, which the relay ignores.
 
 A longer or slower body makes the relay close the connection.
 """
 SECRET_BYTES: Final = 32
-WRITTEN_S_MAX: Final = 1.0
-GONE: Final = 410
+SECRET_WRITE_TIMEOUT_S: Final = 1.0
+HTTP_GONE: Final = 410
 """The HTTP status with which a receiver tells the relay to stop sending events."""
-TOO_LARGE: Final = 413
-RETRY_S_MAX: Final = 3600.0
+HTTP_CONTENT_TOO_LARGE: Final = 413
+RETRY_AFTER_S_MAX: Final = 3600.0
 """Upper limit for the delay that a receiver can request with Retry-After."""
-AWAY: Final = frozenset({408, 429, 502, 503, 504})
+UNAVAILABLE_STATUSES: Final = frozenset({408, 429, 502, 503, 504})
 """HTTP statuses that mean the receiver is unavailable, not that it rejects the event.
 
 They are retried without limit.
 """
 
 
-class Receiver:
+class WebhookEndpoint:
     """An HTTP client for the operator's webhook URL. It follows no redirects and uses no proxy."""
 
     def __init__(self, url: str, secret: str) -> None:
@@ -66,7 +66,7 @@ class Receiver:
         self._url, self._request_uri = url, parsed_url.request_uri
         self.name = redact_address(url)
         """The URL without its secrets, for messages and the state file."""
-        self._pool = urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=ANSWER_S_MAX))
+        self._pool = urllib3.PoolManager(retries=False, timeout=urllib3.Timeout(total=RESPONSE_TIMEOUT_S))
 
     def send(self, id: str, body: bytes) -> None:
         """Send one signed event, and return after the receiver has accepted it.
@@ -88,33 +88,37 @@ class Receiver:
             )
         except urllib3.exceptions.HTTPError as error:
             # The error quotes a malformed response, and some servers echo the request line in theirs.
-            reason = why(error) if self._request_uri == "/" else why(error).replace(self._request_uri, HIDDEN)
-            raise SinkAway(f"{self.name} is not responding: {reason}") from error
+            reason = (
+                format_http_error(error)
+                if self._request_uri == "/"
+                else format_http_error(error).replace(self._request_uri, HIDDEN)
+            )
+            raise SinkUnavailable(f"{self.name} is not responding: {reason}") from error
         status, is_drained = response.status, False
-        retry_after_s = seconds_in(response.headers.get("retry-after", ""), now)
+        retry_after_s = parse_retry_after(response.headers.get("retry-after", ""), now)
         with suppress(urllib3.exceptions.HTTPError):  # The status counts even if reading the body fails.
-            is_drained = _has_ended(response)
+            is_drained = _drain_body(response)
         if is_drained:
             response.release_conn()
         else:
             response.close()
-        if status == GONE:
-            message = f"{self.name} accepts no more events: it answered {GONE}"
+        if status == HTTP_GONE:
+            message = f"{self.name} accepts no more events: it answered {HTTP_GONE}"
             raise EngineStopped(ExitCode.REFUSED, f"{message}, and the current event was not delivered")
-        if status in AWAY:
-            raise SinkAway(f"{self.name} is unavailable or busy: it answered {status}", retry_after_s)
-        if status == TOO_LARGE:  # An event cannot be split into smaller requests.
+        if status in UNAVAILABLE_STATUSES:
+            raise SinkUnavailable(f"{self.name} is unavailable or busy: it answered {status}", retry_after_s)
+        if status == HTTP_CONTENT_TOO_LARGE:  # An event cannot be split into smaller requests.
             advice = f"raise its limit, or its proxy's, above {len(body)} bytes"
-            raise SinkRefuses(f"{self.name} answered {status} ({advice})", retry_after_s)
+            raise EventRejected(f"{self.name} answered {status} ({advice})", retry_after_s)
         if not 200 <= status < 300:
-            raise SinkRefuses(f"{self.name} answered {status}", retry_after_s)
+            raise EventRejected(f"{self.name} answered {status}", retry_after_s)
 
     def close(self) -> None:
         """Close the pooled connections."""
         self._pool.clear()
 
 
-def seconds_in(retry_after: str, now: datetime) -> float:
+def parse_retry_after(retry_after: str, now: datetime) -> float:
     """Return the delay in seconds from a Retry-After header, which holds seconds or a date.
 
     Return 0 if it is absent or invalid.
@@ -126,14 +130,14 @@ def seconds_in(retry_after: str, now: datetime) -> float:
             delay_s = (parsedate_to_datetime(retry_after) - now).total_seconds() if retry_after else 0.0
     except (TypeError, ValueError):
         return 0.0
-    return min(max(delay_s, 0.0), RETRY_S_MAX)
+    return min(max(delay_s, 0.0), RETRY_AFTER_S_MAX)
 
 
-def _has_ended(answer: urllib3.BaseHTTPResponse) -> bool:
+def _drain_body(response: urllib3.BaseHTTPResponse) -> bool:
     """Read and discard the response body. Return whether it ended within the size and time limits."""
-    bytes_left, deadline_s = ANSWER_BYTES_MAX, monotonic() + REST_S_MAX
+    bytes_left, deadline_s = RESPONSE_BODY_BYTES_MAX, monotonic() + BODY_DRAIN_TIMEOUT_S
     while bytes_left > 0 and monotonic() < deadline_s:
-        data = answer.read1(bytes_left, decode_content=False)
+        data = response.read1(bytes_left, decode_content=False)
         if not data:
             return True
         bytes_left -= len(data)
@@ -146,14 +150,14 @@ class WebhookSink(Sink):
     An event that is rejected `attempts` times becomes a dead letter.
     """
 
-    def __init__(self, receiver: Receiver, state: Path, attempts: int, *, begins_elsewhere: bool) -> None:
+    def __init__(self, receiver: WebhookEndpoint, state: Path, attempts: int, *, ignore_saved_cursor: bool) -> None:
         """Store the settings.
 
         With `ignore_saved_cursor`, the cursor in the state file does not decide where the relay starts.
         """
-        self._receiver, self._state, self._attempts = receiver, State(state), attempts
-        self._begins_elsewhere = begins_elsewhere
-        self._refused = dict[str, int]()
+        self._receiver, self._state, self._attempts = receiver, RelayStateFile(state), attempts
+        self._ignore_saved_cursor = ignore_saved_cursor
+        self._rejection_counts = dict[str, int]()
         """Rejection counts of undelivered events, by event id.
 
         There is at most one per group, and any of them may be redelivered first.
@@ -162,28 +166,28 @@ class WebhookSink(Sink):
     def open(self) -> str | None:
         """Open the state file, and return its cursor unless the saved cursor is ignored."""
         cursor = self._state.open()
-        return None if self._begins_elsewhere else cursor
+        return None if self._ignore_saved_cursor else cursor
 
     def write(self, batch: EventBatch) -> None:
         """Send each event of the batch, and save the cursor after each one."""
         for event in batch:
-            id, body, letter = name_of(event, self.cluster), envelope(event, self.cluster), None
+            id, body, letter = format_event_id(event, self.cluster), encode_envelope(event, self.cluster), None
             try:
                 self._receiver.send(id, body)
-            except SinkRefuses as rejection:
-                self._refused[id] = self._refused.get(id, 0) + 1
-                if self._refused[id] < self._attempts:
-                    raise SinkRefuses(f"{rejection} to event {id}", rejection.retry_after_s) from rejection
-                letter = given_up(id, body, str(rejection))
-                say_on_stderr(
+            except EventRejected as rejection:
+                self._rejection_counts[id] = self._rejection_counts.get(id, 0) + 1
+                if self._rejection_counts[id] < self._attempts:
+                    raise EventRejected(f"{rejection} to event {id}", rejection.retry_after_s) from rejection
+                letter = build_dead_letter(id, body, str(rejection))
+                print_relay_status(
                     f"event {id} is now a dead letter: `relay dead` lists it, and `relay retry` sends it again"
                 )
-            self._state.keep(event.cursor, letter)
-            self._refused.pop(id, None)
-            self.taken += 1
+            self._state.save(event.cursor, letter)
+            self._rejection_counts.pop(id, None)
+            self.delivered_count += 1
             if batch.worked_on is not None:
                 batch.worked_on(event)
-        self._state.keep(batch.cursor)
+        self._state.save(batch.cursor)
 
     def close(self) -> None:
         """Close the connections and the state file."""
@@ -191,35 +195,35 @@ class WebhookSink(Sink):
         self._state.close()
 
 
-def secret_in(path: Path) -> tuple[str, bool]:
+def load_or_create_secret(path: Path) -> tuple[str, bool]:
     """Return the signing secret in `path` and whether it was just generated. Raises `EngineStopped`.
 
     A missing file is created with a new secret, readable only by the current user.
     """
     try:
         if path.exists():
-            return _written(path), False
+            return _read_secret(path), False
         secret = f"whsec_{base64.b64encode(os.urandom(SECRET_BYTES)).decode()}"
         with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w") as file:
             file.write(f"{secret}\n")
     except FileExistsError:  # Another relay created the file at the same time.
-        return secret_in(path)
+        return load_or_create_secret(path)
     except (OSError, UnicodeDecodeError) as error:
         raise EngineStopped(ExitCode.USAGE, f"cannot read or create the secret in {path}: {error}") from error
     return secret, True
 
 
-def _written(path: Path) -> str:
+def _read_secret(path: Path) -> str:
     """Return the secret in a file.
 
     If the file is empty, wait briefly, because another relay may have just created it.
     """
-    deadline_s = monotonic() + WRITTEN_S_MAX
+    deadline_s = monotonic() + SECRET_WRITE_TIMEOUT_S
     while not (text := path.read_text().strip()) and monotonic() < deadline_s:
         sleep(0.01)
     return text
 
 
-def why(error: Exception) -> str:
+def format_http_error(error: Exception) -> str:
     """Return the last part of a urllib3 error message, without the description of the connection object."""
     return str(error).rpartition(": ")[2] or type(error).__name__

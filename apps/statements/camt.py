@@ -6,10 +6,10 @@ from datetime import UTC, date, datetime
 from typing import Any, Final
 from xml.etree.ElementTree import Element, SubElement, indent, tostring
 
-from apps.common.values import amount_text
-from apps.statements.monthly_statement import Statement, signed
+from apps.common.values import format_amount
+from apps.statements.monthly_statement import MonthlyStatement, signed_amount
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import NS_PER_S, time_text
+from engine.formatting import NS_PER_S, format_timestamp
 from postingengine import Entry, Ledger
 
 NAMESPACE: Final = "urn:iso:std:iso:20022:tech:xsd:camt.053.001.08"
@@ -20,9 +20,9 @@ REFERENCE_CHARACTERS_MAX: Final = 35
 LINE_CHARACTERS_MAX: Final = 140
 NAME_CHARACTERS_MAX: Final = 70
 IBAN: Final = re.compile(r"[A-Z]{2}[0-9]{2}[A-Z0-9]{11,30}")
-NOT_XML: Final = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
-NO_REFERENCE: Final = "NOTPROVIDED"
-_IBAN_REST: Final = 97
+INVALID_XML_CHARACTERS: Final = re.compile("[^\t\n\r\u0020-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
+REFERENCE_PLACEHOLDER: Final = "NOTPROVIDED"
+_IBAN_MODULUS: Final = 97
 
 
 def require_currency(ledger: Ledger) -> None:
@@ -34,108 +34,113 @@ def require_currency(ledger: Ledger) -> None:
         raise EngineStopped(ExitCode.USAGE, f"{message}: use --format csv or pdf")
 
 
-def camt_of(statement: Statement) -> bytes:
+def render_camt(statement: MonthlyStatement) -> bytes:
     """Render the statement as a camt.053 XML file."""
     account, period, ledger = statement.account, statement.period, statement.ledger
     statement_id = f"{period.first:%Y%m}-{account.id.hex()[-28:]}"
-    created_at = _time(period.until_ns + 1)
+    created_at = _format_time(period.until_ns + 1)
     root = Element("Document", xmlns=NAMESPACE)
     message = SubElement(root, "BkToCstmrStmt")
-    _put(message, "GrpHdr", MsgId=statement_id, CreDtTm=created_at)
+    _add_elements(message, "GrpHdr", MsgId=statement_id, CreDtTm=created_at)
     stmt = SubElement(message, "Stmt")
-    _put(stmt, Id=statement_id, ElctrncSeqNb=str(period.first.month), CreDtTm=created_at)
-    _put(
-        stmt, "FrToDt", FrDtTm=_time(period.after_ns + 1 if period.after_ns else account.created_at), ToDtTm=created_at
+    _add_elements(stmt, Id=statement_id, ElctrncSeqNb=str(period.first.month), CreDtTm=created_at)
+    _add_elements(
+        stmt,
+        "FrToDt",
+        FrDtTm=_format_time(period.after_ns + 1 if period.after_ns else account.created_at),
+        ToDtTm=created_at,
     )
     holder = SubElement(stmt, "Acct")
-    _account(SubElement(holder, "Id"), account.id, account.reference.text)
-    _put(holder, Ccy=ledger.code)
+    _add_account_id(SubElement(holder, "Id"), account.id, account.reference.text)
+    _add_elements(holder, Ccy=ledger.code)
     if display_name := ", ".join(dict.fromkeys(filter(None, (statement.names.get(account.id), account.description)))):
-        _put(holder, Nm=display_name[:NAME_CHARACTERS_MAX])
-    _balance(stmt, "OPBD", statement.opening, ledger, period.first)
-    _balance(stmt, "CLBD", statement.closing, ledger, period.last)
-    _summary(stmt, statement)
+        _add_elements(holder, Nm=display_name[:NAME_CHARACTERS_MAX])
+    _add_balance(stmt, "OPBD", statement.opening, ledger, period.first)
+    _add_balance(stmt, "CLBD", statement.closing, ledger, period.last)
+    _add_summary(stmt, statement)
     for entry in statement.entries:
-        _entry(stmt, entry, statement)
+        _add_entry(stmt, entry, statement)
     indent(root, "")
     return bytes(tostring(root, "utf-8", xml_declaration=True)) + b"\n"
 
 
-def _entry(told: Element, entry: Entry, statement: Statement) -> None:
+def _add_entry(stmt: Element, entry: Entry, statement: MonthlyStatement) -> None:
     transfer_id, ledger = entry.transfer_id.hex(), statement.ledger
-    line = SubElement(told, "Ntry")
-    _put(line, NtryRef=transfer_id)
-    _amount(line, signed(entry), ledger)
-    _put(line, "Sts", Cd="BOOK")
-    _put(line, "BookgDt", Dt=str(statement.period.day_of(entry.timestamp)))
-    _put(line, "ValDt", Dt=time_text(entry.effective_at)[:10])
-    _put(line, AcctSvcrRef=transfer_id)
-    _put(SubElement(line, "BkTxCd"), "Prtry", Cd=str(entry.code))
+    line = SubElement(stmt, "Ntry")
+    _add_elements(line, NtryRef=transfer_id)
+    _add_amount(line, signed_amount(entry), ledger)
+    _add_elements(line, "Sts", Cd="BOOK")
+    _add_elements(line, "BookgDt", Dt=str(statement.period.find_business_day(entry.timestamp)))
+    _add_elements(line, "ValDt", Dt=format_timestamp(entry.effective_at)[:10])
+    _add_elements(line, AcctSvcrRef=transfer_id)
+    _add_elements(SubElement(line, "BkTxCd"), "Prtry", Cd=str(entry.code))
     detail = SubElement(SubElement(line, "NtryDtls"), "TxDtls")
     reference = entry.reference.text or (entry.reference.hex() if any(entry.reference) else "")
     fits = 0 < len(reference) <= REFERENCE_CHARACTERS_MAX
-    _put(detail, "Refs", AcctSvcrRef=transfer_id, EndToEndId=reference if fits else NO_REFERENCE)
-    _amount(detail, signed(entry), ledger)
-    counterparty = SubElement(SubElement(detail, "RltdPties"), "DbtrAcct" if signed(entry) > 0 else "CdtrAcct")
-    _account(SubElement(counterparty, "Id"), entry.counter_account, "")
+    _add_elements(detail, "Refs", AcctSvcrRef=transfer_id, EndToEndId=reference if fits else REFERENCE_PLACEHOLDER)
+    _add_amount(detail, signed_amount(entry), ledger)
+    counterparty = SubElement(SubElement(detail, "RltdPties"), "DbtrAcct" if signed_amount(entry) > 0 else "CdtrAcct")
+    _add_account_id(SubElement(counterparty, "Id"), entry.counter_account, "")
     if display_name := statement.names.get(entry.counter_account):
-        _put(counterparty, Nm=display_name[:NAME_CHARACTERS_MAX])
+        _add_elements(counterparty, Nm=display_name[:NAME_CHARACTERS_MAX])
     text_lines = textwrap.wrap(f"{'' if fits else reference} {entry.description}".strip(), LINE_CHARACTERS_MAX)
     if text_lines:
         remittance = SubElement(detail, "RmtInf")
         for text_line in text_lines:
-            _put(remittance, Ustrd=text_line)
+            _add_elements(remittance, Ustrd=text_line)
 
 
-def _summary(told: Element, statement: Statement) -> None:
-    summary = SubElement(told, "TxsSummry")
-    amounts = [signed(entry) for entry in statement.entries]
+def _add_summary(stmt: Element, statement: MonthlyStatement) -> None:
+    summary = SubElement(stmt, "TxsSummry")
+    amounts = [signed_amount(entry) for entry in statement.entries]
     for name, selected in (
         ("TtlCdtNtries", [amount for amount in amounts if amount > 0]),
         ("TtlDbtNtries", [amount for amount in amounts if amount < 0]),
     ):
-        _put(summary, name, NbOfNtries=str(len(selected)), Sum=_digits(abs(sum(selected)), statement.ledger))
+        _add_elements(
+            summary, name, NbOfNtries=str(len(selected)), Sum=_format_amount(abs(sum(selected)), statement.ledger)
+        )
 
 
-def _balance(told: Element, kind: str, amount: int, ledger: Ledger, day: date) -> None:
-    balance = SubElement(told, "Bal")
-    _put(SubElement(balance, "Tp"), "CdOrPrtry", Cd=kind)
-    _amount(balance, amount, ledger)
-    _put(balance, "Dt", Dt=str(day))
+def _add_balance(stmt: Element, kind: str, amount: int, ledger: Ledger, day: date) -> None:
+    balance = SubElement(stmt, "Bal")
+    _add_elements(SubElement(balance, "Tp"), "CdOrPrtry", Cd=kind)
+    _add_amount(balance, amount, ledger)
+    _add_elements(balance, "Dt", Dt=str(day))
 
 
-def _amount(parent: Element, amount: int, ledger: Ledger) -> None:
-    SubElement(parent, "Amt", Ccy=ledger.code).text = _digits(abs(amount), ledger)
-    _put(parent, CdtDbtInd="DBIT" if amount < 0 else "CRDT")
+def _add_amount(parent: Element, amount: int, ledger: Ledger) -> None:
+    SubElement(parent, "Amt", Ccy=ledger.code).text = _format_amount(abs(amount), ledger)
+    _add_elements(parent, CdtDbtInd="DBIT" if amount < 0 else "CRDT")
 
 
-def _digits(amount: int, ledger: Ledger) -> str:
+def _format_amount(amount: int, ledger: Ledger) -> str:
     if len(str(amount)) > AMOUNT_DIGITS_MAX:
         message = (
-            f"{amount_text(amount, ledger.scale)} has more than the {AMOUNT_DIGITS_MAX} digits that camt.053 allows"
+            f"{format_amount(amount, ledger.scale)} has more than the {AMOUNT_DIGITS_MAX} digits that camt.053 allows"
         )
         raise EngineStopped(ExitCode.USAGE, f"{message}: use --format csv or pdf")
-    return amount_text(amount, ledger.scale)
+    return format_amount(amount, ledger.scale)
 
 
-def _account(parent: Element, id: bytes, reference: str) -> None:
+def _add_account_id(parent: Element, id: bytes, reference: str) -> None:
     """Add an account identification: the IBAN if the account's reference is a valid one, otherwise the account's id."""
     iban = reference.replace(" ", "")
     if (
         IBAN.fullmatch(iban)
-        and int("".join(str(int(character, 36)) for character in iban[4:] + iban[:4])) % _IBAN_REST == 1
+        and int("".join(str(int(character, 36)) for character in iban[4:] + iban[:4])) % _IBAN_MODULUS == 1
     ):
-        _put(parent, IBAN=iban)
+        _add_elements(parent, IBAN=iban)
     else:
-        _put(parent, "Othr", Id=id.hex())
+        _add_elements(parent, "Othr", Id=id.hex())
 
 
-def _put(parent: Element, within: str = "", **texts: Any) -> None:
+def _add_elements(parent: Element, within: str = "", **texts: Any) -> None:
     """Add one child element per keyword argument, wrapped in a new element named `within` if that is given."""
     target = SubElement(parent, within) if within else parent
     for name, text in texts.items():
-        SubElement(target, name).text = NOT_XML.sub("\N{REPLACEMENT CHARACTER}", text)
+        SubElement(target, name).text = INVALID_XML_CHARACTERS.sub("\N{REPLACEMENT CHARACTER}", text)
 
 
-def _time(time_ns: int) -> str:
+def _format_time(time_ns: int) -> str:
     return datetime.fromtimestamp(time_ns // NS_PER_S, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")

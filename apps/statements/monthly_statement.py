@@ -9,14 +9,14 @@ from typing import Any, Final, NamedTuple
 
 import click
 
-from apps.common.connection import Server, is_denied
+from apps.common.connection import Server, is_permission_denied
 from apps.common.values import id_text
-from apps.jobs.products import Product, note_id, read_note
+from apps.jobs.products import InterestProduct, decode_note, derive_note_id
 from apps.jobs.transfers import read_all
 from engine.core.business_days import DAY_NS, WEEKDAYS, Calendar, ClosedDay
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import EARLY_DAYS, EPOCH
-from engine.settings.days import business_day_at, business_day_from, calendar_of, day_message, days_before
+from engine.formatting import EARLY_DATE_ORDINAL_MAX, EPOCH
+from engine.settings.days import business_day_at, business_day_from, day_message, days_before, parse_calendar
 from postingengine import AsyncClient, Entry, Kind, Ledger, Side, Transfer, as_id
 from postingengine.accounts import AccountState
 from postingengine.v1.admin_service_pb2 import BusinessDay, BusinessDays, ReadSettingsRequest, SettingChange
@@ -24,7 +24,7 @@ from postingengine.v1.admin_service_pb2 import BusinessDay, BusinessDays, ReadSe
 # A month is made up of closed business days, so nothing more can be posted into it.
 
 
-class Period(NamedTuple):
+class StatementPeriod(NamedTuple):
     """The closed business days of one month, with their cutoff times."""
 
     first: date
@@ -33,22 +33,22 @@ class Period(NamedTuple):
     after_ns: int
     """The last nanosecond before the period, or 0 if no earlier day was closed."""
     days: list[date]
-    cuts_ns: list[int]
+    cutoffs_ns: list[int]
     """The last nanosecond of each business day in `days`."""
 
     @property
     def until_ns(self) -> int:
         """The last nanosecond of the period."""
-        return self.cuts_ns[-1]
+        return self.cutoffs_ns[-1]
 
     @property
     def month(self) -> str:
         """The month as text, such as 2026-12."""
         return f"{self.first:%Y-%m}"
 
-    def day_of(self, booked_ns: int) -> date:
+    def find_business_day(self, booked_ns: int) -> date:
         """Return the business day that contains a posting time."""
-        return self.days[bisect_left(self.cuts_ns, booked_ns)]
+        return self.days[bisect_left(self.cutoffs_ns, booked_ns)]
 
 
 class MonthType(click.ParamType[date]):
@@ -71,7 +71,9 @@ def month_end(day: date) -> date:
     return day.replace(day=calendar.monthrange(day.year, day.month)[1])
 
 
-def closed_month(first: date, found: BusinessDays, earlier: Sequence[BusinessDay] = ()) -> Period:
+def build_closed_period(
+    first: date, business_days: BusinessDays, earlier: Sequence[BusinessDay] = ()
+) -> StatementPeriod:
     """Return the period of the month that starts on `first`. Raise `EngineStopped` unless all of its business days are
     closed.
 
@@ -79,57 +81,61 @@ def closed_month(first: date, found: BusinessDays, earlier: Sequence[BusinessDay
     belongs to its month.
     """
     last = month_end(first)
-    if date.fromisoformat(found.next.date) <= last:
-        message = f"{first:%Y-%m} is not over: its business day {found.next.date} is open"
-        raise EngineStopped(ExitCode.REFUSED, f"{message}; `posting-engine day close {found.next.date}` closes it")
-    cutoffs = {date.fromisoformat(business_day.date): business_day.cut for business_day in (*earlier, *found.closed)}
+    if date.fromisoformat(business_days.next.date) <= last:
+        message = f"{first:%Y-%m} is not over: its business day {business_days.next.date} is open"
+        raise EngineStopped(
+            ExitCode.REFUSED, f"{message}; `posting-engine day close {business_days.next.date}` closes it"
+        )
+    cutoffs = {
+        date.fromisoformat(business_day.date): business_day.cut for business_day in (*earlier, *business_days.closed)
+    }
     days_in_month = [day for day in cutoffs if first <= day <= last]
     if not days_in_month:
         raise EngineStopped(
             ExitCode.REFUSED, f"{first:%Y-%m} has no closed business day: see `posting-engine day list`"
         )
     before = max((cut for day, cut in cutoffs.items() if day < first), default=0)
-    return Period(first, last, before, days_in_month, [cutoffs[day] for day in days_in_month])
+    return StatementPeriod(first, last, before, days_in_month, [cutoffs[day] for day in days_in_month])
 
 
 # Business days that ended before the first close were never closed themselves, but jobs cover them too.
 
-CALENDAR: Final = "business days"
-CLOSED: Final = "closed through"
+CALENDAR_SETTING: Final = "business days"
+LAST_CLOSE_SETTING: Final = "closed through"
 """The names of the calendar and last-close settings, as `engine.core.days` writes them to the settings history."""
-_TOLD: Final = re.compile(r"until (\d\d):(\d\d) (\S+?)(?:, without (.+))?")
+_CALENDAR_DESCRIPTION: Final = re.compile(r"until (\d\d):(\d\d) (\S+?)(?:, without (.+))?")
 
 
-def earlier_days(server: Server, found: BusinessDays) -> list[BusinessDay]:
+def load_days_before_first_close(server: Server, business_days: BusinessDays) -> list[BusinessDay]:
     """Return the business days before the first closed one, in ascending order.
 
     They follow the calendar in force at the first close, so later calendar changes do not affect them.
     """
-    if not found.closed:
+    if not business_days.closed:
         return []
-    first = found.closed[0]
+    first = business_days.closed[0]
     try:
-        calendar = first_calendar(server.ask(server.admin.ReadSettings, ReadSettingsRequest()).history)
+        calendar = find_first_calendar(server.call(server.admin.ReadSettings, ReadSettingsRequest()).history)
     except EngineStopped as stopped:
-        if not is_denied(stopped):
+        if not is_permission_denied(stopped):
             raise
         message = (
             f"days before {first.date} end by the calendar of today: reading the earlier calendar needs the role audit"
         )
         click.echo(message, err=True)
-        calendar = calendar_of(found.calendar, 0)
+        calendar = parse_calendar(business_days.calendar, 0)
     return [day_message(day) for day in days_before(calendar, ClosedDay(_ordinal(first.date), first.cut))]
 
 
-def first_calendar(history: Sequence[SettingChange]) -> Calendar:
+def find_first_calendar(history: Sequence[SettingChange]) -> Calendar:
     """Return the calendar that was in force at the first close, given the full settings history."""
     description = ""
     for change in history:
-        if change.name == CLOSED:
+        if change.name == LAST_CLOSE_SETTING:
             break
-        if change.name == CALENDAR:
+        if change.name == CALENDAR_SETTING:
             description = change.after
-    parts = _TOLD.fullmatch(description)
+    parts = _CALENDAR_DESCRIPTION.fullmatch(description)
     if parts is None:
         return Calendar()
     hours, minutes, zone, without = parts.groups()
@@ -145,31 +151,31 @@ def _ordinal(text: str) -> int:
 
 # A statement for a past month uses the ledger codes of that time, even if a ledger was renamed since.
 
-SETTING: Final = "ledger "
+LEDGER_SETTING_PREFIX: Final = "ledger "
 """The prefix of a ledger's setting name, which is followed by the ledger number.
 
 The setting's value is `CODE:SCALE`.
 """
 
 
-def ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
+def load_ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
     """Return the ledgers with the codes that they had at a point in time.
 
     Raise `EngineStopped` if the request fails.
     """
     ledgers = {number: Ledger(*info) for number, info in server.ledgers.items()}
     try:
-        history = server.ask(server.admin.ReadSettings, ReadSettingsRequest()).history
+        history = server.call(server.admin.ReadSettings, ReadSettingsRequest()).history
     except EngineStopped as stopped:
-        if not is_denied(stopped):
+        if not is_permission_denied(stopped):
             raise
         click.echo("ledgers have the codes of today: reading earlier codes needs the role audit", err=True)
         return ledgers
     for change in reversed(history):
-        number = change.name.removeprefix(SETTING)
+        number = change.name.removeprefix(LEDGER_SETTING_PREFIX)
         if change.timestamp <= until_ns:
             break
-        if change.name.startswith(SETTING) and number.isdecimal() and int(number) in ledgers:
+        if change.name.startswith(LEDGER_SETTING_PREFIX) and number.isdecimal() and int(number) in ledgers:
             code = (change.before or change.after).partition(":")[0]
             ledgers[int(number)] = ledgers[int(number)]._replace(code=code)
     return ledgers
@@ -178,19 +184,21 @@ def ledgers_at(server: Server, until_ns: int) -> dict[int, Ledger]:
 # Recognizing interest payments, whose value dates are not moved to a business day.
 
 
-def credit_text(until: date) -> str:
+def format_interest_description(until: date) -> str:
     """Return the description of an interest payment that covers the days through `until` and is dated on the
     next day.
     """
     return f"interest until {until}"
 
 
-async def interest_accounts(client: AsyncClient, labels: Iterable[tuple[int, int]]) -> dict[tuple[int, int], bytes]:
+async def load_interest_accounts(
+    client: AsyncClient, labels: Iterable[tuple[int, int]]
+) -> dict[tuple[int, int], bytes]:
     """Return the accrued interest account for each (ledger, code) pair. Pairs that earn no interest are omitted."""
-    products = [Product(*label) for label in labels]
-    notes = await client.accounts([note_id(product, 0) for product in products]) if products else []
+    products = [InterestProduct(*label) for label in labels]
+    notes = await client.accounts([derive_note_id(product, 0) for product in products]) if products else []
     return {
-        (product.ledger, product.code): product._replace(notes=(read_note(note.description),)).accrued
+        (product.ledger, product.code): product._replace(notes=(decode_note(note.description),)).accrued
         for product, note in zip(products, notes, strict=True)
         if note is not None
     }
@@ -204,17 +212,20 @@ _EPOCH = EPOCH.toordinal()
 class ValueDates:
     """Computes the value dates of entries from the closed business days, and from the calendar for later days."""
 
-    def __init__(self, found: BusinessDays, earlier: Sequence[BusinessDay] = ()) -> None:
+    def __init__(self, business_days: BusinessDays, earlier: Sequence[BusinessDay] = ()) -> None:
         """Index the business days.
 
         `earlier` holds those before the first closed one. Without them, entries of that time keep their given date.
         """
-        closed = [*earlier, *found.closed]
+        closed = [*earlier, *business_days.closed]
         self._days = [date.fromisoformat(business_day.date).toordinal() for business_day in closed]
-        self._cuts_ns = [business_day.cut for business_day in closed]
-        self._next, self._calendar = date.fromisoformat(found.next.date).toordinal(), calendar_of(found.calendar, 0)
+        self._cutoffs_ns = [business_day.cut for business_day in closed]
+        self._next_open_day, self._calendar = (
+            date.fromisoformat(business_days.next.date).toordinal(),
+            parse_calendar(business_days.calendar, 0),
+        )
 
-    def dated(self, entry: Entry, accrued: bytes | None) -> Entry:
+    def apply(self, entry: Entry, accrued: bytes | None) -> Entry:
         """Return the entry with `effective_at` set to its value date.
 
         `accrued` is the account that pays interest to this account. An interest payment keeps its date even if that is
@@ -222,15 +233,16 @@ class ValueDates:
         """
         effective_ns = entry.effective_at
         is_date = effective_ns % DAY_NS == 0 and effective_ns != entry.timestamp
-        if effective_ns <= EARLY_DAYS:
+        if effective_ns <= EARLY_DATE_ORDINAL_MAX:
             return entry
         given_day = effective_ns // DAY_NS + _EPOCH
         if is_date and (
             entry.counter_account == accrued
-            or entry.description == credit_text(date.fromordinal(given_day - 1))  # As seen by the paying account.
+            or entry.description
+            == format_interest_description(date.fromordinal(given_day - 1))  # As seen by the paying account.
         ):
             return entry
-        index = bisect_left(self._days, given_day) if is_date else bisect_left(self._cuts_ns, effective_ns)
+        index = bisect_left(self._days, given_day) if is_date else bisect_left(self._cutoffs_ns, effective_ns)
         if index == 0:
             return entry
         if index < len(self._days):
@@ -238,7 +250,7 @@ class ValueDates:
         else:
             calendar = self._calendar
             day = max(
-                self._next,
+                self._next_open_day,
                 business_day_from(calendar, given_day) if is_date else business_day_at(calendar, effective_ns),
             )
         if day == given_day:
@@ -249,11 +261,11 @@ class ValueDates:
 
 
 PAGE_ENTRIES: Final = 8190
-NAMES_MAX: Final = 1 << 17
+CACHED_NAMES_MAX: Final = 1 << 17
 """Most account names that are cached from one statement to the next."""
 
 
-class Statement(NamedTuple):
+class MonthlyStatement(NamedTuple):
     """One account's statement for one month.
 
     Amounts are in minor units, and positive if they are in the customer's favour.
@@ -261,7 +273,7 @@ class Statement(NamedTuple):
 
     account: AccountState
     ledger: Ledger
-    period: Period
+    period: StatementPeriod
     opening: int
     entries: list[Entry]
     """The month's entries, each with its value date as `effective_at`."""
@@ -275,7 +287,7 @@ class Statement(NamedTuple):
         return not (self.entries or self.opening)
 
 
-def signed(entry: Entry) -> int:
+def signed_amount(entry: Entry) -> int:
     """Return the entry's amount, positive for a credit and negative for a debit."""
     return entry.amount if entry.side is Side.CREDIT else -entry.amount
 
@@ -284,46 +296,48 @@ async def read_statement(
     client: AsyncClient,
     account: AccountState,
     ledger: Ledger,
-    period: Period,
-    values: ValueDates,
+    period: StatementPeriod,
+    value_dates: ValueDates,
     accrued: bytes | None = None,
-) -> Statement:
+) -> MonthlyStatement:
     """Read an account's statement for a period. Raise `EngineStopped` if the entries do not add up to the closing
     balance.
 
     `accrued` is the account that pays interest to this account.
     """
     entries = [
-        values.dated(entry, accrued)
+        value_dates.apply(entry, accrued)
         async for entry in client.statement(
             account.id, from_time=period.after_ns + 1, to_time=period.until_ns + 1, page_entries=PAGE_ENTRIES
         )
     ]
-    entries = await with_texts_of_holds(client, entries)
+    entries = await add_reservation_texts(client, entries)
     closing = (await client.balance_at(account.id, period.until_ns)).posted
-    opening = entries[0].running_balance - signed(entries[0]) if entries else closing
-    if opening + sum(map(signed, entries)) != closing:
+    opening = entries[0].running_balance - signed_amount(entries[0]) if entries else closing
+    if opening + sum(map(signed_amount, entries)) != closing:
         message = f"the lines of {id_text(account.id)} do not add up to its balance"
         raise EngineStopped(ExitCode.CHECK_FAILED, f"{message}: run `posting-engine reconcile`")
-    return Statement(account, ledger, period, opening, entries, closing)
+    return MonthlyStatement(account, ledger, period, opening, entries, closing)
 
 
-async def with_names(client: AsyncClient, statement: Statement, known: dict[bytes, str]) -> Statement:
+async def add_account_names(
+    client: AsyncClient, statement: MonthlyStatement, name_cache: dict[bytes, str]
+) -> MonthlyStatement:
     """Return the statement with its account names filled in.
 
     `name_cache` holds names that were read before, and is extended.
     """
     names: dict[bytes, str] = {statement.account.id: statement.account.name}
     others = list({entry.counter_account for entry in statement.entries if any(entry.counter_account)})
-    names |= {account_id: known[account_id] for account_id in others if account_id in known}
+    names |= {account_id: name_cache[account_id] for account_id in others if account_id in name_cache}
     uncached = [account_id for account_id in others if account_id not in names]
     names |= {account.id: account.name for account in await read_all(client.accounts, uncached) if account}
-    if len(known) < NAMES_MAX:
-        known |= names
+    if len(name_cache) < CACHED_NAMES_MAX:
+        name_cache |= names
     return statement._replace(names={bytes(id): name for id, name in names.items() if name})
 
 
-async def with_texts_of_holds(client: AsyncClient, entries: list[Entry]) -> list[Entry]:
+async def add_reservation_texts(client: AsyncClient, entries: list[Entry]) -> list[Entry]:
     """Copy a missing description or reference from each reservation to its commit, because a card capture does not name
     the merchant.
     """
@@ -337,14 +351,15 @@ async def with_texts_of_holds(client: AsyncClient, entries: list[Entry]) -> list
         if stored is not None
     }
     return [
-        _told_by(entry, reservations.get(entry.followed)) if entry.kind is Kind.COMMIT else entry for entry in entries
+        _copy_reservation_texts(entry, reservations.get(entry.followed)) if entry.kind is Kind.COMMIT else entry
+        for entry in entries
     ]
 
 
-def _told_by(entry: Entry, hold: Transfer | None) -> Entry:
-    if hold is None:
+def _copy_reservation_texts(entry: Entry, reservation: Transfer | None) -> Entry:
+    if reservation is None:
         return entry
-    reference = entry.reference if any(entry.reference) else hold.reference
+    reference = entry.reference if any(entry.reference) else reservation.reference
     completed = entry._replace(reference=reference)
-    completed.description = entry.description or hold.description
+    completed.description = entry.description or reservation.description
     return completed

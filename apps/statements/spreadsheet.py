@@ -6,11 +6,11 @@ from collections.abc import Iterable
 from datetime import date
 from typing import Final
 
-from apps.common.references import reference_of
-from apps.common.values import amount_text, id_text, time_text
+from apps.common.references import format_reference
+from apps.common.values import format_amount, format_timestamp, id_text
 from apps.matching.formulas import escape_formulas
-from apps.statements.monthly_statement import Statement, signed
-from engine.formatting import as_text
+from apps.statements.monthly_statement import MonthlyStatement, signed_amount
+from engine.formatting import escape_for_terminal
 from postingengine import amounts
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.types_pb2 import Ledger
@@ -31,36 +31,36 @@ COLUMNS: Final = (
 )
 
 
-def statement_csv(lines: Iterable[Entry], ledger: Ledger) -> str:
+def render_entries_csv(entries: Iterable[Entry], ledger: Ledger) -> str:
     """Render entries as CSV in the given order, with amounts in the ledger's major units."""
     buffer = io.StringIO(newline="")
     writer = csv.writer(buffer)
     writer.writerow(COLUMNS)
-    for entry in lines:
+    for entry in entries:
         amount, is_debit = (
-            amount_text(amounts.unsigned(entry.amount), ledger.scale),
+            format_amount(amounts.unsigned(entry.amount), ledger.scale),
             entry.side == EntrySide.ENTRY_SIDE_DEBIT,
         )
         writer.writerow(
             (
-                time_text(entry.timestamp),
+                format_timestamp(entry.timestamp),
                 amount if is_debit else "",
                 "" if is_debit else amount,
-                amount_text(amounts.signed(entry.running_balance), ledger.scale),
-                as_cell(ledger.code),
+                format_amount(amounts.signed(entry.running_balance), ledger.scale),
+                escape_cell(ledger.code),
                 id_text(entry.counter_account),
                 id_text(entry.transfer_id),
                 entry.code or "",
-                as_cell(reference_of(entry)),
-                as_cell(entry.description),
+                escape_cell(format_reference(entry)),
+                escape_cell(entry.description),
             )
         )
     return buffer.getvalue()
 
 
-def as_cell(text: str) -> str:
+def escape_cell(text: str) -> str:
     """Escape a text so that a spreadsheet displays it instead of evaluating it."""
-    return escape_formulas(as_text(text))
+    return escape_formulas(escape_for_terminal(text))
 
 
 STATEMENT_COLUMNS: Final = (
@@ -68,38 +68,38 @@ STATEMENT_COLUMNS: Final = (
 )  # fmt: skip
 
 
-def csv_of(statement: Statement) -> bytes:
+def render_statement_csv(statement: MonthlyStatement) -> bytes:
     """Render a monthly statement as CSV, with the opening balance as the first row and the closing balance as the last.
 
     The file starts with a byte-order mark, so that spreadsheets detect UTF-8. If any account has a name, a last column
     holds the counterparty's name, or the account's own name in the balance rows.
     """
-    buffer, scale, currency = io.StringIO(newline=""), statement.ledger.scale, as_cell(statement.ledger.code)
+    buffer, scale, currency = io.StringIO(newline=""), statement.ledger.scale, escape_cell(statement.ledger.code)
     writer, period = csv.writer(buffer), statement.period
 
     def named(account: bytes) -> list[str]:
-        return [as_cell(statement.names.get(account, ""))] if statement.names else []
+        return [escape_cell(statement.names.get(account, ""))] if statement.names else []
 
-    def write_balance(day: date, amount: int, words: str) -> None:
+    def write_balance(day: date, amount: int, label: str) -> None:
         name_cells = ["", "", *named(statement.account.id)] if statement.names else []
-        writer.writerow([day, "", "", "", amount_text(amount, scale), currency, "", words, *name_cells])
+        writer.writerow([day, "", "", "", format_amount(amount, scale), currency, "", label, *name_cells])
 
     writer.writerow([*STATEMENT_COLUMNS, *(["name"] if statement.names else [])])
     write_balance(period.first, statement.opening, "opening balance")
     balance = statement.opening
     for entry in statement.entries:
-        balance += signed(entry)
-        amount = amount_text(entry.amount, scale)
+        balance += signed_amount(entry)
+        amount = format_amount(entry.amount, scale)
         writer.writerow(
             (
-                period.day_of(entry.timestamp),
-                time_text(entry.effective_at)[:10],
-                amount if signed(entry) < 0 else "",
-                "" if signed(entry) < 0 else amount,
-                amount_text(balance, scale),
+                period.find_business_day(entry.timestamp),
+                format_timestamp(entry.effective_at)[:10],
+                amount if signed_amount(entry) < 0 else "",
+                "" if signed_amount(entry) < 0 else amount,
+                format_amount(balance, scale),
                 currency,
-                as_cell(entry.reference.text or (id_text(entry.reference) if any(entry.reference) else "")),
-                as_cell(entry.description),
+                escape_cell(entry.reference.text or (id_text(entry.reference) if any(entry.reference) else "")),
+                escape_cell(entry.description),
                 id_text(entry.counter_account),
                 id_text(entry.transfer_id),
                 *named(entry.counter_account),

@@ -20,29 +20,36 @@ from typing import Final
 import numpy as np
 
 from bench.bulk import open_stub
-from bench.cluster import BenchCluster, run_benchmark, running_cluster, say
-from bench.contention.accounts import FEES, PAYER, PURSE, cast_of, create, split
-from bench.contention.checks import Books, Moved, Verdict, check
-from bench.contention.drain import Drained, drain
-from bench.contention.figures import HOT, drain_figures, payroll_figures, ratio_figures
-from bench.contention.journals import Journals
-from bench.contention.mixes import Mix, Shares
-from bench.contention.page import page
-from bench.contention.payroll import Payroll, PayrollOptions, PayrollRun
-from bench.contention.ratios import UNIFORM, RatioOptions, Ratios, Rounds
-from bench.contention.sending import Sender
-from bench.machine import MachineRun
+from bench.cluster import BenchCluster, print_progress, run_benchmark, running_cluster
+from bench.contention.accounts import (
+    DRAINED_ACCOUNT,
+    FEES,
+    PAYER,
+    create_workload_accounts,
+    generate_accounts,
+    split_accounts,
+)
+from bench.contention.checks import ClusterAuditor, ConservationResult, ExpectedBalances, check_conservation
+from bench.contention.drain import DrainResult, drain
+from bench.contention.figures import HOT_MIXES, drain_metrics, payroll_metrics, ratio_metrics
+from bench.contention.journals import JournalRowCounter
+from bench.contention.mixes import MixGenerator, MixShares
+from bench.contention.page import render_page
+from bench.contention.payroll import PayrollOptions, PayrollResult, PayrollRun
+from bench.contention.ratios import UNIFORM, MixRates, RatioBenchmark, RatioOptions
+from bench.contention.sending import RetryingSender
+from bench.machine import MachineConditions
 from bench.options import (
-    above_zero,
     at_least,
-    number,
-    parser_of,
-    part,
-    report_folder,
-    seconds,
-    share,
-    some_of,
-    some_seconds,
+    create_parser,
+    create_report_folder,
+    parse_fraction,
+    parse_non_negative,
+    parse_positive,
+    parse_positive_seconds,
+    parse_seconds,
+    parse_signed_fraction,
+    subset_type,
 )
 from cli.options import GROUPS_MAX
 from engine.config import REPLICAS_MAX
@@ -51,30 +58,30 @@ MIXES: Final = (UNIFORM, "zipf", "hot-credit", "hot-debit-limited")
 WORKLOADS: Final = (*MIXES, "payroll", "drain")
 DRAIN_ACCOUNTS: Final = 200
 LIVE_SAMPLES_MIN: Final = 10_000
-_workloads = some_of("workload", WORKLOADS)
+_workloads = subset_type("workload", WORKLOADS)
 
 
 def main() -> None:
     """Run the workloads, write the report, and print the JSON line."""
-    options, machine = _options(), MachineRun()
-    folder = report_folder(options.report)
+    options, machine = _parse_options(), MachineConditions()
+    folder = create_report_folder(options.report)
     with (
         tempfile.TemporaryDirectory(prefix="bench-contention-") as name,
         running_cluster(Path(name), replicas=options.replicas, groups=options.groups) as cluster,
     ):
         figures, ratios, payroll = asyncio.run(_run(cluster, options))
     if "drain" in options.workloads and options.buckets > 1:
-        figures |= _drain_of_buckets(options)
+        figures |= _run_split_drain(options)
     figures = machine.figures() | figures
     (folder / "contention.json").write_text(json.dumps(figures) + "\n")
-    (folder / "contention.html").write_text(page(figures, vars(options), ratios, payroll))
+    (folder / "contention.html").write_text(render_page(figures, vars(options), ratios, payroll))
     print(f"the plots are in {folder / 'contention.html'}", file=sys.stderr)
     print(json.dumps(figures))
     if figures["differences"] or not figures["books_balanced"]:
         sys.exit("the balances do not match the posted transfers, so the results above are invalid")
 
 
-def _drain_of_buckets(options: argparse.Namespace) -> dict[str, object]:
+def _run_split_drain(options: argparse.Namespace) -> dict[str, object]:
     """Drain a split account on a separate cluster that has one group per bucket."""
     with (
         tempfile.TemporaryDirectory(prefix="bench-drain-") as name,
@@ -83,20 +90,24 @@ def _drain_of_buckets(options: argparse.Namespace) -> dict[str, object]:
         drained, check_result = asyncio.run(_drain_split(cluster, options))
     if check_result.differences or not check_result.balanced:
         sys.exit("the balances after the drain do not match the posted transfers, so its results are invalid")
-    return {"drain_buckets": options.buckets, **drain_figures(drained, without=False)}
+    return {"drain_buckets": options.buckets, **drain_metrics(drained, without=False)}
 
 
-async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tuple[Drained, Verdict]:
-    accounts = cast_of(cluster, ordinary=DRAIN_ACCOUNTS, employees=0, seed=options.seed)
+async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tuple[DrainResult, ConservationResult]:
+    accounts = generate_accounts(cluster, ordinary=DRAIN_ACCOUNTS, employees=0, seed=options.seed)
     channel, stub = open_stub(cluster.router)
     async with channel:
-        await create(stub, accounts)
-    await split(cluster.router, [accounts.ids[PURSE].tobytes()], options.buckets)
-    rng, sender, moved = np.random.default_rng(options.seed), Sender(cluster.router), Moved(accounts.ids)
-    auditor = Books(cluster.router, options.buckets)
-    mix = Mix(accounts, Shares(0.0, -1.0, 0.0, options.zipf_exponent), rng)
+        await create_workload_accounts(stub, accounts)
+    await split_accounts(cluster.router, [accounts.ids[DRAINED_ACCOUNT].tobytes()], options.buckets)
+    rng, sender, moved = (
+        np.random.default_rng(options.seed),
+        RetryingSender(cluster.router),
+        ExpectedBalances(accounts.ids),
+    )
+    auditor = ClusterAuditor(cluster.router, options.buckets)
+    mix = MixGenerator(accounts, MixShares(0.0, -1.0, 0.0, options.zipf_exponent), rng)
     drained = await drain(sender, accounts, mix, moved, money=options.drain_money)
-    check_result = await check(cluster.router, auditor, moved)
+    check_result = await check_conservation(cluster.router, auditor, moved)
     await sender.close()
     await auditor.close()
     return drained, check_result
@@ -104,41 +115,43 @@ async def _drain_split(cluster: BenchCluster, options: argparse.Namespace) -> tu
 
 async def _run(
     cluster: BenchCluster, options: argparse.Namespace
-) -> tuple[dict[str, object], Ratios | None, Payroll | None]:
+) -> tuple[dict[str, object], MixRates | None, PayrollResult | None]:
     employees = options.employees if "payroll" in options.workloads else 0
-    accounts = cast_of(cluster, ordinary=options.accounts, employees=employees, seed=options.seed)
+    accounts = generate_accounts(cluster, ordinary=options.accounts, employees=employees, seed=options.seed)
     channel, stub = open_stub(cluster.router)
     async with channel:
-        await create(stub, accounts)
-    shares = Shares(options.cross_share, options.hot_cross_share, options.holds_share, options.zipf_exponent)
+        await create_workload_accounts(stub, accounts)
+    shares = MixShares(options.cross_share, options.hot_cross_share, options.holds_share, options.zipf_exponent)
     mix, moved, sender = (
-        Mix(accounts, shares, np.random.default_rng(options.seed)),
-        Moved(accounts.ids),
-        Sender(cluster.router),
+        MixGenerator(accounts, shares, np.random.default_rng(options.seed)),
+        ExpectedBalances(accounts.ids),
+        RetryingSender(cluster.router),
     )
     gc.freeze()
-    auditor, journals = Books(cluster.router, options.groups), Journals(cluster.metrics)
-    workloads, ratios, payroll, check_results = options.workloads, None, None, list[Verdict]()
+    auditor, journals = ClusterAuditor(cluster.router, options.groups), JournalRowCounter(cluster.metrics)
+    workloads, ratios, payroll, check_results = options.workloads, None, None, list[ConservationResult]()
     figures: dict[str, object] = {name: getattr(options, name) for name in ("groups", "replicas", "seed")}
     if set(workloads) & set(MIXES):
-        ratios = await Rounds(sender, auditor, journals, mix, moved, _ratio_options(options)).run()
-        figures |= ratio_figures(ratios)
-        check_results.append(await check(cluster.router, auditor, moved))
-    hot = tuple(name for name in HOT if name in workloads)
+        ratios = await RatioBenchmark(sender, auditor, journals, mix, moved, _ratio_options(options)).run()
+        figures |= ratio_metrics(ratios)
+        check_results.append(await check_conservation(cluster.router, auditor, moved))
+    hot = tuple(name for name in HOT_MIXES if name in workloads)
     if hot and options.groups > 1:
-        await split(cluster.router, [accounts.ids[number].tobytes() for number in (FEES, PAYER)], options.groups)
+        await split_accounts(
+            cluster.router, [accounts.ids[number].tobytes() for number in (FEES, PAYER)], options.groups
+        )
         hot_options = _ratio_options(options)._replace(mixes=hot)
-        split_ratios = await Rounds(sender, auditor, journals, mix, moved, hot_options).run()
-        figures |= ratio_figures(split_ratios, without=False)
-        check_results.append(await check(cluster.router, auditor, moved))
+        split_ratios = await RatioBenchmark(sender, auditor, journals, mix, moved, hot_options).run()
+        figures |= ratio_metrics(split_ratios, without=False)
+        check_results.append(await check_conservation(cluster.router, auditor, moved))
     if "payroll" in workloads:
         payroll = await PayrollRun(sender, accounts, mix, moved, _payroll_options(options), options.seed).run()
-        figures |= payroll_figures(payroll)
-        check_results.append(await check(cluster.router, auditor, moved))
+        figures |= payroll_metrics(payroll)
+        check_results.append(await check_conservation(cluster.router, auditor, moved))
     if "drain" in workloads:
-        say("the drain")
-        figures |= drain_figures(await drain(sender, accounts, mix, moved, money=options.drain_money))
-        check_results.append(await check(cluster.router, auditor, moved))
+        print_progress("the drain")
+        figures |= drain_metrics(await drain(sender, accounts, mix, moved, money=options.drain_money))
+        check_results.append(await check_conservation(cluster.router, auditor, moved))
     await sender.close()
     await auditor.close()
     figures["differences"] = sum(result.differences for result in check_results)
@@ -167,8 +180,8 @@ def _payroll_options(options: argparse.Namespace) -> PayrollOptions:
     )
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.contention", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.contention", __doc__)
     parser.add_argument(
         "--workloads", type=_workloads, default=",".join(WORKLOADS), help="comma-separated workloads to run"
     )
@@ -181,33 +194,49 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--report", default=".build/bench", help="folder for the JSON line and the page")
     mixes = parser.add_argument_group("mixes")
     mixes.add_argument("--rounds", type=at_least(1), default=6, help="rounds; each mix runs once per round")
-    mixes.add_argument("--slice-s", type=some_seconds, default=1.2, help="approximate seconds per mix and round")
+    mixes.add_argument(
+        "--slice-s", type=parse_positive_seconds, default=1.2, help="approximate seconds per mix and round"
+    )
     mixes.add_argument("--batch", type=at_least(1), default=8190, help="transfers per call")
     mixes.add_argument("--in-flight", type=at_least(1), default=4, help="concurrent calls")
-    mixes.add_argument("--rate", type=number, default=0.0, help="transfers per second; 0 means full speed")
+    mixes.add_argument("--rate", type=parse_non_negative, default=0.0, help="transfers per second; 0 means full speed")
     mixes.add_argument(
-        "--cross-share", type=share, default=0.0, help="share of ordinary transfers and live payments that cross groups"
+        "--cross-share",
+        type=parse_signed_fraction,
+        default=0.0,
+        help="share of ordinary transfers and live payments that cross groups",
     )
     mixes.add_argument(
         "--hot-cross-share",
-        type=share,
+        type=parse_signed_fraction,
         default=-1.0,
         help="share of hot-account transfers that cross groups; negative: random",
     )
     mixes.add_argument(
-        "--holds-share", type=part, default=0.0, help="share of local transfers that are reserved, then committed"
+        "--holds-share",
+        type=parse_fraction,
+        default=0.0,
+        help="share of local transfers that are reserved, then committed",
     )
-    mixes.add_argument("--zipf-exponent", type=number, default=1.1, help="Zipf exponent; larger values are more skewed")
+    mixes.add_argument(
+        "--zipf-exponent", type=parse_non_negative, default=1.1, help="Zipf exponent; larger values are more skewed"
+    )
     payroll = parser.add_argument_group("payroll")
     payroll.add_argument("--employees", type=at_least(1), default=60_000, help="employees per payroll")
-    payroll.add_argument("--live-rate", type=above_zero, default=450.0, help="live payments per second")
-    payroll.add_argument("--payroll-rate", type=above_zero, default=20_000.0, help="wage payments per second")
-    payroll.add_argument("--phase-s", type=some_seconds, default=24.0, help="seconds before and after the payrolls")
-    payroll.add_argument("--payroll-s", type=some_seconds, default=32.0, help="seconds of back-to-back payrolls")
+    payroll.add_argument("--live-rate", type=parse_positive, default=450.0, help="live payments per second")
+    payroll.add_argument("--payroll-rate", type=parse_positive, default=20_000.0, help="wage payments per second")
     payroll.add_argument(
-        "--cards-share", type=part, default=0.5, help="share of payers with a reservation and its capture"
+        "--phase-s", type=parse_positive_seconds, default=24.0, help="seconds before and after the payrolls"
     )
-    payroll.add_argument("--capture-s", type=seconds, default=1.0, help="seconds from a reservation to its capture")
+    payroll.add_argument(
+        "--payroll-s", type=parse_positive_seconds, default=32.0, help="seconds of back-to-back payrolls"
+    )
+    payroll.add_argument(
+        "--cards-share", type=parse_fraction, default=0.5, help="share of payers with a reservation and its capture"
+    )
+    payroll.add_argument(
+        "--capture-s", type=parse_seconds, default=1.0, help="seconds from a reservation to its capture"
+    )
     parser.add_argument(
         "--buckets",
         type=at_least(1, GROUPS_MAX),

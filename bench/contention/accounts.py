@@ -9,10 +9,10 @@ import grpc
 import numpy as np
 import numpy.typing as npt
 
-from bench.bulk import ACCOUNTS_A_CALL, create_accounts, open_stub
+from bench.bulk import ACCOUNTS_PER_CALL, create_accounts, open_stub
 from bench.cluster import BenchCluster
-from bench.contention.sending import AGAIN, PAUSE_S
-from bench.cross import groups_of
+from bench.contention.sending import PAUSE_S, RETRYABLE_CODES
+from bench.cross import account_groups
 from postingengine.v1 import admin_service_pb2_grpc, posting_service_pb2_grpc
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest
@@ -21,16 +21,16 @@ LEDGER: Final = 1
 FEES: Final = 0
 PAYER: Final = 1
 EMPLOYER: Final = 2
-PURSE: Final = 3
+DRAINED_ACCOUNT: Final = 3
 BANK: Final = 4
-NAMED: Final = 5
+SPECIAL_ACCOUNT_COUNT: Final = 5
 """Number of special accounts at the start: fee collector, payer, employer, drained account and funding bank."""
-LIMITED: Final = (PAYER, EMPLOYER, PURSE)
+LIMITED_ACCOUNTS: Final = (PAYER, EMPLOYER, DRAINED_ACCOUNT)
 MERCHANTS: Final = 100
 CREATED_S_MAX: Final = 90.0
 
 
-class Cast(NamedTuple):
+class WorkloadAccounts(NamedTuple):
     """All accounts of a contention run, addressed by index."""
 
     ids: npt.NDArray[np.uint64]
@@ -43,32 +43,40 @@ class Cast(NamedTuple):
     employees: range
     """Indexes of the employee accounts, which cannot be overdrawn."""
 
-    def numbers_of(self, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
+    def find_indexes(self, ids: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         """Return the index of each account in `ids`, which has shape (m, 2)."""
         order = np.argsort(self.ids[:, 0])  # The first halves of the ids are random, so they are unique.
         indexes: npt.NDArray[np.int64] = order[np.searchsorted(self.ids[order, 0], ids[:, 0])]
         return indexes
 
 
-def cast_of(cluster: BenchCluster, *, ordinary: int, employees: int, seed: int) -> Cast:
+def generate_accounts(cluster: BenchCluster, *, ordinary: int, employees: int, seed: int) -> WorkloadAccounts:
     """Generate the account ids from the seed, without creating the accounts."""
-    merchants = NAMED + ordinary
+    merchants = SPECIAL_ACCOUNT_COUNT + ordinary
     count = merchants + MERCHANTS + employees
     ids = np.random.default_rng([seed, 1]).integers(1, 1 << 63, (count, 2), dtype=np.uint64)
     people = merchants + MERCHANTS
-    return Cast(ids, groups_of(cluster, ids), range(NAMED, merchants), range(merchants, people), range(people, count))
+    return WorkloadAccounts(
+        ids,
+        account_groups(cluster, ids),
+        range(SPECIAL_ACCOUNT_COUNT, merchants),
+        range(merchants, people),
+        range(people, count),
+    )
 
 
-async def create(stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", cast: Cast) -> None:
+async def create_workload_accounts(
+    stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", cast: WorkloadAccounts
+) -> None:
     """Create all accounts. Raise RuntimeError if any account is not created."""
     limited = np.zeros(len(cast.ids), bool)
-    limited[list(LIMITED)] = True
+    limited[list(LIMITED_ACCOUNTS)] = True
     limited[cast.employees.start : cast.employees.stop] = True
-    await _create(stub, cast.ids[~limited])
-    await _create(stub, cast.ids[limited], AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS)
+    await _create_with_retries(stub, cast.ids[~limited])
+    await _create_with_retries(stub, cast.ids[limited], AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS)
 
 
-async def split(address: str, accounts: Sequence[bytes], groups: int) -> None:
+async def split_accounts(address: str, accounts: Sequence[bytes], groups: int) -> None:
     """Split accounts through a router; raises `grpc.aio.AioRpcError`."""
     channel, _ = open_stub(address)
     async with channel:
@@ -77,17 +85,17 @@ async def split(address: str, accounts: Sequence[bytes], groups: int) -> None:
             await admin.SplitAccount(SplitAccountRequest(account=account, buckets=groups), timeout=CREATED_S_MAX)
 
 
-async def _create(
+async def _create_with_retries(
     stub: "posting_service_pb2_grpc.PostingServiceAsyncStub", ids: npt.NDArray[np.uint64], *flags: AccountFlag
 ) -> None:
     """Create accounts in chunks, retrying a chunk after a transient error."""
     until_s = time.monotonic() + CREATED_S_MAX
-    parts = [ids[start : start + ACCOUNTS_A_CALL] for start in range(0, len(ids), ACCOUNTS_A_CALL)]
+    parts = [ids[start : start + ACCOUNTS_PER_CALL] for start in range(0, len(ids), ACCOUNTS_PER_CALL)]
     while parts:
         try:
             await create_accounts(stub, parts[-1], ledger=LEDGER, flags=flags)
             parts.pop()
         except grpc.aio.AioRpcError as error:
-            if error.code() not in AGAIN or time.monotonic() > until_s:
+            if error.code() not in RETRYABLE_CODES or time.monotonic() > until_s:
                 raise
             await asyncio.sleep(PAUSE_S)

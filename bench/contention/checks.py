@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from bench.bulk import CALL_S_MAX, balances, open_stub
+from bench.bulk import CALL_S_MAX, open_stub, read_balances
 from bench.contention.sending import Outcomes
 from engine.core.outcomes import Outcome
-from engine.core.records import Kind, Words, kinds_of
+from engine.core.records import Kind, Words, extract_kinds
 from postingengine.v1 import admin_service_pb2_grpc
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
 
@@ -21,7 +21,7 @@ SETTLE_S_MAX: Final = 60.0
 SETTLE_PAUSE_S: Final = 0.01
 
 
-class Books:
+class ClusterAuditor:
     """Audits the groups of a cluster through a router."""
 
     def __init__(self, address: str, groups: int) -> None:
@@ -34,33 +34,33 @@ class Books:
         """Close the channel."""
         await self._channel.close()
 
-    async def balanced(self) -> bool:
+    async def is_balanced(self) -> bool:
         """Return whether every group balances. Raise RuntimeError if open transactions do not finish in time."""
-        await self.until_settled()
+        await self.wait_until_settled()
         groups = (await self._admin.Audit(AuditRequest(), timeout=CALL_S_MAX)).groups
         return all(group.balanced and not group.HasField("fault") for group in groups)
 
-    async def until_settled(self) -> None:
+    async def wait_until_settled(self) -> None:
         """Wait until no cross-group transaction is open. Raise RuntimeError after `SETTLE_S_MAX`."""
         until_s = time.monotonic() + SETTLE_S_MAX
         for group in range(self._groups if self._groups > 1 else 0):
-            while await self._has_open_chains(group):
+            while await self._has_open_transactions(group):
                 if time.monotonic() > until_s:
                     raise RuntimeError(
                         f"group {group} still has open cross-group transactions after {SETTLE_S_MAX:g} s"
                     )
                 await asyncio.sleep(SETTLE_PAUSE_S)
 
-    async def _has_open_chains(self, group: int) -> bool:
+    async def _has_open_transactions(self, group: int) -> bool:
         """Check for open transactions by listing only the oldest, because a full audit would stall the group."""
         page = await self._admin.ListOpen(ListOpenRequest(groups=[group], page_size=1), timeout=CALL_S_MAX)
         return bool(page.chains)
 
 
-MOVES: Final = (int(Kind.POST), int(Kind.COMMIT))
+MONEY_MOVING_KINDS: Final = (int(Kind.POST), int(Kind.COMMIT))
 
 
-class Moved:
+class ExpectedBalances:
     """Expected balances, accumulated from the transfers that were reported as posted."""
 
     def __init__(self, ids: npt.NDArray[np.uint64]) -> None:
@@ -76,18 +76,18 @@ class Moved:
         """Add batches with the outcomes of their rows."""
         for batch, row_outcomes in zip(batches, outcomes, strict=True):
             took_effect = row_outcomes == Outcome.POSTED
-            moves = np.isin(kinds_of(batch[:, 15]), MOVES)
+            moves = np.isin(extract_kinds(batch[:, 15]), MONEY_MOVING_KINDS)
             moving = batch[took_effect & moves]
-            np.subtract.at(self.change, self._numbers(moving[:, 2]), moving[:, 6].astype(np.int64))
-            np.add.at(self.change, self._numbers(moving[:, 4]), moving[:, 6].astype(np.int64))
+            np.subtract.at(self.change, self._find_indexes(moving[:, 2]), moving[:, 6].astype(np.int64))
+            np.add.at(self.change, self._find_indexes(moving[:, 4]), moving[:, 6].astype(np.int64))
             self.refused += int((~took_effect).sum())
 
-    def _numbers(self, first_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
+    def _find_indexes(self, first_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         indexes: npt.NDArray[np.int64] = self._order[np.searchsorted(self._ascending, first_words)]
         return indexes
 
 
-class Verdict(NamedTuple):
+class ConservationResult(NamedTuple):
     """Result of the conservation check, which decides whether a run is valid."""
 
     differences: int
@@ -96,15 +96,15 @@ class Verdict(NamedTuple):
     """Whether every group passed its audit."""
 
     @property
-    def sound(self) -> bool:
+    def is_valid(self) -> bool:
         """Whether no money was created, lost or posted twice."""
         return self.balanced and not self.differences
 
 
-async def check(address: str, books: Books, moved: Moved) -> Verdict:
+async def check_conservation(address: str, books: ClusterAuditor, moved: ExpectedBalances) -> ConservationResult:
     """Audit every group while it is idle, and compare every balance using linearizable reads."""
-    balanced = await books.balanced()
+    balanced = await books.is_balanced()
     channel, stub = open_stub(address)
     async with channel:
-        actual = await balances(stub, moved.ids)
-    return Verdict(int((actual != moved.change).sum()), balanced)
+        actual = await read_balances(stub, moved.ids)
+    return ConservationResult(int((actual != moved.change).sum()), balanced)

@@ -11,18 +11,18 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from bench.contention.accounts import BANK, PURSE, Cast
-from bench.contention.checks import Moved
-from bench.contention.mixes import Mix
-from bench.contention.sending import Sender
+from bench.contention.accounts import BANK, DRAINED_ACCOUNT, WorkloadAccounts
+from bench.contention.checks import ExpectedBalances
+from bench.contention.mixes import MixGenerator
+from bench.contention.sending import RetryingSender
 from engine.core.outcomes import Outcome
 
 CALLERS: Final = 64
-REFUSALS_EACH: Final = 3
+REFUSALS_PER_CALLER: Final = 3
 """Number of refusals after which a caller stops."""
 
 
-class Drained(NamedTuple):
+class DrainResult(NamedTuple):
     """Counts and duration of one drain."""
 
     posted: int
@@ -35,9 +35,11 @@ class Drained(NamedTuple):
     seconds: float
 
 
-async def drain(sender: Sender, cast: Cast, mix: Mix, moved: Moved, *, money: int) -> Drained:
+async def drain(
+    sender: RetryingSender, cast: WorkloadAccounts, mix: MixGenerator, moved: ExpectedBalances, *, money: int
+) -> DrainResult:
     """Fund the account and spend it. Raise RuntimeError on any outcome but POSTED or INSUFFICIENT_FUNDS."""
-    fund = mix.between(np.array([[BANK, PURSE]]), np.array([money]))
+    fund = mix.build_posts(np.array([[BANK, DRAINED_ACCOUNT]]), np.array([money]))
     moved.add([fund], [await sender.post(fund.tobytes())])
     refused_s: list[float] = []
     posted_s: list[float] = []
@@ -45,8 +47,8 @@ async def drain(sender: Sender, cast: Cast, mix: Mix, moved: Moved, *, money: in
 
     async def caller(shop: int) -> None:
         refusals = 0
-        while refusals < REFUSALS_EACH:
-            row = mix.between(np.array([[PURSE, shop]]), np.array([1]))
+        while refusals < REFUSALS_PER_CALLER:
+            row = mix.build_posts(np.array([[DRAINED_ACCOUNT, shop]]), np.array([1]))
             sent_s = time.perf_counter()
             outcomes = await sender.post(row.tobytes())
             moved.add([row], [outcomes])
@@ -64,4 +66,4 @@ async def drain(sender: Sender, cast: Cast, mix: Mix, moved: Moved, *, money: in
     false_refusals = sum(answered_s < last_sent_s for answered_s in refused_s)
     posted = len(posted_s)
     seconds = time.perf_counter() - started
-    return Drained(posted, len(refused_s), false_refusals, max(0, posted - money), max(0, money - posted), seconds)
+    return DrainResult(posted, len(refused_s), false_refusals, max(0, posted - money), max(0, money - posted), seconds)

@@ -3,29 +3,29 @@
 import statistics
 from typing import Final
 
-from bench.contention.drain import Drained
-from bench.contention.payroll import PHASES, Payroll
-from bench.contention.ratios import UNIFORM, Ratios
+from bench.contention.drain import DrainResult
+from bench.contention.payroll import PHASES, PayrollResult
+from bench.contention.ratios import UNIFORM, MixRates
 
-WITHOUT: Final = "_without_buckets"
-BESIDE: Final = "_beside_buckets"
-HOT: Final = ("hot-credit", "hot-debit-limited")
+UNSPLIT_SUFFIX: Final = "_without_buckets"
+SPLIT_BASELINE_SUFFIX: Final = "_beside_buckets"
+HOT_MIXES: Final = ("hot-credit", "hot-debit-limited")
 DIGITS: Final = 3
 
 
-def ratio_figures(ratios: Ratios, *, without: bool = True) -> dict[str, object]:
+def ratio_metrics(ratios: MixRates, *, without: bool = True) -> dict[str, object]:
     """Return each mix's median rate, and the median, lowest and highest ratio to the uniform rate."""
     figures: dict[str, object] = {}
-    hot_suffix = WITHOUT if without else ""
+    hot_suffix = UNSPLIT_SUFFIX if without else ""
     for mix, per_s in ratios.per_s.items():
         name = mix.replace("-", "_")
-        suffix = hot_suffix if mix in HOT else ""
+        suffix = hot_suffix if mix in HOT_MIXES else ""
         if mix == UNIFORM and not without:
-            suffix = BESIDE  # The uniform rate was measured again, as the baseline for the ratios below.
+            suffix = SPLIT_BASELINE_SUFFIX  # The uniform rate was measured again, as the baseline for the ratios below.
         figures[f"{name}_transfers_per_s{suffix}"] = round(statistics.median(per_s))
         if mix == UNIFORM:
             continue
-        round_ratios = ratios.of_rounds(mix)
+        round_ratios = ratios.ratios_per_round(mix)
         figures[f"{name}_vs_uniform{suffix}"] = round(ratios.ratio(mix), DIGITS)
         figures[f"{name}_vs_uniform_range{suffix}"] = [
             round(min(round_ratios), DIGITS),
@@ -40,7 +40,7 @@ def ratio_figures(ratios: Ratios, *, without: bool = True) -> dict[str, object]:
     return figures
 
 
-def payroll_figures(payroll: Payroll) -> dict[str, object]:
+def payroll_metrics(payroll: PayrollResult) -> dict[str, object]:
     """Return the latency of live payments before, during and after the payrolls, and the payroll's own metrics."""
     figures: dict[str, object] = {"payroll_p99_during_over_before": round(payroll.p99_during_over_before, DIGITS)}
     for phase in PHASES:
@@ -54,9 +54,9 @@ def payroll_figures(payroll: Payroll) -> dict[str, object]:
     return figures
 
 
-def drain_figures(drained: Drained, *, without: bool = True) -> dict[str, object]:
+def drain_metrics(drained: DrainResult, *, without: bool = True) -> dict[str, object]:
     """Return the metrics of a drain."""
-    suffix = WITHOUT if without else ""
+    suffix = UNSPLIT_SUFFIX if without else ""
     return {
         f"drain_false_refusals{suffix}": drained.false_refusals,
         f"drain_overdrafts{suffix}": drained.overdrafts,

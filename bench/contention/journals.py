@@ -8,8 +8,8 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 from urllib.request import urlopen
 
-from apps.cluster_watch.history import DECIDED, TRANSFERS
-from apps.cluster_watch.metrics import Figures
+from apps.cluster_watch.history import DECIDING_STEPS, TRANSFER_KINDS
+from apps.cluster_watch.metrics import ScrapedMetrics
 
 READ_S_MAX: Final = 10.0
 
@@ -36,7 +36,7 @@ class JournalRows(NamedTuple):
         return self.crossing / max(1, self.local + self.crossing)
 
 
-class Journals:
+class JournalRowCounter:
     """Reads journal row counts from the replicas' metrics endpoints, given as host:port."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
@@ -44,20 +44,20 @@ class Journals:
 
     async def rows(self) -> JournalRows:
         """Return the total rows that all group leaders have applied since they started. May raise OSError."""
-        texts = await asyncio.gather(*(asyncio.to_thread(_read, address) for address in self._addresses))
-        return sum((rows_of(text) for text in texts), JournalRows())
+        texts = await asyncio.gather(*(asyncio.to_thread(_fetch_metrics, address) for address in self._addresses))
+        return sum((parse_journal_rows(text) for text in texts), JournalRows())
 
 
-def rows_of(text: str) -> JournalRows:
+def parse_journal_rows(text: str) -> JournalRows:
     """Parse one replica's metrics. A follower counts as zero, because its leader has counted the same rows."""
-    metrics = Figures(0, text)
+    metrics = ScrapedMetrics(0, text)
     if not metrics.total("is_leader"):
         return JournalRows()
-    by_kind = (metrics.by("journal_rows_total", "kind", step=step) for step in DECIDED)
-    return JournalRows(*(int(sum(counts.get(kind, 0) for kind in TRANSFERS)) for counts in by_kind))
+    by_kind = (metrics.totals_by_label("journal_rows_total", "kind", step=step) for step in DECIDING_STEPS)
+    return JournalRows(*(int(sum(counts.get(kind, 0) for kind in TRANSFER_KINDS)) for counts in by_kind))
 
 
-def _read(address: str) -> str:
+def _fetch_metrics(address: str) -> str:
     with urlopen("http:" + f"//{address}/metrics", timeout=READ_S_MAX) as response:
         text: bytes = response.read()
     return text.decode()

@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from bench.batches import AMOUNT_MAX, committing, reserving, time_ordered_ids
-from bench.contention.accounts import FEES, LEDGER, PAYER, Cast
+from bench.batches import AMOUNT_MAX, build_commits, build_reserves, time_ordered_ids
+from bench.contention.accounts import FEES, LEDGER, PAYER, WorkloadAccounts
 from engine.core.records import RECORD_WORDS, Kind, Words
 
-Numbers = npt.NDArray[np.int64]
+IntArray = npt.NDArray[np.int64]
 ZIPF_RANK_MIN: Final = 1
 NO_PARTNER: Final = (
     "accounts are so few that one has nobody to pay in the groups that the shares ask for: "
@@ -25,7 +25,7 @@ _ANY: Final = -1
 """Marks a transfer that may be either local or cross-group."""
 
 
-class Shares(NamedTuple):
+class MixShares(NamedTuple):
     """Tunable proportions of a traffic mix."""
 
     crossing: float
@@ -43,30 +43,30 @@ class Shares(NamedTuple):
     zipf_exponent: float
 
 
-class Mix:
+class MixGenerator:
     """Generates batches for the traffic mixes, taking all randomness from `rng`."""
 
-    def __init__(self, cast: Cast, shares: Shares, rng: np.random.Generator) -> None:
+    def __init__(self, cast: WorkloadAccounts, shares: MixShares, rng: np.random.Generator) -> None:
         self._cast, self._shares, self._rng = cast, shares, rng
         self._groups = cast.groups[cast.ordinary.start : cast.ordinary.stop]
-        self._made = 0
-        self._of_rank = rng.permutation(len(cast.ordinary))
+        self._id_count = 0
+        self._account_by_rank = rng.permutation(len(cast.ordinary))
 
     def batch(self, name: str, count: int) -> Words:
         """Build the next batch of the named mix, with at most `count` rows, shape (n, 16)."""
         transfers = int(count / (1 + self._shares.holds))
-        pairs = PAIRS[name](self, transfers)
-        rows = self.between(pairs, self._rng.integers(1, AMOUNT_MAX + 1, transfers))
+        pairs = PAIR_GENERATORS[name](self, transfers)
+        rows = self.build_posts(pairs, self._rng.integers(1, AMOUNT_MAX + 1, transfers))
         local = self._cast.groups[pairs[:, 0]] == self._cast.groups[pairs[:, 1]]
         reserved = local & (self._rng.random(transfers) < self._shares.holds)
-        return self._with_holds(rows, reserved & (np.cumsum(reserved) <= count - transfers))
+        return self._insert_reservations(rows, reserved & (np.cumsum(reserved) <= count - transfers))
 
-    def between(self, pairs: Numbers, amounts: Numbers) -> Words:
+    def build_posts(self, pairs: IntArray, amounts: IntArray) -> Words:
         """Build a POST for each (debit, credit) pair of account indexes. `pairs` has shape (n, 2)."""
         count = len(pairs)
         rows = np.zeros((count, RECORD_WORDS), np.uint64)
-        rows[:, 0:2] = time_ordered_ids(count, 1 + 2 * self._made, self._rng)
-        self._made += count
+        rows[:, 0:2] = time_ordered_ids(count, 1 + 2 * self._id_count, self._rng)
+        self._id_count += count
         rows[:, 2:4] = self._cast.ids[pairs[:, 0]]
         rows[:, 4:6] = self._cast.ids[pairs[:, 1]]
         rows[:, 6] = amounts
@@ -74,72 +74,72 @@ class Mix:
         rows[:, 15] = np.uint64(1 | Kind.POST << 16)
         return rows
 
-    def _with_holds(self, words: Words, held: npt.NDArray[np.bool_]) -> Words:
+    def _insert_reservations(self, rows: Words, reserved: npt.NDArray[np.bool_]) -> Words:
         """Replace each selected transfer with a RESERVE row followed by its COMMIT row."""
-        if not held.any():
-            return words
-        commits = self.committing(words[held])
-        words[held] = reserving(words[held])
-        return np.insert(words, np.flatnonzero(held) + 1, commits, axis=0)
+        if not reserved.any():
+            return rows
+        commits = self.build_commits(rows[reserved])
+        rows[reserved] = build_reserves(rows[reserved])
+        return np.insert(rows, np.flatnonzero(reserved) + 1, commits, axis=0)
 
-    def committing(self, words: Words) -> Words:
+    def build_commits(self, rows: Words) -> Words:
         """Build the COMMIT row for each reservation, shape (n, 16)."""
-        ids = time_ordered_ids(len(words), 1 + 2 * self._made, self._rng)
-        self._made += len(words)
-        return committing(words, ids)
+        ids = time_ordered_ids(len(rows), 1 + 2 * self._id_count, self._rng)
+        self._id_count += len(rows)
+        return build_commits(rows, ids)
 
     # -- pairs of accounts
 
-    def uniform(self, count: int) -> Numbers:
+    def uniform(self, count: int) -> IntArray:
         """Draw account pairs with equal probability for every account."""
-        return self._partnered(self._rng.integers(0, len(self._groups), count))
+        return self._choose_payees(self._rng.integers(0, len(self._groups), count))
 
-    def zipf(self, count: int) -> Numbers:
+    def zipf(self, count: int) -> IntArray:
         """Draw account pairs whose payers follow a Zipf distribution."""
         ranks = np.arange(ZIPF_RANK_MIN, len(self._groups) + ZIPF_RANK_MIN) ** -self._shares.zipf_exponent
         drawn = np.searchsorted(np.cumsum(ranks / ranks.sum()), self._rng.random(count))
-        return self._partnered(self._of_rank[drawn.clip(0, len(self._groups) - 1)])
+        return self._choose_payees(self._account_by_rank[drawn.clip(0, len(self._groups) - 1)])
 
-    def hot_credit(self, count: int) -> Numbers:
+    def hot_credit(self, count: int) -> IntArray:
         """Draw account pairs that all credit the fee account."""
-        return np.stack((self._partners_of(FEES, count), np.full(count, FEES)), axis=1)
+        return np.stack((self._draw_counterparties(FEES, count), np.full(count, FEES)), axis=1)
 
-    def hot_debit(self, count: int) -> Numbers:
+    def hot_debit(self, count: int) -> IntArray:
         """Draw account pairs that all debit the payer account."""
-        return np.stack((np.full(count, PAYER), self._partners_of(PAYER, count)), axis=1)
+        return np.stack((np.full(count, PAYER), self._draw_counterparties(PAYER, count)), axis=1)
 
-    def _partnered(self, debit: Numbers) -> Numbers:
+    def _choose_payees(self, debit: IntArray) -> IntArray:
         """Choose a payee for each payer, in the same or another group according to the configured share."""
-        crossing = self._crosses(len(debit), self._shares.crossing)
+        crossing = self._draw_crossing(len(debit), self._shares.crossing)
         credit = (debit + 1 + self._rng.integers(0, len(self._groups) - 1, len(debit))) % len(self._groups)
-        for _ in self._tries():
+        for _ in self._bounded_attempts():
             if not (wrong := self._is_wrong(debit, credit, crossing)).any():
                 break
             credit[wrong] = (credit[wrong] + 1) % len(self._groups)
         return np.stack((debit, credit), axis=1) + self._cast.ordinary.start
 
-    def _is_wrong(self, debit: Numbers, credit: Numbers, crossing: Numbers) -> npt.NDArray[np.bool_]:
+    def _is_wrong(self, debit: IntArray, credit: IntArray, crossing: IntArray) -> npt.NDArray[np.bool_]:
         crosses = self._groups[debit] != self._groups[credit]
         wrong: npt.NDArray[np.bool_] = (debit == credit) | ((crossing != _ANY) & (crosses != crossing))
         return wrong
 
-    def _partners_of(self, hot: int, count: int) -> Numbers:
+    def _draw_counterparties(self, hot: int, count: int) -> IntArray:
         """Draw `count` ordinary accounts as counterparties of the hot account."""
         drawn = self._rng.integers(0, len(self._groups), count)
-        crossing = self._crosses(count, self._shares.hot_crossing)
+        crossing = self._draw_crossing(count, self._shares.hot_crossing)
         home = self._cast.groups[hot]
-        for _ in self._tries():
+        for _ in self._bounded_attempts():
             if not (wrong := (crossing != _ANY) & ((self._groups[drawn] != home) != crossing)).any():
                 break
             drawn[wrong] = (drawn[wrong] + 1) % len(self._groups)
         return drawn + self._cast.ordinary.start
 
-    def _tries(self) -> Iterator[None]:
+    def _bounded_attempts(self) -> Iterator[None]:
         """Yield once per candidate account, and then raise RuntimeError because no candidate was suitable."""
         yield from itertools.repeat(None, len(self._groups) + 1)
         raise RuntimeError(NO_PARTNER)
 
-    def _crosses(self, count: int, share: float) -> Numbers:
+    def _draw_crossing(self, count: int, share: float) -> IntArray:
         """Draw whether each transfer crosses groups: 1, 0 or `_ANY`."""
         if share < 0:
             return np.full(count, _ANY)
@@ -147,9 +147,9 @@ class Mix:
         return ((self._rng.random(count) < share) & possible).astype(np.int64)
 
 
-PAIRS: Final[dict[str, Callable[[Mix, int], Numbers]]] = {
-    "uniform": Mix.uniform,
-    "zipf": Mix.zipf,
-    "hot-credit": Mix.hot_credit,
-    "hot-debit-limited": Mix.hot_debit,
+PAIR_GENERATORS: Final[dict[str, Callable[[MixGenerator, int], IntArray]]] = {
+    "uniform": MixGenerator.uniform,
+    "zipf": MixGenerator.zipf,
+    "hot-credit": MixGenerator.hot_credit,
+    "hot-debit-limited": MixGenerator.hot_debit,
 }

@@ -6,16 +6,16 @@ from typing import Final
 
 import numpy as np
 
-from bench.contention.payroll import PHASES, Payroll, Sample
-from bench.contention.ratios import Ratios
-from chaos.report.page import document, named_values
-from chaos.report.plots import Axes, Band, Line, plot
+from bench.contention.payroll import PHASES, LatencySample, PayrollResult
+from bench.contention.ratios import MixRates
+from chaos.report.page import render_document, render_key_value_table
+from chaos.report.plots import Axes, PlotSeries, ShadedBand, plot
 
 QUANTILES: Final = (0.0, 50.0, 75.0, 90.0, 95.0, 97.5, 99.0, 99.5, 99.9, 99.95)
 
 
-def page(
-    figures: Mapping[str, object], options: Mapping[str, object], ratios: Ratios | None, payroll: Payroll | None
+def render_page(
+    figures: Mapping[str, object], options: Mapping[str, object], ratios: MixRates | None, payroll: PayrollResult | None
 ) -> str:
     """Return the report as an HTML document."""
     is_valid = figures["differences"] == 0 and figures["books_balanced"]
@@ -25,20 +25,23 @@ def page(
         else "The balances do not match the posted transfers, so these results are invalid."
     )
     parts = [
-        *(_ratios_part(ratios) if ratios else ()),
-        *(_payroll_part(payroll) if payroll else ()),
+        *(_render_ratios(ratios) if ratios else ()),
+        *(_render_payroll(payroll) if payroll else ()),
         "<h2>Figures</h2>",
-        named_values(figures),
+        render_key_value_table(figures),
         "<h2>Options</h2>",
-        named_values(options),
+        render_key_value_table(options),
     ]
-    return document("What contention costs", summary, parts, sound=bool(is_valid))
+    return render_document("What contention costs", summary, parts, sound=bool(is_valid))
 
 
-def _ratios_part(ratios: Ratios) -> list[str]:
-    rates = [Line(mix, [(number, rate) for number, rate in enumerate(per_s, 1)]) for mix, per_s in ratios.per_s.items()]
+def _render_ratios(ratios: MixRates) -> list[str]:
+    rates = [
+        PlotSeries(mix, [(number, rate) for number, rate in enumerate(per_s, 1)]) for mix, per_s in ratios.per_s.items()
+    ]
     quotients = [
-        Line(mix, [(number, ratio) for number, ratio in enumerate(ratios.of_rounds(mix), 1)]) for mix in ratios.per_s
+        PlotSeries(mix, [(number, ratio) for number, ratio in enumerate(ratios.ratios_per_round(mix), 1)])
+        for mix in ratios.per_s
     ]
     return [
         "<h2>Rates of the mixes</h2><p>Each round has one slice of every mix, in another order each time.</p>",
@@ -48,13 +51,14 @@ def _ratios_part(ratios: Ratios) -> list[str]:
     ]
 
 
-def _payroll_part(payroll: Payroll) -> list[str]:
+def _render_payroll(payroll: PayrollResult) -> list[str]:
     samples = [sample for phase in PHASES for sample in payroll.samples[phase]]
     seconds = [
-        Line(name, _by_second(samples, percent)) for name, percent in (("p50", 50), ("p99", 99), ("highest", 100))
+        PlotSeries(name, _percentile_per_second(samples, percent))
+        for name, percent in (("p50", 50), ("p99", 99), ("highest", 100))
     ]
-    quantiles = [Line(phase, _quantiles(payroll.samples[phase])) for phase in PHASES]
-    band = Band("payrolls", *payroll.bounds_s)
+    quantiles = [PlotSeries(phase, _quantiles(payroll.samples[phase])) for phase in PHASES]
+    band = ShadedBand("payrolls", *payroll.bounds_s)
     return [
         "<h2>Live payments during payrolls</h2><p>Latency from each payment's scheduled start, by second.</p>",
         plot(seconds, Axes("seconds", "milliseconds", log_y=True, bands=[band])),
@@ -63,7 +67,7 @@ def _payroll_part(payroll: Payroll) -> list[str]:
     ]
 
 
-def _by_second(samples: Sequence[Sample], percent: float) -> list[tuple[float, float]]:
+def _percentile_per_second(samples: Sequence[LatencySample], percent: float) -> list[tuple[float, float]]:
     due, latency = np.array([sample.due_s for sample in samples]), np.array([sample.latency_ms for sample in samples])
     seconds = np.floor(due)
     return [
@@ -72,7 +76,7 @@ def _by_second(samples: Sequence[Sample], percent: float) -> list[tuple[float, f
     ]
 
 
-def _quantiles(samples: Sequence[Sample]) -> list[tuple[float, float]]:
+def _quantiles(samples: Sequence[LatencySample]) -> list[tuple[float, float]]:
     latency = [sample.latency_ms for sample in samples]
     return [
         (-math.log10(1 - percent / 100), float(np.percentile(latency, percent, method="higher")))

@@ -14,12 +14,12 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from bench.batches import AMOUNT_MAX, reserving
-from bench.cluster import say
-from bench.contention.accounts import BANK, EMPLOYER, Cast
-from bench.contention.checks import Moved
-from bench.contention.mixes import NO_PARTNER, Mix
-from bench.contention.sending import Outcomes, Sender, Slice, post_all
+from bench.batches import AMOUNT_MAX, build_reserves
+from bench.cluster import print_progress
+from bench.contention.accounts import BANK, EMPLOYER, WorkloadAccounts
+from bench.contention.checks import ExpectedBalances
+from bench.contention.mixes import NO_PARTNER, MixGenerator
+from bench.contention.sending import Outcomes, RetryingSender, SliceResult, post_all
 from engine.core.outcomes import Outcome
 from engine.core.records import Words
 
@@ -52,7 +52,7 @@ class PayrollOptions(NamedTuple):
     in_flight: int
 
 
-class Sample(NamedTuple):
+class LatencySample(NamedTuple):
     """Scheduled start and latency of one live payment."""
 
     due_s: float
@@ -60,14 +60,14 @@ class Sample(NamedTuple):
     latency_ms: float
 
 
-class Payroll(NamedTuple):
+class PayrollResult(NamedTuple):
     """Measurements of one payroll workload."""
 
-    samples: dict[str, list[Sample]]
+    samples: dict[str, list[LatencySample]]
     """Samples per phase, ordered by scheduled start."""
     bounds_s: tuple[float, float]
     """Start and end of the payroll phase."""
-    paid: Slice
+    paid: SliceResult
     late_s: float
     """Delay from the scheduled start of the last wage batch to its response."""
     payrolls: float
@@ -84,7 +84,7 @@ class Payroll(NamedTuple):
         return self.percentile_ms("during", 99) / self.percentile_ms("before", 99)
 
 
-class _Due(NamedTuple):
+class _ScheduledPayment(NamedTuple):
     """A live payment and its scheduled start."""
 
     at_s: float
@@ -98,26 +98,36 @@ class _Due(NamedTuple):
 class PayrollRun:
     """Runs the payroll workload once."""
 
-    def __init__(self, sender: Sender, cast: Cast, mix: Mix, moved: Moved, options: PayrollOptions, seed: int) -> None:
+    def __init__(
+        self,
+        sender: RetryingSender,
+        cast: WorkloadAccounts,
+        mix: MixGenerator,
+        moved: ExpectedBalances,
+        options: PayrollOptions,
+        seed: int,
+    ) -> None:
         self._sender, self._cast, self._mix, self._moved, self._options = sender, cast, mix, moved, options
         self._rng = np.random.default_rng([seed, 2])
         self._many_groups = len(set(cast.groups.tolist())) > 1
-        self._ended: dict[int, asyncio.Future[None]] = {}
-        self._samples: list[Sample] = []
+        self._completions: dict[int, asyncio.Future[None]] = {}
+        self._samples: list[LatencySample] = []
         self._rows: list[Words] = []
         self._outcomes: list[Outcomes] = []
 
-    async def run(self) -> Payroll:
+    async def run(self) -> PayrollResult:
         """Fund the accounts, warm up, and measure all three phases. Raise RuntimeError if a payment is refused."""
         options = self._options
-        wages = self._wages()
+        wages = self._build_wages()
         await self._fund(wages)
         starts_s, ends_s = options.phase_s, options.phase_s + options.during_s
-        say(f"live payments for {ends_s + options.phase_s:.0f} s, with payrolls after {starts_s:.0f} s")
-        live = self._live(WARM_UP_S + ends_s + options.phase_s)
+        print_progress(f"live payments for {ends_s + options.phase_s:.0f} s, with payrolls after {starts_s:.0f} s")
+        live = self._schedule_live_payments(WARM_UP_S + ends_s + options.phase_s)
         sent_again = self._sender.sent_again
         started = time.perf_counter() + WARM_UP_S
-        _, (paid, late_s) = await asyncio.gather(self._serve(live, started), self._pay(wages, started + starts_s))
+        _, (paid, late_s) = await asyncio.gather(
+            self._send_live_payments(live, started), self._pay(wages, started + starts_s)
+        )
         self._moved.add([np.concatenate(self._rows)], [np.concatenate(self._outcomes)])
         ordered = sorted(self._samples)
         bounds = {"before": (0.0, starts_s), "during": (starts_s, ends_s), "after": (ends_s, ends_s + options.phase_s)}
@@ -127,33 +137,35 @@ class PayrollRun:
         if empty := [name for name, phase_samples in samples.items() if not phase_samples]:
             raise RuntimeError(f"no live payment was due {empty[0]} the payrolls: choose a higher --live-rate")
         payroll_count = paid.rows / len(self._cast.employees)
-        return Payroll(samples, (starts_s, ends_s), paid, late_s, payroll_count, self._sender.sent_again - sent_again)
+        return PayrollResult(
+            samples, (starts_s, ends_s), paid, late_s, payroll_count, self._sender.sent_again - sent_again
+        )
 
     async def _fund(self, wages: list[Words]) -> None:
         """Fund every employee, and give the employer enough to pay the wages."""
         employees = np.array(self._cast.employees)
         pairs = np.stack((np.full(len(employees), BANK), employees), axis=1)
         batches = [
-            self._mix.between(part, np.full(len(part), EMPLOYEE_FUNDS))
+            self._mix.build_posts(part, np.full(len(part), EMPLOYEE_FUNDS))
             for part in np.array_split(pairs, -(-len(pairs) // BATCH_ROWS))
         ]
         money = sum(int(batch[:, 6].sum()) for batch in wages)
-        batches.append(self._mix.between(np.array([[BANK, EMPLOYER]]), np.array([money])))
+        batches.append(self._mix.build_posts(np.array([[BANK, EMPLOYER]]), np.array([money])))
         done = await post_all(self._sender, batches, in_flight=self._options.in_flight)
         require_posted(done.outcomes)
         self._moved.add(batches, done.outcomes)
 
-    def _wages(self) -> list[Words]:
+    def _build_wages(self) -> list[Words]:
         """Build enough wage batches to fill the payroll phase."""
         count = max(1, int(self._options.payroll_per_s * self._options.during_s))
         employees = np.resize(np.array(self._cast.employees), count)
         pairs = np.stack((np.full(count, EMPLOYER), employees), axis=1)
         return [
-            self._mix.between(part, self._rng.integers(1, WAGE_MAX + 1, len(part)))
+            self._mix.build_posts(part, self._rng.integers(1, WAGE_MAX + 1, len(part)))
             for part in np.array_split(pairs, -(-count // BATCH_ROWS))
         ]
 
-    async def _pay(self, wages: list[Words], start: float) -> tuple[Slice, float]:
+    async def _pay(self, wages: list[Words], start: float) -> tuple[SliceResult, float]:
         """Post the wage batches on schedule. Return the result and the delay of the last response."""
         await asyncio.sleep(start - time.perf_counter())
         rate = self._options.payroll_per_s
@@ -164,22 +176,26 @@ class PayrollRun:
 
     # -- live payments
 
-    def _live(self, length_s: float) -> list[_Due]:
+    def _schedule_live_payments(self, length_s: float) -> list[_ScheduledPayment]:
         """Schedule the live payments with random arrivals at the configured rate, ordered by start time."""
         options = self._options
         count = int(options.live_per_s * length_s / (1 + options.cards))
         start_times_s = np.sort(self._rng.random(count) * length_s) - WARM_UP_S
         by_card = self._rng.random(count) < options.cards
-        payments: list[_Due] = []
+        payments: list[_ScheduledPayment] = []
         for number in range(count):
-            payment = _Due(float(start_times_s[number]), self._payment(card=bool(by_card[number])), number, None)
+            payment = _ScheduledPayment(
+                float(start_times_s[number]), self._build_payment(card=bool(by_card[number])), number, None
+            )
             payments.append(payment)
             if by_card[number]:
                 captured_s = payment.at_s + options.capture_s
-                payments.append(_Due(captured_s, self._mix.committing(payment.row), count + number, number))
+                payments.append(
+                    _ScheduledPayment(captured_s, self._mix.build_commits(payment.row), count + number, number)
+                )
         return sorted(payments, key=lambda scheduled: (scheduled.at_s, scheduled.number))
 
-    def _payment(self, *, card: bool) -> Words:
+    def _build_payment(self, *, card: bool) -> Words:
         """Build a payment to another employee, or a card reservation for a merchant."""
         groups, payers = self._cast.groups, self._cast.employees
         payees = self._cast.merchants if card else payers
@@ -191,13 +207,13 @@ class PayrollRun:
             payee = int(self._rng.integers(payees.start, payees.stop))
         else:
             raise RuntimeError(NO_PARTNER)
-        row = self._mix.between(np.array([[payer, payee]]), self._rng.integers(1, AMOUNT_MAX + 1, 1))
-        return reserving(row) if card else row
+        row = self._mix.build_posts(np.array([[payer, payee]]), self._rng.integers(1, AMOUNT_MAX + 1, 1))
+        return build_reserves(row) if card else row
 
-    async def _serve(self, live: list[_Due], started: float) -> None:
+    async def _send_live_payments(self, live: list[_ScheduledPayment], started: float) -> None:
         """Start each payment at its scheduled time, and wait for all of them."""
         loop = asyncio.get_running_loop()
-        self._ended = {payment.number: loop.create_future() for payment in live}
+        self._completions = {payment.number: loop.create_future() for payment in live}
         # Garbage collection can pause this process for over 50 ms, which would count as engine latency.
         gc.freeze()
         running: set[asyncio.Task[None]] = set()
@@ -205,28 +221,28 @@ class PayrollRun:
             wait_s = started + payment.at_s - time.perf_counter()
             if wait_s > 0:
                 await asyncio.sleep(wait_s)
-            task = asyncio.create_task(self._make(payment, started))
+            task = asyncio.create_task(self._send_payment(payment, started))
             running.add(task)
-            task.add_done_callback(partial(self._made, running))
+            task.add_done_callback(partial(self._discard_if_successful, running))
         await asyncio.gather(*running)
 
     @staticmethod
-    def _made(running: "set[asyncio.Task[None]]", task: "asyncio.Task[None]") -> None:
+    def _discard_if_successful(running: "set[asyncio.Task[None]]", task: "asyncio.Task[None]") -> None:
         """Drop a successful task to keep garbage collection cheap. Keep a failed task, so that its error is raised."""
         if not task.cancelled() and task.exception() is None:
             running.discard(task)
 
-    async def _make(self, one: _Due, started: float) -> None:
-        due = started + one.at_s
-        if one.after is not None and not self._ended[one.after].done():
-            await self._ended[one.after]
+    async def _send_payment(self, payment: _ScheduledPayment, started: float) -> None:
+        due = started + payment.at_s
+        if payment.after is not None and not self._completions[payment.after].done():
+            await self._completions[payment.after]
             due = max(due, time.perf_counter())
-        outcomes = await self._sender.post(one.row.tobytes())
-        self._samples.append(Sample(one.at_s, (time.perf_counter() - due) * 1e3))
-        self._rows.append(one.row)
+        outcomes = await self._sender.post(payment.row.tobytes())
+        self._samples.append(LatencySample(payment.at_s, (time.perf_counter() - due) * 1e3))
+        self._rows.append(payment.row)
         self._outcomes.append(outcomes)
         require_posted([outcomes])
-        self._ended[one.number].set_result(None)
+        self._completions[payment.number].set_result(None)
 
 
 def require_posted(outcomes: Iterable[Outcomes]) -> None:

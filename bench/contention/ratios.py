@@ -13,20 +13,20 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from bench.contention.accounts import BANK, PAYER
-from bench.contention.checks import Books, Moved
-from bench.contention.journals import JournalRows, Journals
-from bench.contention.mixes import Mix
-from bench.contention.sending import Sender, Slice, post_all
+from bench.contention.checks import ClusterAuditor, ExpectedBalances
+from bench.contention.journals import JournalRowCounter, JournalRows
+from bench.contention.mixes import MixGenerator
+from bench.contention.sending import RetryingSender, SliceResult, post_all
 from engine.core.outcomes import Outcome
 from engine.core.records import Words
 
 UNIFORM: Final = "uniform"
-LIMITED: Final = "hot-debit-limited"
+LIMITED_MIX: Final = "hot-debit-limited"
 WARM_UPS: Final = 2
 WARM_UP_BATCHES: Final = 4
 SLICE_BATCHES_MIN: Final = 3
 SLICE_BATCHES_MAX: Final = 64
-SPARE_ONE_IN: Final = 2
+SURPLUS_DIVISOR: Final = 2
 """The limited account gets a surplus of 1/N of its planned spending, so that it never runs out during the rounds."""
 LAST_STRETCH_PART: Final = 2
 """In the final phase, the limited account has funds for about one in this many transfers."""
@@ -45,16 +45,16 @@ class RatioOptions(NamedTuple):
     """Target rows per second for every mix, or 0 for full speed."""
 
 
-class Ratios(NamedTuple):
+class MixRates(NamedTuple):
     """Measured rates of all mixes."""
 
     per_s: dict[str, list[float]]
     """For each mix, the rate in each round."""
     crossing: dict[str, float]
     """For each mix, the share of cross-group rows in the journals, including transfers between buckets."""
-    last_stretch: Slice | None
+    last_stretch: SliceResult | None
     """The final hot-debit-limited slice, in which the account runs out of money about halfway through."""
-    last_uniform: Slice | None
+    last_uniform: SliceResult | None
     """The uniform slice that serves as the baseline for `last_stretch`."""
     refused: int
     """Number of transfers in the final slice that were refused for insufficient funds."""
@@ -63,34 +63,40 @@ class Ratios(NamedTuple):
 
     def ratio(self, mix: str) -> float:
         """Return the median over all rounds of the mix's ratio to the uniform rate."""
-        return statistics.median(self.of_rounds(mix))
+        return statistics.median(self.ratios_per_round(mix))
 
-    def of_rounds(self, mix: str) -> list[float]:
+    def ratios_per_round(self, mix: str) -> list[float]:
         """Return the mix's rate divided by the uniform rate, for each round."""
         return [
             mix_rate / uniform_rate for mix_rate, uniform_rate in zip(self.per_s[mix], self.per_s[UNIFORM], strict=True)
         ]
 
 
-class Rounds:
+class RatioBenchmark:
     """Runs the rounds of the ratio measurement."""
 
     def __init__(
-        self, sender: Sender, books: Books, journals: Journals, mix: Mix, moved: Moved, options: RatioOptions
+        self,
+        sender: RetryingSender,
+        books: ClusterAuditor,
+        journals: JournalRowCounter,
+        mix: MixGenerator,
+        moved: ExpectedBalances,
+        options: RatioOptions,
     ) -> None:
         self._sender, self._books, self._journals, self._mix = sender, books, journals, mix
         self._moved, self._options = moved, options
 
-    async def run(self) -> Ratios:
+    async def run(self) -> MixRates:
         """Warm up, measure in rounds, then exhaust the limited account."""
         names = (UNIFORM, *self._options.mixes)
-        counts = {name: await self._batches_a_slice(name) for name in names}
+        counts = {name: await self._calibrate_slice(name) for name in names}
         rows = dict.fromkeys(names, JournalRows())
         slices = {name: [self._batches(name, counts[name]) for _ in range(self._options.rounds)] for name in names}
-        spent = [batch for mix_slice in slices.get(LIMITED, ()) for batch in mix_slice]
-        await self._fund(spent + spent[::SPARE_ONE_IN])
-        if LIMITED in names:
-            await self._post(self._batches(LIMITED, 1))  # Moves the funds to the buckets that will spend them.
+        spent = [batch for mix_slice in slices.get(LIMITED_MIX, ()) for batch in mix_slice]
+        await self._fund(spent + spent[::SURPLUS_DIVISOR])
+        if LIMITED_MIX in names:
+            await self._post(self._batches(LIMITED_MIX, 1))  # Moves the funds to the buckets that will spend them.
         per_s: dict[str, list[float]] = {name: [] for name in names}
         for number in range(self._options.rounds):
             for name in (*names[number % len(names) :], *names[: number % len(names)]):
@@ -99,22 +105,22 @@ class Rounds:
                 rows[name] += await self._journals.rows() - before
                 print(f"round {number + 1}: {name} at {per_s[name][-1]:,.0f} transfers a second", file=sys.stderr)
         crossing = {name: mix_rows.crossing_share for name, mix_rows in rows.items()}
-        if LIMITED not in names:
-            return Ratios(per_s, crossing, None, None, 0, 0)
+        if LIMITED_MIX not in names:
+            return MixRates(per_s, crossing, None, None, 0, 0)
         baseline = await self._post(self._batches(UNIFORM, counts[UNIFORM]))
-        last = self._batches(LIMITED, counts[LIMITED])
-        await self._take_back()
+        last = self._batches(LIMITED_MIX, counts[LIMITED_MIX])
+        await self._empty_limited_account()
         await self._fund(last[::LAST_STRETCH_PART])
         stretch = await self._post(last, may_refuse=True)
         refused = sum(int((outcomes != Outcome.POSTED).sum()) for outcomes in stretch.outcomes)
-        return Ratios(per_s, crossing, stretch, baseline, refused, int(self._moved.change[PAYER]))
+        return MixRates(per_s, crossing, stretch, baseline, refused, int(self._moved.change[PAYER]))
 
-    async def _batches_a_slice(self, name: str) -> int:
+    async def _calibrate_slice(self, name: str) -> int:
         """Warm up, and return the number of batches of the mix that take about `slice_s`."""
         rate = self._options.rate
         for _ in range(WARM_UPS):
             batches = self._batches(name, WARM_UP_BATCHES)
-            if name == LIMITED:
+            if name == LIMITED_MIX:
                 await self._fund(batches)
             done = await self._post(batches)
             rate = self._options.rate or done.per_s
@@ -128,19 +134,19 @@ class Rounds:
         """Fund the limited account with the total amount of these batches."""
         money = sum(int(batch[:, 6].sum()) for batch in batches)
         if money:
-            await self._post([self._mix.between(np.array([[BANK, PAYER]]), np.array([money]))])
+            await self._post([self._mix.build_posts(np.array([[BANK, PAYER]]), np.array([money]))])
 
-    async def _take_back(self) -> None:
+    async def _empty_limited_account(self) -> None:
         """Move the limited account's remaining balance back to the bank."""
         left = int(self._moved.change[PAYER])
         if left:
-            await self._post([self._mix.between(np.array([[PAYER, BANK]]), np.array([left]))])
+            await self._post([self._mix.build_posts(np.array([[PAYER, BANK]]), np.array([left]))])
 
-    async def _post(self, batches: Sequence[Words], *, may_refuse: bool = False) -> Slice:
+    async def _post(self, batches: Sequence[Words], *, may_refuse: bool = False) -> SliceResult:
         """Post a slice and time it until all its transactions finish, so that the next mix does not bear their cost."""
         started = time.perf_counter()
         done = await post_all(self._sender, batches, in_flight=self._options.in_flight, rate=self._options.rate)
-        await self._books.until_settled()
+        await self._books.wait_until_settled()
         done = done._replace(seconds=time.perf_counter() - started)
         self._moved.add(batches, done.outcomes)
         outcomes = np.concatenate(done.outcomes)

@@ -10,23 +10,23 @@ import numpy as np
 import numpy.typing as npt
 
 from bench.bulk import CALL_S_MAX
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import Words
 from engine.rpc.sockets import open_channel
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.wire import POST_TRANSFERS, packed_request
 
-AGAIN: Final = frozenset(
+RETRYABLE_CODES: Final = frozenset(
     {grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.RESOURCE_EXHAUSTED, grpc.StatusCode.DEADLINE_EXCEEDED}
 )
 PAUSE_S: Final = 0.02
-KNOWN_S_MAX: Final = 60.0
+OUTCOME_S_MAX: Final = 60.0
 """Deadline for learning a batch's outcomes. Exceeding it invalidates the run."""
 
 Outcomes = npt.NDArray[np.uint16]
 
 
-class Sender:
+class RetryingSender:
     """Posts packed batches to a router and counts the retries."""
 
     def __init__(self, address: str) -> None:
@@ -40,28 +40,28 @@ class Sender:
 
     async def post(self, packed: bytes) -> Outcomes:
         """Post packed records and return their outcomes. Raise RuntimeError if an outcome stays unknown too long."""
-        until_s = time.monotonic() + KNOWN_S_MAX
+        until_s = time.monotonic() + OUTCOME_S_MAX
         attempt = 1
         while time.monotonic() < until_s:
-            response = await self._answer(packed, attempt)
+            response = await self._try_post(packed, attempt)
             if response is not None and not response.faults:
-                return np.frombuffer(response.packed_results, RESULT)["outcome"]
+                return np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"]
             attempt += 1
             self.sent_again += 1
             await asyncio.sleep(PAUSE_S)
-        raise RuntimeError(f"a batch has no outcome after {KNOWN_S_MAX:g} s and {attempt - 1} attempts: {response}")
+        raise RuntimeError(f"a batch has no outcome after {OUTCOME_S_MAX:g} s and {attempt - 1} attempts: {response}")
 
-    async def _answer(self, packed: bytes, attempt: int) -> PostTransfersResponse | None:
+    async def _try_post(self, packed: bytes, attempt: int) -> PostTransfersResponse | None:
         try:
             data: bytes = await self._post(packed_request(packed, attempt), timeout=CALL_S_MAX)
         except grpc.aio.AioRpcError as error:
-            if error.code() in AGAIN:
+            if error.code() in RETRYABLE_CODES:
                 return None
             raise
         return PostTransfersResponse.FromString(data)
 
 
-class Slice(NamedTuple):
+class SliceResult(NamedTuple):
     """Row count, duration and outcomes of one series of batches."""
 
     rows: int
@@ -75,11 +75,13 @@ class Slice(NamedTuple):
         return self.rows / self.seconds
 
 
-async def post_all(sender: Sender, batches: Sequence[Words], *, in_flight: int, rate: float = 0.0) -> Slice:
+async def post_all(
+    sender: RetryingSender, batches: Sequence[Words], *, in_flight: int, rate: float = 0.0
+) -> SliceResult:
     """Send batches with `in_flight` concurrent calls, at `rate` rows per second or at full speed if `rate` is 0."""
     packed = [batch.tobytes() for batch in batches]
     outcomes: list[Outcomes] = [np.empty(0, np.uint16)] * len(batches)
-    due_s = _due(batches, rate)
+    due_s = _schedule_batches(batches, rate)
     waiting = iter(range(len(batches)))
     started = time.perf_counter()
 
@@ -89,10 +91,10 @@ async def post_all(sender: Sender, batches: Sequence[Words], *, in_flight: int, 
             outcomes[number] = await sender.post(packed[number])
 
     await asyncio.gather(*(caller() for _ in range(in_flight)))
-    return Slice(sum(map(len, batches)), time.perf_counter() - started, outcomes)
+    return SliceResult(sum(map(len, batches)), time.perf_counter() - started, outcomes)
 
 
-def _due(batches: Sequence[Words], rate: float) -> list[float]:
+def _schedule_batches(batches: Sequence[Words], rate: float) -> list[float]:
     """Return the scheduled start of each batch, in seconds from the start of the run."""
     if rate <= 0:
         return [0.0] * len(batches)

@@ -8,31 +8,36 @@ import time
 from multiprocessing.connection import Connection
 from typing import Any, Final, NamedTuple
 
-from bench.cluster import end_at_once
-from bench.peers.mixes import Mix
-from bench.peers.pace import Pace, Sent, histogram
+from bench.cluster import exit_quietly_on_interrupt
+from bench.peers.mixes import PeerWorkload
+from bench.peers.pace import LoadResult, Pace, build_histogram
 from bench.peers.peer import DEADLINE_S, Peer
 from engine.core.records import Words
 
-START_S: Final = 0.1
+START_DELAY_S: Final = 0.1
 """Delay from the start signal to the first call, so that every process has received the signal."""
 WARM_UP_POSTS: Final = 20
 """Untimed posts per process, enough for the engine's client to settle on its fastest transport."""
-PRELOADED: Final = ("bench.peers.calling", "bench.peers.engine", "bench.peers.postgres", "bench.peers.tigerbeetle")
+PRELOADED_MODULES: Final = (
+    "bench.peers.calling",
+    "bench.peers.engine",
+    "bench.peers.postgres",
+    "bench.peers.tigerbeetle",
+)
 
 
-class _Share(NamedTuple):
+class _CallerWork(NamedTuple):
     """The work assigned to one caller process."""
 
     peer: Peer
-    words: Words
+    rows: Words
     pace: Pace
     number: int
     """Zero-based index of the caller."""
     callers: int
 
 
-class _Made(NamedTuple):
+class _CallerReport(NamedTuple):
     """The measurements that a caller process sends back."""
 
     steps: int
@@ -42,12 +47,12 @@ class _Made(NamedTuple):
     cpu_s: float
 
 
-class _Caller:
+class _CallerProcess:
     """The benchmark's handle on one caller process."""
 
-    def __init__(self, context: "multiprocessing.context.ForkServerContext", share: _Share) -> None:
+    def __init__(self, context: "multiprocessing.context.ForkServerContext", share: _CallerWork) -> None:
         self._pipe, other = context.Pipe()
-        self._process = context.Process(target=_call, args=(other, share), daemon=True)
+        self._process = context.Process(target=_run_caller, args=(other, share), daemon=True)
         self._process.start()
         other.close()
 
@@ -73,29 +78,32 @@ class _Caller:
         self._process.join(DEADLINE_S)
 
 
-def call(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
+def run_blocking_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: Pace) -> LoadResult:
     """Divide the transfers among blocking callers and post until time runs out.
 
     Raise RuntimeError if a caller fails.
     """
     context = multiprocessing.get_context("forkserver")
-    context.set_forkserver_preload(list(PRELOADED))
+    context.set_forkserver_preload(list(PRELOADED_MODULES))
     shares = [words[number :: mix.callers] for number in range(mix.callers)]
-    callers = [_Caller(context, _Share(peer, share, pace, number, mix.callers)) for number, share in enumerate(shares)]
+    callers = [
+        _CallerProcess(context, _CallerWork(peer, share, pace, number, mix.callers))
+        for number, share in enumerate(shares)
+    ]
     try:
         for caller in callers:
             caller.receive(DEADLINE_S)
-        started_s = time.perf_counter() + START_S
+        started_s = time.perf_counter() + START_DELAY_S
         for caller in callers:
             caller.send(started_s)
         reports = [caller.receive(pace.seconds + DEADLINE_S) for caller in callers]
     finally:
         for caller in callers:
             caller.close()
-    latencies = histogram()
+    latencies = build_histogram()
     for report in reports:
         latencies.decode_and_add(report.latencies)
-    return Sent(
+    return LoadResult(
         tuple(report.steps for report in reports),
         max(report.ended_s for report in reports) - started_s,
         latencies,
@@ -103,11 +111,11 @@ def call(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
     )
 
 
-def _call(pipe: Connection, share: _Share) -> None:
+def _run_caller(pipe: Connection, share: _CallerWork) -> None:
     """Run one caller process: connect, report readiness, wait for the start signal, post, and send the results."""
-    end_at_once()
+    exit_quietly_on_interrupt()
     try:
-        calls = [share.peer.prepared(share.words[row : row + 1]) for row in range(len(share.words))]
+        calls = [share.peer.prepare_call(share.rows[row : row + 1]) for row in range(len(share.rows))]
         with share.peer.blocking_caller() as post:
             for request in calls[:WARM_UP_POSTS]:
                 post(request)
@@ -115,19 +123,21 @@ def _call(pipe: Connection, share: _Share) -> None:
             started_s = pipe.recv()
             _sleep_until(started_s)
             cpu_s, latencies_s = time.process_time(), []
-            for begins_s, request in share.pace.timely(started_s, calls[WARM_UP_POSTS:], share.number, share.callers):
+            for begins_s, request in share.pace.schedule(started_s, calls[WARM_UP_POSTS:], share.number, share.callers):
                 _sleep_until(begins_s)
                 post(request)
                 latencies_s.append(time.perf_counter() - begins_s)
             ended_s, cpu_s = time.perf_counter(), time.process_time() - cpu_s
         pipe.send(
-            _Made(min(len(calls), WARM_UP_POSTS) + len(latencies_s), ended_s, histogram(latencies_s).encode(), cpu_s)
+            _CallerReport(
+                min(len(calls), WARM_UP_POSTS) + len(latencies_s), ended_s, build_histogram(latencies_s).encode(), cpu_s
+            )
         )
     except Exception as error:
         pipe.send(RuntimeError(f"a caller failed: {type(error).__name__}: {error}"))
 
 
-def _sleep_until(moment_s: float) -> None:
-    wait_s = moment_s - time.perf_counter()
+def _sleep_until(wake_s: float) -> None:
+    wait_s = wake_s - time.perf_counter()
     if wait_s > 0:
         time.sleep(wait_s)

@@ -15,39 +15,48 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from bench.machine import MachineRun
-from bench.options import at_least, parser_of, program, rates, report_folder, seconds, some_of, some_seconds
+from bench.machine import MachineConditions
+from bench.options import (
+    at_least,
+    create_parser,
+    create_report_folder,
+    parse_positive_seconds,
+    parse_rates,
+    parse_seconds,
+    resolve_program,
+    subset_type,
+)
 from bench.peers.engine import (
     Certificates,
-    Engine,
     EnginePeer,
+    EngineSystem,
     RunningEngine,
     StandardGrpcPeer,
     require_server,
 )
-from bench.peers.figures import OURS, Runs, differences, figures_of
-from bench.peers.measuring import Run, Wanted, measure
+from bench.peers.figures import ENGINE_NAME, Runs, build_metrics, count_wrong_balances
+from bench.peers.measuring import MeasurementOptions, MeasurementResult, measure
 from bench.peers.mixes import MIXES
-from bench.peers.page import page
+from bench.peers.page import render_page
 from bench.peers.peer import System
 from bench.peers.postgres import Postgres
-from bench.postgres_server import NOT_INSTALLED, programs
+from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 
 STANDARD_GRPC: Final = "standard-grpc"
 POSTGRESQL: Final = "postgresql"
 TIGERBEETLE: Final = "tigerbeetle"
-CALLERS: Final = {OURS: EnginePeer, STANDARD_GRPC: StandardGrpcPeer}
-SYSTEMS: Final = (*CALLERS, POSTGRESQL)
+ENGINE_CLIENTS: Final = {ENGINE_NAME: EnginePeer, STANDARD_GRPC: StandardGrpcPeer}
+SYSTEMS: Final = (*ENGINE_CLIENTS, POSTGRESQL)
 FOLDER_MODE: Final = 0o755
 """Mode of the data folder, which PostgreSQL must be able to enter as a non-root user."""
 
 
 def main() -> None:
     """Measure each system in turn and print the JSON line."""
-    options, machine = _options(), MachineRun()
-    systems, page_path = _systems(options), report_folder(options.report) / "peers.html"
+    options, machine = _parse_options(), MachineConditions()
+    systems, page_path = _select_systems(options), create_report_folder(options.report) / "peers.html"
     print(f"the plots are in {page_path} and are updated after each run", file=sys.stderr)
-    runs: dict[str, dict[str, list[Run]]] = {}
+    runs: dict[str, dict[str, list[MeasurementResult]]] = {}
     line = ""
     for number in range(options.rounds):
         for mix in options.mixes:
@@ -55,26 +64,26 @@ def main() -> None:
                 if name == STANDARD_GRPC and not MIXES[mix].blocking:
                     continue
                 is_last = number == options.rounds - 1
-                run = _measured(system, mix, options, rung_s=options.rung_s if is_last else 0.0)
+                run = _measure_system(system, mix, options, rung_s=options.rung_s if is_last else 0.0)
                 runs.setdefault(mix, {}).setdefault(name, []).append(run)
                 print(f"round {number + 1}, {mix}: {name} at {run.per_s:,.0f} transfers a second", file=sys.stderr)
-                line = _report(runs, machine.figures(), options)
+                line = _write_report(runs, machine.figures(), options)
     if not runs:
         sys.exit(f"nothing was measured: {STANDARD_GRPC} needs --mixes callers or alone, and --server this engine")
     print(line)
-    if differences(runs):
+    if count_wrong_balances(runs):
         sys.exit("the balances do not match the posted transfers, so the results above are invalid")
 
 
-def _report(runs: Runs, state: Mapping[str, object], options: argparse.Namespace) -> str:
+def _write_report(runs: Runs, state: Mapping[str, object], options: argparse.Namespace) -> str:
     """Write the results so far, so that they survive an interrupted run, and return the JSON line."""
-    line, folder = json.dumps({**state, **figures_of(runs)}), Path(options.report)
+    line, folder = json.dumps({**state, **build_metrics(runs)}), Path(options.report)
     (folder / "peers.json").write_text(line + "\n")
-    (folder / "peers.html").write_text(page(runs, state, vars(options), differences(runs)))
+    (folder / "peers.html").write_text(render_page(runs, state, vars(options), count_wrong_balances(runs)))
     return line
 
 
-def _systems(options: argparse.Namespace) -> dict[str, System]:
+def _select_systems(options: argparse.Namespace) -> dict[str, System]:
     """Return the systems to measure, by name."""
     certificates = Certificates(options.ca, options.cert, options.key)
     client_certificates = certificates if any(certificates) else None
@@ -83,40 +92,43 @@ def _systems(options: argparse.Namespace) -> dict[str, System]:
     systems: dict[str, System] = {}
     for name in options.systems:
         if options.server:
-            if name in CALLERS:
-                systems[name] = RunningEngine(options.server, client_certificates, CALLERS[name])
-        elif name in CALLERS:
-            systems[name] = Engine(CALLERS[name])
-        elif programs() is None:
-            sys.exit(f"{NOT_INSTALLED}; or leave it out: --systems {OURS}")
+            if name in ENGINE_CLIENTS:
+                systems[name] = RunningEngine(options.server, client_certificates, ENGINE_CLIENTS[name])
+        elif name in ENGINE_CLIENTS:
+            systems[name] = EngineSystem(ENGINE_CLIENTS[name])
+        elif find_postgres_bin() is None:
+            sys.exit(f"{NOT_INSTALLED}; or leave it out: --systems {ENGINE_NAME}")
         else:
             systems[name] = Postgres()
     if options.tigerbeetle is not None:
         from bench.peers.tigerbeetle import TigerBeetle  # noqa: PLC0415 - its client is needed by nobody else
 
-        systems[TIGERBEETLE] = TigerBeetle(program(options.tigerbeetle))
+        systems[TIGERBEETLE] = TigerBeetle(resolve_program(options.tigerbeetle))
     return systems
 
 
-def _measured(system: System, mix: str, options: argparse.Namespace, *, rung_s: float) -> Run:
+def _measure_system(system: System, mix: str, options: argparse.Namespace, *, rung_s: float) -> MeasurementResult:
     # An existing cluster keeps its accounts, so each run needs new account ids.
     seed = time.time_ns() if options.server else options.seed
     with tempfile.TemporaryDirectory(prefix="bench-peers-") as name:
         folder = Path(name)
         folder.chmod(FOLDER_MODE)
         return measure(
-            system, MIXES[mix], Wanted(options.accounts, options.seconds, rung_s, seed, options.rates), folder
+            system,
+            MIXES[mix],
+            MeasurementOptions(options.accounts, options.seconds, rung_s, seed, options.rates),
+            folder,
         )
 
 
-def _options() -> argparse.Namespace:
-    parser = parser_of("bench.peers", __doc__)
+def _parse_options() -> argparse.Namespace:
+    parser = create_parser("bench.peers", __doc__)
     parser.add_argument(
-        "--mixes", type=some_of("mix", MIXES), default=",".join(MIXES), help="comma-separated mixes to run"
+        "--mixes", type=subset_type("mix", MIXES), default=",".join(MIXES), help="comma-separated mixes to run"
     )
     parser.add_argument(
         "--systems",
-        type=some_of("system", SYSTEMS),
+        type=subset_type("system", SYSTEMS),
         default=",".join(SYSTEMS),
         help="comma-separated systems; standard-grpc is this engine called through generated blocking gRPC stubs",
     )
@@ -126,11 +138,13 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--cert", type=Path, help="your certificate")
     parser.add_argument("--key", type=Path, help="its key")
     parser.add_argument("--rounds", type=at_least(1), default=3, help="rounds; each runs every mix on every system")
-    parser.add_argument("--seconds", type=some_seconds, default=6.0, help="seconds at full speed per round")
-    parser.add_argument("--rung-s", type=seconds, default=3.0, help="seconds per rate of the final ramp; 0 skips it")
+    parser.add_argument("--seconds", type=parse_positive_seconds, default=6.0, help="seconds at full speed per round")
+    parser.add_argument(
+        "--rung-s", type=parse_seconds, default=3.0, help="seconds per rate of the final ramp; 0 skips it"
+    )
     parser.add_argument(
         "--rates",
-        type=rates,
+        type=parse_rates,
         default="",
         help="ramp rates per second, such as 500,1000; default: fractions of the peak rate",
     )

@@ -10,18 +10,18 @@ import numpy as np
 import numpy.typing as npt
 
 from apps.common.connection import Server
-from bench.bulk import balances, create_accounts, open_stub
+from bench.bulk import create_accounts, open_stub, read_balances
 from bench.cluster import BenchCluster, running_cluster
 from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Ids, NotPosted, Peer, Poster
-from bench.usage import FamilyUsage, family_usage
-from engine.core.batch_io import RESULT
+from bench.usage import ProcessTreeUsage, read_tree_usage
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import Words
 from postingengine import AsyncClient, Client
 from postingengine.certificates import credentials_of
 from postingengine.results import TOOK_EFFECT_MAX, Result
 from postingengine.v1 import posting_service_pb2, posting_service_pb2_grpc, transfer_pb2, types_pb2
 
-ANSWER_S_MAX: Final = 10.0
+RESPONSE_S_MAX: Final = 10.0
 
 
 class Certificates(NamedTuple):
@@ -32,7 +32,7 @@ class Certificates(NamedTuple):
     key: Path | None = None
 
 
-class Single(NamedTuple):
+class SingleTransfer(NamedTuple):
     """The fields of one transfer, as a service would pass them to the client."""
 
     id: bytes
@@ -51,12 +51,12 @@ class EnginePeer:
         """Load the credentials on demand, because gRPC credential objects cannot be sent to another process."""
         return None if self._certificates is None else credentials_of(*self._certificates)
 
-    def prepared(self, words: Words) -> Call:
+    def prepare_call(self, words: Words) -> Call:
         """Convert rows into packed records, or into a `SingleTransfer` if there is only one row."""
         if len(words) > 1:
             return words.tobytes()
         row = words[0]
-        return Single(row[0:2].tobytes(), row[2:4].tobytes(), row[4:6].tobytes(), int(row[6]))
+        return SingleTransfer(row[0:2].tobytes(), row[2:4].tobytes(), row[4:6].tobytes(), int(row[6]))
 
     @asynccontextmanager
     async def callers(self, count: int) -> AsyncIterator[Sequence[Poster]]:
@@ -64,10 +64,12 @@ class EnginePeer:
         async with AsyncClient(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
 
             async def post(call: Call) -> None:
-                if isinstance(call, Single):
-                    return _require(await client.post(call.debit, call.credit, call.amount, ledger=LEDGER, id=call.id))
+                if isinstance(call, SingleTransfer):
+                    return _require_posted(
+                        await client.post(call.debit, call.credit, call.amount, ledger=LEDGER, id=call.id)
+                    )
                 results = await client.post_batch(call)
-                outcomes = np.frombuffer(results.packed, RESULT)["outcome"]
+                outcomes = np.frombuffer(results.packed, RESULT_DTYPE)["outcome"]
                 if outcomes.min() == 0 or outcomes.max() > TOOK_EFFECT_MAX:
                     raise NotPosted(f"outcomes {np.unique(outcomes).tolist()}, {len(results.faults)} faults")
                 return None
@@ -79,8 +81,8 @@ class EnginePeer:
         """Connect a blocking client."""
         with Client(self._address, credentials=self._credentials(), timeout_s=DEADLINE_S) as client:
 
-            def post(call: Single) -> None:
-                _require(client.post(call.debit, call.credit, call.amount, ledger=LEDGER, id=call.id))
+            def post(call: SingleTransfer) -> None:
+                _require_posted(client.post(call.debit, call.credit, call.amount, ledger=LEDGER, id=call.id))
 
             yield post
 
@@ -94,7 +96,7 @@ class EnginePeer:
         """Read the net balances with linearizable reads."""
         channel, stub = open_stub(self._address, self._credentials())
         async with channel:
-            return await balances(stub, ids)
+            return await read_balances(stub, ids)
 
 
 class StandardGrpcPeer(EnginePeer):
@@ -112,7 +114,7 @@ class StandardGrpcPeer(EnginePeer):
         with opened as channel:
             stub = posting_service_pb2_grpc.PostingServiceStub(channel)
 
-            def post(call: Single) -> None:
+            def post(call: SingleTransfer) -> None:
                 transfer = transfer_pb2.Transfer(
                     id=call.id,
                     debit_account=call.debit,
@@ -129,7 +131,7 @@ class StandardGrpcPeer(EnginePeer):
             yield post
 
 
-def _require(result: Result) -> None:
+def _require_posted(result: Result) -> None:
     if not result.posted:
         raise NotPosted(f"a transfer ended as {result.outcome.name}")
 
@@ -140,19 +142,19 @@ class EngineServers:
     def __init__(self, cluster: BenchCluster, peer: Peer) -> None:
         self._cluster, self.peer = cluster, peer
 
-    def usage(self) -> Mapping[str, FamilyUsage]:
+    def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each replica and router."""
         cluster = self._cluster
         named = {f"replica {number}": pid for number, pid in enumerate(cluster.node_pids, 1)}
         named |= {f"router {number}": pid for number, pid in enumerate(cluster.router_pids, 1)}
-        return {name: family_usage(pid) for name, pid in named.items()}
+        return {name: read_tree_usage(pid) for name, pid in named.items()}
 
     def data_bytes(self) -> int:
         """Return the disk space used by all replicas."""
         return self._cluster.data_bytes()
 
 
-class Engine:
+class EngineSystem:
     """Starts this engine as one group of three replicas and a router."""
 
     def __init__(self, callers: type[EnginePeer] = EnginePeer) -> None:
@@ -168,7 +170,7 @@ class Engine:
 def require_server(address: str, certificates: Certificates | None) -> None:
     """Raise `EngineStopped` with advice unless the cluster responds and has the benchmark's ledger."""
     credentials = None if certificates is None else credentials_of(*certificates)
-    with Server(address, ANSWER_S_MAX, credentials) as server:
+    with Server(address, RESPONSE_S_MAX, credentials) as server:
         server.ledger(str(LEDGER))
 
 
@@ -183,7 +185,7 @@ class RunningEngine:
         """Yield this object without starting or stopping anything."""
         yield self
 
-    def usage(self) -> Mapping[str, FamilyUsage]:
+    def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return no usage, because the servers' processes are unknown."""
         return {}
 

@@ -10,23 +10,23 @@ import numpy as np
 from hdrh.histogram import HdrHistogram
 
 from bench.batches import account_ids, expected_balances
-from bench.peers.calling import WARM_UP_POSTS, call
-from bench.peers.mixes import Mix
-from bench.peers.pace import Pace, Sent
+from bench.peers.calling import WARM_UP_POSTS, run_blocking_callers
+from bench.peers.mixes import PeerWorkload
+from bench.peers.pace import LoadResult, Pace
 from bench.peers.peer import Servers, System
-from bench.peers.sending import send
-from bench.usage import FamilyUsage
+from bench.peers.sending import run_async_callers
+from bench.usage import ProcessTreeUsage
 
 WARM_UP_S: Final = 0.7
-SPARE: Final = 1.5
+HEADROOM_FACTOR: Final = 1.5
 """Safety factor on the number of transfers to generate, so that callers do not run out."""
-RUNGS: Final = (0.25, 0.5, 0.7, 0.8, 0.9, 1.0, 1.1, 1.25)
+RAMP_FRACTIONS: Final = (0.25, 0.5, 0.7, 0.8, 0.9, 1.0, 1.1, 1.25)
 """Rates of the ramp, as fractions of the full-speed rate."""
-KEPT_SHARE_MIN: Final = 0.95
+SUSTAINED_SHARE_MIN: Final = 0.95
 """Share of the target rate that a system must reach for the rate to count as sustained."""
 
 
-class Wanted(NamedTuple):
+class MeasurementOptions(NamedTuple):
     """Size, duration and rates of one measurement."""
 
     accounts: int
@@ -38,21 +38,21 @@ class Wanted(NamedTuple):
     """Ramp rates in transfers per second. If empty, fractions of the full-speed rate are used."""
 
 
-class Rung(NamedTuple):
+class RampStep(NamedTuple):
     """Target rate, achieved rate and latencies of one ramp step."""
 
-    due_per_s: float
+    target_per_s: float
     per_s: float
     latencies: HdrHistogram
     """Latencies, measured from each call's scheduled start."""
 
     @property
-    def is_kept(self) -> bool:
+    def is_sustained(self) -> bool:
         """Whether the system sustained the target rate."""
-        return self.per_s >= KEPT_SHARE_MIN * self.due_per_s
+        return self.per_s >= SUSTAINED_SHARE_MIN * self.target_per_s
 
 
-class Run(NamedTuple):
+class MeasurementResult(NamedTuple):
     """Results of one mix on one system. CPU and disk values cover only the full-speed phase."""
 
     per_s: float
@@ -65,12 +65,12 @@ class Run(NamedTuple):
     """Bytes written per transfer by each server."""
     disk_bytes: float | None
     """Growth of all replicas' data per transfer, or None for a cluster that the benchmark did not start."""
-    ramp: tuple[Rung, ...]
+    ramp: tuple[RampStep, ...]
     differences: int
     """Number of accounts whose balance differs from the sum of the transfers."""
 
 
-def measure(system: System, mix: Mix, wanted: Wanted, folder: Path) -> Run:
+def measure(system: System, mix: PeerWorkload, wanted: MeasurementOptions, folder: Path) -> MeasurementResult:
     """Start the system's servers in an empty folder and measure the mix. Raise RuntimeError if anything fails."""
     with system.running(folder) as servers:
         return _Measurement(servers, mix, wanted).run()
@@ -79,71 +79,71 @@ def measure(system: System, mix: Mix, wanted: Wanted, folder: Path) -> Run:
 class _Measurement:
     """Runs the phases of one measurement and tracks the expected balances."""
 
-    def __init__(self, servers: Servers, mix: Mix, wanted: Wanted) -> None:
-        self._servers, self._mix, self._wanted = servers, mix, wanted
+    def __init__(self, servers: Servers, mix: PeerWorkload, wanted: MeasurementOptions) -> None:
+        self._servers, self._mix, self._options = servers, mix, wanted
         self._rng = np.random.default_rng(wanted.seed)
         self._ids = account_ids(wanted.accounts, wanted.seed)
         self._expected = np.zeros(wanted.accounts, np.int64)
 
-    def run(self) -> Run:
-        mix, options, servers = self._mix, self._wanted, self._servers
+    def run(self) -> MeasurementResult:
+        mix, options, servers = self._mix, self._options, self._servers
         asyncio.run(servers.peer.create_accounts(self._ids))
         warm = self._send(Pace(WARM_UP_S), mix.warm_up_steps)
         before, disk_before = servers.usage(), servers.data_bytes()
-        sent = self._send(Pace(options.seconds), self._steps(warm, options.seconds))
+        sent = self._send(Pace(options.seconds), self._estimate_steps(warm, options.seconds))
         after, disk_after = servers.usage(), servers.data_bytes()
-        if not (transfers := _transfers(mix, sent)):
+        if not (transfers := _count_transfers(mix, sent)):
             raise RuntimeError(f"nothing was answered within {options.seconds:g} s: choose more --seconds")
         ramp = self._ramp(sent)
         actual = asyncio.run(servers.peer.balances(self._ids))
-        return Run(
+        return MeasurementResult(
             transfers / sent.seconds,
             sent.latencies,
             {"callers": sent.cpu_s / transfers * 1e6}
             | {name: (after[name].cpu_s - usage.cpu_s) / transfers * 1e6 for name, usage in before.items()},
             {name: usage.memory_mb for name, usage in after.items()},
-            {name: _written(before[name], usage) / transfers for name, usage in after.items()},
+            {name: _bytes_written_between(before[name], usage) / transfers for name, usage in after.items()},
             None if disk_before is None or disk_after is None else (disk_after - disk_before) / transfers,
             ramp,
             int((actual != self._expected).sum()),
         )
 
-    def _ramp(self, fastest: Sent) -> tuple[Rung, ...]:
+    def _ramp(self, fastest: LoadResult) -> tuple[RampStep, ...]:
         """Raise the rate step by step until the system cannot sustain it."""
-        rungs: list[Rung] = []
-        seconds, per_s = self._wanted.rung_s, _transfers(self._mix, fastest) / fastest.seconds
-        for due_per_s in (self._wanted.rates or [share * per_s for share in RUNGS]) if seconds else ():
-            steps_per_s = due_per_s / self._mix.rows_a_step
+        rungs: list[RampStep] = []
+        seconds, per_s = self._options.rung_s, _count_transfers(self._mix, fastest) / fastest.seconds
+        for due_per_s in (self._options.rates or [share * per_s for share in RAMP_FRACTIONS]) if seconds else ():
+            steps_per_s = due_per_s / self._mix.rows_per_step
             warm_up = self._mix.callers * WARM_UP_POSTS if self._mix.blocking else 0
             sent = self._send(Pace(seconds, steps_per_s), int(steps_per_s * seconds) + 1 + warm_up)
             # A caller that finishes early has run out of work, so count at least the planned duration.
-            achieved_per_s = _transfers(self._mix, sent) / max(sent.seconds, seconds)
-            rungs.append(Rung(due_per_s, achieved_per_s, sent.latencies))
-            if not rungs[-1].is_kept:
+            achieved_per_s = _count_transfers(self._mix, sent) / max(sent.seconds, seconds)
+            rungs.append(RampStep(due_per_s, achieved_per_s, sent.latencies))
+            if not rungs[-1].is_sustained:
                 break
         return tuple(rungs)
 
-    def _steps(self, before: Sent, seconds: float) -> int:
-        per_s = _transfers(self._mix, before) / before.seconds / self._mix.rows_a_step
-        return int(per_s * seconds * SPARE) + self._mix.warm_up_steps
+    def _estimate_steps(self, before: LoadResult, seconds: float) -> int:
+        per_s = _count_transfers(self._mix, before) / before.seconds / self._mix.rows_per_step
+        return int(per_s * seconds * HEADROOM_FACTOR) + self._mix.warm_up_steps
 
-    def _send(self, pace: Pace, steps: int) -> Sent:
+    def _send(self, pace: Pace, steps: int) -> LoadResult:
         """Send transfers at the given pace, and add them to the expected balances."""
         mix = self._mix
         rows = mix.transfers(self._ids, steps, time.time_ns(), self._rng)
         if mix.blocking:
-            sent = call(self._servers.peer, mix, rows, pace)
+            sent = run_blocking_callers(self._servers.peer, mix, rows, pace)
         else:
-            sent = asyncio.run(send(self._servers.peer, mix, rows, pace))
+            sent = asyncio.run(run_async_callers(self._servers.peer, mix, rows, pace))
         shares = [rows[number :: len(sent.steps)] for number in range(len(sent.steps))]
         posted_rows = [share[: steps * mix.rows] for share, steps in zip(shares, sent.steps, strict=True)]
         self._expected += expected_balances(posted_rows, self._ids)
         return sent
 
 
-def _transfers(mix: Mix, sent: Sent) -> int:
+def _count_transfers(mix: PeerWorkload, sent: LoadResult) -> int:
     return int(sent.latencies.get_total_count()) * mix.rows
 
 
-def _written(before: FamilyUsage, after: FamilyUsage) -> int:
+def _bytes_written_between(before: ProcessTreeUsage, after: ProcessTreeUsage) -> int:
     return after.written_bytes - before.written_bytes

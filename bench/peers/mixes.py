@@ -5,16 +5,16 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from bench.batches import batch_between, committing, reserving
+from bench.batches import batch_between, build_commits, build_reserves
 from bench.peers.peer import LEDGER, Ids
 from engine.core.records import Words
 
-HOT: Final = 0
+HOT_ACCOUNT: Final = 0
 """Index of the account that receives every transfer in the `hot` mix."""
 _TOP_BIT: Final = np.uint64(1 << 63)
 
 
-class Mix(NamedTuple):
+class PeerWorkload(NamedTuple):
     """One workload of the comparison benchmark."""
 
     title: str
@@ -32,7 +32,7 @@ class Mix(NamedTuple):
     """Whether each transfer is reserved and then committed in a second call. Both count as transfers."""
 
     @property
-    def rows_a_step(self) -> int:
+    def rows_per_step(self) -> int:
         """Number of transfers that a caller sends in one step."""
         return self.rows * (2 if self.holds else 1)
 
@@ -42,7 +42,7 @@ class Mix(NamedTuple):
         debit = rng.integers(1 if self.is_hot else 0, len(accounts), count)
         credit = (debit + 1 + rng.integers(0, len(accounts) - 1, count)) % len(accounts)
         if self.is_hot:
-            credit[:] = HOT
+            credit[:] = HOT_ACCOUNT
         records = batch_between(accounts, np.stack((debit, credit), axis=1), first, ledger=LEDGER, rng=rng)
         if self.has_random_ids:
             records[:, 0:2] = rng.integers(1, 1 << 63, (count, 2), dtype=np.uint64)
@@ -52,18 +52,20 @@ class Mix(NamedTuple):
         """Divide transfers into steps. A step is a sequence of calls that one caller sends in order."""
         for start in range(0, len(words), self.rows):
             batch = words[start : start + self.rows]
-            yield (reserving(batch), committing(batch, batch[:, 0:2] | _TOP_BIT)) if self.holds else (batch,)
+            yield (build_reserves(batch), build_commits(batch, batch[:, 0:2] | _TOP_BIT)) if self.holds else (batch,)
 
 
 BULK_ROWS: Final = 8189
 """The largest batch that all compared systems accept."""
 MIXES: Final = {
-    "bulk": Mix("8189 a call, 4 in flight", BULK_ROWS, 4, 20),
-    "hot": Mix("the same, all to one account", BULK_ROWS, 4, 20, is_hot=True),
-    "random-ids": Mix("the same, ids at random", BULK_ROWS, 4, 20, has_random_ids=True),
-    "holds": Mix("the same, reserved, then committed, which counts as two transfers", BULK_ROWS, 4, 10, holds=True),
-    "small": Mix("100 a call, 8 in flight", 100, 8, 400),
-    "in-flight": Mix("single posts, 256 in flight, one event loop", 1, 256, 5000),
-    "callers": Mix("single posts, 32 processes that block", 1, 32, 1600, blocking=True),
-    "alone": Mix("one post at a time", 1, 1, 300, blocking=True),
+    "bulk": PeerWorkload("8189 a call, 4 in flight", BULK_ROWS, 4, 20),
+    "hot": PeerWorkload("the same, all to one account", BULK_ROWS, 4, 20, is_hot=True),
+    "random-ids": PeerWorkload("the same, ids at random", BULK_ROWS, 4, 20, has_random_ids=True),
+    "holds": PeerWorkload(
+        "the same, reserved, then committed, which counts as two transfers", BULK_ROWS, 4, 10, holds=True
+    ),
+    "small": PeerWorkload("100 a call, 8 in flight", 100, 8, 400),
+    "in-flight": PeerWorkload("single posts, 256 in flight, one event loop", 1, 256, 5000),
+    "callers": PeerWorkload("single posts, 32 processes that block", 1, 32, 1600, blocking=True),
+    "alone": PeerWorkload("one post at a time", 1, 1, 300, blocking=True),
 }

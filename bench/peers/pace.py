@@ -11,7 +11,7 @@ DIGITS: Final = 3
 Work = TypeVar("Work")
 
 
-class Timely(NamedTuple, Generic[Work]):
+class ScheduledWork(NamedTuple, Generic[Work]):
     """A piece of work and its scheduled start."""
 
     begins_s: float
@@ -28,7 +28,9 @@ class Pace(NamedTuple):
     Latency counts from each step's scheduled start, so a stalled server cannot hide the stall by slowing down the load.
     """
 
-    def timely(self, started_s: float, work: Iterable[Work], first: int = 0, every: int = 1) -> Iterator[Timely[Work]]:
+    def schedule(
+        self, started_s: float, work: Iterable[Work], first: int = 0, every: int = 1
+    ) -> Iterator[ScheduledWork[Work]]:
         """Yield each piece of work with its scheduled start, until time runs out. The caller must wait until that
         start.
 
@@ -40,10 +42,10 @@ class Pace(NamedTuple):
             begins_s = started_s + (first + index * every) / self.steps_per_s if self.steps_per_s else now_s
             if max(now_s, begins_s) >= started_s + self.seconds:
                 return
-            yield Timely(begins_s, item)
+            yield ScheduledWork(begins_s, item)
 
 
-class Sent(NamedTuple):
+class LoadResult(NamedTuple):
     """Measurements of the callers for one load phase."""
 
     steps: tuple[int, ...]
@@ -55,7 +57,7 @@ class Sent(NamedTuple):
     """CPU time used by the callers."""
 
 
-def histogram(latencies_s: Iterable[float] = ()) -> HdrHistogram:
+def build_histogram(latencies_s: Iterable[float] = ()) -> HdrHistogram:
     """Make a histogram of microseconds from latencies in seconds."""
     result = HdrHistogram(1, LATENCY_US_MAX, DIGITS)
     for latency_s in latencies_s:

@@ -3,13 +3,13 @@
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from bench.peers.figures import Runs, is_seen, kept_per_s, latency_ms, median
-from bench.peers.measuring import Run
+from bench.peers.figures import Runs, has_usage, latency_ms, median, sustained_per_s
+from bench.peers.measuring import MeasurementResult
 from bench.peers.mixes import MIXES
-from chaos.report.page import document, named_values, table
-from chaos.report.plots import Axes, Line, plot
+from chaos.report.page import render_document, render_key_value_table, render_table
+from chaos.report.plots import Axes, PlotSeries, plot
 
-HEAD: Final = (
+TABLE_HEADER: Final = (
     "system",
     "transfers a second",
     "p50, ms",
@@ -23,27 +23,27 @@ UNKNOWN: Final = "?"
 """Placeholder for the resource usage of servers that the benchmark did not start."""
 
 
-def page(runs: Runs, machine: Mapping[str, object], options: Mapping[str, object], differences: int) -> str:
+def render_page(runs: Runs, machine: Mapping[str, object], options: Mapping[str, object], differences: int) -> str:
     """Return the report as an HTML document."""
     summary = (
         f"{differences} balances do not match the posted transfers, so these results are invalid."
         if differences
         else "Every balance matches the posted transfers."
     )
-    parts = [part for mix, runs_by_system in runs.items() for part in _mix_part(mix, runs_by_system)]
-    parts += ["<h2>Machine</h2>", named_values(machine), "<h2>Options</h2>", named_values(options)]
-    return document("Side by side", summary, parts, sound=not differences)
+    parts = [part for mix, runs_by_system in runs.items() for part in _render_mix(mix, runs_by_system)]
+    parts += ["<h2>Machine</h2>", render_key_value_table(machine), "<h2>Options</h2>", render_key_value_table(options)]
+    return render_document("Side by side", summary, parts, sound=not differences)
 
 
-def _mix_part(mix: str, of_mix: Mapping[str, Sequence[Run]]) -> Iterable[str]:
+def _render_mix(mix: str, of_mix: Mapping[str, Sequence[MeasurementResult]]) -> Iterable[str]:
     yield f"<h2>{mix}</h2><p>{MIXES[mix].title}; medians of the rounds, callers included.</p>"
-    yield table(HEAD, [_row(system, runs) for system, runs in of_mix.items()])
+    yield render_table(TABLE_HEADER, [_row(system, runs) for system, runs in of_mix.items()])
     ramps = {system: ramp for system, runs in of_mix.items() if (ramp := runs[-1].ramp)}
     if ramps:
         yield "<p>Latency from each call's scheduled start, up to the first rate that was not sustained.</p>"
         yield plot(
             [
-                Line(
+                PlotSeries(
                     f"{system} p{percent}",
                     [(rung.per_s, rung.latencies.get_value_at_percentile(percent) / 1e3) for rung in ramp],
                 )
@@ -54,9 +54,9 @@ def _mix_part(mix: str, of_mix: Mapping[str, Sequence[Run]]) -> Iterable[str]:
         )
 
 
-def _row(system: str, runs: Sequence[Run]) -> tuple[object, ...]:
+def _row(system: str, runs: Sequence[MeasurementResult]) -> tuple[object, ...]:
     used: tuple[object, ...] = (UNKNOWN, UNKNOWN, UNKNOWN)
-    if is_seen(runs):
+    if has_usage(runs):
         used = (
             median(runs, lambda run: sum(run.cpu_us.values())),
             round(median(runs, lambda run: sum(run.memory_mb.values()))),
@@ -68,5 +68,5 @@ def _row(system: str, runs: Sequence[Run]) -> tuple[object, ...]:
         latency_ms(runs, 50),
         latency_ms(runs, 99),
         *used,
-        round(kept_per_s(runs[-1].ramp)) if runs[-1].ramp else "",
+        round(sustained_per_s(runs[-1].ramp)) if runs[-1].ramp else "",
     )

@@ -8,7 +8,7 @@ from typing import Any, Final, Protocol, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from bench.usage import FamilyUsage
+from bench.usage import ProcessTreeUsage
 from engine.core.records import Words
 
 LEDGER: Final = 1
@@ -30,7 +30,7 @@ class NotPosted(RuntimeError):
 class Peer(Protocol):
     """The client side of a system. It holds addresses but no connections, because it is copied to child processes."""
 
-    def prepared(self, words: Words) -> Call:
+    def prepare_call(self, words: Words) -> Call:
         """Build one request from rows of a single kind, shape (n, 16).
 
         A single row uses the client's single-transfer API.
@@ -56,7 +56,7 @@ class Servers(Protocol):
     def peer(self) -> Peer:
         """Return the client adapter for these servers."""
 
-    def usage(self) -> Mapping[str, FamilyUsage]:
+    def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each server, by name."""
 
     def data_bytes(self) -> int | None:

@@ -15,12 +15,12 @@ import psycopg
 from psycopg.adapt import Dumper
 from psycopg.pq import Format
 
-from apps.common.cluster_file import LOOPBACK, free_ports
+from apps.common.cluster_file import LOOPBACK, find_free_ports
 from bench.cluster import stop
 from bench.peers.peer import DEADLINE_S, BlockingPoster, Call, Ids, NotPosted, Poster
-from bench.postgres_server import NOT_INSTALLED, as_owner, programs
-from bench.usage import FamilyUsage, bytes_on_disk, family_usage
-from engine.core.records import Kind, Words, kinds_of
+from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
+from bench.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
+from engine.core.records import Kind, Words, extract_kinds
 
 CONNECTIONS_MAX: Final = 32
 """Connection pool size. Further callers share connections, because each connection costs a server process."""
@@ -42,7 +42,9 @@ POST: Final = "SELECT post(%b, %b, %b, %b)"
 POST_BATCH: Final = "SELECT post_batch(%b, %b, %b, %b, %b)"
 COMMIT_BATCH: Final = "SELECT commit_batch(%b, %b)"
 TOOK_EFFECT: Final = 1
-_ARRAY: Final = np.dtype([("dimensions", ">i4"), ("nulls", ">i4"), ("type", ">u4"), ("count", ">i4"), ("first", ">i4")])
+_ARRAY_HEADER: Final = np.dtype(
+    [("dimensions", ">i4"), ("nulls", ">i4"), ("type", ">u4"), ("count", ">i4"), ("first", ">i4")]
+)
 """Header of an array in PostgreSQL's binary format. Each value follows, prefixed by its length."""
 
 
@@ -91,17 +93,17 @@ class Statement(NamedTuple):
     rows: int
 
 
-def array_of(values: npt.NDArray[Any], name: str) -> bytes:
+def encode_array(values: npt.NDArray[Any], name: str) -> bytes:
     """Encode values of 8 or 16 bytes, shape (n,), as a PostgreSQL binary array of the named type."""
-    head = np.array([(1, 0, psycopg.adapters.types[name].oid, len(values), 1)], _ARRAY)
+    head = np.array([(1, 0, psycopg.adapters.types[name].oid, len(values), 1)], _ARRAY_HEADER)
     items = np.empty(len(values), [("bytes", ">i4"), ("value", values.dtype)])
     items["bytes"], items["value"] = values.dtype.itemsize, values
     return head.tobytes() + items.tobytes()
 
 
-def _uuids(words: npt.NDArray[np.uint64]) -> Uuids:
+def _encode_uuids(words: npt.NDArray[np.uint64]) -> Uuids:
     """Encode ids, shape (n, 2), as a `uuid[]`."""
-    return Uuids(array_of(np.ascontiguousarray(words).view("V16").ravel(), "uuid"))
+    return Uuids(encode_array(np.ascontiguousarray(words).view("V16").ravel(), "uuid"))
 
 
 class PostgresPeer:
@@ -110,17 +112,17 @@ class PostgresPeer:
     def __init__(self, conninfo: str) -> None:
         self.conninfo = conninfo
 
-    def prepared(self, words: Words) -> Call:
+    def prepare_call(self, words: Words) -> Call:
         """Build the SQL call for these rows, with binary arguments."""
-        kind = int(kinds_of(words[:1, 15])[0])
+        kind = int(extract_kinds(words[:1, 15])[0])
         if kind == Kind.COMMIT:
-            return Statement(COMMIT_BATCH, (_uuids(words[:, 0:2]), _uuids(words[:, 8:10])), len(words))
+            return Statement(COMMIT_BATCH, (_encode_uuids(words[:, 0:2]), _encode_uuids(words[:, 8:10])), len(words))
         if len(words) == 1:
             row = words[0]
             ids = (Uuid(row[column : column + 2].tobytes()) for column in (0, 2, 4))
             return Statement(POST, (*ids, int(row[6])), 1)
-        arrays = (_uuids(words[:, 0:2]), _uuids(words[:, 2:4]), _uuids(words[:, 4:6]))
-        amounts = Bigints(array_of(words[:, 6].astype(">i8"), "int8"))
+        arrays = (_encode_uuids(words[:, 0:2]), _encode_uuids(words[:, 2:4]), _encode_uuids(words[:, 4:6]))
+        amounts = Bigints(encode_array(words[:, 6].astype(">i8"), "int8"))
         return Statement(POST_BATCH, (*arrays, amounts, 1 if kind == Kind.POST else 2), len(words))
 
     @asynccontextmanager
@@ -135,7 +137,7 @@ class PostgresPeer:
                 connection = free.pop()
                 try:
                     cursor = await connection.execute(call.query, call.values, prepare=True, binary=True)
-                    _check(await cursor.fetchone(), call.rows)
+                    _require_posted(await cursor.fetchone(), call.rows)
                 finally:
                     free.append(connection)
 
@@ -149,17 +151,19 @@ class PostgresPeer:
     def blocking_caller(self) -> Iterator[BlockingPoster]:
         """Yield a blocking caller with its own connection."""
         with psycopg.connect(self.conninfo, autocommit=True) as connection:
-            _teach(connection)
+            _register_dumpers(connection)
 
             def post(call: Statement) -> None:
-                _check(connection.execute(call.query, call.values, prepare=True, binary=True).fetchone(), call.rows)
+                _require_posted(
+                    connection.execute(call.query, call.values, prepare=True, binary=True).fetchone(), call.rows
+                )
 
             yield post
 
     async def create_accounts(self, ids: Ids) -> None:
         """Insert one row per account."""
         async with await self._connect() as connection:
-            await connection.execute("INSERT INTO accounts (id) SELECT unnest(%b)", [_uuids(ids)])
+            await connection.execute("INSERT INTO accounts (id) SELECT unnest(%b)", [_encode_uuids(ids)])
             await connection.execute("ANALYZE accounts")
 
     async def balances(self, ids: Ids) -> npt.NDArray[np.int64]:
@@ -167,21 +171,21 @@ class PostgresPeer:
         query = """SELECT credits - debits FROM unnest(%b) WITH ORDINALITY AS asked (asked_id, place)
             JOIN accounts ON id = asked_id ORDER BY place"""
         async with await self._connect() as connection:
-            cursor = await connection.execute(query, [_uuids(ids)], binary=True)
+            cursor = await connection.execute(query, [_encode_uuids(ids)], binary=True)
             return np.array(await cursor.fetchall(), np.int64).ravel()
 
     async def _connect(self) -> "psycopg.AsyncConnection[Any]":
         connection = await psycopg.AsyncConnection.connect(self.conninfo, autocommit=True)
-        _teach(connection)
+        _register_dumpers(connection)
         return connection
 
 
-def _teach(connection: "psycopg.BaseConnection[Any]") -> None:
+def _register_dumpers(connection: "psycopg.BaseConnection[Any]") -> None:
     for value_type, dumper in DUMPERS.items():
         connection.adapters.register_dumper(value_type, dumper)
 
 
-def _check(answer: Any, rows: int) -> None:
+def _require_posted(answer: Any, rows: int) -> None:
     outcomes = answer[0] if isinstance(answer[0], list) else [answer[0]]
     if outcomes.count(TOOK_EFFECT) != rows:
         raise NotPosted(f"outcomes {sorted(set(outcomes))}")
@@ -194,9 +198,9 @@ class PostgresServers:
         self._folder, self._pids = folder, pids
         self.peer = PostgresPeer(f"host={LOOPBACK} port={port} user=books dbname=postgres connect_timeout=10")
 
-    def usage(self) -> Mapping[str, FamilyUsage]:
+    def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each server, including its child processes."""
-        return {name: family_usage(pid) for name, pid in self._pids.items()}
+        return {name: read_tree_usage(pid) for name, pid in self._pids.items()}
 
     def data_bytes(self) -> int:
         """Return the disk space used by all three servers."""
@@ -209,12 +213,12 @@ class Postgres:
     @contextmanager
     def running(self, folder: Path) -> Iterator[PostgresServers]:
         """Start new servers. Raise RuntimeError if PostgreSQL is not installed or a server does not start."""
-        bin_folder = programs()
+        bin_folder = find_postgres_bin()
         if bin_folder is None:
             raise RuntimeError(NOT_INSTALLED)
         with ExitStack() as stack:
-            cluster = _Cluster(bin_folder, folder, stack)
-            ports = free_ports(1 + len(STANDBYS))
+            cluster = _PostgresRunner(bin_folder, folder, stack)
+            ports = find_free_ports(1 + len(STANDBYS))
             cluster.run("initdb", "--username=books", "--auth=trust", "--encoding=UTF8", "--locale=C", "-D", "primary")
             pids = {"primary": cluster.start("primary", ports[0], {"cluster_name": "primary"})}
             for name, port in zip(STANDBYS, ports[1:], strict=True):
@@ -226,12 +230,12 @@ class Postgres:
             yield servers
 
 
-class _Cluster:
+class _PostgresRunner:
     """Runs PostgreSQL programs in one working folder."""
 
-    def __init__(self, found: Path, folder: Path, stack: ExitStack) -> None:
-        self._programs, self._folder, self._stack = found, folder, stack
-        self._as_owner = as_owner(folder)
+    def __init__(self, bin_folder: Path, folder: Path, stack: ExitStack) -> None:
+        self._programs, self._folder, self._stack = bin_folder, folder, stack
+        self._as_owner = non_root_prefix(folder)
 
     def run(self, program: str, *arguments: str) -> None:
         """Run a PostgreSQL program to completion. Raise RuntimeError with its output if it fails."""
@@ -275,12 +279,12 @@ def _open_ledger(port: int) -> None:
         connection.execute(f"ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 ({', '.join(STANDBYS)})'".encode())
         connection.execute("SELECT pg_reload_conf()")
         until_s = time.monotonic() + START_S_MAX
-        while _synchronous(connection) < len(STANDBYS):
+        while _count_synchronous_standbys(connection) < len(STANDBYS):
             if time.monotonic() > until_s:
                 raise RuntimeError("the standbys of PostgreSQL did not become synchronous")
             time.sleep(0.05)
 
 
-def _synchronous(connection: "psycopg.Connection[Any]") -> int:
+def _count_synchronous_standbys(connection: "psycopg.Connection[Any]") -> int:
     row = connection.execute("SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'quorum'").fetchone()
     return int(row[0]) if row else 0

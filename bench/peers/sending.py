@@ -4,15 +4,15 @@ import asyncio
 import gc
 import time
 
-from bench.peers.mixes import Mix
-from bench.peers.pace import Pace, Sent, histogram
+from bench.peers.mixes import PeerWorkload
+from bench.peers.pace import LoadResult, Pace, build_histogram
 from bench.peers.peer import Peer, Poster
 from engine.core.records import Words
 
 
-async def send(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
+async def run_async_callers(peer: Peer, mix: PeerWorkload, words: Words, pace: Pace) -> LoadResult:
     """Post the transfers in order until time runs out. Raise `NotPosted` if one is refused."""
-    steps = [tuple(map(peer.prepared, calls)) for calls in mix.steps(words)]
+    steps = [tuple(map(peer.prepare_call, calls)) for calls in mix.steps(words)]
     latencies_s: list[float] = []
     steps_started = 0
     async with peer.callers(mix.callers) as posters:
@@ -20,7 +20,7 @@ async def send(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
         # Garbage collection can pause this process for over 50 ms, which would count as server latency.
         gc.freeze()
         cpu_s, started_s = time.process_time(), time.perf_counter()
-        waiting = pace.timely(started_s, steps)
+        waiting = pace.schedule(started_s, steps)
 
         async def caller(post: Poster) -> None:
             nonlocal steps_started
@@ -38,4 +38,4 @@ async def send(peer: Peer, mix: Mix, words: Words, pace: Pace) -> Sent:
         await asyncio.gather(*map(caller, posters))
         seconds, cpu_s = time.perf_counter() - started_s, time.process_time() - cpu_s
         gc.unfreeze()
-    return Sent((steps_started,), seconds, histogram(latencies_s), cpu_s)
+    return LoadResult((steps_started,), seconds, build_histogram(latencies_s), cpu_s)

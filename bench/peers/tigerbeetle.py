@@ -19,11 +19,11 @@ import numpy as np
 import numpy.typing as npt
 import tigerbeetle as tb
 
-from apps.common.cluster_file import LOOPBACK, free_ports
+from apps.common.cluster_file import LOOPBACK, find_free_ports
 from bench.cluster import stop
 from bench.peers.peer import DEADLINE_S, LEDGER, BlockingPoster, Call, Ids, NotPosted, Poster
-from bench.usage import FamilyUsage, bytes_on_disk, family_usage
-from engine.core.records import RECORD_BYTES, Kind, Words, kinds_of
+from bench.usage import ProcessTreeUsage, bytes_on_disk, read_tree_usage
+from engine.core.records import RECORD_BYTES, Kind, Words, extract_kinds
 
 CLUSTER: Final = 0
 REPLICAS: Final = 3
@@ -33,7 +33,7 @@ BATCH_CALLERS_MAX: Final = 32
 
 More callers share one client, which batches their requests.
 """
-ACCOUNTS_A_CALL: Final = 4000
+ACCOUNTS_PER_CALL: Final = 4000
 RESULT: Final = np.dtype([("timestamp", "<u8"), ("status", "<u4"), ("reserved", "<u4")])
 FLAGS: Final = {
     Kind.POST: tb.TransferFlags.NONE,
@@ -45,7 +45,7 @@ _FLAGS_SHIFT: Final = 48
 _HIGH_HALF: Final = np.uint64(0xFFFF_FFFF << 32)
 
 
-def records_of(words: Words) -> Words:
+def to_tigerbeetle_records(words: Words) -> Words:
     """Convert rows of a single kind to TigerBeetle's record layout, also shape (n, 16).
 
     The id, accounts, amount and original transfer are at the same offsets. They are followed by three user-data words
@@ -55,7 +55,7 @@ def records_of(words: Words) -> Words:
     records = words.copy()
     records[:, 10:16] = 0
     records[:, 13] = words[:, 14] & _HIGH_HALF
-    flags = FLAGS[Kind(int(kinds_of(words[:1, 15])[0]))]
+    flags = FLAGS[Kind(int(extract_kinds(words[:1, 15])[0]))]
     records[:, 14] = LEDGER | CODE << _CODE_SHIFT | int(flags) << _FLAGS_SHIFT
     return records
 
@@ -74,7 +74,7 @@ class _Structure(ctypes.Structure):
 
 
 @cache
-def whole(size: int) -> type[_Structure]:
+def raw_bytes_type(size: int) -> type[_Structure]:
     """Return a ctypes structure type of `size` raw bytes."""
     return type("Whole", (_Structure,), {"_fields_": [("bytes", ctypes.c_uint8 * size)]})
 
@@ -85,16 +85,16 @@ class TigerBeetlePeer:
     def __init__(self, addresses: str) -> None:
         self._addresses = addresses
 
-    def prepared(self, words: Words) -> Call:
+    def prepare_call(self, words: Words) -> Call:
         """Convert rows into packed records, or into a `tb.Transfer` if there is only one row."""
-        records = records_of(words)
+        records = to_tigerbeetle_records(words)
         if len(words) > 1:
             return records.tobytes()
         row = words[0]
         return tb.Transfer(
-            id=_number(row[0:2]),
-            debit_account_id=_number(row[2:4]),
-            credit_account_id=_number(row[4:6]),
+            id=_id_as_int(row[0:2]),
+            debit_account_id=_id_as_int(row[2:4]),
+            credit_account_id=_id_as_int(row[4:6]),
             amount=int(row[6]),
             ledger=LEDGER,
             code=CODE,
@@ -108,7 +108,7 @@ class TigerBeetlePeer:
                 await stack.enter_async_context(tb.ClientAsync(CLUSTER, self._addresses))
                 for _ in range(count if count <= BATCH_CALLERS_MAX else 1)
             ]
-            yield [_poster(clients[number % len(clients)]) for number in range(count)]
+            yield [_create_poster(clients[number % len(clients)]) for number in range(count)]
 
     @contextmanager
     def blocking_caller(self) -> Iterator[BlockingPoster]:
@@ -116,16 +116,16 @@ class TigerBeetlePeer:
         with tb.ClientSync(CLUSTER, self._addresses) as client:
 
             def post(call: tb.Transfer) -> None:
-                _require(client.create_transfers([call]))
+                _require_posted(client.create_transfers([call]))
 
             yield post
 
     async def create_accounts(self, ids: Ids) -> None:
         """Create the accounts, waiting for the cluster to start if necessary."""
-        accounts = [tb.Account(id=_number(row), ledger=LEDGER, code=CODE) for row in ids]
+        accounts = [tb.Account(id=_id_as_int(row), ledger=LEDGER, code=CODE) for row in ids]
         async with asyncio.timeout(DEADLINE_S), tb.ClientAsync(CLUSTER, self._addresses) as client:
-            for start in range(0, len(accounts), ACCOUNTS_A_CALL):
-                created = await client.create_accounts(accounts[start : start + ACCOUNTS_A_CALL])
+            for start in range(0, len(accounts), ACCOUNTS_PER_CALL):
+                created = await client.create_accounts(accounts[start : start + ACCOUNTS_PER_CALL])
                 if any(result.status != tb.CreateAccountStatus.CREATED for result in created):
                     raise RuntimeError(f"an account was not created: {created[0]}")
 
@@ -133,23 +133,25 @@ class TigerBeetlePeer:
         """Read the net balances in the order of `ids`."""
         net_balances: list[int] = []
         async with asyncio.timeout(DEADLINE_S), tb.ClientAsync(CLUSTER, self._addresses) as client:
-            for start in range(0, len(ids), ACCOUNTS_A_CALL):
-                accounts = await client.lookup_accounts([_number(row) for row in ids[start : start + ACCOUNTS_A_CALL]])
+            for start in range(0, len(ids), ACCOUNTS_PER_CALL):
+                accounts = await client.lookup_accounts(
+                    [_id_as_int(row) for row in ids[start : start + ACCOUNTS_PER_CALL]]
+                )
                 net_balances += [account.credits_posted - account.debits_posted for account in accounts]
         return np.array(net_balances, np.int64)
 
 
-def _number(id_words: npt.NDArray[np.uint64]) -> int:
+def _id_as_int(id_words: npt.NDArray[np.uint64]) -> int:
     return int.from_bytes(id_words.tobytes(), "little")
 
 
-def _poster(client: "tb.ClientAsync") -> Poster:
+def _create_poster(client: "tb.ClientAsync") -> Poster:
     async def post(call: Call) -> None:
         if isinstance(call, tb.Transfer):
-            return _require(await client.create_transfers([call]))
+            return _require_posted(await client.create_transfers([call]))
         transfers = len(call) // RECORD_BYTES
-        results = whole(transfers * RESULT.itemsize)
-        (packed,) = await client._submit(tb.Operation.CREATE_TRANSFERS, [call], whole(len(call)), results)
+        results = raw_bytes_type(transfers * RESULT.itemsize)
+        (packed,) = await client._submit(tb.Operation.CREATE_TRANSFERS, [call], raw_bytes_type(len(call)), results)
         return require_created(packed)
 
     return post
@@ -162,7 +164,7 @@ def require_created(packed: bytes) -> None:
         raise NotPosted(f"statuses {np.unique(statuses).tolist()}")
 
 
-def _require(results: Sequence["tb.CreateTransferResult"]) -> None:
+def _require_posted(results: Sequence["tb.CreateTransferResult"]) -> None:
     if [result.status for result in results] != [tb.CreateTransferStatus.CREATED]:
         raise NotPosted(str(results))
 
@@ -174,9 +176,9 @@ class TigerBeetleServers:
         self._folder, self._pids = folder, pids
         self.peer = TigerBeetlePeer(addresses)
 
-    def usage(self) -> Mapping[str, FamilyUsage]:
+    def usage(self) -> Mapping[str, ProcessTreeUsage]:
         """Return the resource usage of each replica."""
-        return {f"replica {number}": family_usage(pid) for number, pid in enumerate(self._pids, 1)}
+        return {f"replica {number}": read_tree_usage(pid) for number, pid in enumerate(self._pids, 1)}
 
     def data_bytes(self) -> int:
         """Return the disk space used by the data files."""
@@ -192,7 +194,7 @@ class TigerBeetle:
     @contextmanager
     def running(self, folder: Path) -> Iterator[TigerBeetleServers]:
         """Format and start new replicas."""
-        addresses = ",".join(f"{LOOPBACK}:{port}" for port in free_ports(REPLICAS))
+        addresses = ",".join(f"{LOOPBACK}:{port}" for port in find_free_ports(REPLICAS))
         with ExitStack() as stack:
             pids = []
             for number in range(REPLICAS):

@@ -13,20 +13,20 @@ from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from chaos.fault_injection.folders import Replace
-from chaos.fault_injection.injector import Do, Fault, Hurt
-from chaos.fault_injection.processes import LASTS_S, place_of
+from chaos.fault_injection.folders import ReplaceNode
+from chaos.fault_injection.injector import FaultAction, FaultContext, InjectableFault
+from chaos.fault_injection.processes import FAULT_DURATIONS_S, get_fault_scope
 
 SOURCE: Final = Path(__file__).with_suffix(".c")
 COMPILE_S_MAX: Final = 60.0
-CLOCK_S: Final = (0.5, 5.0, 60.0, 3600.0)
+CLOCK_SKEWS_S: Final = (0.5, 5.0, 60.0, 3600.0)
 """The offsets, in either direction, by which a clock is skewed. Groups follow a skew of up to ten seconds."""
-SYNC_MS: Final = (5, 50, 500)
+SYNC_DELAYS_MS: Final = (5, 50, 500)
 NS_PER_S: Final = 10**9
-_TROUBLES: Final = struct.Struct("<qqii")
+_CONTROL_FILE_LAYOUT: Final = struct.Struct("<qqii")
 
 
-class Troubles(NamedTuple):
+class MachineFaults(NamedTuple):
     """The disk and clock faults of one machine. The defaults describe a healthy machine."""
 
     clock_ahead_ns: int = 0
@@ -37,27 +37,27 @@ class Troubles(NamedTuple):
     """Whether the disk is full, so that no file can grow."""
 
 
-class BadMachine:
+class FaultyMachine:
     """Controls the simulated disk and clock faults of one machine, which starts out healthy."""
 
-    def __init__(self, library: Path, told: Path) -> None:
+    def __init__(self, library: Path, control_file: Path) -> None:
         """`library` is the result of `compile_fault_library`, and `control_file` is the file shared with it."""
-        self._library, self._told = library.resolve(), told.resolve()
-        self.have(Troubles())
+        self._library, self._control_file = library.resolve(), control_file.resolve()
+        self.set_faults(MachineFaults())
 
     @property
     def environment(self) -> dict[str, str]:
         """The environment variables with which the machine's processes must be started."""
-        return {"LD_PRELOAD": str(self._library), "BAD_MACHINE": str(self._told)}
+        return {"LD_PRELOAD": str(self._library), "BAD_MACHINE": str(self._control_file)}
 
-    def have(self, troubles: Troubles) -> None:
+    def set_faults(self, faults: MachineFaults) -> None:
         """Replace the machine's current faults with `faults`."""
         # Overwrite the file in place, because running processes have it mapped.
-        with self._told.open("r+b" if self._told.exists() else "wb") as file:
-            file.write(_TROUBLES.pack(*troubles))
+        with self._control_file.open("r+b" if self._control_file.exists() else "wb") as file:
+            file.write(_CONTROL_FILE_LAYOUT.pack(*faults))
 
 
-def compiled(folder: Path) -> Path:
+def compile_fault_library(folder: Path) -> Path:
     """Compile the preload library into `folder` and return its path. Raises RuntimeError if that fails."""
     compiler = shutil.which("cc") or shutil.which("gcc")
     if compiler is None:
@@ -70,52 +70,61 @@ def compiled(folder: Path) -> Path:
     return library
 
 
-def disk_and_clock_faults(bad: Mapping[str, BadMachine], replace: Replace, rng: random.Random) -> Iterator[Fault]:
+def disk_and_clock_faults(
+    machines: Mapping[str, FaultyMachine], replace: ReplaceNode, rng: random.Random
+) -> Iterator[InjectableFault]:
     """Yield the disk and clock faults for each node. `machines` maps each node's name to its machine."""
-    for name, machine in bad.items():
+    for name, machine in machines.items():
 
-        def slow() -> Troubles:
-            return Troubles(sync_delay_us=1000 * rng.choice(SYNC_MS))
+        def slow() -> MachineFaults:
+            return MachineFaults(sync_delay_us=1000 * rng.choice(SYNC_DELAYS_MS))
 
-        def full() -> Troubles:
-            return Troubles(is_full=True)
+        def full() -> MachineFaults:
+            return MachineFaults(is_full=True)
 
-        def failing() -> Troubles:
-            return Troubles(sync_error=errno.EIO)
+        def failing() -> MachineFaults:
+            return MachineFaults(sync_error=errno.EIO)
 
-        def wrong() -> Troubles:
-            return Troubles(clock_ahead_ns=int(rng.choice(CLOCK_S) * rng.choice((-1, 1)) * NS_PER_S))
+        def wrong() -> MachineFaults:
+            return MachineFaults(clock_ahead_ns=int(rng.choice(CLOCK_SKEWS_S) * rng.choice((-1, 1)) * NS_PER_S))
 
-        place = place_of(name)
-        yield Fault("slow the disk of", name, place, _trouble(machine, slow, rng))
-        yield Fault("fill the disk of", name, place, _trouble(machine, full, rng))
-        yield Fault("set the clock of", name, place, _trouble(machine, wrong, rng))
-        yield Fault("fail the disk of", name, place, _replaced(name, _trouble(machine, failing, rng), replace))
+        place = get_fault_scope(name)
+        yield InjectableFault("slow the disk of", name, place, _build_machine_action(machine, slow, rng))
+        yield InjectableFault("fill the disk of", name, place, _build_machine_action(machine, full, rng))
+        yield InjectableFault("set the clock of", name, place, _build_machine_action(machine, wrong, rng))
+        yield InjectableFault(
+            "fail the disk of",
+            name,
+            place,
+            _followed_by_replacement(name, _build_machine_action(machine, failing, rng), replace),
+        )
 
 
-def _trouble(machine: BadMachine, troubles: Callable[[], Troubles], rng: random.Random) -> Do:
-    async def trouble(hurt: Hurt) -> str:
+def _build_machine_action(
+    machine: FaultyMachine, troubles: Callable[[], MachineFaults], rng: random.Random
+) -> FaultAction:
+    async def trouble(hurt: FaultContext) -> str:
         chosen = troubles()
-        machine.have(chosen)
-        if words := _words(chosen):
-            hurt.tell(words)
+        machine.set_faults(chosen)
+        if words := _describe_faults(chosen):
+            hurt.remark(words)
         try:
-            await hurt.rest(rng.choice(LASTS_S))
+            await hurt.sleep(rng.choice(FAULT_DURATIONS_S))
         finally:
-            machine.have(Troubles())
+            machine.set_faults(MachineFaults())
         return ""
 
     return trouble
 
 
-def _words(troubles: Troubles) -> str:
-    if troubles.clock_ahead_ns:
-        return f"its clock is {troubles.clock_ahead_ns / NS_PER_S:+g} s from the others'"
-    return f"each sync takes {troubles.sync_delay_us // 1000} ms more" if troubles.sync_delay_us else ""
+def _describe_faults(faults: MachineFaults) -> str:
+    if faults.clock_ahead_ns:
+        return f"its clock is {faults.clock_ahead_ns / NS_PER_S:+g} s from the others'"
+    return f"each sync takes {faults.sync_delay_us // 1000} ms more" if faults.sync_delay_us else ""
 
 
-def _replaced(name: str, fault: Do, replace: Replace) -> Do:
-    async def do(hurt: Hurt) -> str:
+def _followed_by_replacement(name: str, fault: FaultAction, replace: ReplaceNode) -> FaultAction:
+    async def do(hurt: FaultContext) -> str:
         return await fault(hurt) or await replace(name)
 
     return do

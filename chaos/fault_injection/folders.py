@@ -8,39 +8,46 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Final
 
-from chaos.fault_injection.injector import Do, Fault, Hurt
-from chaos.fault_injection.processes import LASTS_S, Processes, place_of, send
+from chaos.fault_injection.injector import FaultAction, FaultContext, InjectableFault
+from chaos.fault_injection.processes import FAULT_DURATIONS_S, ProcessLister, get_fault_scope, send_signal
 
-Replace = Callable[[str], Awaitable[str]]
+ReplaceNode = Callable[[str], Awaitable[str]]
 """Replaces a node that lost its folder, as an operator would. Returns an error message or an empty string."""
 
 PAGE_BYTES: Final = 4096
-TRIES: Final = 1000
+FLIP_ATTEMPTS_MAX: Final = 1000
 
 
 def folder_faults(
-    folders: Mapping[str, Path], processes: Processes, replace: Replace, rng: random.Random
-) -> Iterator[Fault]:
+    folders: Mapping[str, Path], processes: ProcessLister, replace: ReplaceNode, rng: random.Random
+) -> Iterator[InjectableFault]:
     """Yield the data folder faults for each node. `folders` maps each node's name to its data folder."""
     for name, folder in folders.items():
 
-        def empty(_: Hurt, folder: Path = folder) -> str:
+        def empty(_: FaultContext, folder: Path = folder) -> str:
             shutil.rmtree(folder, ignore_errors=True)
             return ""
 
-        def flip(hurt: Hurt, folder: Path = folder) -> str:
+        def flip(context: FaultContext, folder: Path = folder) -> str:
             if location := flip_bit(folder, rng):
-                hurt.tell(location)
+                context.remark(location)
             return "" if location else "the data folder contains no data to corrupt"
 
-        yield Fault("empty the folder of", name, place_of(name), _lose(name, empty, processes, replace, rng))
-        yield Fault("flip a bit of", name, place_of(name), _lose(name, flip, processes, replace, rng))
+        yield InjectableFault(
+            "empty the folder of",
+            name,
+            get_fault_scope(name),
+            _build_data_loss_action(name, empty, processes, replace, rng),
+        )
+        yield InjectableFault(
+            "flip a bit of", name, get_fault_scope(name), _build_data_loss_action(name, flip, processes, replace, rng)
+        )
 
 
 def flip_bit(folder: Path, rng: random.Random) -> str:
     """Flip one bit of a random nonzero byte in a data folder. Return its location, or "" if there is no data."""
     files = sorted(path for path in folder.rglob("*") if path.is_file() and path.stat().st_size)
-    for _ in range(TRIES if files else 0):
+    for _ in range(FLIP_ATTEMPTS_MAX if files else 0):
         path = rng.choice(files)
         with path.open("r+b", buffering=0) as file:
             page = rng.randrange(max(1, path.stat().st_size // PAGE_BYTES)) * PAGE_BYTES
@@ -53,12 +60,14 @@ def flip_bit(folder: Path, rng: random.Random) -> str:
     return ""
 
 
-def _lose(name: str, damage: Callable[[Hurt], str], processes: Processes, replace: Replace, rng: random.Random) -> Do:
-    async def lose(hurt: Hurt) -> str:
+def _build_data_loss_action(
+    name: str, damage: Callable[[FaultContext], str], processes: ProcessLister, replace: ReplaceNode, rng: random.Random
+) -> FaultAction:
+    async def lose(context: FaultContext) -> str:
         """Damage the folder, kill the node so that it restarts on the damaged data, and then replace it."""
-        error_message = damage(hurt)
-        send(processes().get(name), signal.SIGKILL)
-        await hurt.rest(rng.choice(LASTS_S))
+        error_message = damage(context)
+        send_signal(processes().get(name), signal.SIGKILL)
+        await context.sleep(rng.choice(FAULT_DURATIONS_S))
         return await replace(name) or error_message
 
     return lose

@@ -6,132 +6,138 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from chaos.history import REMARK, UNMENDED
+from chaos.history import REMARK, UNREPAIRED
 
-EVERYTHING: Final = ""
+CLUSTER_SCOPE: Final = ""
 """The scope of a fault that may affect any process. No other fault runs at the same time."""
-KINDS_AT_ONCE: Final = 3
-FAULTS_A_MIXTURE: Final = 6
-QUIET: Final = 2.0
+KINDS_PER_ROUND: Final = 3
+FAULTS_PER_ROUND: Final = 6
+QUIET_PERIOD_INTERVALS: Final = 2.0
 """Length of the quiet period between rounds, as a multiple of the mean interval between faults."""
-WHOLE_S_MAX: Final = 60.0
-LOOK_S: Final = 0.25
+RECOVERY_S_MAX: Final = 60.0
+POLL_INTERVAL_S: Final = 0.25
 
 
-class Hurt(NamedTuple):
+class FaultContext(NamedTuple):
     """The services that the injector provides to a running fault."""
 
-    rest: Callable[[float], Awaitable[None]]
+    sleep: Callable[[float], Awaitable[None]]
     """Sleeps for the given number of seconds, but returns early when fault injection ends."""
-    tell: Callable[[str], None]
+    remark: Callable[[str], None]
     """Adds a remark with details of the fault to the history."""
 
 
-Do = Callable[[Hurt], Awaitable[str]]
+FaultAction = Callable[[FaultContext], Awaitable[str]]
 """Injects one fault and undoes it. Returns an error message, or an empty string on success."""
 
 
-class Fault(NamedTuple):
+class InjectableFault(NamedTuple):
     """A fault that can be injected into one target, together with the action that injects and undoes it."""
 
     kind: str
     """The name of the fault type, such as "kill", by which reports group faults."""
-    victim: str
-    place: str
+    target: str
+    scope: str
     """The scope in which only one fault may be active at a time: a group, the routers or `CLUSTER_SCOPE`."""
-    do: Do
+    action: FaultAction
 
     def __str__(self) -> str:
         """Describe the fault as it appears in the history, for example "kill node 0/a"."""
-        return f"{self.kind} {self.victim}".rstrip()
+        return f"{self.kind} {self.target}".rstrip()
 
 
-Note = Callable[[str, str], None]
+NoteCallback = Callable[[str, str], None]
 """Callback that records a note's text and kind in the history (see `chaos.history.HistoryNote`)."""
-Lacks = Callable[[str], Awaitable[str]]
+HealthCheck = Callable[[str], Awaitable[str]]
 """Returns the reason why a scope has not recovered, or an empty string if it is healthy."""
 
 
-async def _lacks_nothing(_: str) -> str:
+async def _assume_healthy(_: str) -> str:
     return ""
 
 
-class Breaker:
+class FaultInjector:
     """Injects random faults into a cluster until `end` is called."""
 
     def __init__(
-        self, faults: Sequence[Fault], every_s: float, rng: random.Random, lacks: Lacks = _lacks_nothing
+        self,
+        faults: Sequence[InjectableFault],
+        every_s: float,
+        rng: random.Random,
+        check_health: HealthCheck = _assume_healthy,
     ) -> None:
         """`every_s` is the mean interval between faults. `check_health` must pass before a scope gets another fault."""
-        self._faults, self._every_s, self._rng, self._lacks = faults, every_s, rng, lacks
-        self._over = asyncio.Event()
-        self._under_way: dict[asyncio.Task[None], str] = {}
+        self._faults, self._every_s, self._rng, self._check_health = faults, every_s, rng, check_health
+        self._ended = asyncio.Event()
+        self._active_faults: dict[asyncio.Task[None], str] = {}
         """The running fault tasks, each with its scope."""
 
     def end(self) -> None:
         """Stop starting new faults, and make the active ones undo themselves."""
-        self._over.set()
+        self._ended.set()
 
-    async def go_on(self, note: Note) -> None:
+    async def run(self, note: NoteCallback) -> None:
         """Inject faults until `end` is called and all are undone. `note` records each fault before it starts."""
         kinds = list(dict.fromkeys(fault.kind for fault in self._faults))
         deck: list[str] = []
         try:
-            while kinds and not self._over.is_set():
+            while kinds and not self._ended.is_set():
                 # draw from a shuffled deck, so every kind is used
-                while len(deck) < min(KINDS_AT_ONCE, len(kinds)):
+                while len(deck) < min(KINDS_PER_ROUND, len(kinds)):
                     deck += self._rng.sample(kinds, len(kinds))
-                mixture, deck = deck[:KINDS_AT_ONCE], deck[KINDS_AT_ONCE:]
-                for number in range(FAULTS_A_MIXTURE):
+                mixture, deck = deck[:KINDS_PER_ROUND], deck[KINDS_PER_ROUND:]
+                for number in range(FAULTS_PER_ROUND):
                     await self._pause(self._every_s * self._rng.uniform(0.5, 1.5))
-                    await self._begin(mixture[number % len(mixture)], note)
-                await self._until(lambda: not self._under_way)
-                await self._pause(self._every_s * QUIET)
-            await self._until(lambda: not self._under_way)
+                    await self._start_fault(mixture[number % len(mixture)], note)
+                await self._wait_until(lambda: not self._active_faults)
+                await self._pause(self._every_s * QUIET_PERIOD_INTERVALS)
+            await self._wait_until(lambda: not self._active_faults)
         finally:
-            for task in self._under_way:
+            for task in self._active_faults:
                 task.cancel()
-            await asyncio.gather(*self._under_way, return_exceptions=True)
+            await asyncio.gather(*self._active_faults, return_exceptions=True)
 
-    async def _begin(self, kind: str, note: Note) -> None:
+    async def _start_fault(self, kind: str, note: NoteCallback) -> None:
         """Start a fault of this kind as soon as one of its scopes is free."""
         faults = [fault for fault in self._faults if fault.kind == kind]
-        await self._until(lambda: self._over.is_set() or any(self._is_free(fault.place) for fault in faults))
-        if not self._over.is_set():
-            fault = self._rng.choice([fault for fault in faults if self._is_free(fault.place)])
-            task = asyncio.create_task(self._do(fault, note))
-            self._under_way[task] = fault.place
-            task.add_done_callback(self._under_way.pop)
+        await self._wait_until(lambda: self._ended.is_set() or any(self._is_free(fault.scope) for fault in faults))
+        if not self._ended.is_set():
+            fault = self._rng.choice([fault for fault in faults if self._is_free(fault.scope)])
+            task = asyncio.create_task(self._run_fault(fault, note))
+            self._active_faults[task] = fault.scope
+            task.add_done_callback(self._active_faults.pop)
 
     def _is_free(self, place: str) -> bool:
-        busy = self._under_way.values()
-        return not busy if place == EVERYTHING else place not in busy and EVERYTHING not in busy
+        busy = self._active_faults.values()
+        return not busy if place == CLUSTER_SCOPE else place not in busy and CLUSTER_SCOPE not in busy
 
-    async def _until(self, holds: Callable[[], bool]) -> None:
-        while not holds():
-            await asyncio.wait(self._under_way, return_when=asyncio.FIRST_COMPLETED)
+    async def _wait_until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            await asyncio.wait(self._active_faults, return_when=asyncio.FIRST_COMPLETED)
 
     async def _pause(self, seconds: float) -> None:
         with suppress(TimeoutError):
-            await asyncio.wait_for(self._over.wait(), seconds)
+            await asyncio.wait_for(self._ended.wait(), seconds)
 
-    async def _do(self, fault: Fault, note: Note) -> None:
+    async def _run_fault(self, fault: InjectableFault, note: NoteCallback) -> None:
         note(str(fault), fault.kind)
         try:
-            error_message = await fault.do(Hurt(self._pause, lambda remark: note(f"{fault}: {remark}", REMARK)))
+            error_message = await fault.action(
+                FaultContext(self._pause, lambda remark: note(f"{fault}: {remark}", REMARK))
+            )
         except (OSError, RuntimeError) as error:
             error_message = str(error)
         if error_message:
-            note(f"{fault}: {error_message}", UNMENDED)
-        problem = await self._still_lacking(fault.place)
+            note(f"{fault}: {error_message}", UNREPAIRED)
+        problem = await self._wait_for_recovery(fault.scope)
         if problem:
-            note(f"{fault}: {WHOLE_S_MAX:g} s later {problem}", UNMENDED)
+            note(f"{fault}: {RECOVERY_S_MAX:g} s later {problem}", UNREPAIRED)
 
-    async def _still_lacking(self, place: str) -> str:
+    async def _wait_for_recovery(self, place: str) -> str:
         """Wait up to `RECOVERY_S_MAX` for a scope to recover. Return the remaining problem, or an empty string."""
-        end_s, problem = asyncio.get_running_loop().time() + WHOLE_S_MAX, "?"
+        end_s, problem = asyncio.get_running_loop().time() + RECOVERY_S_MAX, "?"
         while problem and asyncio.get_running_loop().time() < end_s:
-            problem = await self._lacks(place)
+            problem = await self._check_health(place)
             if problem:
-                await asyncio.sleep(LOOK_S)
+                await asyncio.sleep(POLL_INTERVAL_S)
         return problem

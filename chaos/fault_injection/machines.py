@@ -12,16 +12,16 @@ import subprocess
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Final
 
-from chaos.fault_injection.injector import Do, Fault, Hurt
-from chaos.fault_injection.processes import LASTS_S, place_of
+from chaos.fault_injection.injector import FaultAction, FaultContext, InjectableFault
+from chaos.fault_injection.processes import FAULT_DURATIONS_S, get_fault_scope
 
-NETWORK: Final = "10.77.0."
-IP_S_MAX: Final = 60.0
-NOBODY: Final = "02:00:00:00:00:01"
+SUBNET_PREFIX: Final = "10.77.0."
+IP_COMMAND_TIMEOUT_S: Final = 60.0
+UNUSED_MAC_ADDRESS: Final = "02:00:00:00:00:01"
 """An unused MAC address. Packets that are sent to it are lost."""
 
 
-class Machines:
+class VirtualNetwork:
     """A set of named network namespaces, each with an address on the same virtual network."""
 
     def __init__(self, names: Iterable[str], here: str | None = None) -> None:
@@ -39,50 +39,52 @@ class Machines:
 
     def address(self, name: str) -> str:
         """Return a machine's IP address."""
-        return f"{NETWORK}{self.names.index(name) + 1}"
+        return f"{SUBNET_PREFIX}{self.names.index(name) + 1}"
 
-    def on(self, name: str) -> list[str]:
+    def command_prefix(self, name: str) -> list[str]:
         """Return the command prefix that runs a program on the named machine."""
         return [] if name == self._here else ["ip", "netns", "exec", self._namespace(name)]
 
-    def cut(self, name: str) -> None:
+    def isolate(self, name: str) -> None:
         """Drop all traffic to and from a machine."""
-        _ip("-n", self._switch, "link", "set", f"to-{name}", "down")
+        _run_ip("-n", self._switch, "link", "set", f"to-{name}", "down")
 
     def mute(self, name: str) -> None:
         """Drop a machine's outgoing traffic. It still receives traffic from the others."""
         for other in self.names:
-            self._aim(name, other, NOBODY)
+            self._set_neighbour_mac(name, other, UNUSED_MAC_ADDRESS)
 
     def deafen(self, name: str) -> None:
         """Drop a machine's incoming traffic. The others still receive its traffic."""
         for other in self.names:
-            self._aim(other, name, NOBODY)
+            self._set_neighbour_mac(other, name, UNUSED_MAC_ADDRESS)
 
-    def mend(self, name: str) -> None:
+    def reconnect(self, name: str) -> None:
         """Restore all traffic to and from a machine."""
-        _ip("-n", self._switch, "link", "set", f"to-{name}", "up")
+        _run_ip("-n", self._switch, "link", "set", f"to-{name}", "up")
         for other in self.names:
-            self._aim(name, other, self._hardware[other])
-            self._aim(other, name, self._hardware[name])
+            self._set_neighbour_mac(name, other, self._mac_addresses[other])
+            self._set_neighbour_mac(other, name, self._mac_addresses[name])
 
     def close(self) -> None:
         """Delete the namespaces. Processes that still run in them lose their network."""
         for namespace in (self._switch, *map(self._namespace, self.names)):
-            subprocess.run(["ip", "netns", "del", namespace], capture_output=True, check=False, timeout=IP_S_MAX)
+            subprocess.run(
+                ["ip", "netns", "del", namespace], capture_output=True, check=False, timeout=IP_COMMAND_TIMEOUT_S
+            )
 
     def _make(self) -> None:
         if os.geteuid() != 0:
             raise RuntimeError("network namespaces need root")
         if shutil.which("ip") is None:
             raise RuntimeError("network namespaces need the program ip, of iproute2")
-        self._hardware = {name: f"02:00:00:00:01:{number:02x}" for number, name in enumerate(self.names, 1)}
-        _ip("netns", "add", self._switch)
-        _ip("-n", self._switch, "link", "add", "switch", "type", "bridge")
-        _ip("-n", self._switch, "link", "set", "switch", "up")
-        for name, hardware in self._hardware.items():
+        self._mac_addresses = {name: f"02:00:00:00:01:{number:02x}" for number, name in enumerate(self.names, 1)}
+        _run_ip("netns", "add", self._switch)
+        _run_ip("-n", self._switch, "link", "add", "switch", "type", "bridge")
+        _run_ip("-n", self._switch, "link", "set", "switch", "up")
+        for name, hardware in self._mac_addresses.items():
             namespace, port = self._namespace(name), f"to-{name}"
-            _ip(
+            _run_ip(
                 *(
                     ("netns", "attach", namespace, str(os.getpid()))
                     if name == self._here
@@ -90,47 +92,56 @@ class Machines:
                 )
             )
             cable = ("type", "veth", "peer", "name", "eth0", "address", hardware, "netns", namespace)
-            _ip("-n", self._switch, "link", "add", port, *cable)
-            _ip("-n", self._switch, "link", "set", port, "master", "switch")
-            _ip("-n", self._switch, "link", "set", port, "up")
-            _ip("-n", namespace, "address", "add", f"{self.address(name)}/24", "dev", "eth0")
+            _run_ip("-n", self._switch, "link", "add", port, *cable)
+            _run_ip("-n", self._switch, "link", "set", port, "master", "switch")
+            _run_ip("-n", self._switch, "link", "set", port, "up")
+            _run_ip("-n", namespace, "address", "add", f"{self.address(name)}/24", "dev", "eth0")
             for device in ("lo", "eth0"):
-                _ip("-n", namespace, "link", "set", device, "up")
+                _run_ip("-n", namespace, "link", "set", device, "up")
 
     def _namespace(self, name: str) -> str:
         return f"pe{os.getpid()}-{name}"
 
-    def _aim(self, sender: str, receiver: str, hardware: str) -> None:
+    def _set_neighbour_mac(self, sender: str, receiver: str, hardware: str) -> None:
         """Make `sender` address its packets for `receiver` to the given MAC address."""
         if sender != receiver:
             neighbour = (self.address(receiver), "lladdr", hardware, "dev", "eth0", "nud", "permanent")
-            _ip("-n", self._namespace(sender), "neighbour", "replace", *neighbour)
+            _run_ip("-n", self._namespace(sender), "neighbour", "replace", *neighbour)
 
 
-def _ip(*words: str) -> None:
+def _run_ip(*arguments: str) -> None:
     # Use a separate session, so that Ctrl-C cannot interrupt the command and leave a partition in place.
     result = subprocess.run(
-        ["ip", *words], capture_output=True, text=True, check=False, timeout=IP_S_MAX, start_new_session=True
+        ["ip", *arguments],
+        capture_output=True,
+        text=True,
+        check=False,
+        timeout=IP_COMMAND_TIMEOUT_S,
+        start_new_session=True,
     )
     if result.returncode:
-        raise RuntimeError(f"no network namespaces here: 'ip {' '.join(words)}' says {result.stderr.strip()!r}")
+        raise RuntimeError(f"no network namespaces here: 'ip {' '.join(arguments)}' says {result.stderr.strip()!r}")
 
 
-def network_faults(machines: Machines, nodes: Mapping[str, str], rng: random.Random) -> Iterator[Fault]:
+def network_faults(machines: VirtualNetwork, nodes: Mapping[str, str], rng: random.Random) -> Iterator[InjectableFault]:
     """Yield the network partition faults for each node. `nodes` maps each node's name to its machine."""
     for name, machine in nodes.items():
-        partitions = {"cut off": machines.cut, "mute": machines.mute, "deafen": machines.deafen}
+        partitions = {"cut off": machines.isolate, "mute": machines.mute, "deafen": machines.deafen}
         for kind, partition in partitions.items():
-            yield Fault(kind, name, place_of(name), _cut(machines, machine, partition, rng))
+            yield InjectableFault(
+                kind, name, get_fault_scope(name), _build_partition_action(machines, machine, partition, rng)
+            )
 
 
-def _cut(machines: Machines, machine: str, way: Callable[[str], None], rng: random.Random) -> Do:
-    async def cut(hurt: Hurt) -> str:
+def _build_partition_action(
+    machines: VirtualNetwork, machine: str, partition: Callable[[str], None], rng: random.Random
+) -> FaultAction:
+    async def cut(context: FaultContext) -> str:
         try:
-            await asyncio.to_thread(way, machine)
-            await hurt.rest(rng.choice(LASTS_S))
+            await asyncio.to_thread(partition, machine)
+            await context.sleep(rng.choice(FAULT_DURATIONS_S))
         finally:
-            await asyncio.shield(asyncio.to_thread(machines.mend, machine))
+            await asyncio.shield(asyncio.to_thread(machines.reconnect, machine))
         return ""
 
     return cut

@@ -6,7 +6,7 @@ and journals assign positions and timestamps. Checking 100,000 calls therefore t
 only if no valid execution could explain the responses.
 """
 
-from chaos.judge.promises import Finding, Promise
-from chaos.judge.verdict import Judgement, Verdict, judge
+from chaos.judge.promises import Promise, Violation
+from chaos.judge.verdict import CheckResult, Verdict, judge
 
-__all__ = ["Finding", "Judgement", "Promise", "Verdict", "judge"]
+__all__ = ["CheckResult", "Promise", "Verdict", "Violation", "judge"]

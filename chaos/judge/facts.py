@@ -10,55 +10,55 @@ from dataclasses import dataclass, field
 from itertools import accumulate
 from typing import Final
 
-from chaos.history import BALANCES, POST, STATEMENT, Call, History, Leg, Told
+from chaos.history import BALANCES, POST, STATEMENT, History, LegResult, RecordedCall, RecordedLeg
 
 NEVER: Final = 1 << 62
 POSTED: Final = "POSTED"
-REUSED: Final = "ID_REUSED_WITH_DIFFERENT_"
+ID_REUSED_PREFIX: Final = "ID_REUSED_WITH_DIFFERENT_"
 
 
 @dataclass(slots=True)
-class Payment:
+class ObservedPayment:
     """A transfer or chain, with the responses to all attempts to post it."""
 
-    legs: tuple[Leg, ...]
-    asked_ns: int
-    answers: list[tuple[int, list[Told]]] = field(default_factory=list)
+    legs: tuple[RecordedLeg, ...]
+    first_sent_ns: int
+    responses: list[tuple[int, list[LegResult]]] = field(default_factory=list)
     """The (time, result per leg) of each response, in order of arrival."""
-    is_open: bool = False
+    had_unknown_attempt: bool = False
     """Whether any attempt ended with an unknown outcome, so that the payment may have taken effect."""
 
     @property
-    def known_ns(self) -> int:
+    def first_response_ns(self) -> int:
         """When the first response arrived, or `NEVER` if there was none."""
-        return self.answers[0][0] if self.answers else NEVER
+        return self.responses[0][0] if self.responses else NEVER
 
     @property
-    def told(self) -> list[Told] | None:
+    def first_results(self) -> list[LegResult] | None:
         """The first response, with one result per leg, or None if there was none."""
-        return self.answers[0][1] if self.answers else None
+        return self.responses[0][1] if self.responses else None
 
     @property
     def booked_ns(self) -> int:
         """The booking timestamp in the first response, or `NEVER` if there was no response."""
-        return self.answers[0][1][0].timestamp if self.answers else NEVER
+        return self.responses[0][1][0].timestamp if self.responses else NEVER
 
     @property
     def took_effect(self) -> bool | None:
         """Whether the payment was posted, or None if its outcome is unknown."""
-        if self.answers:
-            return self.answers[0][1][0].outcome == POSTED
-        return None if self.is_open else False
+        if self.responses:
+            return self.responses[0][1][0].outcome == POSTED
+        return None if self.had_unknown_attempt else False
 
     @property
-    def may_have(self) -> bool:
+    def may_have_posted(self) -> bool:
         """Whether the payment was posted or its outcome is unknown."""
         return self.took_effect is not False
 
     @property
-    def said(self) -> str:
+    def outcome_text(self) -> str:
         """The first reported outcome of a payment that did not take effect, worded for use in a finding."""
-        return self.answers[0][1][0].outcome if self.answers else "an error saying that nothing was logged"
+        return self.responses[0][1][0].outcome if self.responses else "an error saying that nothing was logged"
 
     def __str__(self) -> str:
         """Describe the payment by its first leg."""
@@ -67,57 +67,59 @@ class Payment:
         return f"{first.kind} {first.id} ({first.amount} from {first.debit} to {first.credit}{more})"
 
 
-class Facts:
+class HistoryFacts:
     """The payments, reads and account properties derived from one history."""
 
     def __init__(self, history: History) -> None:
         """Group the history's posts into payments, and index them by transfer id and reservation id."""
         self.history = history
-        payments: dict[tuple[Leg, ...], Payment] = {}
+        payments: dict[tuple[RecordedLeg, ...], ObservedPayment] = {}
         for call in history.calls:
-            if call.do == POST:
-                _add(payments.setdefault(call.legs, Payment(call.legs, call.asked_ns)), call)
+            if call.operation == POST:
+                _add_attempt(payments.setdefault(call.legs, ObservedPayment(call.legs, call.sent_ns)), call)
         for payment in payments.values():
-            payment.answers.sort(key=lambda answer: answer[0])
+            payment.responses.sort(key=lambda answer: answer[0])
         self.payments = list(payments.values())
-        self.by_id: dict[str, list[Payment]] = {}
+        self.by_id: dict[str, list[ObservedPayment]] = {}
         """For each transfer id, all distinct payments that used it."""
-        self.followers: dict[str, list[tuple[Payment, Leg]]] = {}
+        self.dependent_legs: dict[str, list[tuple[ObservedPayment, RecordedLeg]]] = {}
         """For each reservation id, the legs that tried to commit or release it, with their payments."""
         for payment in self.payments:
             for leg in payment.legs:
                 self.by_id.setdefault(leg.id, []).append(payment)
                 if leg.of:
-                    self.followers.setdefault(leg.of, []).append((payment, leg))
+                    self.dependent_legs.setdefault(leg.of, []).append((payment, leg))
 
-        self.spread = {call.names[0] for call in self.reads(STATEMENT) if len({line.group for line in call.told}) > 1}
+        self.multi_group_accounts = {
+            call.names[0] for call in self.answered_calls(STATEMENT) if len({line.group for line in call.result}) > 1
+        }
         """The accounts whose statement lines come from several groups, because they were split or moved."""
         self.overdrafts = {
             name
-            for call in self.reads(BALANCES)
-            for name, balance in zip(call.names, call.told, strict=True)
+            for call in self.answered_calls(BALANCES)
+            for name, balance in zip(call.names, call.result, strict=True)
             if balance.overdraft
         }
         """The accounts that were given an overdraft from outside the run."""
-        booked = (line.id for call in self.reads(STATEMENT) for line in call.told)
-        self.lacking = {id for id in booked if id not in self.by_id} if history.is_cut else set[str]()
+        booked = (line.id for call in self.answered_calls(STATEMENT) for line in call.result)
+        self.unrecorded_ids = {id for id in booked if id not in self.by_id} if history.was_interrupted else set[str]()
         """The transfer ids that appear in statements but are missing from an interrupted history."""
 
-    def reads(self, do: str) -> Iterable[Call]:
+    def answered_calls(self, do: str) -> Iterable[RecordedCall]:
         """Return the calls of one operation that received a response."""
-        return (call for call in self.history.calls if call.do == do and call.told is not None)
+        return (call for call in self.history.calls if call.operation == do and call.result is not None)
 
-    def effective(self, id: str) -> Payment | None:
+    def find_posted_payment(self, id: str) -> ObservedPayment | None:
         """Return the payment that took effect under a transfer id, or None."""
         return next((payment for payment in self.by_id.get(id, ()) if payment.took_effect), None)
 
-    def leg(self, id: str) -> Leg | None:
+    def find_leg(self, id: str) -> RecordedLeg | None:
         """Return the leg that first used a transfer id, or None if the id was never sent."""
         payments = self.by_id.get(id)
         return next((leg for leg in payments[0].legs if leg.id == id), None) if payments else None
 
 
-class Sums:
+class RunningTotal:
     """A running total of timestamped amounts that can be queried at any time."""
 
     def __init__(self, dated: Iterable[tuple[int, int]]) -> None:
@@ -131,14 +133,14 @@ class Sums:
         return self._totals[bisect_left(self._times, time_ns)]
 
 
-def moves(leg: Leg) -> bool:
+def moves_money(leg: RecordedLeg) -> bool:
     """Return whether a leg moves money, rather than only reserving or releasing it."""
     return leg.kind in ("POST", "COMMIT")
 
 
-def _add(payment: Payment, call: Call) -> None:
-    payment.asked_ns = min(payment.asked_ns, call.asked_ns)
-    if call.told is not None and call.answered_ns is not None:
-        payment.answers.append((call.answered_ns, call.told))
+def _add_attempt(payment: ObservedPayment, call: RecordedCall) -> None:
+    payment.first_sent_ns = min(payment.first_sent_ns, call.sent_ns)
+    if call.result is not None and call.responded_ns is not None:
+        payment.responses.append((call.responded_ns, call.result))
     elif call.unknown:
-        payment.is_open = True
+        payment.had_unknown_attempt = True

@@ -10,53 +10,66 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Final
 
-from chaos.history import BALANCES, HOLDS, Leg, Told
-from chaos.judge.facts import NEVER, Facts, Payment, Sums, moves
-from chaos.judge.promises import Findings, Promise
-from chaos.judge.reads import posted
+from chaos.history import BALANCES, HOLDS, LegResult, RecordedLeg
+from chaos.judge.facts import NEVER, HistoryFacts, ObservedPayment, RunningTotal, moves_money
+from chaos.judge.promises import CheckFindings, Promise
+from chaos.judge.reads import compute_posted_bounds
 
-SHORT: Final = "INSUFFICIENT_FUNDS"
-SPENT: Final = "DEBIT_DAY_MAX_EXCEEDED"
+INSUFFICIENT_FUNDS: Final = "INSUFFICIENT_FUNDS"
+DAY_LIMIT_EXCEEDED: Final = "DEBIT_DAY_MAX_EXCEEDED"
 DAY_NS: Final = 86_400 * 10**9
 
 
-def judge_funds(facts: Facts, findings: Findings) -> None:
+def check_funds(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check refusals for insufficient funds or daily limits, and the reserved amounts in balance reads."""
-    refused = [(payment, account) for payment in facts.payments for account in _short(payment)]
-    sums, reserved, released = posted(facts), _held(facts, "debit"), _given_back(facts)
+    refused = [(payment, account) for payment in facts.payments for account in _iter_underfunded_accounts(payment)]
+    sums, reserved, released = (
+        compute_posted_bounds(facts),
+        _sum_reservations(facts, "debit"),
+        _sum_ended_reservations(facts),
+    )
     for payment, account in refused:
-        asked_ns, known_ns = payment.asked_ns, payment.known_ns
+        asked_ns, known_ns = payment.first_sent_ns, payment.first_response_ns
         least = sums[account, "credit"].certain.before(asked_ns) - sums[account, "debit"].possible.before(known_ns)
         least += released[account].before(asked_ns) - reserved[account].before(known_ns)
         needed = sum(leg.amount for leg in payment.legs if leg.debit == account)
         if least >= needed:
-            message = f"{payment} was refused as {SHORT}, and {account} had at least {least} available all the time"
+            message = (
+                f"{payment} was refused as {INSUFFICIENT_FUNDS}, and {account} had at least {least} "
+                "available all the time"
+            )
             findings.add(Promise.REFUSAL, message, known_ns)
 
     for payment in facts.payments:
-        leg_results = zip(payment.legs, payment.told or (), strict=False)
-        for account in (leg.debit for leg, result in leg_results if is_by_day_max(facts, leg, result)):
-            most = sums[account, "debit"].possible.before(payment.known_ns) + reserved[account].before(payment.known_ns)
-            most -= released[account].before(payment.asked_ns)
+        leg_results = zip(payment.legs, payment.first_results or (), strict=False)
+        for account in (leg.debit for leg, result in leg_results if is_day_limit_refusal(facts, leg, result)):
+            most = sums[account, "debit"].possible.before(payment.first_response_ns) + reserved[account].before(
+                payment.first_response_ns
+            )
+            most -= released[account].before(payment.first_sent_ns)
             if (
                 most + sum(leg.amount for leg in payment.legs if leg.debit == account)
                 <= facts.history.accounts[account].day_max
             ):
-                message = f"{payment} was refused as {SPENT}, and {account} had spent no more than {most}"
-                findings.add(Promise.REFUSAL, message, payment.known_ns)
+                message = f"{payment} was refused as {DAY_LIMIT_EXCEEDED}, and {account} had spent no more than {most}"
+                findings.add(Promise.REFUSAL, message, payment.first_response_ns)
 
-    _within_day_max(facts, findings)
-    _reserved(facts, reserved, released, findings)
-    _stays_reserved(facts, findings)
-    _reserved_for(facts, findings)
+    _check_day_limits(facts, findings)
+    _check_reserved_upper_bound(facts, reserved, released, findings)
+    _check_reserved_lower_bound(facts, findings)
+    _check_reserved_credits(facts, findings)
 
 
-def is_by_day_max(facts: Facts, leg: Leg, told: Told) -> bool:
+def is_day_limit_refusal(facts: HistoryFacts, leg: RecordedLeg, result: LegResult) -> bool:
     """Return whether a leg was refused by the daily limit that the run itself set on the account."""
-    return told.outcome == SPENT and leg.kind in ("POST", "RESERVE") and facts.history.accounts[leg.debit].day_max > 0
+    return (
+        result.outcome == DAY_LIMIT_EXCEEDED
+        and leg.kind in ("POST", "RESERVE")
+        and facts.history.accounts[leg.debit].day_max > 0
+    )
 
 
-def _within_day_max(facts: Facts, findings: Findings) -> None:
+def _check_day_limits(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check that no account exceeded its daily limit on the run's first day.
 
     Later days are skipped, because they can commit reservations that counted towards an earlier day.
@@ -68,43 +81,45 @@ def _within_day_max(facts: Facts, findings: Findings) -> None:
     for payment in booked:
         if payment.booked_ns // DAY_NS > booked[0].booked_ns // DAY_NS:
             return
-        for leg in filter(moves, payment.legs):
+        for leg in filter(moves_money, payment.legs):
             spent[leg.debit] += leg.amount
             if 0 < (most := facts.history.accounts[leg.debit].day_max) < spent[leg.debit]:
                 message = f"with {payment}, {spent[leg.debit]} has left {leg.debit} in a day, but the limit is {most}"
-                findings.add(Promise.LIMIT, message, payment.known_ns)
+                findings.add(Promise.LIMIT, message, payment.first_response_ns)
 
 
-def _reserved(facts: Facts, held: dict[str, Sums], given_back: dict[str, Sums], findings: Findings) -> None:
+def _check_reserved_upper_bound(
+    facts: HistoryFacts, reserved: dict[str, RunningTotal], released: dict[str, RunningTotal], findings: CheckFindings
+) -> None:
     """Check that no read shows more reserved than the reservations that could still have been open."""
-    for call in facts.reads(BALANCES):
-        answered_ns = call.answered_ns or 0
-        for name, balance in zip(call.names, call.told, strict=True):
-            most = held[name].before(answered_ns) - given_back[name].before(call.asked_ns)
-            if balance.debits_reserved > most and name not in facts.spread:
+    for call in facts.answered_calls(BALANCES):
+        answered_ns = call.responded_ns or 0
+        for name, balance in zip(call.names, call.result, strict=True):
+            most = reserved[name].before(answered_ns) - released[name].before(call.sent_ns)
+            if balance.debits_reserved > most and name not in facts.multi_group_accounts:
                 message = (
                     f"{name} had {balance.debits_reserved} reserved, but its open reservations totalled at most {most}"
                 )
                 findings.add(Promise.HOLD, message, answered_ns)
 
 
-def _stays_reserved(facts: Facts, findings: Findings) -> None:
+def _check_reserved_lower_bound(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check that an amount that was later committed stayed reserved until then, so that it could not be spent."""
     starts: dict[str, list[tuple[int, int]]] = {name: [] for name in facts.history.accounts}
     ends: dict[str, list[tuple[int, int]]] = {name: [] for name in facts.history.accounts}
-    for id, followers in facts.followers.items():
-        hold = facts.effective(id)
+    for id, followers in facts.dependent_legs.items():
+        hold = facts.find_posted_payment(id)
         for payment, leg in followers:
             if hold is not None and payment.took_effect and leg.kind == "COMMIT":
-                starts[leg.debit].append((hold.known_ns, leg.amount))
-                ends[leg.debit].append((payment.asked_ns, leg.amount))
-    sums = {name: (Sums(starts[name]), Sums(ends[name])) for name in starts}
-    for call in facts.reads(BALANCES):
-        answered_ns = call.answered_ns or 0
-        for name, balance in zip(call.names, call.told, strict=True):
+                starts[leg.debit].append((hold.first_response_ns, leg.amount))
+                ends[leg.debit].append((payment.first_sent_ns, leg.amount))
+    sums = {name: (RunningTotal(starts[name]), RunningTotal(ends[name])) for name in starts}
+    for call in facts.answered_calls(BALANCES):
+        answered_ns = call.responded_ns or 0
+        for name, balance in zip(call.names, call.result, strict=True):
             since, until = sums[name]
-            least = since.before(call.asked_ns) - until.before(answered_ns + 1)
-            if balance.debits_reserved < least and name not in facts.spread:
+            least = since.before(call.sent_ns) - until.before(answered_ns + 1)
+            if balance.debits_reserved < least and name not in facts.multi_group_accounts:
                 message = (
                     f"{name} had {balance.debits_reserved} reserved, but {least} of its reservations was "
                     "committed later"
@@ -112,17 +127,17 @@ def _stays_reserved(facts: Facts, findings: Findings) -> None:
                 findings.add(Promise.HOLD, message, answered_ns)
 
 
-def _reserved_for(facts: Facts, findings: Findings) -> None:
+def _check_reserved_credits(facts: HistoryFacts, findings: CheckFindings) -> None:
     """Check that an account's incoming reserved amount never exceeds all reservations sent in its favor.
 
     Ended reservations still count, because the payee's group may learn of their end late.
     """
-    reserved = _held(facts, "credit")
-    for call in facts.reads(BALANCES):
-        answered_ns = call.answered_ns or 0
-        for name, balance in zip(call.names, call.told, strict=True):
+    reserved = _sum_reservations(facts, "credit")
+    for call in facts.answered_calls(BALANCES):
+        answered_ns = call.responded_ns or 0
+        for name, balance in zip(call.names, call.result, strict=True):
             most = reserved[name].before(answered_ns)
-            if not 0 <= balance.credits_reserved <= most and name not in facts.spread:
+            if not 0 <= balance.credits_reserved <= most and name not in facts.multi_group_accounts:
                 message = (
                     f"{name} had {balance.credits_reserved} reserved for it, but all reservations for it "
                     f"totalled {most}"
@@ -130,36 +145,36 @@ def _reserved_for(facts: Facts, findings: Findings) -> None:
                 findings.add(Promise.SUMS, message, answered_ns)
 
 
-def _short(payment: Payment) -> Iterator[str]:
-    for leg, result in zip(payment.legs, payment.told or (), strict=False):
-        if result.outcome == SHORT:
+def _iter_underfunded_accounts(payment: ObservedPayment) -> Iterator[str]:
+    for leg, result in zip(payment.legs, payment.first_results or (), strict=False):
+        if result.outcome == INSUFFICIENT_FUNDS:
             yield leg.debit
 
 
-def _held(facts: Facts, side: str) -> dict[str, Sums]:
+def _sum_reservations(facts: HistoryFacts, side: str) -> dict[str, RunningTotal]:
     """Return, per account on the given side, the amounts that may have been reserved, timed by their request."""
     amounts: dict[str, list[tuple[int, int]]] = {name: [] for name in facts.history.accounts}
     for payment in facts.payments:
         for leg in payment.legs:
-            if leg.kind == "RESERVE" and payment.may_have:
-                amounts[getattr(leg, side)].append((payment.asked_ns, leg.amount))
-    return {name: Sums(holds) for name, holds in amounts.items()}
+            if leg.kind == "RESERVE" and payment.may_have_posted:
+                amounts[getattr(leg, side)].append((payment.first_sent_ns, leg.amount))
+    return {name: RunningTotal(holds) for name, holds in amounts.items()}
 
 
-def _given_back(facts: Facts) -> dict[str, Sums]:
+def _sum_ended_reservations(facts: HistoryFacts) -> dict[str, RunningTotal]:
     """Return, per debit account, the amounts of reservations that certainly ended, timed by when that became known."""
     ended: dict[str, int] = {}
-    for call in facts.reads(HOLDS):
-        for id, state in zip(call.names, call.told, strict=True):
+    for call in facts.answered_calls(HOLDS):
+        for id, state in zip(call.names, call.result, strict=True):
             if state.state not in ("OPEN", "NONE"):
-                ended[id] = min(ended.get(id, NEVER), call.answered_ns or NEVER)
-    for id, followers in facts.followers.items():
+                ended[id] = min(ended.get(id, NEVER), call.responded_ns or NEVER)
+    for id, followers in facts.dependent_legs.items():
         for payment, leg in followers:
             if payment.took_effect and not leg.keep_rest:
-                ended[id] = min(ended.get(id, NEVER), payment.known_ns)
+                ended[id] = min(ended.get(id, NEVER), payment.first_response_ns)
     amounts: dict[str, list[tuple[int, int]]] = {name: [] for name in facts.history.accounts}
     for id, since_ns in ended.items():
-        hold = facts.leg(id)
+        hold = facts.find_leg(id)
         if hold is not None:
             amounts[hold.debit].append((since_ns, hold.amount))
-    return {name: Sums(holds) for name, holds in amounts.items()}
+    return {name: RunningTotal(holds) for name, holds in amounts.items()}

@@ -33,26 +33,26 @@ class Promise(StrEnum):
     MARK = "retries are flagged as replayed, and new transfers are not"
 
 
-class Finding(NamedTuple):
+class Violation(NamedTuple):
     """One violation of a promise."""
 
     promise: Promise
-    sentence: str
+    description: str
     at_ns: int
     """When the offending response arrived, in nanoseconds since the start of the run."""
 
 
 @dataclass
-class Findings:
+class CheckFindings:
     """The violations and unverifiable conditions collected while checking one history."""
 
     broken: Counter[Promise] = field(default_factory=Counter)
-    samples: list[Finding] = field(default_factory=list)
-    unseen: list[str] = field(default_factory=list)
+    samples: list[Violation] = field(default_factory=list)
+    unverified: list[str] = field(default_factory=list)
     """One sentence for each condition that could not be verified."""
 
     def add(self, promise: Promise, sentence: str, at_ns: int) -> None:
         """Record a violation of a promise."""
         self.broken[promise] += 1
         if self.broken[promise] <= SAMPLES_MAX:
-            self.samples.append(Finding(promise, sentence, at_ns))
+            self.samples.append(Violation(promise, sentence, at_ns))

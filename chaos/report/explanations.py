@@ -2,8 +2,8 @@
 
 from typing import Final
 
-from chaos.judge.facts import REUSED
-from chaos.judge.outcomes import SHUT
+from chaos.judge.facts import ID_REUSED_PREFIX
+from chaos.judge.outcomes import EXTERNAL_REFUSALS
 
 FAULT_EXPLANATIONS: Final = {
     "kill": "A node or router was killed with SIGKILL, and the supervisor restarted it.",
@@ -43,8 +43,8 @@ def explain_refusal(outcome: str) -> str:
     """Return a sentence that says what a refusal means and why it occurs in a chaos run."""
     if outcome in REFUSAL_EXPLANATIONS:
         return REFUSAL_EXPLANATIONS[outcome]
-    if outcome.startswith(REUSED):
+    if outcome.startswith(ID_REUSED_PREFIX):
         return "The id already belonged to a different transfer. The workload reuses ids on purpose."
-    if outcome in SHUT:
+    if outcome in EXTERNAL_REFUSALS:
         return "The account was frozen, closed or limited from outside the run."
     return "The workload should not cause this refusal. `posting-engine errors outcomes` describes it."

@@ -6,9 +6,9 @@ from html import escape
 from typing import Final
 
 from chaos.history import POST, History
-from chaos.judge import Judgement, Verdict
-from chaos.report.plots import Axes, Band, Line, number_text, plot
-from chaos.report.summary import NS_PER_S, Summary, lines_of
+from chaos.judge import CheckResult, Verdict
+from chaos.report.plots import Axes, PlotSeries, ShadedBand, format_number, plot
+from chaos.report.summary import NS_PER_S, RunSummary, format_report_lines
 
 # HTML helpers shared with the benchmark reports. Each page is self-contained and loads no external resources.
 
@@ -22,7 +22,7 @@ td.number { text-align: right; font-variant-numeric: tabular-nums; } .void { col
 """
 
 
-def document(title: str, verdict: str, parts: Iterable[str], *, sound: bool) -> str:
+def render_document(title: str, verdict: str, parts: Iterable[str], *, sound: bool) -> str:
     """Return a complete HTML document. The verdict is highlighted in red unless `sound` is true."""
     return "\n".join(
         (
@@ -35,40 +35,40 @@ def document(title: str, verdict: str, parts: Iterable[str], *, sound: bool) -> 
     )
 
 
-def named_values(rows: Mapping[str, object]) -> str:
+def render_key_value_table(rows: Mapping[str, object]) -> str:
     """Return a two-column HTML table of names and values."""
-    return table((), [(name, value) for name, value in rows.items()])
+    return render_table((), [(name, value) for name, value in rows.items()])
 
 
-def table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
+def render_table(head: Sequence[str], rows: Iterable[Sequence[object]]) -> str:
     """Return an HTML table with labels in the first column and right-aligned values in the others."""
     titles = "".join(f"<th>{escape(title)}</th>" for title in head)
     lines = (
-        f"<tr><td>{escape(_text(name))}</td>"
-        + "".join(f"<td class='number'>{escape(_text(value))}</td>" for value in values)
+        f"<tr><td>{escape(_format_cell(name))}</td>"
+        + "".join(f"<td class='number'>{escape(_format_cell(value))}</td>" for value in values)
         + "</tr>"
         for name, *values in rows
     )
     return f"<table>{f'<tr>{titles}</tr>' if titles else ''}{''.join(lines)}</table>"
 
 
-def _text(value: object) -> str:
+def _format_cell(value: object) -> str:
     if isinstance(value, float):
-        return number_text(value)
+        return format_number(value)
     return f"{value:,}" if isinstance(value, int) and not isinstance(value, bool) else str(value)
 
 
-STEPS_MAX: Final = 240
+TIMELINE_BUCKETS_MAX: Final = 240
 """Maximum number of time buckets in the timeline."""
-STEP_S_MIN: Final = 0.25
-BAND: Final = 1 / 400
+TIMELINE_BUCKET_S_MIN: Final = 0.25
+FAULT_MARKER_WIDTH: Final = 1 / 400
 """Width of a fault's marker, as a fraction of the timeline."""
 
 
-def page_of(history: History, summary: Summary, judgement: Judgement) -> str:
+def render_report_page(history: History, summary: RunSummary, judgement: CheckResult) -> str:
     """Return the HTML report of a run."""
     verdict = judgement.verdict
-    text_report = "\n".join(lines_of(summary, judgement))
+    text_report = "\n".join(format_report_lines(summary, judgement))
     metrics = {
         name.replace("_", " "): value
         for name, value in vars(summary).items()
@@ -85,37 +85,37 @@ def page_of(history: History, summary: Summary, judgement: Judgement) -> str:
     ]
     parts = [
         "<h2>Timeline</h2>",
-        *_timeline(history, summary),
+        *_render_timeline(history, summary),
         "<h2>Faults</h2>" if faults else "",
-        table(("time", "fault", "payments in flight", "longest wait, s"), faults) if faults else "",
+        render_table(("time", "fault", "payments in flight", "longest wait, s"), faults) if faults else "",
         "<h2>Metrics</h2>",
-        named_values(metrics),
+        render_key_value_table(metrics),
         "<h2>Text report</h2>",
         f"<pre>{escape(text_report)}</pre>",
     ]
-    return document(f"Chaos run {history.run}", verdict, parts, sound=verdict is Verdict.PASSED)
+    return render_document(f"Chaos run {history.run}", verdict, parts, sound=verdict is Verdict.PASSED)
 
 
-def _timeline(history: History, summary: Summary) -> list[str]:
+def _render_timeline(history: History, summary: RunSummary) -> list[str]:
     """Return two plots over time: responses per second, and the latency of the slowest response."""
-    step_s = max(STEP_S_MIN, summary.lasted_s / STEPS_MAX)
+    step_s = max(TIMELINE_BUCKET_S_MIN, summary.lasted_s / TIMELINE_BUCKETS_MAX)
     answers, slowest, failed = Counter[int](), dict[int, float](), Counter[int]()
     for call in history.calls:
-        if call.do == POST and call.answered_ns is not None:
-            step = int(call.answered_ns / NS_PER_S / step_s)
-            if call.told is None:
+        if call.operation == POST and call.responded_ns is not None:
+            step = int(call.responded_ns / NS_PER_S / step_s)
+            if call.result is None:
                 failed[step] += 1
             else:
                 answers[step] += 1
-                slowest[step] = max(slowest.get(step, 0.0), (call.answered_ns - call.asked_ns) / NS_PER_S)
+                slowest[step] = max(slowest.get(step, 0.0), (call.responded_ns - call.sent_ns) / NS_PER_S)
     steps = range(max([*answers, *failed], default=0) + 1)
-    width_s = summary.lasted_s * BAND
-    bands = [Band("", fault.at_s, fault.at_s + width_s) for fault in summary.faults]
+    width_s = summary.lasted_s * FAULT_MARKER_WIDTH
+    bands = [ShadedBand("", fault.at_s, fault.at_s + width_s) for fault in summary.faults]
     rates = [
-        Line("answered", [(step * step_s, answers[step] / step_s) for step in steps]),
-        Line("without answer", [(step * step_s, failed[step] / step_s) for step in steps]),
+        PlotSeries("answered", [(step * step_s, answers[step] / step_s) for step in steps]),
+        PlotSeries("without answer", [(step * step_s, failed[step] / step_s) for step in steps]),
     ]
-    waits = [Line("slowest answer", [(step * step_s, slowest.get(step, 0.0)) for step in steps])]
+    waits = [PlotSeries("slowest answer", [(step * step_s, slowest.get(step, 0.0)) for step in steps])]
     return [
         plot(rates, Axes("seconds since the start", "posts a second", bands=bands)),
         plot(waits, Axes("seconds since the start", "seconds", bands=bands)),

@@ -7,10 +7,10 @@ from typing import Final, NamedTuple
 
 WIDTH: Final = 760
 HEIGHT: Final = 300
-LEFT: Final = 64
-RIGHT: Final = 150
-TOP: Final = 14
-BOTTOM: Final = 42
+MARGIN_LEFT: Final = 64
+MARGIN_RIGHT: Final = 150
+MARGIN_TOP: Final = 14
+MARGIN_BOTTOM: Final = 42
 TICKS: Final = 6
 DOTS_MAX: Final = 10
 """A series with at most this many points also gets dot markers, because a single point draws no line."""
@@ -19,14 +19,14 @@ COLOURS: Final = ("#0b6e99", "#c2410c", "#15803d", "#7e22ce", "#a16207", "#be123
 Point = tuple[float, float]
 
 
-class Line(NamedTuple):
+class PlotSeries(NamedTuple):
     """A named series of (x, y) points."""
 
     name: str
     points: Sequence[Point]
 
 
-class Band(NamedTuple):
+class ShadedBand(NamedTuple):
     """A labelled range of the x axis, drawn as a shaded band."""
 
     name: str
@@ -40,13 +40,13 @@ class Axes(NamedTuple):
     x: str
     y: str
     log_y: bool = False
-    bands: Sequence[Band] = ()
+    bands: Sequence[ShadedBand] = ()
 
 
 class _Scale:
     """Converts data values to pixel coordinates and chooses the axis ticks."""
 
-    def __init__(self, lines: Sequence[Line], axes: Axes) -> None:
+    def __init__(self, lines: Sequence[PlotSeries], axes: Axes) -> None:
         xs = [x for line in lines for x, _ in line.points] or [0.0]
         ys = [y for line in lines for _, y in line.points] or [1.0]
         self.log = axes.log_y and min(ys) > 0
@@ -61,14 +61,14 @@ class _Scale:
 
     def x(self, value: float) -> float:
         """Return the horizontal pixel coordinate of an x value."""
-        return LEFT + (WIDTH - LEFT - RIGHT) * (value - self.x_min) / (self.x_max - self.x_min)
+        return MARGIN_LEFT + (WIDTH - MARGIN_LEFT - MARGIN_RIGHT) * (value - self.x_min) / (self.x_max - self.x_min)
 
     def y(self, value: float) -> float:
         """Return the vertical pixel coordinate of a y value."""
         low, high, scaled = self.y_min, self.y_max, value
         if self.log:
             low, high, scaled = math.log10(low), math.log10(high), math.log10(max(value, self.y_min))
-        return HEIGHT - BOTTOM - (HEIGHT - TOP - BOTTOM) * (scaled - low) / (high - low)
+        return HEIGHT - MARGIN_BOTTOM - (HEIGHT - MARGIN_TOP - MARGIN_BOTTOM) * (scaled - low) / (high - low)
 
     def y_ticks(self) -> list[float]:
         """Return the y values at which grid lines are drawn."""
@@ -84,57 +84,63 @@ class _Scale:
         return [step * number for number in range(first, math.floor(self.x_max / step) + 1)]
 
 
-def plot(lines: Sequence[Line], axes: Axes) -> str:
+def plot(lines: Sequence[PlotSeries], axes: Axes) -> str:
     """Draw the series as a line chart, and return the `<svg>` element."""
     scale = _Scale(lines, axes)
     parts = [f'<svg viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(axes.y)}">']
-    parts += [_band(scale, band) for band in axes.bands]
-    parts += [_grid_line(scale, value) for value in scale.y_ticks()]
-    parts += [_x_tick(scale, value) for value in scale.x_ticks()]
-    middle = (LEFT + WIDTH - RIGHT) / 2
+    parts += [_render_band(scale, band) for band in axes.bands]
+    parts += [_render_grid_line(scale, value) for value in scale.y_ticks()]
+    parts += [_render_x_tick(scale, value) for value in scale.x_ticks()]
+    middle = (MARGIN_LEFT + WIDTH - MARGIN_RIGHT) / 2
     parts.append(f'<text x="{middle:.0f}" y="{HEIGHT - 6}" text-anchor="middle">{escape(axes.x)}</text>')
     parts.append(
         f'<text x="14" y="{HEIGHT / 2:.0f}" text-anchor="middle" transform="rotate(-90 14 {HEIGHT / 2:.0f})">'
         f"{escape(axes.y)}</text>"
     )
     for number, line in enumerate(lines):
-        parts.append(_series(scale, line, number))
+        parts.append(_render_series(scale, line, number))
     return "".join((*parts, "</svg>"))
 
 
-def _band(scale: _Scale, band: Band) -> str:
+def _render_band(scale: _Scale, band: ShadedBand) -> str:
     left, right = scale.x(max(band.first, scale.x_min)), scale.x(min(band.last, scale.x_max))
     return (
-        f'<rect x="{left:.1f}" y="{TOP}" width="{max(0.0, right - left):.1f}" height="{HEIGHT - TOP - BOTTOM}" '
-        f'class="band"/><text x="{(left + right) / 2:.1f}" y="{TOP + 12}" text-anchor="middle">'
-        f"{escape(band.name)}</text>"
+        f'<rect x="{left:.1f}" y="{MARGIN_TOP}" width="{max(0.0, right - left):.1f}" '
+        f'height="{HEIGHT - MARGIN_TOP - MARGIN_BOTTOM}" class="band"/><text '
+        f'x="{(left + right) / 2:.1f}" y="{MARGIN_TOP + 12}" '
+        f'text-anchor="middle">{escape(band.name)}</text>'
     )
 
 
-def _grid_line(scale: _Scale, value: float) -> str:
+def _render_grid_line(scale: _Scale, value: float) -> str:
     y = scale.y(value)
     return (
-        f'<line x1="{LEFT}" x2="{WIDTH - RIGHT}" y1="{y:.1f}" y2="{y:.1f}" class="grid"/>'
-        f'<text x="{LEFT - 6}" y="{y + 4:.1f}" text-anchor="end">{number_text(value)}</text>'
+        f'<line x1="{MARGIN_LEFT}" x2="{WIDTH - MARGIN_RIGHT}" y1="{y:.1f}" y2="{y:.1f}" class="grid"/>'
+        f'<text x="{MARGIN_LEFT - 6}" y="{y + 4:.1f}" text-anchor="end">{format_number(value)}</text>'
     )
 
 
-def _x_tick(scale: _Scale, value: float) -> str:
-    return f'<text x="{scale.x(value):.1f}" y="{HEIGHT - BOTTOM + 16}" text-anchor="middle">{number_text(value)}</text>'
+def _render_x_tick(scale: _Scale, value: float) -> str:
+    return (
+        f'<text x="{scale.x(value):.1f}" y="{HEIGHT - MARGIN_BOTTOM + 16}" '
+        f'text-anchor="middle">{format_number(value)}</text>'
+    )
 
 
-def _series(scale: _Scale, line: Line, number: int) -> str:
+def _render_series(scale: _Scale, line: PlotSeries, number: int) -> str:
     colour = COLOURS[number % len(COLOURS)]
     points = " ".join(f"{scale.x(x):.1f},{scale.y(y):.1f}" for x, y in line.points)
-    y = TOP + 14 + 18 * number
+    y = MARGIN_TOP + 14 + 18 * number
     dots = "".join(
         f'<circle cx="{scale.x(x):.1f}" cy="{scale.y(y):.1f}" r="2.5" fill="{colour}"/>'
         for x, y in (line.points if len(line.points) <= DOTS_MAX else ())
     )
     return (
-        f'<polyline points="{points}" fill="none" stroke="{colour}" stroke-width="1.6"/>{dots}'
-        f'<line x1="{WIDTH - RIGHT + 12}" x2="{WIDTH - RIGHT + 30}" y1="{y - 4}" y2="{y - 4}" stroke="{colour}" '
-        f'stroke-width="3"/><text x="{WIDTH - RIGHT + 36}" y="{y}">{escape(line.name)}</text>'
+        f'<polyline points="{points}" fill="none" stroke="{colour}" '
+        f'stroke-width="1.6"/>{dots}<line x1="{WIDTH - MARGIN_RIGHT + 12}" '
+        f'x2="{WIDTH - MARGIN_RIGHT + 30}" y1="{y - 4}" y2="{y - 4}" stroke="{colour}" '
+        f'stroke-width="3"/><text x="{WIDTH - MARGIN_RIGHT + 36}" '
+        f'y="{y}">{escape(line.name)}</text>'
     )
 
 
@@ -146,7 +152,7 @@ def _round_up(value: float) -> float:
     return next(step * power for step in (1, 2, 5, 10) if step * power >= value)
 
 
-def number_text(value: float) -> str:
+def format_number(value: float) -> str:
     """Format a number with thousands separators, or with three significant digits if it is small and fractional."""
     if value == round(value) or abs(value) >= 100:
         return f"{value:,.0f}"

@@ -8,18 +8,18 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Final
 
-from chaos.history import REMARK, UNMENDED, History, Note
-from chaos.judge import Judgement, Promise
-from chaos.judge.facts import NEVER, Payment
+from chaos.history import REMARK, UNREPAIRED, History, HistoryNote
+from chaos.judge import CheckResult, Promise
+from chaos.judge.facts import NEVER, ObservedPayment
 from chaos.report.explanations import explain_fault, explain_refusal
 
 NS_PER_S: Final = 10**9
 LATENCY_DIGITS: Final = 4
-SKIPPED_TOLD_MAX: Final = 5
+SKIPPED_LINES_SHOWN_MAX: Final = 5
 
 
 @dataclass(frozen=True)
-class Fault:
+class FaultImpact:
     """One noted fault and its effect on the payments around it."""
 
     at_s: float
@@ -38,7 +38,7 @@ class Fault:
 
 
 @dataclass(frozen=True)
-class FaultKind:
+class FaultKindSummary:
     """Statistics for all faults of one kind."""
 
     kind: str
@@ -51,7 +51,7 @@ class FaultKind:
 
 
 @dataclass(frozen=True)
-class Summary:
+class RunSummary:
     """The statistics of one run, with times in seconds. The field names are the keys of the JSON report."""
 
     run: str
@@ -77,31 +77,32 @@ class Summary:
     longest_gap_s: float
     """The longest period under load in which requests were waiting and none received a response."""
     longest_gap_at_s: float
-    faults: list[Fault]
+    faults: list[FaultImpact]
     unmended: list[str]
     """Descriptions of the faults that could not be injected, or from which the cluster did not recover in time."""
     skipped: list[str]
     """Descriptions of the history lines that could not be parsed."""
 
     @property
-    def kinds(self) -> list[FaultKind]:
+    def kinds(self) -> list[FaultKindSummary]:
         """The fault statistics per kind, most frequent kind first."""
         counted = Counter(fault.kind for fault in self.faults)
         return [
-            _kind(kind, [noted for noted in self.faults if noted.kind == kind]) for kind, _ in counted.most_common()
+            _summarize_faults(kind, [noted for noted in self.faults if noted.kind == kind])
+            for kind, _ in counted.most_common()
         ]
 
 
-def summary_of(history: History, judgement: Judgement) -> Summary:
+def summarize_run(history: History, judgement: CheckResult) -> RunSummary:
     """Compute the statistics of a run from its history and check result."""
     payments = judgement.facts.payments
-    ends = Counter(payment.took_effect if payment.answers else None for payment in payments)
-    unknown = [payment for payment in payments if payment.is_open]
+    ends = Counter(payment.took_effect if payment.responses else None for payment in payments)
+    unknown = [payment for payment in payments if payment.had_unknown_attempt]
     never = sum(payment.took_effect is None for payment in payments)
-    answered = [payment for payment in payments if payment.answers]
-    waits = sorted((payment.known_ns - payment.asked_ns) / NS_PER_S for payment in answered) or [0.0]
-    gap_s, gap_at_s = _longest_gap(history)
-    return Summary(
+    answered = [payment for payment in payments if payment.responses]
+    waits = sorted((payment.first_response_ns - payment.first_sent_ns) / NS_PER_S for payment in answered) or [0.0]
+    gap_s, gap_at_s = _find_longest_gap(history)
+    return RunSummary(
         run=history.run,
         began_at=history.began_at,
         lasted_s=round(history.ended_ns / NS_PER_S, 1),
@@ -119,13 +120,15 @@ def summary_of(history: History, judgement: Judgement) -> Summary:
         worst_s=round(waits[-1], LATENCY_DIGITS),
         longest_gap_s=round(gap_s, LATENCY_DIGITS),
         longest_gap_at_s=round(gap_at_s, LATENCY_DIGITS),
-        faults=[_felt(note, payments) for note in history.notes if note.kind not in (REMARK, UNMENDED)],
-        unmended=[note.text for note in history.notes if note.kind == UNMENDED],
-        skipped=[f"line {line.line}, {line.text!r}" for line in history.strays],
+        faults=[
+            _measure_fault_impact(note, payments) for note in history.notes if note.kind not in (REMARK, UNREPAIRED)
+        ],
+        unmended=[note.text for note in history.notes if note.kind == UNREPAIRED],
+        skipped=[f"line {line.line}, {line.text!r}" for line in history.skipped_lines],
     )
 
 
-def lines_of(summary: Summary, judgement: Judgement, page_path: Path | None = None) -> Iterator[str]:
+def format_report_lines(summary: RunSummary, judgement: CheckResult, page_path: Path | None = None) -> Iterator[str]:
     """Yield the lines of the text report. The last line is the verdict.
 
     `page_path` is the location of the HTML report, or None if there is none to mention.
@@ -140,7 +143,7 @@ def lines_of(summary: Summary, judgement: Judgement, page_path: Path | None = No
     yield str(judgement.verdict)
 
 
-def _format_statistics(summary: Summary) -> Iterator[str]:
+def _format_statistics(summary: RunSummary) -> Iterator[str]:
     """Yield the report's lines about payments, refusals, latency, faults and skipped history lines."""
     yield f"{summary.payments} payments in {summary.lasted_s:g} s: {summary.posted} posted, {summary.refused} refused"
     for outcome, count in summary.refusals.items():
@@ -155,65 +158,65 @@ def _format_statistics(summary: Summary) -> Iterator[str]:
     gap = f"{summary.longest_gap_s:.3f} s, {summary.longest_gap_at_s:.0f} s after the start"
     yield f"longest time without any answer under load: {gap}"
     if summary.faults:
-        all_faults = _kind("", summary.faults)
-        waits = _waits(all_faults)
+        all_faults = _summarize_faults("", summary.faults)
+        waits = _format_waits(all_faults)
         counts = f"{all_faults.times} faults noted, {all_faults.hit} of them hit payments in flight"
         yield f"{counts}; longest wait after a fault: {waits}"
     for kind in summary.kinds:
-        yield f"  {kind.kind}: {kind.times}, {kind.hit} hit; {_waits(kind)}"
+        yield f"  {kind.kind}: {kind.times}, {kind.hit} hit; {_format_waits(kind)}"
         yield f"    {explain_fault(kind.kind)}"
     for sentence in summary.unmended:
         yield f"not as planned: {sentence}"
-    for sentence in summary.skipped[:SKIPPED_TOLD_MAX]:
+    for sentence in summary.skipped[:SKIPPED_LINES_SHOWN_MAX]:
         yield f'skipped {sentence}: not a history line; write a note as {{"note": "killed a"}}'
-    if len(summary.skipped) > SKIPPED_TOLD_MAX:
-        yield f"skipped {len(summary.skipped) - SKIPPED_TOLD_MAX} more lines"
+    if len(summary.skipped) > SKIPPED_LINES_SHOWN_MAX:
+        yield f"skipped {len(summary.skipped) - SKIPPED_LINES_SHOWN_MAX} more lines"
 
 
-def _format_findings(judgement: Judgement) -> Iterator[str]:
+def _format_findings(judgement: CheckResult) -> Iterator[str]:
     """Yield the example violations of each broken promise, then the conditions that could not be verified."""
     for promise, times in judgement.broken.items():
         yield f"BROKEN {times} times: {promise}"
         for finding in judgement.samples:
             if finding.promise is promise:
-                yield f"  {finding.at_ns / NS_PER_S:.3f} s: {finding.sentence}"
-    for sentence in judgement.unseen:
+                yield f"  {finding.at_ns / NS_PER_S:.3f} s: {finding.description}"
+    for sentence in judgement.unverified:
         yield f"unknown: {sentence}"
 
 
-def json_of(summary: Summary, judgement: Judgement) -> dict[str, object]:
+def build_json_report(summary: RunSummary, judgement: CheckResult) -> dict[str, object]:
     """Return the JSON report as a dictionary."""
     return {
         "verdict": judgement.verdict,
         "promises": {promise.name: judgement.promise_status(promise) for promise in Promise},
         "broken": {promise.name: times for promise, times in judgement.broken.items()},
         "examples": [
-            {"promise": violation.promise.name, "at_s": violation.at_ns / NS_PER_S, "what": violation.sentence}
+            {"promise": violation.promise.name, "at_s": violation.at_ns / NS_PER_S, "what": violation.description}
             for violation in judgement.samples
         ],
-        "unknown": judgement.unseen,
+        "unknown": judgement.unverified,
         **asdict(summary),
     }
 
 
-def _count_refusals(payments: Sequence[Payment]) -> dict[str, int]:
+def _count_refusals(payments: Sequence[ObservedPayment]) -> dict[str, int]:
     """Count the refused payments by outcome. A chain counts once, under the leg that caused its refusal."""
     counts = Counter[str]()
     for payment in payments:
-        if payment.told is not None and not payment.took_effect:
-            causes = (result.outcome for result in payment.told if result.outcome != "CHAIN_FAILED")
+        if payment.first_results is not None and not payment.took_effect:
+            causes = (result.outcome for result in payment.first_results if result.outcome != "CHAIN_FAILED")
             counts[next(causes, "CHAIN_FAILED")] += 1
     return dict(counts.most_common())
 
 
-def _kind(kind: str, faults: Sequence[Fault]) -> FaultKind:
+def _summarize_faults(kind: str, faults: Sequence[FaultImpact]) -> FaultKindSummary:
     waits = sorted(math.inf if fault.longest_wait_s is None else fault.longest_wait_s for fault in faults)
-    return FaultKind(
+    return FaultKindSummary(
         kind, len(faults), sum(fault.under_way > 0 for fault in faults), statistics.median(waits), waits[-1]
     )
 
 
-def _waits(kind: FaultKind) -> str:
+def _format_waits(kind: FaultKindSummary) -> str:
     median, worst = (
         "unanswered while the run lasted" if math.isinf(wait_s) else f"{wait_s:.3f} s"
         for wait_s in (kind.median_wait_s, kind.worst_wait_s)
@@ -221,32 +224,37 @@ def _waits(kind: FaultKind) -> str:
     return f"{median} (median), {worst} (worst)"
 
 
-def _felt(note: Note, payments: list[Payment]) -> Fault:
+def _measure_fault_impact(note: HistoryNote, payments: list[ObservedPayment]) -> FaultImpact:
     # Ignore payments that were rejected without being logged, because they are not waiting for a response.
     soon_ns = note.at_ns + NS_PER_S
-    waited = [payment for payment in payments if (payment.answers or payment.is_open) and payment.known_ns > note.at_ns]
-    affected = [payment for payment in waited if payment.asked_ns < soon_ns]
-    under_way = sum(payment.asked_ns < note.at_ns for payment in waited)
+    waited = [
+        payment
+        for payment in payments
+        if (payment.responses or payment.had_unknown_attempt) and payment.first_response_ns > note.at_ns
+    ]
+    affected = [payment for payment in waited if payment.first_sent_ns < soon_ns]
+    under_way = sum(payment.first_sent_ns < note.at_ns for payment in waited)
     if note.kind is None:  # a note written by hand may be slightly early or late
-        under_way = max(under_way, sum(payment.known_ns > soon_ns for payment in affected))
+        under_way = max(under_way, sum(payment.first_response_ns > soon_ns for payment in affected))
     longest_s = (
-        max((payment.known_ns - max(payment.asked_ns, note.at_ns) for payment in affected), default=0) / NS_PER_S
+        max((payment.first_response_ns - max(payment.first_sent_ns, note.at_ns) for payment in affected), default=0)
+        / NS_PER_S
     )
-    all_answered = all(payment.known_ns < NEVER for payment in affected)
+    all_answered = all(payment.first_response_ns < NEVER for payment in affected)
     at_s = round(note.at_ns / NS_PER_S, LATENCY_DIGITS)
-    return Fault(
+    return FaultImpact(
         at_s, note.text, note.kind or note.text, under_way, round(longest_s, LATENCY_DIGITS) if all_answered else None
     )
 
 
-def _longest_gap(history: History) -> tuple[float, float]:
+def _find_longest_gap(history: History) -> tuple[float, float]:
     """Return the length and start time, in seconds, of the longest period with waiting requests and no response."""
-    over_ns = history.ended_ns if history.over_ns is None else history.over_ns
+    over_ns = history.ended_ns if history.load_ended_ns is None else history.load_ended_ns
     moments: list[tuple[int, bool]] = []
     for call in history.calls:
-        moments.append((call.asked_ns, False))
-        if call.told is not None and call.answered_ns is not None:
-            moments.append((call.answered_ns, True))
+        moments.append((call.sent_ns, False))
+        if call.result is not None and call.responded_ns is not None:
+            moments.append((call.responded_ns, True))
     longest = at_ns = 0
     since_ns: int | None = None
     for moment_ns, is_answer in sorted(entry for entry in moments if entry[0] <= over_ns):

@@ -15,25 +15,25 @@ from chaos.history import (
     POST,
     STALE,
     STATEMENT,
-    Account,
-    Event,
-    Held,
-    HoldState,
-    Leg,
-    Line,
-    PastHeld,
-    Told,
-    Writer,
+    HistoricalBalance,
+    HistoryWriter,
+    LegResult,
+    ObservedBalance,
+    ObservedReservation,
+    RecordedEvent,
+    RecordedLeg,
+    RecordedStatementLine,
+    RunAccount,
 )
 from postingengine import AccountFlag, AccountState, AsyncClient, Consistency, Fault, Flag, Kind, Transfer
 from postingengine import Event as Happened
 from postingengine.events import Place
 
-Answer = TypeVar("Answer")
+ReadResult = TypeVar("ReadResult")
 
 NS_PER_S: Final = 10**9
 PAGE_LINES: Final = 4000
-FOLLOWED_S: Final = (0.5, 5.0, 20.0)
+SUBSCRIPTION_DURATIONS_S: Final = (0.5, 5.0, 20.0)
 """The successive durations for which a subscriber uses one server before resuming on the next from its cursor."""
 PAUSE_S: Final = 0.5
 _CONSISTENCIES: Final = {
@@ -43,14 +43,14 @@ _CONSISTENCIES: Final = {
 }
 
 
-class Recorder:
+class CallRecorder:
     """Makes and records the calls of one run. A failed read returns None, and a failed post returns its `Fault`."""
 
     def __init__(
         self,
         servers: Sequence[AsyncClient],
-        writer: Writer,
-        accounts: dict[str, Account],
+        writer: HistoryWriter,
+        accounts: dict[str, RunAccount],
         ledger: int,
         after_ns: int = 0,
     ) -> None:
@@ -62,7 +62,7 @@ class Recorder:
         self._ids = {name: bytes.fromhex(account.id) for name, account in accounts.items()}
         self._loop = asyncio.get_running_loop()
         self._began_s = self._loop.time() - after_ns / NS_PER_S
-        self.ends: dict[int, int] = {}
+        self.highest_positions: dict[int, int] = {}
         """Per group, the highest journal position in any response to a post."""
 
     def now_ns(self) -> int:
@@ -71,82 +71,88 @@ class Recorder:
 
     def note(self, text: str, kind: str) -> None:
         """Record a note about a fault. For `kind`, see `history.HistoryNote`."""
-        self._writer.note(self.now_ns(), text, kind)
+        self._writer.write_note(self.now_ns(), text, kind)
 
-    def over(self) -> None:
+    def record_load_end(self) -> None:
         """Record the end of the load."""
-        self._writer.over(self.now_ns())
+        self._writer.write_load_end(self.now_ns())
 
-    async def post(self, by: str, legs: Sequence[Leg], through: int, timeout_s: float) -> list[Told] | Fault:
+    async def post(
+        self, by: str, legs: Sequence[RecordedLeg], through: int, timeout_s: float
+    ) -> list[LegResult] | Fault:
         """Post a transfer or chain through client number `through`, and return its results or its `Fault`."""
-        transfers = [self._transfer(leg) for leg in legs]
-        number = self._writer.ask(self.now_ns(), POST, by, through, legs=legs)
+        transfers = [self._build_transfer(leg) for leg in legs]
+        number = self._writer.write_request(self.now_ns(), POST, by, through, legs=legs)
         try:
             results = await self.servers[through].post_chain(transfers, timeout_s=timeout_s)
         except Fault as fault:
             self._fail(number, fault)
             return fault
         leg_results = [
-            Told(result.outcome.name, result.timestamp, result.group, result.position, result.replayed)
+            LegResult(result.outcome.name, result.timestamp, result.group, result.position, result.replayed)
             for result in results
         ]
-        self._writer.answer(number, self.now_ns(), leg_results)
-        self.saw(leg_results)
+        self._writer.write_response(number, self.now_ns(), leg_results)
+        self.track_positions(leg_results)
         return leg_results
 
-    def saw(self, told: Iterable[Told]) -> None:
+    def track_positions(self, results: Iterable[LegResult]) -> None:
         """Update the highest known journal position of each group from `results`."""
-        for result in told:
+        for result in results:
             if result.position is not None:
-                self.ends[result.group] = max(result.position, self.ends.get(result.group, 0))
+                self.highest_positions[result.group] = max(result.position, self.highest_positions.get(result.group, 0))
 
-    async def balances(
+    async def read_balances(
         self, by: str, names: Sequence[str], through: int, timeout_s: float, do: str = BALANCES
-    ) -> list[Held] | None:
+    ) -> list[ObservedBalance] | None:
         """Read account balances. `do` selects the consistency level: BALANCES, OWN or STALE."""
 
-        async def read() -> list[Held]:
+        async def read() -> list[ObservedBalance]:
             ids, consistency = [self._ids[name] for name in names], _CONSISTENCIES[do]
             states = await self.servers[through].accounts(ids, consistency=consistency, timeout_s=timeout_s)
-            return [_held(state) if state else Held(0, 0, 0, 0, 0) for state in states]
+            return [_to_observed_balance(state) if state else ObservedBalance(0, 0, 0, 0, 0) for state in states]
 
         return await self._read(do, by, through, names, read)
 
-    async def past(
+    async def read_historical_balances(
         self, by: str, names: Sequence[str], time: int, through: int, timeout_s: float
-    ) -> list[PastHeld] | None:
+    ) -> list[HistoricalBalance] | None:
         """Read the balances of accounts at a past time, with one concurrent request per account."""
 
-        async def one(name: str) -> PastHeld:
+        async def one(name: str) -> HistoricalBalance:
             balance = await self.servers[through].balance_at(self._ids[name], time, timeout_s=timeout_s)
-            return PastHeld(balance.debits_posted, balance.credits_posted, balance.read_at.as_of)
+            return HistoricalBalance(balance.debits_posted, balance.credits_posted, balance.read_at.as_of)
 
-        async def read() -> list[PastHeld]:
+        async def read() -> list[HistoricalBalance]:
             return list(await asyncio.gather(*map(one, names)))
 
         return await self._read(PAST, by, through, names, read, time)
 
-    async def holds(self, by: str, ids: Sequence[str], through: int, timeout_s: float) -> list[HoldState] | None:
+    async def read_reservations(
+        self, by: str, ids: Sequence[str], through: int, timeout_s: float
+    ) -> list[ObservedReservation] | None:
         """Read the state and remaining amount of reservations."""
 
-        async def read() -> list[HoldState]:
+        async def read() -> list[ObservedReservation]:
             transfers = await self.servers[through].transfers(map(bytes.fromhex, ids), timeout_s=timeout_s)
             return [
-                HoldState(transfer.reservation_state.name, transfer.remaining) if transfer else HoldState("NONE", 0)
+                ObservedReservation(transfer.reservation_state.name, transfer.remaining)
+                if transfer
+                else ObservedReservation("NONE", 0)
                 for transfer in transfers
             ]
 
         return await self._read(HOLDS, by, through, ids, read)
 
-    async def statement(self, by: str, name: str, through: int, timeout_s: float) -> int | None:
+    async def read_statement(self, by: str, name: str, through: int, timeout_s: float) -> int | None:
         """Read an account's complete statement, and return its number of lines."""
-        number = self._writer.ask(self.now_ns(), STATEMENT, by, through, names=[name])
+        number = self._writer.write_request(self.now_ns(), STATEMENT, by, through, names=[name])
         count = 0
         pages = self.servers[through].statement_pages(self._ids[name], page_entries=PAGE_LINES, timeout_s=timeout_s)
         try:
             async for page in pages:
                 lines = [
-                    Line(
+                    RecordedStatementLine(
                         entry.transfer_id.hex(),
                         entry.side.name,
                         entry.amount,
@@ -157,23 +163,23 @@ class Recorder:
                     )
                     for entry in page
                 ]
-                self._writer.page(number, lines)
+                self._writer.write_page(number, lines)
                 count += len(lines)
         except Fault as fault:
             self._fail(number, fault)
             return None
-        self._writer.answer(number, self.now_ns(), count)
+        self._writer.write_response(number, self.now_ns(), count)
         return count
 
-    async def events(self, by: str, begin_ns: int, over: asyncio.Event) -> int | None:
+    async def follow_events(self, by: str, begin_ns: int, over: asyncio.Event) -> int | None:
         """Subscribe to the run's accounts from `begin_ns`, and return the number of events received.
 
         The subscription ends after `over` is set and the stream has passed every acknowledged payment.
         """
-        number = self._writer.ask(self.now_ns(), EVENTS, by, names=self._ids, time=begin_ns)
+        number = self._writer.write_request(self.now_ns(), EVENTS, by, names=self._ids, time=begin_ns)
         cursor: str | int = begin_ns
         count = 0
-        for server, duration_s in zip(cycle(self.servers), cycle(FOLLOWED_S), strict=False):
+        for server, duration_s in zip(cycle(self.servers), cycle(SUBSCRIPTION_DURATIONS_S), strict=False):
             switch_at_s = self._loop.time() + duration_s
             try:
                 async with aclosing(
@@ -182,24 +188,24 @@ class Recorder:
                     async for batch in batches:
                         cursor = batch.cursor
                         if batch:
-                            self._writer.page(number, [_event(event) for event in batch])
+                            self._writer.write_page(number, [_to_recorded_event(event) for event in batch])
                             count += len(batch)
-                        if over.is_set() and self._has_ended(batch.places):
-                            self._writer.answer(number, self.now_ns(), count)
+                        if over.is_set() and self._has_caught_up(batch.places):
+                            self._writer.write_response(number, self.now_ns(), count)
                             return count
                         if self._loop.time() > switch_at_s:
                             break
             except Fault as fault:
                 # a permanent error after the first batch means that a valid cursor was refused
                 if not fault.told.is_transient:
-                    self._writer.fail(number, self.now_ns(), str(fault), unknown=cursor == begin_ns)
+                    self._writer.write_failure(number, self.now_ns(), str(fault), unknown=cursor == begin_ns)
                     return None
                 await asyncio.sleep(PAUSE_S)
         return None
 
-    def _has_ended(self, places: Mapping[int, Place]) -> bool:
+    def _has_caught_up(self, places: Mapping[int, Place]) -> bool:
         """Return whether the stream has passed the last acknowledged payment in every group."""
-        return all(group in places and places[group].position > end for group, end in self.ends.items())
+        return all(group in places and places[group].position > end for group, end in self.highest_positions.items())
 
     async def _read(
         self,
@@ -207,24 +213,24 @@ class Recorder:
         by: str,
         through: int,
         names: Sequence[str],
-        read: Callable[[], Awaitable[list[Answer]]],
+        read: Callable[[], Awaitable[list[ReadResult]]],
         time: int = 0,
-    ) -> list[Answer] | None:
-        number = self._writer.ask(self.now_ns(), do, by, through, names=names, time=time)
+    ) -> list[ReadResult] | None:
+        number = self._writer.write_request(self.now_ns(), do, by, through, names=names, time=time)
         try:
             results = await read()
         except Fault as fault:
             self._fail(number, fault)
             return None
-        self._writer.answer(number, self.now_ns(), results)
+        self._writer.write_response(number, self.now_ns(), results)
         return results
 
     def _fail(self, number: int, fault: Fault) -> None:
         # A chain's fault lists the ids of all legs whose outcome is unknown.
         unknown = fault.outcome_unknown or bool(fault.ids)
-        self._writer.fail(number, self.now_ns(), str(fault), unknown=unknown)
+        self._writer.write_failure(number, self.now_ns(), str(fault), unknown=unknown)
 
-    def _transfer(self, leg: Leg) -> Transfer:
+    def _build_transfer(self, leg: RecordedLeg) -> Transfer:
         flags = Flag.KEEP_REST if leg.keep_rest else Flag.NONE
         optional: dict[str, Any] = {"followed": bytes.fromhex(leg.of)} if leg.of else {}
         return Transfer(
@@ -240,11 +246,13 @@ class Recorder:
         )
 
 
-def _event(one: Happened) -> Event:
-    return Event(one.id.hex(), one.kind.name, one.outcome.name, one.amount, one.timestamp, one.group, one.position)
+def _to_recorded_event(event: Happened) -> RecordedEvent:
+    return RecordedEvent(
+        event.id.hex(), event.kind.name, event.outcome.name, event.amount, event.timestamp, event.group, event.position
+    )
 
 
-def _held(state: AccountState) -> Held:
+def _to_observed_balance(state: AccountState) -> ObservedBalance:
     is_split = bool(state.flags & AccountFlag.BUCKET)
     overdraft = None if is_split else state.overdraft_limit
-    return Held(*state.balance[:4], state.balance.available, overdraft, state.balance.read_at.stale_ms)
+    return ObservedBalance(*state.balance[:4], state.balance.available, overdraft, state.balance.read_at.stale_ms)

@@ -10,33 +10,33 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from chaos.fault_injection.injector import Breaker
-from chaos.history import EVENTS, Account, Writer
-from chaos.judge.facts import Facts
-from chaos.workload.callers import PATIENT_S, Callers, accounts_of
-from chaos.workload.recorder import NS_PER_S, Recorder
+from chaos.fault_injection.injector import FaultInjector
+from chaos.history import EVENTS, HistoryWriter, RunAccount
+from chaos.judge.facts import HistoryFacts
+from chaos.workload.callers import DEFAULT_TIMEOUT_S, Scenarios, build_run_accounts
+from chaos.workload.recorder import NS_PER_S, CallRecorder
 from postingengine import Account as NewAccount
 from postingengine import AccountFlag, AsyncClient, Limits
 
 SCENARIOS_MAX: Final = 300
 """Maximum number of concurrent scenarios. No new ones start while the cluster is not responding."""
-ASKING_AGAIN: Final = 8
+RETRY_WORKERS: Final = 8
 UNANSWERED_MAX: Final = 5000
 """No new scenarios start while this many payments have an unknown outcome."""
 PAUSE_S: Final = 0.05
 PAUSE_S_MAX: Final = 1.0
-TOLD_EVERY_S: Final = 5.0
-HOLDS_A_CALL: Final = 500
-STATEMENTS_AT_ONCE: Final = 16
+PROGRESS_INTERVAL_S: Final = 5.0
+RESERVATIONS_PER_READ: Final = 500
+CONCURRENT_STATEMENTS: Final = 16
 """Number of statements read concurrently. It is high enough that an unresponsive group does not block the others."""
-ENDING: Final = 0.25
+SETTLE_PHASE_FRACTION: Final = 0.25
 """The fraction of the settle time allowed for running scenarios to finish, and also reserved for the final reads."""
-LAST: Final = "last look"
-RUN_BYTES: Final = 4
+FINAL_READ_SCENARIO: Final = "last look"
+RUN_NAME_BYTES: Final = 4
 """Random bytes in a run's name. They ignore the seed, so that a repeated run does not reuse earlier accounts."""
 
 
-class Plan(NamedTuple):
+class RunPlan(NamedTuple):
     """The parameters of a chaos run."""
 
     ledger: int
@@ -51,7 +51,7 @@ class Plan(NamedTuple):
     """Each wallet's daily debit limit in minor units, or 0 for no limit."""
 
 
-class Progress(NamedTuple):
+class RunProgress(NamedTuple):
     """A periodic progress report: the elapsed time and the numbers of answered and unanswered payments."""
 
     elapsed_s: float
@@ -62,31 +62,35 @@ class Progress(NamedTuple):
 async def run(
     servers: Sequence[AsyncClient],
     path: Path,
-    plan: Plan,
+    plan: RunPlan,
     stopped: asyncio.Event,
-    tell: Callable[[Progress], None],
-    breaker: Breaker | None = None,
+    report_progress: Callable[[RunProgress], None],
+    injector: FaultInjector | None = None,
 ) -> None:
     """Run the workload and write its history to a new file. Raises `Fault` if the accounts cannot be created.
 
     If `injector` is given, it injects faults during the load.
     """
-    rng, name = random.Random(plan.seed), secrets.token_hex(RUN_BYTES)
-    accounts = accounts_of(name, plan.day_max)
-    with Writer(path) as writer:
-        writer.begin(name, accounts, began_at=datetime.now(UTC).isoformat(timespec="seconds"), ledger=plan.ledger)
+    rng, name = random.Random(plan.seed), secrets.token_hex(RUN_NAME_BYTES)
+    accounts = build_run_accounts(name, plan.day_max)
+    with HistoryWriter(path) as writer:
+        writer.write_header(
+            name, accounts, began_at=datetime.now(UTC).isoformat(timespec="seconds"), ledger=plan.ledger
+        )
         begin_ns = await _open_accounts(servers[0], accounts, plan.ledger)
-        recorder = Recorder(servers, writer, accounts, plan.ledger)
-        callers = Callers(recorder, accounts, rng)
+        recorder = CallRecorder(servers, writer, accounts, plan.ledger)
+        callers = Scenarios(recorder, accounts, rng)
         await callers.fund()
-        subscriber = _Following(recorder, begin_ns)
-        progress_task = asyncio.create_task(_tell(recorder, callers, tell))
-        injection_task = asyncio.create_task(breaker.go_on(recorder.note)) if breaker else None
+        subscriber = _EventSubscriber(recorder, begin_ns)
+        progress_task = asyncio.create_task(_report_progress(recorder, callers, report_progress))
+        injection_task = asyncio.create_task(injector.run(recorder.note)) if injector else None
         try:
-            end_s = await _play(recorder, callers, plan, stopped)
-            if breaker is not None:
-                breaker.end()
-            await _look_last(recorder, callers, list(accounts), end_s, plan.settle_s * ENDING, subscriber)
+            end_s = await _generate_load(recorder, callers, plan, stopped)
+            if injector is not None:
+                injector.end()
+            await _settle_and_read(
+                recorder, callers, list(accounts), end_s, plan.settle_s * SETTLE_PHASE_FRACTION, subscriber
+            )
             if injection_task is not None:  # wait until every fault is undone
                 await injection_task
         finally:
@@ -97,42 +101,50 @@ async def run(
                 await asyncio.gather(injection_task, return_exceptions=True)
 
 
-async def settle(servers: Sequence[AsyncClient], path: Path, settle_s: float, tell: Callable[[Progress], None]) -> None:
+async def settle(
+    servers: Sequence[AsyncClient], path: Path, settle_s: float, report_progress: Callable[[RunProgress], None]
+) -> None:
     """Resume an unfinished run: retry the payments with unknown outcomes, and read the final state."""
-    writer, history = Writer.going_on(path)
-    facts = Facts(history)
+    writer, history = HistoryWriter.reopen(path)
+    facts = HistoryFacts(history)
     with writer:
-        if history.over_ns is None:
-            writer.over(history.ended_ns, is_cut=True)
-        recorder = Recorder(servers, writer, history.accounts, history.ledger, history.ended_ns + NS_PER_S)
+        if history.load_ended_ns is None:
+            writer.write_load_end(history.ended_ns, is_cut=True)
+        recorder = CallRecorder(servers, writer, history.accounts, history.ledger, history.ended_ns + NS_PER_S)
         for payment in facts.payments:
-            recorder.saw(result for _, answer in payment.answers for result in answer)
-        first_subscription = next((call for call in history.calls if call.do == EVENTS), None)
-        subscriber = _Following(recorder, first_subscription.time) if first_subscription else None
-        callers = Callers(recorder, history.accounts, random.Random())
-        callers.unanswered.extend((LAST, earlier.legs) for earlier in facts.payments if earlier.took_effect is None)
-        callers.holds += [leg.id for earlier in facts.payments for leg in earlier.legs if leg.kind == "RESERVE"]
-        progress_task = asyncio.create_task(_tell(recorder, callers, tell))
+            recorder.track_positions(result for _, answer in payment.responses for result in answer)
+        first_subscription = next((call for call in history.calls if call.operation == EVENTS), None)
+        subscriber = _EventSubscriber(recorder, first_subscription.time) if first_subscription else None
+        callers = Scenarios(recorder, history.accounts, random.Random())
+        callers.unanswered.extend(
+            (FINAL_READ_SCENARIO, earlier.legs) for earlier in facts.payments if earlier.took_effect is None
+        )
+        callers.reservation_ids += [
+            leg.id for earlier in facts.payments for leg in earlier.legs if leg.kind == "RESERVE"
+        ]
+        progress_task = asyncio.create_task(_report_progress(recorder, callers, report_progress))
         try:
             end_s = asyncio.get_running_loop().time() + settle_s
-            await _look_last(recorder, callers, list(history.accounts), end_s, settle_s * ENDING, subscriber)
+            await _settle_and_read(
+                recorder, callers, list(history.accounts), end_s, settle_s * SETTLE_PHASE_FRACTION, subscriber
+            )
         finally:
             progress_task.cancel()
             if subscriber is not None:
                 await subscriber.close()
 
 
-class _Following:
+class _EventSubscriber:
     """Subscribes to the run's accounts throughout the run, and reads all events a second time at the end."""
 
-    def __init__(self, recorder: Recorder, begin_ns: int) -> None:
+    def __init__(self, recorder: CallRecorder, begin_ns: int) -> None:
         self._recorder, self._begin_ns, self._over = recorder, begin_ns, asyncio.Event()
-        self._live = asyncio.create_task(recorder.events("events", begin_ns, self._over))
+        self._live = asyncio.create_task(recorder.follow_events("events", begin_ns, self._over))
 
     async def end(self) -> None:
         """Wait until both the live stream and a new stream from the start have passed every acknowledged payment."""
         self._over.set()
-        await asyncio.gather(self._live, self._recorder.events(LAST, self._begin_ns, self._over))
+        await asyncio.gather(self._live, self._recorder.follow_events(FINAL_READ_SCENARIO, self._begin_ns, self._over))
 
     async def close(self) -> None:
         """Cancel the live subscription."""
@@ -140,7 +152,7 @@ class _Following:
         await asyncio.gather(self._live, return_exceptions=True)
 
 
-async def _open_accounts(server: AsyncClient, accounts: dict[str, Account], ledger: int) -> int:
+async def _open_accounts(server: AsyncClient, accounts: dict[str, RunAccount], ledger: int) -> int:
     """Create the run's accounts, and return the earliest creation time in nanoseconds since 1970."""
     limited = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     new_accounts = [
@@ -152,11 +164,11 @@ async def _open_accounts(server: AsyncClient, accounts: dict[str, Account], ledg
         )
         for account in accounts.values()
     ]
-    results = (await server.create_accounts(new_accounts, timeout_s=PATIENT_S)).results()
+    results = (await server.create_accounts(new_accounts, timeout_s=DEFAULT_TIMEOUT_S)).results()
     return min(result.timestamp for result in results)
 
 
-async def _play(recorder: Recorder, callers: Callers, plan: Plan, stopped: asyncio.Event) -> float:
+async def _generate_load(recorder: CallRecorder, callers: Scenarios, plan: RunPlan, stopped: asyncio.Event) -> float:
     """Start scenarios at the planned rate and retry unknown outcomes, until the load ends.
 
     Returns the deadline for settling, on the event loop's clock.
@@ -165,37 +177,37 @@ async def _play(recorder: Recorder, callers: Callers, plan: Plan, stopped: async
     next_s = loop.time()
     end_s = math.inf if plan.seconds is None else next_s + plan.seconds
     async with asyncio.TaskGroup() as group:
-        retry_tasks = [group.create_task(_ask_again(callers)) for _ in range(ASKING_AGAIN)]
+        retry_tasks = [group.create_task(_retry_forever(callers)) for _ in range(RETRY_WORKERS)]
         while not stopped.is_set() and loop.time() < end_s:
             if len(running) < SCENARIOS_MAX and len(callers.unanswered) < UNANSWERED_MAX:
-                task = group.create_task(callers.next())
+                task = group.create_task(callers.run_random_scenario())
                 running.add(task)
                 task.add_done_callback(running.discard)
             next_s = max(next_s + 1 / plan.rate, loop.time())
             await asyncio.sleep(next_s - loop.time())
-        recorder.over()
+        recorder.record_load_end()
         settled_s = loop.time() + plan.settle_s
         if running:
-            await asyncio.wait(running, timeout=plan.settle_s * ENDING)
+            await asyncio.wait(running, timeout=plan.settle_s * SETTLE_PHASE_FRACTION)
         for pending in [*retry_tasks, *running]:
             pending.cancel()
     return settled_s
 
 
-async def _ask_again(callers: Callers) -> None:
+async def _retry_forever(callers: Scenarios) -> None:
     pause_s = PAUSE_S
     while True:
-        pause_s = PAUSE_S if await callers.ask_unanswered(PATIENT_S) else min(pause_s * 2, PAUSE_S_MAX)
+        pause_s = PAUSE_S if await callers.retry_unanswered(DEFAULT_TIMEOUT_S) else min(pause_s * 2, PAUSE_S_MAX)
         await asyncio.sleep(pause_s)
 
 
-async def _look_last(
-    recorder: Recorder,
-    callers: Callers,
+async def _settle_and_read(
+    recorder: CallRecorder,
+    callers: Scenarios,
     names: Sequence[str],
     end_s: float,
-    books_s: float,
-    following: _Following | None,
+    final_reads_s: float,
+    subscriber: _EventSubscriber | None,
 ) -> None:
     """Retry until every payment has an outcome, then read the final balances, statements and events.
 
@@ -203,61 +215,69 @@ async def _look_last(
     unknown.
     """
     with suppress(TimeoutError):
-        async with asyncio.timeout_at(end_s - books_s):
-            await _ask_all(recorder, callers)
+        async with asyncio.timeout_at(end_s - final_reads_s):
+            await _resolve_outstanding(recorder, callers)
     with suppress(TimeoutError):
-        async with asyncio.timeout_at(end_s - books_s / 2):
-            await _insist(lambda: recorder.balances(LAST, names, 0, PATIENT_S))
+        async with asyncio.timeout_at(end_s - final_reads_s / 2):
+            await _retry_until_answered(
+                lambda: recorder.read_balances(FINAL_READ_SCENARIO, names, 0, DEFAULT_TIMEOUT_S)
+            )
     with suppress(TimeoutError):
         async with asyncio.timeout_at(end_s):
-            events = following.end() if following is not None else asyncio.sleep(0)
+            events = subscriber.end() if subscriber is not None else asyncio.sleep(0)
             await asyncio.gather(_read_statements(recorder, names), events)
 
 
-async def _ask_all(recorder: Recorder, callers: Callers) -> None:
+async def _resolve_outstanding(recorder: CallRecorder, callers: Scenarios) -> None:
     """Retry until every payment has an outcome, then wait until every reservation has ended."""
 
     async def answered() -> bool | None:
         """Retry the unanswered payments. Return True if none is left, or None after a failure."""
         while callers.unanswered:
-            if not await callers.ask_unanswered(PATIENT_S):
+            if not await callers.retry_unanswered(DEFAULT_TIMEOUT_S):
                 return None
         return True
 
-    await asyncio.gather(*(_insist(answered) for _ in range(ASKING_AGAIN)))
-    left = list(callers.holds)
+    await asyncio.gather(*(_retry_until_answered(answered) for _ in range(RETRY_WORKERS)))
+    left = list(callers.reservation_ids)
 
     async def ended() -> bool | None:
         """Return True if no reservation is still open, and otherwise None."""
-        for first in range(0, len(left), HOLDS_A_CALL):
-            states = await recorder.holds(LAST, left[first : first + HOLDS_A_CALL], 0, PATIENT_S)
+        for first in range(0, len(left), RESERVATIONS_PER_READ):
+            states = await recorder.read_reservations(
+                FINAL_READ_SCENARIO, left[first : first + RESERVATIONS_PER_READ], 0, DEFAULT_TIMEOUT_S
+            )
             if states is None or any(state.state == "OPEN" for state in states):
                 del left[:first]
                 return None
         return True
 
-    await _insist(ended)
+    await _retry_until_answered(ended)
 
 
-async def _read_statements(recorder: Recorder, names: Sequence[str]) -> None:
-    turns = asyncio.Semaphore(STATEMENTS_AT_ONCE)
+async def _read_statements(recorder: CallRecorder, names: Sequence[str]) -> None:
+    turns = asyncio.Semaphore(CONCURRENT_STATEMENTS)
 
     async def read(name: str) -> None:
         async with turns:
-            await _insist(lambda: recorder.statement(LAST, name, 0, PATIENT_S))
+            await _retry_until_answered(
+                lambda: recorder.read_statement(FINAL_READ_SCENARIO, name, 0, DEFAULT_TIMEOUT_S)
+            )
 
     await asyncio.gather(*map(read, names))
 
 
-async def _insist(ask: Callable[[], Awaitable[object]]) -> None:
+async def _retry_until_answered(request: Callable[[], Awaitable[object]]) -> None:
     """Call `request` with exponential back-off until it returns something other than None."""
     pause_s = PAUSE_S
-    while await ask() is None:
+    while await request() is None:
         await asyncio.sleep(pause_s)
         pause_s = min(pause_s * 2, PAUSE_S_MAX)
 
 
-async def _tell(recorder: Recorder, callers: Callers, tell: Callable[[Progress], None]) -> None:
+async def _report_progress(
+    recorder: CallRecorder, callers: Scenarios, report_progress: Callable[[RunProgress], None]
+) -> None:
     while True:
-        await asyncio.sleep(TOLD_EVERY_S)
-        tell(Progress(recorder.now_ns() / NS_PER_S, callers.answered, len(callers.unanswered)))
+        await asyncio.sleep(PROGRESS_INTERVAL_S)
+        report_progress(RunProgress(recorder.now_ns() / NS_PER_S, callers.answered, len(callers.unanswered)))

@@ -9,13 +9,19 @@ import click
 
 from apps.common.cluster_file import FILE_NAME
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import age_text, fault_sentence, missing_json, missing_sentence, require_complete
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.values import time_text
+from apps.common.connection import (
+    format_age,
+    format_fault,
+    format_unreachable_group,
+    require_complete,
+    unreachable_group_json,
+)
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.values import format_timestamp
 from cli.cluster.up_state import write_atomically
 from cli.options import config_option, folder_option, with_cluster
 from engine.config import (
-    ADDED_SINCE,
+    LEDGERS_ADDED_PREFIX,
     ClusterConfig,
     ReplicaConfig,
     RouterConfig,
@@ -50,11 +56,11 @@ COLUMNS: Final = (
     "metrics",
 )
 
-OUT_OF_REACH: Final = "unreachable"
-STARTING: Final = "starting"
-STANDBY: Final = "standby"
-BEHIND_MS_MAX: Final = 10_000
-FIGURES: Final = (
+UNREACHABLE_LABEL: Final = "unreachable"
+STARTING_LABEL: Final = "starting"
+STANDBY_LABEL: Final = "standby"
+LAG_MS_MAX: Final = 10_000
+REPLICA_STATUS_FIELDS: Final = (
     "term",
     "first_log_index",
     "last_log_index",
@@ -81,67 +87,71 @@ def describe(cluster: ClusterReader, as_json: bool) -> None:
     """
     description = cluster.description
     if as_json:
-        print_json(_json(description, cluster))
+        print_json(_cluster_to_json(description, cluster))
     else:
-        _print(description, cluster)
+        _print_description(description, cluster)
     require_complete(description.unreachable)
 
 
-def _print(answer: DescribeClusterResponse, cluster: ClusterReader) -> None:
-    say(f"cluster {answer.cluster_id}, placement epoch {answer.placement_epoch}")
-    groups_with_leader = {group.group for group in answer.groups} - {group.group for group in answer.unreachable}
+def _print_description(description: DescribeClusterResponse, cluster: ClusterReader) -> None:
+    print_line(f"cluster {description.cluster_id}, placement epoch {description.placement_epoch}")
+    groups_with_leader = {group.group for group in description.groups} - {
+        group.group for group in description.unreachable
+    }
     rows = [
-        _row(group, replica, group.group in groups_with_leader) for group in answer.groups for replica in group.replicas
+        _format_replica_row(group, replica, group.group in groups_with_leader)
+        for group in description.groups
+        for replica in group.replicas
     ]
     print_table(COLUMNS, rows, numbers=COLUMNS[4:-1])
-    reported_groups = [group for group in answer.groups if _is_known(group)]
+    reported_groups = [group for group in description.groups if _has_status(group)]
     for group in reported_groups:
-        say(f"group {group.group}: {group.accounts} accounts, {group.open_reservations} open reservations")
+        print_line(f"group {group.group}: {group.accounts} accounts, {group.open_reservations} open reservations")
     if reported_groups:
-        say(
+        print_line(
             "Account counts include the engine's own, which `audit` omits. Cross-group reservations count in "
             "each group."
         )
-    for missing in answer.unreachable:
-        say(f"missing: {missing_sentence(missing)}")
-    for elsewhere in cluster.elsewhere:
-        say(f"note: {elsewhere.fault.message}")
-    for group in answer.groups:
+    for missing in description.unreachable:
+        print_line(f"missing: {format_unreachable_group(missing)}")
+    for elsewhere in cluster.unknown_groups:
+        print_line(f"note: {elsewhere.fault.message}")
+    for group in description.groups:
         for replica in group.replicas:
-            if replica.HasField("last") or (replica.HasField("fault") and _is_known(group)):
-                say(f"note: {_silence(replica)}")
-    for group in answer.groups:
-        for note in (*_standbys(group), *_warnings(group)):
-            say(f"note: {note}")
+            if replica.HasField("last") or (replica.HasField("fault") and _has_status(group)):
+                print_line(f"note: {_describe_unreachable_replica(replica)}")
+    for group in description.groups:
+        for note in (*_describe_standbys(group), *_collect_warnings(group)):
+            print_line(f"note: {note}")
     for address in (router for router, is_serving in cluster.routers.items() if not is_serving):
-        say(f"note: the router at {address} does not serve")
-    for difference in answer.differences:
-        if not difference.startswith(ADDED_SINCE):  # `up` and `settings` report these differences.
-            say(f"note: {difference}")
+        print_line(f"note: the router at {address} does not serve")
+    for difference in description.differences:
+        if not difference.startswith(LEDGERS_ADDED_PREFIX):  # `up` and `settings` report these differences.
+            print_line(f"note: {difference}")
 
 
-def _is_known(group: GroupDescription) -> bool:
+def _has_status(group: GroupDescription) -> bool:
     """Return whether any replica of the group reported its status."""
-    return any(_is_described(replica) for replica in group.replicas)
+    return any(_has_own_status(replica) for replica in group.replicas)
 
 
-def _is_described(replica: ReplicaDescription) -> bool:
+def _has_own_status(replica: ReplicaDescription) -> bool:
     """Return whether the replica reported its own status. A node knows only a few facts about its peers."""
     return bool(replica.version)
 
 
-def _role(replica: ReplicaDescription) -> str:
+def _format_role(replica: ReplicaDescription) -> str:
     if replica.HasField("standby"):
-        return STANDBY
+        return STANDBY_LABEL
     return ReplicaRole.Name(replica.role).removeprefix("REPLICA_ROLE_").lower()
 
 
-def _standbys(group: GroupDescription) -> Iterator[str]:
+def _describe_standbys(group: GroupDescription) -> Iterator[str]:
     """Yield notes on how much of the archive each standby replica has applied."""
     for replica in (candidate for candidate in group.replicas if candidate.HasField("standby")):
         progress, replica_name = replica.standby, f"replica {replica.replica} of group {group.group}"
         if progress.has_until:
-            last_applied = f"{time_text(progress.has_until)}, {progress.behind_ms / 1000:.1f} s ago"
+            last_applied = f"{format_timestamp(progress.has_until)}, {progress.behind_ms / 1000:.1f} s ago"
             yield f"{replica_name} has all that was logged until {last_applied}"
         else:
             yield f"{replica_name} has not applied any of its archive yet"
@@ -149,16 +159,16 @@ def _standbys(group: GroupDescription) -> Iterator[str]:
             yield f"{replica_name} stays there: {progress.stays}"
 
 
-def _silence(replica: ReplicaDescription) -> str:
+def _describe_unreachable_replica(replica: ReplicaDescription) -> str:
     """Describe why a replica is unreachable, and its last known status."""
     if not replica.HasField("last"):
         return str(replica.fault.message)
     last = replica.last
-    last_status = f"{_role(last)} in term {last.term}, with log index {last.applied_index} applied"
-    return f"{replica.fault.message} (heard {age_text(replica.last_heard_ms)}: {last_status})"
+    last_status = f"{_format_role(last)} in term {last.term}, with log index {last.applied_index} applied"
+    return f"{replica.fault.message} (heard {format_age(replica.last_heard_ms)}: {last_status})"
 
 
-def _warnings(group: GroupDescription) -> list[str]:
+def _collect_warnings(group: GroupDescription) -> list[str]:
     """Return warnings about a group: problems that replicas report, lag, mixed versions and voter mismatches."""
     warnings = []
     for replica in group.replicas:
@@ -171,10 +181,16 @@ def _warnings(group: GroupDescription) -> list[str]:
     version_warnings = [f"group {group.group} runs versions {' and '.join(versions)}: finish its upgrade"] * (
         len(versions) > 1
     )
-    return warnings + _left_behind(group) + version_warnings + _without_vote(group) + _vote_without_replica(group)
+    return (
+        warnings
+        + _warn_lagging_replicas(group)
+        + version_warnings
+        + _warn_non_voters(group)
+        + _warn_unconfigured_voters(group)
+    )
 
 
-def _left_behind(group: GroupDescription) -> list[str]:
+def _warn_lagging_replicas(group: GroupDescription) -> list[str]:
     """Return a warning for each reachable replica that has lagged behind a reachable leader for too long."""
     if not any(replica.role == ReplicaRole.REPLICA_ROLE_LEADER for replica in group.replicas):
         return []
@@ -182,16 +198,16 @@ def _left_behind(group: GroupDescription) -> list[str]:
         f"replica {replica.replica} of group {group.group} has been behind its leader for "
         f"{replica.stale_ms // 1000} s: if it makes no progress, check the network between their `peer` addresses"
         for replica in group.replicas
-        if replica.stale_ms > BEHIND_MS_MAX and replica.role != ReplicaRole.REPLICA_ROLE_LEADER
+        if replica.stale_ms > LAG_MS_MAX and replica.role != ReplicaRole.REPLICA_ROLE_LEADER
     ]
 
 
-def _without_vote(group: GroupDescription) -> list[str]:
+def _warn_non_voters(group: GroupDescription) -> list[str]:
     """Return a warning for each replica that the leader does not list as a voter.
 
     The suggested command names every replica, because `replicas` removes the vote of any replica that it omits.
     """
-    voters = voters_of(group)
+    voters = get_voters(group)
     non_voters = [replica.replica for replica in group.replicas if voters and replica.replica not in {"", *voters}]
     return [
         f"replica {name} of group {group.group} has no vote: it gets one by "
@@ -200,36 +216,36 @@ def _without_vote(group: GroupDescription) -> list[str]:
     ]
 
 
-def _vote_without_replica(group: GroupDescription) -> list[str]:
+def _warn_unconfigured_voters(group: GroupDescription) -> list[str]:
     """Return a warning for each voter that is missing from cluster.yml. The quorum counts such a voter as down."""
     names = [replica.replica for replica in group.replicas]
-    others = " ".join(name for name in names if name in voters_of(group))
+    others = " ".join(name for name in names if name in get_voters(group))
     return [
         f"replica {voter} of group {group.group} has a vote and is not in cluster.yml: put it back, or run "
         f"`posting-engine replicas {others} --group {group.group}`"
-        for voter in voters_of(group)
+        for voter in get_voters(group)
         if voter not in names
     ]
 
 
-def voters_of(group: GroupDescription) -> list[str]:
+def get_voters(group: GroupDescription) -> list[str]:
     """Return the group's voters according to its leader, or an empty list if the leader is unknown."""
     return next((list(replica.voters) for replica in group.replicas if replica.replica == group.leader), [])
 
 
-def _row(group: GroupDescription, replica: ReplicaDescription, led: bool) -> list[str]:
+def _format_replica_row(group: GroupDescription, replica: ReplicaDescription, has_leader: bool) -> list[str]:
     """Format a replica's table row, leaving unknown values blank. Lag is unknown if the group has no leader."""
     identity = [str(group.group), replica.replica, replica.address]
-    values = dict.fromkeys(FIGURES, "")
+    values = dict.fromkeys(REPLICA_STATUS_FIELDS, "")
     if replica.HasField("fault"):
-        role = OUT_OF_REACH
-    elif not _is_described(replica):
+        role = UNREACHABLE_LABEL
+    elif not _has_own_status(replica):
         role, values["durable_index"] = "", str(replica.durable_index or "")
     elif replica.role == ReplicaRole.REPLICA_ROLE_UNSPECIFIED:
-        role, values["applied_index"] = STARTING, str(replica.applied_index)
+        role, values["applied_index"] = STARTING_LABEL, str(replica.applied_index)
     else:
-        role, values = _role(replica), {name: str(getattr(replica, name)) for name in FIGURES}
-        values["lag_records"] = values["lag_records"] if led else ""
+        role, values = _format_role(replica), {name: str(getattr(replica, name)) for name in REPLICA_STATUS_FIELDS}
+        values["lag_records"] = values["lag_records"] if has_leader else ""
     shown_fields = ("term", "last_log_index", "commit_index", "durable_index", "applied_index", "lag_records")
     return [
         *identity,
@@ -240,66 +256,68 @@ def _row(group: GroupDescription, replica: ReplicaDescription, led: bool) -> lis
     ]
 
 
-def _json(answer: DescribeClusterResponse, cluster: ClusterReader) -> dict[str, object]:
+def _cluster_to_json(description: DescribeClusterResponse, cluster: ClusterReader) -> dict[str, object]:
     return {
-        "cluster_id": answer.cluster_id,
-        "placement_epoch": answer.placement_epoch,
-        "ledgers": [{"ledger": ledger.ledger, "code": ledger.code, "scale": ledger.scale} for ledger in answer.ledgers],
-        "groups": [_group_json(group) for group in answer.groups],
-        "differences": list(answer.differences),
-        "missing": [missing_json(unreachable) for unreachable in answer.unreachable],
+        "cluster_id": description.cluster_id,
+        "placement_epoch": description.placement_epoch,
+        "ledgers": [
+            {"ledger": ledger.ledger, "code": ledger.code, "scale": ledger.scale} for ledger in description.ledgers
+        ],
+        "groups": [_group_to_json(group) for group in description.groups],
+        "differences": list(description.differences),
+        "missing": [unreachable_group_json(unreachable) for unreachable in description.unreachable],
         "routers": [{"address": address, "serves": serves} for address, serves in cluster.routers.items()],
     }
 
 
-def _group_json(group: GroupDescription) -> dict[str, object]:
-    has_status = _is_known(group)
+def _group_to_json(group: GroupDescription) -> dict[str, object]:
+    has_status = _has_status(group)
     return {
         "group": group.group,
         "leader": group.leader,
         "slots": [[slot_range.first, slot_range.last] for slot_range in group.slots],
         "accounts": group.accounts if has_status else None,
         "open_reservations": group.open_reservations if has_status else None,
-        "replicas": [_replica_json(replica) for replica in group.replicas],
+        "replicas": [_replica_to_json(replica) for replica in group.replicas],
     }
 
 
-def _replica_json(replica: ReplicaDescription) -> dict[str, object]:
-    is_described = _is_described(replica)
+def _replica_to_json(replica: ReplicaDescription) -> dict[str, object]:
+    is_described = _has_own_status(replica)
     return {
         "replica": replica.replica,
         "address": replica.address,
         "metrics_address": replica.metrics_address,
-        "fault": fault_sentence(replica.fault) if replica.HasField("fault") else None,
-        "role": _role(replica),
-        **{name: getattr(replica, name) if is_described else None for name in FIGURES},
+        "fault": format_fault(replica.fault) if replica.HasField("fault") else None,
+        "role": _format_role(replica),
+        **{name: getattr(replica, name) if is_described else None for name in REPLICA_STATUS_FIELDS},
         "version": replica.version,
         "clock_ahead_ms": replica.clock_ahead_ms if is_described else None,
         "clock_warning": replica.clock_warning,
         "shortage": replica.shortage,
         "damage": replica.damage,
         "copying": replica.copying,
-        "standby": _standby_json(replica.standby) if replica.HasField("standby") else None,
+        "standby": _standby_to_json(replica.standby) if replica.HasField("standby") else None,
         "voters": list(replica.voters),
-        "last": _last_json(replica) if replica.HasField("last") else None,
+        "last": _last_status_to_json(replica) if replica.HasField("last") else None,
     }
 
 
-def _standby_json(place: StandbyPlace) -> dict[str, object]:
-    return {"has_until": time_text(place.has_until), "behind_ms": place.behind_ms, "stays": place.stays}
+def _standby_to_json(progress: StandbyPlace) -> dict[str, object]:
+    return {"has_until": format_timestamp(progress.has_until), "behind_ms": progress.behind_ms, "stays": progress.stays}
 
 
-def _last_json(replica: ReplicaDescription) -> dict[str, object]:
+def _last_status_to_json(replica: ReplicaDescription) -> dict[str, object]:
     last = replica.last
-    status = {"role": _role(last), "term": last.term, "applied_index": last.applied_index}
+    status = {"role": _format_role(last), "term": last.term, "applied_index": last.applied_index}
     return {"heard_ms_ago": replica.last_heard_ms, **status}
 
 
-JOB: Final = "posting-engine"
+PROMETHEUS_JOB: Final = "posting-engine"
 """The `job` label that the rules in monitoring/alerts.yml match, whatever the scrape configuration is named."""
-EVERYWHERE: Final = ("0.0.0.0", "::")
+WILDCARD_HOSTS: Final = ("0.0.0.0", "::")
 
-Target = dict[str, list[str] | dict[str, str]]
+ScrapeTarget = dict[str, list[str] | dict[str, str]]
 
 
 @click.command()
@@ -317,7 +335,7 @@ def targets(file: Path | None, folder: Path, config_path: Path | None) -> None:
     """
     path = config_path or folder / FILE_NAME
     config = load_config(path)
-    scrape_targets = list(targets_of(config))
+    scrape_targets = list(build_scrape_targets(config))
     if not scrape_targets:
         message = f"no process in {path} has a metrics address: give each one, such as metrics: 9100, and restart it"
         raise EngineStopped(ExitCode.CONFIG_INVALID, message)
@@ -332,26 +350,28 @@ def targets(file: Path | None, folder: Path, config_path: Path | None) -> None:
         ) from error
 
 
-def targets_of(config: ClusterConfig) -> Iterator[Target]:
+def build_scrape_targets(config: ClusterConfig) -> Iterator[ScrapeTarget]:
     """Yield a Prometheus target, in `file_sd_configs` format, for each process that serves metrics."""
-    common_labels = {"job": JOB, "cluster": config.cluster_id}
+    common_labels = {"job": PROMETHEUS_JOB, "cluster": config.cluster_id}
     if config.standby is not None:  # A standby has the same cluster id as its primary, and it has no leader.
         common_labels["standby"] = "yes"
     if isinstance(config.security, SecurityConfig):
         common_labels["__scheme__"] = "https"
     for group in config.groups:
         for replica in group.replicas:
-            yield from _target(replica, common_labels | {"group": str(group.group), "replica": replica.id})
+            yield from _build_process_target(
+                replica, common_labels | {"group": str(group.group), "replica": replica.id}
+            )
     for number, router in enumerate(config.routers):
-        yield from _target(router, common_labels | {"router": str(number)})
+        yield from _build_process_target(router, common_labels | {"router": str(number)})
 
 
-def _target(section: ReplicaConfig | RouterConfig, labels: dict[str, str]) -> Iterator[Target]:
+def _build_process_target(section: ReplicaConfig | RouterConfig, labels: dict[str, str]) -> Iterator[ScrapeTarget]:
     address = metrics_address(section)
     if address is None:
         return
     host, port = split_address(address)
-    if host in EVERYWHERE:  # A wildcard address cannot be scraped, so use the host of the gRPC address.
+    if host in WILDCARD_HOSTS:  # A wildcard address cannot be scraped, so use the host of the gRPC address.
         address = f"{section.grpc.rpartition(':')[0]}:{port}"
     yield {"targets": [address], "labels": labels}
 
@@ -365,38 +385,38 @@ def settings(cluster: ClusterReader, as_json: bool) -> None:
     The history shows who changed each setting, when, and from which value. Settings are stored in the replicated log.
     cluster.yml only supplies the initial values of a new cluster, so the command notes where the file now differs.
     """
-    response, differences = cluster.ask("ReadSettings", ReadSettingsRequest()), cluster.description.differences
+    response, differences = cluster.call("ReadSettings", ReadSettingsRequest()), cluster.description.differences
     if as_json:
-        print_json(_settings_json(response) | {"differences": list(differences)})
+        print_json(_settings_to_json(response) | {"differences": list(differences)})
         return
     print_table(["setting", "value"], [(setting.name, setting.value) for setting in response.settings])
-    say("")
+    print_line("")
     changes = [change for change in response.history if change.changed_by]
     for first in (change for change in response.history[:1] if not change.changed_by):
-        say(f"The first settings came from cluster.yml at {time_text(first.timestamp)}.")
+        print_line(f"The first settings came from cluster.yml at {format_timestamp(first.timestamp)}.")
     if changes:
         rows = [
-            (time_text(change.timestamp), change.name, change.before, change.after, change.changed_by)
+            (format_timestamp(change.timestamp), change.name, change.before, change.after, change.changed_by)
             for change in changes
         ]
         print_table(["changed", "setting", "from", "to", "by"], rows)
     for difference in differences:
-        say(f"note: {difference}")
+        print_line(f"note: {difference}")
 
 
-def _settings_json(found: ReadSettingsResponse) -> dict[str, object]:
+def _settings_to_json(response: ReadSettingsResponse) -> dict[str, object]:
     return {
-        "settings": {setting.name: setting.value for setting in found.settings},
+        "settings": {setting.name: setting.value for setting in response.settings},
         "history": [
             {
-                "time": time_text(change.timestamp),
+                "time": format_timestamp(change.timestamp),
                 "by": change.changed_by or None,
                 "setting": change.name,
                 "from": change.before or None,
                 "to": change.after,
                 "log_index": change.log_index,
             }
-            for change in found.history
+            for change in response.history
         ],
-        "group": found.read_at.group,
+        "group": response.read_at.group,
     }

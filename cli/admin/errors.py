@@ -5,20 +5,20 @@ from typing import Final
 
 import click
 
-from apps.common.output import json_option, member_sentences, print_json, print_table
-from engine.core.cross_group.plan import ChainFault
+from apps.common.output import json_option, print_json, print_table, read_member_docstrings
+from engine.core.cross_group.plan import PlanFault
 from engine.core.request_faults import FAULT_TEXTS
 from engine.exit_codes import ExitCode
 from engine.rpc.faults import Reason
 from postingengine.v1.outcomes import Outcome
 
-Row = dict[str, object]
+ErrorTableRow = dict[str, object]
 
-KINDS: Final = ("outcomes", "faults", "exit-codes")
+TABLE_NAMES: Final = ("outcomes", "faults", "exit-codes")
 
 
 @click.command()
-@click.argument("what", type=click.Choice(["all", *KINDS]), default="all")
+@click.argument("what", type=click.Choice(["all", *TABLE_NAMES]), default="all")
 @json_option
 def errors(what: str, as_json: bool) -> None:
     """List outcomes, faults and exit codes.
@@ -26,7 +26,11 @@ def errors(what: str, as_json: bool) -> None:
     An outcome is the permanent result of a request. A fault is not permanent: after a fault, either the outcome is
     unknown or nothing was logged.
     """
-    tables = {"outcomes": _numbered(Outcome), "faults": _faults(), "exit-codes": _numbered(ExitCode)}
+    tables = {
+        "outcomes": _build_enum_rows(Outcome),
+        "faults": _build_fault_rows(),
+        "exit-codes": _build_enum_rows(ExitCode),
+    }
     selected = {name: rows for name, rows in tables.items() if what in ("all", name)}
     if as_json:
         print_json(selected)
@@ -37,31 +41,35 @@ def errors(what: str, as_json: bool) -> None:
         print_table(columns, [[str(row[column]) for column in columns] for row in rows], numbers=["number"])
 
 
-def _numbered(members: type[IntEnum]) -> list[Row]:
-    meanings = member_sentences(members)
+def _build_enum_rows(members: type[IntEnum]) -> list[ErrorTableRow]:
+    meanings = read_member_docstrings(members)
     return [
-        {"number": int(member), "name": member.name, "meaning": meanings.get(member.name, _words(member.name))}
+        {
+            "number": int(member),
+            "name": member.name,
+            "meaning": meanings.get(member.name, _name_to_sentence(member.name)),
+        }
         for member in members
         if member.name != "UNSPECIFIED"
     ]
 
 
-def _faults() -> list[Row]:
+def _build_fault_rows() -> list[ErrorTableRow]:
     """Return a row for each reason that a fault's ErrorInfo can carry, starting with the field validation faults."""
-    field_faults: list[Row] = [
+    field_faults: list[ErrorTableRow] = [
         {"reason": fault.name, "field": field, "meaning": message} for fault, (field, message) in FAULT_TEXTS.items()
     ]
     return field_faults + [
         {"reason": name, "field": "", "meaning": meaning}
-        for members in (ChainFault, Reason)
-        for name, meaning in _meanings(members).items()
+        for members in (PlanFault, Reason)
+        for name, meaning in _get_member_meanings(members).items()
     ]
 
 
-def _meanings(members: type[Enum]) -> dict[str, str]:
-    sentences = member_sentences(members)
-    return {member.name: sentences.get(member.name, _words(member.name)) for member in members}
+def _get_member_meanings(members: type[Enum]) -> dict[str, str]:
+    sentences = read_member_docstrings(members)
+    return {member.name: sentences.get(member.name, _name_to_sentence(member.name)) for member in members}
 
 
-def _words(name: str) -> str:
+def _name_to_sentence(name: str) -> str:
     return name.replace("_", " ").capitalize() + "."

@@ -13,19 +13,26 @@ from typing import Final, NamedTuple
 import click
 import msgspec
 
-from apps.common.cluster_file import FILE_NAME, REPLICA_NAMES, config_of, free_ports, group_lines, loopback
-from apps.common.cluster_reader import ClusterReader, cluster_reader, reader_of
+from apps.common.cluster_file import (
+    FILE_NAME,
+    REPLICA_NAMES,
+    find_free_ports,
+    format_group_section,
+    load_folder_config,
+    loopback_address,
+)
+from apps.common.cluster_reader import ClusterReader, build_cluster_reader, cluster_reader
 from apps.common.connection import Server, require_complete
-from apps.common.event_stream import client_of, events_until_now, explained
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.target import Target
-from apps.common.values import NS_PER_S, id_text, time_text
-from cli.admin.ledgers import unfinished
-from cli.cluster.kernels import compile_in_sight
+from apps.common.event_stream import build_event_client, events_until_now, translate_stream_faults
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.target import ClusterTarget
+from apps.common.values import NS_PER_S, format_timestamp, id_text
+from cli.admin.ledgers import build_incomplete_error
+from cli.cluster.kernels import compile_with_progress
 from cli.cluster.up_state import write_atomically
 from cli.options import TIME, server_options, with_cluster, with_server
 from cli.security.certs import certify_new_groups
-from engine.config import ClusterConfig, folder_of, group_config, load_config, parse_config, split_address
+from engine.config import ClusterConfig, group_config, load_config, parse_config, resolve_config_folder, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AccountFlag, Client, EventKind, Unavailable
 from postingengine.following import Wanted
@@ -44,7 +51,7 @@ that group.
 """
 
 
-class Crossing(NamedTuple):
+class AccountCrossingStats(NamedTuple):
     """Counts of one account's transfers that cross groups. The field names are keys of the JSON output."""
 
     account: bytes
@@ -61,34 +68,36 @@ class Crossing(NamedTuple):
         return self.partners > PARTNERS_MAX
 
 
-class Counted(NamedTuple):
+class CrossingSummary(NamedTuple):
     """Totals for a sample of transfers, with the accounts that cause the most cross-group traffic."""
 
     transfers: int
     crossing: int
-    accounts: list[Crossing]
+    accounts: list[AccountCrossingStats]
     """The accounts with the most cross-group transfers, in descending order."""
 
 
-def count(pairs: Iterable[tuple[bytes, bytes]], group_of: Callable[[bytes], int], most: int) -> Counted:
+def count_crossings(
+    pairs: Iterable[tuple[bytes, bytes]], group_of: Callable[[bytes], int], accounts_max: int
+) -> CrossingSummary:
     """Count the cross-group transfers among (debit, credit) pairs, and rank up to `accounts_max` accounts by them."""
     pair_counts = Counter(pairs)
     cross_group_counts = {
         pair: transfer_count for pair, transfer_count in pair_counts.items() if group_of(pair[0]) != group_of(pair[1])
     }
-    ranking, unattributed, totals = list[Crossing](), dict(cross_group_counts), _by_account(pair_counts)
-    while unattributed and len(ranking) < most:
-        crossings = _by_account(unattributed)
+    ranking, unattributed, totals = list[AccountCrossingStats](), dict(cross_group_counts), _sum_by_account(pair_counts)
+    while unattributed and len(ranking) < accounts_max:
+        crossings = _sum_by_account(unattributed)
         account, crossing = max(crossings.items(), key=lambda entry: (entry[1], totals[entry[0]], entry[0]))
         account_pairs = [pair for pair in unattributed if account in pair]
         partners = {member for pair in account_pairs for member in pair} - {account}
-        ranking.append(Crossing(account, totals[account], crossing, len(partners)))
+        ranking.append(AccountCrossingStats(account, totals[account], crossing, len(partners)))
         for pair in account_pairs:
             del unattributed[pair]
-    return Counted(pair_counts.total(), sum(cross_group_counts.values()), ranking)
+    return CrossingSummary(pair_counts.total(), sum(cross_group_counts.values()), ranking)
 
 
-def _by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
+def _sum_by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
     counts = Counter[bytes]()
     for pair, transfer_count in pairs.items():
         for account in set(pair):
@@ -98,11 +107,11 @@ def _by_account(pairs: Mapping[tuple[bytes, bytes], int]) -> Counter[bytes]:
 
 # Adding a group to cluster.yml. The new section follows the last group, and the rest of the file is unchanged.
 
-PORTS_A_REPLICA: Final = 4
-_PORT: Final = re.compile(r":[ \t]*(\d+)")
-_GROUPS: Final = re.compile(r"^groups:[ \t]*(#.*)?$", re.MULTILINE)
+PORTS_PER_REPLICA: Final = 4
+_PORT_PATTERN: Final = re.compile(r":[ \t]*(\d+)")
+_GROUPS_KEY: Final = re.compile(r"^groups:[ \t]*(#.*)?$", re.MULTILINE)
 _NEXT_KEY: Final = re.compile(r"^[^\s#-]", re.MULTILINE)
-_BETWEEN: Final = re.compile(r"(\n[ \t]*(#.*)?)*\n?$")
+_TRAILING_COMMENTS: Final = re.compile(r"(\n[ \t]*(#.*)?)*\n?$")
 """Matches the blank lines and comments before the next key, which belong to that key."""
 
 
@@ -121,35 +130,35 @@ def write_group(path: Path, group: int, replicas: int, splits: int | None = None
     """
     config, text = load_config(path), path.read_text()
     # A configured port is reserved even if no process listens on it now.
-    used_ports = {int(number) for number in _PORT.findall(text)}
+    used_ports = {int(number) for number in _PORT_PATTERN.findall(text)}
     last_port = split_address(config.groups[-1].replicas[-1].grpc)[1]
     while last_port + 1 in used_ports:
         last_port += 1
-    addresses = map(loopback, free_ports(PORTS_A_REPLICA * replicas, used_ports, after=last_port))
-    section = group_lines(group, replicas, addresses, splits)
-    new_text = _inserted(text, section)
-    if new_text is None or not _is_added(config, new_text, path):
+    addresses = map(loopback_address, find_free_ports(PORTS_PER_REPLICA * replicas, used_ports, after=last_port))
+    section = format_group_section(group, replicas, addresses, splits)
+    new_text = _insert_group_section(text, section)
+    if new_text is None or not _adds_one_group(config, new_text, path):
         message = f"{path} does not have the layout that `posting-engine init` writes: add this to its groups yourself"
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}:\n{section}")
     write_atomically(path, new_text)
 
 
-def _inserted(text: str, section: str) -> str | None:
+def _insert_group_section(text: str, section: str) -> str | None:
     """Return the file's text with `section` inserted after the last group, or None if it has no `groups:` block."""
-    groups_key = _GROUPS.search(text)
+    groups_key = _GROUPS_KEY.search(text)
     if groups_key is None:
         return None
     next_key = _NEXT_KEY.search(text, groups_key.end())
     end = len(text) if next_key is None else next_key.start()
-    gap = _BETWEEN.search(text, groups_key.end(), end)
+    gap = _TRAILING_COMMENTS.search(text, groups_key.end(), end)
     end = end if gap is None else gap.start()
     return f"{text[:end]}\n{section}{text[end:] or chr(10)}"
 
 
-def _is_added(before: ClusterConfig, text: str, path: Path) -> bool:
+def _adds_one_group(before: ClusterConfig, text: str, path: Path) -> bool:
     """Return whether `text` parses to the configuration `before` plus exactly one group."""
     try:
-        after = parse_config(text.encode(), folder=folder_of(path), name=str(path))
+        after = parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path))
     except EngineStopped:
         return False
     return msgspec.structs.replace(after, groups=after.groups[:-1]) == before
@@ -158,7 +167,7 @@ def _is_added(before: ClusterConfig, text: str, path: Path) -> bool:
 HOUR_NS: Final = 3600 * NS_PER_S
 ACCOUNTS_MAX: Final = 10
 IDS_MAX: Final = 8190
-NUMBERS: Final = ("transfers", "crossing", "with accounts")
+NUMERIC_COLUMNS: Final = ("transfers", "crossing", "with accounts")
 
 
 @click.group()
@@ -169,29 +178,32 @@ def groups() -> None:
 @groups.command("list")
 @json_option
 @with_cluster
-def listed(cluster: ClusterReader, as_json: bool) -> None:
+def list_groups(cluster: ClusterReader, as_json: bool) -> None:
     """Show each group's number of accounts and slots.
 
     A slot is a share of the account id space, so the slots show which share of all accounts a group owns.
     """
-    descriptions, unavailable = cluster.description.groups, {group.group for group in cluster.lacking}
+    descriptions, unavailable = cluster.description.groups, {group.group for group in cluster.undescribed_groups}
     counts = [None if group.group in unavailable else group.accounts for group in descriptions]
     if as_json:
         with_counts = zip(descriptions, counts, strict=True)
         print_json(
-            [{"group": group.group, "accounts": accounts, "slots": _slots(group)} for group, accounts in with_counts]
+            [
+                {"group": group.group, "accounts": accounts, "slots": _count_slots(group)}
+                for group, accounts in with_counts
+            ]
         )
     else:
         rows = [
-            (str(group.group), "" if accounts is None else str(accounts), str(_slots(group)))
+            (str(group.group), "" if accounts is None else str(accounts), str(_count_slots(group)))
             for group, accounts in zip(descriptions, counts, strict=True)
         ]
         print_table(["group", "accounts", "slots"], rows, numbers=["group", "accounts", "slots"])
         for group in descriptions:
             for replica in group.replicas:
                 if replica.copying:
-                    say(f"replica {replica.replica} of group {group.group} {replica.copying}")
-    require_complete(cluster.lacking)
+                    print_line(f"replica {replica.replica} of group {group.group} {replica.copying}")
+    require_complete(cluster.undescribed_groups)
 
 
 @groups.command()
@@ -206,7 +218,7 @@ def listed(cluster: ClusterReader, as_json: bool) -> None:
     help="Source group to take accounts from. Defaults to the group with the most accounts.",
 )
 @server_options
-def add(target: Target, replicas: int | None, split: int | None) -> None:
+def add(target: ClusterTarget, replicas: int | None, split: int | None) -> None:
     """Add a shard group to the running cluster.
 
     The new group takes over half of the source group's accounts while both keep serving.
@@ -216,15 +228,15 @@ def add(target: Target, replicas: int | None, split: int | None) -> None:
     file, send each the signal SIGUSR1, and start the new group's nodes. The group takes over its accounts after every
     process knows about it.
     """
-    config = config_of(target.folder)
+    config = load_folder_config(target.folder)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
-        source = _source(config, cluster, split)
+        source = _choose_source_group(config, cluster, split)
     replicas = replicas or len(group_config(config, source).replicas)
     group = add_group(target.folder / FILE_NAME, source, replicas)
-    say(f"group {group} is in {target.folder / FILE_NAME}, and will take over half of group {source}'s accounts")
+    print_line(f"group {group} is in {target.folder / FILE_NAME}, and will take over half of group {source}'s accounts")
     certify_new_groups(config, target.folder)
-    say(f"now run `posting-engine up --reload --folder {target.folder}`")
-    say(f"`posting-engine groups list --folder {target.folder}` shows when it has them")
+    print_line(f"now run `posting-engine up --reload --folder {target.folder}`")
+    print_line(f"`posting-engine groups list --folder {target.folder}` shows when it has them")
 
 
 @groups.command()
@@ -248,24 +260,26 @@ def advise(server: Server, begin: int | None, most: int, as_json: bool) -> None:
     """
     begin = time.time_ns() - HOUR_NS if begin is None else begin
     kinds, unreachable_groups = [EventKind.POST, EventKind.RESERVE], list[UnreachableGroup]()
-    cluster = reader_of(server).wait_for_late()
-    with explained(server), client_of(server) as client:
+    cluster = build_cluster_reader(server).wait_for_slow_groups()
+    with translate_stream_faults(server), build_event_client(server) as client:
         with closing(events_until_now(client, cluster, begin, Wanted(kinds=kinds), unreachable_groups)) as events:
             pairs = [(bytes(event.debit), bytes(event.credit)) for event in islice(events, most)]
-        summary = _count(client, pairs, _places(server))
+        summary = _count_unsplit_crossings(client, pairs, _build_group_lookup(server))
     if as_json:
-        print_json({**summary._asdict(), "accounts": [_crossing_json(stats) for stats in summary.accounts]})
+        print_json({**summary._asdict(), "accounts": [_crossing_to_json(stats) for stats in summary.accounts]})
     else:
-        rows = [(id_text(stats.account), *map(str, stats[1:]), _advice(stats)) for stats in summary.accounts]
-        print_table(["account", "transfers", "crossing", "with accounts", "advice"], rows, numbers=NUMBERS)
-        say(
-            f"of {summary.transfers} transfers since {time_text(begin)}, {summary.crossing} were between accounts"
-            " that live in different groups now"
+        rows = [(id_text(stats.account), *map(str, stats[1:]), _format_advice(stats)) for stats in summary.accounts]
+        print_table(["account", "transfers", "crossing", "with accounts", "advice"], rows, numbers=NUMERIC_COLUMNS)
+        print_line(
+            f"of {summary.transfers} transfers since {format_timestamp(begin)}, {summary.crossing} "
+            "were between accounts that live in different groups now"
         )
     require_complete(unreachable_groups)
 
 
-def _count(client: Client, pairs: list[tuple[bytes, bytes]], group_of: Callable[[bytes], int]) -> Counted:
+def _count_unsplit_crossings(
+    client: Client, pairs: list[tuple[bytes, bytes]], group_of: Callable[[bytes], int]
+) -> CrossingSummary:
     """Count cross-group transfers, ignoring those of split accounts because they stay within one group."""
     busiest = Counter(account for pair in pairs if group_of(pair[0]) != group_of(pair[1]) for account in pair)
     account_ids = [account for account, _ in busiest.most_common(IDS_MAX)]
@@ -274,40 +288,45 @@ def _count(client: Client, pairs: list[tuple[bytes, bytes]], group_of: Callable[
     except Unavailable as fault:
         raise EngineStopped(ExitCode.UNREACHABLE, f"which accounts are split is not known: {fault}") from fault
     split_ids = {bytes(state.id) for state in states if state is not None and AccountFlag.BUCKET in state.flags}
-    summary = count([pair for pair in pairs if split_ids.isdisjoint(pair)], group_of, ACCOUNTS_MAX)
+    summary = count_crossings([pair for pair in pairs if split_ids.isdisjoint(pair)], group_of, ACCOUNTS_MAX)
     return summary._replace(transfers=len(pairs))
 
 
-def _places(server: Server) -> Callable[[bytes], int]:
+def _build_group_lookup(server: Server) -> Callable[[bytes], int]:
     """Return a function that maps an account id to the group that owns it."""
-    compile_in_sight()
-    from engine.core.placement import slot_of
+    compile_with_progress()
+    from engine.core.placement import compute_account_slot
 
     settings = {
-        setting.name: setting.value for setting in server.ask(server.admin.ReadSettings, ReadSettingsRequest()).settings
+        setting.name: setting.value
+        for setting in server.call(server.admin.ReadSettings, ReadSettingsRequest()).settings
     }
     seed, placement_hash = int(settings["hash_seed"]), int(settings["placement_hash"])
-    cluster = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+    cluster = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
     slot_ranges = [
         (description.group, slot_range) for description in cluster.groups for slot_range in description.slots
     ]
     owners = {slot: group for group, slot_range in slot_ranges for slot in range(slot_range.first, slot_range.last + 1)}
-    return cache(lambda account: owners.get(slot_of(account, seed, placement_hash), -1))
+    return cache(lambda account: owners.get(compute_account_slot(account, seed, placement_hash), -1))
 
 
-def _advice(one: Crossing) -> str:
-    return "split it" if one.is_split_better else "make new accounts near it"
+def _format_advice(stats: AccountCrossingStats) -> str:
+    return "split it" if stats.is_split_better else "make new accounts near it"
 
 
-def _crossing_json(one: Crossing) -> dict[str, object]:
-    return {**one._asdict(), "account": id_text(one.account), "advice": "split" if one.is_split_better else "near"}
+def _crossing_to_json(stats: AccountCrossingStats) -> dict[str, object]:
+    return {
+        **stats._asdict(),
+        "account": id_text(stats.account),
+        "advice": "split" if stats.is_split_better else "near",
+    }
 
 
-def _source(config: ClusterConfig, cluster: ClusterReader, wanted: int | None) -> int:
+def _choose_source_group(config: ClusterConfig, cluster: ClusterReader, requested_group: int | None) -> int:
     """Return the source group for resharding. Raises `EngineStopped` if no group can be added now."""
     described = {group.group: group for group in cluster.description.groups}
-    if cluster.lacking:
-        raise unfinished("no group is added", cluster.lacking)
+    if cluster.undescribed_groups:
+        raise build_incomplete_error("no group is added", cluster.undescribed_groups)
     if cluster.description.cluster_id != config.cluster_id:
         raise EngineStopped(
             ExitCode.CLUSTER_MISMATCH, "the server belongs to another cluster than the folder's cluster.yml"
@@ -325,11 +344,13 @@ def _source(config: ClusterConfig, cluster: ClusterReader, wanted: int | None) -
     if empty_groups:
         message = f"group {empty_groups[0]} of cluster.yml has no accounts yet: wait until `groups list` shows some"
         raise EngineStopped(ExitCode.REFUSED, message)
-    if wanted is not None and wanted not in described:
+    if requested_group is not None and requested_group not in described:
         group_list = ", ".join(map(str, described))
-        raise EngineStopped(ExitCode.USAGE, f"the cluster has no group {wanted}; it has {group_list}")
-    return max(described.values(), key=lambda group: group.accounts).group if wanted is None else wanted
+        raise EngineStopped(ExitCode.USAGE, f"the cluster has no group {requested_group}; it has {group_list}")
+    return (
+        max(described.values(), key=lambda group: group.accounts).group if requested_group is None else requested_group
+    )
 
 
-def _slots(group: GroupDescription) -> int:
+def _count_slots(group: GroupDescription) -> int:
     return sum(slot_range.last - slot_range.first + 1 for slot_range in group.slots)

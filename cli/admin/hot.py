@@ -5,10 +5,16 @@ from typing import Final
 import click
 
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import Server, fault_sentence, missing_json, missing_sentence, require_complete
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.values import NS_PER_S, amount_text, id_text
-from cli.ledger.accounts import ledger_of
+from apps.common.connection import (
+    Server,
+    format_fault,
+    format_unreachable_group,
+    require_complete,
+    unreachable_group_json,
+)
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.values import NS_PER_S, format_amount, id_text
+from cli.ledger.accounts import fetch_account_ledger
 from cli.options import ID, with_cluster, with_server
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import (
@@ -42,23 +48,25 @@ def hot(cluster: ClusterReader, limit: int, as_json: bool) -> None:
 
     Exits with INCOMPLETE if a group does not respond.
     """
-    groups = cluster.heat(limit)
+    groups = cluster.read_hot_accounts(limit)
     if as_json:
-        print_json([*map(_json, groups), *map(_missing_json, cluster.missing)])
+        print_json([*map(_group_to_json, groups), *map(_unreachable_group_to_json, cluster.missing)])
     else:
         print_table(
-            COLUMNS, [_row(group, account) for group in groups for account in group.accounts], numbers=COLUMNS[2:-1]
+            COLUMNS,
+            [_format_hot_account_row(group, account) for group in groups for account in group.accounts],
+            numbers=COLUMNS[2:-1],
         )
         for group in groups:
-            say(_summary(group))
+            print_line(_format_group_summary(group))
         for unreachable in cluster.missing:
-            say(f"missing: {missing_sentence(unreachable)}")
+            print_line(f"missing: {format_unreachable_group(unreachable)}")
     require_complete(cluster.missing)
 
 
-def _summary(group: GroupHeat) -> str:
+def _format_group_summary(group: GroupHeat) -> str:
     if group.HasField("fault"):
-        return f"group {group.group}: {fault_sentence(group.fault)}"
+        return f"group {group.group}: {format_fault(group.fault)}"
     seconds = group.window_ns / NS_PER_S
     crossing = 100 * group.crossing // group.transfers if group.transfers else 0
     return (
@@ -67,39 +75,39 @@ def _summary(group: GroupHeat) -> str:
     )
 
 
-def _row(group: GroupHeat, one: HotAccount) -> list[str]:
-    numbers = (one.share_percent, one.transfers_per_s, one.debits, one.credits, one.crossing)
-    return [str(group.group), id_text(one.account), *map(str, numbers), one.reason]
+def _format_hot_account_row(group: GroupHeat, account: HotAccount) -> list[str]:
+    numbers = (account.share_percent, account.transfers_per_s, account.debits, account.credits, account.crossing)
+    return [str(group.group), id_text(account.account), *map(str, numbers), account.reason]
 
 
-def _json(group: GroupHeat) -> dict[str, object]:
+def _group_to_json(group: GroupHeat) -> dict[str, object]:
     return {
         "group": group.group,
         "replica": group.replica,
-        "fault": fault_sentence(group.fault) if group.HasField("fault") else None,
+        "fault": format_fault(group.fault) if group.HasField("fault") else None,
         "window_ns": group.window_ns,
         "transfers": group.transfers,
         "crossing": group.crossing,
-        "accounts": [_account_json(account) for account in group.accounts],
+        "accounts": [_hot_account_to_json(account) for account in group.accounts],
     }
 
 
-def _missing_json(one: UnreachableGroup) -> dict[str, object]:
+def _unreachable_group_to_json(unreachable: UnreachableGroup) -> dict[str, object]:
     """Build the JSON entry of an unreachable group. It has the same keys as other groups, with empty values."""
-    return {**dict.fromkeys(_json(GroupHeat())), **missing_json(one), "accounts": []}
+    return {**dict.fromkeys(_group_to_json(GroupHeat())), **unreachable_group_json(unreachable), "accounts": []}
 
 
-def _account_json(one: HotAccount) -> dict[str, object]:
+def _hot_account_to_json(account: HotAccount) -> dict[str, object]:
     return {
-        "account": id_text(one.account),
-        "debits": one.debits,
-        "credits": one.credits,
-        "crossing": one.crossing,
-        "missed_max": one.missed_max,
-        "share_percent": one.share_percent,
-        "transfers_per_s": one.transfers_per_s,
-        "split_advised": one.split_advised,
-        "reason": one.reason,
+        "account": id_text(account.account),
+        "debits": account.debits,
+        "credits": account.credits,
+        "crossing": account.crossing,
+        "missed_max": account.missed_max,
+        "share_percent": account.share_percent,
+        "transfers_per_s": account.transfers_per_s,
+        "split_advised": account.split_advised,
+        "reason": account.reason,
     }
 
 
@@ -119,10 +127,10 @@ def split(server: Server, account: bytes, buckets: int | None, as_json: bool) ->
     undone, but `merge` moves the money back to the account's home group.
     """
     if buckets is None:
-        description = server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+        description = server.call(server.admin.DescribeCluster, DescribeClusterRequest())
         # A group that is still being added has no slots.
         buckets = sum(bool(group.slots) for group in description.groups)
-    response = server.ask(server.admin.SplitAccount, SplitAccountRequest(account=account, buckets=buckets))
+    response = server.call(server.admin.SplitAccount, SplitAccountRequest(account=account, buckets=buckets))
     if as_json:
         print_json(
             {
@@ -147,11 +155,11 @@ def merge(server: Server, account: bytes, as_json: bool) -> None:
     Waits, up to --deadline, for reservations on the other buckets to end. The account stays split, so later credits
     remain in the buckets that receive them.
     """
-    response = server.ask(server.admin.MergeAccount, MergeAccountRequest(account=account))
+    response = server.call(server.admin.MergeAccount, MergeAccountRequest(account=account))
     moved = unsigned(response.moved)
     if as_json:
         print_json({"account": id_text(account), "home": response.home, "moved": moved, "moves": response.moves})
         return
-    ledger = ledger_of(server, account)
-    text = f"{amount_text(moved, server.scale(ledger))} {server.code(ledger)}"
+    ledger = fetch_account_ledger(server, account)
+    text = f"{format_amount(moved, server.scale(ledger))} {server.code(ledger)}"
     click.echo(f"{id_text(account)}: {text} were moved to its home, group {response.home}, in {response.moves} moves")

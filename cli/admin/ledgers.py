@@ -11,14 +11,14 @@ from click.core import ParameterSource
 
 from apps.common.cluster_file import parse_ledgers
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import Server, missing_json, missing_sentence
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.target import Target
+from apps.common.connection import Server, format_unreachable_group, unreachable_group_json
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.target import ClusterTarget
 from cli.options import NEW_LEDGER, server_options, with_cluster
-from engine.config import ledger_entry
+from engine.config import format_ledger_entry
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import Reason, fault_of
+from engine.rpc.faults import Reason, fault_from_status
 from engine.settings.ledgers import CHANGED_BY_BYTES_MAX
 from postingengine.v1.admin_service_pb2 import (
     AddLedgerRequest,
@@ -30,7 +30,7 @@ from postingengine.v1.admin_service_pb2 import (
 from postingengine.v1.types_pb2 import Ledger as LedgerMessage
 
 
-def operator() -> str:
+def get_operator_name() -> str:
     """Return `user@host` for the current process, to record in the settings history."""
     try:
         user = getpass.getuser()
@@ -39,35 +39,37 @@ def operator() -> str:
     return f"{user}@{socket.gethostname()}".encode()[:CHANGED_BY_BYTES_MAX].decode(errors="ignore")
 
 
-def add_request(ledger: Ledger, by: str | None = None) -> AddLedgerRequest:
+def build_add_ledger_request(ledger: Ledger, requested_by: str | None = None) -> AddLedgerRequest:
     """Build the request that adds a ledger. Ledger number 0 selects the next free number."""
-    changed_by = operator() if by is None else by
+    changed_by = get_operator_name() if requested_by is None else requested_by
     return AddLedgerRequest(code=ledger.code, scale=ledger.scale, ledger=ledger.ledger, changed_by=changed_by)
 
 
-def require_in_use(answer: AddLedgerResponse) -> None:
+def require_in_use(response: AddLedgerResponse) -> None:
     """Raise `EngineStopped` if any group has not yet stored the new ledger."""
-    if not answer.in_use:
-        raise unfinished(f"{answer.ledger.code} is not in use yet", answer.unreachable)
+    if not response.in_use:
+        raise build_incomplete_error(f"{response.ledger.code} is not in use yet", response.unreachable)
 
 
-def unfinished(words: str, missing: Sequence[UnreachableGroup], then: str = "repeat this command") -> EngineStopped:
+def build_incomplete_error(
+    problem: str, missing: Sequence[UnreachableGroup], next_step: str = "repeat this command"
+) -> EngineStopped:
     """Build the error for a change that did not reach every group. It names those groups and the next step.
 
     A standby refuses all changes, so its own message is returned instead.
     """
-    faults = [fault_of(group.fault) for group in missing]
+    faults = [fault_from_status(group.fault) for group in missing]
     if standby_faults := [fault for fault in faults if fault is not None and fault.reason == Reason.STANDBY]:
         return EngineStopped(ExitCode.REFUSED, standby_faults[0].message)
-    details = "; ".join(map(missing_sentence, missing))
-    return EngineStopped(ExitCode.INCOMPLETE, f"{words}: {details}; then {then}, which finishes the work")
+    details = "; ".join(map(format_unreachable_group, missing))
+    return EngineStopped(ExitCode.INCOMPLETE, f"{problem}: {details}; then {next_step}, which finishes the work")
 
 
-NUMBER_MAX: Final = (1 << 32) - 1
+LEDGER_NUMBER_MAX: Final = (1 << 32) - 1
 
 by_option = click.option(
     "--by",
-    default=operator,
+    default=get_operator_name,
     show_default="your user and host",
     help="Name to record as the author of this change, as shown by `posting-engine settings`.",
 )
@@ -77,14 +79,14 @@ by_option = click.option(
 @json_option
 @server_options
 @click.pass_context
-def ledgers(ctx: click.Context, target: Target, as_json: bool) -> None:
+def ledgers(ctx: click.Context, target: ClusterTarget, as_json: bool) -> None:
     """List, add and rename ledgers.
 
     Without a subcommand, lists each ledger's number, code and scale.
     """
     if ctx.invoked_subcommand is None:
         with target.connect() as connection:
-            _list(connection, as_json)
+            _print_ledgers(connection, as_json)
         return
     for name in ctx.params:
         if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE:
@@ -92,7 +94,7 @@ def ledgers(ctx: click.Context, target: Target, as_json: bool) -> None:
             raise click.UsageError(f"write {option} after {ctx.invoked_subcommand!r}, not before it")
 
 
-def _list(server: Server, as_json: bool) -> None:
+def _print_ledgers(server: Server, as_json: bool) -> None:
     all_ledgers = sorted(server.ledgers.values())
     if as_json:
         print_json([{"ledger": ledger.number, "code": ledger.code, "scale": ledger.scale} for ledger in all_ledgers])
@@ -104,7 +106,9 @@ def _list(server: Server, as_json: bool) -> None:
 @ledgers.command()
 @click.argument("ledger", type=NEW_LEDGER, nargs=-1, required=True)
 @click.option(
-    "--number", type=click.IntRange(1, NUMBER_MAX), help="Number of the new ledger. Defaults to the next free number."
+    "--number",
+    type=click.IntRange(1, LEDGER_NUMBER_MAX),
+    help="Number of the new ledger. Defaults to the next free number.",
 )
 @by_option
 @json_option
@@ -122,14 +126,19 @@ def add(cluster: ClusterReader, ledger: tuple[str, ...], number: int | None, by:
         raise click.UsageError("--number is for one ledger")
     added = []
     for new_ledger in new_ledgers:
-        response = cluster.ask("AddLedger", add_request(msgspec.structs.replace(new_ledger, ledger=number or 0), by))
-        added.append(_json(response) | {"in_use": response.in_use})
+        response = cluster.call(
+            "AddLedger", build_add_ledger_request(msgspec.structs.replace(new_ledger, ledger=number or 0), by)
+        )
+        added.append(_response_to_json(response) | {"in_use": response.in_use})
         if as_json and (len(added) == len(new_ledgers) or not response.in_use):
             print_json(added)
         require_in_use(response)
         if not as_json:
-            say(_sentence(response.ledger))
-            say(f"for cluster.yml: {ledger_entry(Ledger(response.ledger.ledger, new_ledger.code, new_ledger.scale))}")
+            print_line(_describe_ledger(response.ledger))
+            print_line(
+                "for cluster.yml: "
+                f"{format_ledger_entry(Ledger(response.ledger.ledger, new_ledger.code, new_ledger.scale))}"
+            )
 
 
 @ledgers.command()
@@ -151,23 +160,25 @@ def rename(cluster: ClusterReader, ledger: str, code: str, by: str, as_json: boo
     if number is None:
         codes = ", ".join(candidate.code for candidate in all_ledgers)
         raise EngineStopped(ExitCode.USAGE, f"the cluster has no ledger {ledger}; it has {codes}")
-    response = cluster.ask("RenameLedger", RenameLedgerRequest(ledger=number, code=code, changed_by=by))
+    response = cluster.call("RenameLedger", RenameLedgerRequest(ledger=number, code=code, changed_by=by))
     if as_json:
-        print_json(_json(response))
+        print_json(_response_to_json(response))
     if response.unreachable:
-        raise unfinished(f"some groups may still have ledger {number} under its old code", response.unreachable)
+        raise build_incomplete_error(
+            f"some groups may still have ledger {number} under its old code", response.unreachable
+        )
     if not as_json:
-        say(_sentence(response.ledger))
+        print_line(_describe_ledger(response.ledger))
 
 
-def _sentence(one: LedgerMessage) -> str:
-    return f"ledger {one.ledger} is {one.code} with {one.scale} decimal places, in every group"
+def _describe_ledger(ledger: LedgerMessage) -> str:
+    return f"ledger {ledger.ledger} is {ledger.code} with {ledger.scale} decimal places, in every group"
 
 
-def _json(answer: AddLedgerResponse | RenameLedgerResponse) -> dict[str, object]:
+def _response_to_json(response: AddLedgerResponse | RenameLedgerResponse) -> dict[str, object]:
     return {
-        "ledger": answer.ledger.ledger,
-        "code": answer.ledger.code,
-        "scale": answer.ledger.scale,
-        "missing": [missing_json(unreachable) for unreachable in answer.unreachable],
+        "ledger": response.ledger.ledger,
+        "code": response.ledger.code,
+        "scale": response.ledger.scale,
+        "missing": [unreachable_group_json(unreachable) for unreachable in response.unreachable],
     }

@@ -12,16 +12,16 @@ import click
 from click.core import ParameterSource
 
 from apps.common.cluster_file import FILE_NAME
-from apps.common.cluster_reader import without_majority
-from apps.common.connection import Server, missing_sentence
-from apps.common.credentials import own_credentials
-from apps.common.output import say
+from apps.common.cluster_reader import groups_without_majority
+from apps.common.connection import Server, format_unreachable_group
+from apps.common.credentials import load_operator_credentials
+from apps.common.output import print_line
 from cli.cluster.up import LOGS_FOLDER
-from cli.cluster.up_state import supervisor_of
+from cli.cluster.up_state import find_supervisor_pid
 from cli.options import folder_option, process_config_option, with_server
 from engine.config import ClusterConfig, group_config, load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import as_text
+from engine.formatting import escape_for_terminal
 from engine.rpc.sockets import open_blocking_channel
 from engine.storage.files import folder_contents
 from postingengine.v1.admin_service_pb2 import (
@@ -32,10 +32,10 @@ from postingengine.v1.admin_service_pb2 import (
     TransferLeadershipRequest,
 )
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
-from router.replicas import electors, own_words
+from router.replicas import assess_voters, collect_self_reports
 
-PAUSE_S: Final = 0.1
-SAY_EVERY_S: Final = 1.0
+POLL_INTERVAL_S: Final = 0.1
+PROGRESS_INTERVAL_S: Final = 1.0
 
 
 @click.command()
@@ -59,45 +59,45 @@ def replicas(server: Server, replicas: tuple[str, ...], group: int) -> None:
     _require_majority(server, group)
     request = ChangeReplicasRequest(group=group, replicas=replicas)
     voters: tuple[str, ...] = ()
-    waiter = Waiting(group, server.deadline_s)
+    waiter = ProgressWaiter(group, server.deadline_s)
     while True:
-        change = server.ask(server.admin.ChangeReplicas, request)
+        change = server.call(server.admin.ChangeReplicas, request)
         if tuple(change.replicas) != voters:
-            voters, waiter.moved_s = tuple(change.replicas), time.monotonic()
+            voters, waiter.last_progress_s = tuple(change.replicas), time.monotonic()
             if change.waits_for and set(voters) != set(replicas):
-                say(f"group {group} is decided by {', '.join(voters)}")
+                print_line(f"group {group} is decided by {', '.join(voters)}")
         if not change.waits_for:
-            say(f"group {group} is decided by {', '.join(voters)}")
+            print_line(f"group {group} is decided by {', '.join(voters)}")
             if len(voters) == 2:
-                say("note: two replicas are no better than one, as both must acknowledge")
+                print_line("note: two replicas are no better than one, as both must acknowledge")
             return
-        if not waiter.goes_on(change.waits_for):
+        if not waiter.wait_for_next_poll(change.waits_for):
             message = f"group {group} waits for {change.waits_for}: fix that, then run this command again"
             raise EngineStopped(ExitCode.REFUSED, message)
 
 
-class Waiting:
+class ProgressWaiter:
     """Paces the polling of a leader, prints what the group is waiting for, and detects a lack of progress."""
 
     def __init__(self, group: int, deadline_s: float) -> None:
         self._group, self._deadline_s = group, deadline_s
-        self._waits_for = self._said = ""
-        self.moved_s = time.monotonic()
-        self._say_at_s = self.moved_s
+        self._waits_for = self._last_printed = ""
+        self.last_progress_s = time.monotonic()
+        self._next_print_s = self.last_progress_s
 
-    def goes_on(self, waits_for: str) -> bool:
+    def wait_for_next_poll(self, waits_for: str) -> bool:
         """Sleep until the next poll and return True, or return False if `waits_for` has not changed within the
         deadline.
         """
         now_s = time.monotonic()
         if waits_for != self._waits_for:
-            self._waits_for, self.moved_s = waits_for, now_s
-        elif now_s + PAUSE_S - self.moved_s > self._deadline_s:
+            self._waits_for, self.last_progress_s = waits_for, now_s
+        elif now_s + POLL_INTERVAL_S - self.last_progress_s > self._deadline_s:
             return False
-        if waits_for not in {"", self._said} and now_s >= self._say_at_s:
-            self._said, self._say_at_s = waits_for, now_s + SAY_EVERY_S
-            click.echo(as_text(f"Group {self._group} waits for {waits_for}."), err=True)
-        time.sleep(PAUSE_S)
+        if waits_for not in {"", self._last_printed} and now_s >= self._next_print_s:
+            self._last_printed, self._next_print_s = waits_for, now_s + PROGRESS_INTERVAL_S
+            click.echo(escape_for_terminal(f"Group {self._group} waits for {waits_for}."), err=True)
+        time.sleep(POLL_INTERVAL_S)
         return True
 
 
@@ -106,13 +106,13 @@ def _require_majority(server: Server, group: int) -> None:
 
     The leader performs all other checks.
     """
-    description = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
+    description = server.call(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
     for missing in description.unreachable:
-        if missing.group == group and group in without_majority(description):
-            raise EngineStopped(ExitCode.UNREACHABLE, f"nothing is changed: {missing_sentence(missing)}")
+        if missing.group == group and group in groups_without_majority(description):
+            raise EngineStopped(ExitCode.UNREACHABLE, f"nothing is changed: {format_unreachable_group(missing)}")
 
 
-SILENT: Final = (" to be up", " to answer")
+UNRESPONSIVE_SUFFIXES: Final = (" to be up", " to answer")
 """Endings of `waits_for` that mean that the leader cannot reach the replica."""
 
 
@@ -131,24 +131,24 @@ def lead(server: Server, replica: str, group: int) -> None:
     data while another replica is healthy.
     """
     _require_majority(server, group)
-    hand_over(server, replica, group, is_starting=False)
-    say(f"Replica {replica} leads group {group}.")
+    transfer_leadership(server, replica, group, is_starting=False)
+    print_line(f"Replica {replica} leads group {group}.")
 
 
-def hand_over(server: Server, replica: str, group: int, *, is_starting: bool = True) -> None:
+def transfer_leadership(server: Server, replica: str, group: int, *, is_starting: bool = True) -> None:
     """Transfer leadership to `replica` and wait until it leads. Raises `EngineStopped` (REFUSED) if progress stops.
 
     If `is_starting` is set, keep waiting while the leader cannot reach the replica.
     """
     request = TransferLeadershipRequest(group=group, replica=replica)
-    waiter = Waiting(group, server.deadline_s)
-    while (response := server.ask(server.admin.TransferLeadership, request)).leader != replica:
-        if response.waits_for.endswith(SILENT) and not is_starting:
+    waiter = ProgressWaiter(group, server.deadline_s)
+    while (response := server.call(server.admin.TransferLeadership, request)).leader != replica:
+        if response.waits_for.endswith(UNRESPONSIVE_SUFFIXES) and not is_starting:
             problem = (
                 f"replica {replica} of group {group} did not take over, as replica {response.leader}, which leads on"
             )
             raise EngineStopped(ExitCode.REFUSED, f"{problem}, does not hear it: start it, or see `describe`")
-        if not waiter.goes_on(response.waits_for):
+        if not waiter.wait_for_next_poll(response.waits_for):
             leader_status = f"replica {response.leader} leads on" if response.leader else "no leader is known"
             reason = (
                 f"the group waits for {response.waits_for}" if response.waits_for else "look at both with `describe`"
@@ -157,7 +157,7 @@ def hand_over(server: Server, replica: str, group: int, *, is_starting: bool = T
             raise EngineStopped(ExitCode.REFUSED, message)
 
 
-OTHERS_S_MAX: Final = 2.0
+PEER_STATUS_TIMEOUT_S: Final = 2.0
 
 
 @click.command()
@@ -178,7 +178,7 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     The command refuses a folder that is not empty, unless it holds only the leftovers of a start that exited with
     DATA_MISSING. It also refuses if the other replicas report that they cannot elect a leader without this one.
     """
-    config_path = _file_meant(folder, config_path)
+    config_path = _choose_config_path(folder, config_path)
     config = load_config(config_path)
     section = replica_config(config, group, replica)
     replicas = tuple(member.id for member in group_config(config, group).replicas)
@@ -196,11 +196,11 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     if contents and not _is_unused(folder):
         problem = f"{folder} holds data of a replica, which starts with it as it is: if it was found damaged"
         raise EngineStopped(ExitCode.REFUSED, f"{problem}, name an empty folder in {config_path}, then run this again")
-    _require_electors(group, replica, _others(config, group, replica))
+    _require_electable_majority(group, replica, _fetch_peer_statuses(config, group, replica))
     for entry in contents:
         shutil.rmtree(entry) if entry.is_dir() else entry.unlink()
     # Imported late so that `--help` does not load the compiled kernels.
-    from engine.replication.raft.boot import Placement, prepare_replacement
+    from engine.replication.raft.boot import ReplicaPlacement, prepare_replacement
     from engine.service.group_log import LOG_FOLDER
 
     try:
@@ -208,15 +208,15 @@ def replace(folder: Path, config_path: Path, group: int, replica: str) -> None:
     except FileExistsError as error:
         message = f"another process is preparing {folder}: let it finish"
         raise EngineStopped(ExitCode.REFUSED, message) from error
-    prepare_replacement(Placement(config.cluster_id, group, replica, replicas), folder / LOG_FOLDER)
+    prepare_replacement(ReplicaPlacement(config.cluster_id, group, replica, replicas), folder / LOG_FOLDER)
     click.echo(f"{folder} stands in for the lost folder of replica {replica}: start the node now.")
     click.echo(f"It gets its data from the rest of group {group}: if most of that is lost, too, `restore` a backup.")
 
 
-def _others(config: ClusterConfig, group: int, replica: str) -> list[ReplicaDescription]:
+def _fetch_peer_statuses(config: ClusterConfig, group: int, replica: str) -> list[ReplicaDescription]:
     """Return the status that the group's other replicas report, omitting those that cannot be reached from here."""
     try:
-        credentials = own_credentials(config)
+        credentials = load_operator_credentials(config)
     except EngineStopped:  # A node's machine may have no operator certificate.
         return []
     addresses = [member.grpc for member in group_config(config, group).replicas if member.id != replica]
@@ -224,21 +224,21 @@ def _others(config: ClusterConfig, group: int, replica: str) -> list[ReplicaDesc
         stubs = [
             AdminServiceStub(stack.enter_context(open_blocking_channel(address, credentials))) for address in addresses
         ]
-        calls = [stub.DescribeCluster.future(DescribeClusterRequest(), timeout=OTHERS_S_MAX) for stub in stubs]
+        calls = [stub.DescribeCluster.future(DescribeClusterRequest(), timeout=PEER_STATUS_TIMEOUT_S) for stub in stubs]
         responses = {
             address: call.result() for address, call in zip(addresses, calls, strict=True) if not call.exception()
         }
-    return own_words(
+    return collect_self_reports(
         group,
         {address: response for address, response in responses.items() if response.cluster_id == config.cluster_id},
     )
 
 
-def _require_electors(group: int, replica: str, others: list[ReplicaDescription]) -> None:
+def _require_electable_majority(group: int, replica: str, others: list[ReplicaDescription]) -> None:
     """Raise `EngineStopped` if the remaining replicas could never elect a leader to fill the successor."""
     if any(other.role == ReplicaRole.REPLICA_ROLE_LEADER for other in others):
         return
-    voters, empty = electors(others)
+    voters, empty = assess_voters(others)
     intact_voters = [voter for voter in voters if voter not in {replica, *empty}]
     if voters and 2 * len(intact_voters) <= len(voters):
         problem = f"of {', '.join(voters)}, which vote in group {group}, no majority has its data without {replica}"
@@ -246,7 +246,7 @@ def _require_electors(group: int, replica: str, others: list[ReplicaDescription]
         raise EngineStopped(ExitCode.REFUSED, f"{problem}, so no leader could fill a successor: {remedy}")
 
 
-def _file_meant(folder: Path, config_path: Path) -> Path:
+def _choose_config_path(folder: Path, config_path: Path) -> Path:
     """Choose the cluster.yml to use from `--config` and `--folder`.
 
     An explicit option wins. Otherwise the default folder's file is used if `up` is running it or the default `--config`
@@ -257,7 +257,9 @@ def _file_meant(folder: Path, config_path: Path) -> Path:
     if context.get_parameter_source("config_path") is not ParameterSource.DEFAULT:
         return config_path
     is_folder_explicit = context.get_parameter_source("folder") is not ParameterSource.DEFAULT
-    prefers_folder = (folder / FILE_NAME).exists() and (not config_path.exists() or supervisor_of(folder / LOGS_FOLDER))
+    prefers_folder = (folder / FILE_NAME).exists() and (
+        not config_path.exists() or find_supervisor_pid(folder / LOGS_FOLDER)
+    )
     return folder / FILE_NAME if is_folder_explicit or prefers_folder else config_path
 
 

@@ -13,25 +13,25 @@ from rich.live import Live
 from rich.table import Table
 from rich.text import Text
 
-from apps.cluster_watch.history import History
-from apps.cluster_watch.snapshot import Group, Process, Snapshot
-from apps.cluster_watch.watch import Watch, watching
-from apps.common.cluster_reader import Hold, Transaction
-from apps.common.connection import age_text
+from apps.cluster_watch.history import MetricsHistory
+from apps.cluster_watch.snapshot import ClusterSnapshot, GroupStatus, ProcessStatus
+from apps.cluster_watch.watch import ClusterPoller, open_poller
+from apps.common.cluster_reader import MergedReservation, MergedTransaction
+from apps.common.connection import format_age
 from apps.common.output import print_json
-from apps.common.target import Target
-from apps.common.values import NS_PER_S, amount_text, id_text, time_text
+from apps.common.target import ClusterTarget
+from apps.common.values import NS_PER_S, format_amount, format_timestamp, id_text
 from cli.options import server_options
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import as_text
+from engine.formatting import escape_for_terminal
 from postingengine.amounts import unsigned
 
 # The structs below are also the JSON output, so their field names are public. None means unknown, never zero.
 
-WAITED: tuple[str, str] = ("median", "99th percentile")
+LATENCY_PERCENTILES: tuple[str, str] = ("median", "99th percentile")
 
 
-class Replica(msgspec.Struct):
+class ReplicaOverview(msgspec.Struct):
     """The status of one replica, as `top` shows it."""
 
     group: int
@@ -49,7 +49,7 @@ class Replica(msgspec.Struct):
     """Seconds since the replica's last response."""
 
 
-class GroupGlance(msgspec.Struct):
+class GroupOverview(msgspec.Struct):
     """The leader, load and size of one group, as `top` shows them."""
 
     group: int
@@ -61,7 +61,7 @@ class GroupGlance(msgspec.Struct):
     heard_s: float | None
 
 
-class Router(msgspec.Struct):
+class RouterOverview(msgspec.Struct):
     """The address and reachability of one router, as `top` shows them."""
 
     address: str
@@ -69,7 +69,7 @@ class Router(msgspec.Struct):
     heard_s: float | None
 
 
-class Hot(msgspec.Struct):
+class HotAccountOverview(msgspec.Struct):
     """An account that causes a large share of its group's transfers."""
 
     group: int
@@ -78,7 +78,7 @@ class Hot(msgspec.Struct):
     transfers_per_s: int
 
 
-class OnItsWay(msgspec.Struct):
+class TransactionOverview(msgspec.Struct):
     """A cross-group transaction that has not finished in every group."""
 
     id: str
@@ -87,7 +87,7 @@ class OnItsWay(msgspec.Struct):
     age_s: int
 
 
-class Held(msgspec.Struct):
+class ReservationOverview(msgspec.Struct):
     """An open reservation and its remaining amount, as `top` shows them."""
 
     id: str
@@ -98,7 +98,7 @@ class Held(msgspec.Struct):
     age_s: int
 
 
-class Glance(msgspec.Struct):
+class ClusterOverview(msgspec.Struct):
     """Everything that `top` shows about the cluster at one point in time."""
 
     time: str
@@ -112,84 +112,100 @@ class Glance(msgspec.Struct):
     """Latency of posting requests as seen by callers, by percentile."""
     outcomes: dict[str, int]
     """Number of transfers per outcome since `top` started, covering at most the last five minutes."""
-    groups: list[GroupGlance]
-    replicas: list[Replica]
-    routers: list[Router]
-    hot: list[Hot]
-    on_its_way: list[OnItsWay]
-    holds: list[Held]
+    groups: list[GroupOverview]
+    replicas: list[ReplicaOverview]
+    routers: list[RouterOverview]
+    hot: list[HotAccountOverview]
+    on_its_way: list[TransactionOverview]
+    holds: list[ReservationOverview]
     more_open: bool
     """Whether there are more open transactions or reservations than those listed, which are the oldest."""
     not_told: list[str] = []
     """Names of the lists that are incomplete, because a request timed out or the caller lacks the role."""
 
 
-def glance_at(seen: Snapshot, history: History) -> Glance:
+def build_overview(snapshot: ClusterSnapshot, history: MetricsHistory) -> ClusterOverview:
     """Build the overview from the latest snapshot and the rates in `history`."""
     point = history.points[-1]
-    rates = dict(zip((group.number for group in seen.groups), point.transfers, strict=False))
+    rates = dict(zip((group.number for group in snapshot.groups), point.transfers, strict=False))
     known_rates = [rate for rate in rates.values() if rate is not None]
-    open_items = seen.opened
-    return Glance(
-        time=time_text(int(seen.at_s) * NS_PER_S),
-        cluster_id=seen.description.cluster_id,
-        silent=seen.silent,
+    open_items = snapshot.opened
+    return ClusterOverview(
+        time=format_timestamp(int(snapshot.at_s) * NS_PER_S),
+        cluster_id=snapshot.description.cluster_id,
+        silent=snapshot.outage_messages,
         transfers_per_s=sum(known_rates) if known_rates else None,
         refused_per_s=point.refused[0],
-        waited_ms=dict(zip(WAITED, point.waited, strict=True)),
-        outcomes=dict(history.ends),
-        groups=[_group(group, rates.get(group.number)) for group in seen.groups],
-        replicas=[_replica(group, replica, history.syncs) for group in seen.groups for replica in group.replicas],
-        routers=[Router(router.address, router.fault, _rounded(router.heard_s)) for router in seen.routers],
-        hot=sorted(_hot(seen), key=lambda account: -account.transfers_per_s),
-        on_its_way=[_on_its_way(transaction) for transaction in open_items.transactions] if open_items else [],
-        holds=[_hold(reservation, seen) for reservation in open_items.holds] if open_items else [],
+        waited_ms=dict(zip(LATENCY_PERCENTILES, point.waited, strict=True)),
+        outcomes=dict(history.outcome_counts),
+        groups=[_summarize_group(group, rates.get(group.number)) for group in snapshot.groups],
+        replicas=[
+            _summarize_replica(group, replica, history.sync_p99_ms)
+            for group in snapshot.groups
+            for replica in group.replicas
+        ],
+        routers=[
+            RouterOverview(router.address, router.fault, _round_seconds(router.heard_s)) for router in snapshot.routers
+        ],
+        hot=sorted(_summarize_hot_accounts(snapshot), key=lambda account: -account.transfers_per_s),
+        on_its_way=[_summarize_transaction(transaction) for transaction in open_items.transactions]
+        if open_items
+        else [],
+        holds=[_summarize_reservation(reservation, snapshot) for reservation in open_items.holds] if open_items else [],
         more_open=bool(open_items and open_items.more_follow),
-        not_told=list(_not_told(seen)),
+        not_told=list(_list_missing_sections(snapshot)),
     )
 
 
-def _not_told(seen: Snapshot) -> Iterator[str]:
-    if seen.heat is None:
+def _list_missing_sections(snapshot: ClusterSnapshot) -> Iterator[str]:
+    if snapshot.heat is None:
         yield "hot accounts"
-    if seen.opened is None:
+    if snapshot.opened is None:
         yield "what is open"
     else:
-        yield from (f"what group {group} alone has open" for group in seen.opened.missing)
+        yield from (f"what group {group} alone has open" for group in snapshot.opened.missing)
 
 
-def _group(one: Group, rate: float | None) -> GroupGlance:
-    heard_s = _rounded(one.heard_s)
-    return GroupGlance(one.number, one.leader, rate, one.accounts, one.open_reservations, one.fault, heard_s)
+def _summarize_group(group: GroupStatus, rate: float | None) -> GroupOverview:
+    heard_s = _round_seconds(group.heard_s)
+    return GroupOverview(
+        group.number, group.leader, rate, group.accounts, group.open_reservations, group.fault, heard_s
+    )
 
 
-def _replica(group: Group, one: Process, syncs: dict[str, float | None]) -> Replica:
-    lag = None if one.fault or one.said is None or not group.leader else one.said.lag_records
-    name = one.name.rpartition("/")[2]
-    sync_ms = syncs.get(one.name)
-    return Replica(group.number, name, one.address, one.role, lag, sync_ms, one.fault, _rounded(one.heard_s))
+def _summarize_replica(group: GroupStatus, process: ProcessStatus, syncs: dict[str, float | None]) -> ReplicaOverview:
+    lag = None if process.fault or process.said is None or not group.leader else process.said.lag_records
+    name = process.name.rpartition("/")[2]
+    sync_ms = syncs.get(process.name)
+    return ReplicaOverview(
+        group.number, name, process.address, process.role, lag, sync_ms, process.fault, _round_seconds(process.heard_s)
+    )
 
 
-def _hot(seen: Snapshot) -> Iterator[Hot]:
-    for group in seen.heat or ():
+def _summarize_hot_accounts(snapshot: ClusterSnapshot) -> Iterator[HotAccountOverview]:
+    for group in snapshot.heat or ():
         for account in group.accounts:
-            yield Hot(group.group, id_text(account.account), account.share_percent, account.transfers_per_s)
+            yield HotAccountOverview(
+                group.group, id_text(account.account), account.share_percent, account.transfers_per_s
+            )
 
 
-def _on_its_way(one: Transaction) -> OnItsWay:
-    return OnItsWay(id_text(one.own.id), one.open_in, one.waits_for, one.own.age_ns // NS_PER_S)
+def _summarize_transaction(transaction: MergedTransaction) -> TransactionOverview:
+    return TransactionOverview(
+        id_text(transaction.own.id), transaction.open_in, transaction.waits_for, transaction.own.age_ns // NS_PER_S
+    )
 
 
-def _hold(held: Hold, seen: Snapshot) -> Held:
-    record = held.own
-    ledger = next((candidate for candidate in seen.description.ledgers if candidate.ledger == record.ledger), None)
+def _summarize_reservation(reservation: MergedReservation, snapshot: ClusterSnapshot) -> ReservationOverview:
+    record = reservation.own
+    ledger = next((candidate for candidate in snapshot.description.ledgers if candidate.ledger == record.ledger), None)
     code, scale = (ledger.code, ledger.scale) if ledger else (str(record.ledger), 0)
-    remaining = amount_text(unsigned(record.remaining), scale)
+    remaining = format_amount(unsigned(record.remaining), scale)
     accounts = id_text(record.debit_account), id_text(record.credit_account)
-    return Held(id_text(record.id), *accounts, code, remaining, record.age_ns // NS_PER_S)
+    return ReservationOverview(id_text(record.id), *accounts, code, remaining, record.age_ns // NS_PER_S)
 
 
-def _rounded(seconds: float | None) -> float | None:
+def _round_seconds(seconds: float | None) -> float | None:
     return None if seconds is None else round(seconds, 1)
 
 
@@ -197,111 +213,125 @@ def _rounded(seconds: float | None) -> float | None:
 
 ROWS_MAX: Final = 5
 """Number of rows shown from each list that can have thousands of entries."""
-NOT_COUNTED: Final = (
+NO_METRICS_MESSAGE: Final = (
     "not known: routers report them at the `metrics` addresses of cluster.yml, which --server does not name"
 )
 UNKNOWN: Final = "-"
 
 
-def drawn(glance: Glance) -> RenderableType:
+def render_overview(overview: ClusterOverview) -> RenderableType:
     """Render the overview for a terminal."""
-    head = Text.assemble(("posting-engine", "bold"), f"  cluster {glance.cluster_id[:8]}  {glance.time}")
-    warnings = [Text(as_text(sentence), style="bold red") for sentence in glance.silent]
+    head = Text.assemble(("posting-engine", "bold"), f"  cluster {overview.cluster_id[:8]}  {overview.time}")
+    warnings = [Text(escape_for_terminal(sentence), style="bold red") for sentence in overview.silent]
     return RichGroup(
         head,
         *(warnings or [Text("Everything answers.", style="green")]),
-        *([Text(f"Not known: {', '.join(glance.not_told)}.", style="yellow")] if glance.not_told else []),
+        *([Text(f"Not known: {', '.join(overview.not_told)}.", style="yellow")] if overview.not_told else []),
         Text(),
-        _rates(glance),
+        _render_rates(overview),
         Text(),
-        _table(
+        _render_table(
             ("group", "transfers/s", "accounts", "holds", "replica", "role", "behind", "sync ms", ""),
-            [_replica_line(glance, replica) for replica in glance.replicas],
+            [_format_replica_row(overview, replica) for replica in overview.replicas],
         ),
-        *_listed(
+        *_render_list(
             "hot accounts",
             ("group", "account", "share %", "transfers/s"),
             [
                 (str(account.group), account.account, str(account.share_percent), str(account.transfers_per_s))
-                for account in glance.hot
+                for account in overview.hot
             ],
         ),
-        *_listed(
+        *_render_list(
             "on their way between groups",
             ("id", "open in", "waits for", "age s"),
             [
-                (transaction.id, _numbers(transaction.open_in), _numbers(transaction.waits_for), str(transaction.age_s))
-                for transaction in glance.on_its_way
+                (
+                    transaction.id,
+                    _format_groups(transaction.open_in),
+                    _format_groups(transaction.waits_for),
+                    str(transaction.age_s),
+                )
+                for transaction in overview.on_its_way
             ],
         ),
-        *_listed(
+        *_render_list(
             "reservations, oldest first",
             ("id", "left", "age s"),
             [
                 (reservation.id, f"{reservation.left} {reservation.ledger}", str(reservation.age_s))
-                for reservation in glance.holds
+                for reservation in overview.holds
             ],
-            more_follow=glance.more_open,
+            more_follow=overview.more_open,
         ),
     )
 
 
-def _rates(glance: Glance) -> RenderableType:
+def _render_rates(overview: ClusterOverview) -> RenderableType:
     latencies = ", ".join(
-        f"{name} {_number(value, 1)}{' ms' if value else ''}" for name, value in glance.waited_ms.items()
+        f"{name} {_format_number(value, 1)}{' ms' if value else ''}" for name, value in overview.waited_ms.items()
     )
-    outcomes = ", ".join(f"{outcome} {count}" for outcome, count in glance.outcomes.items())
-    rates = f"{_number(glance.transfers_per_s)} transfers/s, {_number(glance.refused_per_s)} refused/s"
-    placeholder = "none yet" if glance.refused_per_s is not None else NOT_COUNTED
+    outcomes = ", ".join(f"{outcome} {count}" for outcome, count in overview.outcomes.items())
+    rates = (
+        f"{_format_number(overview.transfers_per_s)} transfers/s, {_format_number(overview.refused_per_s)} refused/s"
+    )
+    placeholder = "none yet" if overview.refused_per_s is not None else NO_METRICS_MESSAGE
     return RichGroup(Text(f"{rates}; callers wait: {latencies}"), Text(f"outcomes: {outcomes or placeholder}"))
 
 
-def _replica_line(glance: Glance, one: Replica) -> Sequence[str]:
+def _format_replica_row(overview: ClusterOverview, replica: ReplicaOverview) -> Sequence[str]:
     """Format a replica's row. Values of the whole group appear only in the row of its first replica."""
-    group = next(candidate for candidate in glance.groups if candidate.group == one.group)
-    is_first = next(candidate for candidate in glance.replicas if candidate.group == one.group) is one
+    group = next(candidate for candidate in overview.groups if candidate.group == replica.group)
+    is_first = next(candidate for candidate in overview.replicas if candidate.group == replica.group) is replica
     counts = ("" if count is None else str(count) for count in (group.accounts, group.open_reservations))
-    group_cells = (str(one.group), _number(group.transfers_per_s), *(count or UNKNOWN for count in counts))
-    age = UNKNOWN if one.heard_s is None else age_text(int(one.heard_s * 1000))
-    lag = UNKNOWN if one.behind is None else str(one.behind)
-    state = f"silent: {age}" if one.silent else ""
-    return (*(group_cells if is_first else [""] * 4), one.replica, one.role, lag, _number(one.sync_ms, 1), state)
+    group_cells = (str(replica.group), _format_number(group.transfers_per_s), *(count or UNKNOWN for count in counts))
+    age = UNKNOWN if replica.heard_s is None else format_age(int(replica.heard_s * 1000))
+    lag = UNKNOWN if replica.behind is None else str(replica.behind)
+    state = f"silent: {age}" if replica.silent else ""
+    return (
+        *(group_cells if is_first else [""] * 4),
+        replica.replica,
+        replica.role,
+        lag,
+        _format_number(replica.sync_ms, 1),
+        state,
+    )
 
 
-def _listed(
+def _render_list(
     title: str, columns: Sequence[str], rows: Sequence[Sequence[str]], *, more_follow: bool = False
 ) -> Iterable[RenderableType]:
     """Render a titled table of the first `ROWS_MAX` rows. `more_follow` means that `rows` is itself incomplete."""
     if not rows:
         return
     more = f" ({'over ' if more_follow else ''}{len(rows) - ROWS_MAX} more)" if len(rows) > ROWS_MAX else ""
-    yield from (Text(), Text(f"{title}{more}", style="bold"), _table(columns, rows[:ROWS_MAX]))
+    yield from (Text(), Text(f"{title}{more}", style="bold"), _render_table(columns, rows[:ROWS_MAX]))
 
 
-def _table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
+def _render_table(columns: Sequence[str], rows: Iterable[Sequence[str]]) -> Table:
     table = Table(box=None, pad_edge=False, header_style="dim")
     for column in columns:
         is_number = column.endswith(("/s", " s", "ms", "%", "behind", "accounts", "holds", "left"))
         table.add_column(column, justify="right" if is_number else "left", no_wrap=True)
     for row in rows:
-        table.add_row(*(Text(as_text(cell)) for cell in row))
+        table.add_row(*(Text(escape_for_terminal(cell)) for cell in row))
     return table
 
 
-def _numbers(groups: Iterable[int]) -> str:
+def _format_groups(groups: Iterable[int]) -> str:
     return ", ".join(map(str, groups))
 
 
-def _number(value: float | None, places: int = 0) -> str:
+def _format_number(value: float | None, places: int = 0) -> str:
     return UNKNOWN if value is None else f"{value:,.{places}f}"
 
 
-HOT_ACCOUNTS: Final = 5
-OPENED_MAX: Final = 100
-EVERY_S_DEFAULT: Final = 2.0
+HOT_ACCOUNTS_MAX: Final = 5
+OPEN_ITEMS_MAX: Final = 100
+REFRESH_INTERVAL_S_DEFAULT: Final = 2.0
 LINE_CHARACTERS: Final = 400
 """Line width for output that does not go to a terminal."""
-ONCE_S: Final = 1.0
+SAMPLE_INTERVAL_S: Final = 1.0
 """Minimum time between the two samples that `--once` needs to compute rates."""
 
 
@@ -310,13 +340,13 @@ ONCE_S: Final = 1.0
 @click.option(
     "--every",
     type=click.FloatRange(0.5, 3600),
-    default=EVERY_S_DEFAULT,
+    default=REFRESH_INTERVAL_S_DEFAULT,
     show_default=True,
     help="Seconds between refreshes.",
 )
 @click.option("--json", "as_json", is_flag=True, help="Print one sample as JSON and exit.")
 @server_options
-def top(target: Target, once: bool, every: float, as_json: bool) -> None:
+def top(target: ClusterTarget, once: bool, every: float, as_json: bool) -> None:
     """Watch the cluster's load and health live.
 
     Shows rates, latencies, refusals, groups, hot accounts, open transactions and reservations until Ctrl-C.
@@ -324,26 +354,29 @@ def top(target: Target, once: bool, every: float, as_json: bool) -> None:
     Unresponsive groups and processes are listed with the time since their last response, and the rest is still shown.
     The command then exits with INCOMPLETE.
     """
-    console, history = Console(highlight=False), History()
+    console, history = Console(highlight=False), MetricsHistory()
     if not console.is_terminal:  # Do not wrap rows, because scripts read them line by line.
         console = Console(highlight=False, width=LINE_CHARACTERS)
-    with watching(target) as watch:
+    with open_poller(target) as watch:
         if once or as_json or not console.is_terminal:
             start_s = time.monotonic()
-            _look(watch, history)
-            time.sleep(max(0.0, start_s + ONCE_S - time.monotonic()))
-            overview = _look(watch, history)
+            _take_sample(watch, history)
+            time.sleep(max(0.0, start_s + SAMPLE_INTERVAL_S - time.monotonic()))
+            overview = _take_sample(watch, history)
             if as_json:
                 print_json(msgspec.to_builtins(overview))
             else:
-                console.print(drawn(overview))
+                console.print(render_overview(overview))
         else:
-            overview = _look(watch, history)
-            with contextlib.suppress(KeyboardInterrupt), Live(drawn(overview), console=console, screen=True) as live:
+            overview = _take_sample(watch, history)
+            with (
+                contextlib.suppress(KeyboardInterrupt),
+                Live(render_overview(overview), console=console, screen=True) as live,
+            ):
                 while True:
                     time.sleep(every)
-                    overview = _look(watch, history)
-                    live.update(drawn(overview), refresh=True)
+                    overview = _take_sample(watch, history)
+                    live.update(render_overview(overview), refresh=True)
     if overview.silent:
         parts = (
             "a part of the cluster is"
@@ -353,7 +386,7 @@ def top(target: Target, once: bool, every: float, as_json: bool) -> None:
         raise EngineStopped(ExitCode.INCOMPLETE, f"{parts} silent; the rest is shown")
 
 
-def _look(watch: Watch, history: History) -> Glance:
-    snapshot = watch.look(hot=HOT_ACCOUNTS, opened=OPENED_MAX)
+def _take_sample(watch: ClusterPoller, history: MetricsHistory) -> ClusterOverview:
+    snapshot = watch.poll(hot_accounts_max=HOT_ACCOUNTS_MAX, open_items_max=OPEN_ITEMS_MAX)
     history.add(snapshot)
-    return glance_at(snapshot, history)
+    return build_overview(snapshot, history)

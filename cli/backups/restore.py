@@ -6,11 +6,18 @@ from typing import TYPE_CHECKING
 
 import click
 
-from apps.common.cluster_file import FILE_NAME, REPLICA_NAMES, Known, Shape, folder_of_replica, new_cluster_text
-from apps.common.output import say
-from apps.common.values import NS_PER_US, restored_text, time_text
+from apps.common.cluster_file import (
+    FILE_NAME,
+    REPLICA_NAMES,
+    ClusterShape,
+    ExistingCluster,
+    new_cluster_text,
+    replica_folder,
+)
+from apps.common.output import print_line
+from apps.common.values import NS_PER_US, describe_restored_data, format_timestamp
 from cli.backups.staging import staged_cluster
-from cli.cluster.kernels import compile_in_sight
+from cli.cluster.kernels import compile_with_progress
 from cli.options import (
     TIME,
     archive_argument,
@@ -20,12 +27,12 @@ from cli.options import (
     replicas_option,
     routers_option,
 )
-from cli.security.certs import say_how_to_start, was_secure, with_section
+from cli.security.certs import append_security_section, print_start_instructions, was_secure
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.files import write_durably
 
 if TYPE_CHECKING:
-    from engine.storage.archive.manifest import Manifest
+    from engine.storage.archive.manifest import ArchiveManifest
     from engine.storage.archive.tail import Tails
 
 
@@ -51,28 +58,28 @@ def restore(
     first.
     """
     folder = folder.resolve()
-    compile_in_sight()
+    compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.storage.archive.manifest import (
         newest_archive,
         read_manifest,
     )
-    from engine.storage.archive.tail import read_tails, with_tails
+    from engine.storage.archive.tail import extend_with_tails, read_tails
 
     archive = newest_archive(archive)
     manifest = read_manifest(archive)
     tails = read_tails(archive, manifest)
-    until_ns = _moment(archive, with_tails(manifest, tails), at_ns)
-    manifest = manifest.serving_at(until_ns)
+    until_ns = _choose_restore_time(archive, extend_with_tails(manifest, tails), at_ns)
+    manifest = manifest.with_groups_serving_at(until_ns)
     beyond = at_ns is None and any(group.group in tails for group in manifest.groups)
     with staged_cluster(folder, archive) as staging:
-        shape = Shape(len(manifest.groups), replicas, routers, port)
-        secure = _fill(staging, archive, manifest, until_ns, shape, tails, beyond=beyond, plain=plain)
-    say(f"{folder} holds a new cluster with {restored_text(until_ns, beyond=beyond)}.")
-    say_how_to_start(folder, secure=secure)
+        shape = ClusterShape(len(manifest.groups), replicas, routers, port)
+        secure = _build_cluster_folder(staging, archive, manifest, until_ns, shape, tails, beyond=beyond, plain=plain)
+    print_line(f"{folder} holds a new cluster with {describe_restored_data(until_ns, beyond=beyond)}.")
+    print_start_instructions(folder, secure=secure)
 
 
-def _moment(archive: Path, manifest: "Manifest", at_ns: int | None) -> int:
+def _choose_restore_time(archive: Path, manifest: "ArchiveManifest", at_ns: int | None) -> int:
     """Return the time to restore to: the requested time, or the last earlier time that is consistent across all
     groups.
     """
@@ -80,20 +87,24 @@ def _moment(archive: Path, manifest: "Manifest", at_ns: int | None) -> int:
     require(
         bool(manifest.groups), ExitCode.DATA_MISSING, f"{archive} is empty: its first backup did not end, run it again"
     )
-    until_ns = manifest.whole_at(last_ns if at_ns is None else at_ns)
+    until_ns = manifest.last_consistent_time(last_ns if at_ns is None else at_ns)
     if not first_ns <= until_ns <= last_ns:
-        first = time_text(-(-first_ns // NS_PER_US) * NS_PER_US)  # Round up, because times print in microseconds.
-        problem = f"{archive} can be restored as of {first} to {time_text(manifest.whole_at(last_ns))}"
+        first = format_timestamp(
+            -(-first_ns // NS_PER_US) * NS_PER_US
+        )  # Round up, because times print in microseconds.
+        problem = (
+            f"{archive} can be restored as of {first} to {format_timestamp(manifest.last_consistent_time(last_ns))}"
+        )
         raise EngineStopped(ExitCode.REFUSED, f"{problem}: name a moment between the two")
     return until_ns
 
 
-def _fill(
+def _build_cluster_folder(
     folder: Path,
     archive: Path,
-    manifest: "Manifest",
+    manifest: "ArchiveManifest",
     until_ns: int,
-    shape: Shape,
+    shape: ClusterShape,
     tails: "Tails",
     *,
     beyond: bool,
@@ -104,7 +115,7 @@ def _fill(
 
     groups, cluster_id = tuple(group.group for group in manifest.groups), secrets.token_hex(16)
     layout = {
-        group: {name: folder / folder_of_replica(group, name) for name in REPLICA_NAMES[: shape.replicas]}
+        group: {name: folder / replica_folder(group, name) for name in REPLICA_NAMES[: shape.replicas]}
         for group in groups
     }
 
@@ -112,7 +123,7 @@ def _fill(
         click.echo(line, err=True)
 
     settings = restore_groups(archive, manifest, until_ns, cluster_id, layout, print_progress, tails, beyond=beyond)
-    text = new_cluster_text(settings.ledgers, shape, Known(cluster_id, settings.hash_seed, groups))
+    text = new_cluster_text(settings.ledgers, shape, ExistingCluster(cluster_id, settings.hash_seed, groups))
     secure = was_secure(archive, settings)
-    write_durably(folder / FILE_NAME, (with_section(text) if secure and not plain else text).encode())
+    write_durably(folder / FILE_NAME, (append_security_section(text) if secure and not plain else text).encode())
     return secure

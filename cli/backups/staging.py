@@ -37,14 +37,14 @@ def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
 
     A failure leaves `target` as it was. Raises `EngineStopped` if `target` is not empty or lies inside the archive.
     """
-    from engine.storage.archive.writer import explained
+    from engine.storage.archive.writer import translate_archive_errors
 
     require(
         archive.resolve() not in (target, *target.parents),
         ExitCode.REFUSED,
         f"{target} is within the archive, which is left as it is: name a folder elsewhere",
     )
-    with explained(target):
+    with translate_archive_errors(target):
         _require_empty(target)
         target_existed = target.exists()
         try:
@@ -64,7 +64,7 @@ def staged_cluster(target: Path, archive: Path) -> Iterator[Path]:
 
 
 def _require_empty(target: Path) -> None:
-    leftovers = {target / STAGING_FOLDER, *_uncommitted_entries(target)}
+    leftovers = {target / STAGING_FOLDER, *_list_uncommitted_entries(target)}
     if others := [entry.name for entry in folder_contents(target) if entry not in leftovers]:
         message = f"{target} is not empty (it holds {others[0]}), and nothing is overwritten: name a new folder"
         raise EngineStopped(ExitCode.REFUSED, message)
@@ -99,7 +99,7 @@ def _commit(target: Path) -> None:
     sync_parent(target)
 
 
-def _uncommitted_entries(target: Path) -> list[Path]:
+def _list_uncommitted_entries(target: Path) -> list[Path]:
     """Return the entries that a run moved into the target without committing them."""
     staging = target / STAGING_FOLDER
     is_uncommitted = (staging / CLUSTER_FOLDER / FILE_NAME).exists() and not (target / FILE_NAME).exists()
@@ -111,7 +111,7 @@ def _uncommitted_entries(target: Path) -> list[Path]:
 
 def _discard_uncommitted(target: Path) -> None:
     staging = target / STAGING_FOLDER
-    for entry in (*_uncommitted_entries(target), staging / MOVED_NAMES_FILE, staging / CLUSTER_FOLDER):
+    for entry in (*_list_uncommitted_entries(target), staging / MOVED_NAMES_FILE, staging / CLUSTER_FOLDER):
         if entry.is_dir():
             shutil.rmtree(entry)
         else:

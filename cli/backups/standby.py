@@ -18,19 +18,19 @@ import msgspec
 from apps.common.cluster_file import (
     FILE_NAME,
     REPLICA_NAMES,
-    Known,
-    Shape,
-    config_of,
-    folder_of_replica,
+    ClusterShape,
+    ExistingCluster,
+    load_folder_config,
     new_cluster_text,
+    replica_folder,
 )
-from apps.common.output import say
-from apps.common.values import NS_PER_S, restored_text, time_text
+from apps.common.output import print_line
+from apps.common.values import NS_PER_S, describe_restored_data, format_timestamp
 from cli.admin.groups import write_group
 from cli.backups.staging import staged_cluster
-from cli.cluster.kernels import compile_in_sight
+from cli.cluster.kernels import compile_with_progress
 from cli.cluster.up import LOGS_FOLDER
-from cli.cluster.up_state import PROMOTING_FILE, only_supervisor, supervisor_of
+from cli.cluster.up_state import PROMOTING_FILE, find_supervisor_pid, hold_supervisor_lock
 from cli.options import (
     archive_argument,
     folder_option,
@@ -40,17 +40,17 @@ from cli.options import (
     replicas_option,
     routers_option,
 )
-from cli.security.certs import certify_new_groups, say_how_to_start, was_secure, with_section
-from engine.config import ClusterConfig, SecurityConfig, folder_of, load_config, parse_config
+from cli.security.certs import append_security_section, certify_new_groups, print_start_instructions, was_secure
+from engine.config import ClusterConfig, SecurityConfig, load_config, parse_config, resolve_config_folder
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.files import write_durably
 
 if TYPE_CHECKING:
-    from engine.storage.archive.manifest import Manifest
-    from engine.storage.archive.rebuild import Standing
+    from engine.storage.archive.manifest import ArchiveManifest
+    from engine.storage.archive.rebuild import StoreProgress
 
 
-STANDBY_LINES: Final = """
+STANDBY_CONFIG_TEMPLATE: Final = """
 # This cluster follows the archive of another one, until `posting-engine promote` takes this key away.
 standby: {archive}
 """
@@ -73,7 +73,7 @@ def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int 
     Run this command on an existing standby to add the groups that the primary has gained since.
     """
     archive, folder = archive.resolve(), folder.resolve()
-    compile_in_sight()
+    compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.service.restore import prepare_standby
     from engine.storage.archive.manifest import (
@@ -83,30 +83,32 @@ def standby(archive: Path, folder: Path, replicas: int, routers: int, port: int 
 
     archive_root, archive = archive, newest_archive(archive)
     manifest = read_manifest(archive)
-    until_ns = manifest.whole_at(manifest.last_ns)
+    until_ns = manifest.last_consistent_time(manifest.last_ns)
     require(
         0 < manifest.first_ns <= until_ns,
         ExitCode.DATA_MISSING,
         f"{archive} has no point in time that covers all groups yet: run `backup` again, then this command",
     )
-    manifest = manifest.serving_at(until_ns)
+    manifest = manifest.with_groups_serving_at(until_ns)
     if (folder / FILE_NAME).exists() and (config := load_config(folder / FILE_NAME)).standby is not None:
         _add_groups(folder, config, archive, manifest, until_ns)
         return
     groups = tuple(group.group for group in manifest.groups)
-    shape = Shape(len(groups), replicas, routers, port)
+    shape = ClusterShape(len(groups), replicas, routers, port)
     with staged_cluster(folder, archive) as staging:
-        layout = {group: _folders(staging, group, replicas) for group in groups}
-        settings = prepare_standby(archive, manifest, until_ns, layout, _tell)
-        text = new_cluster_text(settings.ledgers, shape, Known(manifest.cluster_id, settings.hash_seed, groups))
-        text += STANDBY_LINES.format(archive=json.dumps(str(archive_root)))
+        layout = {group: _get_replica_folders(staging, group, replicas) for group in groups}
+        settings = prepare_standby(archive, manifest, until_ns, layout, _print_progress)
+        text = new_cluster_text(
+            settings.ledgers, shape, ExistingCluster(manifest.cluster_id, settings.hash_seed, groups)
+        )
+        text += STANDBY_CONFIG_TEMPLATE.format(archive=json.dumps(str(archive_root)))
         secure = was_secure(archive, settings)
-        write_durably(staging / FILE_NAME, (with_section(text) if secure and not plain else text).encode())
-    say(f"{folder} follows {archive_root}, and has all up to {time_text(until_ns)}.")
-    say_how_to_start(folder, secure=secure)
+        write_durably(staging / FILE_NAME, (append_security_section(text) if secure and not plain else text).encode())
+    print_line(f"{folder} follows {archive_root}, and has all up to {format_timestamp(until_ns)}.")
+    print_start_instructions(folder, secure=secure)
 
 
-def _add_groups(folder: Path, config: ClusterConfig, archive: Path, manifest: "Manifest", until_ns: int) -> None:
+def _add_groups(folder: Path, config: ClusterConfig, archive: Path, manifest: "ArchiveManifest", until_ns: int) -> None:
     """Extend an existing standby with the groups that its primary gained after the standby was created."""
     from engine.service.restore import prepare_standby
 
@@ -119,51 +121,53 @@ def _add_groups(folder: Path, config: ClusterConfig, archive: Path, manifest: "M
     message = f"{folder} is a standby already, with all groups that {archive} has: start it, or name a new folder"
     require(bool(new_groups), ExitCode.REFUSED, message)
     for group in sorted(new_groups, key=lambda group: group.group):
-        folders = _folders(folder, group.group, replicas)
+        folders = _get_replica_folders(folder, group.group, replicas)
         for leftover in folders.values():
             # Left by an earlier attempt; cluster.yml does not list it yet.
             shutil.rmtree(leftover, ignore_errors=True)
-        prepare_standby(archive, manifest.of((group.group,)), until_ns, {group.group: folders}, _tell)
+        prepare_standby(
+            archive, manifest.with_groups((group.group,)), until_ns, {group.group: folders}, _print_progress
+        )
         write_group(path, group.group, replicas)
-        say(f"group {group.group} is in {path}, and has all up to {time_text(until_ns)}")
+        print_line(f"group {group.group} is in {path}, and has all up to {format_timestamp(until_ns)}")
     certify_new_groups(config, folder)
-    say(f"now run `posting-engine up --reload --folder {folder}`, or start it")
+    print_line(f"now run `posting-engine up --reload --folder {folder}`, or start it")
 
 
-def _folders(folder: Path, group: int, replicas: int) -> dict[str, Path]:
-    return {name: folder / folder_of_replica(group, name) for name in REPLICA_NAMES[:replicas]}
+def _get_replica_folders(folder: Path, group: int, replicas: int) -> dict[str, Path]:
+    return {name: folder / replica_folder(group, name) for name in REPLICA_NAMES[:replicas]}
 
 
-def _tell(line: str) -> None:
+def _print_progress(line: str) -> None:
     click.echo(line, err=True)
 
 
 # Promotion of a standby.
 
 STOP_SLACK_S: Final = 30.0
-LOOK_S: Final = 0.1
-LIVES_S: Final = 5.0
+POLL_INTERVAL_S: Final = 0.1
+ARCHIVE_IDLE_S: Final = 5.0
 """Time without archive growth after which the primary is presumed lost.
 
 `backup --follow` writes more often than this.
 """
-LIVES_IN_PART_S: Final = 60.0
+DEGRADED_ARCHIVE_IDLE_S: Final = 60.0
 """The longer wait that applies while a group is unresponsive, because each backup round then waits for that group."""
 
 
-class Begun(msgspec.Struct, frozen=True):
+class PromotionMarker(msgspec.Struct, frozen=True):
     """The stored parameters of a promotion in progress, so that a rerun after an interruption uses the same ones."""
 
     cluster_id: str
     until_ns: int
 
 
-class Promoted(NamedTuple):
+class PromotionResult(NamedTuple):
     """The result of promoting a standby."""
 
     until_ns: int
     """The time up to which the new cluster has every write."""
-    beyond: bool
+    has_later_writes: bool
     """Whether the new cluster also has some writes from after `until_ns`."""
     secure: bool
     """Whether the primary cluster was secure."""
@@ -195,8 +199,8 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
     Writes that the primary acknowledged after the printed time are missing. Callers must send them again with the same
     ids.
     """
-    config = _standby_of(folder)
-    compile_in_sight()
+    config = _load_standby_config(folder)
+    compile_with_progress()
     # Run every check before stopping the standby, so that it keeps serving reads if the promotion is refused.
     if is_alone:
         message = (
@@ -204,36 +208,47 @@ def promote(folder: Path, is_alone: bool, is_sure: bool, plain: bool) -> None:
         )
         require(len(config.groups) == 1, ExitCode.REFUSED, message)
     else:
-        _archive_of(folder, config)
+        _load_standby_archive(folder, config)
     if not is_sure:
-        (_require_gone if is_alone else _require_lost)(Path(config.standby or ""))
-    _stop(folder / LOGS_FOLDER, config.limits.drain_ms_max / 1000 + STOP_SLACK_S)
-    with only_supervisor(folder / LOGS_FOLDER, None):
+        (_require_archive_absent if is_alone else _require_primary_lost)(Path(config.standby or ""))
+    _stop_standby(folder / LOGS_FOLDER, config.limits.drain_ms_max / 1000 + STOP_SLACK_S)
+    with hold_supervisor_lock(folder / LOGS_FOLDER, None):
         try:
-            result = (_promote_alone if is_alone else _promote)(folder, _standby_of(folder), plain=plain)
+            result = (_promote_without_archive if is_alone else _promote_from_archive)(
+                folder, _load_standby_config(folder), plain=plain
+            )
         except KeyboardInterrupt:
             raise EngineStopped(ExitCode.INCOMPLETE, "the promotion was interrupted: run this again") from None
-    say(f"{folder} is a cluster of its own, with {restored_text(result.until_ns, beyond=result.beyond)}.")
-    say("What was acknowledged later is missing: let callers send again, with the same ids, what they sent since then.")
-    say_how_to_start(folder, secure=result.secure)
+    print_line(
+        f"{folder} is a cluster of its own, with "
+        f"{describe_restored_data(result.until_ns, beyond=result.has_later_writes)}."
+    )
+    print_line(
+        "What was acknowledged later is missing: let callers send again, with the same ids, what they sent since then."
+    )
+    print_start_instructions(folder, secure=result.secure)
 
 
-def _standby_of(folder: Path) -> ClusterConfig:
-    config = config_of(folder)
+def _load_standby_config(folder: Path) -> ClusterConfig:
+    config = load_folder_config(folder)
     message = f"{folder / FILE_NAME} is not a standby's: create one with `posting-engine standby ARCHIVE --to FOLDER`"
     require(config.standby is not None, ExitCode.REFUSED, message)
     return config
 
 
-def _require_gone(kept: Path) -> None:
+def _require_archive_absent(archive_root: Path) -> None:
     """Refuse `--without-archive` if the archive exists, because it may have newer data and the primary may be alive."""
     from engine.storage.archive.manifest import is_archive, newest_archive
 
-    message = f"{kept} is there, and may have more than this standby: leave --without-archive out"
-    require(not is_archive(newest_archive(kept)), ExitCode.REFUSED, f"{message}; add --yes if it is damaged, or older")
+    message = f"{archive_root} is there, and may have more than this standby: leave --without-archive out"
+    require(
+        not is_archive(newest_archive(archive_root)),
+        ExitCode.REFUSED,
+        f"{message}; add --yes if it is damaged, or older",
+    )
 
 
-def _require_lost(kept: Path) -> None:
+def _require_primary_lost(archive_root: Path) -> None:
     """Refuse to promote while the primary is alive, which shows as an archive that keeps growing.
 
     File modification times are no evidence, because the files may be copies. The archive is watched only if its last
@@ -245,20 +260,21 @@ def _require_lost(kept: Path) -> None:
         read_manifest,
     )
     from engine.storage.archive.tail import read_tail
-    from engine.storage.archive.writer import is_written
+    from engine.storage.archive.writer import is_being_written
 
     first_ns, start_s, has_announced = 0, time.monotonic(), False
-    while is_archive(archive := newest_archive(kept)):
+    while is_archive(archive := newest_archive(archive_root)):
         manifest = read_manifest(archive)
         last_ns = max((group.last_ns for group in manifest.groups), default=0)
         first_ns = first_ns or last_ns
         message = (
-            f"the primary cluster is alive, because {archive} is growing: it has a record from {time_text(last_ns)}"
+            f"the primary cluster is alive, because {archive} is growing: it has a record from "
+            f"{format_timestamp(last_ns)}"
         )
         require(last_ns == first_ns, ExitCode.REFUSED, f"{message}; stop that cluster first, or add --yes to run both")
         idle_s = max((time.time_ns() - last_ns) / NS_PER_S, time.monotonic() - start_s)
-        if idle_s > LIVES_S:
-            is_followed = len(manifest.groups) > 1 and idle_s <= LIVES_IN_PART_S and is_written(archive)
+        if idle_s > ARCHIVE_IDLE_S:
+            is_followed = len(manifest.groups) > 1 and idle_s <= DEGRADED_ARCHIVE_IDLE_S and is_being_written(archive)
             if not is_followed or all(read_tail(archive, group, manifest) is not None for group in manifest.groups):
                 return  # Either no backup is waiting for a group, or the backup found that no group has a leader.
             if not has_announced:
@@ -266,10 +282,10 @@ def _require_lost(kept: Path) -> None:
                 click.echo(
                     "Waiting, for up to a minute, for the backup to report whether any group is alive.", err=True
                 )
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _archive_of(folder: Path, config: ClusterConfig) -> tuple[Path, "Manifest"]:
+def _load_standby_archive(folder: Path, config: ClusterConfig) -> tuple[Path, "ArchiveManifest"]:
     """Return the standby's archive and its manifest. Raises `EngineStopped` unless both have the same groups."""
     from engine.storage.archive.manifest import is_archive, newest_archive, read_manifest
 
@@ -278,29 +294,29 @@ def _archive_of(folder: Path, config: ClusterConfig) -> tuple[Path, "Manifest"]:
     message = f"{archive_root} holds no archive: bring it back, or, if that is lost too, add --without-archive"
     require(is_archive(archive), ExitCode.DATA_MISSING, message)
     manifest = read_manifest(archive)
-    if added := manifest.added_to({group.group for group in config.groups}):
+    if added := manifest.first_unknown_group({group.group for group in config.groups}):
         message = f"group {added.group} was added to the cluster after this standby was made, which lacks its accounts"
         raise EngineStopped(
             ExitCode.REFUSED, f"{message}: run `posting-engine standby {archive_root} --to {folder}`, then this"
         )
-    _require_newest({group.group for group in config.groups} <= {group.group for group in manifest.groups})
+    _require_current_archive({group.group for group in config.groups} <= {group.group for group in manifest.groups})
     return archive, manifest
 
 
-def _promote(folder: Path, config: ClusterConfig, *, plain: bool) -> Promoted:
+def _promote_from_archive(folder: Path, config: ClusterConfig, *, plain: bool) -> PromotionResult:
     """Apply the rest of the archive to the standby and make it an independent cluster."""
+    from engine.service.restore import order_intact_first
     from engine.service.restore import promote as promote_groups
-    from engine.service.restore import sound_first
-    from engine.storage.archive.tail import read_tails, with_tails
+    from engine.storage.archive.tail import extend_with_tails, read_tails
 
-    (archive, manifest), layout = _archive_of(folder, config), _layout_of(config)
+    (archive, manifest), layout = _load_standby_archive(folder, config), _get_folder_layout(config)
     tails = read_tails(archive, manifest)
-    full_manifest = with_tails(manifest, tails)
-    until_ns = full_manifest.whole_at(full_manifest.last_ns)
-    ordered_layout, group_states = sound_first(manifest, layout)
-    promotion = _begun(folder, until_ns, group_states)
+    full_manifest = extend_with_tails(manifest, tails)
+    until_ns = full_manifest.last_consistent_time(full_manifest.last_ns)
+    ordered_layout, group_states = order_intact_first(manifest, layout)
+    promotion = _begin_promotion(folder, until_ns, group_states)
     secure = _was_secure(archive, config, group_states)
-    text = _text_of_its_own(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
+    text = _build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
     beyond = bool(tails)
     promote_groups(
         archive,
@@ -309,47 +325,47 @@ def _promote(folder: Path, config: ClusterConfig, *, plain: bool) -> Promoted:
         promotion.cluster_id,
         ordered_layout,
         group_states,
-        _tell,
+        _print_progress,
         tails,
         beyond=beyond,
     )
-    _end(folder, text)
-    return Promoted(promotion.until_ns, beyond, secure)
+    _finish_promotion(folder, text)
+    return PromotionResult(promotion.until_ns, beyond, secure)
 
 
-def _promote_alone(folder: Path, config: ClusterConfig, *, plain: bool) -> Promoted:
+def _promote_without_archive(folder: Path, config: ClusterConfig, *, plain: bool) -> PromotionResult:
     """Make the standby an independent cluster with only the data that it has already applied."""
+    from engine.service.restore import order_intact_first
     from engine.service.restore import promote as promote_groups
-    from engine.service.restore import sound_first
-    from engine.storage.archive.manifest import ArchivedGroup, Manifest
+    from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
 
-    manifest = Manifest(config.cluster_id, tuple(ArchivedGroup(group.group) for group in config.groups))
-    layout, group_states = sound_first(manifest, _layout_of(config), furthest=True)
-    promotion = _begun(folder, max(state.time_ns for state in group_states.values()), group_states)
+    manifest = ArchiveManifest(config.cluster_id, tuple(ArchivedGroup(group.group) for group in config.groups))
+    layout, group_states = order_intact_first(manifest, _get_folder_layout(config), furthest=True)
+    promotion = _begin_promotion(folder, max(state.time_ns for state in group_states.values()), group_states)
     secure = _was_secure(None, config, group_states)
-    text = _text_of_its_own(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
-    promote_groups(None, manifest, promotion.until_ns, promotion.cluster_id, layout, group_states, _tell, {})
-    _end(folder, text)
-    return Promoted(promotion.until_ns, False, secure)
+    text = _build_promoted_config(folder / FILE_NAME, config, promotion.cluster_id, secure=secure and not plain)
+    promote_groups(None, manifest, promotion.until_ns, promotion.cluster_id, layout, group_states, _print_progress, {})
+    _finish_promotion(folder, text)
+    return PromotionResult(promotion.until_ns, False, secure)
 
 
-def _was_secure(archive: Path | None, config: ClusterConfig, stands: Mapping[int, "Standing"]) -> bool:
+def _was_secure(archive: Path | None, config: ClusterConfig, group_states: Mapping[int, "StoreProgress"]) -> bool:
     """Return whether the primary was secure, according to cluster.yml, the archive or the stored settings."""
     has_section = isinstance(config.security, SecurityConfig)
-    return has_section or any(was_secure(archive, state.settings) for state in stands.values())
+    return has_section or any(was_secure(archive, state.settings) for state in group_states.values())
 
 
-def _layout_of(config: ClusterConfig) -> dict[int, dict[str, Path]]:
+def _get_folder_layout(config: ClusterConfig) -> dict[int, dict[str, Path]]:
     return {group.group: {replica.id: Path(replica.folder) for replica in group.replicas} for group in config.groups}
 
 
-def _end(folder: Path, text: str) -> None:
+def _finish_promotion(folder: Path, text: str) -> None:
     """Finish a promotion by writing the new cluster.yml and removing the marker file."""
     write_durably(folder / FILE_NAME, text.encode())
     (folder / PROMOTING_FILE).unlink()
 
 
-def _begun(folder: Path, until_ns: int, stands: Mapping[int, "Standing"]) -> Begun:
+def _begin_promotion(folder: Path, until_ns: int, group_states: Mapping[int, "StoreProgress"]) -> PromotionMarker:
     """Record the start of a promotion, or resume an interrupted one.
 
     The original point in time is kept if any group already has the new cluster id. Otherwise a new one is chosen,
@@ -357,24 +373,24 @@ def _begun(folder: Path, until_ns: int, stands: Mapping[int, "Standing"]) -> Beg
     """
     path, cluster_id = folder / PROMOTING_FILE, secrets.token_hex(16)
     if path.exists():
-        previous = msgspec.json.decode(path.read_bytes(), type=Begun)
-        if any(state.settings.cluster_id == previous.cluster_id for state in stands.values()):
+        previous = msgspec.json.decode(path.read_bytes(), type=PromotionMarker)
+        if any(state.settings.cluster_id == previous.cluster_id for state in group_states.values()):
             return previous
         cluster_id = previous.cluster_id
     else:
-        _require_newest(all(state.time_ns <= until_ns for state in stands.values()))
-    promotion = Begun(cluster_id, until_ns)
+        _require_current_archive(all(state.time_ns <= until_ns for state in group_states.values()))
+    promotion = PromotionMarker(cluster_id, until_ns)
     write_durably(path, msgspec.json.encode(promotion))
     return promotion
 
 
-def _require_newest(is_newest: bool) -> None:
+def _require_current_archive(is_newest: bool) -> None:
     """Refuse an archive that ends before the standby's data, because it could not bring all groups to the same time."""
     message = "the archive ends before what this standby has: bring its newest copy back, then start this again"
     require(is_newest, ExitCode.REFUSED, message)
 
 
-def _text_of_its_own(path: Path, config: ClusterConfig, cluster_id: str, *, secure: bool) -> str:
+def _build_promoted_config(path: Path, config: ClusterConfig, cluster_id: str, *, secure: bool) -> str:
     """Return the text of cluster.yml with the new cluster id and without the `standby` key.
 
     A `security` section is added if `secure` is set and there is none. The rest of the text is unchanged.
@@ -382,18 +398,18 @@ def _text_of_its_own(path: Path, config: ClusterConfig, cluster_id: str, *, secu
     text = re.sub(r"^cluster_id:.*$", f"cluster_id: {json.dumps(cluster_id)}", path.read_text(), flags=re.MULTILINE)
     text = re.sub(r"^(#.*`posting-engine promote`.*\n)?standby:.*\n?", "", text, flags=re.MULTILINE)
     expected = msgspec.structs.replace(config, cluster_id=cluster_id, standby=None)
-    if parse_config(text.encode(), folder=folder_of(path), name=str(path)) != expected:
+    if parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path)) != expected:
         message = f"{path} cannot be edited automatically: write `cluster_id` and `standby` on lines of their own"
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}, then start this again")
-    return with_section(text) if secure and not isinstance(config.security, SecurityConfig) else text
+    return append_security_section(text) if secure and not isinstance(config.security, SecurityConfig) else text
 
 
-def _stop(logs: Path, within_s: float) -> None:
+def _stop_standby(logs: Path, timeout_s: float) -> None:
     """Stop the standby's supervisor if it runs on this machine, and wait for it to exit."""
-    pid, deadline_s = supervisor_of(logs), time.monotonic() + within_s
+    pid, deadline_s = find_supervisor_pid(logs), time.monotonic() + timeout_s
     if pid is not None:
-        say("The standby is being stopped.")
+        print_line("The standby is being stopped.")
         with contextlib.suppress(ProcessLookupError):  # The process has just exited.
             os.kill(pid, signal.SIGTERM)
-    while supervisor_of(logs) == pid is not None and time.monotonic() < deadline_s:
-        time.sleep(LOOK_S)
+    while find_supervisor_pid(logs) == pid is not None and time.monotonic() < deadline_s:
+        time.sleep(POLL_INTERVAL_S)

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, Final
 import click
 
 from apps.common.output import json_option, print_json
-from cli.cluster.kernels import compile_in_sight
+from cli.cluster.kernels import compile_with_progress
 from engine.exit_codes import EngineStopped, ExitCode, require
 
 if TYPE_CHECKING:
-    from engine.storage.verify.report import Noted, Report
+    from engine.storage.verify.report import AuditedHead, VerificationReport
 
 
 # Opening a data folder locks a file for writing, so a read-only copy is opened through a folder of symbolic links.
@@ -24,7 +24,7 @@ LOCK_FILE: Final = "lock"
 
 
 @contextlib.contextmanager
-def lockable(folder: Path) -> Iterator[Path]:
+def open_lockable_view(folder: Path) -> Iterator[Path]:
     """Yield a lockable view of `folder`: the folder itself if it is writable, otherwise a temporary folder of symlinks.
 
     Raises `EngineStopped` if another process has the folder open. Error messages name the original folder.
@@ -32,7 +32,7 @@ def lockable(folder: Path) -> Iterator[Path]:
     if not folder.is_dir() or _is_writable(folder):
         yield folder
         return
-    with TemporaryDirectory(prefix="posting-engine-") as links, _held(folder):
+    with TemporaryDirectory(prefix="posting-engine-") as links, _hold_folder_lock(folder):
         for entry in folder.iterdir():
             if entry.name != LOCK_FILE:
                 (Path(links) / entry.name).symlink_to(entry.resolve())
@@ -48,7 +48,7 @@ def _is_writable(folder: Path) -> bool:
 
 
 @contextlib.contextmanager
-def _held(folder: Path) -> Iterator[None]:
+def _hold_folder_lock(folder: Path) -> Iterator[None]:
     """Hold the folder's lock through a read-only file descriptor, if the folder has a lock file."""
     with contextlib.ExitStack() as stack:
         if (folder / LOCK_FILE).exists():
@@ -87,8 +87,8 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
     Exits with DATA_DAMAGED if stored bytes are corrupt, and with CHECK_FAILED if any data does not follow from the
     journal.
     """
-    expected_head = _noted(head) if head else None
-    compile_in_sight()
+    expected_head = _parse_head(head) if head else None
+    compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.replication.inspection import inspect_log
     from engine.service.group_log import LOG_FOLDER
@@ -106,14 +106,14 @@ def verify(folder: Path, head: str | None, outcomes: bool, as_json: bool) -> Non
             raise click.BadParameter(message)
         _verify_archive(folder, outcomes, as_json)
         return
-    with lockable(folder) as opened:
-        report = verify_folder(opened, noted=expected_head, outcomes=outcomes)
+    with open_lockable_view(folder) as opened:
+        report = verify_folder(opened, audited_head=expected_head, outcomes=outcomes)
         has_log = not (opened / STANDBY_FILE).exists()
         log = inspect_log(opened / LOG_FOLDER, report.own_log_index) if has_log else None
     if as_json:
-        print_json(_json(report) | {"log": None if log is None else log._asdict()})
+        print_json(_report_to_json(report) | {"log": None if log is None else log._asdict()})
         return
-    click.echo(report.sentence())
+    click.echo(report.format_summary())
     if log is None:
         click.echo("the folder belongs to a standby, which has no log")
     else:
@@ -129,11 +129,11 @@ def _verify_archive(archive: Path, outcomes: bool, as_json: bool) -> None:
         print_json([report._asdict() for report in reports])
         return
     for report in reports:
-        click.echo(report.sentence())
+        click.echo(report.format_summary())
 
 
-def _noted(text: str) -> "Noted":
-    from engine.storage.verify.report import Noted
+def _parse_head(text: str) -> "AuditedHead":
+    from engine.storage.verify.report import AuditedHead
 
     index, _, digest = text.partition(":")
     try:
@@ -142,10 +142,10 @@ def _noted(text: str) -> "Noted":
         value = b""
     if not index.isdecimal() or len(value) * 2 != HASH_DIGITS:
         raise click.BadParameter(f"{text!r} is not a log index, a colon and {HASH_DIGITS} hexadecimal digits")
-    return Noted(int(index), value)
+    return AuditedHead(int(index), value)
 
 
-def _json(report: "Report") -> dict[str, object]:
+def _report_to_json(report: "VerificationReport") -> dict[str, object]:
     return {
         "log_index": report.head.log_index,
         "next_position": report.head.next_position,

@@ -13,40 +13,40 @@ from typing import Any, Final
 
 from apps.common.cluster_file import FILE_NAME
 from apps.common.connection import Server
-from apps.common.credentials import own_credentials
+from apps.common.credentials import load_operator_credentials
 from chaos.fault_injection.folders import folder_faults
-from chaos.fault_injection.injector import EVERYTHING, Breaker, Fault, Hurt
-from chaos.fault_injection.processes import command_faults, place_of, process_faults, send
-from cli.chaos.sandbox_cluster import OwnCluster
+from chaos.fault_injection.injector import CLUSTER_SCOPE, FaultContext, FaultInjector, InjectableFault
+from chaos.fault_injection.processes import command_faults, get_fault_scope, process_faults, send_signal
+from cli.chaos.sandbox_cluster import SandboxCluster
 from cli.cluster.supervisor import RELOAD
 from cli.cluster.up import LOGS_FOLDER, PROCESSES_FILE
-from cli.cluster.up_state import serving_processes, supervisor_of, until_reloaded
+from cli.cluster.up_state import find_server_processes, find_supervisor_pid, wait_until_reloaded
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription, ReplicaDescription
 
-LOOK_S: Final = 0.1
-FOUND_S: Final = 3.0
+POLL_INTERVAL_S: Final = 0.1
+DAMAGE_DETECTION_S: Final = 3.0
 """How long a replica may keep running on a damaged folder before it is killed so that it can be replaced."""
-REPLACED_S_MAX: Final = 60.0
-RESTARTED_S_MAX: Final = 180.0
-ASK_S_MAX: Final = 3.0
-LAG_MAX: Final = 100
+REPLACE_TIMEOUT_S: Final = 60.0
+RESTART_TIMEOUT_S: Final = 180.0
+REQUEST_TIMEOUT_S: Final = 3.0
+LAG_RECORDS_MAX: Final = 100
 """A replica counts as recovered if it lags by at most this many log records. Some lag is normal under load."""
 
 
-class RunningCluster:
+class SupervisedCluster:
     """The cluster that `up` runs in one folder. Creating it raises `EngineStopped` if no `up` is running there."""
 
     def __init__(self, folder: Path) -> None:
         """Find the cluster's supervisor process, and load its configuration and credentials."""
         self._logs, self._path = folder / LOGS_FOLDER, folder / FILE_NAME
-        supervisor = supervisor_of(self._logs)
+        supervisor = find_supervisor_pid(self._logs)
         if supervisor is None:
             message = f"no `posting-engine up` runs the cluster of {folder}: name its --folder, or break it by --fault"
             raise EngineStopped(ExitCode.USAGE, message)
         self._supervisor, self._config = supervisor, load_config(self._path)
-        self._credentials = own_credentials(self._config)
+        self._credentials = load_operator_credentials(self._config)
         self.folders = {
             f"node {group.group}/{replica.id}": Path(replica.folder)
             for group in self._config.groups
@@ -56,26 +56,28 @@ class RunningCluster:
 
     def processes(self) -> dict[str, int]:
         """Return the process ids of the running nodes and routers by name."""
-        return serving_processes(self._supervisor)
+        return find_server_processes(self._supervisor)
 
-    def restart(self) -> Fault:
+    def build_restart_fault(self) -> InjectableFault:
         """Return the fault that performs a rolling restart of all processes."""
 
-        async def restart_all(_: Hurt) -> str:
+        async def restart_all(_: FaultContext) -> str:
             requested_ns = time.monotonic_ns()
-            send(self._supervisor, RELOAD)
+            send_signal(self._supervisor, RELOAD)
             try:
-                await asyncio.to_thread(until_reloaded, self._logs, self._supervisor, requested_ns, RESTARTED_S_MAX)
+                await asyncio.to_thread(
+                    wait_until_reloaded, self._logs, self._supervisor, requested_ns, RESTART_TIMEOUT_S
+                )
             except EngineStopped as stopped:
                 return str(stopped)
             return ""
 
-        return Fault("restart all", "", EVERYTHING, restart_all)
+        return InjectableFault("restart all", "", CLUSTER_SCOPE, restart_all)
 
     async def replace(self, node: str) -> str:
         """Delete a node's folder and run `replace` for it. Return an error message, or an empty string on success."""
-        if not await self._until_down(node):
-            return f"it does not stay down without its folder for {REPLACED_S_MAX:g} s"
+        if not await self._wait_until_down(node):
+            return f"it does not stay down without its folder for {REPLACE_TIMEOUT_S:g} s"
         folder, (group, replica) = self.folders[node], node.removeprefix("node ").split("/")
         await asyncio.to_thread(shutil.rmtree, folder, ignore_errors=True)
         arguments = ["replace", "--config", str(self._path), "--group", group, "--replica", replica]
@@ -88,15 +90,19 @@ class RunningCluster:
         _, stderr = await process.communicate()
         return stderr.decode(errors="replace").strip() if process.returncode else ""
 
-    async def _until_down(self, node: str) -> bool:
+    async def _wait_until_down(self, node: str) -> bool:
         """Wait until `up` stops restarting a node. If the node keeps running, delete its folder and kill it."""
-        for number in range(round(REPLACED_S_MAX / LOOK_S)):
+        for number in range(round(REPLACE_TIMEOUT_S / POLL_INTERVAL_S)):
             if self._stays_down(node):
                 return True
-            if number and number % round(FOUND_S / LOOK_S) == 0 and (process := self.processes().get(node)):
+            if (
+                number
+                and number % round(DAMAGE_DETECTION_S / POLL_INTERVAL_S) == 0
+                and (process := self.processes().get(node))
+            ):
                 await asyncio.to_thread(shutil.rmtree, self.folders[node], ignore_errors=True)
-                send(process, signal.SIGKILL)
-            await asyncio.sleep(LOOK_S)
+                send_signal(process, signal.SIGKILL)
+            await asyncio.sleep(POLL_INTERVAL_S)
         return False
 
     def _stays_down(self, node: str) -> bool:
@@ -105,56 +111,60 @@ class RunningCluster:
             "stays_down" in entry for entry in status["nodes"] if f"node {entry['group']}/{entry['replica']}" == node
         )
 
-    async def lacks(self, place: str) -> str:
+    async def find_problem(self, place: str) -> str:
         """Return the reason why a fault scope has not recovered, or an empty string if it is healthy."""
         wanted = {f"router {number}" for number in range(len(self._config.routers))} | self.folders.keys()
-        missing = sorted(name for name in wanted - self.processes().keys() if place in (EVERYTHING, place_of(name)))
+        missing = sorted(
+            name for name in wanted - self.processes().keys() if place in (CLUSTER_SCOPE, get_fault_scope(name))
+        )
         if missing:
             return f"{missing[0]} does not run"
-        return await asyncio.to_thread(self._lacking, place)
+        return await asyncio.to_thread(self._query_group_problem, place)
 
-    def _lacking(self, place: str) -> str:
+    def _query_group_problem(self, place: str) -> str:
         for router in self._config.routers:
             try:
-                with Server(router.grpc, ASK_S_MAX, self._credentials) as server:
+                with Server(router.grpc, REQUEST_TIMEOUT_S, self._credentials) as server:
                     request = DescribeClusterRequest(return_partial_success=True)
-                    groups = server.ask(server.admin.DescribeCluster, request).groups
+                    groups = server.call(server.admin.DescribeCluster, request).groups
             except EngineStopped as stopped:
                 return str(stopped)
-            problems = (_lack_of(group) for group in groups if place in (EVERYTHING, f"group {group.group}"))
+            problems = (
+                _find_group_problem(group) for group in groups if place in (CLUSTER_SCOPE, f"group {group.group}")
+            )
             if problem := next(filter(None, problems), ""):
                 return problem
         return ""
 
 
-def _lack_of(group: GroupDescription) -> str:
+def _find_group_problem(group: GroupDescription) -> str:
     leader = next((replica for replica in group.replicas if replica.replica == group.leader), None)
     if leader is None:
         return f"group {group.group} has no leader"
     problems = (
         f"node {group.group}/{replica.replica} {problem}"
         for replica in group.replicas
-        if (problem := _lack(replica, leader))
+        if (problem := _find_replica_problem(replica, leader))
     )
     return next(problems, "")
 
 
-def _lack(one: ReplicaDescription, leader: ReplicaDescription) -> str:
-    if one.HasField("fault"):
-        return f"does not answer: {one.fault.message}"
-    if one.replica not in leader.voters:
+def _find_replica_problem(replica: ReplicaDescription, leader: ReplicaDescription) -> str:
+    if replica.HasField("fault"):
+        return f"does not answer: {replica.fault.message}"
+    if replica.replica not in leader.voters:
         return "has no vote"
-    if one.lag_records > LAG_MAX:
-        return f"is {one.lag_records} log records behind"
-    return one.clock_warning or one.shortage or one.damage
+    if replica.lag_records > LAG_RECORDS_MAX:
+        return f"is {replica.lag_records} log records behind"
+    return replica.clock_warning or replica.shortage or replica.damage
 
 
 # Building the set of faults for a run.
 
 
-def breaker_of(
-    folder: Path | None, own: OwnCluster | None, commands: Sequence[str], every_s: float, seed: int
-) -> Breaker | None:
+def build_injector(
+    folder: Path | None, sandbox: SandboxCluster | None, commands: Sequence[str], every_s: float, seed: int
+) -> FaultInjector | None:
     """Build the fault injector for a run, or return None if the tester injects faults by hand.
 
     `folder` is the local cluster to attack, or None to run only `commands`. `sandbox` adds network, disk and clock
@@ -162,13 +172,13 @@ def breaker_of(
     """
     rng = random.Random(seed)
     if folder is None:
-        return Breaker(list(command_faults(commands)), every_s, rng) if commands else None
-    cluster = RunningCluster(folder)
+        return FaultInjector(list(command_faults(commands)), every_s, rng) if commands else None
+    cluster = SupervisedCluster(folder)
     faults = [
         *command_faults(commands),
         *process_faults(cluster.processes, rng),
         *folder_faults(cluster.folders, cluster.processes, cluster.replace, rng),
-        cluster.restart(),
-        *(own.faults(cluster.replace, rng) if own else ()),
+        cluster.build_restart_fault(),
+        *(sandbox.faults(cluster.replace, rng) if sandbox else ()),
     ]
-    return Breaker(faults, every_s, rng, cluster.lacks)
+    return FaultInjector(faults, every_s, rng, cluster.find_problem)

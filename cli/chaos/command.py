@@ -12,30 +12,30 @@ from typing import Final
 
 import click
 
-from apps.common.cluster_file import config_of
+from apps.common.cluster_file import load_folder_config
 from apps.common.cluster_reader import AllGroupsServer
 from apps.common.connection import Server
-from apps.common.output import print_json, say
-from apps.common.target import Target
-from chaos.history import Account, History, HistoryBroken, read_history
-from chaos.judge import Judgement, Verdict, judge
-from chaos.report.page import page_of
-from chaos.report.summary import json_of, lines_of, summary_of
-from chaos.workload.runner import Plan, Progress, run, settle
-from cli.admin.ledgers import add_request, require_in_use
-from cli.chaos.cluster import breaker_of
-from cli.chaos.sandbox_cluster import move_to_own_network, own_cluster
+from apps.common.output import print_json, print_line
+from apps.common.target import ClusterTarget
+from chaos.history import History, InvalidHistory, RunAccount, read_history
+from chaos.judge import CheckResult, Verdict, judge
+from chaos.report.page import render_report_page
+from chaos.report.summary import build_json_report, format_report_lines, summarize_run
+from chaos.workload.runner import RunPlan, RunProgress, run, settle
+from cli.admin.ledgers import build_add_ledger_request, require_in_use
+from cli.chaos.cluster import build_injector
+from cli.chaos.sandbox_cluster import enter_private_network, run_sandbox_cluster
 from cli.options import server_options
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND
 from postingengine import AsyncClient, Fault
 from postingengine.certificates import Shown
-from postingengine.sending.endpoints import addresses_of
+from postingengine.sending.endpoints import parse_addresses
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 
-Work = Callable[[Sequence[AsyncClient], asyncio.Event], Awaitable[None]]
+Workload = Callable[[Sequence[AsyncClient], asyncio.Event], Awaitable[None]]
 """A workload that receives the clients and an event that signals it to stop."""
 
 LEDGER: Final = "CHAOS"
@@ -45,7 +45,7 @@ RATE_MAX: Final = 2000.0
 SETTLE_S_DEFAULT: Final = 60.0
 FAULT_EVERY_S_DEFAULT: Final = 5.0
 SEED_BITS: Final = 32
-ENDS: Final = {
+VERDICT_EXITS: Final = {
     Verdict.BROKEN: (ExitCode.CHECK_FAILED, "the cluster broke a promise: keep its folders and the history"),
     Verdict.UNKNOWN: (
         ExitCode.INCOMPLETE,
@@ -121,7 +121,7 @@ history_argument = click.argument("history", type=click.Path(exists=True, dir_ok
 @click.pass_context
 def chaos(
     ctx: click.Context,
-    target: Target,
+    target: ClusterTarget,
     also: tuple[str, ...],
     seconds: float | None,
     rate: float,
@@ -152,49 +152,54 @@ def chaos(
         return
     path = history or Path(time.strftime("chaos-%Y%m%d-%H%M%S.jsonl"))
     if path.exists():
-        raise _taken(path)
+        raise _build_exists_error(path)
     if not path.parent.is_dir():
         raise EngineStopped(ExitCode.USAGE, f"there is no folder {path.parent} for the history: make it first")
     seed = random.getrandbits(SEED_BITS) if seed is None else seed
     if own is not None:
-        move_to_own_network()
-        target = Target(None, own, target.deadline, *(None,) * 4)
-    with _stopped_early(path), ExitStack() as stack:
-        sandbox = stack.enter_context(own_cluster(own)) if own else None
-        injector = breaker_of(target.folder if breaks or own else None, sandbox, commands, fault_every, seed)
+        enter_private_network()
+        target = ClusterTarget(None, own, target.deadline, *(None,) * 4)
+    with _handle_interrupt(path), ExitStack() as stack:
+        sandbox = stack.enter_context(run_sandbox_cluster(own)) if own else None
+        injector = build_injector(target.folder if breaks or own else None, sandbox, commands, fault_every, seed)
         server = stack.enter_context(target.connect(AllGroupsServer))
         for address in also:  # otherwise a wrong address would go unnoticed for the whole run
             with target._replace(server=address).connect(AllGroupsServer) as other:
-                _require_same(server, other)
-        plan = Plan(_ledger(server, ledger), rate, seconds, settle_s, seed, day_max)
+                _require_same_cluster(server, other)
+        plan = RunPlan(_ensure_ledger(server, ledger), rate, seconds, settle_s, seed, day_max)
         announcement = f"The cluster is being broken, by seed {seed}" if injector else "Break the cluster now"
-        say(
+        print_line(
             f"{announcement}. Requests and responses are recorded in {path}. Ctrl-C ends the load and starts the check."
         )
-        _ask(
+        _run_workload(
             server,
-            [*also, *_routers(target)],
+            [*also, *_list_routers(target)],
             path,
-            lambda clients, stopped: run(clients, path, plan, stopped, _tell, injector),
+            lambda clients, stopped: run(clients, path, plan, stopped, _print_progress, injector),
         )
-    _judge(path, as_json=False)
+    _check_and_report(path, as_json=False)
 
 
 @chaos.command("settle")
 @history_argument
 @settle_option
 @server_options
-def settle_later(target: Target, history: Path, settle_s: float) -> None:
+def settle_later(target: ClusterTarget, history: Path, settle_s: float) -> None:
     """Finish an incomplete run and check it again.
 
     Retries the payments in HISTORY that have no known outcome, and reads the final state. Run this after the cluster
     has recovered.
     """
-    accounts = _read(history).accounts
-    with _stopped_early(history), target.connect(AllGroupsServer) as server:
+    accounts = _load_history(history).accounts
+    with _handle_interrupt(history), target.connect(AllGroupsServer) as server:
         _require_accounts(server, accounts)
-        _ask(server, _routers(target), history, lambda clients, _: settle(clients, history, settle_s, _tell))
-    _judge(history, as_json=False)
+        _run_workload(
+            server,
+            _list_routers(target),
+            history,
+            lambda clients, _: settle(clients, history, settle_s, _print_progress),
+        )
+    _check_and_report(history, as_json=False)
 
 
 @chaos.command("judge")
@@ -202,23 +207,23 @@ def settle_later(target: Target, history: Path, settle_s: float) -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON for programs.")
 def judge_again(history: Path, as_json: bool) -> None:
     """Check a HISTORY again and rewrite its reports."""
-    _judge(history, as_json)
+    _check_and_report(history, as_json)
 
 
-def _require_same(server: Server, other: Server) -> None:
+def _require_same_cluster(server: Server, other: Server) -> None:
     """Raise `EngineStopped` if `other` is unreachable or belongs to a different cluster than `server`."""
     first, second = (
-        connection.ask(connection.admin.DescribeCluster, DescribeClusterRequest()) for connection in (server, other)
+        connection.call(connection.admin.DescribeCluster, DescribeClusterRequest()) for connection in (server, other)
     )
     if first.cluster_id != second.cluster_id:
         message = f"{other.address} serves another cluster than {server.address}: --also names routers of one"
         raise EngineStopped(ExitCode.USAGE, message)
 
 
-def _require_accounts(server: Server, accounts: Mapping[str, Account]) -> None:
+def _require_accounts(server: Server, accounts: Mapping[str, RunAccount]) -> None:
     """Refuse a cluster that has none of the run's accounts, because its responses would look like violations."""
     request = GetAccountsRequest(ids=[bytes.fromhex(account.id) for account in accounts.values()])
-    responses = server.ask(server.posting.GetAccounts, request).accounts
+    responses = server.call(server.posting.GetAccounts, request).accounts
     has_account = any(response.WhichOneof("answer") == "state" for response in responses)
     if not has_account and any(response.fault.code == NOT_FOUND for response in responses):
         message = f"{server.address} has none of the run's accounts, so it is another cluster: name the one of the run"
@@ -226,7 +231,7 @@ def _require_accounts(server: Server, accounts: Mapping[str, Account]) -> None:
 
 
 @contextmanager
-def _stopped_early(path: Path) -> Iterator[None]:
+def _handle_interrupt(path: Path) -> Iterator[None]:
     """Exit with INCOMPLETE if Ctrl-C arrives before or after the workload runs."""
     try:
         yield
@@ -235,34 +240,34 @@ def _stopped_early(path: Path) -> Iterator[None]:
         raise EngineStopped(ExitCode.INCOMPLETE, f"stopped: {message}") from stop
 
 
-def _routers(target: Target) -> list[str]:
+def _list_routers(target: ClusterTarget) -> list[str]:
     """Return the addresses of all routers in the folder's cluster, or none if `--server` was given."""
-    return [] if target.server else [router.grpc for router in config_of(target.folder).routers]
+    return [] if target.server else [router.grpc for router in load_folder_config(target.folder).routers]
 
 
-def _taken(path: Path) -> EngineStopped:
+def _build_exists_error(path: Path) -> EngineStopped:
     return EngineStopped(ExitCode.USAGE, f"{path} is there already: name a new file")
 
 
-def _ledger(server: Server, code: str) -> int:
+def _ensure_ledger(server: Server, code: str) -> int:
     """Return the number of the ledger with this code, creating the ledger if it does not exist."""
     existing = next((ledger.number for ledger in server.ledgers.values() if ledger.code == code), None)
     if existing is not None:
         return existing
-    response = server.ask(server.admin.AddLedger, add_request(Ledger(0, code, SCALE)))
+    response = server.call(server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, SCALE)))
     require_in_use(response)
     return int(response.ledger.ledger)
 
 
-def _ask(server: Server, others: Sequence[str], path: Path, work: Work) -> None:
+def _run_workload(server: Server, others: Sequence[str], path: Path, work: Workload) -> None:
     """Run a workload with one client per server, and convert its errors to `EngineStopped`."""
     try:
-        addresses = addresses_of(list(dict.fromkeys([server.address, *others])))
-        asyncio.run(_work(addresses, server.shown, work))
+        addresses = parse_addresses(list(dict.fromkeys([server.address, *others])))
+        asyncio.run(_run_until_stopped(addresses, server.identity, work))
     except ValueError as error:
         raise EngineStopped(ExitCode.USAGE, str(error)) from error
     except FileExistsError as error:
-        raise _taken(path) from error
+        raise _build_exists_error(path) from error
     except (OSError, ExceptionGroup) as error:
         first = error
         while isinstance(first, ExceptionGroup):
@@ -275,7 +280,7 @@ def _ask(server: Server, others: Sequence[str], path: Path, work: Work) -> None:
         raise EngineStopped(ExitCode.UNREACHABLE, f"the run could not begin: {fault}") from fault
 
 
-async def _work(addresses: Sequence[str], shown: Shown | None, work: Work) -> None:
+async def _run_until_stopped(addresses: Sequence[str], credentials: Shown | None, work: Workload) -> None:
     """Run a workload until it finishes. The first Ctrl-C ends the load, and a second also ends the settling."""
     stopped, loop = asyncio.Event(), asyncio.get_running_loop()
     running = asyncio.current_task()
@@ -289,49 +294,51 @@ async def _work(addresses: Sequence[str], shown: Shown | None, work: Work) -> No
         loop.add_signal_handler(signal_number, stop)
     async with AsyncExitStack() as stack:
         clients = [
-            await stack.enter_async_context(AsyncClient([*addresses[index:], *addresses[:index]], credentials=shown))
+            await stack.enter_async_context(
+                AsyncClient([*addresses[index:], *addresses[:index]], credentials=credentials)
+            )
             for index in range(len(addresses))
         ]
         try:
             await work(clients, stopped)
         except asyncio.CancelledError:
-            say("Stopped before all was answered.")
+            print_line("Stopped before all was answered.")
 
 
-def _tell(progress: Progress) -> None:
-    say(f"{progress.elapsed_s:.0f} s: {progress.answered} answered, {progress.unanswered} waiting for a retry")
+def _print_progress(progress: RunProgress) -> None:
+    print_line(f"{progress.elapsed_s:.0f} s: {progress.answered} answered, {progress.unanswered} waiting for a retry")
 
 
-def _read(path: Path) -> History:
+def _load_history(path: Path) -> History:
     try:
         return read_history(path)
-    except HistoryBroken as error:
+    except InvalidHistory as error:
         raise EngineStopped(ExitCode.USAGE, str(error)) from error
 
 
-def _beside(path: Path, suffix: str) -> Path:
+def _report_path(path: Path, suffix: str) -> Path:
     """Return the path of a report file next to the history, never equal to the history's own path."""
     report_path = path.with_suffix(suffix)
     return path.with_name(path.name + suffix) if report_path == path else report_path
 
 
-def _judge(path: Path, as_json: bool) -> None:
+def _check_and_report(path: Path, as_json: bool) -> None:
     """Check a history, write and print its reports, and raise `EngineStopped` unless it passed."""
-    history = _read(path)
-    judgement: Judgement = judge(history)
-    summary = summary_of(history, judgement)
-    json_report = json_of(summary, judgement)
-    page_path, written_page = _beside(path, ".html"), None
+    history = _load_history(path)
+    judgement: CheckResult = judge(history)
+    summary = summarize_run(history, judgement)
+    json_report = build_json_report(summary, judgement)
+    page_path, written_page = _report_path(path, ".html"), None
     try:
-        page_path.write_text(page_of(history, summary, judgement))
+        page_path.write_text(render_report_page(history, summary, judgement))
         written_page = page_path
-        _beside(path, ".json").write_text(json.dumps(json_report, indent=2))
+        _report_path(path, ".json").write_text(json.dumps(json_report, indent=2))
     except OSError as error:
         click.echo(f"the report could not be written: {error}", err=True)
     if as_json:
         print_json(json_report)
     else:
-        for line in lines_of(summary, judgement, written_page):
-            say(line)
-    if judgement.verdict in ENDS:
-        raise EngineStopped(*ENDS[judgement.verdict])
+        for line in format_report_lines(summary, judgement, written_page):
+            print_line(line)
+    if judgement.verdict in VERDICT_EXITS:
+        raise EngineStopped(*VERDICT_EXITS[judgement.verdict])

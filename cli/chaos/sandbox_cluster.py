@@ -16,12 +16,12 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, LOOPBACK, Shape, open_or_make
-from apps.common.output import say
-from chaos.fault_injection.bad_machine import BadMachine, compiled, disk_and_clock_faults
-from chaos.fault_injection.folders import Replace
-from chaos.fault_injection.injector import Fault
-from chaos.fault_injection.machines import Machines, network_faults
+from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, LOOPBACK, ClusterShape, load_or_create_config
+from apps.common.output import print_line
+from chaos.fault_injection.bad_machine import FaultyMachine, compile_fault_library, disk_and_clock_faults
+from chaos.fault_injection.folders import ReplaceNode
+from chaos.fault_injection.injector import InjectableFault
+from chaos.fault_injection.machines import VirtualNetwork, network_faults
 from cli.cluster.fork_server.client import Host
 from cli.cluster.up import LOGS_FOLDER
 from cli.cluster.up_process import UpProcess
@@ -30,33 +30,42 @@ from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.files import folder_contents
 
-SHAPE: Final = Shape(groups=2, replicas=3, routers=2)
-HERE: Final = "callers"
+SHAPE: Final = ClusterShape(groups=2, replicas=3, routers=2)
+CLIENT_MACHINE: Final = "callers"
 """The name of the simulated machine that runs the routers and this process."""
-NETWORK: Final = "POSTING_ENGINE_CHAOS_NETWORK"
+NETWORK_STATE_VARIABLE: Final = "POSTING_ENGINE_CHAOS_NETWORK"
 """Environment variable that holds "own" after re-executing in a private network, or else the reason for failure."""
-OWN: Final = "own"
-MOVES: Final = (("unshare", "--net", "--mount"), ("unshare", "--user", "--map-root-user", "--net", "--mount"))
-"""The `unshare` commands to try: first as root, then with a user namespace for unprivileged users."""
-MOUNT: Final = "mount -t tmpfs tmpfs /run"
-"""Mounts a private /run, so that the namespace files created there are hidden from the host."""
-TRY: Final = " && ".join(
-    (MOUNT, "ip netns add other", "ip link add switch type bridge", "ip link add name here type veth peer name there")
+PRIVATE_NETWORK: Final = "own"
+UNSHARE_COMMANDS: Final = (
+    ("unshare", "--net", "--mount"),
+    ("unshare", "--user", "--map-root-user", "--net", "--mount"),
 )
-MOVE: Final = f'{MOUNT} && exec "$@"'
-MOVED_S_MAX: Final = 30.0
+"""The `unshare` commands to try: first as root, then with a user namespace for unprivileged users."""
+MOUNT_PRIVATE_RUN: Final = "mount -t tmpfs tmpfs /run"
+"""Mounts a private /run, so that the namespace files created there are hidden from the host."""
+PROBE_SCRIPT: Final = " && ".join(
+    (
+        MOUNT_PRIVATE_RUN,
+        "ip netns add other",
+        "ip link add switch type bridge",
+        "ip link add name here type veth peer name there",
+    )
+)
+REEXEC_SCRIPT: Final = f'{MOUNT_PRIVATE_RUN} && exec "$@"'
+PROBE_TIMEOUT_S: Final = 30.0
 HOSTS_FILE: Final = "hosts.json"
-HOT: Final = "hot_accounts"
-SPLITS: Final = f"""
+HOT_ACCOUNTS_KEY: Final = "hot_accounts"
+HOT_ACCOUNTS_CONFIG: Final = f"""
 # So that the busiest of the run's accounts are split while it lasts.
-{HOT}: {{policy: automatic, window_s: 2, share_percent_min: 5, transfers_per_s_min: 1, windows_min: 2, accounts_max: 4}}
+{HOT_ACCOUNTS_KEY}:
+  {{policy: automatic, window_s: 2, share_percent_min: 5, transfers_per_s_min: 1, windows_min: 2, accounts_max: 4}}
 """
 _GROUP: Final = re.compile(r" *- group: (\d+)$")
 _REPLICA: Final = re.compile(r" *- \{id: (\w+),")
 _ADDRESS: Final = re.compile(r'"[\d.]+:')
 
 
-def machines_of(config: ClusterConfig) -> dict[str, str]:
+def assign_machine_names(config: ClusterConfig) -> dict[str, str]:
     """Return the name of each node's simulated machine, keyed by node name."""
     return {
         f"node {group.group}/{replica.id}": f"{group.group}{replica.id}"
@@ -65,43 +74,47 @@ def machines_of(config: ClusterConfig) -> dict[str, str]:
     }
 
 
-class OwnCluster(NamedTuple):
+class SandboxCluster(NamedTuple):
     """The simulated machines of a sandbox cluster, which allow network, disk and clock faults."""
 
     nodes: Mapping[str, str]
     """The name of each node's simulated machine, keyed by node name."""
-    machines: Machines | None
-    bad: Mapping[str, BadMachine]
+    machines: VirtualNetwork | None
+    faulty_machines: Mapping[str, FaultyMachine]
     """The disk and clock controller of each node, or empty if the preload library could not be compiled."""
 
-    def faults(self, replace: Replace, rng: random.Random) -> Iterator[Fault]:
+    def faults(self, replace: ReplaceNode, rng: random.Random) -> Iterator[InjectableFault]:
         """Yield the network, disk and clock faults that are available on this host."""
         if self.machines is not None:
             yield from network_faults(self.machines, self.nodes, rng)
-        yield from disk_and_clock_faults(self.bad, replace, rng)
+        yield from disk_and_clock_faults(self.faulty_machines, replace, rng)
 
 
-def move_to_own_network() -> None:
+def enter_private_network() -> None:
     """Re-execute this command in a private network namespace. If that is not possible, note why and return."""
-    if NETWORK in os.environ:
+    if NETWORK_STATE_VARIABLE in os.environ:
         return
     reason = ""
-    for unshare in MOVES:
+    for unshare in UNSHARE_COMMANDS:
         try:
-            probe = subprocess.run([*unshare, "sh", "-c", TRY], capture_output=True, timeout=MOVED_S_MAX, check=False)
+            probe = subprocess.run(
+                [*unshare, "sh", "-c", PROBE_SCRIPT], capture_output=True, timeout=PROBE_TIMEOUT_S, check=False
+            )
         except OSError as error:
             reason = f"{unshare[0]}: {error.strerror}"
             break
         if not probe.returncode:
-            os.environ[NETWORK] = OWN
+            os.environ[NETWORK_STATE_VARIABLE] = PRIVATE_NETWORK
             sys.stdout.flush()
-            os.execvp(unshare[0], [*unshare, "sh", "-c", MOVE, "sh", sys.executable, "-m", "cli", *sys.argv[1:]])
+            os.execvp(
+                unshare[0], [*unshare, "sh", "-c", REEXEC_SCRIPT, "sh", sys.executable, "-m", "cli", *sys.argv[1:]]
+            )
         reason = reason or probe.stderr.decode(errors="replace").strip()
-    os.environ[NETWORK] = reason
+    os.environ[NETWORK_STATE_VARIABLE] = reason
 
 
 @contextmanager
-def own_cluster(folder: Path) -> Iterator[OwnCluster]:
+def run_sandbox_cluster(folder: Path) -> Iterator[SandboxCluster]:
     """Run a sandbox cluster in a new folder or one from an earlier `--start`, reporting any unavailable faults."""
     logs = folder / LOGS_FOLDER
     if folder_contents(folder) and not (logs / HOSTS_FILE).exists():
@@ -109,49 +122,52 @@ def own_cluster(folder: Path) -> Iterator[OwnCluster]:
             ExitCode.USAGE, f"{folder} is not empty, and faults would damage its contents: name a new folder"
         )
     logs.mkdir(parents=True, exist_ok=True)
-    config = open_or_make(folder, DEFAULT_LEDGERS, SHAPE)
-    nodes = machines_of(config)
-    machines = _machines(list(nodes.values()))
+    config = load_or_create_config(folder, DEFAULT_LEDGERS, SHAPE)
+    nodes = assign_machine_names(config)
+    machines = _create_network(list(nodes.values()))
     try:
-        _put_on_machines(folder / FILE_NAME, machines)
-        faulty_machines = _bad_machines(logs, nodes)
+        _rewrite_config(folder / FILE_NAME, machines)
+        faulty_machines = _create_faulty_machines(logs, nodes)
         hosts = {
             _file_name(name): Host(
-                machines.on(machine) if machines else [], faulty_machines[name].environment if faulty_machines else {}
+                machines.command_prefix(machine) if machines else [],
+                faulty_machines[name].environment if faulty_machines else {},
             )
             for name, machine in nodes.items()
         }
         (logs / HOSTS_FILE).write_bytes(msgspec.json.encode(hosts))
         with UpProcess(folder, "--hosts", str(logs / HOSTS_FILE)):
-            yield OwnCluster(nodes, machines, faulty_machines)
+            yield SandboxCluster(nodes, machines, faulty_machines)
     finally:
         if machines is not None:
             machines.close()
 
 
-def _machines(names: Sequence[str]) -> Machines | None:
+def _create_network(names: Sequence[str]) -> VirtualNetwork | None:
     """Create a network namespace for each replica, or print the reason and return None if that is not possible."""
-    network = os.environ.get(NETWORK)
-    if network != OWN:
-        say(f"Skipped: network faults, because network namespaces are not available here: {network}")
+    network = os.environ.get(NETWORK_STATE_VARIABLE)
+    if network != PRIVATE_NETWORK:
+        print_line(f"Skipped: network faults, because network namespaces are not available here: {network}")
         return None
     try:
-        return Machines([*names, HERE], here=HERE)
+        return VirtualNetwork([*names, CLIENT_MACHINE], here=CLIENT_MACHINE)
     except RuntimeError as error:
         raise EngineStopped(ExitCode.FAILED, str(error)) from error
 
 
-def _bad_machines(folder: Path, nodes: Iterable[str]) -> dict[str, BadMachine]:
+def _create_faulty_machines(folder: Path, nodes: Iterable[str]) -> dict[str, FaultyMachine]:
     """Create a disk and clock controller for each node, or print the reason and return none if that fails."""
     try:
-        library = compiled(folder)
+        library = compile_fault_library(folder)
     except (OSError, RuntimeError) as error:
-        say(f"Skipped: disk and clock faults, because the library that simulates them could not be built: {error}")
+        print_line(
+            f"Skipped: disk and clock faults, because the library that simulates them could not be built: {error}"
+        )
         return {}
-    return {name: BadMachine(library, folder / f"{_file_name(name)}.troubles") for name in nodes}
+    return {name: FaultyMachine(library, folder / f"{_file_name(name)}.troubles") for name in nodes}
 
 
-def _put_on_machines(path: Path, machines: Machines | None) -> None:
+def _rewrite_config(path: Path, machines: VirtualNetwork | None) -> None:
     """Rewrite cluster.yml to give each replica its machine's address and to enable automatic account splitting."""
     group, lines = "", []
     for line in path.read_text().splitlines():
@@ -162,7 +178,7 @@ def _put_on_machines(path: Path, machines: Machines | None) -> None:
             lines.append(_ADDRESS.sub(f'"{host}:', line))
         else:
             lines.append(line)
-    splits = "" if any(line.startswith(HOT) for line in lines) else SPLITS
+    splits = "" if any(line.startswith(HOT_ACCOUNTS_KEY) for line in lines) else HOT_ACCOUNTS_CONFIG
     write_atomically(path, "\n".join(lines) + "\n" + splits)
 
 

@@ -11,9 +11,9 @@ from pathlib import Path
 from typing import Any, Final, Protocol
 
 from engine.exit_codes import ExitCode
-from engine.rpc.process.new_groups import READ_AGAIN
+from engine.rpc.process.new_groups import RELOAD_SIGNAL
 
-_OLD_LISTENER: Final = {"GRPC_EXPERIMENTS": "-event_engine_listener"}
+_LEGACY_GRPC_LISTENER: Final = {"GRPC_EXPERIMENTS": "-event_engine_listener"}
 """Environment setting that disables gRPC's EventEngine listener in grpcio 1.85.
 
 That listener passes each message through two more threads, which doubled the wakeups per post and cost a router a fifth
@@ -24,20 +24,20 @@ SERVER_ENVIRONMENT: Final = {
     # call.
     "MALLOC_MMAP_THRESHOLD_": str(16 << 20),
     "MALLOC_TRIM_THRESHOLD_": str(64 << 20),
-    **(_OLD_LISTENER if version("grpcio").startswith("1.85.") else {}),
+    **(_LEGACY_GRPC_LISTENER if version("grpcio").startswith("1.85.") else {}),
 }
 """Default environment variables for nodes and routers. The supervisor's own environment overrides them."""
 BACK_OFF_S_MIN: Final = 0.1
 BACK_OFF_S_MAX: Final = 10.0
-LOOK_S: Final = 0.05
-STEADY_S: Final = 30.0
+POLL_INTERVAL_S: Final = 0.05
+STABLE_UPTIME_S: Final = 30.0
 """A process that ran this long before it crashed is restarted without back-off, because callers may be waiting
 for it.
 """
 
-LAST_WORDS_BYTES_MAX: Final = 4096
+LOG_TAIL_BYTES_MAX: Final = 4096
 
-STAYS_DOWN: Final = frozenset(
+FATAL_EXIT_CODES: Final = frozenset(
     {
         ExitCode.USAGE,
         ExitCode.CONFIG_INVALID,
@@ -55,8 +55,8 @@ STAYS_DOWN: Final = frozenset(
 """Exit codes that need an operator, because a restart would fail in the same way or make the problem worse."""
 
 
-class Process(Protocol):
-    """The part of `asyncio.subprocess.Process` that the supervisor uses.
+class ProcessHandle(Protocol):
+    """The part of `asyncio.subprocess.ProcessHandle` that the supervisor uses.
 
     `returncode` is None while the process runs.
     """
@@ -76,18 +76,18 @@ class Process(Protocol):
         """Send a signal to the process."""
 
 
-Launch = Callable[[list[str], Path], Awaitable[Process]]
+ProcessLauncher = Callable[[list[str], Path], Awaitable[ProcessHandle]]
 """Starts a command and appends its output to a file. Raises `OSError` if the process cannot be started."""
 
-Report = Callable[["Child", int], None]
+CrashCallback = Callable[["SupervisedProcess", int], None]
 """Called when a process exits unexpectedly, with its exit status or the negated number of the fatal signal."""
-Started = Callable[[], None]
+StartCallback = Callable[[], None]
 """Called after each start of a process, when it has a new `pid`."""
-Mended = Callable[["Child", ExitCode], Awaitable[bool]]
+RepairWaiter = Callable[["SupervisedProcess", ExitCode], Awaitable[bool]]
 """Waits until the cause of a fatal exit is repaired. Returns False if a repair cannot be detected."""
 
 
-class Child:
+class SupervisedProcess:
     """A supervised node or router process.
 
     `pid` is None while the process is not running. `gave_up` holds the exit code while the process stays down.
@@ -102,8 +102,8 @@ class Child:
         address: str,
         log: Path,
         metrics: str | None = None,
-        launch: Launch | None = None,
-        mended: Mended | None = None,
+        launch: ProcessLauncher | None = None,
+        wait_for_repair: RepairWaiter | None = None,
     ) -> None:
         """Describe a process without starting it.
 
@@ -118,11 +118,11 @@ class Child:
         self.log = log
         self.restarts = 0
         self.gave_up: ExitCode | None = None
-        self._launch, self._mended = launch or execute, mended
-        self._process: Process | None = None
+        self._launch, self._wait_for_repair = launch or launch_program, wait_for_repair
+        self._process: ProcessHandle | None = None
         self._status = int(ExitCode.OK)
         self._stopping = asyncio.Event()
-        self._after: int | None = None
+        self._predecessor_pid: int | None = None
         self._task: asyncio.Task[None] | None = None
 
     @property
@@ -139,16 +139,16 @@ class Child:
         except OSError:
             return False
 
-    def start(self, fell: Report, started: Started = lambda: None, *, after: int | None = None) -> None:
+    def start(self, fell: CrashCallback, started: StartCallback = lambda: None, *, after: int | None = None) -> None:
         """Start the process, and restart it with exponential back-off after each crash until it is stopped or fails
         fatally.
 
         `after` is the pid of a running router that this process replaces.
         """
-        self._after = after
+        self._predecessor_pid = after
         self._task = asyncio.create_task(self._keep_running(fell, started), name=self.name)
 
-    async def until_followed(self, successor: "Child", deadline_s: float) -> bool:
+    async def wait_for_successor(self, successor: "SupervisedProcess", deadline_s: float) -> bool:
         """Wait until `successor` serves and has shut this process down, and return whether that happened.
 
         The wait ends early if the successor crashes or `deadline_s` passes. This process then keeps running.
@@ -157,7 +157,7 @@ class Child:
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(deadline_s):
                 while self.pid is not None and successor.gave_up is None and not successor.restarts:
-                    await asyncio.sleep(LOOK_S)
+                    await asyncio.sleep(POLL_INTERVAL_S)
         if self.pid is not None:
             self._stopping.clear()
         return self.pid is None
@@ -181,35 +181,35 @@ class Child:
         # clean.
         return not was_running or self._status in (ExitCode.OK, -signal.SIGTERM)
 
-    def read_again(self) -> None:
+    def signal_config_reload(self) -> None:
         """Signal the process to look for new groups in cluster.yml."""
-        self._signal(READ_AGAIN)
+        self._signal(RELOAD_SIGNAL)
 
-    async def _keep_running(self, fell: Report, started: Started) -> None:
+    async def _keep_running(self, on_crash: CrashCallback, on_start: StartCallback) -> None:
         pause_s = BACK_OFF_S_MIN
         while not self._stopping.is_set():
             start_s = time.monotonic()
-            self._status = await self._run_once(started)
+            self._status = await self._run_once(on_start)
             if self._stopping.is_set():
                 return
-            if self._status in STAYS_DOWN:
+            if self._status in FATAL_EXIT_CODES:
                 self.gave_up = ExitCode(self._status)
-            fell(self, self._status)
+            on_crash(self, self._status)
             if self.gave_up is not None:
-                if not await self._until_mended(self.gave_up):
+                if not await self._wait_until_repaired(self.gave_up):
                     return
                 self.gave_up = None
-            was_steady = time.monotonic() - start_s > STEADY_S
+            was_steady = time.monotonic() - start_s > STABLE_UPTIME_S
             pause_s = 0.0 if was_steady else min(max(2 * pause_s, BACK_OFF_S_MIN), BACK_OFF_S_MAX)
             with contextlib.suppress(TimeoutError):
                 await asyncio.wait_for(self._stopping.wait(), pause_s)
             self.restarts += 1
 
-    async def _until_mended(self, code: ExitCode) -> bool:
+    async def _wait_until_repaired(self, code: ExitCode) -> bool:
         """Wait until the cause of a fatal exit is repaired. Return False if the process must not be restarted."""
-        if self._mended is None:
+        if self._wait_for_repair is None:
             return False
-        repair_task = asyncio.ensure_future(self._mended(self, code))
+        repair_task = asyncio.ensure_future(self._wait_for_repair(self, code))
         stop_task = asyncio.create_task(self._stopping.wait())
         try:
             await asyncio.wait({repair_task, stop_task}, return_when=asyncio.FIRST_COMPLETED)
@@ -218,21 +218,21 @@ class Child:
             repair_task.cancel()
             stop_task.cancel()
 
-    async def _run_once(self, started: Started) -> int:
+    async def _run_once(self, on_start: StartCallback) -> int:
         """Run the process until it exits, and return its exit status or the negated number of the fatal signal."""
-        command, predecessor_pid, self._after = self.command, self._after, None
+        command, predecessor_pid, self._predecessor_pid = self.command, self._predecessor_pid, None
         if predecessor_pid is not None:
             command = [command[0], "--after", str(predecessor_pid), *command[1:]]
         launching, stopping = asyncio.ensure_future(self._launch(command, self.log)), self._stopping.wait()
         try:
-            if not await _before(launching, stopping):
+            if not await _wait_unless_stopped(launching, stopping):
                 return int(ExitCode.OK)  # No process exists yet.
             self._process = launching.result()
         except OSError as error:
             with contextlib.suppress(OSError), self.log.open("a") as log:  # The disk may be full.
                 log.write(f"{error}\n")
             return int(ExitCode.FAILED)
-        started()
+        on_start()
         if self._stopping.is_set():
             self._signal(signal.SIGTERM)
         return await self._process.wait()
@@ -241,18 +241,18 @@ class Child:
         if self.pid is not None and self._process is not None:
             self._process.send_signal(number)
 
-    def last_words(self) -> str:
+    def read_last_log_line(self) -> str:
         """Return the last line of the process's log, to explain why it exited."""
         try:
             with self.log.open("rb") as log:
-                log.seek(max(log.seek(0, os.SEEK_END) - LAST_WORDS_BYTES_MAX, 0))
+                log.seek(max(log.seek(0, os.SEEK_END) - LOG_TAIL_BYTES_MAX, 0))
                 lines = log.read().decode(errors="replace").strip().splitlines()
         except OSError:
             return ""
         return lines[-1] if lines else ""
 
 
-async def _before(work: "asyncio.Future[Process]", stopping: Coroutine[None, None, bool]) -> bool:
+async def _wait_unless_stopped(work: "asyncio.Future[ProcessHandle]", stopping: Coroutine[None, None, bool]) -> bool:
     """Wait for `work` and return True, or cancel it and return False if `stopping` completes first."""
     stop_task = asyncio.ensure_future(stopping)
     tasks: set[asyncio.Future[Any]] = {work, stop_task}
@@ -264,7 +264,7 @@ async def _before(work: "asyncio.Future[Process]", stopping: Coroutine[None, Non
         work.cancel()
 
 
-async def execute(command: list[str], log: Path) -> Process:
+async def launch_program(command: list[str], log: Path) -> ProcessHandle:
     """Start a program and append its output to `log`."""
     with log.open("ab") as output:
         return await asyncio.create_subprocess_exec(

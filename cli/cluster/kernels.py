@@ -23,12 +23,12 @@ from typing import Final
 
 import click
 
-from apps.common.child_process import end_with_parent
-from engine.core.machine_code import ENGINE, is_complete, is_writable, mark, place
+from apps.common.child_process import exit_with_parent
+from engine.core.machine_code import ENGINE_FOLDER, compute_marker_name, find_cache_root, is_cache_complete, is_writable
 from engine.exit_codes import ExitCode, require
 
 _PACKAGES: Final = ("engine", "router", "cli", "apps", "chaos", "postingengine")
-_SHARES: Final = (
+_MODULES_BY_WORKER: Final = (
     ("engine.core.kernel.steps", "engine.core.kernel.step_replay"),
     (
         "engine.core.kernel.apply",
@@ -44,22 +44,22 @@ _SHARES: Final = (
 
 More workers would not be faster, because each one recompiles the functions that its modules share with the others.
 """
-SAY_EVERY_S: Final = 10.0
-_KEPT: Final = re.compile(r"^@_?(?:entry|kept)\(", re.MULTILINE)
+PROGRESS_INTERVAL_S: Final = 10.0
+_CACHED_FUNCTION_PATTERN: Final = re.compile(r"^@_?(?:entry|kept)\(", re.MULTILINE)
 """Matches the decorator of a function whose machine code is cached, in order to count such functions."""
-_QUOTA: Final = Path("/sys/fs/cgroup/cpu.max")
+_CPU_QUOTA_PATH: Final = Path("/sys/fs/cgroup/cpu.max")
 
 Announce = Callable[[str], None]
 _IS_LOADED: Final = threading.Event()
 """Set after this process, and therefore each of its forks, has loaded all the code that it needs."""
 
 
-def compile_in_sight() -> None:
+def compile_with_progress() -> None:
     """Compile any missing kernels, and print the progress to standard error."""
     compile_once(lambda message: click.echo(message, err=True))
 
 
-def keep_loaded() -> None:
+def pin_loaded_kernels() -> None:
     """Make this process and its forks keep the kernels already loaded, even if a new version is installed meanwhile."""
     _IS_LOADED.set()
 
@@ -69,23 +69,25 @@ def compile_once(announce: Announce) -> None:
     if _IS_LOADED.is_set():
         return
     # Child processes must use the same cache folder.
-    os.environ["NUMBA_CACHE_DIR"] = str(place())
-    if is_complete():
+    os.environ["NUMBA_CACHE_DIR"] = str(find_cache_root())
+    if is_cache_complete():
         return
-    message = f"the folder {place()} for machine code cannot be written: name another one with NUMBA_CACHE_DIR"
-    require(is_writable(place()), ExitCode.FAILED, message)
-    with _alone(announce):
-        if not is_complete():
+    message = (
+        f"the folder {find_cache_root()} for machine code cannot be written: name another one with NUMBA_CACHE_DIR"
+    )
+    require(is_writable(find_cache_root()), ExitCode.FAILED, message)
+    with _hold_compile_lock(announce):
+        if not is_cache_complete():
             _compile_all(announce)
 
 
 @contextmanager
-def _alone(announce: Announce) -> Iterator[None]:
+def _hold_compile_lock(announce: Announce) -> Iterator[None]:
     """Hold the compile lock, waiting while another process compiles.
 
     The lock is released even if its holder crashes.
     """
-    with (place() / "compiling").open("a") as lock:
+    with (find_cache_root() / "compiling").open("a") as lock:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -95,40 +97,43 @@ def _alone(announce: Announce) -> Iterator[None]:
 
 
 def _compile_all(announce: Announce) -> None:
-    start_s, total = time.monotonic(), sum(len(_KEPT.findall(path.read_text())) for path in ENGINE.rglob("*.py"))
-    workers = min(processors(), len(_SHARES))
+    start_s, total = (
+        time.monotonic(),
+        sum(len(_CACHED_FUNCTION_PATTERN.findall(path.read_text())) for path in ENGINE_FOLDER.rglob("*.py")),
+    )
+    workers = min(count_usable_cpus(), len(_MODULES_BY_WORKER))
     announce(
         "Compiling the engine's kernels, once for this installation: no machine code for this Python, Numba and "
         "processor came with it. It takes a minute or two, more where processors are slow or busy."
     )
-    shares = [sum(_SHARES[first::workers], ()) for first in range(workers)]
+    shares = [sum(_MODULES_BY_WORKER[first::workers], ()) for first in range(workers)]
     # The workers are daemons, so stopping or killing this process does not wait for them.
     running = [
-        multiprocessing.get_context("spawn").Process(target=_share, args=(os.getpid(), share), daemon=True)
+        multiprocessing.get_context("spawn").Process(target=_run_compile_worker, args=(os.getpid(), share), daemon=True)
         for share in shares
     ]
     for worker in running:
         worker.start()
     while running:
-        ended = wait([worker.sentinel for worker in running], SAY_EVERY_S)
+        ended = wait([worker.sentinel for worker in running], PROGRESS_INTERVAL_S)
         running = [worker for worker in running if worker.sentinel not in ended]
-        compiled = {path.name.rpartition("-")[0] for path in place().rglob("*.nbi")}  # Drop the line number.
+        compiled = {path.name.rpartition("-")[0] for path in find_cache_root().rglob("*.nbi")}  # Drop the line number.
         announce(f"{min(len(compiled), total)} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
-    _load_all()  # Compiles the modules that no worker had.
+    _import_engine()  # Compiles the modules that no worker had.
     announce(f"{total} of {total} functions compiled after {time.monotonic() - start_s:.0f} s")
-    (place() / mark()).touch()
+    (find_cache_root() / compute_marker_name()).touch()
 
 
 def copy_into(folder: Path, announce: Announce) -> None:
     """Copy this version's compiled kernels into an empty folder for a wheel, compiling any that are missing first."""
     compile_once(announce)
-    _load_all()
+    _import_engine()
     # Ask each Numba function for its cache path, because the cache folder also holds code from earlier sources.
     modules = [module for name, module in sys.modules.items() if name.startswith("engine.")]
     caches = [getattr(member, "_cache", None) for module in modules for member in vars(module).values()]
     for cache_path in {str(path) for cache in caches if (path := getattr(cache, "cache_path", None))}:
-        shutil.copytree(cache_path, folder / Path(cache_path).relative_to(place()))
-    (folder / mark()).touch()
+        shutil.copytree(cache_path, folder / Path(cache_path).relative_to(find_cache_root()))
+    (folder / compute_marker_name()).touch()
 
 
 def write_byte_code() -> None:
@@ -141,7 +146,7 @@ def write_byte_code() -> None:
             compileall.compile_dir(folder, quiet=2)
 
 
-def processors(quota: Path = _QUOTA) -> int:
+def count_usable_cpus(quota: Path = _CPU_QUOTA_PATH) -> int:
     """Return the number of CPUs that this process may use, at least 1. A container's CPU quota is respected."""
     allowed = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
     try:
@@ -151,22 +156,22 @@ def processors(quota: Path = _QUOTA) -> int:
         return allowed
 
 
-def _share(parent: int, modules: Iterable[str]) -> None:
+def _run_compile_worker(parent: int, modules: Iterable[str]) -> None:
     """Compile `modules` in a worker process.
 
     A failure recurs, and is reported, in the process that needs the module.
     """
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # The parent handles Ctrl-C.
-    end_with_parent(parent)
-    _load(modules)
+    exit_with_parent(parent)
+    _import_modules(modules)
 
 
-def _load_all() -> None:
+def _import_engine() -> None:
     import engine
 
-    _load(module.name for module in pkgutil.walk_packages(engine.__path__, "engine."))
+    _import_modules(module.name for module in pkgutil.walk_packages(engine.__path__, "engine."))
 
 
-def _load(modules: Iterable[str]) -> None:
+def _import_modules(modules: Iterable[str]) -> None:
     for module in modules:
         importlib.import_module(module)

@@ -9,24 +9,24 @@ from typing import Final
 
 import grpc
 
-from apps.common.cluster_file import is_free
-from apps.common.connection import holds
-from cli.admin.describe import voters_of
-from cli.cluster.up_state import LOOK_S, Running
-from engine.config import ClusterConfig, GroupConfig, PlainText, SecurityConfig, metrics_address, split_address
+from apps.common.cluster_file import is_port_free
+from apps.common.connection import check_health
+from cli.admin.describe import get_voters
+from cli.cluster.up_state import POLL_INTERVAL_S, RunningCluster
+from engine.config import ClusterConfig, GroupConfig, PlainTextMode, SecurityConfig, metrics_address, split_address
 from engine.exit_codes import EngineStopped
-from engine.rpc.security.certificates import node_name, router_name, security_of
-from engine.rpc.server import NEEDS
+from engine.rpc.security.certificates import load_security, node_name, router_name
+from engine.rpc.server import NEEDS_REPLICA_PREFIX
 from engine.service.data_marker import has_data
 from engine.storage.environment import disk_bytes_free
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
-from router.replicas import electors
+from router.replicas import assess_voters
 
-TO_TLS: Final = {
+TLS_MIGRATION_STEPS: Final = {
     None: "no `security`",
-    PlainText.PREFERRED: "`security: {plain: preferred}`",
-    PlainText.ACCEPTED: "`security: {plain: accepted}`",
-    PlainText.REFUSED: "`security: {}`",
+    PlainTextMode.PREFERRED: "`security: {plain: preferred}`",
+    PlainTextMode.ACCEPTED: "`security: {plain: accepted}`",
+    PlainTextMode.REFUSED: "`security: {}`",
 }
 """The steps from plain text to TLS, in order, as written in cluster.yml.
 
@@ -34,23 +34,25 @@ Processes can connect only if at most one step apart.
 """
 
 
-def obstacles(config: ClusterConfig, running: Running, started: Iterable[GroupConfig]) -> Iterator[str]:
+def find_restart_problems(
+    config: ClusterConfig, running: RunningCluster, restarting_groups: Iterable[GroupConfig]
+) -> Iterator[str]:
     """Yield each problem, visible from this machine, that would break a restart.
 
     `restarting_groups` are the groups whose replicas would be started.
     """
-    yield from _moved(config, running)
-    yield from _lacking_room(config, started)
-    yield from _lacking_certificates(config)
-    yield from _out_of_step(config, running)
-    yield from _misplaced(config, running)
+    yield from _check_address_changes(config, running)
+    yield from _check_disk_space(config, restarting_groups)
+    yield from _check_certificates(config)
+    yield from _check_tls_steps(config, running)
+    yield from _check_folders_and_ports(config, running)
 
 
-def left_out(config: ClusterConfig, described: DescribeClusterResponse) -> Iterator[str]:
+def find_omitted_members(config: ClusterConfig, description: DescribeClusterResponse) -> Iterator[str]:
     """Yield a problem for each group with accounts, and each voting replica, that is missing from cluster.yml."""
     configured_ids = {group.group: [replica.id for replica in group.replicas] for group in config.groups}
-    for group in described.groups if described.cluster_id == config.cluster_id else ():
-        voters = voters_of(group) or electors(group.replicas).voters
+    for group in description.groups if description.cluster_id == config.cluster_id else ():
+        voters = get_voters(group) or assess_voters(group.replicas).voters
         if group.group not in configured_ids:
             if group.slots:
                 yield f"cluster.yml lacks group {group.group}, which has accounts: put its section back"
@@ -64,23 +66,27 @@ def left_out(config: ClusterConfig, described: DescribeClusterResponse) -> Itera
             yield f"{problem}: put that back, or first run `posting-engine replicas {remaining} --group {group.group}`"
 
 
-async def why_needed(
-    group: int, replica: str, addresses: Collection[str], credentials: grpc.ChannelCredentials | None, within_s: float
+async def wait_until_spare(
+    group: int, replica: str, addresses: Collection[str], credentials: grpc.ChannelCredentials | None, timeout_s: float
 ) -> str:
     """Wait up to `timeout_s` until the group can spare a replica. Return a problem if it cannot, otherwise "".
 
     The group's leader, which is among `addresses`, reports whether it would lose its majority without the replica.
     """
-    deadline_s = time.monotonic() + within_s
-    while any(await asyncio.gather(*(holds(address, credentials, NEEDS + replica) for address in addresses))):
+    deadline_s = time.monotonic() + timeout_s
+    while any(
+        await asyncio.gather(
+            *(check_health(address, credentials, NEEDS_REPLICA_PREFIX + replica) for address in addresses)
+        )
+    ):
         if time.monotonic() > deadline_s:
             problem = f"group {group} would stop without replica {replica}, as too few others keep up with its leader"
             return f"{problem}: see `posting-engine describe`"
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     return ""
 
 
-def router_addresses(config: ClusterConfig) -> set[str]:
+def list_router_addresses(config: ClusterConfig) -> set[str]:
     """Return every address on which the routers in cluster.yml listen."""
     addresses = (
         address
@@ -90,19 +96,21 @@ def router_addresses(config: ClusterConfig) -> set[str]:
     return set(filter(None, addresses))
 
 
-def step_of(config: ClusterConfig) -> int:
+def get_tls_step(config: ClusterConfig) -> int:
     """Return the configuration's step on the way to TLS, as an index into `TLS_MIGRATION_STEPS`."""
-    return list(TO_TLS).index(config.security.plain if isinstance(config.security, SecurityConfig) else None)
+    return list(TLS_MIGRATION_STEPS).index(
+        config.security.plain if isinstance(config.security, SecurityConfig) else None
+    )
 
 
-def _moved(config: ClusterConfig, running: Running) -> Iterator[str]:
+def _check_address_changes(config: ClusterConfig, running: RunningCluster) -> Iterator[str]:
     """Yield a problem for each group in which more than one running replica changes its address.
 
     The first replica to restart would look for the others at their new addresses, while they look for it at its old
     one.
     """
     for group in config.groups:
-        pairs = running.replicas_of(group)
+        pairs = running.pair_replicas(group)
         moved = [
             configured.id
             for configured, current in pairs
@@ -114,7 +122,7 @@ def _moved(config: ClusterConfig, running: Running) -> Iterator[str]:
             yield f"{problem}, and would not find each other meanwhile: {remedy}"
 
 
-def _lacking_room(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Iterator[str]:
+def _check_disk_space(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Iterator[str]:
     """Yield a problem for each replica with too little disk space, because it could not cover for a restarting peer."""
     for group in groups:
         for replica in group.replicas:
@@ -128,21 +136,21 @@ def _lacking_room(config: ClusterConfig, groups: Iterable[GroupConfig]) -> Itera
                     yield f"{problem}: free some space, or lower `disk_free_bytes_min`"
 
 
-def _lacking_certificates(config: ClusterConfig) -> Iterator[str]:
+def _check_certificates(config: ClusterConfig) -> Iterator[str]:
     nodes = [node_name(group.group, replica.id) for group in config.groups for replica in group.replicas]
     for name in (*map(router_name, range(len(config.routers))), *nodes):
         try:
-            security_of(config, name)
+            load_security(config, name)
         except EngineStopped as error:
             yield str(error)
 
 
-def _out_of_step(config: ClusterConfig, running: Running) -> Iterator[str]:
+def _check_tls_steps(config: ClusterConfig, running: RunningCluster) -> Iterator[str]:
     """Yield a problem for each process that is more than one TLS step away from the new configuration.
 
     Restarted processes are skipped, because they reread cluster.yml and their step is unknown.
     """
-    target_step, steps = step_of(config), list(TO_TLS.values())
+    target_step, steps = get_tls_step(config), list(TLS_MIGRATION_STEPS.values())
     for process in running.processes:
         if abs(target_step - process.step) > 1 and process.has_served and not process.restarts:
             problem = (
@@ -152,15 +160,15 @@ def _out_of_step(config: ClusterConfig, running: Running) -> Iterator[str]:
             yield f"{problem}: {remedy}, or stop `up` and start it again"
 
 
-def _misplaced(config: ClusterConfig, running: Running) -> Iterator[str]:
+def _check_folders_and_ports(config: ClusterConfig, running: RunningCluster) -> Iterator[str]:
     """Yield a problem for each replica whose new folder has no data, and each new router address that is in use."""
     for group in config.groups if config.standby is None else ():
-        for configured, current in running.replicas_of(group):
+        for configured, current in running.pair_replicas(group):
             if has_data(Path(current.folder)) and not has_data(Path(configured.folder)):
                 problem = f"{current.name} has its data in {current.folder}, and none in {configured.folder}"
                 yield f"{problem}: correct its folder in cluster.yml"
     if running.router_addresses is not None:
-        for address in sorted(router_addresses(config).difference(running.router_addresses)):
+        for address in sorted(list_router_addresses(config).difference(running.router_addresses)):
             host, port = split_address(address)
-            if not is_free(port, host):
+            if not is_port_free(port, host):
                 yield f"a router cannot listen at {address}: name a free address of this machine in cluster.yml"

@@ -5,12 +5,12 @@ from pathlib import Path
 
 import click
 
-from cli.cluster.kernels import compile_in_sight, write_byte_code
+from cli.cluster.kernels import compile_with_progress, write_byte_code
 from cli.options import process_config_option
 from engine.config import SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process.logs import narrate, set_up_logs
-from engine.rpc.process.new_groups import READ_AGAIN
+from engine.rpc.process.logs import set_up_logs, start_stderr_filter
+from engine.rpc.process.new_groups import RELOAD_SIGNAL
 
 
 @click.command()
@@ -22,18 +22,18 @@ def node(config_path: Path, group: int, replica: str) -> None:
 
     On SIGTERM, the replica finishes the requests that it has admitted and shuts down cleanly.
     """
-    signal.signal(READ_AGAIN, signal.SIG_IGN)
+    signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     config = load_config(config_path)
-    compile_in_sight()
+    compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.rpc.process.process import run_process
     from engine.service.node import run_node
-    from router.direct_post_metrics import LeadersFigures
+    from router.direct_post_metrics import DirectPostMetrics
 
     set_up_logs({"cluster": config.cluster_id, "group": group, "replica": replica})
     if isinstance(config.security, SecurityConfig):
-        narrate()
-    run_process(run_node(config, group, replica, LeadersFigures(), config_path))
+        start_stderr_filter()
+    run_process(run_node(config, group, replica, DirectPostMetrics(), config_path))
 
 
 @click.command()
@@ -57,18 +57,18 @@ def router(config_path: Path, number: int, after: int | None) -> None:
 
     SIGTERM shuts the router down cleanly. A router holds no state, so killing it loses nothing.
     """
-    signal.signal(READ_AGAIN, signal.SIG_IGN)
+    signal.signal(RELOAD_SIGNAL, signal.SIG_IGN)
     config = load_config(config_path)
     if number >= len(config.routers):
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{config_path} lists {len(config.routers)} routers, no {number}")
-    compile_in_sight()
+    compile_with_progress()
     # Imported late so that `--help` does not load the compiled kernels.
     from engine.rpc.process.process import run_process
     from router.server import run_router
 
     set_up_logs({"cluster": config.cluster_id, "router": number})
     if isinstance(config.security, SecurityConfig):
-        narrate()
+        start_stderr_filter()
     run_process(run_router(config, config.routers[number], after, config_path))
 
 
@@ -79,6 +79,6 @@ def warm_up() -> None:
     Without this command, the first start compiles any kernels that the wheel did not include, which takes a minute or
     more. The command also compiles the Python sources to byte code.
     """
-    compile_in_sight()
+    compile_with_progress()
     write_byte_code()
     click.echo("The kernels are compiled.")

@@ -30,12 +30,25 @@ import grpc
 import msgspec
 
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import holds, until_serving
-from apps.common.credentials import own_credentials
-from cli.cluster.children import Child, Launch, Mended
+from apps.common.connection import check_health, wait_until_serving
+from apps.common.credentials import load_operator_credentials
+from cli.cluster.children import ProcessLauncher, RepairWaiter, SupervisedProcess
 from cli.cluster.fork_server.client import ForkServers, Host
-from cli.cluster.preflight import left_out, obstacles, router_addresses, step_of, why_needed
-from cli.cluster.up_state import HALT_FILE, Reloaded, Running, Runs, forget_halt, note_reloaded
+from cli.cluster.preflight import (
+    find_omitted_members,
+    find_restart_problems,
+    get_tls_step,
+    list_router_addresses,
+    wait_until_spare,
+)
+from cli.cluster.up_state import (
+    HALT_FILE,
+    ReloadState,
+    RunningCluster,
+    RunningProcess,
+    clear_halt_marker,
+    write_reload_state,
+)
 from engine.config import (
     ClusterConfig,
     GroupConfig,
@@ -48,7 +61,7 @@ from engine.config import (
 )
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity
-from engine.rpc.process.new_groups import READ_AGAIN, knows, only_adds_groups
+from engine.rpc.process.new_groups import RELOAD_SIGNAL, groups_health_name, only_adds_groups
 from engine.rpc.server import CAUGHT_UP, LEADS
 from engine.service.data_marker import has_data
 from engine.storage.environment import disk_bytes_free
@@ -57,11 +70,11 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
 
 # Detection of repairs, after which `up` restarts a replica that had exited with a fatal code.
 
-MENDED_LOOK_S: Final = 1.0
+REPAIR_POLL_INTERVAL_S: Final = 1.0
 LOG_FOLDER: Final = "log"
 
 
-class Place(NamedTuple):
+class ReplicaLocator(NamedTuple):
     """Identifies a replica by its cluster.yml, group and name."""
 
     config_path: Path
@@ -69,68 +82,68 @@ class Place(NamedTuple):
     replica: str
 
 
-Look = Callable[[Path, ClusterConfig, ReplicaConfig], object]
+RepairProbe = Callable[[Path, ClusterConfig, ReplicaConfig], object]
 """Returns a fingerprint of the state that an operator would repair, or None while the replica still cannot start."""
 
 
-def _successor(_: Path, __: ClusterConfig, replica: ReplicaConfig) -> object:
+def _probe_replacement(_: Path, __: ClusterConfig, replica: ReplicaConfig) -> object:
     identity = decode_identity((Path(replica.folder) / LOG_FOLDER / IDENTITY_FILE).read_bytes())
     return identity.incarnation if identity.replaces else None
 
 
-def _room(_: Path, config: ClusterConfig, replica: ReplicaConfig) -> object:
+def _probe_disk_space(_: Path, config: ClusterConfig, replica: ReplicaConfig) -> object:
     return True if disk_bytes_free(Path(replica.folder)) > config.limits.disk_free_bytes_min else None
 
 
-def _files(config_path: Path, config: ClusterConfig, _: ReplicaConfig) -> object:
+def _probe_config_files(config_path: Path, config: ClusterConfig, _: ReplicaConfig) -> object:
     certificates = Path(config.security.folder).glob("*") if isinstance(config.security, SecurityConfig) else ()
     return {(stat.st_ino, stat.st_mtime_ns) for stat in map(Path.stat, (config_path, *certificates))}
 
 
-class Way(NamedTuple):
+class RepairCheck(NamedTuple):
     """Describes how to detect that the cause of one fatal exit code has been repaired."""
 
-    words: str
-    look: Look
-    is_news: bool = True
+    description: str
+    probe: RepairProbe
+    requires_change: bool = True
     """Whether the fingerprint must differ from its first value, which is the state in which the replica failed."""
 
 
-_REPLACED: Final = Way("its folder was replaced", _successor)
-_EDITED: Final = Way("cluster.yml or a certificate was changed", _files)
-WAYS: Final = {
-    ExitCode.CONFIG_INVALID: _EDITED,
-    ExitCode.MAP_FULL: _EDITED,
-    ExitCode.DISK_FULL: Way("there is room again", _room, is_news=False),
+_FOLDER_REPLACED: Final = RepairCheck("its folder was replaced", _probe_replacement)
+_CONFIG_EDITED: Final = RepairCheck("cluster.yml or a certificate was changed", _probe_config_files)
+REPAIR_CHECKS: Final = {
+    ExitCode.CONFIG_INVALID: _CONFIG_EDITED,
+    ExitCode.MAP_FULL: _CONFIG_EDITED,
+    ExitCode.DISK_FULL: RepairCheck("there is room again", _probe_disk_space, requires_change=False),
     # These require `replace`. Copying a folder back is not detected, because it would look complete too early.
-    ExitCode.CLUSTER_MISMATCH: _REPLACED,
-    ExitCode.DATA_DAMAGED: _REPLACED,
-    ExitCode.DATA_MISSING: _REPLACED,
-    ExitCode.SYNC_FAILED: _REPLACED,
-    ExitCode.HASH_DIVERGED: _REPLACED,
+    ExitCode.CLUSTER_MISMATCH: _FOLDER_REPLACED,
+    ExitCode.DATA_DAMAGED: _FOLDER_REPLACED,
+    ExitCode.DATA_MISSING: _FOLDER_REPLACED,
+    ExitCode.SYNC_FAILED: _FOLDER_REPLACED,
+    ExitCode.HASH_DIVERGED: _FOLDER_REPLACED,
 }
 """The repair check for each exit code. After any other fatal code, an operator must start the replica."""
 
 
-async def until_mended(place: Place, code: ExitCode) -> str | None:
+async def wait_until_repaired(locator: ReplicaLocator, code: ExitCode) -> str | None:
     """Wait for a repair and return a short description of it. Returns None if this exit code has no repair check."""
-    check = WAYS.get(code)
+    check = REPAIR_CHECKS.get(code)
     if check is None:
         return None
-    previous = await asyncio.to_thread(_seen, check.look, place) if check.is_news else None
+    previous = await asyncio.to_thread(_run_probe, check.probe, locator) if check.requires_change else None
     while True:
-        await asyncio.sleep(MENDED_LOOK_S)
-        current = await asyncio.to_thread(_seen, check.look, place)
+        await asyncio.sleep(REPAIR_POLL_INTERVAL_S)
+        current = await asyncio.to_thread(_run_probe, check.probe, locator)
         if current is not None and current != previous:
-            return check.words
+            return check.description
         previous = current
 
 
-def _seen(look: Look, place: Place) -> object:
+def _run_probe(probe: RepairProbe, locator: ReplicaLocator) -> object:
     """Run a repair probe against the current cluster.yml, because a lost replica may have been given another folder."""
     try:
-        config = load_config(place.config_path)
-        return look(place.config_path, config, replica_config(config, place.group, place.replica))
+        config = load_config(locator.config_path)
+        return probe(locator.config_path, config, replica_config(config, locator.group, locator.replica))
     except (OSError, EngineStopped):
         return None
 
@@ -138,20 +151,20 @@ def _seen(look: Look, place: Place) -> object:
 # The supervisor records which groups have served with data. A group that has lost all of its data must not start again
 # as an empty ledger, because it would post acknowledged transfers a second time.
 
-BEGUN_FILE: Final = "groups-begun.json"
+BOOTSTRAPPED_GROUPS_FILE: Final = "groups-begun.json"
 """Name of the file in the cluster's folder that lists the bootstrapped groups."""
 
 
-class Begun(msgspec.Struct, frozen=True):
+class BootstrappedGroups(msgspec.Struct, frozen=True):
     """The contents of groups-begun.json: the groups of a cluster that have served with data."""
 
     cluster_id: str
     groups: tuple[int, ...]
 
 
-def note_begun(logs: Path, config: ClusterConfig, serving: Iterable[int]) -> None:
+def record_bootstrapped_groups(logs: Path, config: ClusterConfig, serving: Iterable[int]) -> None:
     """Record the serving groups whose data is on this machine. A failure to write the record is ignored."""
-    path, recorded = logs.parent / BEGUN_FILE, _begun(logs, config)
+    path, recorded = logs.parent / BOOTSTRAPPED_GROUPS_FILE, _read_bootstrapped_groups(logs, config)
     serving = set(serving)
     groups = [
         group.group
@@ -160,15 +173,15 @@ def note_begun(logs: Path, config: ClusterConfig, serving: Iterable[int]) -> Non
     ]
     if set(groups) != recorded:
         with contextlib.suppress(OSError, EngineStopped):
-            write_durably(path, msgspec.json.encode(Begun(config.cluster_id, tuple(groups))))
+            write_durably(path, msgspec.json.encode(BootstrappedGroups(config.cluster_id, tuple(groups))))
 
 
-def lost_data(logs: Path, config: ClusterConfig, group: int | None = None) -> EngineStopped | None:
+def detect_lost_data(logs: Path, config: ClusterConfig, group: int | None = None) -> EngineStopped | None:
     """Return an error if a bootstrapped group has lost all of its data, otherwise None.
 
     If `group` is given, only that group is checked. A standby is exempt, because it reloads its data from the archive.
     """
-    bootstrapped = set[int]() if config.standby is not None else _begun(logs, config)
+    bootstrapped = set[int]() if config.standby is not None else _read_bootstrapped_groups(logs, config)
     checked = bootstrapped if group is None else bootstrapped & {group}
     lost = [section for section in config.groups if section.group in checked and not _has_data(section)]
     if not lost:
@@ -180,9 +193,9 @@ def lost_data(logs: Path, config: ClusterConfig, group: int | None = None) -> En
     return EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}")
 
 
-def _begun(logs: Path, config: ClusterConfig) -> set[int]:
+def _read_bootstrapped_groups(logs: Path, config: ClusterConfig) -> set[int]:
     try:
-        record = msgspec.json.decode((logs.parent / BEGUN_FILE).read_bytes(), type=Begun)
+        record = msgspec.json.decode((logs.parent / BOOTSTRAPPED_GROUPS_FILE).read_bytes(), type=BootstrappedGroups)
     except (OSError, msgspec.DecodeError):  # An older version ran, or the file could not be written.
         return set()
     return set(record.groups) if record.cluster_id == config.cluster_id else set()
@@ -203,23 +216,23 @@ A group can be without a leader while its ports change from plain text to TLS, f
 """
 START_PACE_S: Final = 1.0
 """Longest wait for a new process before the next one starts. Starts are staggered to leave CPU time for callers."""
-LOOK_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 """How often to check whether a process that is not yet serving has failed fatally."""
-RELOAD: Final = READ_AGAIN
-KNOWS_S_MAX: Final = 5.0
+RELOAD: Final = RELOAD_SIGNAL
+HEALTH_CHECK_TIMEOUT_S: Final = 5.0
 """Timeout for a health check of a busy process.
 
 A process that does not know a new group by then is restarted, and one that does not respond counts as down.
 """
-SPARED_S_MAX: Final = 30.0
+SPARE_REPLICA_TIMEOUT_S: Final = 30.0
 """How long a reload waits until a group can spare the next replica to restart."""
-TELL_AGAIN_S: Final = 2.0
+PUBLISH_RETRY_S: Final = 2.0
 STOP_SLACK_S: Final = 10
 """Time that a process gets to stop, in addition to its drain timeout."""
 
 DESCRIBE_S_MAX: Final = 5.0
 """Timeout for the supervisor's own status requests. It is short because a shutdown waits for them."""
-LISTENS_S_MAX: Final = 1.0
+CONNECT_TIMEOUT_S: Final = 1.0
 """Timeout for checking whether a local process accepts connections."""
 
 Announce = Callable[[str], None]
@@ -242,66 +255,72 @@ class Supervisor:
         processes that run in another environment, such as a network namespace, to that environment.
         """
         logs.mkdir(parents=True, exist_ok=True)
-        self.config, self.credentials = config, own_credentials(config)
+        self.config, self.credentials = config, load_operator_credentials(config)
         self._fork_servers = ForkServers(logs, hosts)
         self._announce = announce
         self._config_path, self._logs = config_path, logs
-        self._steps = WeakKeyDictionary[Child, int]()
+        self._tls_steps = WeakKeyDictionary[SupervisedProcess, int]()
         """The TLS migration step with which each process was first started."""
         self._router_addresses = set[str]()
         """Every address that any router has been configured to listen on."""
-        self.nodes, self.routers = self._children_of(config)
+        self.nodes, self.routers = self._build_children(config)
         self._reloading: asyncio.Task[None] | None = None
         self._reload_again = False
-        self._reloaded = Reloaded(os.getpid(), begun_ns=0, loads_anew=True)
-        self._serving: set[Child] = set()
+        self._reload_state = ReloadState(os.getpid(), begun_ns=0, loads_anew=True)
+        self._serving: set[SupervisedProcess] = set()
         """The processes that have served at least once."""
-        self._over = asyncio.Event()
+        self._stop_requested = asyncio.Event()
         self._failure: EngineStopped | None = None
-        self._tell: Callable[[str], None] | None = None
-        self._untold: asyncio.TimerHandle | None = None
-        self._replicas = _replicas_of(config)
+        self._publish: Callable[[str], None] | None = None
+        self._publish_retry: asyncio.TimerHandle | None = None
+        self._replicas = _map_replicas_by_name(config)
 
-    def _children_of(self, config: ClusterConfig) -> tuple[list[Child], list[Child]]:
+    def _build_children(self, config: ClusterConfig) -> tuple[list[SupervisedProcess], list[SupervisedProcess]]:
         """Build the nodes and routers of a configuration without starting them."""
-        get_launcher = self._fork_servers.launch
-        nodes = list(_nodes(config, self._config_path, self._logs, get_launcher, self._mended))
-        routers = list(_routers(config, self._config_path, self._logs, get_launcher))
-        self._steps.update(dict.fromkeys((*nodes, *routers), step_of(config)))
-        self._router_addresses |= router_addresses(config)
+        get_launcher = self._fork_servers.get_launcher
+        nodes = list(_build_nodes(config, self._config_path, self._logs, get_launcher, self._wait_for_repair))
+        routers = list(_build_routers(config, self._config_path, self._logs, get_launcher))
+        self._tls_steps.update(dict.fromkeys((*nodes, *routers), get_tls_step(config)))
+        self._router_addresses |= list_router_addresses(config)
         return nodes, routers
 
     @property
-    def children(self) -> list[Child]:
+    def children(self) -> list[SupervisedProcess]:
         """All supervised processes: first the nodes, then the routers."""
         return [*self.nodes, *self.routers]
 
     def start(self) -> None:
         """Start every process without waiting for it to serve."""
         for child in self.children:
-            child.start(self._fell, self._changed)
+            child.start(self._handle_crash, self._publish_state)
 
-    async def until_ready(self) -> bool:
+    async def wait_until_ready(self) -> bool:
         """Wait until the cluster serves. Return False if a stop was requested first.
 
         The wait skips processes that stay down or start slowly, because a group needs only a majority of its replicas
         and a cluster only one router. Raises `EngineStopped` if too few processes serve.
         """
-        serving = asyncio.create_task(self._all_serve())
-        stop_task = asyncio.create_task(self._over.wait())
+        serving = asyncio.create_task(self._wait_for_all())
+        stop_task = asyncio.create_task(self._stop_requested.wait())
         deadline_s = time.monotonic() + START_S_MAX
         while True:
             await asyncio.wait({serving, stop_task}, timeout=READY_S_MAX, return_when=asyncio.FIRST_COMPLETED)
             ready = serving.done()
-            starting = ", ".join(child.name for child in self.silent if _still_starts(child))
-            if ready or self._over.is_set() or self._is_led or not starting or time.monotonic() > deadline_s:
+            starting = ", ".join(child.name for child in self.unavailable_children if _is_still_loading(child))
+            if (
+                ready
+                or self._stop_requested.is_set()
+                or self._has_quorum
+                or not starting
+                or time.monotonic() > deadline_s
+            ):
                 break
             self._announce(f"still starting, as a large store takes minutes: {starting}")
         serving.cancel()
         stop_task.cancel()
-        if not ready and not self._over.is_set() and self._is_led:
+        if not ready and not self._stop_requested.is_set() and self._has_quorum:
             return True
-        if not ready and not self._over.is_set():
+        if not ready and not self._stop_requested.is_set():
             down_names = ", ".join(child.name for child in self.children if child.gave_up is not None)
             detail = f" ({down_names} stayed down, and a group needs a majority of its replicas)" if down_names else ""
             message = f"not every process serves after {READY_S_MAX} s{detail}: see {self.children[0].log.parent}"
@@ -309,22 +328,22 @@ class Supervisor:
         return ready
 
     @property
-    def silent(self) -> list[Child]:
+    def unavailable_children(self) -> list[SupervisedProcess]:
         """The processes that stay down or have never served."""
         return [child for child in self.children if child.gave_up is not None or child not in self._serving]
 
     @property
     def serving_groups(self) -> set[int]:
         """The groups that have at least one node that has served and has not failed fatally."""
-        unavailable = self.silent
+        unavailable = self.unavailable_children
         return {child.group for child in self.nodes if child.group is not None and child not in unavailable}
 
     @property
-    def _is_led(self) -> bool:
+    def _has_quorum(self) -> bool:
         """Whether a majority of each group serves, and at least one router if any is configured."""
-        unavailable = set(self.silent)
+        unavailable = set(self.unavailable_children)
 
-        def count_serving(children: list[Child]) -> int:
+        def count_serving(children: list[SupervisedProcess]) -> int:
             return sum(child not in unavailable for child in children)
 
         groups = [[node for node in self.nodes if node.group == section.group] for section in self.config.groups]
@@ -332,63 +351,65 @@ class Supervisor:
             not self.routers or count_serving(self.routers) > 0
         )
 
-    async def _all_serve(self) -> bool:
-        await asyncio.gather(*(self._settle(child, START_S_MAX) for child in self.children))
+    async def _wait_for_all(self) -> bool:
+        await asyncio.gather(*(self._wait_for_start(child, START_S_MAX) for child in self.children))
         return True
 
-    async def _settle(self, child: Child, within_s: float | None = None) -> None:
+    async def _wait_for_start(self, child: SupervisedProcess, timeout_s: float | None = None) -> None:
         """Wait until a process serves, fails fatally or times out.
 
         Without `timeout_s`, the wait is extended for as long as the node is still loading its store.
         """
-        settled, start_s = asyncio.ensure_future(until_settled(child, self.credentials)), time.monotonic()
+        settled, start_s = asyncio.ensure_future(wait_until_settled(child, self.credentials)), time.monotonic()
         try:
             while not settled.done():
-                await asyncio.wait({settled}, timeout=READY_S_MAX if within_s is None else within_s)
-                if within_s is not None or not _still_starts(child) or time.monotonic() - start_s > START_S_MAX:
+                await asyncio.wait({settled}, timeout=READY_S_MAX if timeout_s is None else timeout_s)
+                if timeout_s is not None or not _is_still_loading(child) or time.monotonic() - start_s > START_S_MAX:
                     break
             if settled.done() and settled.result():
                 self._serving.add(child)
         finally:
             settled.cancel()
 
-    async def until_over(self) -> None:
+    async def wait_until_stopped(self) -> None:
         """Wait until `request_stop` is called or the cluster has failed. A failure raises `EngineStopped`.
 
         The cluster has failed if every node stays down. During startup, it has also failed if all nodes of one group or
         all routers stay down.
         """
-        await self._over.wait()
+        await self._stop_requested.wait()
         if self._failure is not None:
             raise self._failure
 
-    async def _catch_up(self, child: Child) -> None:
+    async def _wait_until_caught_up(self, child: SupervisedProcess) -> None:
         """Wait until a restarted replica has caught up. The wait ends early if it fails or its group has no leader."""
         if child.group is None or child not in self._serving:
             return
         peers = [node for node in self.nodes if node.group == child.group]
         caught_up, start_s = (
-            asyncio.ensure_future(until_serving(child.address, self.credentials, CAUGHT_UP)),
+            asyncio.ensure_future(wait_until_serving(child.address, self.credentials, CAUGHT_UP)),
             time.monotonic(),
         )
         leader_seen_s = start_s
-        self._note(doing=f"{child.name} is catching up")
+        self._update_reload_state(doing=f"{child.name} is catching up")
         try:
             while not caught_up.done() and time.monotonic() < min(
                 leader_seen_s + LEADERLESS_S_MAX, start_s + START_S_MAX
             ):
-                await asyncio.wait({caught_up}, timeout=LOOK_S)
+                await asyncio.wait({caught_up}, timeout=POLL_INTERVAL_S)
                 # Its peers may reject it only after it has started serving.
                 if child.gave_up is not None or (self._logs / HALT_FILE).exists():
                     return
-                if not child.is_frozen and any(await asyncio.gather(*(self._holds(node, LEADS) for node in peers))):
+                if not child.is_frozen and any(
+                    await asyncio.gather(*(self._check_health(node, LEADS) for node in peers))
+                ):
                     leader_seen_s = time.monotonic()
         finally:
             caught_up.cancel()
 
     def request_stop(self) -> None:
         """Make `wait_until_stopped` return. Signal handlers may call this."""
-        self._over.set()
+        self._stop_requested.set()
 
     def reload_soon(self) -> None:
         """Schedule a reload of cluster.yml. Signal handlers may call this.
@@ -404,63 +425,67 @@ class Supervisor:
             self._reload_again, begun_ns, is_refused = False, time.monotonic_ns(), False
             try:
                 config = load_config(self._config_path)
-                await self._require_fit(config)
-                self.credentials = own_credentials(config)
+                await self._validate_new_config(config)
+                self.credentials = load_operator_credentials(config)
             except EngineStopped as error:
                 message = fault = f"the running cluster is unchanged: {error}"
                 is_refused = True
             else:
-                fault = await self._fault_going_by(config)
+                fault = await self._try_apply_config(config)
                 message = fault or f"all processes use the current {self._config_path}"
             if not self._reload_again:
-                forget_halt(self._logs)
+                clear_halt_marker(self._logs)
             self._announce(message)
-            self._note(begun_ns=begun_ns, fault=fault, is_refused=is_refused, doing="")
+            self._update_reload_state(begun_ns=begun_ns, fault=fault, is_refused=is_refused, doing="")
 
-    async def _fault_going_by(self, config: ClusterConfig) -> str:
+    async def _try_apply_config(self, config: ClusterConfig) -> str:
         """Apply a configuration and return a description of what failed, or an empty string on success."""
         try:
-            failed = await self._go_by(config)
+            failed = await self._apply_config(config)
         except EngineStopped as halted:
             return str(halted)
         if failed is not None:
             problem = f"{failed.name} does not serve with the current {self._config_path}"
             return f"{problem}, so the remaining processes were not restarted: see {failed.log}"
-        down_names = ", ".join(child.name for child in self.silent)
+        down_names = ", ".join(child.name for child in self.unavailable_children)
         return down_names and (
             f"all processes use {self._config_path} except {down_names}, which cannot serve: see {self._logs}"
         )
 
-    async def _require_fit(self, config: ClusterConfig) -> None:
+    async def _validate_new_config(self, config: ClusterConfig) -> None:
         """Raise `EngineStopped` if the cluster could not keep serving with this configuration."""
         unchanged_groups = len(self.config.groups) if only_adds_groups(self.config, config) else 0
-        running = self._running()
-        obstacle = next(obstacles(config, running, config.groups[unchanged_groups:]), "")
-        omits_nodes = not {node.name for node in self.nodes} <= _replicas_of(config).keys()
+        running = self._snapshot_processes()
+        obstacle = next(find_restart_problems(config, running, config.groups[unchanged_groups:]), "")
+        omits_nodes = not {node.name for node in self.nodes} <= _map_replicas_by_name(config).keys()
         if not obstacle and omits_nodes and running.processes:
             with contextlib.suppress(EngineStopped):  # The new file may be the fix for nodes that do not respond.
-                obstacle = "; ".join(left_out(config, await asyncio.to_thread(self._described)))
+                obstacle = "; ".join(find_omitted_members(config, await asyncio.to_thread(self._describe_cluster)))
         require(not obstacle, ExitCode.REFUSED, obstacle)
 
-    def _described(self) -> DescribeClusterResponse:
+    def _describe_cluster(self) -> DescribeClusterResponse:
         """Fetch the cluster's description directly from the nodes, because the routers may be down."""
-        from apps.common.direct_nodes import Nodes  # Imported late because few reloads need the router's code.
+        from apps.common.direct_nodes import (
+            DirectNodeClient,  # Imported late because few reloads need the router's code.
+        )
 
-        with Nodes(self.config, DESCRIBE_S_MAX, self.credentials) as nodes:
-            return ClusterReader(nodes.ask, DESCRIBE_S_MAX).description
+        with DirectNodeClient(self.config, DESCRIBE_S_MAX, self.credentials) as nodes:
+            return ClusterReader(nodes.call, DESCRIBE_S_MAX).description
 
-    def _running(self) -> Running:
-        processes = list[Runs]()
+    def _snapshot_processes(self) -> RunningCluster:
+        processes = list[RunningProcess]()
         for child in (candidate for candidate in self.children if candidate.pid is not None):
-            process = Runs(child.name, child.address, self._steps[child], child in self._serving, child.restarts)
+            process = RunningProcess(
+                child.name, child.address, self._tls_steps[child], child in self._serving, child.restarts
+            )
             if (replica := self._replicas.get(child.name)) is not None:
                 locations = {"peer": replica.peer, "folder": str(Path(replica.folder).absolute())}
                 process = msgspec.structs.replace(process, group=child.group, replica=replica.id, **locations)
             processes.append(process)
         are_addresses_known = not any(router.restarts for router in self.routers)
-        return Running(tuple(processes), tuple(sorted(self._router_addresses)) if are_addresses_known else None)
+        return RunningCluster(tuple(processes), tuple(sorted(self._router_addresses)) if are_addresses_known else None)
 
-    async def _go_by(self, config: ClusterConfig) -> Child | None:
+    async def _apply_config(self, config: ClusterConfig) -> SupervisedProcess | None:
         """Apply a configuration with a rolling restart, so that callers are not interrupted.
 
         New processes are started, existing ones are restarted one at a time (those that are down first), and those no
@@ -470,28 +495,28 @@ class Supervisor:
         that served before and no longer does, because the others might fail in the same way, or one that is down and
         leaves its group unable to spare the next replica.
         """
-        informed = await self._inform(config) if only_adds_groups(self.config, config) else set()
+        informed = await self._announce_new_groups(config) if only_adds_groups(self.config, config) else set()
         if not informed:  # Everything restarts, with the version installed now.
             self._fork_servers.renew()
-        nodes, routers = self._children_of(config)
-        self.config, self._replicas = config, self._replicas | _replicas_of(config)
+        nodes, routers = self._build_children(config)
+        self.config, self._replicas = config, self._replicas | _map_replicas_by_name(config)
         running = {child.name: child for child in self.children}
         new = [child for child in (*routers, *nodes) if child.name not in running]
         # Routers go first, because starting new nodes would take CPU time from waiting callers.
         for group, configured in ((self.routers, routers), (self.nodes, nodes)):
             for child in (candidate for candidate in configured if candidate in new):
                 group.append(child)
-                child.start(self._fell, self._changed)
-                await self._settle(child, START_PACE_S)
+                child.start(self._handle_crash, self._publish_state)
+                await self._wait_for_start(child, START_PACE_S)
             to_restart = [child for child in configured if child not in new and child.name not in informed]
             while to_restart:
-                child = await self._next_of(to_restart, running)
+                child = await self._choose_next_restart(to_restart, running)
                 retained_nodes = [
                     node
                     for node in self.nodes
                     if node not in new and any(node.name == configured_node.name for configured_node in nodes)
                 ]
-                if (down_replica := await self._lacking_without(running[child.name], retained_nodes)) is not None:
+                if (down_replica := await self._find_blocking_replica(running[child.name], retained_nodes)) is not None:
                     return down_replica
                 await self._begin_restart(child)
                 to_restart.remove(child)
@@ -500,24 +525,24 @@ class Supervisor:
                 group[group.index(old_child)] = child
                 if not await self._replace(old_child, child):
                     group[group.index(child)] = old_child
-                    self._changed()
+                    self._publish_state()
                     return child
-                await self._settle(child)
-                await self._catch_up(child)
-                if has_served and child in self.silent:
+                await self._wait_for_start(child)
+                await self._wait_until_caught_up(child)
+                if has_served and child in self.unavailable_children:
                     return child
         for child in new:  # Their groups know them only after the restarts.
-            await self._settle(child)
+            await self._wait_for_start(child)
         for child in (leftover for name, leftover in running.items() if name not in informed):
-            self._note(doing=f"{child.name} is being stopped: cluster.yml no longer lists it")
-            await child.stop(self._stop_s)
+            self._update_reload_state(doing=f"{child.name} is being stopped: cluster.yml no longer lists it")
+            await child.stop(self._stop_timeout_s)
             (self.routers if child.group is None else self.nodes).remove(child)
         if not informed:
-            self._fork_servers.leave_earlier()
-        self._changed()
+            self._fork_servers.close_retired()
+        self._publish_state()
         return None
 
-    async def _begin_restart(self, child: Child) -> None:
+    async def _begin_restart(self, child: SupervisedProcess) -> None:
         """Wait until the group can spare `child`, and record its restart.
 
         Raises `EngineStopped` if the reload must stop.
@@ -525,36 +550,46 @@ class Supervisor:
         if child.group is not None:
             peers = [node for node in self.nodes if node.group == child.group and node.pid is not None]
             addresses, replica = [node.address for node in peers if not node.is_frozen], self._replicas[child.name].id
-            problem = await why_needed(child.group, replica, addresses, self.credentials, SPARED_S_MAX)
+            problem = await wait_until_spare(child.group, replica, addresses, self.credentials, SPARE_REPLICA_TIMEOUT_S)
             require(not problem, ExitCode.REFUSED, f"{problem}; the remaining processes were not restarted")
         message = f"interrupted before {child.name}: the remaining processes were not restarted"
         require(not (self._logs / HALT_FILE).exists(), ExitCode.INCOMPLETE, message)
-        self._note(doing=f"{child.name} is being restarted")
+        self._update_reload_state(doing=f"{child.name} is being restarted")
 
-    async def _inform(self, config: ClusterConfig) -> set[str]:
+    async def _announce_new_groups(self, config: ClusterConfig) -> set[str]:
         """Signal the serving processes to reread cluster.yml, and return the names of those that now know all its
         groups.
         """
         signaled = [child for child in self.children if child in self._serving and child.pid is not None]
         for child in signaled:
-            child.read_again()
-        results = await asyncio.gather(*(self._holds_soon(child, knows(config)) for child in signaled))
+            child.signal_config_reload()
+        results = await asyncio.gather(
+            *(self._wait_for_health(child, groups_health_name(config)) for child in signaled)
+        )
         return {child.name for child, knows_groups in zip(signaled, results, strict=True) if knows_groups}
 
-    async def _next_of(self, known: Sequence[Child], running: Mapping[str, Child]) -> Child:
+    async def _choose_next_restart(
+        self, candidates: Sequence[SupervisedProcess], running: Mapping[str, SupervisedProcess]
+    ) -> SupervisedProcess:
         """Choose the next process to restart: an unresponsive one first, then a lagging follower, any follower, and a
         leader last.
 
         This order changes each group's leader only once.
         """
-        is_serving = await asyncio.gather(*(self._holds(running[candidate.name]) for candidate in known))
+        is_serving = await asyncio.gather(*(self._check_health(running[candidate.name]) for candidate in candidates))
         if not all(is_serving):
-            return known[is_serving.index(False)]
-        followers = [candidate for candidate in known if not await self._holds(running[candidate.name], LEADS)]
-        lagging = [candidate for candidate in followers if not await self._holds(running[candidate.name], CAUGHT_UP)]
-        return (lagging or followers or known)[0]
+            return candidates[is_serving.index(False)]
+        followers = [
+            candidate for candidate in candidates if not await self._check_health(running[candidate.name], LEADS)
+        ]
+        lagging = [
+            candidate for candidate in followers if not await self._check_health(running[candidate.name], CAUGHT_UP)
+        ]
+        return (lagging or followers or candidates)[0]
 
-    async def _lacking_without(self, child: Child, nodes: Iterable[Child]) -> Child | None:
+    async def _find_blocking_replica(
+        self, child: SupervisedProcess, nodes: Iterable[SupervisedProcess]
+    ) -> SupervisedProcess | None:
         """If restarting `child` would cost its group the majority, return a replica that is down. Otherwise return
         None.
 
@@ -563,52 +598,58 @@ class Supervisor:
         peers = [node for node in nodes if node.group == child.group]
         if len(peers) <= 2:
             return None
-        results = await asyncio.gather(*map(self._holds_soon, peers))
+        results = await asyncio.gather(*map(self._wait_for_health, peers))
         down = [node for node, serves in zip(peers, results, strict=True) if not serves]
         return down[0] if child not in down and len(peers) - len(down) == len(peers) // 2 + 1 else None
 
-    async def _holds_soon(self, child: Child, what: str = "") -> bool:
+    async def _wait_for_health(self, child: SupervisedProcess, condition: str = "") -> bool:
         """Return whether a process passes a health check, retrying for a few seconds in case it is busy."""
         if child.pid is not None and not child.is_frozen:
             with contextlib.suppress(TimeoutError):
-                await asyncio.wait_for(until_serving(child.address, self.credentials, what), KNOWS_S_MAX)
+                await asyncio.wait_for(
+                    wait_until_serving(child.address, self.credentials, condition), HEALTH_CHECK_TIMEOUT_S
+                )
                 return True
         return False
 
-    async def _holds(self, child: Child, what: str = "") -> bool:
+    async def _check_health(self, child: SupervisedProcess, condition: str = "") -> bool:
         """Run one health check of a process. The default `condition` is that it serves."""
-        return child.pid is not None and not child.is_frozen and await holds(child.address, self.credentials, what)
+        return (
+            child.pid is not None
+            and not child.is_frozen
+            and await check_health(child.address, self.credentials, condition)
+        )
 
-    async def _replace(self, before: Child, child: Child) -> bool:
+    async def _replace(self, old_child: SupervisedProcess, child: SupervisedProcess) -> bool:
         """Replace a process with a new one, and return whether the new one took over.
 
         A new router starts serving before the old one stops, because it may be the only router and callers would
         otherwise wait for its start. If the new router fails to start, the old one keeps running.
         """
-        if child.group is not None or before.pid is None:
-            await before.stop(self._stop_s)
-            child.start(self._fell, self._changed)
+        if child.group is not None or old_child.pid is None:
+            await old_child.stop(self._stop_timeout_s)
+            child.start(self._handle_crash, self._publish_state)
             return True
         try:
-            child.start(self._fell, self._changed, after=before.pid)
-            has_taken_over = await before.until_followed(child, READY_S_MAX)
+            child.start(self._handle_crash, self._publish_state, after=old_child.pid)
+            has_taken_over = await old_child.wait_for_successor(child, READY_S_MAX)
         except BaseException:  # The cluster is stopping, and no list holds the old router any more.
-            await before.stop(self._stop_s)
+            await old_child.stop(self._stop_timeout_s)
             raise
-        await (before if has_taken_over else child).stop(self._stop_s)
+        await (old_child if has_taken_over else child).stop(self._stop_timeout_s)
         return has_taken_over
 
-    def note_reloads(self) -> None:
+    def init_reload_state(self) -> None:
         """Write the initial state file, which shows `up --reload` that this supervisor reports its progress."""
-        forget_halt(self._logs)
-        self._note()
+        clear_halt_marker(self._logs)
+        self._update_reload_state()
 
-    def _note(self, **changed: int | str) -> None:
-        self._reloaded = msgspec.structs.replace(self._reloaded, running=self._running(), **changed)
-        note_reloaded(self._logs, self._reloaded)
+    def _update_reload_state(self, **changed: int | str) -> None:
+        self._reload_state = msgspec.structs.replace(self._reload_state, running=self._snapshot_processes(), **changed)
+        write_reload_state(self._logs, self._reload_state)
 
     @property
-    def _stop_s(self) -> float:
+    def _stop_timeout_s(self) -> float:
         return self.config.limits.drain_ms_max / 1000 + STOP_SLACK_S
 
     async def stop(self) -> bool:
@@ -616,92 +657,98 @@ class Supervisor:
         if self._reloading is not None:
             self._reloading.cancel()
             await asyncio.wait({self._reloading})
-        clean = [await _stop_all(self.routers, self._stop_s), await _stop_all(self.nodes, self._stop_s)]
+        clean = [await _stop_all(self.routers, self._stop_timeout_s), await _stop_all(self.nodes, self._stop_timeout_s)]
         self._fork_servers.close()
         return all(clean)
 
-    def keep_told(self, tell: Callable[[str], None]) -> None:
+    def start_publishing(self, publish: Callable[[str], None]) -> None:
         """Call `publish` with the ready file's text now, and again whenever a process exits or starts."""
-        self._tell = tell
-        self._changed()
+        self._publish = publish
+        self._publish_state()
 
-    def _changed(self) -> None:
+    def _publish_state(self) -> None:
         """Publish the current process state. If the write fails, for example on a full disk, it is retried later."""
-        if self._tell is None:
+        if self._publish is None:
             return
-        self._note()
-        pending_retry, self._untold = self._untold, None
+        self._update_reload_state()
+        pending_retry, self._publish_retry = self._publish_retry, None
         if pending_retry is not None:
             pending_retry.cancel()
         try:
-            self._tell(self.ready_text())
+            self._publish(self.format_ready_file())
         except OSError as error:
-            self._untold = asyncio.get_running_loop().call_later(TELL_AGAIN_S, self._changed)
+            self._publish_retry = asyncio.get_running_loop().call_later(PUBLISH_RETRY_S, self._publish_state)
             if pending_retry is None:
                 problem = f"the ready file cannot be written ({error.strerror})"
                 self._announce(f"{problem}: the cluster runs on, and this is tried again")
 
-    def ready_text(self) -> str:
+    def format_ready_file(self) -> str:
         """Return the ready file's JSON, which lists the address and process id of every process."""
         return json.dumps(
             {
                 "cluster_id": self.config.cluster_id,
                 "pid": os.getpid(),
                 "router": self.routers[0].address if self.routers else self.nodes[0].address,
-                "routers": [_description(child) for child in self.routers],
-                "nodes": [_description(child, self._replicas[child.name]) for child in self.nodes],
+                "routers": [_child_to_json(child) for child in self.routers],
+                "nodes": [_child_to_json(child, self._replicas[child.name]) for child in self.nodes],
             },
             indent=2,
         )
 
-    def _fell(self, child: Child, status: int) -> None:
+    def _handle_crash(self, child: SupervisedProcess, status: int) -> None:
         exit_text = (
-            f"was killed by {signal.Signals(-status).name}" if status < 0 else f"ended with {_status_name(status)}"
+            f"was killed by {signal.Signals(-status).name}"
+            if status < 0
+            else f"ended with {_format_exit_status(status)}"
         )
-        detail = f": {child.last_words()}" if status > 0 and child.last_words() else ""
+        detail = f": {child.read_last_log_line()}" if status > 0 and child.read_last_log_line() else ""
         if (
             child.gave_up is None
             and child.group is not None
-            and (lost := lost_data(self._logs, self.config, child.group))
+            and (lost := detect_lost_data(self._logs, self.config, child.group))
         ):
             child.gave_up, detail = lost.code, f": {lost}"
-        self._changed()
+        self._publish_state()
         if child.gave_up is None:
             self._announce(f"{child.name} {exit_text}{detail}; it is started again")
             return
-        until = "the cause is fixed" if child.group is not None and child.gave_up in WAYS else "you act and start again"
-        if child.group is not None and WAYS.get(child.gave_up) is _REPLACED:
+        until = (
+            "the cause is fixed"
+            if child.group is not None and child.gave_up in REPAIR_CHECKS
+            else "you act and start again"
+        )
+        if child.group is not None and REPAIR_CHECKS.get(child.gave_up) is _FOLDER_REPLACED:
             until += ": it starts once it is replaced, or, with its folder back, by `posting-engine up --reload`"
         self._announce(f"{child.name} {exit_text}{detail}; it stays down until {until}")
         peers = [other for other in self.children if other.group == child.group]
         # One group is unavailable, but the others keep serving.
-        if self._tell is not None and child.group is not None:
+        if self._publish is not None and child.group is not None:
             peers = self.nodes
         # The failure of a process that was just added, or that cannot use a new file, does not stop the cluster.
-        is_essential = self._tell is None or (child.group is not None and not self._serving.isdisjoint(peers))
+        is_essential = self._publish is None or (child.group is not None and not self._serving.isdisjoint(peers))
         # All replicas may share one disk, and they restart after it has space again.
-        awaits_disk_space = self._tell is not None and any(other.gave_up is ExitCode.DISK_FULL for other in peers)
+        awaits_disk_space = self._publish is not None and any(other.gave_up is ExitCode.DISK_FULL for other in peers)
         if is_essential and not awaits_disk_space and all(other.gave_up is not None for other in peers):
             self._failure = EngineStopped(
                 child.gave_up,
                 f"all processes of the same kind are down; the last was {child.name}, which {exit_text}{detail}",
             )
-            self._over.set()
+            self._stop_requested.set()
 
-    async def _mended(self, child: Child, code: ExitCode) -> bool:
+    async def _wait_for_repair(self, child: SupervisedProcess, code: ExitCode) -> bool:
         """Wait until a replica's failure is repaired. Return False if a repair cannot be detected."""
         replica = self._replicas[child.name]
-        locator = Place(self._config_path, child.group or 0, replica.id)
-        if (repair := await until_mended(locator, code)) is None:
+        locator = ReplicaLocator(self._config_path, child.group or 0, replica.id)
+        if (repair := await wait_until_repaired(locator, code)) is None:
             return False
         with contextlib.suppress(EngineStopped, KeyError):  # A replaced replica may have new addresses.
-            self._replicas[child.name] = replica = _replicas_of(load_config(self._config_path))[child.name]
+            self._replicas[child.name] = replica = _map_replicas_by_name(load_config(self._config_path))[child.name]
             child.address, child.metrics = replica.grpc, metrics_address(replica)
         self._announce(f"{child.name} is started again: {repair}")
         return True
 
 
-async def run(supervisor: Supervisor, tell: Callable[[str], None], greet: Callable[[], None]) -> bool:
+async def run_supervisor(supervisor: Supervisor, publish: Callable[[str], None], on_ready: Callable[[], None]) -> bool:
     """Run the cluster until SIGTERM or SIGINT, and return whether every process stopped cleanly.
 
     After the cluster serves, `on_ready` is called once, and `publish` receives the ready file's text then and after
@@ -711,77 +758,83 @@ async def run(supervisor: Supervisor, tell: Callable[[str], None], greet: Callab
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, supervisor.request_stop)
     loop.add_signal_handler(RELOAD, supervisor.reload_soon)
-    supervisor.note_reloads()
+    supervisor.init_reload_state()
     supervisor.start()
     try:
-        if await supervisor.until_ready():
-            supervisor.keep_told(tell)
-            greet()
-        await supervisor.until_over()
+        if await supervisor.wait_until_ready():
+            supervisor.start_publishing(publish)
+            on_ready()
+        await supervisor.wait_until_stopped()
     finally:
         clean = await supervisor.stop()
     return clean
 
 
-def _still_starts(child: Child) -> bool:
+def _is_still_loading(child: SupervisedProcess) -> bool:
     """Return whether a node is still loading its store: it runs, has never been restarted and does not listen yet."""
     if child.group is None or child.pid is None or child.restarts:
         return False
     try:
-        with socket.create_connection(split_address(child.address), LISTENS_S_MAX):
+        with socket.create_connection(split_address(child.address), CONNECT_TIMEOUT_S):
             return False
     except OSError:
         return True
 
 
-async def until_settled(child: Child, credentials: grpc.ChannelCredentials | None = None) -> bool:
+async def wait_until_settled(child: SupervisedProcess, credentials: grpc.ChannelCredentials | None = None) -> bool:
     """Wait until a process either serves or has failed fatally, and return whether it serves."""
-    serving = asyncio.create_task(until_serving(child.address, credentials))
+    serving = asyncio.create_task(wait_until_serving(child.address, credentials))
     try:
         while not serving.done() and child.gave_up is None:
-            await asyncio.wait({serving}, timeout=LOOK_S)
+            await asyncio.wait({serving}, timeout=POLL_INTERVAL_S)
         return serving.done()
     finally:
         serving.cancel()
 
 
-def _nodes(
-    config: ClusterConfig, config_path: Path, logs: Path, launch_of: Callable[[str], Launch], mended: Mended
-) -> Iterator[Child]:
+def _build_nodes(
+    config: ClusterConfig,
+    config_path: Path,
+    logs: Path,
+    get_launcher: Callable[[str], ProcessLauncher],
+    wait_for_repair: RepairWaiter,
+) -> Iterator[SupervisedProcess]:
     for group in config.groups:
         for replica in group.replicas:
             name = _node_name(group.group, replica)
             identity_options = ["--group", str(group.group), "--replica", replica.id]
             command = ["node", "--config", str(config_path), *identity_options]
             log, metrics, address = logs / f"{name}.log", metrics_address(replica), replica.grpc
-            yield Child(
+            yield SupervisedProcess(
                 name,
                 command,
                 group=group.group,
                 address=address,
                 log=log,
                 metrics=metrics,
-                launch=launch_of(name),
-                mended=mended,
+                launch=get_launcher(name),
+                wait_for_repair=wait_for_repair,
             )
 
 
-def _routers(
-    config: ClusterConfig, config_path: Path, logs: Path, launch_of: Callable[[str], Launch]
-) -> Iterator[Child]:
+def _build_routers(
+    config: ClusterConfig, config_path: Path, logs: Path, get_launcher: Callable[[str], ProcessLauncher]
+) -> Iterator[SupervisedProcess]:
     for number, router in enumerate(config.routers):
         name = f"router-{number}"
         command = ["router", "--config", str(config_path), "--number", str(number)]
         log, metrics = logs / f"{name}.log", metrics_address(router)
-        yield Child(name, command, group=None, address=router.grpc, log=log, metrics=metrics, launch=launch_of(name))
+        yield SupervisedProcess(
+            name, command, group=None, address=router.grpc, log=log, metrics=metrics, launch=get_launcher(name)
+        )
 
 
-def _replicas_of(config: ClusterConfig) -> dict[str, ReplicaConfig]:
+def _map_replicas_by_name(config: ClusterConfig) -> dict[str, ReplicaConfig]:
     """Map the process name of each node to its replica's configuration."""
     return {_node_name(group.group, replica): replica for group in config.groups for replica in group.replicas}
 
 
-async def _stop_all(children: list[Child], deadline_s: float) -> bool:
+async def _stop_all(children: list[SupervisedProcess], deadline_s: float) -> bool:
     return all(await asyncio.gather(*(child.stop(deadline_s) for child in children)))
 
 
@@ -789,7 +842,7 @@ def _node_name(group: int, replica: ReplicaConfig) -> str:
     return f"node-{group}-{replica.id}"
 
 
-def _description(child: Child, replica: ReplicaConfig | None = None) -> dict[str, object]:
+def _child_to_json(child: SupervisedProcess, replica: ReplicaConfig | None = None) -> dict[str, object]:
     metrics = {} if child.metrics is None else {"metrics": child.metrics}
     replica_fields: dict[str, object] = {}
     if replica is not None:
@@ -805,6 +858,6 @@ def _description(child: Child, replica: ReplicaConfig | None = None) -> dict[str
     }
 
 
-def _status_name(status: int) -> str:
+def _format_exit_status(status: int) -> str:
     is_exit_code = status in ExitCode.__members__.values()
     return f"{status} ({ExitCode(status).name})" if is_exit_code else str(status)

@@ -17,32 +17,39 @@ from typing import Final
 import click
 import grpc
 
-from apps.common.child_process import end_with_parent
-from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, open_or_make, parse_ledgers, write_new_cluster
+from apps.common.child_process import exit_with_parent
+from apps.common.cluster_file import (
+    DEFAULT_LEDGERS,
+    FILE_NAME,
+    ClusterShape,
+    load_or_create_config,
+    parse_ledgers,
+    write_new_cluster,
+)
 from apps.common.connection import Server
-from apps.common.credentials import own_credentials
-from cli.cluster.children import Child
+from apps.common.credentials import load_operator_credentials
+from cli.cluster.children import SupervisedProcess
 from cli.cluster.fork_server.client import read_hosts
 from cli.cluster.kernels import compile_once
-from cli.cluster.preflight import left_out
+from cli.cluster.preflight import find_omitted_members
 from cli.cluster.supervisor import (
     DESCRIBE_S_MAX,
     READY_S_MAX,
     RELOAD,
     Supervisor,
-    lost_data,
-    note_begun,
-    run,
+    detect_lost_data,
+    record_bootstrapped_groups,
+    run_supervisor,
 )
 from cli.cluster.up_state import (
     HALT_FILE,
     PROMOTING_FILE,
-    forget_halt,
-    only_supervisor,
-    supervisor_of,
-    tells_of_reloads,
-    until_free,
-    until_reloaded,
+    clear_halt_marker,
+    find_supervisor_pid,
+    hold_supervisor_lock,
+    is_reporting_reloads,
+    wait_until_port_free,
+    wait_until_reloaded,
     write_atomically,
 )
 from cli.options import (
@@ -58,8 +65,8 @@ from cli.options import (
 from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig, SecurityConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import as_text
-from engine.rpc.process.logs import utc_text
+from engine.formatting import escape_for_terminal
+from engine.rpc.process.logs import format_utc_time
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 
 LOGS_FOLDER: Final = "logs"
@@ -127,37 +134,37 @@ def up(
     early_reloads = list[int]()
     # Otherwise an early reload would kill this process.
     signal.signal(RELOAD, lambda number, _: early_reloads.append(number))
-    path, config = _config(folder, config_path, Shape(groups, replicas, routers, port), ledgers)
+    path, config = _load_or_create_config(folder, config_path, ClusterShape(groups, replicas, routers, port), ledgers)
     logs = folder / LOGS_FOLDER
 
     hosts = {}
     if hosts_file is not None:
         hosts = read_hosts(hosts_file)
-        end_with_parent(os.getppid())  # The parent created the hosts and will remove them.
+        exit_with_parent(os.getppid())  # The parent created the hosts and will remove them.
 
     def publish(text: str) -> None:
-        note_begun(logs, supervisor.config, supervisor.serving_groups)
+        record_bootstrapped_groups(logs, supervisor.config, supervisor.serving_groups)
         for path in filter(None, (logs / PROCESSES_FILE, ready_file)):
             write_atomically(path, text)
 
     def on_ready() -> None:
-        _greet(supervisor, path)
+        _announce_ready(supervisor, path)
         if early_reloads:
             supervisor.reload_soon()
 
     address = (config.routers or config.groups[0].replicas)[0].grpc
-    with only_supervisor(logs, address), _there_while_serving(ready_file):
+    with hold_supervisor_lock(logs, address), _clear_ready_file(ready_file):
         _require_not_half_promoted(folder, config)
-        until_free(address)
-        if (lost := lost_data(logs, config)) is not None:
+        wait_until_port_free(address)
+        if (lost := detect_lost_data(logs, config)) is not None:
             raise lost
         if secure:
             config = secure_cluster(path)
-        compile_once(lambda message: _say(message, err=True))
+        compile_once(lambda message: _print_safely(message, err=True))
         supervisor = Supervisor(config, path, logs, _announce, hosts)
-        if not asyncio.run(run(supervisor, publish, on_ready)):
+        if not asyncio.run(run_supervisor(supervisor, publish, on_ready)):
             raise EngineStopped(ExitCode.FAILED, f"not every process stopped clean: see {logs}")
-    _say("Stopped clean.")
+    _print_safely("Stopped clean.")
 
 
 def _require_not_half_promoted(folder: Path, config: ClusterConfig) -> None:
@@ -172,7 +179,7 @@ def _require_not_half_promoted(folder: Path, config: ClusterConfig) -> None:
 
 
 @contextlib.contextmanager
-def _there_while_serving(ready_file: Path | None) -> Iterator[None]:
+def _clear_ready_file(ready_file: Path | None) -> Iterator[None]:
     """Delete the ready file before and after a run, so that a waiting script never sees the file of an earlier run."""
 
     def remove() -> None:
@@ -193,7 +200,7 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
     With `secure`, first create missing certificates.
     """
     logs = folder / LOGS_FOLDER
-    pid = supervisor_of(logs)
+    pid = find_supervisor_pid(logs)
     if pid is None:
         raise EngineStopped(ExitCode.UNREACHABLE, f"no `posting-engine up` runs the cluster of {folder}: start it")
     config = load_config(folder / FILE_NAME)  # Reports an invalid file before the supervisor is signaled.
@@ -202,26 +209,32 @@ def reload_cluster(folder: Path, *, secure: bool = False) -> None:
         raise EngineStopped(ExitCode.REFUSED, f"{message}, or stop `up` and start it again with --secure")
     if secure:
         config = secure_cluster(folder / FILE_NAME)
-    _require_named(config, logs)
-    requested_ns, reports_progress = time.monotonic_ns(), tells_of_reloads(logs, pid)
-    forget_halt(logs)
+    _require_no_omitted_members(config, logs)
+    requested_ns, reports_progress = time.monotonic_ns(), is_reporting_reloads(logs, pid)
+    clear_halt_marker(logs)
     os.kill(pid, RELOAD)
     if not reports_progress:
-        _say(f"The supervisor, process {pid}, will print a message when all processes use {folder / FILE_NAME}.")
+        _print_safely(
+            f"The supervisor, process {pid}, will print a message when all processes use {folder / FILE_NAME}."
+        )
         return
     processes = sum(len(group.replicas) for group in config.groups) + len(config.routers)
-    _say(f"{processes} processes will apply the file one at a time. If it only adds groups, none is restarted.")
-    wait = partial(until_reloaded, logs, pid, requested_ns, RELOAD_S_MAX * (processes + 1), partial(_say, err=True))
+    _print_safely(
+        f"{processes} processes will apply the file one at a time. If it only adds groups, none is restarted."
+    )
+    wait = partial(
+        wait_until_reloaded, logs, pid, requested_ns, RELOAD_S_MAX * (processes + 1), partial(_print_safely, err=True)
+    )
     try:
         with _interrupted_by_sigterm():
             wait()
     except KeyboardInterrupt:  # Ctrl-C reaches this command, not the supervisor.
         with contextlib.suppress(OSError):
             (logs / HALT_FILE).touch()
-        _say("Waiting for the process that is being restarted; no other one will be.", err=True)
+        _print_safely("Waiting for the process that is being restarted; no other one will be.", err=True)
         wait()
-        forget_halt(logs)
-    _say(f"All processes use {folder / FILE_NAME}.")
+        clear_halt_marker(logs)
+    _print_safely(f"All processes use {folder / FILE_NAME}.")
 
 
 @contextlib.contextmanager
@@ -236,76 +249,78 @@ def _interrupted_by_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, previous_handler)
 
 
-def _require_named(config: ClusterConfig, logs: Path) -> None:
+def _require_no_omitted_members(config: ClusterConfig, logs: Path) -> None:
     """Raise `EngineStopped` if cluster.yml omits a group or voter that the cluster needs, because a reload would stop
     it.
     """
     try:
         address = json.loads((logs / PROCESSES_FILE).read_text())["router"]
-        with Server(address, DESCRIBE_S_MAX, own_credentials(config)) as server:
-            description = server.ask(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
+        with Server(address, DESCRIBE_S_MAX, load_operator_credentials(config)) as server:
+            description = server.call(server.admin.DescribeCluster, DescribeClusterRequest(return_partial_success=True))
     except (OSError, ValueError, EngineStopped):
         return  # The new file may be the fix for a cluster that does not respond.
-    if problems := "; ".join(left_out(config, description)):
+    if problems := "; ".join(find_omitted_members(config, description)):
         raise EngineStopped(ExitCode.REFUSED, f"{problems}; the running cluster is unchanged")
 
 
 def _announce(event: str) -> None:
-    _say(f"{utc_text(time.time())} {event}", err=True)
+    _print_safely(f"{format_utc_time(time.time())} {event}", err=True)
 
 
-def _say(sentence: str, *, err: bool = False) -> None:
+def _print_safely(message: str, *, err: bool = False) -> None:
     """Print a line, ignoring errors, because a full disk or a closed pipe must not stop the cluster."""
     with contextlib.suppress(OSError):
-        click.echo(sentence, err=err)
+        click.echo(message, err=err)
 
 
-def _config(
-    folder: Path, config_path: Path | None, shape: Shape, ledgers: tuple[str, ...]
+def _load_or_create_config(
+    folder: Path, config_path: Path | None, shape: ClusterShape, ledgers: tuple[str, ...]
 ) -> tuple[Path, ClusterConfig]:
     if config_path is not None:
         return config_path, load_config(config_path)
     requested = parse_ledgers(ledgers)
-    config = open_or_make(folder, requested or DEFAULT_LEDGERS, shape)
+    config = load_or_create_config(folder, requested or DEFAULT_LEDGERS, shape)
     existing = {(ledger.code, ledger.scale) for ledger in config.ledgers}
     if new_ledgers := [
         f"{ledger.code}:{ledger.scale}" for ledger in requested if (ledger.code, ledger.scale) not in existing
     ]:
         message = f"--ledger is for a new cluster.yml, and {folder / FILE_NAME} is there already"
-        _say(f"note: {message}: once it serves, `posting-engine ledgers add {' '.join(new_ledgers)}`", err=True)
+        _print_safely(
+            f"note: {message}: once it serves, `posting-engine ledgers add {' '.join(new_ledgers)}`", err=True
+        )
     return folder / FILE_NAME, config
 
 
-def _greet(supervisor: Supervisor, path: Path) -> None:
+def _announce_ready(supervisor: Supervisor, path: Path) -> None:
     """Print that the cluster is serving, then any differences between its settings and cluster.yml."""
-    _say(_greeting(supervisor, path))
+    _print_safely(_format_ready_message(supervisor, path))
     asyncio.get_running_loop().run_in_executor(
-        None, _tell_differences, _server_of(supervisor).address, supervisor.credentials
+        None, _print_setting_differences, _choose_entry_point(supervisor).address, supervisor.credentials
     )
 
 
-def _tell_differences(address: str, credentials: grpc.ChannelCredentials | None = None) -> None:
+def _print_setting_differences(address: str, credentials: grpc.ChannelCredentials | None = None) -> None:
     with contextlib.suppress(EngineStopped), Server(address, DESCRIBE_S_MAX, credentials) as server:
-        for difference in server.ask(server.admin.DescribeCluster, DescribeClusterRequest()).differences:
-            _say(as_text(f"note: {difference}"), err=True)
+        for difference in server.call(server.admin.DescribeCluster, DescribeClusterRequest()).differences:
+            _print_safely(escape_for_terminal(f"note: {difference}"), err=True)
 
 
-def _server_of(supervisor: Supervisor) -> Child:
-    children, unavailable = supervisor.routers or supervisor.nodes, supervisor.silent
+def _choose_entry_point(supervisor: Supervisor) -> SupervisedProcess:
+    children, unavailable = supervisor.routers or supervisor.nodes, supervisor.unavailable_children
     return next((child for child in children if child not in unavailable), children[0])
 
 
-def _greeting(supervisor: Supervisor, path: Path) -> str:
-    unavailable = supervisor.silent
+def _format_ready_message(supervisor: Supervisor, path: Path) -> str:
+    unavailable = supervisor.unavailable_children
     nodes, routers = (
         [process for process in part if process not in unavailable] for part in (supervisor.nodes, supervisor.routers)
     )
-    counts = f"{_count(len(nodes), 'node')} and {_count(len(routers), 'router')}"
+    counts = f"{_pluralize(len(nodes), 'node')} and {_pluralize(len(routers), 'router')}"
     suffix = f", without {', '.join(child.name for child in unavailable)}" if unavailable else ""
-    return f"Serving at {_server_of(supervisor).address}: {counts} of {path}{suffix}. Ctrl-C stops them."
+    return f"Serving at {_choose_entry_point(supervisor).address}: {counts} of {path}{suffix}. Ctrl-C stops them."
 
 
-def _count(number: int, noun: str) -> str:
+def _pluralize(number: int, noun: str) -> str:
     return f"{number} {noun}" if number == 1 else f"{number} {noun}s"
 
 
@@ -322,5 +337,5 @@ def init(folder: Path, groups: int, replicas: int, routers: int, port: int | Non
     The file gets free ports, a new cluster id and the ledgers that you name. An existing file is never overwritten.
     Start the cluster with `posting-engine up --folder FOLDER`.
     """
-    write_new_cluster(folder, parse_ledgers(ledgers) or DEFAULT_LEDGERS, Shape(groups, replicas, routers, port))
+    write_new_cluster(folder, parse_ledgers(ledgers) or DEFAULT_LEDGERS, ClusterShape(groups, replicas, routers, port))
     click.echo(f"Wrote {folder / FILE_NAME}. Start it with: posting-engine up --folder {folder}")

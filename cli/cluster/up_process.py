@@ -9,7 +9,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Final, Self
 
-from cli.cluster.kernels import compile_in_sight
+from cli.cluster.kernels import compile_with_progress
 from cli.cluster.supervisor import READY_S_MAX
 from engine.exit_codes import EngineStopped, ExitCode
 
@@ -31,7 +31,7 @@ class UpProcess:
 
     def __enter__(self) -> Self:
         """Start the cluster and wait until it serves. Raises `EngineStopped` if it does not."""
-        compile_in_sight()  # Compiling can take longer than the startup timeout.
+        compile_with_progress()  # Compiling can take longer than the startup timeout.
         self._ready_file.unlink(missing_ok=True)  # It may be left from an earlier run.
         with self._output.open("wb") as output:
             self._process = subprocess.Popen(
@@ -48,7 +48,9 @@ class UpProcess:
             raise
         return self
 
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, at: TracebackType | None) -> None:
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
+    ) -> None:
         """Stop the cluster."""
         self.stop()
 

@@ -14,22 +14,22 @@ from typing import Final
 
 import msgspec
 
-from apps.common.cluster_file import is_free
+from apps.common.cluster_file import is_port_free
 from engine.config import GroupConfig, ReplicaConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.sockets import address_in_use
 
 LOCK_FILE: Final = "up.lock"
-_PROMOTED: Final = " under `promote`"
+_PROMOTE_LOCK_TEXT: Final = " under `promote`"
 PROMOTING_FILE: Final = "promoting"
 """Marker file that exists in a standby's folder while a promotion is in progress."""
-FREE_S_MAX: Final = 5.0
+PORT_FREE_TIMEOUT_S: Final = 5.0
 """How long to wait for the cluster's port to become free. The processes of a killed supervisor exit sooner."""
-LOOK_S: Final = 0.1
+POLL_INTERVAL_S: Final = 0.1
 
 
 @contextlib.contextmanager
-def only_supervisor(logs: Path, address: str | None) -> Iterator[None]:
+def hold_supervisor_lock(logs: Path, address: str | None) -> Iterator[None]:
     """Hold the supervisor lock in the logs folder, creating the folder if needed.
 
     `address` is where the cluster serves, and is stored for other commands. `promote` passes None, because it must not
@@ -48,29 +48,29 @@ def only_supervisor(logs: Path, address: str | None) -> Iterator[None]:
             except BlockingIOError as error:
                 file.seek(0)
                 message = f"the cluster of {logs.parent} is running already{file.read()}: use it, or stop it first"
-                if _PROMOTED in message:
+                if _PROMOTE_LOCK_TEXT in message:
                     message = f"{logs.parent} is being promoted at this moment: wait until that has ended"
                 raise EngineStopped(ExitCode.FOLDER_IN_USE, message) from error
             file.truncate(0)
-            file.write(_PROMOTED if address is None else f" at {address}, by process {os.getpid()}")
+            file.write(_PROMOTE_LOCK_TEXT if address is None else f" at {address}, by process {os.getpid()}")
             file.flush()
         yield
 
 
-def until_free(address: str) -> None:
+def wait_until_port_free(address: str) -> None:
     """Wait until no process listens on the cluster's address, because callers could otherwise reach another cluster.
 
     Raises `EngineStopped` (ADDRESS_IN_USE) on timeout.
     """
     host, port = split_address(address)
-    deadline_s = time.monotonic() + FREE_S_MAX
-    while not is_free(port, host):
+    deadline_s = time.monotonic() + PORT_FREE_TIMEOUT_S
+    while not is_port_free(port, host):
         if time.monotonic() > deadline_s:
             raise address_in_use(address)
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def supervisor_of(logs: Path) -> int | None:
+def find_supervisor_pid(logs: Path) -> int | None:
     """Return the process id of the supervisor that holds the lock in `logs`, or None if there is none."""
     try:
         with (logs / LOCK_FILE).open() as file:
@@ -91,7 +91,7 @@ HALT_FILE: Final = "up.halt"
 """Marker file that stops a reload from restarting any more processes."""
 
 
-class Runs(msgspec.Struct, frozen=True):
+class RunningProcess(msgspec.Struct, frozen=True):
     """A running node or router, with the configuration that it was started with."""
 
     name: str
@@ -106,23 +106,23 @@ class Runs(msgspec.Struct, frozen=True):
     folder: str = ""
 
 
-class Running(msgspec.Struct, frozen=True):
+class RunningCluster(msgspec.Struct, frozen=True):
     """The processes that a supervisor runs, against which a new cluster.yml is checked."""
 
-    processes: tuple[Runs, ...] = ()
+    processes: tuple[RunningProcess, ...] = ()
     router_addresses: tuple[str, ...] | None = None
     """Every address configured for a router.
 
     None if a router has restarted, because it then reread cluster.yml itself.
     """
 
-    def replicas_of(self, group: GroupConfig) -> list[tuple[ReplicaConfig, Runs]]:
+    def pair_replicas(self, group: GroupConfig) -> list[tuple[ReplicaConfig, RunningProcess]]:
         """Return (new configuration, running process) for each replica of the group that is running."""
         by_replica = {process.replica: process for process in self.processes if process.group == group.group}
         return [(replica, by_replica[replica.id]) for replica in group.replicas if replica.id in by_replica]
 
 
-class Reloaded(msgspec.Struct, frozen=True):
+class ReloadState(msgspec.Struct, frozen=True):
     """The supervisor's state file: the result of the last finished reload and the progress of the current one."""
 
     process: int
@@ -137,7 +137,7 @@ class Reloaded(msgspec.Struct, frozen=True):
     """The current step of a reload in progress."""
     loads_anew: bool = False
     """Whether the supervisor restarts processes with the currently installed code. Older versions do not."""
-    running: Running = Running()
+    running: RunningCluster = RunningCluster()
     """The processes that are running now."""
 
 
@@ -148,77 +148,81 @@ def write_atomically(path: Path, text: str) -> None:
     temporary.replace(path)
 
 
-def note_reloaded(logs: Path, reloaded: Reloaded) -> None:
+def write_reload_state(logs: Path, state: ReloadState) -> None:
     """Write the supervisor's state file. A failure, such as a full disk, is ignored."""
     with contextlib.suppress(OSError):
-        write_atomically(logs / RELOADED_FILE, msgspec.json.encode(reloaded).decode())
+        write_atomically(logs / RELOADED_FILE, msgspec.json.encode(state).decode())
 
 
-def forget_halt(logs: Path) -> None:
+def clear_halt_marker(logs: Path) -> None:
     """Delete the halt marker, so that reloads run to completion again."""
     with contextlib.suppress(OSError):
         (logs / HALT_FILE).unlink()
 
 
-def tells_of_reloads(logs: Path, process: int) -> bool:
+def is_reporting_reloads(logs: Path, process: int) -> bool:
     """Return whether the supervisor writes a state file. A supervisor from an older version may not."""
-    state = _noted(logs)
+    state = _read_reload_state(logs)
     return state is not None and state.process == process
 
 
 def loads_anew(logs: Path, process: int) -> bool:
     """Return whether the supervisor restarts processes with newly installed code, which an upgrade requires."""
-    state = _noted(logs)
+    state = _read_reload_state(logs)
     return state is not None and state.process == process and state.loads_anew
 
 
-def running_of(logs: Path, process: int) -> Running:
+def read_running_cluster(logs: Path, process: int) -> RunningCluster:
     """Return the processes that the supervisor reports as running. The result is empty if it reports none."""
-    state = _noted(logs)
-    return state.running if state is not None and state.process == process else Running()
+    state = _read_reload_state(logs)
+    return state.running if state is not None and state.process == process else RunningCluster()
 
 
-def until_reloaded(
-    logs: Path, process: int, asked_ns: int, seconds: float, tell: Callable[[str], None] = lambda _: None
+def wait_until_reloaded(
+    logs: Path,
+    process: int,
+    requested_ns: int,
+    timeout_s: float,
+    report_progress: Callable[[str], None] = lambda _: None,
 ) -> None:
     """Wait for a reload that started after `requested_ns` to finish, passing each step to `report_progress`.
 
     Raises `EngineStopped` if the reload fails, the supervisor exits or the wait times out.
     """
-    deadline_s, last_step = time.monotonic() + seconds, ""
-    while (state := _noted(logs)) is None or state.process != process or state.begun_ns < asked_ns:
+    deadline_s, last_step = time.monotonic() + timeout_s, ""
+    while (state := _read_reload_state(logs)) is None or state.process != process or state.begun_ns < requested_ns:
         if state is not None and state.doing not in {"", last_step}:
-            tell(last_step := state.doing)
-        if supervisor_of(logs) != process:
+            report_progress(last_step := state.doing)
+        if find_supervisor_pid(logs) != process:
             raise EngineStopped(
                 ExitCode.UNREACHABLE, "the `posting-engine up` that ran the cluster has ended: start it"
             )
         if time.monotonic() > deadline_s:
             raise EngineStopped(ExitCode.UNREACHABLE, f"process {process} still restarts the others: see its terminal")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
     if state.fault:
         raise EngineStopped(ExitCode.REFUSED if state.is_refused else ExitCode.INCOMPLETE, state.fault)
 
 
-def _noted(logs: Path) -> Reloaded | None:
+def _read_reload_state(logs: Path) -> ReloadState | None:
     try:
-        return msgspec.json.decode((logs / RELOADED_FILE).read_bytes(), type=Reloaded)
+        return msgspec.json.decode((logs / RELOADED_FILE).read_bytes(), type=ReloadState)
     except (OSError, msgspec.DecodeError):
         return None
 
 
 # Finding a supervisor's nodes and routers through /proc.
 
-_PROCESSES: Final = Path("/proc")
+_PROC_FOLDER: Final = Path("/proc")
 # The patterns are anchored at the end, because a secure process has a log helper with the same title plus "(log)".
-_NODE: Final = re.compile(r"^posting-engine node .*--group (\d+) --replica (\S+)\s*$")
-_ROUTER: Final = re.compile(r"^posting-engine router .*--number (\d+)\s*$")
+_NODE_TITLE: Final = re.compile(r"^posting-engine node .*--group (\d+) --replica (\S+)\s*$")
+_ROUTER_TITLE: Final = re.compile(r"^posting-engine router .*--number (\d+)\s*$")
 
 
-def serving_processes(supervisor: int) -> dict[str, int]:
+def find_server_processes(supervisor: int) -> dict[str, int]:
     """Map the name of each node and router that descends from the supervisor to its process id."""
     parents, names = dict[int, int](), dict[int, str]()
-    for folder in _PROCESSES.iterdir():
+    for folder in _PROC_FOLDER.iterdir():
         if not folder.name.isdecimal():
             continue
         try:
@@ -228,14 +232,14 @@ def serving_processes(supervisor: int) -> dict[str, int]:
         # The name is in parentheses and may contain any character. The state and the parent's id follow it.
         parents[int(folder.name)] = int(stat.rpartition(")")[2].split()[1])
         title = command.replace(b"\0", b" ").decode(errors="replace")
-        if node := _NODE.match(title):
+        if node := _NODE_TITLE.match(title):
             names[int(folder.name)] = f"node {node[1]}/{node[2]}"
-        elif router := _ROUTER.match(title):
+        elif router := _ROUTER_TITLE.match(title):
             names[int(folder.name)] = f"router {router[1]}"
-    return {name: process for process, name in names.items() if _is_below(process, supervisor, parents)}
+    return {name: process for process, name in names.items() if _is_descendant(process, supervisor, parents)}
 
 
-def _is_below(process: int, supervisor: int, parents: dict[int, int]) -> bool:
+def _is_descendant(process: int, supervisor: int, parents: dict[int, int]) -> bool:
     seen = set[int]()
     while process in parents and process not in seen:
         seen.add(process)

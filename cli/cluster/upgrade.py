@@ -12,16 +12,16 @@ from typing import Final, NamedTuple
 
 import click
 
-from apps.common.cluster_file import config_of
+from apps.common.cluster_file import load_folder_config
 from apps.common.cluster_reader import cluster_reader
-from apps.common.connection import Server, until_serving
-from apps.common.output import say
-from apps.common.target import Target
-from cli.admin.describe import voters_of
-from cli.admin.replicas import hand_over
-from cli.cluster.preflight import left_out, obstacles, why_needed
+from apps.common.connection import Server, wait_until_serving
+from apps.common.output import print_line
+from apps.common.target import ClusterTarget
+from cli.admin.describe import get_voters
+from cli.admin.replicas import transfer_leadership
+from cli.cluster.preflight import find_omitted_members, find_restart_problems, wait_until_spare
 from cli.cluster.up import LOGS_FOLDER, reload_cluster
-from cli.cluster.up_state import loads_anew, running_of, supervisor_of
+from cli.cluster.up_state import find_supervisor_pid, loads_anew, read_running_cluster
 from cli.options import server_options
 from engine.config import ClusterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode, require
@@ -37,12 +37,12 @@ from postingengine.v1.admin_service_pb2 import (
 
 RESTART_S_MAX: Final = 3600.0
 """Timeout for one process to restart. It is long because a store of a billion transfers takes minutes to load."""
-SPARED_S_MAX: Final = 2.0
+SPARE_LEADER_TIMEOUT_S: Final = 2.0
 """How long the check waits until a group can spare its leader. A new leader needs a moment to contact its followers."""
-LOOK_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.2
 
 
-class Found(NamedTuple):
+class UpgradeChecks(NamedTuple):
     """The result of the checks before an upgrade: reasons to refuse it, and notes for the operator."""
 
     refused: list[str]
@@ -63,7 +63,7 @@ class Found(NamedTuple):
     "`node GROUP REPLICA HOST` or `router NUMBER HOST`.",
 )
 @server_options
-def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
+def upgrade(target: ClusterTarget, only_checks: bool, restart: str | None) -> None:
     """Upgrade the cluster with a rolling restart.
 
     Install the new version on every machine first. The command then restarts one process at a time, and waits for each
@@ -73,14 +73,16 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
     If the command is interrupted or a process fails to start, the remaining processes keep running unchanged. Run it
     again to continue.
     """
-    config, installed = config_of(target.folder), installed_version()
-    supervisor = supervisor_of(target.folder / LOGS_FOLDER)
+    config, installed = load_folder_config(target.folder), installed_version()
+    supervisor = find_supervisor_pid(target.folder / LOGS_FOLDER)
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
-        checks = look_over(cluster.description, installed)
-        checks.refused.extend(left_out(config, cluster.description))
+        checks = check_upgrade(cluster.description, installed)
+        checks.refused.extend(find_omitted_members(config, cluster.description))
         groups = () if checks.refused else cluster.description.groups
         checks.refused.extend(
-            filter(None, [_needed(section, section.leader, target, SPARED_S_MAX) for section in groups])
+            filter(
+                None, [_wait_until_spare(section, section.leader, target, SPARE_LEADER_TIMEOUT_S) for section in groups]
+            )
         )
     no_restarter = f"no `posting-engine up` runs the cluster of {target.folder} here: pass --restart"
     if supervisor is not None and not loads_anew(target.folder / LOGS_FOLDER, supervisor):
@@ -91,21 +93,21 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
     elif supervisor is None and restart is None:
         (checks.notes if only_checks else checks.refused).append(no_restarter)
     if supervisor is not None:  # This also covers replicas that are down and cannot report a problem.
-        running = running_of(target.folder / LOGS_FOLDER, supervisor)
-        checks.refused.extend(islice(obstacles(config, running, config.groups), 1))
+        running = read_running_cluster(target.folder / LOGS_FOLDER, supervisor)
+        checks.refused.extend(islice(find_restart_problems(config, running, config.groups), 1))
     for note in checks.notes:
-        say(f"note: {note}")
+        print_line(f"note: {note}")
     if checks.refused:
         raise EngineStopped(ExitCode.REFUSED, "nothing is restarted: " + "; ".join(checks.refused))
     if only_checks:
-        say(f"Nothing stands in the way: all would be restarted with version {installed}.")
+        print_line(f"Nothing stands in the way: all would be restarted with version {installed}.")
         return
     if supervisor is not None:
         start_s = time.monotonic()
         reload_cluster(target.folder)
         with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
             description = cluster.description
-        if stale_replicas := not_restarted(description, time.monotonic() - start_s):
+        if stale_replicas := find_unrestarted_replicas(description, time.monotonic() - start_s):
             problem = f"{' and '.join(stale_replicas)} kept running, for example because cluster.yml only added groups"
             raise EngineStopped(ExitCode.INCOMPLETE, f"{problem}: run this again")
         for group in description.groups:
@@ -116,31 +118,31 @@ def upgrade(target: Target, only_checks: bool, restart: str | None) -> None:
     else:
         with target.connect() as server:
             _restart_all(server, target, config, shlex.split(restart or ""), installed)
-    say(f"All processes run version {installed}.")
+    print_line(f"All processes run version {installed}.")
 
 
-def look_over(described: DescribeClusterResponse, version: str) -> Found:
+def check_upgrade(description: DescribeClusterResponse, version: str) -> UpgradeChecks:
     """Check whether every process can be restarted in turn while the cluster keeps serving."""
-    checks = Found([], [])
-    for group in described.groups:
-        checks.refused.extend(_in_the_way(group))
-        if (count := len(_deciding(group))) <= 2:
+    checks = UpgradeChecks([], [])
+    for group in description.groups:
+        checks.refused.extend(_find_group_problems(group))
+        if (count := len(_get_quorum_members(group))) <= 2:
             size = "one replica" if count == 1 else "two replicas, and needs both"
             checks.notes.append(f"group {group.group} has {size}: its callers wait while one restarts")
         for replica in group.replicas:
-            if _numbers(replica.version) > _numbers(version):
+            if _parse_version(replica.version) > _parse_version(version):
                 problem = f"replica {replica.replica} of group {group.group} runs version {replica.version}"
                 checks.refused.append(f"{problem}, and {version} is installed here, which may not read what it wrote")
     return checks
 
 
-def not_restarted(described: DescribeClusterResponse, passed_s: float) -> list[str]:
+def find_unrestarted_replicas(description: DescribeClusterResponse, elapsed_s: float) -> list[str]:
     """Return the names of replicas whose uptime exceeds `elapsed_s`, the duration of the upgrade."""
     return [
         f"replica {replica.replica} of group {group.group}"
-        for group in described.groups
+        for group in description.groups
         for replica in group.replicas
-        if replica.uptime_ms / 1000 > passed_s
+        if replica.uptime_ms / 1000 > elapsed_s
     ]
 
 
@@ -148,38 +150,38 @@ def require_version(replica: ReplicaDescription, group: int, installed: str) -> 
     """Raise `EngineStopped` if a restarted replica runs a different version than this command."""
     if replica.version not in {"", installed}:
         problem = f"replica {replica.replica} of group {group} was restarted with version {replica.version}"
-        raise _other_code(problem, installed)
+        raise _build_version_error(problem, installed)
 
 
-def require_router_version(address: str, target: Target, installed: str) -> None:
+def require_router_version(address: str, target: ClusterTarget, installed: str) -> None:
     """Raise `EngineStopped` unless a router reports the installed version within the deadline.
 
     The check is retried because the router's previous process may still respond for a while.
     """
     deadline_s, request = time.monotonic() + target.deadline, DescribeClusterRequest(return_partial_success=True)
     with Server(address, target.deadline, target.credentials()) as router:
-        while (running_version := router.ask(router.admin.DescribeCluster, request).router_version) != installed:
+        while (running_version := router.call(router.admin.DescribeCluster, request).router_version) != installed:
             if time.monotonic() > deadline_s:
                 version = f"version {running_version}" if running_version else "an older version"
-                raise _other_code(f"the router at {address} runs {version}", installed)
-            time.sleep(LOOK_S)
+                raise _build_version_error(f"the router at {address} runs {version}", installed)
+            time.sleep(POLL_INTERVAL_S)
 
 
-def _other_code(words: str, installed: str) -> EngineStopped:
+def _build_version_error(problem: str, installed: str) -> EngineStopped:
     remedy = "install this version where that process is started, then run this again"
-    return EngineStopped(ExitCode.INCOMPLETE, f"{words}, but this command is version {installed}: {remedy}")
+    return EngineStopped(ExitCode.INCOMPLETE, f"{problem}, but this command is version {installed}: {remedy}")
 
 
-def _deciding(group: GroupDescription) -> list[str]:
+def _get_quorum_members(group: GroupDescription) -> list[str]:
     """Return the group's voters, or all its replicas if they are unknown.
 
     A replica never seen is named by its address.
     """
-    return voters_of(group) or [replica.replica or replica.address for replica in group.replicas]
+    return get_voters(group) or [replica.replica or replica.address for replica in group.replicas]
 
 
-def _in_the_way(group: GroupDescription) -> Iterator[str]:
-    name, voters = f"group {group.group}", _deciding(group)
+def _find_group_problems(group: GroupDescription) -> Iterator[str]:
+    name, voters = f"group {group.group}", _get_quorum_members(group)
     unresponsive = [
         voter for voter in voters if not any(member.version for member in group.replicas if member.replica == voter)
     ]
@@ -204,52 +206,54 @@ def _in_the_way(group: GroupDescription) -> Iterator[str]:
             yield f"{replica_name} lacks room: {replica.shortage}"
 
 
-def _numbers(version: str) -> tuple[int, ...]:
+def _parse_version(version: str) -> tuple[int, ...]:
     """Parse a version into its numbers for comparison. The result is empty if it has none."""
     return tuple(int(part) for part in version.split("+", maxsplit=1)[0].split(".") if part.isdigit())
 
 
-def _restart_all(server: Server, target: Target, config: ClusterConfig, command: list[str], installed: str) -> None:
+def _restart_all(
+    server: Server, target: ClusterTarget, config: ClusterConfig, command: list[str], installed: str
+) -> None:
     """Restart every process through the `--restart` command, for a cluster that another supervisor runs."""
     for section in config.groups:
         names = [member.id for member in section.replicas]
         restarted: list[str] = []
         while remaining := [name for name in names if name not in restarted]:
-            group = _group(server, section.group)
+            group = _describe_group(server, section.group)
             name = next((candidate for candidate in remaining if candidate != group.leader), remaining[0])
-            problem = _needed(group, name, target, target.deadline)
+            problem = _wait_until_spare(group, name, target, target.deadline)
             require(not problem, ExitCode.REFUSED, f"{problem}; the remaining processes were not restarted")
-            if name == group.leader and (successor := heir_of(group, restarted)):
-                hand_over(server, successor, section.group)
+            if name == group.leader and (successor := choose_next_leader(group, restarted)):
+                transfer_leadership(server, successor, section.group)
             replica = next(member for member in section.replicas if member.id == name)
             start_s = time.monotonic()
-            _run([*command, "node", str(section.group), name, split_address(replica.grpc)[0]])
+            _run_restart_command([*command, "node", str(section.group), name, split_address(replica.grpc)[0]])
             replica_name = f"replica {name} of group {section.group}"
-            with _said_if_long(f"{replica_name} to start again, now that --restart has finished", target.deadline):
-                status = _until_restarted(server, section.group, name, start_s)
-            with _said_if_long(f"{replica_name} to catch up: `describe` shows its progress", target.deadline):
+            with _report_if_slow(f"{replica_name} to start again, now that --restart has finished", target.deadline):
+                status = _wait_until_restarted(server, section.group, name, start_s)
+            with _report_if_slow(f"{replica_name} to catch up: `describe` shows its progress", target.deadline):
                 # A standby only advances with its archive, which may be idle, so just wait until it serves.
-                _until_there(replica.grpc, target, CAUGHT_UP if config.standby is None else "")
+                _wait_for_health(replica.grpc, target, CAUGHT_UP if config.standby is None else "")
             require_version(status, section.group, installed)
             restarted.append(name)
-            say(f"{replica_name} is restarted")
+            print_line(f"{replica_name} is restarted")
     for number, router in enumerate(config.routers):
-        _run([*command, "router", str(number), split_address(router.grpc)[0]])
-        with _said_if_long(f"router {number} to serve", target.deadline):
-            _until_there(router.grpc, target, "")
+        _run_restart_command([*command, "router", str(number), split_address(router.grpc)[0]])
+        with _report_if_slow(f"router {number} to serve", target.deadline):
+            _wait_for_health(router.grpc, target, "")
         require_router_version(router.grpc, target, installed)
-        say(f"router {number} is restarted")
+        print_line(f"router {number} is restarted")
 
 
-def _needed(group: GroupDescription, replica: str, target: Target, within_s: float) -> str:
+def _wait_until_spare(group: GroupDescription, replica: str, target: ClusterTarget, timeout_s: float) -> str:
     leader_addresses = [member.address for member in group.replicas if member.replica == group.leader]
-    return asyncio.run(why_needed(group.group, replica, leader_addresses, target.credentials(), within_s))
+    return asyncio.run(wait_until_spare(group.group, replica, leader_addresses, target.credentials(), timeout_s))
 
 
 @contextmanager
-def _said_if_long(what: str, after_s: float) -> Iterator[None]:
+def _report_if_slow(subject: str, after_s: float) -> Iterator[None]:
     """Print what the command is waiting for if the block takes longer than `after_s`."""
-    message = f"Waiting, for up to an hour, for {what}. Ctrl-C restarts no other one."
+    message = f"Waiting, for up to an hour, for {subject}. Ctrl-C restarts no other one."
     timer = threading.Timer(after_s, click.echo, [message], {"err": True})
     timer.start()
     try:
@@ -258,7 +262,7 @@ def _said_if_long(what: str, after_s: float) -> Iterator[None]:
         timer.cancel()
 
 
-def heir_of(group: GroupDescription, restarted: list[str]) -> str:
+def choose_next_leader(group: GroupDescription, restarted: list[str]) -> str:
     """Return a healthy, already restarted voter to take over leadership.
 
     The result is empty if there is none. The leader then attempts its own handover when it stops.
@@ -268,10 +272,10 @@ def heir_of(group: GroupDescription, restarted: list[str]) -> str:
         for replica in group.replicas
         if not (replica.clock_warning or replica.shortage or replica.damage)
     }
-    return next((name for name in reversed(restarted) if name in healthy and name in voters_of(group)), "")
+    return next((name for name in reversed(restarted) if name in healthy and name in get_voters(group)), "")
 
 
-def _run(command: list[str]) -> None:
+def _run_restart_command(command: list[str]) -> None:
     try:
         process = subprocess.run(command, check=False)
     except OSError as error:
@@ -281,30 +285,31 @@ def _run(command: list[str]) -> None:
         raise EngineStopped(ExitCode.REFUSED, f"{problem}: the remaining processes were not restarted")
 
 
-def _until_restarted(server: Server, group: int, name: str, began_s: float) -> ReplicaDescription:
+def _wait_until_restarted(server: Server, group: int, name: str, start_s: float) -> ReplicaDescription:
     """Wait until the replica reports an uptime shorter than the time since `start_s`, and return its status."""
     while True:
         status = next(
-            (replica for replica in _group(server, group).replicas if replica.replica == name), ReplicaDescription()
+            (replica for replica in _describe_group(server, group).replicas if replica.replica == name),
+            ReplicaDescription(),
         )
-        elapsed_s = time.monotonic() - began_s
+        elapsed_s = time.monotonic() - start_s
         if status.version and status.uptime_ms / 1000 < elapsed_s:
             return status
         if elapsed_s > RESTART_S_MAX:
             problem = f"replica {name} of group {group} was not started again"
             raise EngineStopped(ExitCode.REFUSED, f"{problem}: see its log; the remaining processes were not restarted")
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
 
 
-def _until_there(address: str, target: Target, what: str) -> None:
+def _wait_for_health(address: str, target: ClusterTarget, condition: str) -> None:
     try:
-        asyncio.run(asyncio.wait_for(until_serving(address, target.credentials(), what), RESTART_S_MAX))
+        asyncio.run(asyncio.wait_for(wait_until_serving(address, target.credentials(), condition), RESTART_S_MAX))
     except TimeoutError:
         problem = f"{address} does not serve again"
         raise EngineStopped(ExitCode.UNREACHABLE, f"{problem}: the remaining processes were not restarted") from None
 
 
-def _group(server: Server, group: int) -> GroupDescription:
+def _describe_group(server: Server, group: int) -> GroupDescription:
     request = DescribeClusterRequest(return_partial_success=True)
-    groups = server.ask(server.admin.DescribeCluster, request).groups
+    groups = server.call(server.admin.DescribeCluster, request).groups
     return next((description for description in groups if description.group == group), GroupDescription(group=group))

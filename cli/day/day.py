@@ -7,18 +7,24 @@ from typing import Any, Final
 import click
 
 from apps.common.cluster_reader import ClusterReader, cluster_reader
-from apps.common.connection import PASSING, fault_behind, missing_json, missing_sentence, require_complete
-from apps.common.event_stream import client_of
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.target import Target
-from apps.common.values import NS_PER_S, time_text
-from apps.matching.dates import day_of
-from apps.matching.statement_ledger import is_of_statements
-from cli.admin.ledgers import operator, unfinished
-from cli.day.matching import unmatched_at
-from cli.day.report import print_report, report_csv, report_json, report_of, report_page
+from apps.common.connection import (
+    TRANSIENT_CODES,
+    format_unreachable_group,
+    require_complete,
+    underlying_fault,
+    unreachable_group_json,
+)
+from apps.common.event_stream import build_event_client
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.target import ClusterTarget
+from apps.common.values import NS_PER_S, format_timestamp
+from apps.matching.dates import parse_day
+from apps.matching.statement_ledger import is_statement_ledger
+from cli.admin.ledgers import build_incomplete_error, get_operator_name
+from cli.day.matching import find_unmatched_at_cutoff
+from cli.day.report import build_report, format_report_csv, print_report, render_report_html, report_to_json
 from cli.options import DateType, server_options, with_cluster
-from engine.core.business_days import MIDNIGHT, WEEKDAYS
+from engine.core.business_days import MIDNIGHT_MINUTES, WEEKDAYS
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import Reason
 from postingengine.v1.admin_service_pb2 import (
@@ -31,33 +37,33 @@ from postingengine.v1.admin_service_pb2 import (
 )
 from postingengine.v1.day_report_pb2 import ReportDayRequest
 
-SHOWN: Final = 10
+CLOSED_DAYS_SHOWN_MAX: Final = 10
 """Number of most recent closed days that `day list` shows in its table."""
-LOOKS_S: Final = 60.0
+CALENDAR_POLL_INTERVAL_S: Final = 60.0
 """How often `--auto` rereads the calendar, which an operator may have changed."""
-TRIES_AGAIN_S: Final = 5.0
-BEHIND_NS: Final = NS_PER_S // 10
+RETRY_PAUSE_S: Final = 5.0
+CLOSE_DELAY_NS: Final = NS_PER_S // 10
 """Delay between a day's cutoff and its automatic close, in case the cluster's clock is slightly behind."""
-_TIME: Final = re.compile(r"([01]\d|2[0-4]):([0-5]\d)")
+_TIME_PATTERN: Final = re.compile(r"([01]\d|2[0-4]):([0-5]\d)")
 
 by_option = click.option(
     "--by",
-    default=operator,
+    default=get_operator_name,
     show_default="your user and host",
     help="Name to record as the author of this change, as shown by `posting-engine settings`.",
 )
 
 
-class EndType(click.ParamType[int]):
+class CutoffTimeType(click.ParamType[int]):
     """A click parameter type for the daily cutoff time, which it converts to minutes after midnight."""
 
     name = "hh:mm"
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> int:
         """Parse HH:MM, or fail with a usage error."""
-        match = _TIME.fullmatch(str(value))
+        match = _TIME_PATTERN.fullmatch(str(value))
         minutes = int(match[1]) * 60 + int(match[2]) if match else 0
-        if not 0 < minutes <= MIDNIGHT:
+        if not 0 < minutes <= MIDNIGHT_MINUTES:
             self.fail(f"{value!r} is not a cutoff time: use 00:01 to 24:00", param, ctx)
         return minutes
 
@@ -74,18 +80,23 @@ def day() -> None:
 @day.command("list")
 @json_option
 @with_cluster
-def list_them(cluster: ClusterReader, as_json: bool) -> None:
+def list_days(cluster: ClusterReader, as_json: bool) -> None:
     """List recent closed days and the next to close."""
-    days = cluster.ask("ReadDays", ReadDaysRequest()).days
+    days = cluster.call("ReadDays", ReadDaysRequest()).days
     if as_json:
-        print_json(_json(days))
+        print_json(_days_to_json(days))
     else:
-        rows = [(closed_day.date, time_text(closed_day.cut + 1), "closed") for closed_day in days.closed[-SHOWN:]]
+        rows = [
+            (closed_day.date, format_timestamp(closed_day.cut + 1), "closed")
+            for closed_day in days.closed[-CLOSED_DAYS_SHOWN_MAX:]
+        ]
         cutoff = _format_next_cutoff(days)
-        has_ended = cutoff is not None and days.next.cut + BEHIND_NS < time.time_ns()
-        print_table(["day", "until", "state"], [*rows, (days.next.date, cutoff or "unknown", _state(has_ended))])
-        say("")
-        say(_calendar_text(days.calendar))
+        has_ended = cutoff is not None and days.next.cut + CLOSE_DELAY_NS < time.time_ns()
+        print_table(
+            ["day", "until", "state"], [*rows, (days.next.date, cutoff or "unknown", _format_day_state(has_ended))]
+        )
+        print_line("")
+        print_line(_format_calendar(days.calendar))
     require_complete(days.unreachable)
 
 
@@ -106,12 +117,12 @@ def close(cluster: ClusterReader, date: str | None, auto: bool, by: str, as_json
     if (date is None) != auto:
         raise click.UsageError("Name the DATE to close, or use --auto.")
     while auto:
-        close_next(cluster, by, as_json=as_json)
-    days = cluster.ask("CloseDay", CloseDayRequest(date=date, changed_by=by)).days
+        close_next_day(cluster, by, as_json=as_json)
+    days = cluster.call("CloseDay", CloseDayRequest(date=date, changed_by=by)).days
     closed = next(candidate for candidate in days.closed if candidate.date == date)
-    _tell(closed, days, as_json=as_json)
+    _print_closed_day(closed, days, as_json=as_json)
     if days.unreachable:
-        raise unfinished(f"some groups may still book into {date}", days.unreachable)
+        raise build_incomplete_error(f"some groups may still book into {date}", days.unreachable)
 
 
 @day.command()
@@ -127,7 +138,7 @@ def close(cluster: ClusterReader, date: str | None, auto: bool, by: str, as_json
 )
 @json_option
 @server_options
-def report(target: Target, date: str, known_at: str | None, form: str | None, as_json: bool) -> None:
+def report(target: ClusterTarget, date: str, known_at: str | None, form: str | None, as_json: bool) -> None:
     """Print the report of a closed business day.
 
     The report of DATE never changes. It shows balances by ledger and account code, counts of posted and refused
@@ -137,24 +148,26 @@ def report(target: Target, date: str, known_at: str | None, form: str | None, as
     """
     with cluster_reader(target.server, target.folder, target.deadline, target.credentials()) as cluster:
         cluster.require_all_groups()
-        response = cluster.ask("ReportDay", ReportDayRequest(date=date, known_at=known_at or ""))
+        response = cluster.call("ReportDay", ReportDayRequest(date=date, known_at=known_at or ""))
         ledgers = {ledger.ledger: ledger for ledger in cluster.description.ledgers}
-    day_report = report_of(date, known_at or date, response.groups, ledgers)
-    if statement_ledgers := [ledger for ledger in day_report.ledgers.values() if is_of_statements(ledger.code)]:
-        with target.connect() as server, client_of(server) as client:
-            unmatched = unmatched_at(server, client, statement_ledgers, day_of(date), day_report.groups[0].cut)
+    day_report = build_report(date, known_at or date, response.groups, ledgers)
+    if statement_ledgers := [ledger for ledger in day_report.ledgers.values() if is_statement_ledger(ledger.code)]:
+        with target.connect() as server, build_event_client(server) as client:
+            unmatched = find_unmatched_at_cutoff(
+                server, client, statement_ledgers, parse_day(date), day_report.groups[0].cut
+            )
         day_report = day_report._replace(unmatched=unmatched)
     if as_json:
-        print_json(report_json(day_report))
+        print_json(report_to_json(day_report))
     elif form == "csv":
-        click.echo(report_csv(day_report), nl=False)
+        click.echo(format_report_csv(day_report), nl=False)
     else:
         with target.connect():  # The connection resolves the account names of late transfers.
             if form == "html":
-                click.echo(report_page(day_report), nl=False)
+                click.echo(render_report_html(day_report), nl=False)
             else:
                 print_report(day_report)
-    if not day_report.is_even:
+    if not day_report.is_balanced:
         raise EngineStopped(
             ExitCode.CHECK_FAILED, "debits and credits of the day differ: run `posting-engine reconcile`"
         )
@@ -162,7 +175,7 @@ def report(target: Target, date: str, known_at: str | None, form: str | None, as
 
 @day.command()
 @click.option("--zone", help="Time zone of the calendar, such as Europe/Berlin.")
-@click.option("--ends", type=EndType(), help="Daily cutoff time in that zone, such as 18:00. 24:00 is midnight.")
+@click.option("--ends", type=CutoffTimeType(), help="Daily cutoff time in that zone, such as 18:00. 24:00 is midnight.")
 @click.option("--weekend", help="Non-business weekdays, such as sat,sun. Use '' for none.")
 @click.option("--holidays", help="Complete list of holidays, such as 2026-12-25,2026-12-26. Use '' for none.")
 @by_option
@@ -184,26 +197,28 @@ def calendar(
     Amounts already counted toward today's velocity limits stay counted. If accounts have such limits, a calendar is
     refused if it would put the present in another month, or in a day that has already ended.
     """
-    days = cluster.ask("ReadDays", ReadDaysRequest()).days
+    days = cluster.call("ReadDays", ReadDaysRequest()).days
     new_calendar = BusinessCalendar(
         time_zone=days.calendar.time_zone if zone is None else zone,
         ends=ends or days.calendar.ends,
-        weekend=days.calendar.weekend if weekend is None else _weekdays(weekend),
-        holidays=days.calendar.holidays if holidays is None else _listed(holidays),
+        weekend=days.calendar.weekend if weekend is None else _parse_weekdays(weekend),
+        holidays=days.calendar.holidays if holidays is None else _split_list(holidays),
     )
     # Repeating a change completes it.
     if new_calendar != days.calendar or (zone, ends, weekend, holidays) != (None,) * 4:
-        days = cluster.ask("ChangeCalendar", ChangeCalendarRequest(calendar=new_calendar, changed_by=by)).days
+        days = cluster.call("ChangeCalendar", ChangeCalendarRequest(calendar=new_calendar, changed_by=by)).days
     if as_json:
-        print_json(_json(days))
+        print_json(_days_to_json(days))
     else:
-        say(_calendar_text(days.calendar))
+        print_line(_format_calendar(days.calendar))
     if days.unreachable:
         retry_command = f"`posting-engine day calendar --zone {new_calendar.time_zone}`"
-        raise unfinished("some groups may still have another calendar", days.unreachable, f"run {retry_command}")
+        raise build_incomplete_error(
+            "some groups may still have another calendar", days.unreachable, f"run {retry_command}"
+        )
 
 
-def close_next(cluster: ClusterReader, by: str, *, as_json: bool) -> None:
+def close_next_day(cluster: ClusterReader, by: str, *, as_json: bool) -> None:
     """Close the next day if it has ended, otherwise sleep for a while. The caller repeats this in a loop.
 
     Transient failures are printed and left for the next call. Raises `EngineStopped` for a failure that needs an
@@ -211,80 +226,82 @@ def close_next(cluster: ClusterReader, by: str, *, as_json: bool) -> None:
     """
     days = BusinessDays()
     try:
-        days = cluster.ask("ReadDays", ReadDaysRequest()).days
-        remaining_s = (days.next.cut + BEHIND_NS - time.time_ns()) / NS_PER_S
+        days = cluster.call("ReadDays", ReadDaysRequest()).days
+        remaining_s = (days.next.cut + CLOSE_DELAY_NS - time.time_ns()) / NS_PER_S
         if remaining_s > 0:
-            time.sleep(min(remaining_s, LOOKS_S))
+            time.sleep(min(remaining_s, CALENDAR_POLL_INTERVAL_S))
             return
-        updated_days = cluster.ask("CloseDay", CloseDayRequest(date=days.next.date, changed_by=by)).days
+        updated_days = cluster.call("CloseDay", CloseDayRequest(date=days.next.date, changed_by=by)).days
     except EngineStopped as error:
-        if not _passes(error, days):
+        if not _is_transient(error, days):
             raise
         click.echo(f"{error}; trying again", err=True)
-        time.sleep(TRIES_AGAIN_S)
+        time.sleep(RETRY_PAUSE_S)
         return
-    _tell(days.next, updated_days, as_json=as_json)
+    _print_closed_day(days.next, updated_days, as_json=as_json)
     if updated_days.unreachable:
-        details = "; ".join(map(missing_sentence, updated_days.unreachable))
+        details = "; ".join(map(format_unreachable_group, updated_days.unreachable))
         click.echo(
             f"some groups may still book into {days.next.date}: {details}; closing the next day ends that", err=True
         )
 
 
-def _passes(stopped: EngineStopped, days: BusinessDays) -> bool:
+def _is_transient(error: EngineStopped, days: BusinessDays) -> bool:
     """Return whether a failure to close a day will clear without an operator's help."""
-    fault = fault_behind(stopped)
+    fault = underlying_fault(error)
     # This clock is ahead, or another caller closed it.
     if fault is not None and fault.reason == Reason.DAY_NOT_NEXT:
         return not days.closed or days.next.cut > days.closed[-1].cut  # Otherwise the calendar must be changed.
-    return stopped.code == ExitCode.UNREACHABLE or (fault is not None and fault.code in PASSING)
+    return error.code == ExitCode.UNREACHABLE or (fault is not None and fault.code in TRANSIENT_CODES)
 
 
-def _tell(closed: BusinessDay, found: BusinessDays, *, as_json: bool) -> None:
+def _print_closed_day(closed: BusinessDay, days: BusinessDays, *, as_json: bool) -> None:
     if as_json:
-        missing = [missing_json(unreachable) for unreachable in found.unreachable]
-        print_json({"day": closed.date, "until": time_text(closed.cut + 1), "missing": missing})
+        missing = [unreachable_group_json(unreachable) for unreachable in days.unreachable]
+        print_json({"day": closed.date, "until": format_timestamp(closed.cut + 1), "missing": missing})
     else:
-        say(f"{closed.date} is closed: it went until {time_text(closed.cut + 1)}")
+        print_line(f"{closed.date} is closed: it went until {format_timestamp(closed.cut + 1)}")
 
 
 def _format_next_cutoff(days: BusinessDays) -> str | None:
     """Format the next day's cutoff. Return None if the server sent 0 because it does not know the time zone."""
-    return time_text(days.next.cut + 1) if days.next.cut else None
+    return format_timestamp(days.next.cut + 1) if days.next.cut else None
 
 
-def _state(ended: bool) -> str:
-    return "to be closed" if ended else "open"
+def _format_day_state(has_ended: bool) -> str:
+    return "to be closed" if has_ended else "open"
 
 
-def _calendar_text(calendar: BusinessCalendar) -> str:
+def _format_calendar(calendar: BusinessCalendar) -> str:
     days_off = [WEEKDAYS[weekday - 1] for weekday in calendar.weekend] + list(calendar.holidays)
     suffix = f"; no business on {', '.join(days_off)}" if days_off else ""
     return f"Business days end at {calendar.ends // 60:02}:{calendar.ends % 60:02}, {calendar.time_zone}{suffix}."
 
 
-def _listed(text: str) -> list[str]:
+def _split_list(text: str) -> list[str]:
     return [item for item in re.split(r"[\s,]+", text) if item]
 
 
-def _weekdays(text: str) -> list[int]:
+def _parse_weekdays(text: str) -> list[int]:
     valid_names = [name.lower() for name in WEEKDAYS]
-    names = _listed(text)
+    names = _split_list(text)
     if unknown := [name for name in names if name[:3].lower() not in valid_names]:
         raise click.BadParameter(f"{unknown[0]!r} is no weekday: write {','.join(valid_names)}", param_hint="--weekend")
     return [valid_names.index(name[:3].lower()) + 1 for name in names]
 
 
-def _json(found: BusinessDays) -> dict[str, object]:
-    calendar = found.calendar
+def _days_to_json(days: BusinessDays) -> dict[str, object]:
+    calendar = days.calendar
     return {
-        "closed": [{"day": closed_day.date, "until": time_text(closed_day.cut + 1)} for closed_day in found.closed],
-        "next": {"day": found.next.date, "until": _format_next_cutoff(found)},
+        "closed": [
+            {"day": closed_day.date, "until": format_timestamp(closed_day.cut + 1)} for closed_day in days.closed
+        ],
+        "next": {"day": days.next.date, "until": _format_next_cutoff(days)},
         "calendar": {
             "zone": calendar.time_zone,
             "ends": f"{calendar.ends // 60:02}:{calendar.ends % 60:02}",
             "weekend": [WEEKDAYS[weekday - 1].lower() for weekday in calendar.weekend],
             "holidays": list(calendar.holidays),
         },
-        "missing": [missing_json(unreachable) for unreachable in found.unreachable],
+        "missing": [unreachable_group_json(unreachable) for unreachable in days.unreachable],
     }

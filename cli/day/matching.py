@@ -11,25 +11,25 @@ from typing import Final, NamedTuple
 
 import click
 
-from apps.common.connection import Server, is_denied
-from apps.common.values import amount_text, id_text
-from apps.matching.entries import Entries
-from apps.matching.matcher import decide
-from apps.matching.ordering import told_until
-from apps.matching.statement_ledger import LEDGER_SUFFIX, Books
-from cli.matching.session import Matched, faults_told
+from apps.common.connection import Server, is_permission_denied
+from apps.common.values import format_amount, id_text
+from apps.matching.entries import EntryTable
+from apps.matching.matcher import match_lines
+from apps.matching.ordering import last_covered_day
+from apps.matching.statement_ledger import LEDGER_SUFFIX, StatementLedger
+from cli.matching.session import Reconciliation, translate_errors
 from engine.exit_codes import EngineStopped
 from postingengine import Client, Side
 from postingengine.v1.types_pb2 import Ledger
 
-AGES: Final = {"0-1": 1, "2-7": 7, "8-30": 30}
+AGE_COLUMN_DAYS_MAX: Final = {"0-1": 1, "2-7": 7, "8-30": 30}
 """Maps each age column to its maximum age in days."""
-OLDEST: Final = "31 or more"
-COLUMNS: Final = ("account", "ledger", "unmatched", *AGES, OLDEST, "amount")
+OLDEST_AGE_COLUMN: Final = "31 or more"
+COLUMNS: Final = ("account", "ledger", "unmatched", *AGE_COLUMN_DAYS_MAX, OLDEST_AGE_COLUMN, "amount")
 """Table columns. The amount is the sum of the absolute differences of the unmatched items."""
 
 
-class Unmatched(NamedTuple):
+class UnmatchedSummary(NamedTuple):
     """The unmatched items of one account that has bank statements."""
 
     account: bytes
@@ -46,69 +46,77 @@ class Unmatched(NamedTuple):
         return self.ledger.code.removesuffix(LEDGER_SUFFIX)
 
 
-def unmatched_at(server: Server, client: Client, ledgers: Iterable[Ledger], day: date, cut_ns: int) -> list[Unmatched]:
+def find_unmatched_at_cutoff(
+    server: Server, client: Client, ledgers: Iterable[Ledger], day: date, cutoff_ns: int
+) -> list[UnmatchedSummary]:
     """Match every account that had statements at the cutoff, and return its unmatched items as of that time.
 
     If the caller may not read accounts, print a note and return an empty list. Raises `EngineStopped` for other
     failures.
     """
     try:
-        return _unmatched_at(server, client, ledgers, day, cut_ns)
+        return _match_accounts_at_cutoff(server, client, ledgers, day, cutoff_ns)
     except EngineStopped as error:
-        if not is_denied(error):
+        if not is_permission_denied(error):
             raise
         click.echo("unmatched bank statement items are left out, because they require the role read", err=True)
         return []
 
 
-def _unmatched_at(server: Server, client: Client, ledgers: Iterable[Ledger], day: date, cut_ns: int) -> list[Unmatched]:
+def _match_accounts_at_cutoff(
+    server: Server, client: Client, ledgers: Iterable[Ledger], day: date, cutoff_ns: int
+) -> list[UnmatchedSummary]:
     summaries = []
-    with faults_told(server):
+    with translate_errors(server):
         for ledger in ledgers:
-            for books, money_in_side in _books_of(server, client, ledger, cut_ns):
-                lines, entries = books.lines(), Entries(comes_in=money_in_side)
-                for page in books.entries():
+            for books, money_in_side in _iter_statement_accounts(server, client, ledger, cutoff_ns):
+                lines, entries = books.load_lines(), EntryTable(money_in_side=money_in_side)
+                for page in books.read_entries():
                     entries.extend(page)
-                accepted, until = books.accepted(), told_until(books.numbers())
-                gone, since = books.gone.values(), books.empty_before()
-                decision = decide(lines, entries, accepted=accepted, told_until=until, gone=gone, since=since)
-                matched = Matched(lines, entries, decision, ledger.scale)
+                accepted, until = books.load_accepted_pairs(), last_covered_day(books.load_statement_numbers())
+                gone, since = books.withdrawn.values(), books.load_zero_balance_day()
+                decision = match_lines(
+                    lines, entries, accepted=accepted, covered_until=until, withdrawn=gone, since=since
+                )
+                matched = Reconciliation(lines, entries, decision, ledger.scale)
                 if lines:
-                    summaries.append(_unmatched(books.account, ledger, matched, day))
+                    summaries.append(_summarize_unmatched(books.account, ledger, matched, day))
     return sorted(summaries, key=lambda summary: (summary.ledger.code, summary.account))
 
 
-def _books_of(server: Server, client: Client, ledger: Ledger, cut_ns: int) -> Iterator[tuple[Books, Side]]:
+def _iter_statement_accounts(
+    server: Server, client: Client, ledger: Ledger, cutoff_ns: int
+) -> Iterator[tuple[StatementLedger, Side]]:
     """Yield the matching records of each account with statements in a ledger, and the side on which it receives
     money.
     """
-    read = partial(server.ask, server.posting.ListEntries)
+    read = partial(server.call, server.posting.ListEntries)
     for account in client.find_accounts(ledger=ledger.ledger, with_kept=True):
-        books = Books(client, bytes(account.reference), read, until_ns=cut_ns)
-        if account.id == books.statements and account.created_at <= cut_ns:
-            yield books, books.kept_side() or Side.DEBIT
+        books = StatementLedger(client, bytes(account.reference), read, until_ns=cutoff_ns)
+        if account.id == books.statements and account.created_at <= cutoff_ns:
+            yield books, books.load_money_in_side() or Side.DEBIT
 
 
-def _unmatched(account: bytes, ledger: Ledger, matched: Matched, day: date) -> Unmatched:
+def _summarize_unmatched(account: bytes, ledger: Ledger, matched: Reconciliation, day: date) -> UnmatchedSummary:
     items = list(matched.decision.items())
-    counts = Counter(age_of((day - matched.day(item)).days) for item in items)
-    ages = {age: counts[age] for age in (*AGES, OLDEST)}
-    return Unmatched(account, ledger, ages, sum(abs(item.difference) for item in items))
+    counts = Counter(get_age_column((day - matched.get_item_day(item)).days) for item in items)
+    ages = {age: counts[age] for age in (*AGE_COLUMN_DAYS_MAX, OLDEST_AGE_COLUMN)}
+    return UnmatchedSummary(account, ledger, ages, sum(abs(item.difference) for item in items))
 
 
-def age_of(days: int) -> str:
+def get_age_column(days: int) -> str:
     """Return the name of the age column for an item that is `days` old."""
-    return next((name for name, days_max in AGES.items() if days <= days_max), OLDEST)
+    return next((name for name, days_max in AGE_COLUMN_DAYS_MAX.items() if days <= days_max), OLDEST_AGE_COLUMN)
 
 
-def unmatched_cells(one: Unmatched) -> tuple[str, ...]:
+def format_unmatched_row(summary: UnmatchedSummary) -> tuple[str, ...]:
     """Format an account's unmatched items as a table row."""
-    counts = one.ages.values()
-    amount = amount_text(one.amount, one.ledger.scale)
-    return id_text(one.account), one.currency, str(sum(counts)), *map(str, counts), amount
+    counts = summary.ages.values()
+    amount = format_amount(summary.amount, summary.ledger.scale)
+    return id_text(summary.account), summary.currency, str(sum(counts)), *map(str, counts), amount
 
 
-def unmatched_json(one: Unmatched) -> dict[str, object]:
+def unmatched_to_json(summary: UnmatchedSummary) -> dict[str, object]:
     """Convert an account's unmatched items to JSON output."""
-    account, currency, _, *_, amount = unmatched_cells(one)
-    return {"account": account, "ledger": currency, "unmatched": dict(one.ages), "amount": amount}
+    account, currency, _, *_, amount = format_unmatched_row(summary)
+    return {"account": account, "ledger": currency, "unmatched": dict(summary.ages), "amount": amount}

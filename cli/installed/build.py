@@ -16,7 +16,7 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 HERE: Final = Path(__file__).parent
 ROOT: Final = HERE.parents[1]
 PACKAGE: Final = "posting_engine"
-COPY: Final = """
+COPY_KERNELS_SCRIPT: Final = """
 import sys
 from pathlib import Path
 from cli.cluster.kernels import copy_into
@@ -24,7 +24,7 @@ copy_into(Path(sys.argv[1]), lambda line: print(line, flush=True))
 """
 
 
-class Wheel(BuildHookInterface[Any]):
+class WheelBuildHook(BuildHookInterface[Any]):
     """The hook that hatchling calls before and after it builds a wheel."""
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
@@ -36,7 +36,7 @@ class Wheel(BuildHookInterface[Any]):
             str(HERE / "client.pth"): "posting-engine-client.pth",
         }
         if not os.environ.get("POSTING_ENGINE_NOT_COMPILED"):
-            build_data["force_include"][self._compiled()] = f"{PACKAGE}/engine/machine_code"
+            build_data["force_include"][self._compile_kernels()] = f"{PACKAGE}/engine/machine_code"
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Delete the temporary folder of compiled kernels after the wheel is built."""
@@ -45,7 +45,7 @@ class Wheel(BuildHookInterface[Any]):
 
     _folder: tempfile.TemporaryDirectory[str] | None = None
 
-    def _compiled(self) -> str:
+    def _compile_kernels(self) -> str:
         """Compile the kernels into a temporary folder and return its path.
 
         A failure only prints a warning, because the wheel works without compiled kernels.
@@ -55,7 +55,9 @@ class Wheel(BuildHookInterface[Any]):
             **os.environ,
             "PYTHONPATH": os.pathsep.join([str(ROOT), str(ROOT / "client"), *sys.path]),
         }
-        process = subprocess.run([sys.executable, "-P", "-c", COPY, self._folder.name], env=environment, check=False)
+        process = subprocess.run(
+            [sys.executable, "-P", "-c", COPY_KERNELS_SCRIPT, self._folder.name], env=environment, check=False
+        )
         if process.returncode:
             self.app.display_warning(
                 "The kernels could not be compiled, so the server will compile them on its first start."

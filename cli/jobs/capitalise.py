@@ -8,19 +8,28 @@ import click
 
 from apps.common.connection import Server
 from apps.common.values import id_text
-from apps.jobs.products import Begun, Done, Product
-from apps.jobs.transfers import Ids, another_try, read_all
-from apps.matching.lines import Refused
-from cli.jobs.exemption import exempted
-from cli.jobs.interest import CAPITALISE, accruals, accrued, closed_days, credits_of, job_of, noted, product_of
-from cli.jobs.runner import Chosen, Fixed, one_sentence, paying, run_list, with_client
+from apps.jobs.products import CapitalisationFinished, CapitalisationStarted, InterestProduct
+from apps.jobs.transfers import IdArray, derive_retry_id, read_all
+from apps.matching.lines import MatchingError
+from cli.jobs.exemption import apply_limit_exemption
+from cli.jobs.interest import (
+    CAPITALISE,
+    append_note,
+    build_accruals,
+    build_interest_credits,
+    build_product_job,
+    load_accruals,
+    load_closed_days,
+    load_product,
+)
+from cli.jobs.runner import JobInput, JobOptions, job_options, run_postings, translate_job_errors, with_client
 from cli.ledger.accounts import CODE_MAX
 from cli.options import DateType, with_router
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import AsyncClient
 from postingengine.v1.outcomes import Outcome
 
-CLOSED: Final = (Outcome.CREDIT_ACCOUNT_CLOSED, Outcome.DEBIT_ACCOUNT_CLOSED)
+ACCOUNT_CLOSED_OUTCOMES: Final = (Outcome.CREDIT_ACCOUNT_CLOSED, Outcome.DEBIT_ACCOUNT_CLOSED)
 
 
 @click.command(name="capitalise")
@@ -29,9 +38,9 @@ CLOSED: Final = (Outcome.CREDIT_ACCOUNT_CLOSED, Outcome.DEBIT_ACCOUNT_CLOSED)
 )
 @click.option("--ledger", required=True, help="The accounts' ledger, by code or number.")
 @click.option("--code", type=click.IntRange(0, CODE_MAX), required=True, help="The accounts' code.")
-@paying
+@job_options
 @with_router
-def command(server: Server, day: str, ledger: str, code: int, chosen: Chosen) -> None:
+def command(server: Server, day: str, ledger: str, code: int, chosen: JobOptions) -> None:
     """Credit accrued interest to each account.
 
     Credits all accounts of a --code with the interest earned through --day. Run `job run interest` first, which sets
@@ -46,49 +55,59 @@ def command(server: Server, day: str, ledger: str, code: int, chosen: Chosen) ->
     Accounts that could not be credited are listed, and get their interest in the next run. Interest due to a closed
     account stays in the accrued interest account, and is reported as a failure only the first time.
     """
-    with one_sentence(server):
+    with translate_job_errors(server):
         until, number = date.fromisoformat(day), server.ledger(ledger).number
-        days = closed_days(server, until)
-        product = product_of(server, number, code)
-        if not product.agreed:
-            raise Refused("nothing was agreed about these accounts yet: `job run interest` comes first")
-        if product.begun is not None and product.begun > until:
-            raise Refused(f"interest was credited until {product.begun}, which already includes {until}")
-        if product.begun != until and not product.is_done:
-            message = f"crediting interest until {product.begun} was stopped half-way"
-            raise Refused(f"{message}: run it to its end first, with --day {product.begun}")
+        days = load_closed_days(server, until)
+        product = load_product(server, number, code)
+        if not product.terms_notes:
+            raise MatchingError("nothing was agreed about these accounts yet: `job run interest` comes first")
+        if product.last_capitalisation_day is not None and product.last_capitalisation_day > until:
+            raise MatchingError(
+                f"interest was credited until {product.last_capitalisation_day}, which already includes {until}"
+            )
+        if product.last_capitalisation_day != until and not product.is_capitalisation_finished:
+            message = f"crediting interest until {product.last_capitalisation_day} was stopped half-way"
+            raise MatchingError(f"{message}: run it to its end first, with --day {product.last_capitalisation_day}")
         if len(
-            accruals(
+            build_accruals(
                 server,
                 product,
                 [closed_day for closed_day in days if closed_day <= until],
-                accrued(server, product, days),
+                load_accruals(server, product, days),
             ).rows
         ):
-            raise Refused(f"interest until {until} is not in the books yet: run `job run interest --day {until}` first")
-        if product.begun != until:
-            product = noted(server, product, Begun(until))
-        _credit(server, product, until, chosen)
+            raise MatchingError(
+                f"interest until {until} is not in the books yet: run `job run interest --day {until}` first"
+            )
+        if product.last_capitalisation_day != until:
+            product = append_note(server, product, CapitalisationStarted(until))
+        _credit_accounts(server, product, until, chosen)
 
 
-def _credit(server: Server, product: Product, until: date, chosen: Chosen) -> None:
+def _credit_accounts(server: Server, product: InterestProduct, until: date, chosen: JobOptions) -> None:
     """Credit all accounts and record that the run finished.
 
     Refused accounts do not block this, because the next run credits them.
     """
     refused = list[int]()
 
-    def told(place: int) -> Mapping[str, str]:
-        refused.append(place)
+    def told(index: int) -> Mapping[str, str]:
+        refused.append(index)
         return {}
 
-    postings = exempted(server, credits_of(server, product, until)._replace(told=told))
+    postings = apply_limit_exemption(server, build_interest_credits(server, product, until)._replace(describe_row=told))
     try:
-        run_list(server, job_of(product, CAPITALISE, until), postings, chosen, Fixed("what each account earned", ()))
+        run_postings(
+            server,
+            build_product_job(product, CAPITALISE, until),
+            postings,
+            chosen,
+            JobInput("what each account earned", ()),
+        )
     except EngineStopped as stopped:
         if not refused:  # Refusals are reported only after all rows were posted.
             raise
-        _note_done(server, product, until)
+        _mark_finished(server, product, until)
         refused_accounts = postings.accounts[refused]
         if stopped.code != ExitCode.REFUSED or not with_client(
             server, lambda client: _were_closed(client, product, refused_accounts)
@@ -99,20 +118,25 @@ def _credit(server: Server, product: Product, until: date, chosen: Chosen) -> No
             f"these were closed before: their interest stays in {accrued_id} until you post it elsewhere", err=True
         )
     else:
-        _note_done(server, product, until)
+        _mark_finished(server, product, until)
 
 
-async def _were_closed(client: AsyncClient, product: Product, accounts: Ids) -> bool:
+async def _were_closed(client: AsyncClient, product: InterestProduct, accounts: IdArray) -> bool:
     """Return whether an earlier run already found all of these accounts closed. Closing an account is permanent."""
-    *earlier, current = (job_of(product, CAPITALISE, note.day) for note in product.notes if isinstance(note, Begun))
-    attempt_ids = [[another_try(id.tobytes()) for id in current.ids(accounts)]]
-    attempt_ids += ([id.tobytes() for id in job.ids(accounts)] for job in earlier[-1:])
+    *earlier, current = (
+        build_product_job(product, CAPITALISE, note.day)
+        for note in product.notes
+        if isinstance(note, CapitalisationStarted)
+    )
+    attempt_ids = [[derive_retry_id(id.tobytes()) for id in current.derive_transfer_ids(accounts)]]
+    attempt_ids += ([id.tobytes() for id in job.derive_transfer_ids(accounts)] for job in earlier[-1:])
     stored = [await read_all(client.transfers, ids) for ids in attempt_ids]
     return all(
-        any(record and record.outcome in CLOSED for record in attempts) for attempts in zip(*stored, strict=True)
+        any(record and record.outcome in ACCOUNT_CLOSED_OUTCOMES for record in attempts)
+        for attempts in zip(*stored, strict=True)
     )
 
 
-def _note_done(server: Server, product: Product, until: date) -> None:
-    if Done(until) not in product.notes:
-        noted(server, product, Done(until))
+def _mark_finished(server: Server, product: InterestProduct, until: date) -> None:
+    if CapitalisationFinished(until) not in product.notes:
+        append_note(server, product, CapitalisationFinished(until))

@@ -3,11 +3,11 @@
 from collections.abc import Sequence
 
 from apps.common.connection import Server
-from apps.common.output import print_json, print_table, say
-from apps.common.values import amount_text, id_text
-from apps.jobs.input_fingerprint import digest_of, fix
-from apps.jobs.transfers import Job, another_try, read_all
-from cli.jobs.runner import SHOWN_MAX, Fixed, List, joined, with_client
+from apps.common.output import print_json, print_line, print_table
+from apps.common.values import format_amount, id_text
+from apps.jobs.input_fingerprint import compute_fingerprint, record_input
+from apps.jobs.transfers import Job, derive_retry_id, read_all
+from cli.jobs.runner import UNSERVED_SHOWN_MAX, JobInput, JobPostings, join_non_empty, with_client
 from engine.core.records import AMOUNT, ID
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, AsyncClient, IdBytes, as_id
@@ -33,19 +33,25 @@ class DryRunClient(AsyncClient):
         return Result(IdBytes(as_id(account.id)), outcome, 0, 0, NO_POSITION, flags)
 
 
-def preview_list(server: Server, job: Job, payer: bytes, wanted: List, fixed: Fixed | None, *, as_json: bool) -> None:
+def preview_postings(
+    server: Server, job: Job, payer: bytes, postings: JobPostings, job_input: JobInput | None, *, as_json: bool
+) -> None:
     """Print what `run_postings` would pay. Raise `EngineStopped` if some payments would be refused."""
-    if fixed is not None:
-        with_client(server, lambda client: fix(client, job, fixed.told, digest_of(fixed.parts)), DryRunClient)
-    amounts = [low | high << 64 for low, high in wanted.rows[:, AMOUNT : AMOUNT + 2].tolist()]
-    reasons = with_client(server, lambda client: _predict(client, job, payer, wanted, amounts), DryRunClient)
+    if job_input is not None:
+        with_client(
+            server,
+            lambda client: record_input(client, job, job_input.summary, compute_fingerprint(job_input.parts)),
+            DryRunClient,
+        )
+    amounts = [low | high << 64 for low, high in postings.rows[:, AMOUNT : AMOUNT + 2].tolist()]
+    reasons = with_client(server, lambda client: _predict_refusals(client, job, payer, postings, amounts), DryRunClient)
     scale, currency = server.scale(job.ledger), server.code(job.ledger)
     payable = [amounts[row] for row, reason in reasons.items() if reason is None]
-    total, paid_before = amount_text(sum(payable), scale), len(amounts) - len(reasons)
+    total, paid_before = format_amount(sum(payable), scale), len(amounts) - len(reasons)
     refused = [
         {
-            "account": id_text(wanted.accounts[row].tobytes()),
-            "amount": amount_text(amounts[row], scale),
+            "account": id_text(postings.accounts[row].tobytes()),
+            "amount": format_amount(amounts[row], scale),
             "reason": reason,
         }
         for row, reason in reasons.items()
@@ -56,36 +62,38 @@ def preview_list(server: Server, job: Job, payer: bytes, wanted: List, fixed: Fi
         counts = {"would_pay": len(payable), "paid_before": paid_before, "unserved": len(refused)}
         print_json(header | counts | {"would_credit": total, "items": refused})
     else:
-        summary = joined(
+        summary = join_non_empty(
             f"{len(payable)} would be paid, {total} {currency} in total",
             paid_before and f"{paid_before} paid before",
             len(refused) and f"{len(refused)} would be refused",
         )
-        say(f"{job}, dry run: {summary}; nothing was posted")
+        print_line(f"{job}, dry run: {summary}; nothing was posted")
         if refused:
-            print_table(list(refused[0]), [list(line.values()) for line in refused[:SHOWN_MAX]], numbers=("amount",))
-        if len(refused) > SHOWN_MAX:
-            say(f"and {len(refused) - SHOWN_MAX} more: --json lists all of them")
+            print_table(
+                list(refused[0]), [list(line.values()) for line in refused[:UNSERVED_SHOWN_MAX]], numbers=("amount",)
+            )
+        if len(refused) > UNSERVED_SHOWN_MAX:
+            print_line(f"and {len(refused) - UNSERVED_SHOWN_MAX} more: --json lists all of them")
     if refused:
         message = f"{len(refused)} of {len(amounts)} payments would be refused: fix the reasons before the real run"
         raise EngineStopped(ExitCode.REFUSED, message)
 
 
-async def _predict(
-    client: AsyncClient, job: Job, payer: bytes, wanted: List, amounts: Sequence[int]
+async def _predict_refusals(
+    client: AsyncClient, job: Job, payer: bytes, postings: JobPostings, amounts: Sequence[int]
 ) -> dict[int, str | None]:
     """Return each unpaid row with the reason it would be refused, or None if it would be paid.
 
     This checks the state of the accounts and the payer's funds. It does not check limits on amounts per payment, day
     or month, or a payee's upper bound.
     """
-    rows = await _unpaid_rows(client, [id.tobytes() for id in wanted.rows[:, ID : ID + 2]])
-    payees = await read_all(client.accounts, [wanted.accounts[row].tobytes() for row in rows])
+    rows = await _find_unpaid_rows(client, [id.tobytes() for id in postings.rows[:, ID : ID + 2]])
+    payees = await read_all(client.accounts, [postings.accounts[row].tobytes() for row in rows])
     source = await client.account(payer)
     available = source.balance.available if AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS in source.flags else None
     reasons: dict[int, str | None] = {}
     for row, payee in zip(rows, payees, strict=True):
-        reasons[row] = _account_problem(source, payee, job.ledger)
+        reasons[row] = _find_account_problem(source, payee, job.ledger)
         if reasons[row] is None and available is not None:
             if amounts[row] > available:
                 reasons[row] = Outcome.INSUFFICIENT_FUNDS.name
@@ -94,21 +102,21 @@ async def _predict(
     return reasons
 
 
-async def _unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> list[int]:
+async def _find_unpaid_rows(client: AsyncClient, ids: Sequence[bytes]) -> list[int]:
     """Return the rows for which no attempt is posted or in flight, in ascending order."""
     unpaid, attempts = list[int](), dict(enumerate(ids))
     while attempts:
         stored = dict(zip(attempts, await read_all(client.transfers, list(attempts.values())), strict=True))
         unpaid += [row for row, transfer in stored.items() if transfer is None]
         attempts = {
-            row: another_try(attempts[row])
+            row: derive_retry_id(attempts[row])
             for row, transfer in stored.items()
             if transfer and transfer.outcome > TOOK_EFFECT_MAX and transfer.chain_state is not ChainState.OPEN
         }
     return sorted(unpaid)
 
 
-def _account_problem(payer: AccountState, payee: AccountState | None, ledger: int) -> str | None:
+def _find_account_problem(payer: AccountState, payee: AccountState | None, ledger: int) -> str | None:
     if payee is None:
         return Outcome.CREDIT_ACCOUNT_UNKNOWN.name
     if payee.id == payer.id:

@@ -4,11 +4,11 @@ import click
 
 from apps.common.connection import Server
 from apps.jobs.transfers import may_exempt, with_exemption
-from cli.jobs.runner import List, with_client
+from cli.jobs.runner import JobPostings, with_client
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 
-def exempted(server: Server, postings: List) -> List:
+def apply_limit_exemption(server: Server, postings: JobPostings) -> JobPostings:
     """Return a job's postings with the LIMIT_EXEMPT flag, or warn and leave them subject to limits.
 
     The check comes before the first posting, because a transfer that only one of its two groups accepts would hold the
@@ -17,7 +17,7 @@ def exempted(server: Server, postings: List) -> List:
     if not len(postings.rows):
         return postings
     obstacle = ""
-    if not server.ask(server.admin.ReadDays, ReadDaysRequest()).days.supports_limit_exempt:
+    if not server.call(server.admin.ReadDays, ReadDaysRequest()).days.supports_limit_exempt:
         obstacle = "not all routers and replicas are known to be upgraded"
     elif not with_client(server, lambda client: may_exempt(client, postings.rows)):
         obstacle = "you do not have the role force"

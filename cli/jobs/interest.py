@@ -11,23 +11,47 @@ from typing import Any, Final, NamedTuple
 import click
 import numpy as np
 
-from apps.common.connection import Server, fault_behind
-from apps.common.output import say
-from apps.common.transfer_display import reversed_not_told
-from apps.jobs.day_counts import BASES, TOLD
-from apps.jobs.input_fingerprint import AGREED
-from apps.jobs.interest import DIVISOR, PERCENT_DECIMALS, PERCENT_MAX, due, weights
-from apps.jobs.products import BASIS_DEFAULT, Agreed, Asked, Note, Product, newly_agreed, note_id, note_text, read_note
-from apps.jobs.transfers import READ_AT_ONCE, Job, another_try, as_amounts, as_ids, transfers
-from apps.matching.lines import Refused
-from apps.statements.monthly_statement import credit_text
-from cli.jobs.exemption import exempted
+from apps.common.connection import Server, underlying_fault
+from apps.common.output import print_line
+from apps.common.transfer_display import explain_unknown_reversed_amount
+from apps.jobs.day_counts import CONVENTION_NAMES, CONVENTIONS
+from apps.jobs.input_fingerprint import PRODUCT_NOTE_PREFIX
+from apps.jobs.interest import (
+    PERCENT_DECIMALS,
+    PERCENT_MAX,
+    WEIGHTED_UNITS_PER_MINOR_UNIT,
+    compute_due,
+    compute_weights,
+)
+from apps.jobs.products import (
+    BASIS_DEFAULT,
+    InterestProduct,
+    ProductNote,
+    TermsNote,
+    TermsRequest,
+    decode_note,
+    derive_note_id,
+    encode_note,
+    resolve_new_terms,
+)
+from apps.jobs.transfers import IDS_PER_READ_MAX, Job, as_amounts, as_ids, build_transfer_rows, derive_retry_id
+from apps.matching.lines import MatchingError
+from apps.statements.monthly_statement import format_interest_description
+from cli.jobs.exemption import apply_limit_exemption
 from cli.jobs.payroll import PayDayType
-from cli.jobs.runner import Chosen, List, Moved, joined, one_sentence, paying, run_list
-from cli.ledger.accounts import CODE_MAX, ledger_of
+from cli.jobs.runner import (
+    JobOptions,
+    JobPostings,
+    RunTotals,
+    job_options,
+    join_non_empty,
+    run_postings,
+    translate_job_errors,
+)
+from cli.ledger.accounts import CODE_MAX, fetch_account_ledger
 from cli.options import ID, DateType, with_router
 from engine.core.business_days import DAY_NS
-from engine.core.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST, RECORD_WORDS, Flag, Words
+from engine.core.records import EFFECTIVE_AT, FLAGS_SHIFT, LAST_WORD, RECORD_WORDS, Flag, Words
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import NOT_FOUND, Reason
 from postingengine.amounts import signed, unsigned
@@ -43,17 +67,17 @@ from postingengine.v1.transfer_pb2 import ChainState
 
 # Shared by the interest and capitalise jobs: reading the accounts' sums, and building the transfers for their interest.
 
-PATIENCE_S: Final = 600.0
+SUM_TIMEOUT_S: Final = 600.0
 """Timeout for summing entries, which may read years of journal."""
-NOTES_AT_ONCE: Final = 256
+NOTES_PER_READ: Final = 256
 UNDECIDED_PAUSE_S: Final = 0.05
 """Pause before reading an undecided result again. A router waits for the decision itself, but a node does not."""
 INTEREST: Final = "interest"
 CAPITALISE: Final = "capitalise"
-_NONE: Final = np.empty((0, RECORD_WORDS), np.uint64)
+_NO_ROWS: Final = np.empty((0, RECORD_WORDS), np.uint64)
 
 
-class Day(NamedTuple):
+class DaySums(NamedTuple):
     """The amounts that had been posted by the end of a closed day, by value date."""
 
     day: date
@@ -61,7 +85,7 @@ class Day(NamedTuple):
     """Credits minus debits for each value date, in minor units."""
 
 
-class Accrued(NamedTuple):
+class Accruals(NamedTuple):
     """The interest accruals that have been posted for some days."""
 
     amounts: Mapping[date, int]
@@ -70,21 +94,21 @@ class Accrued(NamedTuple):
     """The days whose accrual was refused and has not been posted since."""
 
 
-def closed_days(server: Server, day: date) -> list[date]:
+def load_closed_days(server: Server, day: date) -> list[date]:
     """Return all closed business days in ascending order. Raise `MatchingError` if `day` is not one of them."""
-    response = server.ask(server.admin.ReadDays, ReadDaysRequest())
+    response = server.call(server.admin.ReadDays, ReadDaysRequest())
     closed = [date.fromisoformat(closed_day.date) for closed_day in response.days.closed]
     if day not in closed:
-        raise Refused(f"{day} is not closed: see `posting-engine day list`")
+        raise MatchingError(f"{day} is not closed: see `posting-engine day list`")
     return closed
 
 
-def job_of(product: Product, kind: str, day: date) -> Job:
+def build_product_job(product: InterestProduct, kind: str, day: date) -> Job:
     """Return the product's job of this kind for a day. The transfer ids are derived from it."""
     return Job(kind, day, product.ledger, str(product.code))
 
 
-def accrued(server: Server, product: Product, days: Sequence[date]) -> Accrued:
+def load_accruals(server: Server, product: InterestProduct, days: Sequence[date]) -> Accruals:
     """Return the interest that was accrued on each of these days.
 
     An accrual that is still in progress between groups is awaited, because omitting it would accrue it again on a later
@@ -92,22 +116,24 @@ def accrued(server: Server, product: Product, days: Sequence[date]) -> Accrued:
     """
     amount_by_day, refused, (account,) = dict[date, int](), set[date](), as_ids([product.accrued])
     earning = [closed_day for closed_day in days if closed_day >= product.terms[0].since]
-    pending = [(day, job_of(product, INTEREST, day).ids(account[None]).tobytes()) for day in earning]
+    pending = [
+        (day, build_product_job(product, INTEREST, day).derive_transfer_ids(account[None]).tobytes()) for day in earning
+    ]
     deadline_s = time.monotonic() + server.deadline_s
     while pending:
-        batch, pending = pending[:READ_AT_ONCE], pending[READ_AT_ONCE:]
-        response = server.ask(server.posting.GetTransfers, GetTransfersRequest(ids=[id for _, id in batch]))
+        batch, pending = pending[:IDS_PER_READ_MAX], pending[IDS_PER_READ_MAX:]
+        response = server.call(server.posting.GetTransfers, GetTransfersRequest(ids=[id for _, id in batch]))
         for (day, id), result in zip(batch, response.transfers, strict=True):
             if result.HasField("fault"):
                 if result.fault.code != NOT_FOUND:
-                    raise server.not_told(f"the interest of {day}", result.fault)
+                    raise server.build_item_error(f"the interest of {day}", result.fault)
             elif result.stored.chain_state == ChainState.CHAIN_STATE_OPEN:
                 if time.monotonic() > deadline_s:
                     message = f"the interest of {day} is still on its way between groups, and nothing was booked"
                     raise EngineStopped(ExitCode.UNREACHABLE, f"{message}: see `posting-engine open`, and run it again")
                 time.sleep(UNDECIDED_PAUSE_S)
                 pending.append((day, id))
-            elif unavailable_reason := reversed_not_told(result.stored):
+            elif unavailable_reason := explain_unknown_reversed_amount(result.stored):
                 message = f"how much of the interest of {day} was reversed is {unavailable_reason}"
                 raise EngineStopped(server.without_group, f"{message}; run the same again once it does")
             elif unsigned(result.stored.moved):
@@ -115,49 +141,49 @@ def accrued(server: Server, product: Product, days: Sequence[date]) -> Accrued:
                 amount_by_day[day] = moved if result.stored.transfer.credit_account == product.accrued else -moved
             else:
                 refused.add(day)
-                pending.append((day, another_try(id)))
-    return Accrued(amount_by_day, sorted(refused - amount_by_day.keys()))
+                pending.append((day, derive_retry_id(id)))
+    return Accruals(amount_by_day, sorted(refused - amount_by_day.keys()))
 
 
-def product_of(server: Server, ledger: int, code: int) -> Product:
+def load_product(server: Server, ledger: int, code: int) -> InterestProduct:
     """Read all interest notes for the accounts of a code."""
-    product = Product(ledger, code)
+    product = InterestProduct(ledger, code)
     while True:
         first = len(product.notes)
-        ids = [note_id(product, index) for index in range(first, first + NOTES_AT_ONCE)]
-        results = server.ask(server.posting.GetAccounts, GetAccountsRequest(ids=ids)).accounts
+        ids = [derive_note_id(product, index) for index in range(first, first + NOTES_PER_READ)]
+        results = server.call(server.posting.GetAccounts, GetAccountsRequest(ids=ids)).accounts
         for result in results:
             if result.HasField("fault"):
                 if result.fault.code != NOT_FOUND:
-                    raise server.not_told("what was agreed about these accounts", result.fault)
+                    raise server.build_item_error("what was agreed about these accounts", result.fault)
                 return product
-            product = product._replace(notes=(*product.notes, read_note(result.state.account.description)))
+            product = product._replace(notes=(*product.notes, decode_note(result.state.account.description)))
 
 
-def noted(server: Server, product: Product, note: Note) -> Product:
+def append_note(server: Server, product: InterestProduct, note: ProductNote) -> InterestProduct:
     """Append a note and return the updated product.
 
     Raise `MatchingError` if another process appended a different note first.
     """
     account = Account(
-        id=note_id(product, len(product.notes)),
+        id=derive_note_id(product, len(product.notes)),
         ledger=product.ledger,
         flags=[AccountFlag.ACCOUNT_FLAG_FROZEN],
-        reference_text=f"{AGREED}{product.code}",
-        description=note_text(note),
+        reference_text=f"{PRODUCT_NOTE_PREFIX}{product.code}",
+        description=encode_note(note),
         kept_by="job",
     )
-    (result,) = server.ask(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[account])).results
+    (result,) = server.call(server.posting.CreateAccounts, CreateAccountsRequest(accounts=[account])).results
     if result.HasField("fault"):
-        raise server.not_told("what was agreed about these accounts", result.fault)
+        raise server.build_item_error("what was agreed about these accounts", result.fault)
     if CONFLICT_MIN <= result.outcome <= CONFLICT_MAX:
-        raise Refused("another process is working on the interest of these accounts: run the same command again")
+        raise MatchingError("another process is working on the interest of these accounts: run the same command again")
     if result.outcome > TOOK_EFFECT_MAX:
-        raise Refused(f"the engine refused to store the interest note, with {Outcome(result.outcome).name}")
+        raise MatchingError(f"the engine refused to store the interest note, with {Outcome(result.outcome).name}")
     return product._replace(notes=(*product.notes, note))
 
 
-def accruals(server: Server, product: Product, days: Sequence[date], before: Accrued) -> List:
+def build_accruals(server: Server, product: InterestProduct, days: Sequence[date], before: Accruals) -> JobPostings:
     """Build one transfer per closed day for the interest that was earned through that day and is not accrued yet.
 
     Days up to the last accrual in `before` are skipped. If some of those days were refused, the latest of them gets a
@@ -167,63 +193,65 @@ def accruals(server: Server, product: Product, days: Sequence[date], before: Acc
     days_to_accrue = {closed_day: closed_day for closed_day in days if closed_day > since}
     if refused_days := [closed_day for closed_day in before.refused if closed_day in days and closed_day < since]:
         days_to_accrue = {since: refused_days[-1], **days_to_accrue}
-    accrued_total, rows, texts = sum(before.amounts.values()), [_NONE], dict[bytes, bytes]()
-    for until, sums in _days(server, product, list(days_to_accrue)) if days_to_accrue else ():
-        date_weights, first, day = weights(product.terms, until), product.terms[0].since, days_to_accrue[until]
+    accrued_total, rows, texts = sum(before.amounts.values()), [_NO_ROWS], dict[bytes, bytes]()
+    for until, sums in _load_day_sums(server, product, list(days_to_accrue)) if days_to_accrue else ():
+        date_weights, first, day = compute_weights(product.terms, until), product.terms[0].since, days_to_accrue[until]
         total = sum(
             amount * date_weights[(value_date - first).days]
             for value_date, amount in sums.items()
             if value_date <= until
         )
-        amount = total // DIVISOR - accrued_total
+        amount = total // WEIGHTED_UNITS_PER_MINOR_UNIT - accrued_total
         accrued_total += amount
         if amount:
             reference, text = with_texts("", f"interest of {day}, accounts of code {product.code}")
             texts[reference] = text
-            rows.append(_accrual(product, day, amount, reference))
-    return List(np.concatenate(rows), as_ids([product.accrued] * (len(rows) - 1)), texts=texts)
+            rows.append(_build_accrual_row(product, day, amount, reference))
+    return JobPostings(np.concatenate(rows), as_ids([product.accrued] * (len(rows) - 1)), texts=texts)
 
 
-def credits_of(server: Server, product: Product, until: date) -> List:
+def build_interest_credits(server: Server, product: InterestProduct, until: date) -> JobPostings:
     """Build one transfer per account for the interest that it earned through `until` and has not received yet."""
     try:
-        interest_due = due(_account_sums(server, product, until))
+        interest_due = compute_due(_load_account_sums(server, product, until))
     except OverflowError:
-        raise Refused("the interest of an account is more than a transfer can move") from None
+        raise MatchingError("the interest of an account is more than a transfer can move") from None
     (accrued_,) = as_ids([product.accrued])
     owes = interest_due.owes[:, None]
     debits, credits_ = np.where(owes, interest_due.accounts, accrued_), np.where(owes, accrued_, interest_due.accounts)
-    reference, text = with_texts("", credit_text(until))
-    job = job_of(product, CAPITALISE, until)
-    rows = transfers(
+    reference, text = with_texts("", format_interest_description(until))
+    job = build_product_job(product, CAPITALISE, until)
+    rows = build_transfer_rows(
         job, interest_due.accounts, debits, credits_, interest_due.amounts, reference=as_ids([reference])[0]
     )
     rows[:, EFFECTIVE_AT] += np.uint64(DAY_NS)
-    rows[interest_due.owes, LAST] |= np.uint64(Flag.FORCE) << FLAGS_SHIFT
-    return List(rows, interest_due.accounts, texts={reference: text})
+    rows[interest_due.owes, LAST_WORD] |= np.uint64(Flag.FORCE) << FLAGS_SHIFT
+    return JobPostings(rows, interest_due.accounts, texts={reference: text})
 
 
-def _account_sums(server: Server, product: Product, day: date) -> bytes:
+def _load_account_sums(server: Server, product: InterestProduct, day: date) -> bytes:
     """Return each account's weighted sum through a day and its credited interest, packed for `compute_due`."""
     request = SumEntriesRequest(
         date=str(day),
         ledger=product.ledger,
         code=product.code,
         first_date=str(product.terms[0].since),
-        weights=weights(product.terms, day),
+        weights=compute_weights(product.terms, day),
         paid_by=product.accrued,
     )
-    return b"".join(response.accounts for response in _answers(server, request))
+    return b"".join(response.accounts for response in _sum_all_groups(server, request))
 
 
-def _accrual(product: Product, day: date, amount: int, name: bytes) -> Words:
+def _build_accrual_row(product: InterestProduct, day: date, amount: int, reference: bytes) -> Words:
     expense, accrued_ = as_ids([product.expense]), as_ids([product.accrued])
     sides = (expense, accrued_) if amount > 0 else (accrued_, expense)
     amounts = as_amounts([abs(amount)])
-    return transfers(job_of(product, INTEREST, day), accrued_, *sides, amounts, reference=as_ids([name]))
+    return build_transfer_rows(
+        build_product_job(product, INTEREST, day), accrued_, *sides, amounts, reference=as_ids([reference])
+    )
 
 
-def _days(server: Server, product: Product, days: Sequence[date]) -> Iterator[Day]:
+def _load_day_sums(server: Server, product: InterestProduct, days: Sequence[date]) -> Iterator[DaySums]:
     """Yield the sums by value date as of the end of each of these consecutive closed days."""
     request = SumEntriesRequest(
         date=str(days[-1]),
@@ -234,7 +262,7 @@ def _days(server: Server, product: Product, days: Sequence[date]) -> Iterator[Da
         apart_from=str(days[0]) if len(days) > 1 else "",
     )
     booked = defaultdict[date, list[tuple[date, int]]](list)
-    for response in _answers(server, request):
+    for response in _sum_all_groups(server, request):
         for dated_sum in response.dated:
             day = date.fromisoformat(dated_sum.booked) if dated_sum.booked else days[0]
             booked[day].append((date.fromisoformat(dated_sum.date), signed(dated_sum.sum)))
@@ -242,30 +270,30 @@ def _days(server: Server, product: Product, days: Sequence[date]) -> Iterator[Da
     for day in days:
         for dated, amount in booked[day]:
             sums[dated] += amount
-        yield Day(day, sums)
+        yield DaySums(day, sums)
 
 
-def _answers(server: Server, request: SumEntriesRequest) -> list[SumEntriesResponse]:
+def _sum_all_groups(server: Server, request: SumEntriesRequest) -> list[SumEntriesResponse]:
     """Send the request to all groups concurrently and return all pages.
 
     Start over if a group was added meanwhile, because it may hold some of the entries, or if the paid amounts changed
     between two pages.
     """
-    timeout_s = max(server.deadline_s, PATIENCE_S)
+    timeout_s = max(server.deadline_s, SUM_TIMEOUT_S)
     deadline_s = time.monotonic() + timeout_s
-    with Server(server.address, timeout_s, server.shown) as patient_server:
+    with Server(server.address, timeout_s, server.identity) as patient_server:
         while True:
-            before = patient_server.ask(patient_server.admin.DescribeCluster, DescribeClusterRequest())
+            before = patient_server.call(patient_server.admin.DescribeCluster, DescribeClusterRequest())
             groups = [group_info.group for group_info in before.groups if group_info.slots]
             try:
                 with ThreadPoolExecutor(len(groups) or 1) as pool:
-                    pages = list(pool.map(lambda group: _of_group(patient_server, request, group), groups))
+                    pages = list(pool.map(lambda group: _sum_group(patient_server, request, group), groups))
             except EngineStopped as stopped:
-                fault = fault_behind(stopped)
+                fault = underlying_fault(stopped)
                 if fault is None or fault.reason != Reason.PAGE_TOKEN_INVALID:
                     raise
             else:
-                after = patient_server.ask(patient_server.admin.DescribeCluster, DescribeClusterRequest())
+                after = patient_server.call(patient_server.admin.DescribeCluster, DescribeClusterRequest())
                 if groups and after.placement_epoch == before.placement_epoch:
                     return [page for group_pages in pages for page in group_pages]
             if time.monotonic() > deadline_s:
@@ -274,12 +302,12 @@ def _answers(server: Server, request: SumEntriesRequest) -> list[SumEntriesRespo
             time.sleep(UNDECIDED_PAUSE_S)
 
 
-def _of_group(server: Server, request: SumEntriesRequest, group: int) -> list[SumEntriesResponse]:
+def _sum_group(server: Server, request: SumEntriesRequest, group: int) -> list[SumEntriesResponse]:
     group_request, pages = SumEntriesRequest(), list[SumEntriesResponse]()
     group_request.CopyFrom(request)
     group_request.groups.append(group)
     while not pages or group_request.page_token:
-        pages.append(server.ask(server.admin.SumEntries, group_request))
+        pages.append(server.call(server.admin.SumEntries, group_request))
         group_request.page_token = pages[-1].next_page_token
     return pages
 
@@ -311,8 +339,8 @@ class PercentType(click.ParamType[Decimal]):
 @click.option("--percent", type=PercentType(), help="The annual rate in percent. Required on the first run.")
 @click.option(
     "--basis",
-    type=click.Choice(list(BASES)),
-    help=f"The day count convention.  [default: {BASIS_DEFAULT}, {TOLD[BASIS_DEFAULT]}]",
+    type=click.Choice(list(CONVENTIONS)),
+    help=f"The day count convention.  [default: {BASIS_DEFAULT}, {CONVENTION_NAMES[BASIS_DEFAULT]}]",
 )
 @click.option(
     "--from", "expense", type=ID, help="The expense account, such as name:interest-expense. Required on the first run."
@@ -327,7 +355,7 @@ class PercentType(click.ParamType[Decimal]):
     help="Allow --percent or --basis to differ from the stored terms. The new terms apply to all these accounts "
     "from --day on.",
 )
-@paying
+@job_options
 @with_router
 def command(
     server: Server,
@@ -340,7 +368,7 @@ def command(
     accrued_: bytes | None,
     since: date | None,
     change: bool,
-    chosen: Chosen,
+    chosen: JobOptions,
 ) -> None:
     """Accrue the interest that accounts have earned.
 
@@ -356,53 +384,58 @@ def command(
         raise click.UsageError(
             "--rate limits transfers per second, and this job posts one per day: the interest rate is --percent."
         )
-    with one_sentence(server):
+    with translate_job_errors(server):
         until = date.fromisoformat(day)
-        days = closed_days(server, until)
-        request = Asked(percent, basis, expense, accrued_, since, change)
-        product = product_of(server, server.ledger(ledger).number, code)
-        before = accrued(server, product, days) if product.agreed else Accrued({})
-        booked = [*before.amounts, *([] if product.begun is None else [product.begun])]
-        note = newly_agreed(product, request, until, max(booked, default=None))
+        days = load_closed_days(server, until)
+        request = TermsRequest(percent, basis, expense, accrued_, since, change)
+        product = load_product(server, server.ledger(ledger).number, code)
+        before = load_accruals(server, product, days) if product.terms_notes else Accruals({})
+        booked = [
+            *before.amounts,
+            *([] if product.last_capitalisation_day is None else [product.last_capitalisation_day]),
+        ]
+        note = resolve_new_terms(product, request, until, max(booked, default=None))
         if note is not None:
-            if not product.agreed:
+            if not product.terms_notes:
                 _require_accounts(server, product, note)
-            product = noted(server, product, note)
-        postings = accruals(server, product, [closed_day for closed_day in days if closed_day <= until], before)
+            product = append_note(server, product, note)
+        postings = build_accruals(server, product, [closed_day for closed_day in days if closed_day <= until], before)
         if not len(postings.rows) and not chosen.as_json:
-            say(f"interest until {until} is in the books: nothing more was earned")
+            print_line(f"interest until {until} is in the books: nothing more was earned")
             return
-        run_list(
+        run_postings(
             server,
-            job_of(product, INTEREST, until),
-            exempted(server, postings),
+            build_product_job(product, INTEREST, until),
+            apply_limit_exemption(server, postings),
             chosen,
-            summary=lambda moved: _booked(moved, product, until),
+            summary=lambda moved: _describe_accruals(moved, product, until),
         )
 
 
-def _require_accounts(server: Server, product: Product, note: Agreed) -> None:
+def _require_accounts(server: Server, product: InterestProduct, note: TermsNote) -> None:
     """Raise `MatchingError` if no account has the code, or if the expense or accrued account is unusable.
 
     The cause is probably a typing error, and the terms cannot be changed after they are stored.
     """
     request, ledger = ListAccountsRequest(ledger=product.ledger, codes=[product.code], page_size=1), product.ledger
-    if not server.ask(server.posting.ListAccounts, request).accounts:
-        raise Refused(f"no account of {server.code(ledger)} has the code {product.code}: see `accounts list`")
+    if not server.call(server.posting.ListAccounts, request).accounts:
+        raise MatchingError(f"no account of {server.code(ledger)} has the code {product.code}: see `accounts list`")
     if note.expense == note.accrued:
-        raise Refused("--from and --to are the same account: name one that pays, and one that owes")
+        raise MatchingError("--from and --to are the same account: name one that pays, and one that owes")
     for option, account in (("--from", note.expense), ("--to", note.accrued)):
-        if (other := ledger_of(server, bytes.fromhex(account))) != ledger:
-            raise Refused(f"the account {option} is in {server.code(other)}, and interest in {server.code(ledger)}")
+        if (other := fetch_account_ledger(server, bytes.fromhex(account))) != ledger:
+            raise MatchingError(
+                f"the account {option} is in {server.code(other)}, and interest in {server.code(ledger)}"
+            )
 
 
-def _booked(moved: Moved, product: Product, until: date) -> str:
+def _describe_accruals(summary: RunTotals, product: InterestProduct, until: date) -> str:
     """Describe the accrued interest and its terms for the user. Each transfer covers one day for all accounts."""
-    terms = next(note for note in reversed(product.agreed) if note.since <= until)
-    return joined(
-        f"{terms.percent} % {TOLD[terms.basis]}",
-        moved.credited and f"{moved.credited} earned by all accounts together",
-        moved.debited and f"{moved.debited} owed by them, or corrected",
-        f"{moved.transfers} {'day' if moved.transfers == 1 else 'days'} booked",
-        moved.before and f"{moved.before} in the books already",
+    terms = next(note for note in reversed(product.terms_notes) if note.since <= until)
+    return join_non_empty(
+        f"{terms.percent} % {CONVENTION_NAMES[terms.basis]}",
+        summary.credited and f"{summary.credited} earned by all accounts together",
+        summary.debited and f"{summary.debited} owed by them, or corrected",
+        f"{summary.transfers} {'day' if summary.transfers == 1 else 'days'} booked",
+        summary.paid_before and f"{summary.paid_before} in the books already",
     )

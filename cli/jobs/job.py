@@ -9,7 +9,7 @@ JOBS: Final = ("capitalise", "fees", "interest", "payroll", "statements")
 """The available jobs. Each is the `command` of the module of that name in `cli/jobs`."""
 
 
-class _Jobs(click.Group):
+class _LazyJobGroup(click.Group):
     """A command group that imports each job's module on first use."""
 
     def __init__(self, **settings: Any) -> None:
@@ -30,7 +30,7 @@ def job() -> None:
     """Run payroll, fees, interest and statement jobs."""
 
 
-@job.command(cls=_Jobs)
+@job.command(cls=_LazyJobGroup)
 def run() -> None:
     """Run a job, or resume one that was stopped.
 

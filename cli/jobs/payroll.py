@@ -11,47 +11,53 @@ from typing import Any
 import click
 
 from apps.common.connection import Server
-from apps.common.values import amount_text, id_text, parse_id
-from apps.jobs.input_fingerprint import LIST, REPLACED, end, replace_list, require_refused
+from apps.common.values import format_amount, id_text, parse_id
+from apps.jobs.input_fingerprint import (
+    INPUT_NOTE,
+    REPLACED_NOTE,
+    mark_ended,
+    mark_list_replaced,
+    require_refused_payments,
+)
 from apps.jobs.payroll import Payroll, read_payroll
 from apps.jobs.transfers import Job
 from apps.jobs.unfinished_payrolls import (
     Payment,
-    Record,
-    begun_as,
-    continued,
-    give_up,
+    PayrollResults,
+    abandon_replaced_payrolls,
+    assign_corrected_ids,
+    find_follow_up_payroll,
+    find_same_day_payroll,
+    find_unfinished_payrolls,
+    format_input_summary,
     has_posted,
-    paid_since,
-    paid_today,
-    record_of,
-    told_of,
-    unfinished,
+    load_payroll_results,
+    parse_input_note,
 )
-from apps.matching.amounts import SIGNS
-from apps.matching.decoding import Text, text_of
-from apps.matching.formats import wrong_format
-from apps.matching.input_files import NotRead, read_given, require_short
-from apps.matching.lines import Refused, Wanted
-from cli.jobs.dry_run import DryRunClient, preview_list
+from apps.matching.amounts import DECIMAL_SEPARATORS
+from apps.matching.decoding import FileText, decode_file
+from apps.matching.formats import explain_wrong_format
+from apps.matching.input_files import InputFileError, read_input_file, require_short_lines
+from apps.matching.lines import AccountCurrency, MatchingError
+from cli.jobs.dry_run import DryRunClient, preview_postings
 from cli.jobs.runner import (
-    Chosen,
-    Fixed,
-    List,
-    day_fault,
+    JobInput,
+    JobOptions,
+    JobPostings,
+    explain_unusual_job_day,
+    job_options,
     name_option,
-    one_sentence,
-    paying,
     require_day,
-    run_list,
+    run_postings,
+    translate_job_errors,
     with_client,
 )
-from cli.ledger.accounts import ledger_of
+from cli.ledger.accounts import fetch_account_ledger
 from cli.ledger.post import CODE_MAX
 from cli.options import ID, DateType, with_router
 from cli.texts import description_option
-from engine.formatting import as_text
-from engine.settings.days import FIRST, LAST
+from engine.formatting import escape_for_terminal
+from engine.settings.days import FIRST_DAY, LAST_DAY
 from postingengine import AsyncClient
 
 
@@ -61,7 +67,7 @@ class PayDayType(DateType):
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
         """Parse the date, or fail with a usage error."""
         day = date.fromisoformat(super().convert(value, param, ctx))
-        if not FIRST <= day.toordinal() <= LAST:
+        if not FIRST_DAY <= day.toordinal() <= LAST_DAY:
             self.fail(f"{day} is not between 1970 and 2262", param, ctx)
         return day
 
@@ -75,7 +81,7 @@ class PayDayType(DateType):
     "--code", type=click.IntRange(0, CODE_MAX), default=0, help="The transfers' code, with a meaning that you define."
 )
 @description_option
-@click.option("--decimal", type=click.Choice(SIGNS), help="Decimal separator, if the file is ambiguous.")
+@click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if the file is ambiguous.")
 @click.option("--encoding", help="Encoding of a file that is not UTF-8, such as cp1252.")
 @click.option(
     "--repeated",
@@ -101,7 +107,7 @@ class PayDayType(DateType):
     help="Skip the check that no other payroll has paid lines of FILE. Such lines are then paid twice.",
 )
 @click.option("--dry-run", is_flag=True, help="Check FILE and report what would be paid, without writing anything.")
-@paying
+@job_options
 @with_router
 def command(
     server: Server,
@@ -118,7 +124,7 @@ def command(
     corrected: bool,
     anyway: bool,
     dry_run: bool,
-    chosen: Chosen,
+    chosen: JobOptions,
 ) -> None:
     """Pay the accounts listed in a CSV file.
 
@@ -138,61 +144,70 @@ def command(
     balance would stop. It does not check account limits, and does not write the --unserved file.
     """
     request = partial(with_client, server, client_type=DryRunClient if dry_run else AsyncClient)
-    ledger = ledger_of(server, payer)
-    with one_sentence(server):
-        account_currency = Wanted(server.code(ledger), server.scale(ledger))
-        payroll = _read(
+    ledger = fetch_account_ledger(server, payer)
+    with translate_job_errors(server):
+        account_currency = AccountCurrency(server.code(ledger), server.scale(ledger))
+        payroll = _read_payroll_file(
             file,
             encoding,
             lambda text: read_payroll(text, account_currency, parse_id, decimal, description, repeated=repeated),
         )
-    if payroll.refused is None and chosen.unserved and chosen.unserved.exists() and chosen.unserved.samefile(file):
+    if payroll.refused_ids is None and chosen.unserved and chosen.unserved.exists() and chosen.unserved.samefile(file):
         raise click.UsageError(f"--unserved would overwrite the list {file}: name another file")
-    _tell_unread(file, payroll)
+    _report_ignored(file, payroll)
     job = Job("payroll", day, ledger, name)
-    total = f"{amount_text(sum(payroll.amounts), server.scale(ledger))} {server.code(ledger)}"
+    total = f"{format_amount(sum(payroll.amounts), server.scale(ledger))} {server.code(ledger)}"
     lines = [(account.tobytes(), amount) for account, amount in zip(payroll.accounts, payroll.amounts, strict=True)]
-    postings = List(payroll.rows(job, payer, code), payroll.accounts, payroll.told, payroll.texts, payroll.spelled)
+    postings = JobPostings(
+        payroll.build_rows(job, payer, code),
+        payroll.accounts,
+        payroll.describe_line,
+        payroll.texts,
+        payroll.format_amount,
+    )
     job_input = None
-    if (refused := payroll.refused) is not None:
-        request(lambda client: require_refused(client, job, refused, payroll.accounts))
+    if (refused := payroll.refused_ids) is not None:
+        request(lambda client: require_refused_payments(client, job, refused, payroll.accounts))
     elif corrected:
-        record = request(lambda client: _record(client, job, payer, len(lines)))
-        for id, (account, amount) in continued(job, postings.rows, lines, record):
-            paid = f"{id_text(account)} was paid {amount_text(amount, server.scale(ledger))} {server.code(ledger)}"
+        record = request(lambda client: _load_replaced_results(client, job, payer, len(lines)))
+        for id, (account, amount) in assign_corrected_ids(job, postings.rows, lines, record):
+            paid = f"{id_text(account)} was paid {format_amount(amount, server.scale(ledger))} {server.code(ledger)}"
             advice = f"if that was wrong, reverse {id_text(id)} and run this again, which pays what the list says"
-            click.echo(as_text(f"{paid}, which no line says now: {advice}"), err=True)
+            click.echo(escape_for_terminal(f"{paid}, which no line says now: {advice}"), err=True)
     else:
-        job_input = Fixed(told_of(len(lines), total, payer), [postings.rows.tobytes(), *payroll.texts])
-        ignore_earlier = late and not day_fault(server, job)
-        request(lambda client: _require_own(client, job, payer))
+        job_input = JobInput(format_input_summary(len(lines), total, payer), [postings.rows.tobytes(), *payroll.texts])
+        ignore_earlier = late and not explain_unusual_job_day(server, job)
+        request(lambda client: _require_same_payer(client, job, payer))
         if not anyway:
-            request(lambda client: _require_unpaid(client, job, payer, lines, but_earlier=ignore_earlier))
+            request(lambda client: _require_unpaid(client, job, payer, lines, ignore_earlier=ignore_earlier))
     if not anyway:
-        request(lambda client: _require_owed(client, job, payer, lines))
+        request(lambda client: _require_no_follow_up(client, job, payer, lines))
     if not late:
         require_day(server, job)
     if dry_run:
-        preview_list(server, job, payer, postings, job_input, as_json=chosen.as_json)
+        preview_postings(server, job, payer, postings, job_input, as_json=chosen.as_json)
         return
     if corrected and refused is None:
-        request(lambda client: replace_list(client, job))
+        request(lambda client: mark_list_replaced(client, job))
     if anyway and job_input:
-        request(lambda client: give_up(client, job, payer, lines))
-    run_list(server, job, postings, chosen, job_input)
+        request(lambda client: abandon_replaced_payrolls(client, job, payer, lines))
+    run_postings(server, job, postings, chosen, job_input)
     if refused is None:
-        request(lambda client: end(client, job))
+        request(lambda client: mark_ended(client, job))
 
 
-def _tell_unread(file: Path, found: Payroll) -> None:
-    if found.unread:
-        click.echo(as_text(f"{file}: not read: {', '.join(found.unread)}"), err=True)
-    if found.total:
-        click.echo(as_text(f"{file}: line {found.total} is the total of the others, and is not paid"), err=True)
+def _report_ignored(file: Path, payroll: Payroll) -> None:
+    if payroll.ignored_titles:
+        click.echo(escape_for_terminal(f"{file}: not read: {', '.join(payroll.ignored_titles)}"), err=True)
+    if payroll.total_line:
+        click.echo(
+            escape_for_terminal(f"{file}: line {payroll.total_line} is the total of the others, and is not paid"),
+            err=True,
+        )
 
 
 async def _require_unpaid(
-    client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment], *, but_earlier: bool
+    client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment], *, ignore_earlier: bool
 ) -> None:
     """Raise `MatchingError` if a new list shares lines with an unfinished payroll, or most lines with a payroll of the
     same day.
@@ -202,9 +217,9 @@ async def _require_unpaid(
     """
     if await has_posted(client, job, lines):
         return
-    async with aclosing(unfinished(client, job, payer, lines)) as payrolls:
+    async with aclosing(find_unfinished_payrolls(client, job, payer, lines)) as payrolls:
         async for other, record in payrolls:
-            if but_earlier and other.job.name == job.name and other.job.day < job.day:
+            if ignore_earlier and other.job.name == job.name and other.job.day < job.day:
                 continue
             ended = f"could not serve {len(record.refused)}" if record.refused else "was stopped"
             message = f"the {other.job} has lines of this list, and {ended} when {len(record.paid)} were posted"
@@ -215,56 +230,60 @@ async def _require_unpaid(
                 f"continue it with --day {other.job.day}{name_option_text} (and --corrected, if the file was changed)"
             )
             anyway = "if its rest was paid otherwise, or these lines are to be paid once more, add --anyway"
-            raise Refused(f"{message}; nothing was posted: {advice}; {anyway}")
-    if overlap := await paid_today(client, job, payer, lines):
+            raise MatchingError(f"{message}; nothing was posted: {advice}; {anyway}")
+    if overlap := await find_same_day_payroll(client, job, payer, lines):
         message = f"the {overlap[0]} has paid {overlap[1]} of these {len(lines)} lines, and nothing was posted"
         name_option_text = f"--name {shlex.quote(overlap[0].name)}" if overlap[0].name else "no --name"
         advice = f"with {name_option_text} and --corrected only the others are paid; with --anyway all, those once more"
-        raise Refused(f"{message}: {advice}")
+        raise MatchingError(f"{message}: {advice}")
 
 
-async def _require_own(client: AsyncClient, job: Job, payer: bytes) -> None:
+async def _require_same_payer(client: AsyncClient, job: Job, payer: bytes) -> None:
     """Raise `MatchingError` if this day and name belong to another payer's payroll, or to a payroll whose list was
     replaced.
     """
-    note, replaced = await client.accounts([job.key(LIST), job.key(REPLACED)])
-    if (begun := note and begun_as(job, note)) and not begun.is_by(payer):
+    note, replaced = await client.accounts([job.derive_key(INPUT_NOTE), job.derive_key(REPLACED_NOTE)])
+    if (begun := note and parse_input_note(job, note)) and not begun.may_have_payer(payer):
         message = f"the {job} is that of another payer, {begun.payer}, and nothing was posted"
-        raise Refused(f"{message}: give this one a --name of its own, or correct --from")
+        raise MatchingError(f"{message}: give this one a --name of its own, or correct --from")
     if replaced:
         message = f"the list of the {job} was replaced, and nothing was posted"
-        raise Refused(f"{message}: continue with the current list, and --corrected")
+        raise MatchingError(f"{message}: continue with the current list, and --corrected")
 
 
-async def _require_owed(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
+async def _require_no_follow_up(client: AsyncClient, job: Job, payer: bytes, lines: Sequence[Payment]) -> None:
     """Raise `MatchingError` if another payroll has paid the remaining lines of this one."""
-    if overlap := await paid_since(client, job, payer, lines):
+    if overlap := await find_follow_up_payroll(client, job, payer, lines):
         message = f"the {overlap[0]} has paid {overlap[1]} of the lines that this one has not, and nothing was posted"
-        raise Refused(f"{message}: remove those and pass --corrected, or add --anyway if they are to be paid once more")
+        raise MatchingError(
+            f"{message}: remove those and pass --corrected, or add --anyway if they are to be paid once more"
+        )
 
 
-async def _record(client: AsyncClient, job: Job, payer: bytes, lines: int) -> Record:
+async def _load_replaced_results(client: AsyncClient, job: Job, payer: bytes, lines: int) -> PayrollResults:
     """Load the results of the payroll whose list is being replaced.
 
     Raise `MatchingError` unless this payer started it.
     """
-    (note,) = await client.accounts([job.key(LIST)])
-    begun = note and begun_as(job, note)
+    (note,) = await client.accounts([job.derive_key(INPUT_NOTE)])
+    begun = note and parse_input_note(job, note)
     if not begun:
-        raise Refused(f"the {job} was not begun, and nothing was posted: give --day and --name of the one that was")
-    record = await record_of(client, job, payer, begun.payments + lines)
-    if not (begun.is_by(payer) and (begun.payer or record.paid or record.refused)):
-        raise Refused(f"the {job} was not begun from this account, and nothing was posted: correct --from")
+        raise MatchingError(
+            f"the {job} was not begun, and nothing was posted: give --day and --name of the one that was"
+        )
+    record = await load_payroll_results(client, job, payer, begun.payments + lines)
+    if not (begun.may_have_payer(payer) and (begun.payer or record.paid or record.refused)):
+        raise MatchingError(f"the {job} was not begun from this account, and nothing was posted: correct --from")
     return record
 
 
-def _read(file: Path, encoding: str | None, read: Callable[[Text], Payroll]) -> Payroll:
+def _read_payroll_file(file: Path, encoding: str | None, read: Callable[[FileText], Payroll]) -> Payroll:
     start = b""
     try:
-        data = read_given(file)
-        start = data.start
-        require_short(data, data.line_end)
-        return read(text_of(data, encoding))
-    except (Refused, NotRead) as refused:
-        reason = wrong_format(start, "CSV with the columns account and amount", str(refused)) or refused
-        raise Refused(f"{file}: {reason}; nothing was posted") from refused
+        data = read_input_file(file)
+        start = data.first_chunk
+        require_short_lines(data, data.line_end)
+        return read(decode_file(data, encoding))
+    except (MatchingError, InputFileError) as refused:
+        reason = explain_wrong_format(start, "CSV with the columns account and amount", str(refused)) or refused
+        raise MatchingError(f"{file}: {reason}; nothing was posted") from refused

@@ -13,15 +13,15 @@ from typing import Any, Final, NamedTuple, TypeVar
 
 import click
 
-from apps.common.account_names import UNKNOWN, renamed
+from apps.common.account_names import UNKNOWN_ACCOUNT_PATTERN, build_rename_hint
 from apps.common.connection import Server
-from apps.common.output import json_option, print_json, print_table, progress_told, say
-from apps.common.values import amount_text, id_text
-from apps.jobs.bulk_poster import Pace, Paid, State, Texts, pay
-from apps.jobs.input_fingerprint import digest_of, fix, is_alone, is_begun, wrong_day
-from apps.jobs.transfers import Ids, Job
-from apps.matching.lines import Refused
-from apps.statements.spreadsheet import as_cell
+from apps.common.output import json_option, print_json, print_line, print_table, report_progress
+from apps.common.values import format_amount, id_text
+from apps.jobs.bulk_poster import JobPace, JobResults, PaymentState, TextsByReference, post_rows
+from apps.jobs.input_fingerprint import compute_fingerprint, explain_unusual_day, has_started, is_only_run, record_input
+from apps.jobs.transfers import IdArray, Job
+from apps.matching.lines import MatchingError
+from apps.statements.spreadsheet import escape_cell
 from cli.options import Command
 from engine.core.records import AMOUNT, CREDIT, ID, Words
 from engine.exit_codes import EngineStopped, ExitCode
@@ -31,14 +31,19 @@ from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
 T = TypeVar("T")
 
-SHOWN_MAX: Final = 20
+UNSERVED_SHOWN_MAX: Final = 20
 """Most refused payments that are printed in a table."""
 NAME_BYTES_MAX: Final = 64
-TOLD: Final = (State.PAID, State.PAID_BEFORE, State.PAID_OTHERWISE, State.UNSERVED)
-UNSERVED: Final = ("account", "amount", "reference", "description", "transfer", "reason")
+REPORTED_STATES: Final = (
+    PaymentState.PAID,
+    PaymentState.PAID_BEFORE,
+    PaymentState.PAID_OTHERWISE,
+    PaymentState.UNSERVED,
+)
+UNSERVED_COLUMNS: Final = ("account", "amount", "reference", "description", "transfer", "reason")
 
 
-class Chosen(NamedTuple):
+class JobOptions(NamedTuple):
     """The command-line options that all posting jobs share. The field names are the click parameter names."""
 
     rate: float
@@ -46,27 +51,27 @@ class Chosen(NamedTuple):
     as_json: bool
 
 
-class List(NamedTuple):
+class JobPostings(NamedTuple):
     """The transfers that a job posts, with the information needed to report on them."""
 
     rows: Words
     """The transfer rows from `build_transfer_rows`, shape (n, 16)."""
-    accounts: Ids
+    accounts: IdArray
     """The customer account that each row concerns."""
-    told: Callable[[int], Mapping[str, str]] = lambda _: {}
+    describe_row: Callable[[int], Mapping[str, str]] = lambda _: {}
     """Returns additional or replacement `UNSERVED_COLUMNS` values for the row at an index."""
-    texts: Texts | None = None
-    spelled: Callable[[str], str] = str
+    texts: TextsByReference | None = None
+    format_amount: Callable[[str], str] = str
     """Formats an amount for the `--unserved` file."""
 
 
-class Fixed(NamedTuple):
+class JobInput(NamedTuple):
     """The description of a job's input that is recorded at its first start.
 
     A different input is refused from then on.
     """
 
-    told: str
+    summary: str
     """A short description of the input, for the user."""
     parts: Sequence[bytes]
     """The byte strings from which the input's fingerprint is computed."""
@@ -74,12 +79,12 @@ class Fixed(NamedTuple):
     """The jobs under which the input is recorded. If empty, it is recorded under the job itself."""
 
 
-def paying(command: Command) -> Command:
+def job_options(command: Command) -> Command:
     """Add the shared job options to a command, and pass them to it as the `chosen` argument."""
 
     @functools.wraps(command)
     def asked(*args: Any, **arguments: Any) -> Any:
-        chosen = Chosen(*(arguments.pop(name) for name in Chosen._fields))
+        chosen = JobOptions(*(arguments.pop(name) for name in JobOptions._fields))
         return command(*args, chosen=chosen, **arguments)
 
     unserved = click.Path(dir_okay=False, writable=True, path_type=Path)
@@ -94,7 +99,7 @@ def paying(command: Command) -> Command:
     return asked  # type: ignore[return-value]
 
 
-def checked_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
+def validate_job_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
     """Validate that a --name value is short enough and can be stored as text."""
     if fault := fault_in(value, "it", NAME_BYTES_MAX):
         raise click.BadParameter(fault, ctx=ctx, param=param)
@@ -102,11 +107,11 @@ def checked_name(ctx: click.Context, param: click.Parameter, value: str) -> str:
 
 
 name_option = click.option(
-    "--name", default="", callback=checked_name, help="Distinguishes this job from others of the same day."
+    "--name", default="", callback=validate_job_name, help="Distinguishes this job from others of the same day."
 )
 
 
-class Moved(NamedTuple):
+class RunTotals(NamedTuple):
     """The totals that a run posted, with amounts formatted as text such as "12.50 EUR"."""
 
     transfers: int
@@ -114,29 +119,29 @@ class Moved(NamedTuple):
     """The total credited to the customer accounts, or empty if it is zero."""
     debited: str
     """The total debited from the customer accounts, or empty if it is zero."""
-    before: int
+    paid_before: int
     """The number of transfers that were already posted before this run."""
 
     def __str__(self) -> str:
         """Format the totals as one line for the user."""
-        return joined(
+        return join_non_empty(
             f"{self.transfers} paid",
             self.credited and f"{self.credited} credited",
             self.debited and f"{self.debited} debited",
-            self.before and f"{self.before} paid before",
+            self.paid_before and f"{self.paid_before} paid before",
         )
 
 
-def joined(*parts: str | int) -> str:
+def join_non_empty(*parts: str | int) -> str:
     """Join the non-empty, non-zero parts with commas."""
     return ", ".join(str(part) for part in parts if part)
 
 
-def day_fault(server: Server, job: Job) -> str:
+def explain_unusual_job_day(server: Server, job: Job) -> str:
     """Return why starting the job on its day needs confirmation, or an empty string."""
-    days = server.ask(server.admin.ReadDays, ReadDaysRequest()).days
+    days = server.call(server.admin.ReadDays, ReadDaysRequest()).days
     closed = max((date.fromisoformat(closed_day.date) for closed_day in days.closed), default=date.min)
-    return wrong_day(job.day, closed, datetime.now(UTC).date())
+    return explain_unusual_day(job.day, closed, datetime.now(UTC).date())
 
 
 def require_day(server: Server, job: Job) -> None:
@@ -144,8 +149,8 @@ def require_day(server: Server, job: Job) -> None:
 
     A job that was started before may always continue.
     """
-    problem, today = day_fault(server, job), datetime.now(UTC).date()
-    if (not problem and job.day >= today) or with_client(server, lambda client: is_begun(client, job)):
+    problem, today = explain_unusual_job_day(server, job), datetime.now(UTC).date()
+    if (not problem and job.day >= today) or with_client(server, lambda client: has_started(client, job)):
         return
     if problem:
         message = f"{problem}, and nothing was posted: correct --day"
@@ -153,13 +158,13 @@ def require_day(server: Server, job: Job) -> None:
     click.echo(f"{job.day} is past, and not closed: the payments will have that date", err=True)
 
 
-def run_list(
+def run_postings(
     server: Server,
     job: Job,
-    wanted: List,
-    chosen: Chosen,
-    fixed: Fixed | None = None,
-    summary: Callable[[Moved], str] = str,
+    postings: JobPostings,
+    chosen: JobOptions,
+    job_input: JobInput | None = None,
+    summary: Callable[[RunTotals], str] = str,
 ) -> None:
     """Post a job's transfers and report the results. Raise `EngineStopped` if some were refused.
 
@@ -167,51 +172,61 @@ def run_list(
     user.
     """
 
-    async def run(client: AsyncClient) -> Paid:
-        jobs = (fixed.jobs or (job,)) if fixed else ()
+    async def run(client: AsyncClient) -> JobResults:
+        jobs = (job_input.jobs or (job,)) if job_input else ()
         are_first_starts = [
-            await fix(client, recorded_job, fixed.told, digest_of(fixed.parts)) for recorded_job in jobs if fixed
+            await record_input(client, recorded_job, job_input.summary, compute_fingerprint(job_input.parts))
+            for recorded_job in jobs
+            if job_input
         ]
-        with progress_told(job.kind, len(wanted.rows)) as advance:
-            results = await pay(client, wanted.rows, Pace(transfers_per_s=chosen.rate), advance, wanted.texts)
+        with report_progress(job.kind, len(postings.rows)) as advance:
+            results = await post_rows(
+                client, postings.rows, JobPace(transfers_per_s=chosen.rate), advance, postings.texts
+            )
         is_sole_run = (
             are_first_starts
             and all(are_first_starts)
-            and results.count(State.PAID_BEFORE)
-            and await is_alone(client, jobs)
+            and results.count(PaymentState.PAID_BEFORE)
+            and await is_only_run(client, jobs)
         )
-        return results.by_nobody_else() if is_sole_run else results
+        return results.as_sole_run() if is_sole_run else results
 
     results = with_client(server, run)
     scale, currency = server.scale(job.ledger), server.code(job.ledger)
-    unserved = [_unserved(wanted, results, index, reason, scale) for index, reason in results.unserved()]
+    unserved = [
+        _describe_unserved(postings, results, index, reason, scale) for index, reason in results.list_unserved()
+    ]
     if chosen.unserved is not None:
         write_unserved(
-            chosen.unserved, [payment | {"amount": wanted.spelled(payment["amount"])} for payment in unserved]
+            chosen.unserved, [payment | {"amount": postings.format_amount(payment["amount"])} for payment in unserved]
         )
-    counts = {state.name.lower(): results.count(state) for state in TOLD}
-    credited, debited = (amount_text(units, scale) for units in _moved(wanted, results))
+    counts = {state.name.lower(): results.count(state) for state in REPORTED_STATES}
+    credited, debited = (format_amount(units, scale) for units in _sum_posted(postings, results))
     if chosen.as_json:
         header = {"job": job.kind, "day": str(job.day), "name": job.name, "ledger": currency}
         print_json(header | counts | {"credited": credited, "debited": debited, "items": unserved})
     else:
         in_, out = (f"{amount} {currency}" if amount.strip("0.") else "" for amount in (credited, debited))
-        totals = Moved(counts["paid"], in_, out, counts["paid_before"])
-        for payment in unserved[:SHOWN_MAX]:
-            payment["reason"] += renamed(payment["account"], server.named) if UNKNOWN.search(payment["reason"]) else ""
-        _print(job, summary(totals), counts, unserved)
+        totals = RunTotals(counts["paid"], in_, out, counts["paid_before"])
+        for payment in unserved[:UNSERVED_SHOWN_MAX]:
+            payment["reason"] += (
+                build_rename_hint(payment["account"], server.find_accounts_by_name)
+                if UNKNOWN_ACCOUNT_PATTERN.search(payment["reason"])
+                else ""
+            )
+        _print_results(job, summary(totals), counts, unserved)
     if unserved:
-        message = f"{len(unserved)} of {len(wanted.rows)} could not be served"
+        message = f"{len(unserved)} of {len(postings.rows)} could not be served"
         advice = "fix the reasons, and run the same command again to pay the rest"
         payroll_hint = "; correct wrong lines in the file that --unserved writes" if job.kind == "payroll" else ""
         raise EngineStopped(ExitCode.REFUSED, f"{message}: {advice}{payroll_hint}")
 
 
-_LOOP: Final = f"{__name__}.loop"
+_LOOP_META_KEY: Final = f"{__name__}.loop"
 
 
 def with_client(
-    server: Server, ask: "Callable[[AsyncClient], Any]", client_type: type[AsyncClient] = AsyncClient
+    server: Server, operation: "Callable[[AsyncClient], Any]", client_type: type[AsyncClient] = AsyncClient
 ) -> Any:
     """Run an async function with a client for the server's cluster, and return its result.
 
@@ -219,23 +234,23 @@ def with_client(
     """
 
     async def run() -> Any:
-        async with client_type(server.address, credentials=server.shown, timeout_s=server.deadline_s) as client:
-            return await ask(client)
+        async with client_type(server.address, credentials=server.identity, timeout_s=server.deadline_s) as client:
+            return await operation(client)
 
     # Use one event loop per command, because gRPC prints a traceback if a new loop finds leftovers of an earlier one.
     context = click.get_current_context().find_root()
-    if _LOOP not in context.meta:
-        context.meta[_LOOP] = context.with_resource(asyncio.Runner())
-    with one_sentence(server):
-        return context.meta[_LOOP].run(run())
+    if _LOOP_META_KEY not in context.meta:
+        context.meta[_LOOP_META_KEY] = context.with_resource(asyncio.Runner())
+    with translate_job_errors(server):
+        return context.meta[_LOOP_META_KEY].run(run())
 
 
 @contextmanager
-def one_sentence(server: Server) -> Iterator[None]:
+def translate_job_errors(server: Server) -> Iterator[None]:
     """Convert job and client errors to `EngineStopped` with a one-sentence message."""
     try:
         yield
-    except Refused as refused:
+    except MatchingError as refused:
         raise EngineStopped(ExitCode.REFUSED, str(refused)) from refused
     except (InvalidRequest, NotAllowed) as fault:
         raise EngineStopped(ExitCode.REFUSED, f"{server.address} refused: {fault}") from fault
@@ -251,29 +266,31 @@ def write_unserved(path: Path, unserved: list[dict[str, str]]) -> None:
     try:
         with path.open("w", encoding="utf-8-sig", newline="") as file:
             rows = csv.writer(file)
-            rows.writerow(UNSERVED)
-            rows.writerows([as_cell(payment[title]) for title in UNSERVED] for payment in unserved)
+            rows.writerow(UNSERVED_COLUMNS)
+            rows.writerows([escape_cell(payment[title]) for title in UNSERVED_COLUMNS] for payment in unserved)
     except OSError as error:
         raise EngineStopped(ExitCode.USAGE, f"{path} cannot be written: {error.strerror}") from error
 
 
-def _unserved(wanted: List, paid: Paid, place: int, reason: str, scale: int) -> dict[str, str]:
-    low, high = paid.rows[place, AMOUNT : AMOUNT + 2].tolist()
+def _describe_unserved(
+    postings: JobPostings, results: JobResults, index: int, reason: str, scale: int
+) -> dict[str, str]:
+    low, high = results.rows[index, AMOUNT : AMOUNT + 2].tolist()
     return {
-        "account": id_text(wanted.accounts[place].tobytes()),
-        "amount": amount_text(low | high << 64, scale),
+        "account": id_text(postings.accounts[index].tobytes()),
+        "amount": format_amount(low | high << 64, scale),
         "reference": "",
         "description": "",
-        **wanted.told(place),
-        "transfer": id_text(paid.rows[place, ID : ID + 2].tobytes()),
+        **postings.describe_row(index),
+        "transfer": id_text(results.rows[index, ID : ID + 2].tobytes()),
         "reason": reason,
     }
 
 
-def _moved(wanted: List, paid: Paid) -> tuple[int, int]:
+def _sum_posted(postings: JobPostings, results: JobResults) -> tuple[int, int]:
     """Return the totals that this run credited to and debited from the customer accounts, in minor units."""
-    is_paid_now = paid.states == State.PAID
-    rows, accounts = paid.rows[is_paid_now], wanted.accounts[is_paid_now]
+    is_paid_now = results.states == PaymentState.PAID
+    rows, accounts = results.rows[is_paid_now], postings.accounts[is_paid_now]
     is_credit = (rows[:, CREDIT : CREDIT + 2] == accounts).all(axis=1)
     credited, debited = (
         sum(low | high << 64 for low, high in rows[selection, AMOUNT : AMOUNT + 2].tolist())
@@ -282,13 +299,15 @@ def _moved(wanted: List, paid: Paid) -> tuple[int, int]:
     return credited, debited
 
 
-def _print(job: Job, booked: str, counts: Mapping[str, int], unserved: list[dict[str, str]]) -> None:
+def _print_results(job: Job, booked: str, counts: Mapping[str, int], unserved: list[dict[str, str]]) -> None:
     otherwise = counts["paid_otherwise"] and f"{counts['paid_otherwise']} paid otherwise"
-    say(f"{job}: {joined(booked, otherwise, f'{len(unserved)} unserved' if unserved else '')}")
+    print_line(f"{job}: {join_non_empty(booked, otherwise, f'{len(unserved)} unserved' if unserved else '')}")
     if unserved:
         columns = ("account", "amount", "reason")
         print_table(
-            columns, ([payment[name] for name in columns] for payment in unserved[:SHOWN_MAX]), numbers=("amount",)
+            columns,
+            ([payment[name] for name in columns] for payment in unserved[:UNSERVED_SHOWN_MAX]),
+            numbers=("amount",),
         )
-    if len(unserved) > SHOWN_MAX:
-        say(f"and {len(unserved) - SHOWN_MAX} more: --unserved FILE has all")
+    if len(unserved) > UNSERVED_SHOWN_MAX:
+        print_line(f"and {len(unserved) - UNSERVED_SHOWN_MAX} more: --unserved FILE has all")

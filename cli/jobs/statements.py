@@ -12,45 +12,45 @@ import click
 
 from apps.common.connection import Server
 from apps.common.extras import import_extra
-from apps.common.output import json_option, print_json, print_table, progress_told, say
+from apps.common.output import json_option, print_json, print_line, print_table, report_progress
 from apps.common.values import id_text
-from apps.matching.statement_ledger import is_of_statements
-from apps.statements.camt import camt_of, require_currency
+from apps.matching.statement_ledger import is_statement_ledger
+from apps.statements.camt import render_camt, require_currency
 from apps.statements.monthly_statement import (
+    MonthlyStatement,
     MonthType,
-    Period,
-    Statement,
+    StatementPeriod,
     ValueDates,
-    closed_month,
-    earlier_days,
-    interest_accounts,
-    ledgers_at,
+    add_account_names,
+    build_closed_period,
+    load_days_before_first_close,
+    load_interest_accounts,
+    load_ledgers_at,
     read_statement,
-    with_names,
 )
-from apps.statements.pdf_workers import Printers, write_unseen
-from apps.statements.spreadsheet import csv_of
-from cli.cluster.kernels import processors
-from cli.jobs.runner import SHOWN_MAX, with_client
+from apps.statements.pdf_workers import PdfWorkerPool, write_atomically
+from apps.statements.spreadsheet import render_statement_csv
+from cli.cluster.kernels import count_usable_cpus
+from cli.jobs.runner import UNSERVED_SHOWN_MAX, with_client
 from cli.ledger.post import CODE_MAX
 from cli.options import ID, with_router
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import as_text
+from engine.formatting import escape_for_terminal
 from engine.storage.files import sync_folder
 from postingengine import AccountFlag, AsyncClient, Ledger
 from postingengine.accounts import AccountState
 from postingengine.v1.admin_service_pb2 import ReadDaysRequest
 
-AT_ONCE: Final = 32
+CONCURRENT_STATEMENTS_MAX: Final = 32
 CAMT: Final = "camt.053"
-ENDINGS: Final = {CAMT: "xml", "csv": "csv", "pdf": "pdf"}
-INTERNAL: Final = AccountFlag.TRANSIT | AccountFlag.SHARE
+EXTENSION_BY_FORMAT: Final = {CAMT: "xml", "csv": "csv", "pdf": "pdf"}
+INTERNAL_ACCOUNT_FLAGS: Final = AccountFlag.TRANSIT | AccountFlag.SHARE
 
-Write = Callable[[Path, Statement], None]
+StatementWriter = Callable[[Path, MonthlyStatement], None]
 """A function that writes a statement durably to a file. It blocks, so it must not run on the event loop."""
 
 
-class Wanted(NamedTuple):
+class AccountSelection(NamedTuple):
     """The accounts for which statements are written."""
 
     accounts: tuple[bytes, ...]
@@ -59,17 +59,17 @@ class Wanted(NamedTuple):
     codes: tuple[int, ...]
 
 
-class How(NamedTuple):
+class OutputOptions(NamedTuple):
     """The output folder, format and rendering options for statements."""
 
     folder: Path
-    form: str
-    write: Write
-    values: ValueDates
+    file_format: str
+    write: StatementWriter
+    value_dates: ValueDates
     has_names: bool
 
 
-class Made(NamedTuple):
+class StatementResults(NamedTuple):
     """The counts of written and skipped statements, and the failures. `--json` prints these fields by name."""
 
     written: int
@@ -90,7 +90,11 @@ class Made(NamedTuple):
     help="The output folder. Each file is named after its month and account.",
 )
 @click.option(
-    "--format", "form", type=click.Choice(list(ENDINGS)), required=True, help="The file format of the statements."
+    "--format",
+    "form",
+    type=click.Choice(list(EXTENSION_BY_FORMAT)),
+    required=True,
+    help="The file format of the statements.",
 )
 @click.option(
     "--ledger", help="Only accounts of this ledger, by code. By default, all except the statement ledgers of `match`."
@@ -120,52 +124,54 @@ def command(
     """
     if accounts and (ledger or codes):
         raise click.UsageError("--account cannot be used with --ledger or --code")
-    days = server.ask(server.admin.ReadDays, ReadDaysRequest()).days
-    period = closed_month(month, days)
+    days = server.call(server.admin.ReadDays, ReadDaysRequest()).days
+    period = build_closed_period(month, days)
     has_first = month <= date.fromisoformat(days.closed[0].date)
-    value_dates = ValueDates(days, earlier_days(server, days) if has_first else ())
-    selection = Wanted(accounts, server.ledger(ledger).number if ledger else 0, codes)
-    ledgers = ledgers_at(server, period.until_ns)
+    value_dates = ValueDates(days, load_days_before_first_close(server, days) if has_first else ())
+    selection = AccountSelection(accounts, server.ledger(ledger).number if ledger else 0, codes)
+    ledgers = load_ledgers_at(server, period.until_ns)
     try:
         to.mkdir(parents=True, exist_ok=True)
-        with _writer(form) as write:
-            output = How(to, form, write, value_dates, not no_names)
-            results: Made = with_client(server, lambda client: _write_all(client, period, selection, output, ledgers))
+        with _open_writer(form) as write:
+            output = OutputOptions(to, form, write, value_dates, not no_names)
+            results: StatementResults = with_client(
+                server, lambda client: _write_all(client, period, selection, output, ledgers)
+            )
     except OSError as error:
         raise EngineStopped(ExitCode.USAGE, f"{to} cannot be written: {error.strerror}") from error
     if as_json:
         print_json({"month": period.month, "folder": str(to), **results._asdict()})
     else:
         empty_note = f"; {results.empty} accounts had nothing and moved nothing" if results.empty else ""
-        say(f"{results.written} statements of {period.month} are in {to}{empty_note}")
+        print_line(f"{results.written} statements of {period.month} are in {to}{empty_note}")
         if results.failed:
-            print_table(["account", "reason"], list(results.failed.items())[:SHOWN_MAX])
+            print_table(["account", "reason"], list(results.failed.items())[:UNSERVED_SHOWN_MAX])
     if results.failed:
         raise EngineStopped(ExitCode.REFUSED, f"{len(results.failed)} accounts have no statement")
 
 
 @contextmanager
-def _writer(form: str) -> Iterator[Write]:
+def _open_writer(form: str) -> Iterator[StatementWriter]:
     """Yield the function that writes a statement in this format.
 
     PDFs are rendered by one process per processor. An up-to-date PDF is not rendered again, so an interrupted run
     resumes quickly.
     """
     if form != "pdf":
-        render = camt_of if form == CAMT else csv_of
-        yield lambda path, statement: write_unseen(path, render(statement))
+        render = render_camt if form == CAMT else render_statement_csv
+        yield lambda path, statement: write_atomically(path, render(statement))
         return
     import_extra("apps.statements.pdf", "pdf")
     from apps.statements import pdf
 
-    workers = Printers(processors())
-    fonts, missing_by_path = pdf.font_files(), dict[Path, set[str]]()
-    letters = cache(lambda: pdf.letters_of(fonts))
+    workers = PdfWorkerPool(count_usable_cpus())
+    fonts, missing_by_path = pdf.find_font_files(), dict[Path, set[str]]()
+    letters = cache(lambda: pdf.load_code_points(fonts))
 
-    def write(path: Path, statement: Statement) -> None:
-        if not pdf.is_drawn(path, pdf.identity_of(statement, fonts)):
+    def write(path: Path, statement: MonthlyStatement) -> None:
+        if not pdf.is_rendered(path, pdf.compute_fingerprint(statement, fonts)):
             workers.write(path, statement)
-        if missing := pdf.lacking(statement, letters()):
+        if missing := pdf.find_missing_characters(statement, letters()):
             missing_by_path[path] = missing
 
     try:
@@ -173,28 +179,28 @@ def _writer(form: str) -> Iterator[Write]:
     finally:
         workers.close()
     if missing_by_path:
-        examples = " ".join(sorted(set[str]().union(*missing_by_path.values()))[:SHOWN_MAX])
+        examples = " ".join(sorted(set[str]().union(*missing_by_path.values()))[:UNSERVED_SHOWN_MAX])
         message = (
             f"{len(missing_by_path)} statements, such as {min(missing_by_path)}, "
             f"show a mark for letters that no font has ({examples})"
         )
         advice = f"name a font that has them in {pdf.FONTS_VARIABLE}" if fonts else "install fonts-dejavu-core"
-        click.echo(as_text(f"{message}: {advice}, and run the same again"), err=True)
+        click.echo(escape_for_terminal(f"{message}: {advice}, and run the same again"), err=True)
 
 
 async def _write_all(
     client: AsyncClient,
-    period: Period,
-    wanted: Wanted,
-    how: How,
+    period: StatementPeriod,
+    selection: AccountSelection,
+    output: OutputOptions,
     ledgers: Mapping[int, Ledger],
-) -> Made:
+) -> StatementResults:
     """Read and write the statements, several at a time.
 
     `ledgers` holds the ledgers as they were at the end of the period.
     """
-    folder, form, write, value_dates, has_names = how
-    permits, accrued = asyncio.Semaphore(AT_ONCE), dict[tuple[int, int], bytes]()
+    folder, form, write, value_dates, has_names = output
+    permits, accrued = asyncio.Semaphore(CONCURRENT_STATEMENTS_MAX), dict[tuple[int, int], bytes]()
     written, failed, names = list[bool](), dict[str, str](), dict[bytes, str]()
 
     async def make(account: AccountState) -> None:
@@ -204,39 +210,47 @@ async def _write_all(
                     require_currency(ledgers[account.ledger])
                 payer = accrued.get((account.ledger, account.code))
                 statement = await read_statement(client, account, ledgers[account.ledger], period, value_dates, payer)
-                is_wanted = bool(wanted.accounts) or not statement.is_empty
+                is_wanted = bool(selection.accounts) or not statement.is_empty
                 if is_wanted:
-                    statement = await with_names(client, statement, names) if has_names else statement
-                    path = folder / f"{period.month}_{id_text(account.id)}.{ENDINGS[form]}"
+                    statement = await add_account_names(client, statement, names) if has_names else statement
+                    path = folder / f"{period.month}_{id_text(account.id)}.{EXTENSION_BY_FORMAT[form]}"
                     await asyncio.to_thread(write, path, statement)
                 written.append(is_wanted)
             except EngineStopped as stopped:
                 failed[id_text(account.id)] = str(stopped)
         advance(1)
 
-    with progress_told("statements", None, "accounts") as advance:
-        async for page in _pages(client, period, wanted, ledgers):
-            accrued |= await interest_accounts(client, {(state.ledger, state.code) for state in page} - {*accrued})
+    with report_progress("statements", None, "accounts") as advance:
+        async for page in _read_account_pages(client, period, selection, ledgers):
+            accrued |= await load_interest_accounts(client, {(state.ledger, state.code) for state in page} - {*accrued})
             await asyncio.gather(*map(make, page))
     sync_folder(folder)
-    return Made(sum(written), written.count(False), failed)
+    return StatementResults(sum(written), written.count(False), failed)
 
 
-async def _pages(
-    client: AsyncClient, period: Period, wanted: Wanted, ledgers: Mapping[int, Ledger]
+async def _read_account_pages(
+    client: AsyncClient, period: StatementPeriod, selection: AccountSelection, ledgers: Mapping[int, Ledger]
 ) -> AsyncIterator[list[AccountState]]:
     """Yield pages of the selected accounts that existed at the end of the period.
 
     Accounts that `match` created are included only if their ledger is selected explicitly.
     """
-    if not wanted.accounts:
-        left_out = {number for number, ledger in ledgers.items() if is_of_statements(ledger.code)} - {wanted.ledger}
-        async for page in client.account_pages(ledger=wanted.ledger, codes=wanted.codes, with_kept=bool(wanted.ledger)):
-            existing = (state for state in page if state.created_at <= period.until_ns and not state.flags & INTERNAL)
+    if not selection.accounts:
+        left_out = {number for number, ledger in ledgers.items() if is_statement_ledger(ledger.code)} - {
+            selection.ledger
+        }
+        async for page in client.account_pages(
+            ledger=selection.ledger, codes=selection.codes, with_kept=bool(selection.ledger)
+        ):
+            existing = (
+                state
+                for state in page
+                if state.created_at <= period.until_ns and not state.flags & INTERNAL_ACCOUNT_FLAGS
+            )
             yield [state for state in existing if state.ledger not in left_out]
         return
-    states = await client.accounts(wanted.accounts)
-    for id, account in zip(wanted.accounts, states, strict=True):
+    states = await client.accounts(selection.accounts)
+    for id, account in zip(selection.accounts, states, strict=True):
         if account is None:
             raise EngineStopped(ExitCode.USAGE, f"there is no account {id_text(id)}")
     yield [state for state in states if state]

@@ -5,10 +5,10 @@ from typing import Final
 import click
 
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import missing_json, missing_sentence, require_complete
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.trial_balance import SUMS, _difference, _sums, require_balanced
-from apps.common.values import amount_text
+from apps.common.connection import format_unreachable_group, require_complete, unreachable_group_json
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.trial_balance import TOTAL_FIELDS, _difference, _sums, require_balanced
+from apps.common.values import format_amount
 from cli.options import with_cluster
 from postingengine.amounts import signed
 from postingengine.v1.admin_service_pb2 import GroupAudit, LedgerTrialBalance, UnreachableGroup
@@ -35,12 +35,12 @@ def audit(cluster: ClusterReader, as_json: bool) -> None:
 
     Exits with CHECK_FAILED if a ledger does not balance, and with INCOMPLETE if a group does not respond.
     """
-    groups = cluster.audits()
+    groups = cluster.read_audits()
     if as_json:
-        print_json([*map(_json, groups), *map(_missing_json, cluster.missing)])
+        print_json([*map(_audit_to_json, groups), *map(_unreachable_group_to_json, cluster.missing)])
     else:
         rows = [
-            _row(cluster, group.read_at.group, trial_balance)
+            _format_trial_balance_row(cluster, group.read_at.group, trial_balance)
             for group in groups
             for trial_balance in group.trial_balances
         ]
@@ -48,25 +48,25 @@ def audit(cluster: ClusterReader, as_json: bool) -> None:
         for group in groups:
             status = "balanced" if group.balanced else "NOT BALANCED"
             source = f"group {group.read_at.group} at log index {group.read_at.log_index} of {group.replica}"
-            say(f"{source}: {status}, state hash {group.state_hash.hex()}")
+            print_line(f"{source}: {status}, state hash {group.state_hash.hex()}")
         for unreachable in cluster.missing:
-            say(f"missing: {missing_sentence(unreachable)}")
+            print_line(f"missing: {format_unreachable_group(unreachable)}")
     require_balanced(groups)
     require_complete(cluster.missing)
 
 
-def _row(cluster: ClusterReader, group: int, one: LedgerTrialBalance) -> list[str]:
-    scale, sums = cluster.scale(one.ledger), _sums(one)
+def _format_trial_balance_row(cluster: ClusterReader, group: int, trial_balance: LedgerTrialBalance) -> list[str]:
+    scale, sums = cluster.scale(trial_balance.ledger), _sums(trial_balance)
     return [
         str(group),
-        cluster.code(one.ledger),
-        str(one.accounts),
-        *(amount_text(sums[name], scale) for name in SUMS[:-1]),
-        amount_text(_difference(one), scale),
+        cluster.code(trial_balance.ledger),
+        str(trial_balance.accounts),
+        *(format_amount(sums[name], scale) for name in TOTAL_FIELDS[:-1]),
+        format_amount(_difference(trial_balance), scale),
     ]
 
 
-def _json(group: GroupAudit) -> dict[str, object]:
+def _audit_to_json(group: GroupAudit) -> dict[str, object]:
     return {
         "group": group.read_at.group,
         "fault": None,
@@ -90,6 +90,11 @@ def _json(group: GroupAudit) -> dict[str, object]:
     }
 
 
-def _missing_json(one: UnreachableGroup) -> dict[str, object]:
+def _unreachable_group_to_json(unreachable: UnreachableGroup) -> dict[str, object]:
     """Build the JSON entry of an unreachable group. It has the same keys as other groups, with empty values."""
-    return {**dict.fromkeys(_json(GroupAudit())), "ledgers": [], "transit": [], **missing_json(one)}
+    return {
+        **dict.fromkeys(_audit_to_json(GroupAudit())),
+        "ledgers": [],
+        "transit": [],
+        **unreachable_group_json(unreachable),
+    }

@@ -9,13 +9,13 @@ import click
 
 from apps.common.connection import Server
 from apps.common.values import parse_time
-from cli.options import ID, Command, Parsed
+from cli.options import ID, Command, ParsedParamType
 from postingengine import EventKind
 from postingengine.events import places_of
 from postingengine.following import Wanted
 
 
-def _begin(text: str) -> str | int:
+def _parse_start(text: str) -> str | int:
     """Parse a `--from` value, which is either a time or a cursor printed by `--json`."""
     with suppress(ValueError):
         places_of(text)
@@ -26,7 +26,7 @@ def _begin(text: str) -> str | int:
         raise ValueError(f"{error}, or a cursor that --json showed") from error
 
 
-class Chosen(TypedDict):
+class EventFilterOptions(TypedDict):
     """The values of the event filter options, before ledger codes are resolved."""
 
     begin: str | int | None
@@ -37,14 +37,14 @@ class Chosen(TypedDict):
     balances: bool
 
 
-def choosing(begin: str) -> Callable[[Command], Command]:
+def with_event_filter(from_help: str) -> Callable[[Command], Command]:
     """Build a decorator that adds the event filter options to a command and passes their values as `chosen`.
 
     `from_help` is the help text of `--from`.
     """
     kinds = click.Choice([kind.name.lower().replace("_", "-") for kind in EventKind], case_sensitive=False)
     options = (
-        click.option("--from", "begin", type=Parsed("time|cursor", _begin), help=begin),
+        click.option("--from", "begin", type=ParsedParamType("time|cursor", _parse_start), help=from_help),
         click.option(
             "--account",
             "accounts",
@@ -72,7 +72,7 @@ def choosing(begin: str) -> Callable[[Command], Command]:
     def add_options(command: Any) -> Any:
         @functools.wraps(command)
         def chosen(*args: Any, **arguments: Any) -> Any:
-            values = {name: arguments.pop(name) for name in Chosen.__annotations__}
+            values = {name: arguments.pop(name) for name in EventFilterOptions.__annotations__}
             return command(*args, chosen=values, **arguments)
 
         for option in reversed(options):
@@ -82,7 +82,7 @@ def choosing(begin: str) -> Callable[[Command], Command]:
     return add_options
 
 
-def wanted_of(server: Server, chosen: Chosen, subscription: str | None) -> Wanted:
+def build_event_filter(server: Server, chosen: EventFilterOptions, subscription: str | None) -> Wanted:
     """Convert the filter options to the client's arguments. `subscription` names a cursor that the engine stores."""
     event_filter = Wanted(
         ledgers=[server.ledger(ledger).number for ledger in chosen["ledgers"]],

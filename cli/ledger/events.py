@@ -8,26 +8,33 @@ from typing import Final
 
 import click
 
-from apps.common.account_display import limit_name
-from apps.common.account_names import IDS_PER_CALL_MAX, names_of
-from apps.common.cluster_reader import ClusterReader, reader_of
-from apps.common.connection import Server, marked, missing_json, require_complete, say_more, up_to
-from apps.common.event_stream import (
-    ACCOUNTS,
-    client_of,
-    events_until_now,
-    explained,
-    forget_subscription,
-    missing_subscription,
+from apps.common.account_display import limit_option_name
+from apps.common.account_names import IDS_PER_CALL_MAX, read_names
+from apps.common.cluster_reader import ClusterReader, build_cluster_reader
+from apps.common.connection import (
+    Server,
+    limit_entries,
+    mark_last_entry,
+    require_complete,
+    unreachable_group_json,
+    warn_truncated,
 )
-from apps.common.output import json_option, print_json, print_table, say, with_texts
-from apps.common.values import amount_or_all, amount_text, id_text, time_text
-from apps.relay.envelope import balances_of, limits_named
-from cli.ledger.accounts import require_there
-from cli.ledger.event_options import Chosen, choosing, wanted_of
+from apps.common.event_stream import (
+    ACCOUNT_EVENT_KINDS,
+    build_event_client,
+    describe_missing_subscription,
+    events_until_now,
+    forget_subscription,
+    translate_stream_faults,
+)
+from apps.common.output import add_large_number_strings, json_option, print_json, print_line, print_table
+from apps.common.values import format_amount, format_requested_amount, format_timestamp, id_text
+from apps.relay.envelope import get_changed_limits, get_event_balances
+from cli.ledger.accounts import require_accounts_exist
+from cli.ledger.event_options import EventFilterOptions, build_event_filter, with_event_filter
 from cli.options import with_cluster, with_server
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import plain_json
+from engine.formatting import escape_json_for_terminal
 from postingengine import AccountFlag, Client, Event, EventKind, Fault
 from postingengine.following import Begin, Wanted
 from postingengine.ids import NO_ID
@@ -40,7 +47,7 @@ LIMIT_DEFAULT: Final = 1000
 @click.option(
     "--follow", is_flag=True, help="Keep printing new events until Ctrl-C. Starts now unless --from is given."
 )
-@choosing("Start at this date or time (UTC), or after this cursor.")
+@with_event_filter("Start at this date or time (UTC), or after this cursor.")
 @click.option(
     "--limit",
     type=click.IntRange(1),
@@ -67,7 +74,7 @@ LIMIT_DEFAULT: Final = 1000
 def events(
     server: Server,
     follow: bool,
-    chosen: Chosen,
+    chosen: EventFilterOptions,
     limit: int | None,
     codes: tuple[int, ...],
     as_json: bool,
@@ -85,67 +92,75 @@ def events(
     Example: `posting-engine events --follow --account name:alice`
     """
     if forget is not None:
-        missing = missing_subscription(server, forget)
+        missing = describe_missing_subscription(server, forget)
         in_use_message = forget_subscription(server, forget)  # An unavailable group may still have the subscription.
         if in_use_message or missing:
-            say(in_use_message or f"Nothing is forgotten: {missing}.")
+            print_line(in_use_message or f"Nothing is forgotten: {missing}.")
         return
     if subscription is not None and not follow:
         raise click.UsageError("--subscription requires --follow")
-    event_filter = wanted_of(server, chosen, subscription)
+    event_filter = build_event_filter(server, chosen, subscription)
     event_filter["codes"] = codes
-    require_there(server, chosen["accounts"])
+    require_accounts_exist(server, chosen["accounts"])
     begin = 0 if chosen["begin"] is None and not follow else chosen["begin"]
-    cluster = reader_of(server) if follow else reader_of(server).wait_for_late()
-    unreachable_groups, names = cluster.elsewhere, None if as_json else _Names(server)
+    cluster = build_cluster_reader(server) if follow else build_cluster_reader(server).wait_for_slow_groups()
+    unreachable_groups, names = cluster.unknown_groups, None if as_json else _AccountNameCache(server)
     for unreachable in unreachable_groups if follow else ():
         click.echo(f"some events are not shown: {unreachable.fault.message}", err=True)
     with (
-        explained(server),
-        client_of(server) as client,
+        translate_stream_faults(server),
+        build_event_client(server) as client,
         closing(
-            _followed(client, begin, event_filter, limit, names)
+            _follow_events(client, begin, event_filter, limit, names)
             if follow
             else events_until_now(client, cluster, begin, event_filter, unreachable_groups)
         ) as stream,
     ):
-        for event, more_follow in _limited(stream, limit, names, follow=follow):
+        for event, more_follow in _limit_events(stream, limit, names, follow=follow):
             if names is None:
-                line = json.dumps(*with_texts(marked([_json(event)], more_follow=more_follow)), ensure_ascii=False)
-                click.echo(plain_json(line))
+                line = json.dumps(
+                    *add_large_number_strings(mark_last_entry([_event_to_json(event)], more_follow=more_follow)),
+                    ensure_ascii=False,
+                )
+                click.echo(escape_json_for_terminal(line))
             else:
-                say(_line(server, event, names))
+                print_line(_format_event(server, event, names))
             if more_follow:
-                say_more(limit or LIMIT_DEFAULT)
+                warn_truncated(limit or LIMIT_DEFAULT)
                 break
     require_complete(unreachable_groups)
 
 
-class _Names(dict[bytes, str]):
+class _AccountNameCache(dict[bytes, str]):
     """Maps account ids to current names for the next batch of events to print."""
 
     def __init__(self, server: Server) -> None:
         self._server = server
 
-    def read(self, events: Iterable[Event]) -> None:
+    def load(self, events: Iterable[Event]) -> None:
         """Replace the cached names with those of the accounts in `events`, using one bulk lookup."""
         self.clear()
-        self.update(names_of((id for event in events for id in _accounts(event) if id != NO_ID), self._server.names))
+        self.update(
+            read_names(
+                (id for event in events for id in _get_account_ids(event) if id != NO_ID),
+                self._server.read_account_names,
+            )
+        )
 
 
-def _accounts(event: Event) -> tuple[bytes, ...]:
-    return (event.account,) if event.kind in ACCOUNTS else (event.debit, event.credit)
+def _get_account_ids(event: Event) -> tuple[bytes, ...]:
+    return (event.account,) if event.kind in ACCOUNT_EVENT_KINDS else (event.debit, event.credit)
 
 
-def _followed(
-    client: Client, begin: Begin, wanted: Wanted, limit: int | None, names: _Names | None
+def _follow_events(
+    client: Client, begin: Begin, event_filter: Wanted, limit: int | None, names: _AccountNameCache | None
 ) -> Generator[Event, None, None]:
     """Yield live events, and acknowledge each one after it has been printed, including the last one before `limit`."""
     numbers = itertools.count(1)
-    with closing(client.event_batches(begin, **wanted)) as batches:
+    with closing(client.event_batches(begin, **event_filter)) as batches:
         for batch in batches:
             if names is not None:
-                names.read(batch)
+                names.load(batch)
             for event in batch:
                 yield event
                 if batch.worked_on is not None:
@@ -154,17 +169,17 @@ def _followed(
                     return
 
 
-def _limited(
-    told: Iterator[Event], limit: int | None, names: _Names | None, *, follow: bool
+def _limit_events(
+    stream: Iterator[Event], limit: int | None, names: _AccountNameCache | None, *, follow: bool
 ) -> Iterator[tuple[Event, bool]]:
     """Yield each event with a flag that is true if the limit hides later events.
 
     With `follow` the flag is always false, because looking ahead would delay each event until the next one arrives.
     """
     if follow:
-        yield from ((event, False) for event in told)
+        yield from ((event, False) for event in stream)
         return
-    limited, is_full = up_to(limit or LIMIT_DEFAULT, told), True
+    limited, is_full = limit_entries(limit or LIMIT_DEFAULT, stream), True
     while is_full:
         batch, failure = list[tuple[Event, bool]](), None
         try:
@@ -172,59 +187,61 @@ def _limited(
         except (Fault, EngineStopped) as error:  # Print the events received so far before raising.
             failure = error
         if names is not None:
-            names.read(event for event, _ in batch)
+            names.load(event for event, _ in batch)
         yield from batch
         if failure is not None:
             raise failure
         is_full = len(batch) == IDS_PER_CALL_MAX
 
 
-def _line(server: Server, event: Event, names: Mapping[bytes, str] | None = None) -> str:
+def _format_event(server: Server, event: Event, names: Mapping[bytes, str] | None = None) -> str:
     """Format an event as one line of text."""
-    parts = [time_text(event.timestamp), event.kind.name]
+    parts = [format_timestamp(event.timestamp), event.kind.name]
     if event.kind is EventKind.SETTINGS:
         return " ".join([*parts, f"of group {event.group}: {event.description or 'changed'}"])
     if event.ledger not in server.ledgers:  # The ledger was added after the ledgers were cached.
         server.forget_ledgers()
-    if event.kind in ACCOUNTS:
-        parts += [id_text(event.account), _standing(server, event)]
+    if event.kind in ACCOUNT_EVENT_KINDS:
+        parts += [id_text(event.account), _format_account_status(server, event)]
         parts += [f"by {event.asked_by}"] if event.asked_by else []
     else:
-        amount = amount_or_all(event.amount, server.scale(event.ledger))
+        amount = format_requested_amount(event.amount, server.scale(event.ledger))
         parts += [amount, server.code(event.ledger), f"{id_text(event.debit)} -> {id_text(event.credit)}"]
         parts.append(f"id {id_text(event.id)}")
-        balances = [amount_text(balance, server.scale(event.ledger)) for balance in balances_of(event).values()]
+        balances = [
+            format_amount(balance, server.scale(event.ledger)) for balance in get_event_balances(event).values()
+        ]
         parts += [f"balances {' and '.join(balances)}"] if balances else []
-    if names and not names.keys().isdisjoint(_accounts(event)):  # Names come after the ids, which scripts parse.
-        parts.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _accounts(event))})")
+    if names and not names.keys().isdisjoint(_get_account_ids(event)):  # Names come after the ids, which scripts parse.
+        parts.append(f"({' -> '.join(names.get(id) or id_text(id) for id in _get_account_ids(event))})")
     parts += [text for text in (event.reference.text, event.description) if text]
     if not event.posted:
         parts.append(event.outcome.name)
     return " ".join(parts)
 
 
-def _standing(server: Server, event: Event) -> str:
+def _format_account_status(server: Server, event: Event) -> str:
     """Describe an account's status and limits after an account event, including settings that did not change."""
     flags = AccountFlag(event.flags)
     statuses = [flag.name.lower() for flag in (AccountFlag.FROZEN, AccountFlag.CLOSED) if flag in flags and flag.name]
     scale = server.scale(event.ledger)
-    limits = [f"overdraft limit {amount_text(event.amount, scale)} {server.code(event.ledger)}"]
+    limits = [f"overdraft limit {format_amount(event.amount, scale)} {server.code(event.ledger)}"]
     if event.kind is EventKind.CREATE_ACCOUNT:  # An update already lists its limits in its description.
         limits += [
-            f"{limit_name(side.removesuffix('_limits'), name)} {amount_text(maximum, scale)}"
-            for side, side_limits in limits_named(event).items()
+            f"{limit_option_name(side.removesuffix('_limits'), name)} {format_amount(maximum, scale)}"
+            for side, side_limits in get_changed_limits(event).items()
             for name, maximum in side_limits.items()
             if maximum is not None
         ]
     return ", ".join([" and ".join(statuses) or "open", *limits])
 
 
-def _json(event: Event) -> dict[str, object]:
+def _event_to_json(event: Event) -> dict[str, object]:
     return {
         "kind": event.kind.name,
         "id": id_text(event.id),
-        "debit_account": _id(event.debit),
-        "credit_account": _id(event.credit),
+        "debit_account": _format_optional_id(event.debit),
+        "credit_account": _format_optional_id(event.credit),
         "amount": event.amount,
         "requested": event.requested,
         "ledger": event.ledger,
@@ -233,21 +250,21 @@ def _json(event: Event) -> dict[str, object]:
         "reference": event.reference.hex() if event.reference != NO_ID else "",
         "reference_text": event.reference.text,
         "description": event.description,
-        "followed": _id(event.followed),
-        "timestamp": time_text(event.timestamp),
-        "effective_at": time_text(event.effective_at),
+        "followed": _format_optional_id(event.followed),
+        "timestamp": format_timestamp(event.timestamp),
+        "effective_at": format_timestamp(event.effective_at),
         "asked_by": event.asked_by,
         "flags": event.flags,
         "leg": event.leg,
         "group": event.group,
         "position": event.position,
         "cursor": event.cursor,
-        **balances_of(event),
-        **limits_named(event),
+        **get_event_balances(event),
+        **get_changed_limits(event),
     }
 
 
-def _id(value: bytes) -> str:
+def _format_optional_id(value: bytes) -> str:
     return "" if value == NO_ID else id_text(value)
 
 
@@ -262,25 +279,25 @@ def subscriptions() -> None:
 @subscriptions.command("list")
 @json_option
 @with_cluster
-def list_them(cluster: ClusterReader, as_json: bool) -> None:
+def list_subscriptions(cluster: ClusterReader, as_json: bool) -> None:
     """List subscriptions and how far each one lags.
 
     The lag is counted in journal positions, per group. Exits with INCOMPLETE if a group has no leader that responds.
     """
     description = cluster.description
-    cursors = _places(description)
+    cursors = _list_cursors(description)
     if as_json:
-        missing = [missing_json(unreachable) for unreachable in cluster.lacking]
-        print_json({"subscriptions": [_subscriptions_json(*entry) for entry in cursors], "missing": missing})
+        missing = [unreachable_group_json(unreachable) for unreachable in cluster.undescribed_groups]
+        print_json({"subscriptions": [_cursor_to_json(*entry) for entry in cursors], "missing": missing})
     elif cursors:
         rows = [
-            (cursor.subscription, str(group), str(cursor.behind), _until(cursor) or "the beginning")
+            (cursor.subscription, str(group), str(cursor.behind), _format_cursor_time(cursor) or "the beginning")
             for group, cursor in cursors
         ]
         print_table(COLUMNS, rows, numbers=COLUMNS[1:3])
     else:
-        say("There is no named subscription.")
-    require_complete(cluster.lacking)
+        print_line("There is no named subscription.")
+    require_complete(cluster.undescribed_groups)
 
 
 @subscriptions.command()
@@ -291,27 +308,27 @@ def forget(server: Server, name: str) -> None:
 
     The next consumer that uses NAME starts without a cursor, so it may miss or repeat events.
     """
-    missing = missing_subscription(server, name)
+    missing = describe_missing_subscription(server, name)
     if missing:
         raise EngineStopped(ExitCode.REFUSED, missing)
-    say(forget_subscription(server, name) or f"Subscription {name} is forgotten.")
+    print_line(forget_subscription(server, name) or f"Subscription {name} is forgotten.")
 
 
-def _places(answer: DescribeClusterResponse) -> list[tuple[int, SubscriptionPlace]]:
+def _list_cursors(description: DescribeClusterResponse) -> list[tuple[int, SubscriptionPlace]]:
     """Return (group, cursor) for each subscription in each group, sorted by subscription name and group."""
-    cursors = [(group.group, cursor) for group in answer.groups for cursor in group.subscriptions]
+    cursors = [(group.group, cursor) for group in description.groups for cursor in group.subscriptions]
     return sorted(cursors, key=lambda entry: (entry[1].subscription, entry[0]))
 
 
-def _until(one: SubscriptionPlace) -> str:
-    return time_text(one.time) if one.time else ""
+def _format_cursor_time(cursor: SubscriptionPlace) -> str:
+    return format_timestamp(cursor.time) if cursor.time else ""
 
 
-def _subscriptions_json(group: int, one: SubscriptionPlace) -> dict[str, object]:
+def _cursor_to_json(group: int, cursor: SubscriptionPlace) -> dict[str, object]:
     return {
-        "subscription": one.subscription,
+        "subscription": cursor.subscription,
         "group": group,
-        "position": one.position,
-        "behind": one.behind,
-        "worked_on_until": _until(one) or None,
+        "position": cursor.position,
+        "behind": cursor.behind,
+        "worked_on_until": _format_cursor_time(cursor) or None,
     }

@@ -8,30 +8,30 @@ import click
 from apps.common.cluster_reader import (
     DECISIONS,
     ClusterReader,
-    Hold,
-    Transaction,
-    committed_of,
-    holds_of,
-    is_over,
-    transactions_of,
+    MergedReservation,
+    MergedTransaction,
+    committed_amount,
+    is_past_deadline,
+    merge_reservations,
+    merge_transactions,
 )
 from apps.common.connection import (
     Server,
-    marked,
-    missing_json,
-    missing_sentence,
-    name_of,
+    enum_value_name,
+    format_unreachable_group,
+    mark_last_entry,
+    print_staleness,
     require_complete,
-    say_age,
-    say_more,
+    unreachable_group_json,
+    warn_truncated,
 )
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.reconciliation import is_move
-from apps.common.references import reference_of
-from apps.common.values import NS_PER_S, amount_text, id_text, time_text
-from cli.ledger.transfers import found_transfers, transfer_json
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.reconciliation import is_bucket_move as is_move
+from apps.common.references import format_reference
+from apps.common.values import NS_PER_S, format_amount, format_timestamp, id_text
+from cli.ledger.transfers import fetch_transfers, transfer_to_json
 from cli.options import ID, stale_option, with_cluster, with_server_to_read
-from cli.texts import texts_json, with_descriptions
+from cli.texts import add_description_column, text_fields_to_json
 from engine.core.records import AMOUNT_ALL
 from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import OpenLeg, OpenReservation
@@ -53,7 +53,7 @@ RESERVATION_COLUMNS: Final = (
     "code",
     "reference",
 )
-CHAIN_COLUMNS: Final = (
+TRANSACTION_COLUMNS: Final = (
     "transfer between groups",
     "kind",
     "debit",
@@ -69,7 +69,7 @@ CHAIN_COLUMNS: Final = (
     "code",
     "reference",
 )
-ALL: Final = "all left"
+ALL_REMAINING_LABEL: Final = "all left"
 """Amount shown for a commit that takes whatever remains of its reservation."""
 
 
@@ -87,81 +87,88 @@ def open_reservations(cluster: ClusterReader, limit: int, as_json: bool) -> None
 
     `pending` is an alias of `open`.
     """
-    open_items = cluster.open(limit)
+    open_items = cluster.list_open(limit)
     if open_items.more_follow:
-        say_more(limit)
+        warn_truncated(limit)
     if as_json:
-        missing = [{"missing": missing_json(unreachable)} for unreachable in cluster.missing]
+        missing = [{"missing": unreachable_group_json(unreachable)} for unreachable in cluster.missing]
         entries = [
-            *map(_chain_json, transactions_of(open_items.chains)),
-            *map(_json, holds_of(open_items.reservations)),
+            *map(_transaction_to_json, merge_transactions(open_items.chains)),
+            *map(_reservation_to_json, merge_reservations(open_items.reservations)),
         ]
-        print_json([*marked(entries, more_follow=open_items.more_follow), *missing])
+        print_json([*mark_last_entry(entries, more_follow=open_items.more_follow), *missing])
     else:
         if open_items.chains:
             rows = [
-                row for transaction in transactions_of(open_items.chains) for row in _chain_rows(cluster, transaction)
+                row
+                for transaction in merge_transactions(open_items.chains)
+                for row in _format_transaction_rows(cluster, transaction)
             ]
-            legs = [leg for transaction in transactions_of(open_items.chains) for leg in transaction.own.legs]
-            print_table(*with_descriptions(CHAIN_COLUMNS, rows, legs), numbers=["amount", "age s"])
+            legs = [leg for transaction in merge_transactions(open_items.chains) for leg in transaction.own.legs]
+            print_table(*add_description_column(TRANSACTION_COLUMNS, rows, legs), numbers=["amount", "age s"])
         if open_items.reservations:
-            reservations = list(holds_of(open_items.reservations))
-            rows = [_row(cluster, reservation) for reservation in reservations]
-            table = with_descriptions(RESERVATION_COLUMNS, rows, [reservation.own for reservation in reservations])
+            reservations = list(merge_reservations(open_items.reservations))
+            rows = [_format_reservation_row(cluster, reservation) for reservation in reservations]
+            table = add_description_column(RESERVATION_COLUMNS, rows, [reservation.own for reservation in reservations])
             print_table(*table, numbers=["amount", "committed", "left", "age s"])
         if not open_items.chains and not open_items.reservations:
-            say("Nothing is open in the groups that answered." if cluster.missing else "Nothing is open.")
+            print_line("Nothing is open in the groups that answered." if cluster.missing else "Nothing is open.")
         for unreachable in cluster.missing:
-            say(f"missing: {missing_sentence(unreachable)}")
+            print_line(f"missing: {format_unreachable_group(unreachable)}")
     require_complete(cluster.missing)
 
 
-def _row(cluster: ClusterReader, held: Hold) -> list[str]:
-    record, scale = held.own, cluster.scale(held.own.ledger)
+def _format_reservation_row(cluster: ClusterReader, reservation: MergedReservation) -> list[str]:
+    record, scale = reservation.own, cluster.scale(reservation.own.ledger)
     return [
         id_text(record.id),
         id_text(record.debit_account),
         id_text(record.credit_account),
         cluster.code(record.ledger),
-        amount_text(unsigned(record.amount), scale),
-        amount_text(committed_of(record), scale),
-        amount_text(unsigned(record.remaining), scale),
-        _numbers(held.groups),
+        format_amount(unsigned(record.amount), scale),
+        format_amount(committed_amount(record), scale),
+        format_amount(unsigned(record.remaining), scale),
+        _format_groups(reservation.groups),
         str(record.age_ns // NS_PER_S),
-        _expiry(record),
+        _format_expiry(record),
         str(record.code),
-        reference_of(record),
+        format_reference(record),
     ]
 
 
-def _expiry(one: OpenReservation) -> str:
-    if is_over(one):
-        return f"{time_text(one.deadline)}: over, once group {one.decider} has told group {one.group}"
-    return time_text(one.deadline) or "never"
+def _format_expiry(reservation: OpenReservation) -> str:
+    if is_past_deadline(reservation):
+        return (
+            f"{format_timestamp(reservation.deadline)}: over, once group {reservation.decider} has told "
+            f"group {reservation.group}"
+        )
+    return format_timestamp(reservation.deadline) or "never"
 
 
-def _chain_rows(cluster: ClusterReader, transaction: Transaction) -> list[list[str]]:
+def _format_transaction_rows(cluster: ClusterReader, transaction: MergedTransaction) -> list[list[str]]:
     """Format one table row per leg. Values that apply to the whole transaction appear only in the first row."""
     record = transaction.own
     is_bucket_move = is_move(record)
     shared_cells = [
         str(record.decider),
         DECISIONS[transaction.state],
-        _numbers(transaction.open_in),
-        _numbers(transaction.waits_for),
+        _format_groups(transaction.open_in),
+        _format_groups(transaction.waits_for),
         str(record.age_ns // NS_PER_S),
     ]
     rows = [
-        _leg_row(cluster, leg, "between buckets" if is_bucket_move else name_of(TransferKind, leg.kind).lower())
+        _format_leg_row(
+            cluster, leg, "between buckets" if is_bucket_move else enum_value_name(TransferKind, leg.kind).lower()
+        )
         for leg in record.legs
     ]
     return [
-        [*row, *(shared_cells if not number else [""] * len(shared_cells)), str(leg.code), reference_of(leg)]
+        [*row, *(shared_cells if not number else [""] * len(shared_cells)), str(leg.code), format_reference(leg)]
         for number, (row, leg) in enumerate(zip(rows, record.legs, strict=True))
     ]
 
 
-def _leg_row(cluster: ClusterReader, leg: OpenLeg, kind: str) -> list[str]:
+def _format_leg_row(cluster: ClusterReader, leg: OpenLeg, kind: str) -> list[str]:
     amount = unsigned(leg.amount)
     return [
         id_text(leg.id),
@@ -169,56 +176,56 @@ def _leg_row(cluster: ClusterReader, leg: OpenLeg, kind: str) -> list[str]:
         id_text(leg.debit_account),
         id_text(leg.credit_account),
         cluster.code(leg.ledger),
-        ALL if amount == AMOUNT_ALL else amount_text(amount, cluster.scale(leg.ledger)),
+        ALL_REMAINING_LABEL if amount == AMOUNT_ALL else format_amount(amount, cluster.scale(leg.ledger)),
         f"{leg.debit_group} - {leg.credit_group}",
     ]
 
 
-def _numbers(groups: Iterable[int]) -> str:
+def _format_groups(groups: Iterable[int]) -> str:
     return ", ".join(map(str, groups))
 
 
-def _json(held: Hold) -> dict[str, object]:
-    record = held.own
+def _reservation_to_json(reservation: MergedReservation) -> dict[str, object]:
+    record = reservation.own
     return {
         "id": id_text(record.id),
         "debit_account": id_text(record.debit_account),
         "credit_account": id_text(record.credit_account),
         "ledger": record.ledger,
         "amount": unsigned(record.amount),
-        "committed": committed_of(record),
+        "committed": committed_amount(record),
         "remaining": unsigned(record.remaining),
-        "timestamp": time_text(record.timestamp),
-        "deadline": time_text(record.deadline),
-        "is_over": is_over(record),
+        "timestamp": format_timestamp(record.timestamp),
+        "deadline": format_timestamp(record.deadline),
+        "is_over": is_past_deadline(record),
         "age_ns": record.age_ns,
         "group": record.group,
-        "groups": held.groups,
+        "groups": reservation.groups,
         "decider": record.decider,
         "position": record.position,
         "code": record.code,
-        **texts_json(record),
+        **text_fields_to_json(record),
     }
 
 
-def _chain_json(transaction: Transaction) -> dict[str, object]:
+def _transaction_to_json(transaction: MergedTransaction) -> dict[str, object]:
     record, state = transaction.own, transaction.state
     return {
         "chain": id_text(record.id),
         "group": record.group,
         "decider": record.decider,
-        "decision": name_of(ChainState, state) or None,
+        "decision": enum_value_name(ChainState, state) or None,
         "groups": list(record.groups),
         "open_in": transaction.open_in,
         "waits_for": transaction.waits_for,
-        "timestamp": time_text(record.timestamp),
-        "deadline": time_text(record.deadline),
+        "timestamp": format_timestamp(record.timestamp),
+        "deadline": format_timestamp(record.deadline),
         "age_ns": record.age_ns,
         "position": record.position,
         "legs": [
             {
                 "id": id_text(leg.id),
-                "kind": name_of(TransferKind, leg.kind),
+                "kind": enum_value_name(TransferKind, leg.kind),
                 "debit_account": id_text(leg.debit_account),
                 "credit_account": id_text(leg.credit_account),
                 "ledger": leg.ledger,
@@ -226,14 +233,25 @@ def _chain_json(transaction: Transaction) -> dict[str, object]:
                 "debit_group": leg.debit_group,
                 "credit_group": leg.credit_group,
                 "code": leg.code,
-                **texts_json(leg),
+                **text_fields_to_json(leg),
             }
             for leg in record.legs
         ],
     }
 
 
-COLUMNS = ("reservation", "debit", "credit", "amount", "left", "ledger", "made", "expires", "reference", "code")
+ACCOUNT_RESERVATION_COLUMNS = (
+    "reservation",
+    "debit",
+    "credit",
+    "amount",
+    "left",
+    "ledger",
+    "made",
+    "expires",
+    "reference",
+    "code",
+)
 
 
 @click.command()
@@ -250,39 +268,41 @@ def holds(server: Server, account: bytes, limit: int, consistency: Consistency |
     Reservations on both the debit and the credit side are listed, oldest first. `reservations` is an alias of `holds`.
     """
     request = ListTransfersRequest(account=account, open_holds=True, consistency=consistency)
-    reservations, more_follow, read_at = found_transfers(server, request, limit)
+    reservations, more_follow, read_at = fetch_transfers(server, request, limit)
     if more_follow:
-        say_more(limit)
+        warn_truncated(limit)
     if as_json:
         print_json(
-            marked(
-                [transfer_json(reservation) for reservation in reservations], more_follow=more_follow, read_at=read_at
+            mark_last_entry(
+                [transfer_to_json(reservation) for reservation in reservations],
+                more_follow=more_follow,
+                read_at=read_at,
             )
         )
         return
     if reservations:
-        table = with_descriptions(
-            COLUMNS,
-            [_hold_row(server, reservation) for reservation in reservations],
+        table = add_description_column(
+            ACCOUNT_RESERVATION_COLUMNS,
+            [_format_account_reservation_row(server, reservation) for reservation in reservations],
             [reservation.transfer for reservation in reservations],
         )
         print_table(*table, numbers=["amount", "left"])
     else:
-        say("Nothing is reserved on this account.")
-    say_age(read_at)
+        print_line("Nothing is reserved on this account.")
+    print_staleness(read_at)
 
 
-def _hold_row(server: Server, one: StoredTransfer) -> list[str]:
-    transfer, scale = one.transfer, server.scale(one.transfer.ledger)
+def _format_account_reservation_row(server: Server, stored: StoredTransfer) -> list[str]:
+    transfer, scale = stored.transfer, server.scale(stored.transfer.ledger)
     return [
         id_text(transfer.id),
         id_text(transfer.debit_account),
         id_text(transfer.credit_account),
-        amount_text(unsigned(one.moved), scale),
-        amount_text(unsigned(one.remaining), scale),
+        format_amount(unsigned(stored.moved), scale),
+        format_amount(unsigned(stored.remaining), scale),
         server.code(transfer.ledger),
-        time_text(one.timestamp),
-        time_text(one.timestamp + transfer.timeout_s * NS_PER_S) if transfer.timeout_s else "never",
-        reference_of(transfer),
+        format_timestamp(stored.timestamp),
+        format_timestamp(stored.timestamp + transfer.timeout_s * NS_PER_S) if transfer.timeout_s else "never",
+        format_reference(transfer),
         str(transfer.code or ""),
     ]

@@ -9,22 +9,22 @@ import grpc
 from google.rpc.status_pb2 import Status
 
 from apps.common.connection import (
-    PASSING,
     RETRY_PAUSE_S,
+    TRANSIENT_CODES,
     LedgerInfo,
     Server,
-    fault_sentence,
-    is_denied,
-    logged_nothing,
-    name_of,
+    enum_value_name,
+    format_fault,
+    is_known_not_logged,
+    is_permission_denied,
+    most_informative_status,
     status_of,
-    worth_telling,
 )
 from apps.common.output import json_option, print_json
 from apps.common.references import Reference
-from apps.common.values import id_text, parse_amount, time_text
-from cli.ledger.accounts import ledger_of, what_is_left
-from cli.options import ID, TIME, refused_transfer, with_server
+from apps.common.values import format_timestamp, id_text, parse_amount
+from cli.ledger.accounts import describe_remaining_limit, fetch_account_ledger
+from cli.options import ID, TIME, build_transfer_refusal, with_server
 from cli.texts import description_option, reference_option
 from engine.core.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped, ExitCode
@@ -34,30 +34,30 @@ from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind, TransferResult
 
-FOLLOWER_KINDS: Final = {
+DEPENDENT_KINDS: Final = {
     "commit": TransferKind.TRANSFER_KIND_COMMIT,
     "release": TransferKind.TRANSFER_KIND_RELEASE,
     "reverse": TransferKind.TRANSFER_KIND_REVERSE,
 }
 CODE_MAX: Final = (1 << 16) - 1
 TIMEOUT_S_MAX: Final = (1 << 32) - 1
-ALL: Final = "all"
-NEGATIVE: Final = re.compile(r"-[0-9.]+")
+ALL_REMAINING_ARGUMENT: Final = "all"
+NEGATIVE_NUMBER: Final = re.compile(r"-[0-9.]+")
 
 
-class _WithAmount(click.Command):
+class _AmountCommand(click.Command):
     """A command that reports a negative amount as such, where click would report an unknown option."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Reject negative numbers with an explanation, then parse the arguments as usual."""
         for text in args:
-            if NEGATIVE.fullmatch(text):
+            if NEGATIVE_NUMBER.fullmatch(text):
                 message = f"{text} is negative: to move money back, swap DEBIT and CREDIT, or use --reverse"
                 raise click.BadParameter(message, ctx=ctx, param_hint="AMOUNT")
         return super().parse_args(ctx, args)
 
 
-@click.command(cls=_WithAmount)
+@click.command(cls=_AmountCommand)
 @click.argument("debit", type=ID)
 @click.argument("credit", type=ID)
 @click.argument("amount")
@@ -131,18 +131,18 @@ def post(
     Example: `posting-engine post name:alice name:bob 12.50`
     """
     try:
-        ledger = _ledger(server, debit) if code_or_number is None else server.ledger(code_or_number)
+        ledger = _resolve_ledger(server, debit) if code_or_number is None else server.ledger(code_or_number)
     except EngineStopped as error:
         raise EngineStopped(error.code, f"nothing was sent: {error}") from error
-    kind, original_id = _kind(reserve, followed)
+    kind, original_id = _select_kind(reserve, followed)
     transfer = Transfer(
         id=transfer_id or new_id_bytes(),
         debit_account=debit,
         credit_account=credit,
-        amount=uint128(_amount(amount, kind, ledger)),
+        amount=uint128(_parse_transfer_amount(amount, kind, ledger)),
         ledger=ledger.number,
         kind=kind,
-        flags=_flags(keep_rest, force, late, limit_exempt),
+        flags=_build_flags(keep_rest, force, late, limit_exempt),
         followed=original_id,
         **reference._asdict(),
         description=description,
@@ -152,22 +152,24 @@ def post(
     )
     if transfer_id is None and not as_json:
         click.echo(f"id {id_text(transfer.id)}", err=True)
-    result = _posted(server, transfer)
-    _tell(result, transfer.id, transfer.kind, as_json=as_json)
+    result = _post_with_retries(server, transfer)
+    _print_outcome(result, transfer.id, transfer.kind, as_json=as_json)
     if result.outcome != Outcome.OUTCOME_POSTED:
-        raise refused_transfer(transfer.id, result.outcome, what_is_left(server, result.outcome, debit, credit))
+        raise build_transfer_refusal(
+            transfer.id, result.outcome, describe_remaining_limit(server, result.outcome, debit, credit)
+        )
 
 
-def _ledger(server: Server, account: bytes) -> LedgerInfo:
+def _resolve_ledger(server: Server, account: bytes) -> LedgerInfo:
     """Return an account's ledger.
 
     If the caller may not read accounts, return the cluster's only ledger, or raise `EngineStopped` if there are
     several.
     """
     try:
-        return server.ledgers[ledger_of(server, account)]
+        return server.ledgers[fetch_account_ledger(server, account)]
     except EngineStopped as error:
-        if not is_denied(error):
+        if not is_permission_denied(error):
             raise
         first, *others = server.ledgers.values()
         if others:
@@ -176,12 +178,12 @@ def _ledger(server: Server, account: bytes) -> LedgerInfo:
         return first
 
 
-def _posted(server: Server, asked: Transfer) -> TransferResult:
+def _post_with_retries(server: Server, transfer: Transfer) -> TransferResult:
     """Post a transfer, retrying transient faults until the deadline.
 
     Raises `EngineStopped` with a message that says whether the money may have moved.
     """
-    request, deadline_s = PostTransfersRequest(transfers=[asked]), time.monotonic() + server.deadline_s
+    request, deadline_s = PostTransfersRequest(transfers=[transfer]), time.monotonic() + server.deadline_s
     may_be_logged, reported_fault = False, Status()
     while True:
         remaining_s = max(deadline_s - time.monotonic(), RETRY_PAUSE_S)
@@ -193,23 +195,23 @@ def _posted(server: Server, asked: Transfer) -> TransferResult:
             if not result.HasField("fault"):
                 return result
             fault = result.fault
-        reported_fault = worth_telling(fault, reported_fault)
-        may_be_logged |= fault.code in PASSING and not logged_nothing(fault)
-        if fault.code not in PASSING or time.monotonic() + RETRY_PAUSE_S > deadline_s:
+        reported_fault = most_informative_status(fault, reported_fault)
+        may_be_logged |= fault.code in TRANSIENT_CODES and not is_known_not_logged(fault)
+        if fault.code not in TRANSIENT_CODES or time.monotonic() + RETRY_PAUSE_S > deadline_s:
             break
         time.sleep(RETRY_PAUSE_S)
     if not may_be_logged:
-        code = ExitCode.UNREACHABLE if reported_fault.code in PASSING else ExitCode.REFUSED
-        raise EngineStopped(code, f"nothing was posted: {fault_sentence(reported_fault)}")
-    advice = f"the money may have moved: post it again with --id {id_text(asked.id)}, and it moves once"
+        code = ExitCode.UNREACHABLE if reported_fault.code in TRANSIENT_CODES else ExitCode.REFUSED
+        raise EngineStopped(code, f"nothing was posted: {format_fault(reported_fault)}")
+    advice = f"the money may have moved: post it again with --id {id_text(transfer.id)}, and it moves once"
     raise EngineStopped(
-        ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {fault_sentence(reported_fault)}; {advice}"
+        ExitCode.UNREACHABLE, f"{server.address} gave no outcome, {format_fault(reported_fault)}; {advice}"
     )
 
 
-def _kind(reserve: bool, followed: dict[str, bytes | None]) -> tuple[TransferKind, bytes]:
+def _select_kind(reserve: bool, original_ids: dict[str, bytes | None]) -> tuple[TransferKind, bytes]:
     """Return the transfer kind that the options select, and the original transfer's id (empty if there is none)."""
-    selected = [(FOLLOWER_KINDS[name], value) for name, value in followed.items() if value is not None]
+    selected = [(DEPENDENT_KINDS[name], value) for name, value in original_ids.items() if value is not None]
     if len(selected) + reserve > 1:
         raise click.UsageError("Use only one of --reserve, --commit, --release and --reverse.")
     if selected:
@@ -217,12 +219,12 @@ def _kind(reserve: bool, followed: dict[str, bytes | None]) -> tuple[TransferKin
     return (TransferKind.TRANSFER_KIND_RESERVE if reserve else TransferKind.TRANSFER_KIND_POST), b""
 
 
-def _amount(text: str, kind: TransferKind, ledger: LedgerInfo) -> int:
+def _parse_transfer_amount(text: str, kind: TransferKind, ledger: LedgerInfo) -> int:
     if kind == TransferKind.TRANSFER_KIND_RELEASE:
         if text.strip("0.") != "":
             raise click.BadParameter("a release gives back all that is left: write 0", param_hint="AMOUNT")
         return 0
-    if kind == TransferKind.TRANSFER_KIND_COMMIT and text == ALL:
+    if kind == TransferKind.TRANSFER_KIND_COMMIT and text == ALL_REMAINING_ARGUMENT:
         return AMOUNT_ALL
     try:
         return parse_amount(text, ledger.scale)
@@ -230,7 +232,7 @@ def _amount(text: str, kind: TransferKind, ledger: LedgerInfo) -> int:
         raise click.BadParameter(str(error), param_hint="AMOUNT") from error
 
 
-def _flags(keep_rest: bool, force: bool, late: bool, limit_exempt: bool) -> list[TransferFlag]:
+def _build_flags(keep_rest: bool, force: bool, late: bool, limit_exempt: bool) -> list[TransferFlag]:
     flags = {
         TransferFlag.TRANSFER_FLAG_KEEP_REST: keep_rest,
         TransferFlag.TRANSFER_FLAG_FORCE: force,
@@ -240,9 +242,9 @@ def _flags(keep_rest: bool, force: bool, late: bool, limit_exempt: bool) -> list
     return [flag for flag, is_set in flags.items() if is_set]
 
 
-def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_json: bool) -> None:
+def _print_outcome(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_json: bool) -> None:
     """Print a transfer's outcome as text or JSON."""
-    name = name_of(Outcome, result.outcome)
+    name = enum_value_name(Outcome, result.outcome)
     is_reserved = kind == TransferKind.TRANSFER_KIND_RESERVE and result.outcome == Outcome.OUTCOME_POSTED
     if as_json:
         print_json(
@@ -252,7 +254,7 @@ def _tell(result: TransferResult, transfer_id: bytes, kind: TransferKind, *, as_
                 "reserved": is_reserved,
                 "replayed": result.replayed,
                 "in_flight": result.in_flight,
-                "timestamp": time_text(result.timestamp),
+                "timestamp": format_timestamp(result.timestamp),
                 "group": result.group,
                 "position": result.position if result.HasField("position") else None,
             }

@@ -13,27 +13,33 @@ from typing import Final
 import click
 
 from apps.common.cluster_reader import ClusterReader
-from apps.common.connection import missing_json, missing_sentence, require_complete
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.reconciliation import Cut, PairState, ReusedPair, findings, fitting_cut
-from apps.common.transfer_display import kind_of
-from apps.common.values import amount_text, id_text
+from apps.common.connection import format_unreachable_group, require_complete, unreachable_group_json
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.reconciliation import (
+    AuditSnapshot,
+    GroupPairBalance,
+    ReusedIdPair,
+    find_accounting_problems,
+    read_consistent_audit,
+)
+from apps.common.transfer_display import kind_name
+from apps.common.values import format_amount, id_text
 from cli.options import with_cluster
 from postingengine.amounts import unsigned
 
 REUSED_COLUMNS: Final = ("reused id", "group", "kind", "debit", "credit", "moved", "ledger")
 
 
-def rows(cluster: ClusterReader, pairs: Iterable[ReusedPair]) -> list[list[str]]:
+def format_reused_id_rows(cluster: ClusterReader, pairs: Iterable[ReusedIdPair]) -> list[list[str]]:
     """Format two table rows for each pair of transfers that share an id."""
     return [
         [
             id_text(stored.transfer.id),
             str(stored.group),
-            kind_of(stored),
+            kind_name(stored),
             id_text(stored.transfer.debit_account),
             id_text(stored.transfer.credit_account),
-            amount_text(unsigned(stored.moved), cluster.scale(stored.transfer.ledger)),
+            format_amount(unsigned(stored.moved), cluster.scale(stored.transfer.ledger)),
             cluster.code(stored.transfer.ledger),
         ]
         for pair in pairs
@@ -41,12 +47,12 @@ def rows(cluster: ClusterReader, pairs: Iterable[ReusedPair]) -> list[list[str]]
     ]
 
 
-def reused_json(pair: ReusedPair) -> dict[str, object]:
+def reused_id_to_json(pair: ReusedIdPair) -> dict[str, object]:
     """Convert a pair of transfers that share an id to JSON output, with amounts in minor units."""
     transfers = [
         {
             "group": stored.group,
-            "kind": kind_of(stored),
+            "kind": kind_name(stored),
             "debit_account": id_text(stored.transfer.debit_account),
             "credit_account": id_text(stored.transfer.credit_account),
             "ledger": stored.transfer.ledger,
@@ -69,7 +75,7 @@ COLUMNS: Final = (
     "between buckets",
     "unexplained",
 )
-NOT_KNOWN: Final = "?"
+UNKNOWN_CELL: Final = "?"
 
 
 @click.command()
@@ -88,35 +94,35 @@ def reconcile(cluster: ClusterReader, as_json: bool) -> None:
     does not respond; the other groups are still compared. Under traffic, the groups are reread until their balances
     agree or stop changing, and the command exits with REFUSED if neither happens.
     """
-    snapshot = fitting_cut(cluster)
+    snapshot = read_consistent_audit(cluster)
     pairs = snapshot.pairs
     if as_json:
         result = {
-            "pairs": [_json(pair) for pair in pairs],
+            "pairs": [_pair_to_json(pair) for pair in pairs],
             "open_chains": len(snapshot.chains),
             "at_rest": snapshot.at_rest,
-            "reused_ids": [reused_json(pair) for pair in snapshot.reused],
-            "missing": [missing_json(unreachable) for unreachable in snapshot.missing.values()],
+            "reused_ids": [reused_id_to_json(pair) for pair in snapshot.reused],
+            "missing": [unreachable_group_json(unreachable) for unreachable in snapshot.missing.values()],
         }
         print_json(result)
     else:
-        _print(cluster, snapshot, pairs)
+        _print_reconciliation(cluster, snapshot, pairs)
     _require_explained(cluster, snapshot, pairs)
     require_complete(snapshot.missing.values())
 
 
-def _print(cluster: ClusterReader, cut: Cut, pairs: list[PairState]) -> None:
+def _print_reconciliation(cluster: ClusterReader, snapshot: AuditSnapshot, pairs: list[GroupPairBalance]) -> None:
     if pairs:
-        print_table(COLUMNS, [_row(cluster, pair) for pair in pairs], numbers=COLUMNS[1:])
+        print_table(COLUMNS, [_format_pair_row(cluster, pair) for pair in pairs], numbers=COLUMNS[1:])
     unexplained_count = sum(1 for pair in pairs if pair.unexplained)
     uncompared_count = sum(1 for pair in pairs if pair.unexplained is None)
     suffix = f"; {uncompared_count} pairs could not be compared" if uncompared_count else ""
-    scope = " in the groups that answered" if cut.missing else ""
-    say(f"{len(cut.chains)} open chains{scope}; {unexplained_count} differences not explained{suffix}")
-    if cut.reused:
-        print_table(REUSED_COLUMNS, rows(cluster, cut.reused), numbers=("moved",))
-    for unreachable in cut.missing.values():
-        say(f"missing: {missing_sentence(unreachable)}")
+    scope = " in the groups that answered" if snapshot.missing else ""
+    print_line(f"{len(snapshot.chains)} open chains{scope}; {unexplained_count} differences not explained{suffix}")
+    if snapshot.reused:
+        print_table(REUSED_COLUMNS, format_reused_id_rows(cluster, snapshot.reused), numbers=("moved",))
+    for unreachable in snapshot.missing.values():
+        print_line(f"missing: {format_unreachable_group(unreachable)}")
 
 
 def require_reconciled(cluster: ClusterReader) -> int:
@@ -124,40 +130,40 @@ def require_reconciled(cluster: ClusterReader) -> int:
 
     Return the number of open cross-group transactions.
     """
-    snapshot = fitting_cut(cluster)
+    snapshot = read_consistent_audit(cluster)
     _require_explained(cluster, snapshot, snapshot.pairs)
     require_complete(snapshot.missing.values())
     return len(snapshot.chains)
 
 
-def _require_explained(cluster: ClusterReader, cut: Cut, pairs: list[PairState]) -> None:
-    for error in findings(cluster, cut, pairs):
+def _require_explained(cluster: ClusterReader, snapshot: AuditSnapshot, pairs: list[GroupPairBalance]) -> None:
+    for error in find_accounting_problems(cluster, snapshot, pairs):
         raise error
 
 
-def _row(cluster: ClusterReader, pair: PairState) -> list[str]:
+def _format_pair_row(cluster: ClusterReader, pair: GroupPairBalance) -> list[str]:
     scale = cluster.scale(pair.ledger)
     return [
         cluster.code(pair.ledger),
         str(pair.groups[0]),
-        _text(pair.lower, scale),
+        _format_amount(pair.lower, scale),
         str(pair.groups[1]),
-        _text(pair.higher, scale),
-        _text(pair.difference, scale),
-        _text(pair.on_its_way, scale),
-        _count(pair.undecided),
-        _count(pair.moves),
-        _text(pair.unexplained, scale),
+        _format_amount(pair.higher, scale),
+        _format_amount(pair.difference, scale),
+        _format_amount(pair.on_its_way, scale),
+        _format_count(pair.undecided),
+        _format_count(pair.moves),
+        _format_amount(pair.unexplained, scale),
     ]
 
 
-def _text(amount: int | None, scale: int) -> str:
-    return NOT_KNOWN if amount is None else amount_text(amount, scale)
+def _format_amount(amount: int | None, scale: int) -> str:
+    return UNKNOWN_CELL if amount is None else format_amount(amount, scale)
 
 
-def _count(chains: int | None) -> str:
-    return NOT_KNOWN if chains is None else str(chains)
+def _format_count(count: int | None) -> str:
+    return UNKNOWN_CELL if count is None else str(count)
 
 
-def _json(pair: PairState) -> dict[str, object]:
+def _pair_to_json(pair: GroupPairBalance) -> dict[str, object]:
     return {**pair._asdict(), "difference": pair.difference}

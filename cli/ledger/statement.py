@@ -5,13 +5,22 @@ from typing import Final
 
 import click
 
-from apps.common.connection import Listing, Server, keep_read_at, name_of, pages, say_age, say_if_nothing_fits, say_more
+from apps.common.connection import (
+    LimitedListing,
+    Server,
+    enum_value_name,
+    print_staleness,
+    read_pages,
+    record_stalest_read,
+    warn_if_range_empty,
+    warn_truncated,
+)
 from apps.common.output import json_option, print_json_list, print_table
-from apps.common.references import reference_of
-from apps.common.values import amount_text, id_text, time_text
-from cli.ledger.accounts import ledger_of
-from cli.options import BASES, ID, TIME, basis_option, stale_option, with_server_to_read
-from cli.texts import texts_json, with_descriptions
+from apps.common.references import format_reference
+from apps.common.values import format_amount, format_timestamp, id_text
+from cli.ledger.accounts import fetch_account_ledger
+from cli.options import BASIS_BY_NAME, ID, TIME, basis_option, stale_option, with_server_to_read
+from cli.texts import add_description_column, text_fields_to_json
 from postingengine.amounts import signed, unsigned
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
 from postingengine.v1.statement_pb2 import Entry, EntrySide
@@ -52,64 +61,66 @@ def statement(
     """
     request = ListEntriesRequest(
         account=account,
-        basis=BASES[basis],
+        basis=BASIS_BY_NAME[basis],
         from_time=from_ns,
         to_time=to_ns,
         consistency=consistency,
     )
-    say_if_nothing_fits(from_ns, to_ns)
+    warn_if_range_empty(from_ns, to_ns)
     read_at = dict[int, ReadPoint]()
 
     def iter_entries() -> Iterator[Entry]:
-        for page in pages(server, server.posting.ListEntries, request, limit):
-            keep_read_at(read_at, page.read_at)
+        for page in read_pages(server, server.posting.ListEntries, request, limit):
+            record_stalest_read(read_at, page.read_at)
             yield from page.entries
 
-    listing = Listing(limit, iter_entries())
+    listing = LimitedListing(limit, iter_entries())
     if as_json:
-        print_json_list(listing.told(_json, read_at.values()))
+        print_json_list(listing.json_entries(_entry_to_json, read_at.values()))
     else:
         columns, widths = ["date" if basis == "value" else "booked", *COLUMNS], dict[str, int]()
         scale: int | None = None
-        for entries in listing.parts():
+        for entries in listing.chunks():
             if scale is None:
-                scale = server.scale(ledger_of(server, account))
-            table = with_descriptions(columns, [_row(entry, scale, basis) for entry in entries], entries)
-            print_table(*table, numbers=["debit", "credit", "balance"], above=widths)
-        say_age(read_at.values())
+                scale = server.scale(fetch_account_ledger(server, account))
+            table = add_description_column(
+                columns, [_format_entry_row(entry, scale, basis) for entry in entries], entries
+            )
+            print_table(*table, numbers=["debit", "credit", "balance"], previous_widths=widths)
+        print_staleness(read_at.values())
     if listing.more_follow:
-        say_more(limit)
+        warn_truncated(limit)
 
 
-def _row(entry: Entry, scale: int, basis: str) -> list[str]:
-    amount = amount_text(unsigned(entry.amount), scale)
+def _format_entry_row(entry: Entry, scale: int, basis: str) -> list[str]:
+    amount = format_amount(unsigned(entry.amount), scale)
     is_debit = entry.side == EntrySide.ENTRY_SIDE_DEBIT
     return [
-        time_text(entry.effective_at if basis == "value" else entry.timestamp),
+        format_timestamp(entry.effective_at if basis == "value" else entry.timestamp),
         amount if is_debit else "",
         "" if is_debit else amount,
-        amount_text(signed(entry.running_balance), scale),
+        format_amount(signed(entry.running_balance), scale),
         id_text(entry.counter_account),
-        name_of(TransferKind, entry.kind),
+        enum_value_name(TransferKind, entry.kind),
         id_text(entry.transfer_id),
-        reference_of(entry),
+        format_reference(entry),
     ]
 
 
-def _json(entry: Entry) -> dict[str, object]:
+def _entry_to_json(entry: Entry) -> dict[str, object]:
     return {
         "transfer": id_text(entry.transfer_id),
-        "kind": name_of(TransferKind, entry.kind),
-        "side": name_of(EntrySide, entry.side),
+        "kind": enum_value_name(TransferKind, entry.kind),
+        "side": enum_value_name(EntrySide, entry.side),
         "amount": unsigned(entry.amount),
         "running_balance": signed(entry.running_balance),
         "counter_account": id_text(entry.counter_account),
         "ledger": entry.ledger,
         "code": entry.code,
-        **texts_json(entry),
+        **text_fields_to_json(entry),
         "followed": entry.followed.hex(),
-        "timestamp": time_text(entry.timestamp),
-        "effective_at": time_text(entry.effective_at),
+        "timestamp": format_timestamp(entry.timestamp),
+        "effective_at": format_timestamp(entry.effective_at),
         "group": entry.group,
         "position": entry.position,
     }

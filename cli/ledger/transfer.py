@@ -5,22 +5,31 @@ from typing import Final
 import click
 import grpc
 
-from apps.common.connection import STALE, Server, name_of, names_missing_group, require_complete, say_age, status_code
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.references import reference_of
-from apps.common.transfer_display import (
-    asks_for_all,
-    chain_of,
-    is_refused_somewhere,
-    kind_of,
-    outcome_of,
-    reservation_of,
-    reversed_not_told,
+from apps.common.connection import (
+    STALE,
+    Server,
+    enum_value_name,
+    is_group_unavailable,
+    print_staleness,
+    require_complete,
+    status_code,
 )
-from apps.common.transfer_history import Funds, funds_at_refusal, refuses, waits_text
-from apps.common.values import amount_text, id_text, time_text
-from cli.ledger.transfers import flags_of, id_if_any, transfer_json
-from cli.options import ID, as_typed, meaning_of, stale_option, with_server_to_read
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.references import format_reference
+from apps.common.transfer_display import (
+    chain_state_name,
+    explain_unknown_reversed_amount,
+    is_refused_for_unknown_reason,
+    kind_name,
+    outcome_name,
+    requests_remaining_amount,
+    reservation_state_name,
+)
+from apps.common.transfer_history import PayerFunds, describe_wait, funds_at_refusal, is_prepare_refusal
+from apps.common.values import format_amount as amount_text
+from apps.common.values import format_timestamp, id_text
+from cli.ledger.transfers import format_optional_id, get_flag_names, transfer_to_json
+from cli.options import ID, explain_outcome, format_typed_id, stale_option, with_server_to_read
 from engine.exit_codes import EngineStopped
 from postingengine import AMOUNT_ALL
 from postingengine.amounts import signed, unsigned
@@ -41,7 +50,7 @@ from postingengine.v1.posting_service_pb2 import (
 from postingengine.v1.transfer_pb2 import StoredTransfer, Transfer
 from postingengine.v1.types_pb2 import Consistency, Int128, Uint128
 
-OLDER: Final = grpc.StatusCode.UNIMPLEMENTED
+UNSUPPORTED_RPC_STATUS: Final = grpc.StatusCode.UNIMPLEMENTED
 """The gRPC status that an older server returns for an RPC that it does not have."""
 COLUMNS: Final = (
     "when",
@@ -58,38 +67,40 @@ COLUMNS: Final = (
 )
 
 
-def life_of(server: Server, one: StoredTransfer, consistency: Consistency | None) -> GetTransferHistoryResponse | None:
+def fetch_history(
+    server: Server, stored: StoredTransfer, consistency: Consistency | None
+) -> GetTransferHistoryResponse | None:
     """Fetch a transfer's history, or return None if the server is too old to provide it."""
-    request = GetTransferHistoryRequest(id=one.transfer.id, consistency=consistency, with_repeats=True)
+    request = GetTransferHistoryRequest(id=stored.transfer.id, consistency=consistency, with_repeats=True)
     try:
-        history: GetTransferHistoryResponse = server.ask(server.posting.GetTransferHistory, request)
+        history: GetTransferHistoryResponse = server.call(server.posting.GetTransferHistory, request)
         return history
     except EngineStopped as error:
-        if isinstance(error.__cause__, grpc.RpcError) and status_code(error.__cause__) is OLDER:
+        if isinstance(error.__cause__, grpc.RpcError) and status_code(error.__cause__) is UNSUPPORTED_RPC_STATUS:
             return None
         raise
 
 
-def asked_text(one: StoredTransfer, life: GetTransferHistoryResponse) -> str:
+def format_requester(stored: StoredTransfer, history: GetTransferHistoryResponse) -> str:
     """Describe who requested a transfer and when the engine first received it, or return "" if that is unknown.
 
     If two transfers share an id, the events of the group that stored this transfer are used.
     """
-    with_caller = [event for event in life.events if event.transfer_id == one.transfer.id and event.asked_by]
-    own_events = [event for event in with_caller if event.group == one.group] or with_caller
+    with_caller = [event for event in history.events if event.transfer_id == stored.transfer.id and event.asked_by]
+    own_events = [event for event in with_caller if event.group == stored.group] or with_caller
     if not own_events:
         return ""
     first = min(own_events, key=lambda event: event.asked_at)
-    return f"{first.asked_by}, first at {time_text(first.asked_at)}"
+    return f"{first.asked_by}, first at {format_timestamp(first.asked_at)}"
 
 
-def proofs(life: GetTransferHistoryResponse) -> list[tuple[str, str]]:
+def format_proof_rows(history: GetTransferHistoryResponse) -> list[tuple[str, str]]:
     """Return a table row per group with the `verify` arguments that prove the transfer's steps offline.
 
     The last block is enough, because each journal block's hash covers all earlier blocks.
     """
     last_event_by_group = {
-        event.group: event for event in sorted(life.events, key=lambda event: event.log_index) if event.block_hash
+        event.group: event for event in sorted(history.events, key=lambda event: event.log_index) if event.block_hash
     }
     return [
         (f"proof of group {group}", f"verify --head {event.log_index}:{event.block_hash.hex()}")
@@ -97,82 +108,84 @@ def proofs(life: GetTransferHistoryResponse) -> list[tuple[str, str]]:
     ]
 
 
-def print_life(server: Server, life: GetTransferHistoryResponse) -> None:
+def print_history(server: Server, history: GetTransferHistoryResponse) -> None:
     """Print a transfer's history as a table with one row per step."""
-    scale = server.scale(life.transfer.transfer.ledger)
+    scale = server.scale(history.transfer.transfer.ledger)
     columns: tuple[str, ...] = COLUMNS
-    rows = [_row(event, scale) for event in life.events]
-    if any(event.description != life.transfer.transfer.description for event in life.events):
+    rows = [_format_step_row(event, scale) for event in history.events]
+    if any(event.description != history.transfer.transfer.description for event in history.events):
         columns = (*COLUMNS, "description")
-        rows = [[*row, event.description] for row, event in zip(rows, life.events, strict=True)]
+        rows = [[*row, event.description] for row, event in zip(rows, history.events, strict=True)]
     print_table(columns, rows, numbers=["amount", "debit balance", "credit balance", "log index"])
-    for account in _split_among(server, life.transfer.transfer):
-        say(f"{id_text(account)} is split: its balances here are those of its bucket in the group")
-    for group in life.missing:
-        say(f"missing: group {group} does not answer; what it did is not shown")
+    for account in _find_split_accounts(server, history.transfer.transfer):
+        print_line(f"{id_text(account)} is split: its balances here are those of its bucket in the group")
+    for group in history.missing:
+        print_line(f"missing: group {group} does not answer; what it did is not shown")
 
 
-def _split_among(server: Server, one: Transfer) -> list[bytes]:
+def _find_split_accounts(server: Server, transfer_fields: Transfer) -> list[bytes]:
     """Return the ids of the transfer's accounts that are split, according to a stale read."""
-    request = GetAccountsRequest(ids=sorted({one.debit_account, one.credit_account}), consistency=STALE)
-    answers = server.ask(server.posting.GetAccounts, request).accounts
+    request = GetAccountsRequest(
+        ids=sorted({transfer_fields.debit_account, transfer_fields.credit_account}), consistency=STALE
+    )
+    answers = server.call(server.posting.GetAccounts, request).accounts
     return [answer.state.account.id for answer in answers if ACCOUNT_FLAG_BUCKET in answer.state.account.flags]
 
 
-def life_json(life: GetTransferHistoryResponse) -> dict[str, object]:
+def history_to_json(history: GetTransferHistoryResponse) -> dict[str, object]:
     """Convert a transfer's history to JSON output, with amounts in minor units."""
-    events = [_json(event) for event in life.events]
-    return {"waits_for": list(life.waits_for), "history": events, "missing": list(life.missing)}
+    events = [_step_to_json(event) for event in history.events]
+    return {"waits_for": list(history.waits_for), "history": events, "missing": list(history.missing)}
 
 
-def _is_of_all(one: TransferEvent) -> bool:
+def _is_whole_remainder(event: TransferEvent) -> bool:
     """Return whether a step applies to the whole remainder of a reservation instead of a stated amount."""
-    amount = unsigned(one.amount)
-    return amount == AMOUNT_ALL or (not amount and one.kind == EventKind.EVENT_KIND_RELEASE)
+    amount = unsigned(event.amount)
+    return amount == AMOUNT_ALL or (not amount and event.kind == EventKind.EVENT_KIND_RELEASE)
 
 
-def _row(one: TransferEvent, scale: int) -> list[str]:
+def _format_step_row(event: TransferEvent, scale: int) -> list[str]:
     def format_balance(field: str, value: Int128) -> str:
-        return amount_text(signed(value), scale) if one.HasField(field) else ""
+        return amount_text(signed(value), scale) if event.HasField(field) else ""
 
     return [
-        time_text(one.timestamp),
-        str(one.group),
-        name_of(EventKind, one.kind),
-        "refused" if refuses(one) else name_of(TransferStep, one.step).lower().replace("_", " "),
-        "all" if _is_of_all(one) else amount_text(unsigned(one.amount), scale),
-        name_of(Outcome, one.outcome),
-        format_balance("debit_balance", one.debit_balance),
-        format_balance("credit_balance", one.credit_balance),
-        one.asked_by,
-        id_text(one.transfer_id),
-        str(one.log_index),
+        format_timestamp(event.timestamp),
+        str(event.group),
+        enum_value_name(EventKind, event.kind),
+        "refused" if is_prepare_refusal(event) else enum_value_name(TransferStep, event.step).lower().replace("_", " "),
+        "all" if _is_whole_remainder(event) else amount_text(unsigned(event.amount), scale),
+        enum_value_name(Outcome, event.outcome),
+        format_balance("debit_balance", event.debit_balance),
+        format_balance("credit_balance", event.credit_balance),
+        event.asked_by,
+        id_text(event.transfer_id),
+        str(event.log_index),
     ]
 
 
-def _json(one: TransferEvent) -> dict[str, object]:
+def _step_to_json(event: TransferEvent) -> dict[str, object]:
     return {
-        "transfer": id_text(one.transfer_id),
-        "kind": name_of(EventKind, one.kind),
-        "step": name_of(TransferStep, one.step).lower(),
-        "outcome": name_of(Outcome, one.outcome) or None,
-        "amount": unsigned(one.amount),
-        "timestamp": time_text(one.timestamp),
-        "group": one.group,
-        "position": one.position,
-        "asked_by": one.asked_by,
-        "asked_at": time_text(one.asked_at),
-        "attempt": one.attempt,
-        "debit_balance": signed(one.debit_balance) if one.HasField("debit_balance") else None,
-        "credit_balance": signed(one.credit_balance) if one.HasField("credit_balance") else None,
-        "log_index": one.log_index,
-        "block_hash": one.block_hash.hex(),
-        "description": one.description,
+        "transfer": id_text(event.transfer_id),
+        "kind": enum_value_name(EventKind, event.kind),
+        "step": enum_value_name(TransferStep, event.step).lower(),
+        "outcome": enum_value_name(Outcome, event.outcome) or None,
+        "amount": unsigned(event.amount),
+        "timestamp": format_timestamp(event.timestamp),
+        "group": event.group,
+        "position": event.position,
+        "asked_by": event.asked_by,
+        "asked_at": format_timestamp(event.asked_at),
+        "attempt": event.attempt,
+        "debit_balance": signed(event.debit_balance) if event.HasField("debit_balance") else None,
+        "credit_balance": signed(event.credit_balance) if event.HasField("credit_balance") else None,
+        "log_index": event.log_index,
+        "block_hash": event.block_hash.hex(),
+        "description": event.description,
     }
 
 
-NOT_DECIDED: Final = "none yet: it is on its way between groups"
-NOT_TOLD: Final = "refused; the group that knows why does not answer"
+UNDECIDED_LABEL: Final = "none yet: it is on its way between groups"
+REFUSED_REASON_UNKNOWN_LABEL: Final = "refused; the group that knows why does not answer"
 
 
 @click.command()
@@ -189,17 +202,17 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
     Exits with INCOMPLETE if a group does not respond.
     """
     request = GetTransfersRequest(ids=ids, consistency=consistency)
-    response = server.ask(server.posting.GetTransfers, request)
+    response = server.call(server.posting.GetTransfers, request)
     answers = list(response.transfers)
     # Fall back to what the available groups know.
-    if any(names_missing_group(answer.fault) for answer in answers):
+    if any(is_group_unavailable(answer.fault) for answer in answers):
         answers = list(
-            server.ask(server.posting.GetTransfers, GetTransfersRequest(ids=ids, consistency=STALE)).transfers
+            server.call(server.posting.GetTransfers, GetTransfersRequest(ids=ids, consistency=STALE)).transfers
         )
     stored = [
         record for answer in answers if answer.HasField("stored") for record in (answer.stored, *answer.duplicates)
     ]
-    histories = [life_of(server, record, consistency) for record in stored]
+    histories = [fetch_history(server, record, consistency) for record in stored]
     funds = [
         funds_at_refusal(server, record, history, consistency) if history else None
         for record, history in zip(stored, histories, strict=True)
@@ -208,9 +221,9 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
         details = zip(stored, histories, funds, strict=True)
         print_json(
             [
-                transfer_json(record)
+                transfer_to_json(record)
                 | {"payer_then": payer_funds._asdict() if payer_funds else None}
-                | (life_json(history) if history else {})
+                | (history_to_json(history) if history else {})
                 for record, history, payer_funds in details
             ]
         )
@@ -221,27 +234,29 @@ def transfer(server: Server, ids: tuple[bytes, ...], consistency: Consistency | 
             history_rows = list[tuple[str, str]]()
             if history:
                 history_rows = [
-                    ("asked by", asked_text(record, history)),
-                    ("waits for", waits_text(record, history)),
-                    *proofs(history),
+                    ("asked by", format_requester(record, history)),
+                    ("waits for", describe_wait(record, history)),
+                    *format_proof_rows(history),
                 ]
-            rows = [row for row in (*_rows(server, record, payer_funds), *history_rows) if row[1]]
+            rows = [row for row in (*_format_transfer_rows(server, record, payer_funds), *history_rows) if row[1]]
             print_table(["transfer", id_text(record.transfer.id)], rows)
             if history:
                 click.echo()
-                print_life(server, history)
-        say_age(response.read_at)
+                print_history(server, history)
+        print_staleness(response.read_at)
     for transfer_id, answer in zip(ids, answers, strict=True):
         if answer.HasField("fault"):
-            raise server.not_told(f"transfer {as_typed(transfer_id)}", answer.fault)
+            raise server.build_item_error(f"transfer {format_typed_id(transfer_id)}", answer.fault)
     missing = sorted({group for history in histories if history for group in history.missing})
     require_complete([UnreachableGroup(group=group) for group in missing])
 
 
-def _rows(server: Server, one: StoredTransfer, had: Funds | None) -> list[tuple[str, str]]:
+def _format_transfer_rows(
+    server: Server, stored: StoredTransfer, payer_funds: PayerFunds | None
+) -> list[tuple[str, str]]:
     """Return (label, value) rows that describe a transfer. The caller omits rows with an empty value."""
-    request, reservation_state = one.transfer, reservation_of(one)
-    moved_label = "held" if reservation_state else "given back" if kind_of(one) == "RELEASE" else "moved"
+    request, reservation_state = stored.transfer, reservation_state_name(stored)
+    moved_label = "held" if reservation_state else "given back" if kind_name(stored) == "RELEASE" else "moved"
 
     def format_units(value: int) -> str:
         return f"{amount_text(value, server.scale(request.ledger))} {server.code(request.ledger)}"
@@ -253,27 +268,41 @@ def _rows(server: Server, one: StoredTransfer, had: Funds | None) -> list[tuple[
         (
             "outcome",
             "RESERVED"
-            if reservation_state and outcome_of(one) == "POSTED"
-            else outcome_of(one) or (NOT_TOLD if is_refused_somewhere(one) else NOT_DECIDED),
+            if reservation_state and outcome_name(stored) == "POSTED"
+            else outcome_name(stored)
+            or (REFUSED_REASON_UNKNOWN_LABEL if is_refused_for_unknown_reason(stored) else UNDECIDED_LABEL),
         ),
-        ("which means", "" if outcome_of(one) in ("", "POSTED") else meaning_of(one.outcome)),
-        ("payer then had", f"{format_units(had.balance)}, of which {format_units(had.held)} was held" if had else ""),
-        ("kind", kind_of(one)),
+        ("which means", "" if outcome_name(stored) in ("", "POSTED") else explain_outcome(stored.outcome)),
+        (
+            "payer then had",
+            f"{format_units(payer_funds.balance)}, of which {format_units(payer_funds.held)} was held"
+            if payer_funds
+            else "",
+        ),
+        ("kind", kind_name(stored)),
         ("debit", id_text(request.debit_account)),
         ("credit", id_text(request.credit_account)),
-        ("amount", "all that was left" if asks_for_all(request) else format_amount(request.amount)),
-        (moved_label, format_amount(one.moved) if one.outcome else ""),
-        ("reversed", format_amount(one.reversed) if unsigned(one.reversed) else reversed_not_told(one)),
+        ("amount", "all that was left" if requests_remaining_amount(request) else format_amount(request.amount)),
+        (moved_label, format_amount(stored.moved) if stored.outcome else ""),
+        (
+            "reversed",
+            format_amount(stored.reversed) if unsigned(stored.reversed) else explain_unknown_reversed_amount(stored),
+        ),
         ("reservation", reservation_state.lower()),
-        ("committed", format_amount(one.committed) if reservation_state and one.HasField("committed") else ""),
-        ("given back", format_amount(one.given_back) if one.HasField("given_back") else ""),
-        ("left", format_amount(one.remaining) if reservation_state else ""),
-        ("follows", id_if_any(request.followed)),
-        ("flags", ", ".join(flags_of(one))),
-        ("booked" if one.outcome else "asked for", time_text(one.timestamp)),
-        ("effective", time_text(request.effective_at)),
-        ("reference", reference_of(request)),
+        ("committed", format_amount(stored.committed) if reservation_state and stored.HasField("committed") else ""),
+        ("given back", format_amount(stored.given_back) if stored.HasField("given_back") else ""),
+        ("left", format_amount(stored.remaining) if reservation_state else ""),
+        ("follows", format_optional_id(request.followed)),
+        ("flags", ", ".join(get_flag_names(stored))),
+        ("booked" if stored.outcome else "asked for", format_timestamp(stored.timestamp)),
+        ("effective", format_timestamp(request.effective_at)),
+        ("reference", format_reference(request)),
         ("description", request.description),
         ("code", str(request.code or "")),
-        ("chain", f"{chain_of(one).lower()}, of which this is leg {one.leg + 1}" if chain_of(one) else ""),
+        (
+            "chain",
+            f"{chain_state_name(stored).lower()}, of which this is leg {stored.leg + 1}"
+            if chain_state_name(stored)
+            else "",
+        ),
     ]

@@ -5,26 +5,33 @@ from typing import NamedTuple
 
 import click
 
-from apps.common.cluster_reader import Transaction, reader_of, transactions_of
+from apps.common.cluster_reader import MergedTransaction, build_cluster_reader, merge_transactions
 from apps.common.connection import (
     Server,
-    first_of,
-    marked,
-    missing_sentence,
-    name_of,
-    pages,
+    enum_value_name,
+    format_unreachable_group,
+    mark_last_entry,
+    print_staleness,
+    read_pages,
     require_complete,
-    say_age,
-    say_if_nothing_fits,
-    say_more,
+    take_first,
+    warn_if_range_empty,
+    warn_truncated,
 )
-from apps.common.output import json_option, print_json, print_table, say
-from apps.common.references import Reference, reference_of
-from apps.common.transfer_display import chain_of, is_refused_somewhere, kind_of, outcome_of, reservation_of, units_of
-from apps.common.values import amount_or_all, amount_text, id_text, parse_amount, time_text
-from cli.ledger.accounts import ledger_of
+from apps.common.output import json_option, print_json, print_line, print_table
+from apps.common.references import Reference, format_reference
+from apps.common.transfer_display import (
+    chain_state_name,
+    display_amount,
+    is_refused_for_unknown_reason,
+    kind_name,
+    outcome_name,
+    reservation_state_name,
+)
+from apps.common.values import format_amount, format_requested_amount, format_timestamp, id_text, parse_amount
+from cli.ledger.accounts import fetch_account_ledger
 from cli.options import ID, TIME, stale_option, with_server_to_read
-from cli.texts import is_same_text, sought_option, texts_json, with_descriptions
+from cli.texts import add_description_column, is_same_text, search_reference_option, text_fields_to_json
 from engine.core.records import AMOUNT_ALL
 from engine.exit_codes import EngineStopped
 from postingengine.amounts import uint128, unsigned
@@ -42,57 +49,57 @@ from postingengine.v1.transfer_pb2 import (
 from postingengine.v1.types_pb2 import Consistency, ReadPoint, Uint128
 
 
-def found_transfers(
+def fetch_transfers(
     server: Server, request: ListTransfersRequest, limit: int
 ) -> tuple[list[StoredTransfer], bool, list[ReadPoint]]:
     """Return up to `limit` matching transfers, whether more exist, and the read point of each group."""
     read_at = list[ReadPoint]()
 
     def iter_transfers() -> Iterator[StoredTransfer]:
-        for page in pages(server, server.posting.ListTransfers, request, limit):
+        for page in read_pages(server, server.posting.ListTransfers, request, limit):
             read_at.extend(page.read_at)
             yield from page.transfers
 
-    return *first_of(limit, iter_transfers()), read_at
+    return *take_first(limit, iter_transfers()), read_at
 
 
-def transfer_json(one: StoredTransfer) -> dict[str, object]:
+def transfer_to_json(stored: StoredTransfer) -> dict[str, object]:
     """Convert a stored transfer to JSON output, with amounts in minor units."""
-    request = one.transfer
+    request = stored.transfer
     return {
         "id": id_text(request.id),
-        "outcome": outcome_of(one) or None,
-        "kind": kind_of(one),
+        "outcome": outcome_name(stored) or None,
+        "kind": kind_name(stored),
         "debit_account": id_text(request.debit_account),
         "credit_account": id_text(request.credit_account),
         "ledger": request.ledger,
         "amount": unsigned(request.amount),
-        "moved": unsigned(one.moved) if one.outcome or is_refused_somewhere(one) else None,
-        "reversed": unsigned(one.reversed) if one.HasField("reversed") else None,
-        "reservation": reservation_of(one) or None,
-        "committed": unsigned(one.committed) if one.HasField("committed") else None,
-        "given_back": unsigned(one.given_back) if one.HasField("given_back") else None,
-        "remaining": unsigned(one.remaining),
+        "moved": unsigned(stored.moved) if stored.outcome or is_refused_for_unknown_reason(stored) else None,
+        "reversed": unsigned(stored.reversed) if stored.HasField("reversed") else None,
+        "reservation": reservation_state_name(stored) or None,
+        "committed": unsigned(stored.committed) if stored.HasField("committed") else None,
+        "given_back": unsigned(stored.given_back) if stored.HasField("given_back") else None,
+        "remaining": unsigned(stored.remaining),
         "followed": request.followed.hex(),
-        "flags": flags_of(one),
+        "flags": get_flag_names(stored),
         "timeout_s": request.timeout_s,
-        "timestamp": time_text(one.timestamp),
-        "effective_at": time_text(request.effective_at),
-        **texts_json(request),
+        "timestamp": format_timestamp(stored.timestamp),
+        "effective_at": format_timestamp(request.effective_at),
+        **text_fields_to_json(request),
         "code": request.code,
-        "chain": chain_of(one) or None,
-        "leg": one.leg,
-        "group": one.group,
-        "position": one.position,
+        "chain": chain_state_name(stored) or None,
+        "leg": stored.leg,
+        "group": stored.group,
+        "position": stored.position,
     }
 
 
-def flags_of(one: StoredTransfer) -> list[str]:
+def get_flag_names(stored: StoredTransfer) -> list[str]:
     """Return the names of a transfer's flags."""
-    return [name_of(TransferFlag, flag) for flag in one.transfer.flags]
+    return [enum_value_name(TransferFlag, flag) for flag in stored.transfer.flags]
 
 
-def id_if_any(value: bytes) -> str:
+def format_optional_id(value: bytes) -> str:
     """Format an id, or return an empty string if the id is empty."""
     return id_text(value) if value else ""
 
@@ -100,79 +107,87 @@ def id_if_any(value: bytes) -> str:
 # While a group is unavailable, a search returns the other groups' transfers and their open cross-group transactions.
 
 
-class Search(NamedTuple):
+class TransferSearchResult(NamedTuple):
     """The transfers that a search found, and which parts of the cluster it could not read."""
 
     transfers: list[StoredTransfer]
     more_follow: bool
     missing: list[int]
     """Groups whose transfers are missing from the result, or whose decision on a transfer is unknown."""
-    not_told: str
+    in_transit_error: str
     """Why some open cross-group transactions could not be listed. Empty if none are missing."""
     read_at: list[ReadPoint]
 
 
-def search_each(server: Server, request: ListTransfersRequest, references: Sequence[Reference], limit: int) -> Search:
+def search_by_references(
+    server: Server, request: ListTransfersRequest, references: Sequence[Reference], limit: int
+) -> TransferSearchResult:
     """Find up to `limit` transfers that have any of these references. Raises `EngineStopped`."""
-    results = list[Search]()
+    results = list[TransferSearchResult]()
     for reference in references:
         reference_request = ListTransfersRequest(**reference._asdict())
         reference_request.MergeFrom(request)
-        results.append(search(server, reference_request, limit))
+        results.append(search_transfers(server, reference_request, limit))
     transfers = [transfer for result in results for transfer in result.transfers]
     if len(results) > 1:
         transfers.sort(key=lambda transfer: transfer.timestamp, reverse=request.newest_first)
-    return Search(
+    return TransferSearchResult(
         transfers[:limit],
         any(result.more_follow for result in results) or len(transfers) > limit,
         sorted({group for result in results for group in result.missing}),
-        "; ".join(dict.fromkeys(result.not_told for result in results if result.not_told)),
+        "; ".join(dict.fromkeys(result.in_transit_error for result in results if result.in_transit_error)),
         [point for result in results for point in result.read_at],
     )
 
 
-def search(server: Server, request: ListTransfersRequest, limit: int) -> Search:
+def search_transfers(server: Server, request: ListTransfersRequest, limit: int) -> TransferSearchResult:
     """Find up to `limit` transfers, including undecided cross-group transfers. Raises `EngineStopped`."""
     request.return_partial_success = True
     responses = list[ListTransfersResponse]()
 
     def iter_transfers() -> Iterator[StoredTransfer]:
-        for page in pages(server, server.posting.ListTransfers, request, limit):
+        for page in read_pages(server, server.posting.ListTransfers, request, limit):
             responses.append(page)
             yield from page.transfers
 
-    transfers, more_follow = first_of(limit, iter_transfers())
+    transfers, more_follow = take_first(limit, iter_transfers())
     missing, read_at = (
         {group for page in responses for group in page.missing},
         [point for page in responses for point in page.read_at],
     )
     is_stale = request.consistency.WhichOneof("level") == "stale"
     if not (missing or is_stale or any(page.undecided for page in responses)):
-        return Search(transfers, more_follow, [], "", read_at)
-    groups, cluster = sorted({point.group for point in read_at}), reader_of(server)
+        return TransferSearchResult(transfers, more_follow, [], "", read_at)
+    groups, cluster = sorted({point.group for point in read_at}), build_cluster_reader(server)
     try:
-        transactions = transactions_of(cluster.open(limit, groups, with_holds=False).chains) if groups else []
+        transactions = (
+            merge_transactions(cluster.list_open(limit, groups, with_reservations=False).chains) if groups else []
+        )
     except EngineStopped as error:  # The caller may not have the role to list open transactions.
-        return Search(transfers, more_follow, sorted(missing), str(error), read_at)
-    in_transit_error = "; ".join(map(missing_sentence, cluster.missing))
+        return TransferSearchResult(transfers, more_follow, sorted(missing), str(error), read_at)
+    in_transit_error = "; ".join(map(format_unreachable_group, cluster.missing))
     listed_ids = {stored.transfer.id for stored in transfers}
     for transaction in transactions:
-        in_transit = [stored for stored in _transfers_of(transaction, request) if stored.transfer.id not in listed_ids]
+        in_transit = [
+            stored for stored in _iter_matching_legs(transaction, request) if stored.transfer.id not in listed_ids
+        ]
         transfers += in_transit
         if any(not stored.outcome for stored in in_transit):
             missing |= set(transaction.waits_for) - set(groups)
     transfers.sort(key=lambda stored: stored.timestamp, reverse=request.newest_first)
-    return Search(transfers[:limit], more_follow or len(transfers) > limit, sorted(missing), in_transit_error, read_at)
+    return TransferSearchResult(
+        transfers[:limit], more_follow or len(transfers) > limit, sorted(missing), in_transit_error, read_at
+    )
 
 
-def _transfers_of(transaction: Transaction, request: ListTransfersRequest) -> Iterator[StoredTransfer]:
+def _iter_matching_legs(transaction: MergedTransaction, request: ListTransfersRequest) -> Iterator[StoredTransfer]:
     """Yield the legs of an open cross-group transaction that match the request, as stored transfers."""
     record = transaction.own
-    if transaction.state == ChainState.CHAIN_STATE_REFUSED or not _is_in_time(record.timestamp, request):
+    if transaction.state == ChainState.CHAIN_STATE_REFUSED or not _is_in_period(record.timestamp, request):
         return
     is_posted = transaction.state == ChainState.CHAIN_STATE_POSTED
     for number, leg in enumerate(record.legs):
-        if _is_wanted(leg, request):
+        if _matches_filter(leg, request):
             yield StoredTransfer(
                 transfer=Transfer(
                     id=leg.id,
@@ -197,11 +212,11 @@ def _transfers_of(transaction: Transaction, request: ListTransfersRequest) -> It
             )
 
 
-def _is_in_time(timestamp: int, request: ListTransfersRequest) -> bool:
+def _is_in_period(timestamp: int, request: ListTransfersRequest) -> bool:
     return request.from_time <= timestamp and (not request.to_time or timestamp < request.to_time)
 
 
-def _is_wanted(leg: OpenLeg, request: ListTransfersRequest) -> bool:
+def _matches_filter(leg: OpenLeg, request: ListTransfersRequest) -> bool:
     amount = unsigned(leg.amount)
     sides = {EntrySide.ENTRY_SIDE_DEBIT: leg.debit_account, EntrySide.ENTRY_SIDE_CREDIT: leg.credit_account}
     if leg.kind == TransferKind.TRANSFER_KIND_REVERSE:  # A reversal moves money in the opposite direction.
@@ -228,14 +243,14 @@ KINDS = ("post", "reserve", "commit", "release", "reverse")
 SIDES = {"debit": EntrySide.ENTRY_SIDE_DEBIT, "credit": EntrySide.ENTRY_SIDE_CREDIT}
 COLUMNS = ("booked", "kind", "debit", "credit", "amount", "ledger", "outcome", "transfer", "reference", "code")
 
-NO_NAME = (
+MISSING_FILTER_MESSAGE = (
     "name a --reference or an --account whose transfers to show; by day or amount alone SQL finds them, in the tables"
     " that `posting-engine relay postgres URL` keeps"
 )
 
 
 @click.command()
-@sought_option("Show only transfers with this reference")
+@search_reference_option("Show only transfers with this reference")
 @click.option("--account", type=ID, help="Show only transfers of this account.")
 @click.option("--side", type=click.Choice(list(SIDES)), help="Show only transfers that have --account on this side.")
 @click.option(
@@ -293,12 +308,12 @@ def transfers(
     if account is None and side is not None:
         raise click.UsageError("--side requires --account")
     if account is None and not any(references[0]):
-        raise click.UsageError(NO_NAME)
+        raise click.UsageError(MISSING_FILTER_MESSAGE)
     ledger_number = server.ledger(ledger).number if ledger else 0
     if (least or most) and not ledger_number:
         if account is None:
             raise click.UsageError("--min and --max require --ledger or --account, to determine the currency")
-        ledger_number = ledger_of(server, account)
+        ledger_number = fetch_account_ledger(server, account)
     request = ListTransfersRequest(
         account=account or b"",
         ledger=ledger_number,
@@ -307,64 +322,70 @@ def transfers(
         codes=codes,
         from_time=from_ns,
         to_time=to_ns,
-        amount_min=_amount(server, ledger_number, least, "--min"),
-        amount_max=_amount(server, ledger_number, most, "--max"),
+        amount_min=_parse_amount_bound(server, ledger_number, least, "--min"),
+        amount_max=_parse_amount_bound(server, ledger_number, most, "--max"),
         with_refusals=refusals,
         newest_first=newest,
         consistency=consistency,
     )
     amount_max = unsigned(request.amount_max) if most else None
-    say_if_nothing_fits(from_ns, to_ns, unsigned(request.amount_min), amount_max)
-    matches, more_follow, missing, in_transit_error, read_at = search_each(server, request, references, limit)
+    warn_if_range_empty(from_ns, to_ns, unsigned(request.amount_min), amount_max)
+    matches, more_follow, missing, in_transit_error, read_at = search_by_references(server, request, references, limit)
     if more_follow:
-        say_more(limit)
+        warn_truncated(limit)
     if as_json:
-        print_json(marked([transfer_json(stored) for stored in matches], more_follow=more_follow, read_at=read_at))
+        print_json(
+            mark_last_entry([transfer_to_json(stored) for stored in matches], more_follow=more_follow, read_at=read_at)
+        )
     elif matches:
-        table = with_descriptions(
-            COLUMNS, [_row(server, stored) for stored in matches], [stored.transfer for stored in matches]
+        table = add_description_column(
+            COLUMNS,
+            [_format_transfer_row(server, stored) for stored in matches],
+            [stored.transfer for stored in matches],
         )
         print_table(*table, numbers=["amount"])
     elif missing:
-        say("No transfer was found in the groups that answered.")
+        print_line("No transfer was found in the groups that answered.")
     else:
-        say("No transfer was found." if refusals else "No transfer was found; --refusals looks among refusals too.")
+        print_line(
+            "No transfer was found." if refusals else "No transfer was found; --refusals looks among refusals too."
+        )
     if not as_json:
-        say_age(read_at)
+        print_staleness(read_at)
     if in_transit_error:
         click.echo(f"open cross-group transfers are not shown: {in_transit_error}", err=True)
     require_complete([UnreachableGroup(group=group) for group in missing], read_at)
 
 
-def _amount(server: Server, ledger: int, text: str | None, option: str) -> Uint128 | None:
+def _parse_amount_bound(server: Server, ledger: int, text: str | None, option: str) -> Uint128 | None:
     try:
         return uint128(parse_amount(text, server.scale(ledger))) if text else None
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint=option) from error
 
 
-def _row(server: Server, one: StoredTransfer) -> list[str]:
-    request, units = one.transfer, units_of(one)
+def _format_transfer_row(server: Server, stored: StoredTransfer) -> list[str]:
+    request, units = stored.transfer, display_amount(stored)
     return [
-        time_text(one.timestamp),
-        kind_of(one),
+        format_timestamp(stored.timestamp),
+        kind_name(stored),
         id_text(request.debit_account),
         id_text(request.credit_account),
-        amount_or_all(units, server.scale(request.ledger)),
+        format_requested_amount(units, server.scale(request.ledger)),
         server.code(request.ledger),
-        _ended(server, one),
+        _format_outcome(server, stored),
         id_text(request.id),
-        reference_of(request),
+        format_reference(request),
         str(request.code or ""),
     ]
 
 
-def _ended(server: Server, one: StoredTransfer) -> str:
+def _format_outcome(server: Server, stored: StoredTransfer) -> str:
     """Format a transfer's outcome, or a reservation's state and committed amount."""
-    reservation_state = reservation_of(one)
+    reservation_state = reservation_state_name(stored)
     if not reservation_state:
-        return outcome_of(one) or ("refused" if is_refused_somewhere(one) else "not decided")
-    committed = amount_text(unsigned(one.committed), server.scale(one.transfer.ledger))
+        return outcome_name(stored) or ("refused" if is_refused_for_unknown_reason(stored) else "not decided")
+    committed = format_amount(unsigned(stored.committed), server.scale(stored.transfer.ledger))
     if reservation_state == "OPEN":
-        return f"RESERVED, {committed} committed" if unsigned(one.committed) else "RESERVED"
+        return f"RESERVED, {committed} committed" if unsigned(stored.committed) else "RESERVED"
     return f"{reservation_state} {committed}" if reservation_state == "COMMITTED" else reservation_state

@@ -14,80 +14,85 @@ from typing import Final, NamedTuple
 import click
 from prometheus_client.metrics_core import GaugeMetricFamily, Metric
 
-from apps.common.output import say
+from apps.common.output import print_line
 from apps.common.values import id_text
-from apps.matching.balances import Hole
-from apps.matching.matcher import Item
-from apps.matching.ordering import Gap
-from cli.day.matching import AGES, OLDEST, age_of
+from apps.matching.balances import BalanceGap
+from apps.matching.matcher import OpenItem
+from apps.matching.ordering import StatementGap
+from cli.day.matching import AGE_COLUMN_DAYS_MAX, OLDEST_AGE_COLUMN, get_age_column
 from cli.matching.session import (
-    Matched,
-    Session,
-    gap_json,
-    hole_json,
-    hole_line,
-    item_json,
-    item_line,
-    number_of,
-    perhaps_of,
-    together_of,
+    MatchingSession,
+    Reconciliation,
+    balance_gap_to_json,
+    describe_balance_gap,
+    format_count,
+    format_item,
+    item_to_json,
+    list_combination_ids,
+    list_suggested_ids,
+    statement_gap_to_json,
 )
 from engine.config import LOOPBACK, split_address
 from engine.exit_codes import EngineStopped
-from engine.formatting import as_text, plain_json
+from engine.formatting import escape_for_terminal, escape_json_for_terminal
 from engine.rpc.process.metrics import PREFIX, MetricsServer
 from postingengine import Fault
 
-LOOK_S: Final = 1.0
-AWAY_S: Final = 5.0
-STALLED_S: Final = 300
+POLL_INTERVAL_S: Final = 1.0
+RETRY_DELAY_S: Final = 5.0
+INCOMPLETE_FILE_WAIT_S: Final = 300
 """How long to wait for a CSV file whose last row has no line end.
 
 It may still be uploading, and no balance would reveal a cut-off amount.
 """
-REST: Final = 2
+PAUSE_FACTOR: Final = 2
 """The pause after each poll is at least this multiple of the poll's duration, which limits the load from a busy
 account.
 """
-STATEMENTS: Final = slice(-2, None)
+STATEMENT_VERSION_SLICE: Final = slice(-2, None)
 """The part of the ledger version that changes if another process imports or withdraws files."""
-Look = tuple[int, int]
+FileStamp = tuple[int, int]
 """A file's modification time in nanoseconds and its size in bytes."""
 
 
-class Arrivals:
+class FolderWatcher:
     """Watches a folder and reports each file after it is completely written, and again if it changes."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
-        self._seen: dict[Path, Look] = {}
-        self._told: dict[Path, Look] = {}
+        self._seen: dict[Path, FileStamp] = {}
+        self._reported: dict[Path, FileStamp] = {}
         self._waiting: set[Path] = set()
-        self._is_away = False
+        self._is_unreadable = False
 
-    def look(self) -> list[Path]:
+    def poll(self) -> list[Path]:
         """Return the new or changed files that have not changed since the previous poll, and so are no longer being
         written.
         """
         try:
-            stamps = dict(self._files())
+            stamps = dict(self._list_files())
         except OSError as error:  # For example, a network share is being remounted.
-            if not self._is_away:
-                click.echo(as_text(f"{self._folder} cannot be read, and is tried again: {error.strerror}"), err=True)
-            self._is_away = True
+            if not self._is_unreadable:
+                click.echo(
+                    escape_for_terminal(f"{self._folder} cannot be read, and is tried again: {error.strerror}"),
+                    err=True,
+                )
+            self._is_unreadable = True
             return []
-        self._is_away = False
-        ready = [path for path, stamp in stamps.items() if self._seen.get(path) == stamp != self._told.get(path)]
-        waiting = {path for path in ready if _may_be_cut(path, stamps[path])}
+        self._is_unreadable = False
+        ready = [path for path, stamp in stamps.items() if self._seen.get(path) == stamp != self._reported.get(path)]
+        waiting = {path for path in ready if _may_be_incomplete(path, stamps[path])}
         for path in sorted(waiting - self._waiting):
-            message = f"{path}: its last row has no line end; it is imported once it has, or after {STALLED_S} s"
-            click.echo(as_text(message), err=True)
+            message = (
+                f"{path}: its last row has no line end; it is imported once it has, or after {INCOMPLETE_FILE_WAIT_S} s"
+            )
+            click.echo(escape_for_terminal(message), err=True)
         ready = [path for path in ready if path not in waiting]
         self._seen, self._waiting = stamps, waiting
-        self._told |= {path: stamps[path] for path in ready}
+        self._reported |= {path: stamps[path] for path in ready}
         return sorted(ready)
 
-    def _files(self) -> Iterator[tuple[Path, Look]]:
+    def _list_files(self) -> Iterator[tuple[Path, FileStamp]]:
         for path in self._folder.iterdir():
             try:
                 status = path.stat()
@@ -97,9 +102,9 @@ class Arrivals:
                 yield path, (status.st_mtime_ns, status.st_size)
 
 
-def _may_be_cut(path: Path, look: Look) -> bool:
-    changed_ns, size = look
-    if path.suffix.lower() not in (".csv", ".tsv") or abs(time.time() - changed_ns / 1e9) > STALLED_S:
+def _may_be_incomplete(path: Path, stamp: FileStamp) -> bool:
+    changed_ns, size = stamp
+    if path.suffix.lower() not in (".csv", ".tsv") or abs(time.time() - changed_ns / 1e9) > INCOMPLETE_FILE_WAIT_S:
         return False
     try:
         with path.open("rb") as file:
@@ -109,133 +114,137 @@ def _may_be_cut(path: Path, look: Look) -> bool:
         return False
 
 
-class _Told(NamedTuple):
+class _ReportedItem(NamedTuple):
     """The state and suggestion that were last reported for an open item."""
 
     state: str
-    perhaps: str
+    suggestion: str
     """The ids of the suggested match, or empty if there was no suggestion."""
 
 
-_NEW: Final = _Told("", "")
+_NOT_REPORTED: Final = _ReportedItem("", "")
 
 
-class Reporter:
+class ChangeReporter:
     """Reports each item when it opens, when its state or suggestion changes, and when it settles.
 
     Also raises an alarm for old items.
     """
 
-    def __init__(self, alarm_days: int, *, as_json: bool, hears: Callable[[Matched], None] = lambda _: None) -> None:
+    def __init__(
+        self, alarm_days: int, *, as_json: bool, on_result: Callable[[Reconciliation], None] = lambda _: None
+    ) -> None:
         """Create a reporter. `on_result` is called with every reconciliation that is reported."""
-        self._alarm_days, self._as_json, self._hears = alarm_days, as_json, hears
-        self._open: dict[str, _Told] = {}
+        self._alarm_days, self._as_json, self._on_result = alarm_days, as_json, on_result
+        self._open: dict[str, _ReportedItem] = {}
         self._old: set[str] = set()
-        self._missing: set[Gap] = set()
-        self._holes: set[Hole] = set()
+        self._missing: set[StatementGap] = set()
+        self._balance_gaps: set[BalanceGap] = set()
 
-    def tell(self, found: Matched) -> None:
+    def report_items(self, reconciliation: Reconciliation) -> None:
         """Report the changes since the previous reconciliation."""
-        self._hears(found)
-        items_by_id = {_name(found, item): item for item in found.decision.items()}
-        reported = dict[str, _Told]()
+        self._on_result(reconciliation)
+        items_by_id = {_format_item_id(reconciliation, item): item for item in reconciliation.decision.items()}
+        reported = dict[str, _ReportedItem]()
         for item_id, item in items_by_id.items():
-            perhaps = perhaps_of(found, item) or [" ".join(together_of(found, item))]
-            reported[item_id] = self._open.get(item_id, _NEW)
-            if reported[item_id].state != item.state.value or reported[item_id].perhaps not in perhaps:
-                reported[item_id] = _Told(item.state.value, perhaps[0])
-                self._say({"open": item_json(found, item)}, f"open: {item_line(found, item)}")
+            perhaps = list_suggested_ids(reconciliation, item) or [" ".join(list_combination_ids(reconciliation, item))]
+            reported[item_id] = self._open.get(item_id, _NOT_REPORTED)
+            if reported[item_id].state != item.state.value or reported[item_id].suggestion not in perhaps:
+                reported[item_id] = _ReportedItem(item.state.value, perhaps[0])
+                self._print({"open": item_to_json(reconciliation, item)}, f"open: {format_item(reconciliation, item)}")
         for item_id in self._open.keys() - items_by_id.keys():
-            self._say({"settled": item_id}, f"settled: {item_id}")
+            self._print({"settled": item_id}, f"settled: {item_id}")
         self._open = reported
         alarm_cutoff = datetime.now(UTC).date() - timedelta(days=self._alarm_days)
-        old = {item_id for item_id, item in items_by_id.items() if found.day(item) < alarm_cutoff}
+        old = {item_id for item_id, item in items_by_id.items() if reconciliation.get_item_day(item) < alarm_cutoff}
         if old - self._old:
-            message = f"{number_of(len(old), 'item')} open for more than {self._alarm_days} days"
-            self._say({"alarm": message, "items": sorted(old)}, f"ALARM: {message}")
+            message = f"{format_count(len(old), 'item')} open for more than {self._alarm_days} days"
+            self._print({"alarm": message, "items": sorted(old)}, f"ALARM: {message}")
         self._old = old
 
-    def tell_missing(self, missing: Sequence[Gap]) -> None:
+    def report_missing_statements(self, missing: Sequence[StatementGap]) -> None:
         """Report each gap in the bank's statement numbers once."""
         for gap in missing:
             if gap not in self._missing:
-                self._say({"missing_statements": gap_json(gap)}, f"missing: {gap}")
+                self._print({"missing_statements": statement_gap_to_json(gap)}, f"missing: {gap}")
         self._missing = set(missing)
 
-    def tell_holes(self, found: Matched, holes: Sequence[Hole]) -> None:
+    def report_balance_gaps(self, reconciliation: Reconciliation, gaps: Sequence[BalanceGap]) -> None:
         """Report each gap in the stated balances once."""
-        for gap in holes:
-            if gap not in self._holes:
-                self._say({"missing_lines": hole_json(gap)}, f"missing: {hole_line(found, gap)}")
-        self._holes = set(holes)
+        for gap in gaps:
+            if gap not in self._balance_gaps:
+                self._print(
+                    {"missing_lines": balance_gap_to_json(gap)}, f"missing: {describe_balance_gap(reconciliation, gap)}"
+                )
+        self._balance_gaps = set(gaps)
 
-    def _say(self, document: dict[str, object], line: str) -> None:
+    def _print(self, document: dict[str, object], line: str) -> None:
         if self._as_json:
-            click.echo(plain_json(json.dumps(document, ensure_ascii=False)))
+            click.echo(escape_json_for_terminal(json.dumps(document, ensure_ascii=False)))
         else:
-            say(line)
+            print_line(line)
 
 
-def follow(
-    session: Session,
+def watch_folder(
+    session: MatchingSession,
     folder: Path,
-    reporter: Reporter,
+    reporter: ChangeReporter,
     pause: Callable[[float], None] = time.sleep,
-    holds: Callable[[], None] = lambda: None,
+    on_current: Callable[[], None] = lambda: None,
 ) -> None:
     """Import arriving files and report changes until the process is stopped.
 
     A refused file is reported once, and retried after another file arrives. `on_current` is called whenever the
     reported state is confirmed to be current.
     """
-    arrivals, refused = Arrivals(folder), dict[Path, str]()
+    arrivals, refused = FolderWatcher(folder), dict[Path, str]()
     version: tuple[object, ...] = ()
     while True:
         start_s = time.monotonic()
         try:
-            arrived, current_version = arrivals.look(), _version(session)
-            is_changed = current_version[STATEMENTS] != version[STATEMENTS]
+            arrived, current_version = arrivals.poll(), _load_version(session)
+            is_changed = current_version[STATEMENT_VERSION_SLICE] != version[STATEMENT_VERSION_SLICE]
             if is_changed:  # Another process imported or withdrew files.
                 session.read_lines()
             if arrived or (refused and is_changed):
-                failed = session.take_all(sorted({*arrived, *filter(Path.exists, refused)}))  # Some may be gone.
+                failed = session.import_files(sorted({*arrived, *filter(Path.exists, refused)}))  # Some may be gone.
                 for path, error in failed.items():
                     if refused.get(path) != str(error):
-                        click.echo(as_text(f"not imported: {error}"), err=True)
+                        click.echo(escape_for_terminal(f"not imported: {error}"), err=True)
                 refused = {path: str(error) for path, error in failed.items()}
-                before, current_version = current_version, _version(session)
-                if current_version[STATEMENTS] != before[STATEMENTS]:
+                before, current_version = current_version, _load_version(session)
+                if current_version[STATEMENT_VERSION_SLICE] != before[STATEMENT_VERSION_SLICE]:
                     session.read_lines()
             if current_version != version:
                 if current_version[:1] != version[:1]:  # A cross-group entry may have been posted after later entries.
-                    session.forget_entries()
-                reconciliation = session.matched()
-                reporter.tell(reconciliation)
-                reporter.tell_holes(reconciliation, session.holes())
-                reporter.tell_missing(session.missing())
+                    session.clear_entries()
+                reconciliation = session.reconcile()
+                reporter.report_items(reconciliation)
+                reporter.report_balance_gaps(reconciliation, session.find_balance_gaps())
+                reporter.report_missing_statements(session.find_missing_statements())
                 version = current_version
-            holds()
+            on_current()
         except (Fault, EngineStopped) as failure:
-            click.echo(as_text(f"the cluster did not answer; retrying: {failure}"), err=True)
-            arrivals, version = Arrivals(folder), ()  # An interrupted import is repeated, and posts only once.
-            pause(AWAY_S)
-        pause(max(LOOK_S, REST * (time.monotonic() - start_s)))
+            click.echo(escape_for_terminal(f"the cluster did not answer; retrying: {failure}"), err=True)
+            arrivals, version = FolderWatcher(folder), ()  # An interrupted import is repeated, and posts only once.
+            pause(RETRY_DELAY_S)
+        pause(max(POLL_INTERVAL_S, PAUSE_FACTOR * (time.monotonic() - start_s)))
 
 
-def _version(session: Session) -> tuple[object, ...]:
-    return (datetime.now(UTC).date(), *session.books.version())  # Items age even if nothing is posted.
+def _load_version(session: MatchingSession) -> tuple[object, ...]:
+    return (datetime.now(UTC).date(), *session.statement_ledger.load_version())  # Items age even if nothing is posted.
 
 
-def _name(found: Matched, item: Item) -> str:
-    return id_text(found.lines[item.lines[0]].id if item.lines else found.entries.id(item.entries[0]))
+def _format_item_id(reconciliation: Reconciliation, item: OpenItem) -> str:
+    return id_text(reconciliation.lines[item.lines[0]].id if item.lines else reconciliation.entries.id(item.entries[0]))
 
 
 # Prometheus metrics for `match --follow`: the account's open items by age.
 
-START_S_MAX: Final = 10.0
+METRICS_START_TIMEOUT_S: Final = 10.0
 
 
-class OpenItems:
+class OpenItemMetrics:
     """Holds the latest open items and exposes them as Prometheus metrics. Safe to use from any thread."""
 
     def __init__(self, account: bytes) -> None:
@@ -244,26 +253,26 @@ class OpenItems:
         """The date of each open item, or None before the first reconciliation."""
         self._amount, self._compared_s = 0.0, 0.0
 
-    def hold(self) -> None:
+    def mark_current(self) -> None:
         """Record that the latest reconciliation is still current."""
         self._compared_s = time.monotonic()
 
-    def hear(self, found: Matched) -> None:
+    def update(self, reconciliation: Reconciliation) -> None:
         """Replace the open items with those of a new reconciliation."""
-        items = list(found.decision.items())
-        self._days = [found.day(item) for item in items]
-        self._amount = sum(abs(item.difference) for item in items) / 10**found.scale
+        items = list(reconciliation.decision.items())
+        self._days = [reconciliation.get_item_day(item) for item in items]
+        self._amount = sum(abs(item.difference) for item in items) / 10**reconciliation.scale
 
     async def collect(self) -> Iterable[Metric]:
         """Return the metrics, with ages computed now. Return nothing before the first reconciliation."""
         if self._days is None:
             return ()
         today = datetime.now(UTC).date()
-        counts = Counter(age_of((today - day).days) for day in self._days)
+        counts = Counter(get_age_column((today - day).days) for day in self._days)
         items = GaugeMetricFamily(
             PREFIX + "match_open_items", "Unmatched lines and entries, by age in days.", labels=("account", "age")
         )
-        for age in (*AGES, OLDEST):
+        for age in (*AGE_COLUMN_DAYS_MAX, OLDEST_AGE_COLUMN):
             items.add_metric((self._account, age), counts[age])
         amount = GaugeMetricFamily(
             PREFIX + "match_open_amount",
@@ -279,7 +288,7 @@ class OpenItems:
 
 
 @contextmanager
-def served(address: str | None, items: OpenItems) -> Iterator[None]:
+def serve_metrics(address: str | None, items: OpenItemMetrics) -> Iterator[None]:
     """Serve the metrics at `address` (host:port) on a background thread for the duration of the block.
 
     Do nothing if `address` is None. Raise `EngineStopped` if the port is in use.
@@ -291,16 +300,16 @@ def served(address: str | None, items: OpenItems) -> Iterator[None]:
     thread = threading.Thread(target=loop.run_forever, name="metrics", daemon=True)
     thread.start()
     try:
-        asyncio.run_coroutine_threadsafe(server.start(), loop).result(START_S_MAX)
+        asyncio.run_coroutine_threadsafe(server.start(), loop).result(METRICS_START_TIMEOUT_S)
         yield
     finally:
-        asyncio.run_coroutine_threadsafe(server.stop(), loop).result(START_S_MAX)
+        asyncio.run_coroutine_threadsafe(server.stop(), loop).result(METRICS_START_TIMEOUT_S)
         loop.call_soon_threadsafe(loop.stop)
         thread.join()
         loop.close()
 
 
-def listening(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
+def parse_metrics_address(ctx: click.Context, param: click.Parameter, value: str | None) -> str | None:
     """Validate a --metrics value, turning a bare port into a loopback address."""
     if value is None:
         return None

@@ -7,53 +7,67 @@ from typing import Any, Final
 import click
 
 from apps.common.connection import Server
-from apps.common.event_stream import client_of
-from apps.common.output import json_option, print_json, say
+from apps.common.event_stream import build_event_client
+from apps.common.output import json_option, print_json, print_line
 from apps.common.values import id_text
-from apps.matching.amounts import SIGNS, units_of
-from apps.matching.dates import ORDERS
-from apps.matching.lines import Wanted
+from apps.matching.amounts import DECIMAL_SEPARATORS, parse_units
+from apps.matching.dates import DATE_ORDERS
+from apps.matching.lines import AccountCurrency
 from apps.matching.matcher import GRACE_DAYS
-from apps.matching.reader import Told
-from apps.matching.settlement import FOLDER, KEYS, READY, Mapping, Spelling, read_mapping, ready_mapping
-from apps.matching.statement_ledger import item_of, knows
-from apps.relay.runner import stopped_by_sigterm
-from cli.matching.folder_watch import OpenItems, Reporter, follow, listening, served
+from apps.matching.reader import ReadOptions
+from apps.matching.settlement import (
+    BUILT_IN_MAPPINGS,
+    COLUMN_KEYS_HELP,
+    MAPPINGS_FOLDER,
+    ColumnMapping,
+    FormatHints,
+    load_built_in_mapping,
+    read_mapping,
+)
+from apps.matching.statement_ledger import find_open_item, has_line_or_entry
+from apps.relay.runner import stop_on_sigterm
+from cli.matching.folder_watch import (
+    ChangeReporter,
+    OpenItemMetrics,
+    parse_metrics_address,
+    serve_metrics,
+    watch_folder,
+)
 from cli.matching.session import (
-    Chosen,
-    Session,
-    balances_of,
-    counts,
-    faults_told,
-    gap_json,
-    hole_json,
-    hole_line,
-    item_json,
-    number_of,
-    payouts,
-    print_matched,
+    MatchingSession,
+    MatchOptions,
+    balance_gap_to_json,
+    compare_balances,
+    count_by_state,
+    describe_balance_gap,
+    format_count,
+    item_to_json,
+    print_reconciliation,
+    statement_gap_to_json,
+    summarize_payouts,
+    translate_errors,
 )
 from cli.options import ID, Command, with_router
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Side, as_id
 
-SIDES: Final = {"debits": Side.DEBIT, "credits": Side.CREDIT}
+SIDE_BY_OPTION: Final = {"debits": Side.DEBIT, "credits": Side.CREDIT}
 ITEMS_DEFAULT: Final = 50
 ALARM_DAYS: Final = 7
-FILES: Final = "files"
+DEFAULT_SUBCOMMAND: Final = "files"
 
 
-class _FilesFirst(click.Group):
+class _DefaultToFilesGroup(click.Group):
     """A command group that runs `files` if the first argument is not a subcommand."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Insert the `files` subcommand if none is given."""
         if args and args[0] not in (*self.commands, *ctx.help_option_names):
-            args = [FILES, *args]
+            args = [DEFAULT_SUBCOMMAND, *args]
         return super().parse_args(ctx, args)
 
 
-@click.group(cls=_FilesFirst)
+@click.group(cls=_DefaultToFilesGroup)
 def match() -> None:
     """Reconcile an account with bank statements.
 
@@ -65,7 +79,7 @@ def match() -> None:
 account_option = click.option("--account", type=ID, required=True, help="The ledger account to reconcile.")
 money_in_option = click.option(
     "--money-in",
-    type=click.Choice(list(SIDES)),
+    type=click.Choice(list(SIDE_BY_OPTION)),
     help="The side of the account on which money comes in.  [default: the side stored at the first import, or debits]",
 )
 
@@ -88,17 +102,17 @@ def account_options(command: Command) -> Command:
     return command
 
 
-@match.command(name=FILES)
+@match.command(name=DEFAULT_SUBCOMMAND)
 @click.argument("files", nargs=-1, type=click.Path(exists=True, dir_okay=False, path_type=Path))
 @account_options
 @click.option(
     "--mapping",
-    help=f"Column mapping for a CSV file: {', '.join(READY)}, or your own TOML file modelled on "
-    f"{FOLDER / 'adyen.toml'}. Its [columns] table may have {KEYS}. Its [skip] table lists, by column "
-    "title, the values of rows to leave out.  [default: detected]",
+    help=f"Column mapping for a CSV file: {', '.join(BUILT_IN_MAPPINGS)}, or your own TOML file modelled "
+    f"on {MAPPINGS_FOLDER / 'adyen.toml'}. Its [columns] table may have {COLUMN_KEYS_HELP}. Its "
+    "[skip] table lists, by column title, the values of rows to leave out.  [default: detected]",
 )
-@click.option("--decimal", type=click.Choice(SIGNS), help="Decimal separator, if a CSV file is ambiguous.")
-@click.option("--dates", type=click.Choice(ORDERS), help="Order of day and month, if a CSV file is ambiguous.")
+@click.option("--decimal", type=click.Choice(DECIMAL_SEPARATORS), help="Decimal separator, if a CSV file is ambiguous.")
+@click.option("--dates", type=click.Choice(DATE_ORDERS), help="Order of day and month, if a CSV file is ambiguous.")
 @click.option("--encoding", help="Encoding of a text file that is not UTF-8, such as cp1252.")
 @click.option("--number", help="The bank account number to import, if a file covers several.")
 @click.option(
@@ -127,7 +141,7 @@ def account_options(command: Command) -> Command:
 )
 @click.option(
     "--metrics",
-    callback=listening,
+    callback=parse_metrics_address,
     help="With --follow: serve Prometheus metrics on this host:port or local port.",
 )
 @click.option(
@@ -192,50 +206,55 @@ def files(
     ):
         if is_wrong:
             raise click.UsageError(message)
-    with faults_told(server), client_of(server) as client:
-        read_options = Told(encoding, Spelling(decimal, dates), None if mapping is None else _mapping(mapping), number)
-        session = Session(
-            server, client, Chosen(account, None if change else _side(money_in), grace_days), read_options
+    with translate_errors(server), build_event_client(server) as client:
+        read_options = ReadOptions(
+            encoding, FormatHints(decimal, dates), None if mapping is None else _load_mapping(mapping), number
+        )
+        session = MatchingSession(
+            server, client, MatchOptions(account, None if change else _parse_side(money_in), grace_days), read_options
         )
         if change and money_in:
-            session.change_side(SIDES[money_in])
+            session.change_side(SIDE_BY_OPTION[money_in])
         if forget:
-            session.forget(files)
+            session.withdraw_files(files)
         else:
-            for error in session.take_all(files).values():
+            for error in session.import_files(files).values():
                 raise error
         if watched is not None:
-            open_item_metrics = OpenItems(account)
-            with stopped_by_sigterm(), served(metrics, open_item_metrics):
-                reporter = Reporter(alarm_days, as_json=as_json, hears=open_item_metrics.hear)
-                follow(session, watched, reporter, holds=open_item_metrics.hold)
+            open_item_metrics = OpenItemMetrics(account)
+            with stop_on_sigterm(), serve_metrics(metrics, open_item_metrics):
+                reporter = ChangeReporter(alarm_days, as_json=as_json, on_result=open_item_metrics.update)
+                watch_folder(session, watched, reporter, on_current=open_item_metrics.mark_current)
         if tolerance is not None and differences is not None:
-            session.book_differences(_units(tolerance, session.wanted), differences)
-        reconciliation = session.matched()
+            session.book_differences(_parse_tolerance(tolerance, session.account_currency), differences)
+        reconciliation = session.reconcile()
         items = list(reconciliation.decision.items())
         shown = items[:limit]
         if as_json:
             summary = {
-                "states": counts(reconciliation),
-                "batches": payouts(reconciliation.lines, session.batches),
+                "states": count_by_state(reconciliation),
+                "batches": summarize_payouts(reconciliation.lines, session.batches),
                 "open": len(items),
             }
-            summary["missing_statements"] = [gap_json(gap) for gap in session.missing()]
-            summary["missing_lines"] = [hole_json(balance_gap) for balance_gap in session.holes()]
-            summary["balances"] = balances_of(reconciliation)
-            print_json(summary | {"items": [item_json(reconciliation, item) for item in shown]})
+            summary["missing_statements"] = [statement_gap_to_json(gap) for gap in session.find_missing_statements()]
+            summary["missing_lines"] = [balance_gap_to_json(balance_gap) for balance_gap in session.find_balance_gaps()]
+            summary["balances"] = compare_balances(reconciliation)
+            print_json(summary | {"items": [item_to_json(reconciliation, item) for item in shown]})
         else:
-            print_matched(reconciliation, session.batches, shown)
-            for gap in (*session.missing(), *(hole_line(reconciliation, hole) for hole in session.holes())):
-                say(f"missing: {gap}")
+            print_reconciliation(reconciliation, session.batches, shown)
+            for gap in (
+                *session.find_missing_statements(),
+                *(describe_balance_gap(reconciliation, hole) for hole in session.find_balance_gaps()),
+            ):
+                print_line(f"missing: {gap}")
     if items:
         shown_note = f", {len(shown)} of them shown" if len(shown) < len(items) else ""
         account_flag = f"--account {id_text(account)}"
         accept = f"`posting-engine match accept LINE ENTRY... {account_flag}` confirms a suggestion (`perhaps`), and "
         grace = f" --grace-days {grace_days}" if grace_days != GRACE_DAYS else ""
         repair = f"`posting-engine match repair ITEM --to ACCOUNT {account_flag}{grace}` posts a difference"
-        accept_hint = accept if any(item.suggested or item.together for item in items) else ""
-        click.echo(f"{number_of(len(items), 'open item')}{shown_note}: {accept_hint}{repair}", err=True)
+        accept_hint = accept if any(item.suggested or item.combination for item in items) else ""
+        click.echo(f"{format_count(len(items), 'open item')}{shown_note}: {accept_hint}{repair}", err=True)
 
 
 @match.command()
@@ -286,19 +305,22 @@ def repair(
     reference series, and those over 100 times the total of ITEM and similar items (over twice, if the bank labels ITEM
     as a fee or interest).
     """
-    with faults_told(server), client_of(server) as client:
-        session = Session(server, client, Chosen(account, _side(money_in), grace_days))
-        matched = session.matched()
+    with translate_errors(server), build_event_client(server) as client:
+        session = MatchingSession(server, client, MatchOptions(account, _parse_side(money_in), grace_days))
+        matched = session.reconcile()
         lines, entries = matched.lines, matched.entries
-        if not knows(lines, entries, item):
+        if not has_line_or_entry(lines, entries, item):
             raise EngineStopped(ExitCode.USAGE, f"{id_text(item)} is not a line or an entry of this account")
-        open_item = item_of(matched.decision, lines, entries, item)
+        open_item = find_open_item(matched.decision, lines, entries, item)
         if open_item is None:
-            say(f"{id_text(item)}: nothing is open, and nothing was posted")
+            print_line(f"{id_text(item)}: nothing is open, and nothing was posted")
             return
         transfer = session.repair(matched, open_item, other, anyway=anyway, checked=checked, dated=dated)
     side = "debited" if transfer.debit == account else "credited"
-    say(f"{id_text(as_id(transfer.id))}: the account is {side} with {session.wanted.shown(int(transfer.amount))}")
+    print_line(
+        f"{id_text(as_id(transfer.id))}: the account is {side} with "
+        f"{session.account_currency.format_amount(int(transfer.amount))}"
+    )
 
 
 @match.command()
@@ -316,29 +338,31 @@ def accept(server: Server, line: bytes, entries: tuple[bytes, ...], account: byt
     Each decision is stored as a transfer in the statement ledger, and its id is printed. Reverse that transfer to undo
     the decision.
     """
-    with faults_told(server), client_of(server) as client:
-        session = Session(server, client, Chosen(account, _side(money_in), GRACE_DAYS))
-        decision_ids = session.accept(session.matched(), line, entries)
-        after = session.matched()
+    with translate_errors(server), build_event_client(server) as client:
+        session = MatchingSession(server, client, MatchOptions(account, _parse_side(money_in), GRACE_DAYS))
+        decision_ids = session.accept(session.reconcile(), line, entries)
+        after = session.reconcile()
     for entry, id in zip(entries, decision_ids, strict=True):
-        say(f"{id_text(line)}: accepted as {id_text(entry)}, by transfer {id_text(id)}")
+        print_line(f"{id_text(line)}: accepted as {id_text(entry)}, by transfer {id_text(id)}")
     for item_id in (line, *entries):
-        if (open_item := item_of(after.decision, after.lines, after.entries, item_id)) is not None:
-            message = f"{id_text(item_id)} is open: {open_item.state.value}, by {after.amount(open_item.difference)}"
+        if (open_item := find_open_item(after.decision, after.lines, after.entries, item_id)) is not None:
+            message = (
+                f"{id_text(item_id)} is open: {open_item.state.value}, by {after.format_amount(open_item.difference)}"
+            )
             click.echo(f"{message}; accept the entries that make up the rest too, or repair it", err=True)
             return
 
 
-def _side(money_in: str | None) -> Side | None:
-    return None if money_in is None else SIDES[money_in]
+def _parse_side(money_in: str | None) -> Side | None:
+    return None if money_in is None else SIDE_BY_OPTION[money_in]
 
 
-def _units(text: str, wanted: Wanted) -> int:
+def _parse_tolerance(text: str, account_currency: AccountCurrency) -> int:
     try:
-        return units_of(text, wanted.scale)
+        return parse_units(text, account_currency.scale)
     except ValueError as error:
         raise click.BadParameter(str(error), param_hint="--tolerance") from error
 
 
-def _mapping(name: str) -> Mapping:
-    return ready_mapping(name) if name in READY else read_mapping(Path(name))
+def _load_mapping(name: str) -> ColumnMapping:
+    return load_built_in_mapping(name) if name in BUILT_IN_MAPPINGS else read_mapping(Path(name))

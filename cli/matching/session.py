@@ -13,219 +13,264 @@ from typing import Final, NamedTuple
 import click
 
 from apps.common.connection import Server
-from apps.common.output import print_table, say
-from apps.common.values import amount_text, id_text
-from apps.matching.balances import Hole, holes, stated_in
-from apps.matching.deduplicate import beginning_of, covered, file_id, is_told, new_lines, own_lines
-from apps.matching.duplicate_lines import as_taken, require_untold
-from apps.matching.entries import Entries
-from apps.matching.lines import Kind, Refused, Statement, Stored, Wanted, is_closing, is_fee_of, is_of_bank
-from apps.matching.matcher import FREE, Decision, Item, State, decide, taken
-from apps.matching.ordering import Gap, gaps, in_order, new_number, numbers_of, told_until
-from apps.matching.reader import Told, read_file
-from apps.matching.repair_checks import Doubt, Open, doubts, forgotten, is_repaired, turned_of, untold
+from apps.common.output import print_line, print_table
+from apps.common.values import format_amount, id_text
+from apps.matching.balances import BalanceGap, collect_day_balances, find_balance_gaps
+from apps.matching.deduplicate import (
+    collect_file_line_ids,
+    derive_file_id,
+    find_new_lines,
+    first_complete_day,
+    is_file_record_valid,
+    plan_withdrawal,
+)
+from apps.matching.duplicate_lines import require_no_duplicates, reword_repeated_lines
+from apps.matching.entries import EntryTable
+from apps.matching.lines import (
+    AccountCurrency,
+    LineKind,
+    MatchingError,
+    ParsedStatement,
+    StoredLine,
+    is_bank_line,
+    is_batch_end,
+    is_fee_of,
+)
+from apps.matching.matcher import UNMATCHED_STATES, MatchResult, MatchState, OpenItem, find_entry_conflict, match_lines
+from apps.matching.ordering import (
+    StatementGap,
+    check_account_number,
+    collect_statement_numbers,
+    find_statement_gaps,
+    last_covered_day,
+    sort_files,
+)
+from apps.matching.reader import ReadOptions, read_file
+from apps.matching.repair_checks import (
+    OpenAmount,
+    RepairObjection,
+    check_repair,
+    check_statement_coverage,
+    check_withdrawn_line,
+    find_opposite_sign_items,
+    is_duplicate_of_repair,
+)
 from apps.matching.statement_ledger import (
     LEDGER_SUFFIX,
-    Books,
-    better_accepted,
+    StatementLedger,
+    assign_unused_id,
+    build_repair,
+    find_matching_reservations,
     is_tolerated,
-    repair_of,
-    reserved,
-    reserved_for,
-    settled_by,
-    with_free_id,
+    list_reserved_amounts,
+    preview_accept,
+    suggest_match_over_repair,
 )
 from apps.matching.suggestions import RUN_DAYS_MAX
-from cli.admin.ledgers import add_request, require_in_use
-from cli.ledger.accounts import ledger_of
-from cli.options import meaning_of
+from cli.admin.ledgers import build_add_ledger_request, require_in_use
+from cli.ledger.accounts import fetch_account_ledger
+from cli.options import explain_outcome
 from engine.core.business_days import ClosedDay
 from engine.core.outcomes import is_conflict
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.formatting import as_text
+from engine.formatting import escape_for_terminal
 from postingengine import Client, Fault, Flag, InvalidRequest, Side, Transfer
 
 # The output of `posting-engine match`: counts by state, payout summaries and open items.
 
 COLUMNS: Final = ("state", "date", "amount", "difference", "item", "reference", "text", "perhaps")
-NUMBERS: Final = ("amount", "difference")
-BATCH_DIGITS_MAX, SKIPPED_MAX = 5, 10
+NUMERIC_COLUMNS: Final = ("amount", "difference")
+BATCH_DIGITS_MAX, SKIPPED_BATCHES_MAX = 5, 10
 """Limits for detecting skipped batches.
 
 Longer batch numbers, or numbers further apart, are not treated as consecutive.
 """
 
 
-class Matched(NamedTuple):
+class Reconciliation(NamedTuple):
     """An account's statement lines and entries, together with the result of matching them."""
 
-    lines: list[Stored]
-    entries: Entries
-    decision: Decision
+    lines: list[StoredLine]
+    entries: EntryTable
+    decision: MatchResult
     scale: int
 
-    def amount(self, units: int) -> str:
+    def format_amount(self, units: int) -> str:
         """Format an amount in the account's minor units as a decimal number."""
-        return amount_text(units, self.scale)
+        return format_amount(units, self.scale)
 
-    def day(self, item: Item) -> date:
+    def get_item_day(self, item: OpenItem) -> date:
         """Return the date of the item's first line, or of its first entry if it has no line."""
         return self.lines[item.lines[0]].day if item.lines else self.entries.day(item.entries[0])
 
 
-def number_of(count: int, thing: str) -> str:
+def format_count(count: int, noun: str) -> str:
     """Format a count with its noun, adding an "s" unless the count is 1."""
-    return f"{count} {thing}" if count == 1 else f"{count} {thing}s"
+    return f"{count} {noun}" if count == 1 else f"{count} {noun}s"
 
 
-def rows_of(lines: Sequence[Stored]) -> int:
+def count_rows(lines: Sequence[StoredLine]) -> int:
     """Count the lines, treating a payment and the fee from the same row as one."""
     return len(lines) - sum(is_fee_of(line, before) for before, line in pairwise(lines))
 
 
-def counts(found: Matched) -> dict[str, dict[str, int]]:
+def count_by_state(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
     """Count the lines and entries in each state that occurs. A payment and its fee count as one line."""
-    states = found.decision.lines
-    lines, entries = Counter(states), Counter(found.decision.entries)
-    for index, (before, line) in enumerate(pairwise(found.lines)):
+    states = reconciliation.decision.lines
+    lines, entries = Counter(states), Counter(reconciliation.decision.entries)
+    for index, (before, line) in enumerate(pairwise(reconciliation.lines)):
         if states[index] is states[index + 1] and is_fee_of(line, before):
             lines[states[index]] -= 1
     return {
-        state.value: {"lines": lines[state], "entries": entries[state]} for state in State if state in lines | entries
+        state.value: {"lines": lines[state], "entries": entries[state]}
+        for state in MatchState
+        if state in lines | entries
     }
 
 
-def balances_of(found: Matched) -> dict[str, dict[str, int]]:
+def compare_balances(reconciliation: Reconciliation) -> dict[str, dict[str, int]]:
     """Return the bank's balance and ours, at the first statement and now, in minor units.
 
     The result is empty without bank statements. A difference between the opening balances does not appear as an open
     item.
     """
-    bank_lines = [line for line in found.lines if is_of_bank(line)]
-    states = zip(found.entries.amounts, found.decision.entries, strict=True)
-    earlier = sum(amount for amount, state in states if state is State.EARLIER)
-    opening = {"bank": sum(line.amount for line in bank_lines if line.kind == Kind.OPENING), "ours": earlier}
-    now = {"bank": sum(line.amount for line in bank_lines), "ours": sum(found.entries.amounts)}
+    bank_lines = [line for line in reconciliation.lines if is_bank_line(line)]
+    states = zip(reconciliation.entries.amounts, reconciliation.decision.entries, strict=True)
+    earlier = sum(amount for amount, state in states if state is MatchState.EARLIER)
+    opening = {"bank": sum(line.amount for line in bank_lines if line.kind == LineKind.OPENING), "ours": earlier}
+    now = {"bank": sum(line.amount for line in bank_lines), "ours": sum(reconciliation.entries.amounts)}
     return {"opening": opening, "now": now} if bank_lines else {}
 
 
-def before_first(found: Matched) -> str:
+def describe_opening_difference(reconciliation: Reconciliation) -> str:
     """Return a warning if the bank's opening balance differs from the total of our earlier entries, or an empty
     string.
     """
-    opening = balances_of(found).get("opening")
+    opening = compare_balances(reconciliation).get("opening")
     if opening is None or opening["bank"] == opening["ours"]:
         return ""
-    bank, ours = map(found.amount, opening.values())
+    bank, ours = map(reconciliation.format_amount, opening.values())
     message = f"the first statement opens with {bank}, and our `earlier` entries add up to {ours}"
     return f"{message}: payments that were in transit then, or earlier statements, may explain the difference"
 
 
-def payouts(lines: Iterable[Stored], batches: Mapping[str, int]) -> dict[str, dict[str, int]]:
+def summarize_payouts(lines: Iterable[StoredLine], batches: Mapping[str, int]) -> dict[str, dict[str, int]]:
     """Return each provider batch's totals by line kind, in minor units. `batches` is `MatchingSession.batches`."""
-    totals: dict[str, dict[str, int]] = defaultdict(lambda: {kind.name.lower(): 0 for kind in PARTS})
+    totals: dict[str, dict[str, int]] = defaultdict(lambda: {kind.name.lower(): 0 for kind in BATCH_LINE_KINDS})
     for line in lines:
-        if line.kind in PARTS and line.batch in batches:
-            totals[line.batch][Kind(line.kind).name.lower()] += line.amount
+        if line.kind in BATCH_LINE_KINDS and line.batch in batches:
+            totals[line.batch][LineKind(line.kind).name.lower()] += line.amount
     for batch, parts in totals.items():
         parts["payment"] -= batches[batch]
         parts["other"] += batches[batch]
     return {batch: parts | {"rest": sum(parts.values())} for batch, parts in totals.items()}
 
 
-PARTS: Final = (Kind.PAYMENT, Kind.REFUND, Kind.FEE, Kind.OTHER, Kind.PAYOUT)
+BATCH_LINE_KINDS: Final = (LineKind.PAYMENT, LineKind.REFUND, LineKind.FEE, LineKind.OTHER, LineKind.PAYOUT)
 
 
-def print_matched(found: Matched, batches: Mapping[str, int], items: Sequence[Item]) -> None:
+def print_reconciliation(reconciliation: Reconciliation, batches: Mapping[str, int], items: Sequence[OpenItem]) -> None:
     """Print the counts by state, the payout summaries, the open items and any warnings."""
-    rows = [(state, str(count["lines"]), str(count["entries"])) for state, count in counts(found).items()]
+    rows = [
+        (state, str(count["lines"]), str(count["entries"])) for state, count in count_by_state(reconciliation).items()
+    ]
     print_table(["state", "lines", "entries"], rows, numbers=["lines", "entries"])
-    for batch, parts in payouts(found.lines, batches).items():
-        other = f", {found.amount(parts['other'])} other" if parts["other"] else ""
-        sums = f"{found.amount(parts['payment'])} paid, {found.amount(parts['refund'])} refunded"
-        total = f"{found.amount(-parts['payout'])} paid out, rest {found.amount(parts['rest'])}"
-        say(f"batch {batch}: {sums}, {found.amount(parts['fee'])} fees{other}: {total}")
+    for batch, parts in summarize_payouts(reconciliation.lines, batches).items():
+        other = f", {reconciliation.format_amount(parts['other'])} other" if parts["other"] else ""
+        sums = (
+            f"{reconciliation.format_amount(parts['payment'])} paid, "
+            f"{reconciliation.format_amount(parts['refund'])} refunded"
+        )
+        total = (
+            f"{reconciliation.format_amount(-parts['payout'])} paid out, rest "
+            f"{reconciliation.format_amount(parts['rest'])}"
+        )
+        print_line(f"batch {batch}: {sums}, {reconciliation.format_amount(parts['fee'])} fees{other}: {total}")
     if items:
-        print_table(COLUMNS, [_row(found, item) for item in items], numbers=NUMBERS)
-    for warning in filter(None, (before_first(found), skipped_batches(found.lines))):
+        print_table(COLUMNS, [_build_item_row(reconciliation, item) for item in items], numbers=NUMERIC_COLUMNS)
+    for warning in filter(
+        None, (describe_opening_difference(reconciliation), describe_skipped_batches(reconciliation.lines))
+    ):
         click.echo(warning, err=True)
 
 
-def skipped_batches(lines: Iterable[Stored]) -> str:
+def describe_skipped_batches(lines: Iterable[StoredLine]) -> str:
     """Return a warning about batch numbers that are missing between imported batches, or an empty string."""
-    missing_batches = [str(number) for step in _skipped(lines) for number in step]
+    missing_batches = [str(number) for step in _find_skipped_batches(lines) for number in step]
     return (
-        f"no file had the batch {', '.join(missing_batches[-SKIPPED_MAX:])}: import its report"
+        f"no file had the batch {', '.join(missing_batches[-SKIPPED_BATCHES_MAX:])}: import its report"
         if missing_batches
         else ""
     )
 
 
-def _skipped(lines: Iterable[Stored]) -> dict[range, tuple[date, date]]:
+def _find_skipped_batches(lines: Iterable[StoredLine]) -> dict[range, tuple[date, date]]:
     """Return each range of skipped batch numbers, with the dates of the payouts before and after it."""
-    payout_days = {line.batch: line.day for line in lines if line.kind == Kind.PAYOUT}
+    payout_days = {line.batch: line.day for line in lines if line.kind == LineKind.PAYOUT}
     days = {
         int(batch): day for batch, day in payout_days.items() if batch.isdecimal() and len(batch) <= BATCH_DIGITS_MAX
     }
     steps = {range(before + 1, after): (days[before], days[after]) for before, after in pairwise(sorted(days))}
-    return {step: between for step, between in steps.items() if 0 < len(step) <= SKIPPED_MAX}
+    return {step: between for step, between in steps.items() if 0 < len(step) <= SKIPPED_BATCHES_MAX}
 
 
-def item_json(found: Matched, item: Item) -> dict[str, object]:
+def item_to_json(reconciliation: Reconciliation, item: OpenItem) -> dict[str, object]:
     """Convert an open item to its JSON form, with amounts in minor units."""
     return {
         "state": item.state.value,
         "difference": item.difference,
-        "lines": [_line_json(found.lines[index]) for index in item.lines],
-        "entries": [_entry_json(found.entries, index) for index in item.entries],
-        "perhaps": perhaps_of(found, item),
-        "together": together_of(found, item),
-        "among": item.among,
+        "lines": [_line_to_json(reconciliation.lines[index]) for index in item.lines],
+        "entries": [_entry_to_json(reconciliation.entries, index) for index in item.entries],
+        "perhaps": list_suggested_ids(reconciliation, item),
+        "together": list_combination_ids(reconciliation, item),
+        "among": item.candidate_count,
     }
 
 
-def gap_json(gap: Gap) -> dict[str, object]:
+def statement_gap_to_json(gap: StatementGap) -> dict[str, object]:
     """Convert a gap in the bank's statement numbers to its JSON form."""
     numbers = {"first": gap.before.number + 1, "last": gap.after.number - 1}
     return numbers | {"after": str(gap.before.day), "before": str(gap.after.day)}
 
 
-def hole_json(hole: Hole) -> dict[str, object]:
+def balance_gap_to_json(hole: BalanceGap) -> dict[str, object]:
     """Convert a gap in the stated balances to its JSON form, with the amount in minor units."""
     return {"from": str(hole.first), "to": str(hole.last), "amount": hole.amount}
 
 
-def hole_line(found: Matched, hole: Hole) -> str:
+def describe_balance_gap(reconciliation: Reconciliation, hole: BalanceGap) -> str:
     """Describe a gap in the stated balances for the user."""
     days = f"of {hole.first}" if hole.first == hole.last else f"from {hole.first} to {hole.last}"
-    message = f"lines {days} that add up to {found.amount(hole.amount)}, as the files' balances say"
+    message = f"lines {days} that add up to {reconciliation.format_amount(hole.amount)}, as the files' balances say"
     return f"{message}: import a file that covers that whole period"
 
 
-def item_line(found: Matched, item: Item) -> str:
+def format_item(reconciliation: Reconciliation, item: OpenItem) -> str:
     """Format an open item as one line of text."""
-    return "  ".join(filter(None, _row(found, item)))
+    return "  ".join(filter(None, _build_item_row(reconciliation, item)))
 
 
-def perhaps_of(found: Matched, item: Item) -> list[str]:
+def list_suggested_ids(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
     """Return the ids of the entries that could each match the item. For an item without lines, these are line ids."""
-    return _ids(found, item, item.suggested)
+    return _format_counterpart_ids(reconciliation, item, item.suggested)
 
 
-def together_of(found: Matched, item: Item) -> list[str]:
+def list_combination_ids(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
     """Return the ids of the entries that could together match the item.
 
     For an item without lines, these are line ids.
     """
-    return _ids(found, item, item.together)
+    return _format_counterpart_ids(reconciliation, item, item.combination)
 
 
-def _ids(found: Matched, item: Item, places: Iterable[int]) -> list[str]:
-    return [id_text(found.entries.id(index) if item.lines else found.lines[index].id) for index in places]
+def _format_counterpart_ids(reconciliation: Reconciliation, item: OpenItem, indexes: Iterable[int]) -> list[str]:
+    return [
+        id_text(reconciliation.entries.id(index) if item.lines else reconciliation.lines[index].id) for index in indexes
+    ]
 
 
-def _line_json(line: Stored) -> dict[str, object]:
+def _line_to_json(line: StoredLine) -> dict[str, object]:
     return {
         "id": id_text(line.id),
         "date": str(line.day),
@@ -236,42 +281,44 @@ def _line_json(line: Stored) -> dict[str, object]:
     }
 
 
-def _entry_json(entries: Entries, place: int) -> dict[str, object]:
+def _entry_to_json(entries: EntryTable, index: int) -> dict[str, object]:
     return {
-        "transfer": id_text(entries.id(place)),
-        "date": str(entries.day(place)),
-        "amount": entries.amounts[place],
-        "reference": _reference(entries, place),
+        "transfer": id_text(entries.id(index)),
+        "date": str(entries.day(index)),
+        "amount": entries.amounts[index],
+        "reference": _format_reference(entries, index),
     }
 
 
-def _reference(entries: Entries, place: int) -> str:
-    key = entries.keys[place]
+def _format_reference(entries: EntryTable, index: int) -> str:
+    key = entries.keys[index]
     return key if isinstance(key, str) else id_text(key) if key else ""
 
 
-def _row(found: Matched, item: Item) -> list[str]:
+def _build_item_row(reconciliation: Reconciliation, item: OpenItem) -> list[str]:
     """Return the table row for an item, showing its first line, or its entry if it has no line."""
     if item.lines:
-        line = found.lines[item.lines[0]]
-        cells = [str(line.day), found.amount(line.amount), id_text(line.id), line.reference, line.text]
+        line = reconciliation.lines[item.lines[0]]
+        cells = [str(line.day), reconciliation.format_amount(line.amount), id_text(line.id), line.reference, line.text]
     else:
         index = item.entries[0]
-        entries = found.entries
-        id, amount = id_text(entries.id(index)), found.amount(entries.amounts[index])
-        cells = [str(entries.day(index)), amount, id, _reference(entries, index), "ours"]
+        entries = reconciliation.entries
+        id, amount = id_text(entries.id(index)), reconciliation.format_amount(entries.amounts[index])
+        cells = [str(entries.day(index)), amount, id, _format_reference(entries, index), "ours"]
     day, amount, id, reference, text = cells
-    perhaps = next(iter(perhaps_of(found, item)), "") or " ".join(together_of(found, item))
-    if item.among and item.lines:
-        perhaps = f"not ruled out: {item.among} open"
-    return [item.state.value, day, amount, found.amount(item.difference), id, reference, text, perhaps]
+    perhaps = next(iter(list_suggested_ids(reconciliation, item)), "") or " ".join(
+        list_combination_ids(reconciliation, item)
+    )
+    if item.candidate_count and item.lines:
+        perhaps = f"not ruled out: {item.candidate_count} open"
+    return [item.state.value, day, amount, reconciliation.format_amount(item.difference), id, reference, text, perhaps]
 
 
-SIDE_LINES_MAX: Final = 200
+SIDE_CHECK_LINES_MAX: Final = 200
 """Most lines of the first file that are matched to verify the money-in side."""
-HOLDS_MAX: Final = 100_000
+RESERVATIONS_CHECKED_MAX: Final = 100_000
 """Most open reservations that a repair checks."""
-LATE_NS: Final = 60_000_000_000
+REREAD_WINDOW_NS: Final = 60_000_000_000
 """How far back entries are read again, because a cross-group entry can be posted after entries with later timestamps.
 
 An entry that is later still, for example after an outage of its coordinator, is detected through the account's balance.
@@ -279,7 +326,7 @@ An entry that is later still, for example after an outage of its coordinator, is
 
 
 @contextmanager
-def faults_told(server: Server) -> Iterator[None]:
+def translate_errors(server: Server) -> Iterator[None]:
     """Convert matching and client errors to `EngineStopped` with a one-sentence message.
 
     Raise `EngineStopped` immediately if the server serves only some of the groups.
@@ -287,7 +334,7 @@ def faults_told(server: Server) -> Iterator[None]:
     _ = server.ledgers  # Check now, because the client's own requests bypass `server`.
     try:
         yield
-    except Refused as refused:
+    except MatchingError as refused:
         raise EngineStopped(ExitCode.REFUSED, str(refused)) from refused
     except InvalidRequest as fault:
         raise EngineStopped(ExitCode.REFUSED, f"{server.address} refused: {fault}") from fault
@@ -298,26 +345,35 @@ def faults_told(server: Server) -> Iterator[None]:
         ) from fault
 
 
-class Chosen(NamedTuple):
+class MatchOptions(NamedTuple):
     """The account to reconcile and the options for matching it."""
 
     account: bytes
-    comes_in: Side | None
+    money_in_side: Side | None
     """The side of the account on which money comes in, or None to use the side stored at the first import."""
     grace_days: int
 
 
-class Session:
+class MatchingSession:
     """Holds an account's statement lines and entries in memory, and reads new entries incrementally."""
 
-    def __init__(self, server: Server, client: Client, chosen: Chosen, told: Told | None = None) -> None:
+    def __init__(
+        self, server: Server, client: Client, options: MatchOptions, read_options: ReadOptions | None = None
+    ) -> None:
         """Load the account's imported lines. `read_options` supplies facts that files do not state themselves."""
-        self._server, self._client, self._chosen, self._told = server, client, chosen, told or Told()
-        self.books = Books(client, chosen.account, partial(server.ask, server.posting.ListEntries))
-        self.comes_in = _side(self.books.kept_side(), chosen.comes_in)
-        self.ledger = ledger_of(server, chosen.account)
-        self.wanted = Wanted(server.code(self.ledger), server.scale(self.ledger))
-        self.forget_entries()
+        self._server, self._client, self._options, self._read_options = (
+            server,
+            client,
+            options,
+            read_options or ReadOptions(),
+        )
+        self.statement_ledger = StatementLedger(
+            client, options.account, partial(server.call, server.posting.ListEntries)
+        )
+        self.money_in_side = _resolve_money_in_side(self.statement_ledger.load_money_in_side(), options.money_in_side)
+        self.ledger = fetch_account_ledger(server, options.account)
+        self.account_currency = AccountCurrency(server.code(self.ledger), server.scale(self.ledger))
+        self.clear_entries()
         self.read_lines()
         self.batches: dict[str, int] = {}
         """The provider batches in the files imported by this session, each with the total of its non-sale rows that are
@@ -326,239 +382,273 @@ class Session:
 
     def read_lines(self) -> None:
         """Reload the imported lines and notes, which another process may have changed."""
-        self.numbers = self.books.numbers()  # Read first, because numbers are stored after their lines.
-        self.lines = self.books.lines()
-        self.files, self.banks_accounts = self.books.files(), self.books.banks_accounts()
-        self._since, self._stated = self.books.empty_before(), self.books.stated()
-        if (stored_side := self.books.kept_side()) and stored_side is not self.comes_in:
-            self.comes_in = stored_side
-            self.forget_entries()
+        self.statement_numbers = (
+            self.statement_ledger.load_statement_numbers()
+        )  # Read first, because numbers are stored after their lines.
+        self.lines = self.statement_ledger.load_lines()
+        self.files, self.bank_account_numbers = (
+            self.statement_ledger.load_files(),
+            self.statement_ledger.load_bank_account_numbers(),
+        )
+        self._zero_balance_day, self._day_balances = (
+            self.statement_ledger.load_zero_balance_day(),
+            self.statement_ledger.load_day_balances(),
+        )
+        if (stored_side := self.statement_ledger.load_money_in_side()) and stored_side is not self.money_in_side:
+            self.money_in_side = stored_side
+            self.clear_entries()
 
-    def change_side(self, comes_in: Side) -> None:
+    def change_side(self, money_in_side: Side) -> None:
         """Store a new money-in side. Raise `MatchingError` if fewer entries would match with it."""
-        previous_side = self.comes_in
-        if comes_in is previous_side:
+        previous_side = self.money_in_side
+        if money_in_side is previous_side:
             return
         match_counts, repairs = dict[Side, int](), 0
-        for side in (previous_side, comes_in):
-            self.comes_in = side
-            self.forget_entries()
-            settled_entries = self.matched().decision.held.keys()
+        for side in (previous_side, money_in_side):
+            self.money_in_side = side
+            self.clear_entries()
+            settled_entries = self.reconcile().decision.settled_lines_by_entry.keys()
             match_counts[side] = len(settled_entries - self.entries.repairs)
             repairs = repairs or len(settled_entries & self.entries.repairs)
-        if match_counts[comes_in] < match_counts[previous_side]:
-            self.comes_in = previous_side
-            self.forget_entries()
+        if match_counts[money_in_side] < match_counts[previous_side]:
+            self.money_in_side = previous_side
+            self.clear_entries()
             message = (
-                f"{match_counts[previous_side]} of our entries match as it is, and {match_counts[comes_in]} would then"
+                f"{match_counts[previous_side]} of our entries match as it is, and "
+                f"{match_counts[money_in_side]} would then"
             )
-            raise Refused(f"--money-in is not changed: {message}; reverse those first if they were posted wrongly")
-        if (ledger := self.books.ledger()) is not None:
-            self.books.keep_side(comes_in, ledger)
-        repairs_note = f"; reverse the {number_of(repairs, 'repair')} from before, now open" if repairs else ""
-        click.echo(f"money comes in on the {comes_in.name.lower()}s from now on{repairs_note}", err=True)
+            raise MatchingError(
+                f"--money-in is not changed: {message}; reverse those first if they were posted wrongly"
+            )
+        if (ledger := self.statement_ledger.load_ledger_number()) is not None:
+            self.statement_ledger.save_money_in_side(money_in_side, ledger)
+        repairs_note = f"; reverse the {format_count(repairs, 'repair')} from before, now open" if repairs else ""
+        click.echo(f"money comes in on the {money_in_side.name.lower()}s from now on{repairs_note}", err=True)
 
-    def forget_entries(self) -> None:
+    def clear_entries(self) -> None:
         """Discard the cached entries, so that the next match reads all of them again."""
-        self.entries = Entries(comes_in=self.comes_in)
-        self._apart = 0
+        self.entries = EntryTable(money_in_side=self.money_in_side)
+        self._balance_offset = 0
         """The account's balance minus the sum of its entries, as of the last full read."""
 
-    def take_all(self, paths: Iterable[Path]) -> dict[Path, Refused]:
+    def import_files(self, paths: Iterable[Path]) -> dict[Path, MatchingError]:
         """Import the files in the order of their statements. Return the error for each file that was refused."""
-        parsed, refused = dict[Path, list[Statement]](), dict[Path, Refused]()
+        parsed, refused = dict[Path, list[ParsedStatement]](), dict[Path, MatchingError]()
         for path in paths:
             try:
-                parsed[path] = read_file(path, self.wanted, self._told)
-            except Refused as error:
+                parsed[path] = read_file(path, self.account_currency, self._read_options)
+            except MatchingError as error:
                 refused[path] = error
-        pending = _in_order(parsed)
+        pending = _sort_paths(parsed)
         while pending:
-            deferred = dict[Path, Refused]()
+            deferred = dict[Path, MatchingError]()
             for path in pending:
                 try:
-                    statements = self._as_taken(parsed[path])
-                    new = self._take(statements)
-                except Refused as error:
-                    deferred[path] = Refused(f"{path}: {error}")
+                    statements = self._reword_repeated_lines(parsed[path])
+                    new = self._import_statements(statements)
+                except MatchingError as error:
+                    deferred[path] = MatchingError(f"{path}: {error}")
                 else:
-                    summary = f"{number_of(rows_of(new), 'new line')}{_doubt(statements, new)}"
-                    left_out = f"; left out: {parsed[path][0].left_out}" if parsed[path][0].left_out else ""
-                    click.echo(as_text(f"{path}: {summary}{left_out}"), err=True)
+                    summary = f"{format_count(count_rows(new), 'new line')}{_build_import_note(statements, new)}"
+                    left_out = f"; left out: {parsed[path][0].skipped_note}" if parsed[path][0].skipped_note else ""
+                    click.echo(escape_for_terminal(f"{path}: {summary}{left_out}"), err=True)
             if len(deferred) == len(pending):
                 return refused | deferred
             pending = list(deferred)
         return refused
 
-    def forget(self, paths: Iterable[Path]) -> None:
+    def withdraw_files(self, paths: Iterable[Path]) -> None:
         """Withdraw the files' lines and notes, latest file first.
 
         Raise `MatchingError` if a file cannot be withdrawn.
         """
-        parsed = {path: read_file(path, self.wanted, self._told) for path in paths}
-        for path in reversed(_in_order(parsed)):
-            parsed[path] = self._as_taken(parsed[path])
+        parsed = {path: read_file(path, self.account_currency, self._read_options) for path in paths}
+        for path in reversed(_sort_paths(parsed)):
+            parsed[path] = self._reword_repeated_lines(parsed[path])
             try:
-                lines, shared_statements = own_lines(
-                    self.books.statements, parsed[path], self.lines, self.books.gone, self.files
+                lines, shared_statements = plan_withdrawal(
+                    self.statement_ledger.statements,
+                    parsed[path],
+                    self.lines,
+                    self.statement_ledger.withdrawn,
+                    self.files,
                 )
-            except Refused as error:
-                raise Refused(f"{path}: {error}") from error
+            except MatchingError as error:
+                raise MatchingError(f"{path}: {error}") from error
             if lines:
-                self.books.take_back(lines)
-                self.lines = self.books.lines()
-            file = file_id(self.books.statements, parsed[path])
+                self.statement_ledger.withdraw_lines(lines)
+                self.lines = self.statement_ledger.load_lines()
+            file = derive_file_id(self.statement_ledger.statements, parsed[path])
             if self.files.pop(file, None) is not None:
-                self.books.forget_file(file, self._statements_ledger())
-            if any(stated_file == file for stated_file, _ in self._stated):
-                self.books.forget_stated(file, self._statements_ledger())
-                self._stated = self.books.stated()
-            if forgotten := (numbers_of(parsed[path]) - numbers_of(shared_statements)) & self.numbers:
-                self.books.forget_numbers(forgotten, self._statements_ledger())
-                self.numbers -= forgotten
-            click.echo(as_text(f"{path}: {number_of(len(lines), 'line')} withdrawn"), err=True)
-        if (self.banks_accounts or self._since) and not any(map(is_of_bank, self.lines)):
-            self.books.forget_banks_accounts(self._statements_ledger())
-            self.banks_accounts.clear()
-            self._since = None
+                self.statement_ledger.delete_file(file, self._ensure_statement_ledger())
+            if any(stated_file == file for stated_file, _ in self._day_balances):
+                self.statement_ledger.delete_day_balances(file, self._ensure_statement_ledger())
+                self._day_balances = self.statement_ledger.load_day_balances()
+            if (
+                forgotten := (collect_statement_numbers(parsed[path]) - collect_statement_numbers(shared_statements))
+                & self.statement_numbers
+            ):
+                self.statement_ledger.delete_statement_numbers(forgotten, self._ensure_statement_ledger())
+                self.statement_numbers -= forgotten
+            click.echo(escape_for_terminal(f"{path}: {format_count(len(lines), 'line')} withdrawn"), err=True)
+        if (self.bank_account_numbers or self._zero_balance_day) and not any(map(is_bank_line, self.lines)):
+            self.statement_ledger.delete_bank_account_notes(self._ensure_statement_ledger())
+            self.bank_account_numbers.clear()
+            self._zero_balance_day = None
 
-    def _as_taken(self, statements: list[Statement]) -> list[Statement]:
-        return as_taken(self.books.statements, statements, self.lines, self.books.gone.values(), self.numbers)
+    def _reword_repeated_lines(self, statements: list[ParsedStatement]) -> list[ParsedStatement]:
+        return reword_repeated_lines(
+            self.statement_ledger.statements,
+            statements,
+            self.lines,
+            self.statement_ledger.withdrawn.values(),
+            self.statement_numbers,
+        )
 
-    def _take(self, statements: list[Statement]) -> list[Stored]:
+    def _import_statements(self, statements: list[ParsedStatement]) -> list[StoredLine]:
         """Import the statements of one file, and return the new lines.
 
         Lines are posted before the notes that describe them.
         """
-        account, withdrawn = self.books.statements, self.books.gone
-        number = new_number(statements, self.banks_accounts, chosen=self._told.number is not None)
-        new = new_lines(account, statements, self.lines, self.wanted, withdrawn, self.numbers)
-        require_untold(account, statements, new, self.lines, self.numbers)
-        if new and self.books.kept_side() is None:
+        account, withdrawn = self.statement_ledger.statements, self.statement_ledger.withdrawn
+        number = check_account_number(
+            statements, self.bank_account_numbers, chosen=self._read_options.account_number is not None
+        )
+        new = find_new_lines(account, statements, self.lines, self.account_currency, withdrawn, self.statement_numbers)
+        require_no_duplicates(account, statements, new, self.lines, self.statement_numbers)
+        if new and self.statement_ledger.load_money_in_side() is None:
             self._require_side(new)
-        is_first = statements[0].opening == 0 and not any(map(is_of_bank, self.lines))
-        if is_first and (day := beginning_of(statements[0])) and day < (self._since or date.max):
-            self.books.keep_empty_before(day, self._statements_ledger())
-            self._since = day
+        is_first = statements[0].opening == 0 and not any(map(is_bank_line, self.lines))
+        if is_first and (day := first_complete_day(statements[0])) and day < (self._zero_balance_day or date.max):
+            self.statement_ledger.save_zero_balance_day(day, self._ensure_statement_ledger())
+            self._zero_balance_day = day
         if new:
-            self.books.take(new, self._statements_ledger())
-            self._require_alone(new)
+            self.statement_ledger.post_lines(new, self._ensure_statement_ledger())
+            self._require_no_concurrent_import(new)
             self.lines += new
-        file = file_id(account, statements)
+        file = derive_file_id(account, statements)
         recorded_ids = self.files.get(file, frozenset())
-        if not is_told(account, statements, recorded_ids, self.lines, withdrawn):
-            lines = covered(account, statements, self.lines, new)
+        if not is_file_record_valid(account, statements, recorded_ids, self.lines, withdrawn):
+            lines = collect_file_line_ids(account, statements, self.lines, new)
             if lines - recorded_ids:
-                self.books.keep_file(file, lines, self._statements_ledger())
+                self.statement_ledger.save_file(file, lines, self._ensure_statement_ledger())
                 self.files[file] = recorded_ids | lines
-        self._keep_stated(file, statements)
-        if numbers := numbers_of(statements) - self.numbers:
-            self.books.keep_numbers(numbers, self._statements_ledger())
-            self.numbers |= numbers
+        self._save_day_balances(file, statements)
+        if numbers := collect_statement_numbers(statements) - self.statement_numbers:
+            self.statement_ledger.save_statement_numbers(numbers, self._ensure_statement_ledger())
+            self.statement_numbers |= numbers
         if number is not None:
-            self.books.keep_banks_account(number, self._statements_ledger())
-            self.banks_accounts.add(number)
+            self.statement_ledger.save_bank_account_number(number, self._ensure_statement_ledger())
+            self.bank_account_numbers.add(number)
         batches = Counter[str]()
         for line in (line for statement in statements for line in statement.lines if line.batch):
-            batches[line.batch] += line.amount if line.is_no_sale and line.kind is Kind.PAYMENT else 0
+            batches[line.batch] += line.amount if line.is_no_sale and line.kind is LineKind.PAYMENT else 0
         self.batches |= batches
         return new
 
-    def _keep_stated(self, file: bytes, statements: Sequence[Statement]) -> None:
+    def _save_day_balances(self, file: bytes, statements: Sequence[ParsedStatement]) -> None:
         """Store the balances of the file's first and last day, and of the days in between that no other file has
         stated.
         """
-        stated, stored = stated_in(statements), set(self._stated)
+        stated, stored = collect_day_balances(statements), set(self._day_balances)
         already_stated = {balances for _, balances in stored} - {*stated[:1], *stated[-1:]}
         if new := [
             balances
             for balances in dict.fromkeys(stated)
             if balances not in already_stated and (file, balances) not in stored
         ]:
-            self.books.keep_stated(file, new, self._statements_ledger())
-            self._stated += [(file, balances) for balances in new]
+            self.statement_ledger.save_day_balances(file, new, self._ensure_statement_ledger())
+            self._day_balances += [(file, balances) for balances in new]
 
-    def _require_side(self, first: Sequence[Stored]) -> None:
+    def _require_side(self, first_lines: Sequence[StoredLine]) -> None:
         """Raise `MatchingError` if the first imported lines suggest that money comes in on the other side.
 
         The check runs before the first import, because that import stores the side.
         """
         self._read_entries()
-        sample = first[:SIDE_LINES_MAX]
-        opposite_items = turned_of(decide(sample, self.entries), self.entries)
+        sample = first_lines[:SIDE_CHECK_LINES_MAX]
+        opposite_items = find_opposite_sign_items(match_lines(sample, self.entries), self.entries)
         # Tolerate one wrongly posted entry on the default side.
-        if len(opposite_items) > (self.comes_in is Side.DEBIT):
-            other = "credits" if self.comes_in is Side.DEBIT else "debits"
+        if len(opposite_items) > (self.money_in_side is Side.DEBIT):
+            other = "credits" if self.money_in_side is Side.DEBIT else "debits"
             reference = sample[opposite_items[0].lines[0]].reference or "one"
             message = f"no line matches, and {reference} is posted the other way round"
-            raise Refused(f"{message}: say --money-in {other}, or reverse what was posted wrongly")
+            raise MatchingError(f"{message}: say --money-in {other}, or reverse what was posted wrongly")
 
-    def _require_alone(self, new: Sequence[Stored]) -> None:
+    def _require_no_concurrent_import(self, new: Sequence[StoredLine]) -> None:
         """Detect a concurrent import, which may have posted the same statement with different wording.
 
         If some of the new bank lines were posted after lines that this session has not seen, withdraw them and raise
         `MatchingError`.
         """
-        if not is_of_bank(new[0]) or self.books.turnover() == sum(abs(line.amount) for line in chain(self.lines, new)):
+        if not is_bank_line(new[0]) or self.statement_ledger.load_turnover() == sum(
+            abs(line.amount) for line in chain(self.lines, new)
+        ):
             return
         new_ids, known_ids, current_lines = (
             {line.id for line in new},
             {line.id for line in self.lines},
-            self.books.lines(),
+            self.statement_ledger.load_lines(),
         )
         after_foreign = dropwhile(
-            lambda line: line.id in new_ids or line.id in known_ids or not is_of_bank(line), current_lines
+            lambda line: line.id in new_ids or line.id in known_ids or not is_bank_line(line), current_lines
         )
         if late := [line for line in after_foreign if line.id in new_ids]:
-            self.books.take_back(late)
+            self.statement_ledger.withdraw_lines(late)
             self.read_lines()
-            raise Refused("another `match` imported statements for this account at the same time: repeat the command")
+            raise MatchingError(
+                "another `match` imported statements for this account at the same time: repeat the command"
+            )
 
-    def _statements_ledger(self) -> int:
+    def _ensure_statement_ledger(self) -> int:
         """Return the number of the statement ledger, creating the ledger and its accounts on first use."""
-        existing = self.books.ledger()
+        existing = self.statement_ledger.load_ledger_number()
         if existing is not None:
             return existing
-        server, code = self._server, f"{self.wanted.currency}{LEDGER_SUFFIX}"
+        server, code = self._server, f"{self.account_currency.currency}{LEDGER_SUFFIX}"
         ledger_number = next((ledger.number for ledger in server.ledgers.values() if ledger.code == code), None)
         if ledger_number is None:
-            click.echo(as_text(f"new ledger: {code}"), err=True)
-            response = server.ask(server.admin.AddLedger, add_request(Ledger(0, code, self.wanted.scale)))
+            click.echo(escape_for_terminal(f"new ledger: {code}"), err=True)
+            response = server.call(
+                server.admin.AddLedger, build_add_ledger_request(Ledger(0, code, self.account_currency.scale))
+            )
             require_in_use(response)
             server.forget_ledgers()
             ledger_number = response.ledger.ledger
-        self.books.open(ledger_number, self.comes_in)
+        self.statement_ledger.create_accounts(ledger_number, self.money_in_side)
         return ledger_number
 
-    def accept(self, found: Matched, id: bytes, transfers: Sequence[bytes]) -> list[bytes]:
+    def accept(self, reconciliation: Reconciliation, id: bytes, transfers: Sequence[bytes]) -> list[bytes]:
         """Record that a line is the same payment as the transfers, and return the ids of the transfers that store the
         decision.
 
         Raise `EngineStopped` if an id is unknown, and `MatchingError` if a transfer is settled with another line.
         """
-        ledger = self.books.ledger()
-        line = next((index for index, stored_line in enumerate(found.lines) if stored_line.id == id), None)
+        ledger = self.statement_ledger.load_ledger_number()
+        line = next((index for index, stored_line in enumerate(reconciliation.lines) if stored_line.id == id), None)
         if ledger is None or line is None:
             raise EngineStopped(ExitCode.USAGE, f"{id_text(id)} is not a line of this account's statements")
         entries = list[int]()
         for transfer in transfers:
-            index = found.entries.place(transfer)
+            index = reconciliation.entries.find_by_id(transfer)
             if index is None:
                 raise EngineStopped(ExitCode.USAGE, f"{id_text(transfer)} is not an entry of this account")
             entries.append(index)
-        if (conflict := taken(found.decision, found.entries, line, entries)) is not None:
-            alternatives = ", ".join(id_text(found.entries.id(index)) for index in conflict.free)
+        if (
+            conflict := find_entry_conflict(reconciliation.decision, reconciliation.entries, line, entries)
+        ) is not None:
+            alternatives = ", ".join(id_text(reconciliation.entries.id(index)) for index in conflict.alternatives)
             message = (
-                f"{id_text(found.entries.id(conflict.entry))} is already matched with line "
-                f"{id_text(found.lines[conflict.line].id)}"
+                f"{id_text(reconciliation.entries.id(conflict.entry))} is already matched with line "
+                f"{id_text(reconciliation.lines[conflict.line].id)}"
             )
-            raise Refused(f"{message}; unmatched entries with the same amount: {alternatives or 'none'}")
-        return self.books.accept(id, transfers, ledger, found.lines[line].earlier)
+            raise MatchingError(f"{message}; unmatched entries with the same amount: {alternatives or 'none'}")
+        return self.statement_ledger.accept(id, transfers, ledger, reconciliation.lines[line].previous_ids)
 
     def repair(
         self,
-        found: Matched,
-        item: Item,
+        reconciliation: Reconciliation,
+        item: OpenItem,
         other: bytes,
         *,
         anyway: bool = False,
@@ -571,87 +661,113 @@ class Session:
         those that found no specific lookalike. `dated` gives the transfer the item's date, even on a closed day. Raise
         `EngineStopped` if the engine refuses the transfer.
         """
-        suggestion = None if anyway else better_accepted(found.decision, found.lines, found.entries, item)
+        suggestion = (
+            None
+            if anyway
+            else suggest_match_over_repair(reconciliation.decision, reconciliation.lines, reconciliation.entries, item)
+        )
         if suggestion is not None:
-            raise Refused(f"nothing was posted: {self._advice(found, *suggestion)}, and --anyway posts regardless")
-        if item.state is State.DUPLICATE and item.lines and not anyway:
+            raise MatchingError(
+                f"nothing was posted: {self._describe_suggestion(reconciliation, *suggestion)}, and "
+                "--anyway posts regardless"
+            )
+        if item.state is MatchState.DUPLICATE and item.lines and not anyway:
             message = "nothing was posted: a line of this reference and amount is booked already"
             advice = (
                 "if two files contain the same payment, --forget one of them; if it was paid twice, --anyway posts it"
             )
-            raise Refused(f"{message}; {advice}")
+            raise MatchingError(f"{message}; {advice}")
         open_reservations = (
-            () if anyway or not item.lines else islice(self._client.holds(self._chosen.account), HOLDS_MAX)
+            ()
+            if anyway or not item.lines
+            else islice(self._client.holds(self._options.account), RESERVATIONS_CHECKED_MAX)
         )
-        reservations = list(reserved(open_reservations, self._chosen.account, self.comes_in))
-        reservation_ids = _reserved(found, item, reservations) if reservations else []
+        reservations = list(list_reserved_amounts(open_reservations, self._options.account, self.money_in_side))
+        reservation_ids = _find_item_reservations(reconciliation, item, reservations) if reservations else []
         if reservation_ids:
             message = (
                 f"nothing was posted: it may be the money reserved by {' and '.join(map(id_text, reservation_ids))}"
             )
-            raise Refused(f"{message}; a commit would book it again: commit first, or pass --anyway to post regardless")
-        objections = [] if anyway else self._doubts(found, item, reservations)
+            raise MatchingError(
+                f"{message}; a commit would book it again: commit first, or pass --anyway to post regardless"
+            )
+        objections = [] if anyway else self._collect_objections(reconciliation, item, reservations)
         if likely := next((objection for objection in objections if objection.is_likely), None):
-            raise Refused(f"nothing was posted: {likely.words}; otherwise pass --anyway")
-        if (item.among or reservation_ids is None) and not (anyway or checked):
-            which = f"open entries ({item.among})" if item.among else "open reservations"
+            raise MatchingError(f"nothing was posted: {likely.message}; otherwise pass --anyway")
+        if (item.candidate_count or reservation_ids is None) and not (anyway or checked):
+            which = f"open entries ({item.candidate_count})" if item.candidate_count else "open reservations"
             message = f"nothing was posted: no single item looks like it, but sums of {which} and lines"
-            raise Refused(
+            raise MatchingError(
                 f"{message} cannot be ruled out; settle those first, or verify that it is not booked and "
                 "pass --checked, which unlike --anyway still stops at a specific lookalike"
             )
         if objections and not checked:
-            raise Refused(f"nothing was posted: {objections[0].words}; otherwise pass --checked")
-        accounts = (self._chosen.account, other)
-        transfer = repair_of(item, found.lines, found.entries, accounts, self.ledger, self.comes_in)
+            raise MatchingError(f"nothing was posted: {objections[0].message}; otherwise pass --checked")
+        accounts = (self._options.account, other)
+        transfer = build_repair(
+            item, reconciliation.lines, reconciliation.entries, accounts, self.ledger, self.money_in_side
+        )
         if dated:
             transfer = replace(
-                transfer, effective_at=ClosedDay(found.day(item).toordinal(), 0).date_ns, flags=Flag.LATE
+                transfer,
+                effective_at=ClosedDay(reconciliation.get_item_day(item).toordinal(), 0).date_ns,
+                flags=Flag.LATE,
             )
-        transfer = with_free_id(self._client, transfer, found.entries)
+        transfer = assign_unused_id(self._client, transfer, reconciliation.entries)
         result = self._client.post_transfer(transfer)
         if is_conflict(result.outcome):
             message = f"{id_text(result.id)} repaired this with another account meanwhile"
             raise EngineStopped(ExitCode.REFUSED, f"{message}: reverse that first if it was the wrong one")
         if not result.posted:
-            message = f"{id_text(result.id)} was refused, {result.outcome.name}: {meaning_of(result.outcome)}"
+            message = f"{id_text(result.id)} was refused, {result.outcome.name}: {explain_outcome(result.outcome)}"
             raise EngineStopped(
                 ExitCode.REFUSED, f"{message}; fix that or choose another account, and repeat the command"
             )
         return transfer
 
-    def _doubts(self, found: Matched, item: Item, holds: Iterable[Open]) -> list[Doubt]:
-        missing_periods = [(gap.first, gap.last) for gap in self.holes()]
-        missing_periods += ((gap.before.day, gap.after.day) for gap in self.missing())
-        missing_periods += _skipped(found.lines).values()
+    def _collect_objections(
+        self, reconciliation: Reconciliation, item: OpenItem, reservations: Iterable[OpenAmount]
+    ) -> list[RepairObjection]:
+        missing_periods = [(gap.first, gap.last) for gap in self.find_balance_gaps()]
+        missing_periods += ((gap.before.day, gap.after.day) for gap in self.find_missing_statements())
+        missing_periods += _find_skipped_batches(reconciliation.lines).values()
         until = max(
-            chain((dated.day for dated in found.lines), (dated.day for dated in self.numbers)), default=date.min
+            chain((dated.day for dated in reconciliation.lines), (dated.day for dated in self.statement_numbers)),
+            default=date.min,
         )
         last_payment_day = max(
-            (line.day for line in found.lines if line.batch and not is_closing(line)), default=date.min
+            (line.day for line in reconciliation.lines if line.batch and not is_batch_end(line)), default=date.min
         )
         # A provider may still hold payments after its last batch.
         if until - last_payment_day <= timedelta(days=RUN_DAYS_MAX):
             until = last_payment_day
-        is_reported = is_repaired(found.decision, found.lines, found.entries, item)
-        coverage_objections = (
-            () if is_reported else untold(found.entries, item, missing_periods, until, self._chosen.grace_days)
+        is_reported = is_duplicate_of_repair(
+            reconciliation.decision, reconciliation.lines, reconciliation.entries, item
         )
-        days = {dated.day for dated in found.lines} | {dated.day for dated in self.numbers}
-        withdrawal_objections = forgotten(found.entries, item, self.books.gone.values(), days)
+        coverage_objections = (
+            ()
+            if is_reported
+            else check_statement_coverage(
+                reconciliation.entries, item, missing_periods, until, self._options.grace_days
+            )
+        )
+        days = {dated.day for dated in reconciliation.lines} | {dated.day for dated in self.statement_numbers}
+        withdrawal_objections = check_withdrawn_line(
+            reconciliation.entries, item, self.statement_ledger.withdrawn.values(), days
+        )
         return [
             *withdrawal_objections,
-            *doubts(found.decision, found.lines, found.entries, item, holds),
+            *check_repair(reconciliation.decision, reconciliation.lines, reconciliation.entries, item, reservations),
             *coverage_objections,
         ]
 
-    def _advice(self, found: Matched, line: bytes, entries: Sequence[bytes]) -> str:
+    def _describe_suggestion(self, reconciliation: Reconciliation, line: bytes, entries: Sequence[bytes]) -> str:
         """Describe the entries that may match a line.
 
         The text includes a `match accept` command unless other lines are linked to the entries and a difference would
         remain.
         """
-        preview = settled_by(found.decision, found.lines, found.entries, line, entries)
+        preview = preview_accept(reconciliation.decision, reconciliation.lines, reconciliation.entries, line, entries)
         subject = f"line {id_text(line)}"
         if preview.lines[1:]:
             subject = f"lines {' and '.join(map(id_text, preview.lines))} together"
@@ -659,107 +775,129 @@ class Session:
         message += ", which no other line has" if preview.is_free else ", which other lines have in part"
         if preview.lines[1:]:
             amounts = [
-                found.amount(stored_line.amount) for stored_line in found.lines if stored_line.id in preview.lines
+                reconciliation.format_amount(stored_line.amount)
+                for stored_line in reconciliation.lines
+                if stored_line.id in preview.lines
             ]
             message += f" (the lines are {', '.join(amounts)}, and may add up by chance)"
-        if preview.rest and not preview.is_free:
+        if preview.remaining_difference and not preview.is_free:
             return f"{message}; settle those first"
-        arguments = f"{' '.join(map(id_text, entries))} --account {id_text(self._chosen.account)}"
+        arguments = f"{' '.join(map(id_text, entries))} --account {id_text(self._options.account)}"
         accept = " and then ".join(
             f"`posting-engine match accept {id_text(line_id)} {arguments}`" for line_id in preview.lines
         )
-        difference_note = f", which leaves a difference of {found.amount(preview.rest)}" if preview.rest else ""
+        difference_note = (
+            f", which leaves a difference of {reconciliation.format_amount(preview.remaining_difference)}"
+            if preview.remaining_difference
+            else ""
+        )
         return f"{message}; {accept} says so{difference_note}"
 
     def book_differences(self, tolerance: int, other: bytes) -> None:
         """Repair each difference between linked amounts that is at most `tolerance` minor units."""
-        reconciliation = self.matched()
+        reconciliation = self.reconcile()
         for item in list(reconciliation.decision.items()):
             is_small = is_tolerated(item, reconciliation.lines, reconciliation.entries, tolerance)
             if (
                 is_small
-                and better_accepted(reconciliation.decision, reconciliation.lines, reconciliation.entries, item) is None
+                and suggest_match_over_repair(
+                    reconciliation.decision, reconciliation.lines, reconciliation.entries, item
+                )
+                is None
             ):
                 self.repair(reconciliation, item, other, anyway=True)
-                click.echo(as_text(f"a difference of {reconciliation.amount(item.difference)} is booked"), err=True)
+                click.echo(
+                    escape_for_terminal(f"a difference of {reconciliation.format_amount(item.difference)} is booked"),
+                    err=True,
+                )
 
     def _read_entries(self) -> None:
         """Read the account's new entries, or all of them if the new entries do not explain the change in its
         balance.
         """
-        balance = self.books.balance()
-        for page in self.books.entries(max(self.entries.last_ns - LATE_NS, 0)):
+        balance = self.statement_ledger.load_balance()
+        for page in self.statement_ledger.read_entries(max(self.entries.last_ns - REREAD_WINDOW_NS, 0)):
             self.entries.extend(page)
         # Unless it just changed.
-        if self._difference(balance) != self._apart and self.books.balance() == balance:
-            self.forget_entries()
-            for page in self.books.entries():
+        if self._difference(balance) != self._balance_offset and self.statement_ledger.load_balance() == balance:
+            self.clear_entries()
+            for page in self.statement_ledger.read_entries():
                 self.entries.extend(page)
-            self._apart = self._difference(balance)
+            self._balance_offset = self._difference(balance)
 
     def _difference(self, balance: int) -> int:
-        return (balance if self.comes_in is Side.CREDIT else -balance) - sum(self.entries.amounts)
+        return (balance if self.money_in_side is Side.CREDIT else -balance) - sum(self.entries.amounts)
 
-    def holes(self) -> list[Hole]:
+    def find_balance_gaps(self) -> list[BalanceGap]:
         """Return the periods in which the stated balances show that lines are missing."""
-        return holes(self._stated, self.lines, self.files, self._since)
+        return find_balance_gaps(self._day_balances, self.lines, self.files, self._zero_balance_day)
 
-    def missing(self) -> list[Gap]:
+    def find_missing_statements(self) -> list[StatementGap]:
         """Return the gaps in the bank's statement numbers."""
-        if not gaps(self.numbers):
+        if not find_statement_gaps(self.statement_numbers):
             return []
         days = {line.id: line.day for line in self.lines}
         file_counts = Counter(chain(*self.files.values()))
         repeating = (lines for lines in self.files.values() if any(file_counts[id] > 1 for id in lines))
         spans = ([days[id] for id in lines if id in days] for lines in repeating)
-        return gaps(self.numbers, [(min(span), max(span)) for span in spans if span])
+        return find_statement_gaps(self.statement_numbers, [(min(span), max(span)) for span in spans if span])
 
-    def matched(self) -> Matched:
+    def reconcile(self) -> Reconciliation:
         """Read the account's new entries and match all entries with the lines."""
         self._read_entries()
-        accepted, until = self.books.accepted(), told_until(self.numbers)
-        grace_days, withdrawn = self._chosen.grace_days, self.books.gone.values()
-        decision = decide(self.lines, self.entries, grace_days, accepted, until, gone=withdrawn, since=self._since)
-        return Matched(self.lines, self.entries, decision, self.wanted.scale)
+        accepted, until = self.statement_ledger.load_accepted_pairs(), last_covered_day(self.statement_numbers)
+        grace_days, withdrawn = self._options.grace_days, self.statement_ledger.withdrawn.values()
+        decision = match_lines(
+            self.lines, self.entries, grace_days, accepted, until, withdrawn=withdrawn, since=self._zero_balance_day
+        )
+        return Reconciliation(self.lines, self.entries, decision, self.account_currency.scale)
 
 
-def _reserved(found: Matched, item: Item, holds: Sequence[Open]) -> list[bytes] | None:
+def _find_item_reservations(
+    reconciliation: Reconciliation, item: OpenItem, reservations: Sequence[OpenAmount]
+) -> list[bytes] | None:
     """Return the ids of the open reservations that may be the item's payment, or None if there are too many to tell."""
     free_amounts = (
-        amount for amount, state in zip(found.entries.amounts, found.decision.entries, strict=True) if state in FREE
+        amount
+        for amount, state in zip(reconciliation.entries.amounts, reconciliation.decision.entries, strict=True)
+        if state in UNMATCHED_STATES
     )
-    reservation_ids = reserved_for(found.lines[item.lines[0]], item.difference, holds, free=free_amounts)
-    return reservation_ids if reservation_ids or len(holds) < HOLDS_MAX else None
+    reservation_ids = find_matching_reservations(
+        reconciliation.lines[item.lines[0]], item.difference, reservations, free_amounts=free_amounts
+    )
+    return reservation_ids if reservation_ids or len(reservations) < RESERVATIONS_CHECKED_MAX else None
 
 
-def _side(kept: Side | None, chosen: Side | None) -> Side:
+def _resolve_money_in_side(stored: Side | None, requested: Side | None) -> Side:
     """Return the side on which money comes in.
 
     Raise `MatchingError` if the requested side differs from the stored side, because every posted entry would then look
     missing and could be booked again.
     """
-    if kept is not None and chosen not in (None, kept):
-        side = f"{kept.name.lower()}s"
+    if stored is not None and requested not in (None, stored):
+        side = f"{stored.name.lower()}s"
         message = f"money comes in on the {side} of this account, as stored at the first import"
-        raise Refused(f"{message}: leave --money-in out, or if that was wrong, add --change to it in `match files`")
-    return kept or chosen or Side.DEBIT
+        raise MatchingError(
+            f"{message}: leave --money-in out, or if that was wrong, add --change to it in `match files`"
+        )
+    return stored or requested or Side.DEBIT
 
 
-def _doubt(statements: Sequence[Statement], new: Sequence[Stored]) -> str:
+def _build_import_note(statements: Sequence[ParsedStatement], new: Sequence[StoredLine]) -> str:
     """Return a note for the import message, or an empty string.
 
     The note says that a provider's file is missing rows, or that a statement without a number and with equal balances
     may be a second, identical one.
     """
     first, last = statements[0], statements[-1]
-    if first.gap:
-        return f"; {first.gap}"
-    if new or first.opening is None or first.opening != last.closing or numbers_of(statements):
+    if first.gap_note:
+        return f"; {first.gap_note}"
+    if new or first.opening is None or first.opening != last.closing or collect_statement_numbers(statements):
         return ""
     has_lines = any(statement.lines for statement in statements)
     return "; if the bank wrote another statement with identical lines, put both into one file" if has_lines else ""
 
 
-def _in_order(read: dict[Path, list[Statement]]) -> list[Path]:
-    paths = list(read)
-    return [paths[index] for index in in_order(list(read.values()))]
+def _sort_paths(parsed: dict[Path, list[ParsedStatement]]) -> list[Path]:
+    paths = list(parsed)
+    return [paths[index] for index in sort_files(list(parsed.values()))]

@@ -28,32 +28,32 @@ from engine.rpc.security.certificates import (
     AUTHORITY_FILE,
     CONSOLE,
     REVOKED_FILE,
+    certificate_paths,
     client_name,
-    files_of,
     node_name,
     router_name,
-    uri_of,
+    spiffe_uri,
 )
 from engine.storage.files import sync_descriptor
 
 AUTHORITY_KEY: Final = "ca.key"
 AUTHORITY_DAYS: Final = 3650
-CLOCKS_APART: Final = timedelta(hours=1)
+CLOCK_SKEW_ALLOWANCE: Final = timedelta(hours=1)
 """How far a certificate's validity is backdated, because other machines' clocks may be behind."""
-RENEWED_BEFORE: Final = timedelta(days=30)
-LOOPBACK: Final = ("127.0.0.1", "::1", "localhost")
+RENEWAL_WINDOW: Final = timedelta(days=30)
+LOOPBACK_HOSTS: Final = ("127.0.0.1", "::1", "localhost")
 COMMON_NAME_CHARACTERS_MAX: Final = 64
-EARLIER: Final = ".earlier"
+REPLACED_SUFFIX: Final = ".earlier"
 """Suffix of the file that holds a name's replaced certificates that have not yet expired."""
-REVOKED: Final = ".revoked"
+REVOKED_SUFFIX: Final = ".revoked"
 """Suffix of the file that holds a name's most recently revoked certificate."""
-OTHERS_S_MAX: Final = 60.0
-LOOK_S: Final = 0.02
+LOCK_TIMEOUT_S: Final = 60.0
+POLL_INTERVAL_S: Final = 0.02
 SECRET_MODE: Final = 0o600
 PUBLIC_MODE: Final = 0o644
 
 
-class Wanted(NamedTuple):
+class CertificateSpec(NamedTuple):
     """The identity and host names for which a certificate is to be issued."""
 
     name: str
@@ -62,14 +62,14 @@ class Wanted(NamedTuple):
     """The host names and addresses at which the process serves. Empty for a client."""
 
 
-class Authority(NamedTuple):
+class CertificateAuthority(NamedTuple):
     """The certificate authority's certificate and signing key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
 
-def processes_of(config: ClusterConfig, hosts: Sequence[str] = ()) -> Iterator[Wanted]:
+def build_process_specs(config: ClusterConfig, hosts: Sequence[str] = ()) -> Iterator[CertificateSpec]:
     """Yield a certificate specification for each node and router and for the console.
 
     `hosts` lists additional names by which they are reached.
@@ -77,19 +77,21 @@ def processes_of(config: ClusterConfig, hosts: Sequence[str] = ()) -> Iterator[W
     for group in config.groups:
         for replica in group.replicas:
             addresses = (replica.peer, replica.grpc, replica.link, replica.callers, metrics_address(replica))
-            yield Wanted(node_name(group.group, replica.id), _hosts(addresses, hosts))
+            yield CertificateSpec(node_name(group.group, replica.id), _collect_hosts(addresses, hosts))
     for number, router in enumerate(config.routers):
         router_addresses = (router.grpc, router.link, metrics_address(router), router.tokens)
-        yield Wanted(router_name(number), _hosts(router_addresses, hosts))
-    yield Wanted(CONSOLE, _hosts((), (*LOOPBACK, *hosts)))
+        yield CertificateSpec(router_name(number), _collect_hosts(router_addresses, hosts))
+    yield CertificateSpec(CONSOLE, _collect_hosts((), (*LOOPBACK_HOSTS, *hosts)))
 
 
-def callers(names: Iterable[str]) -> Iterator[Wanted]:
+def build_client_specs(names: Iterable[str]) -> Iterator[CertificateSpec]:
     """Yield a client certificate specification for each name."""
-    return (Wanted(client_name(name)) for name in names)
+    return (CertificateSpec(client_name(name)) for name in names)
 
 
-def make(folder: Path, cluster_id: str, wanted: Iterable[Wanted], days: int, *, renew: bool = False) -> list[Path]:
+def issue_certificates(
+    folder: Path, cluster_id: str, specs: Iterable[CertificateSpec], days: int, *, renew: bool = False
+) -> list[Path]:
     """Issue the certificates that are missing, outdated or about to expire, or all of them if `renew` is set.
 
     A certificate authority is created first if there is none. Returns the paths of the new certificates. Raises
@@ -97,32 +99,32 @@ def make(folder: Path, cluster_id: str, wanted: Iterable[Wanted], days: int, *, 
     """
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        with _alone_in(folder):
-            missing = [spec for spec in wanted if renew or _lacks(folder, cluster_id, spec)]
+        with _lock_folder(folder):
+            missing = [spec for spec in specs if renew or _needs_certificate(folder, cluster_id, spec)]
             if not missing:
                 return []
-            authority = authority_in(folder, cluster_id)
-            return [_make_one(folder, cluster_id, spec, authority, days) for spec in missing]
+            authority = load_or_create_authority(folder, cluster_id)
+            return [_issue_certificate(folder, cluster_id, spec, authority, days) for spec in missing]
     except OSError as error:
         raise EngineStopped(ExitCode.FAILED, f"{error.filename} cannot be written ({error.strerror})") from error
 
 
 @contextlib.contextmanager
-def _alone_in(folder: Path) -> Iterator[None]:
+def _lock_folder(folder: Path) -> Iterator[None]:
     """Lock the certificate folder, because commands read and rewrite its files. Raises `EngineStopped` on timeout."""
-    deadline_s = time.monotonic() + OTHERS_S_MAX
+    deadline_s = time.monotonic() + LOCK_TIMEOUT_S
     with contextlib.ExitStack() as stack:
         with contextlib.suppress(OSError):  # Some file systems have no locks.
             descriptor = os.open(folder, os.O_RDONLY)
             stack.callback(os.close, descriptor)
-            while not _is_locked_now(descriptor):
+            while not _try_lock(descriptor):
                 message = f"another command changes the certificates in {folder}: end that, then run this again"
                 require(time.monotonic() < deadline_s, ExitCode.FOLDER_IN_USE, message)
-                time.sleep(LOOK_S)
+                time.sleep(POLL_INTERVAL_S)
         yield
 
 
-def _is_locked_now(descriptor: int) -> bool:
+def _try_lock(descriptor: int) -> bool:
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
@@ -130,13 +132,15 @@ def _is_locked_now(descriptor: int) -> bool:
     return True
 
 
-def clients_in(folder: Path) -> list[str]:
+def list_clients(folder: Path) -> list[str]:
     """Return the names of the clients that have a certificate in the folder, in the form that `--client` takes."""
     stem = client_name("").replace("/", "-")
     return sorted(path.stem.removeprefix(stem) for path in folder.glob(f"{stem}*.pem"))
 
 
-def request(folder: Path, cluster_id: str, wanted: Iterable[Wanted], *, renew: bool = False) -> list[Path]:
+def write_signing_requests(
+    folder: Path, cluster_id: str, specs: Iterable[CertificateSpec], *, renew: bool = False
+) -> list[Path]:
     """Write signing requests for an external certificate authority, creating missing keys, and return their paths.
 
     A certificate that is not about to expire is skipped unless `renew` is set. Raises `EngineStopped`.
@@ -144,23 +148,25 @@ def request(folder: Path, cluster_id: str, wanted: Iterable[Wanted], *, renew: b
     paths = []
     try:
         folder.mkdir(parents=True, exist_ok=True)
-        for spec in wanted:
-            cert, key_file = files_of(folder, spec.name)
+        for spec in specs:
+            cert, key_file = certificate_paths(folder, spec.name)
             if cert.exists() and key_file.exists() and not renew and not _expires_soon(cert):
                 continue
-            key = _key_in(key_file) if key_file.exists() else ec.generate_private_key(ec.SECP256R1())
-            builder = x509.CertificateSigningRequestBuilder().subject_name(_subject(spec.name))
-            for extension, critical in _extensions(cluster_id, spec):
+            key = _load_private_key(key_file) if key_file.exists() else ec.generate_private_key(ec.SECP256R1())
+            builder = x509.CertificateSigningRequestBuilder().subject_name(_build_subject(spec.name))
+            for extension, critical in _build_extensions(cluster_id, spec):
                 builder = builder.add_extension(extension, critical)
             if not key_file.exists():
-                write(key_file, _secret(key), SECRET_MODE)
-            paths.append(write(cert.with_suffix(".csr"), builder.sign(key, SHA256()).public_bytes(Encoding.PEM)))
+                write_pem_file(key_file, _encode_private_key(key), SECRET_MODE)
+            paths.append(
+                write_pem_file(cert.with_suffix(".csr"), builder.sign(key, SHA256()).public_bytes(Encoding.PEM))
+            )
     except OSError as error:
         raise EngineStopped(ExitCode.FAILED, f"{error.filename} cannot be written ({error.strerror})") from error
     return paths
 
 
-def write(path: Path, data: bytes, mode: int = PUBLIC_MODE) -> Path:
+def write_pem_file(path: Path, data: bytes, mode: int = PUBLIC_MODE) -> Path:
     """Write a file atomically and sync it. Its permissions never exceed `mode`, even while it is being written."""
     temporary = path.with_name(path.name + ".part")
     temporary.unlink(missing_ok=True)
@@ -172,35 +178,37 @@ def write(path: Path, data: bytes, mode: int = PUBLIC_MODE) -> Path:
     return path
 
 
-def _lacks(folder: Path, cluster_id: str, wanted: Wanted) -> bool:
+def _needs_certificate(folder: Path, cluster_id: str, spec: CertificateSpec) -> bool:
     """Return whether a certificate must be issued.
 
     An existing one is renewed only if the authority's key is present.
     """
-    cert, key = files_of(folder, wanted.name)
+    cert, key = certificate_paths(folder, spec.name)
     if not cert.exists() or not key.exists():
         return True
     is_good = (
-        _names(cert, cluster_id, wanted)
-        and _has_key(cert, key)
+        _has_required_names(cert, cluster_id, spec)
+        and _has_matching_key(cert, key)
         and _is_trusted(folder, cert)
         and not _expires_soon(cert)
     )
     return (folder / AUTHORITY_KEY).exists() and not is_good
 
 
-def _names(cert: Path, cluster_id: str, wanted: Wanted) -> bool:
+def _has_required_names(cert: Path, cluster_id: str, spec: CertificateSpec) -> bool:
     """Return whether a certificate names the current cluster id, which promotion changes, and all required hosts."""
-    is_own = uri_of(cluster_id, wanted.name) in (str(name.value) for name in _named_in(cert))
-    return is_own and {*map(_host, wanted.hosts)} <= {*map(_host, _hosts_in(cert))}
+    is_own = spiffe_uri(cluster_id, spec.name) in (str(name.value) for name in _read_alternative_names(cert))
+    return is_own and {*map(_to_general_name, spec.hosts)} <= {*map(_to_general_name, _read_hosts(cert))}
 
 
-def _hosts_in(cert: Path) -> tuple[str, ...]:
+def _read_hosts(cert: Path) -> tuple[str, ...]:
     """Return the hosts that a certificate names, or an empty tuple if it cannot be read."""
-    return tuple(str(name.value) for name in _named_in(cert) if isinstance(name, x509.DNSName | x509.IPAddress))
+    return tuple(
+        str(name.value) for name in _read_alternative_names(cert) if isinstance(name, x509.DNSName | x509.IPAddress)
+    )
 
 
-def _named_in(cert: Path) -> Iterable[x509.GeneralName]:
+def _read_alternative_names(cert: Path) -> Iterable[x509.GeneralName]:
     try:
         extensions = x509.load_pem_x509_certificate(cert.read_bytes()).extensions
         return extensions.get_extension_for_class(x509.SubjectAlternativeName).value
@@ -208,7 +216,7 @@ def _named_in(cert: Path) -> Iterable[x509.GeneralName]:
         return ()
 
 
-def _has_key(cert: Path, key: Path) -> bool:
+def _has_matching_key(cert: Path, key: Path) -> bool:
     """Return whether a private key matches a certificate.
 
     It may not if an earlier run was interrupted between the two.
@@ -225,7 +233,7 @@ def _expires_soon(cert: Path) -> bool:
         expires = x509.load_pem_x509_certificate(cert.read_bytes()).not_valid_after_utc
     except (OSError, ValueError):
         return False  # The process that loads the file reports the error.
-    return expires - datetime.now(UTC) < RENEWED_BEFORE
+    return expires - datetime.now(UTC) < RENEWAL_WINDOW
 
 
 def _is_trusted(folder: Path, cert: Path) -> bool:
@@ -244,7 +252,7 @@ def _is_trusted(folder: Path, cert: Path) -> bool:
     return False
 
 
-def _key_in(path: Path) -> ec.EllipticCurvePrivateKey:
+def _load_private_key(path: Path) -> ec.EllipticCurvePrivateKey:
     try:
         key = load_pem_private_key(path.read_bytes(), None)
     except (ValueError, TypeError) as error:
@@ -256,13 +264,13 @@ def _key_in(path: Path) -> ec.EllipticCurvePrivateKey:
     return key
 
 
-def _hosts(addresses: Iterable[str | None], more: Sequence[str]) -> tuple[str, ...]:
+def _collect_hosts(addresses: Iterable[str | None], extra_hosts: Sequence[str]) -> tuple[str, ...]:
     hosts = [split_address(address)[0] for address in addresses if address is not None]
-    local = LOOPBACK if any(host in LOOPBACK for host in hosts) else ()
-    return tuple(dict.fromkeys([*hosts, *local, *more]))
+    local = LOOPBACK_HOSTS if any(host in LOOPBACK_HOSTS for host in hosts) else ()
+    return tuple(dict.fromkeys([*hosts, *local, *extra_hosts]))
 
 
-def authority_in(folder: Path, cluster_id: str) -> Authority:
+def load_or_create_authority(folder: Path, cluster_id: str) -> CertificateAuthority:
     """Load the folder's certificate authority, or create one if there is none. Raises `EngineStopped`."""
     cert_file, key_file = folder / AUTHORITY_FILE, folder / AUTHORITY_KEY
     if cert_file.exists():
@@ -279,7 +287,7 @@ def authority_in(folder: Path, cluster_id: str) -> Authority:
         if certificate.public_key() != key.public_key():
             problem = f"{key_file} is not the key of the first authority in {cert_file}"
             raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}: put that first, or use --requests")
-        return Authority(certificate, key)
+        return CertificateAuthority(certificate, key)
     if key_file.exists():
         problem = f"{key_file} is there, and its certificate {cert_file} is not: bring that here"
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{problem}, or remove the key to have another authority made")
@@ -290,44 +298,48 @@ def authority_in(folder: Path, cluster_id: str) -> Authority:
     name = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, f"posting-engine {cluster_id}")])
     usage = x509.KeyUsage(False, False, False, False, False, True, True, False, False)
     signed = (
-        _builder(name, name, key.public_key(), key.public_key(), AUTHORITY_DAYS)
+        _start_certificate(name, name, key.public_key(), key.public_key(), AUTHORITY_DAYS)
         .add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
         .add_extension(usage, critical=True)
         .sign(key, SHA256())
     )
-    write(key_file, _secret(key), SECRET_MODE)
-    write(cert_file, signed.public_bytes(Encoding.PEM))
-    return Authority(signed, key)
+    write_pem_file(key_file, _encode_private_key(key), SECRET_MODE)
+    write_pem_file(cert_file, signed.public_bytes(Encoding.PEM))
+    return CertificateAuthority(signed, key)
 
 
-def _make_one(folder: Path, cluster_id: str, wanted: Wanted, authority: Authority, days: int) -> Path:
+def _issue_certificate(
+    folder: Path, cluster_id: str, spec: CertificateSpec, authority: CertificateAuthority, days: int
+) -> Path:
     key = ec.generate_private_key(ec.SECP256R1())
-    cert_file, key_file = files_of(folder, wanted.name)
-    if wanted.hosts:  # Keep the old certificate's hosts, such as a load balancer's, which may still be in use.
-        wanted = wanted._replace(hosts=tuple(dict.fromkeys((*wanted.hosts, *_hosts_in(cert_file)))))
-    _keep(cert_file)
+    cert_file, key_file = certificate_paths(folder, spec.name)
+    if spec.hosts:  # Keep the old certificate's hosts, such as a load balancer's, which may still be in use.
+        spec = spec._replace(hosts=tuple(dict.fromkeys((*spec.hosts, *_read_hosts(cert_file)))))
+    _archive_certificate(cert_file)
     issuer, signer = authority.certificate.subject, authority.key
-    builder = _builder(_subject(wanted.name), issuer, key.public_key(), signer.public_key(), days)
-    for extension, critical in _extensions(cluster_id, wanted):
+    builder = _start_certificate(_build_subject(spec.name), issuer, key.public_key(), signer.public_key(), days)
+    for extension, critical in _build_extensions(cluster_id, spec):
         builder = builder.add_extension(extension, critical)
-    write(key_file, _secret(key), SECRET_MODE)
-    return write(cert_file, builder.sign(signer, SHA256()).public_bytes(Encoding.PEM))
+    write_pem_file(key_file, _encode_private_key(key), SECRET_MODE)
+    return write_pem_file(cert_file, builder.sign(signer, SHA256()).public_bytes(Encoding.PEM))
 
 
-def _keep(cert_file: Path) -> None:
+def _archive_certificate(cert_file: Path) -> None:
     """Archive a certificate that is about to be replaced, so that revoking its name also revokes it until it
     expires.
     """
-    if unexpired := list({certificate.serial_number: certificate for certificate in issued(cert_file)}.values()):
-        write(
-            cert_file.with_suffix(EARLIER),
+    if unexpired := list(
+        {certificate.serial_number: certificate for certificate in iter_unexpired_certificates(cert_file)}.values()
+    ):
+        write_pem_file(
+            cert_file.with_suffix(REPLACED_SUFFIX),
             b"".join(certificate.public_bytes(Encoding.PEM) for certificate in unexpired),
         )
 
 
-def issued(cert_file: Path) -> Iterator[x509.Certificate]:
+def iter_unexpired_certificates(cert_file: Path) -> Iterator[x509.Certificate]:
     """Yield the unexpired certificates of one identity, including those that have been replaced."""
-    for file in (cert_file, cert_file.with_suffix(EARLIER)):
+    for file in (cert_file, cert_file.with_suffix(REPLACED_SUFFIX)):
         # An unreadable file has no serial number to revoke.
         with contextlib.suppress(FileNotFoundError, ValueError):
             certificates = x509.load_pem_x509_certificates(file.read_bytes())
@@ -336,7 +348,7 @@ def issued(cert_file: Path) -> Iterator[x509.Certificate]:
             )
 
 
-def _builder(
+def _start_certificate(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePublicKey,
@@ -350,24 +362,24 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key)
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - CLOCKS_APART)
+        .not_valid_before(now - CLOCK_SKEW_ALLOWANCE)
         .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key), critical=False)
         .add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(signer), critical=False)
     )
 
 
-def _extensions(cluster_id: str, wanted: Wanted) -> Iterator[tuple[x509.ExtensionType, bool]]:
+def _build_extensions(cluster_id: str, spec: CertificateSpec) -> Iterator[tuple[x509.ExtensionType, bool]]:
     """Yield the X.509 extensions that state a certificate's identity and uses, each with its critical flag."""
-    uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if wanted.hosts else [])]
-    uri = x509.UniformResourceIdentifier(uri_of(cluster_id, wanted.name))
-    yield x509.SubjectAlternativeName([uri, *map(_host, wanted.hosts)]), False
+    uses = [ExtendedKeyUsageOID.CLIENT_AUTH, *([ExtendedKeyUsageOID.SERVER_AUTH] if spec.hosts else [])]
+    uri = x509.UniformResourceIdentifier(spiffe_uri(cluster_id, spec.name))
+    yield x509.SubjectAlternativeName([uri, *map(_to_general_name, spec.hosts)]), False
     yield x509.BasicConstraints(ca=False, path_length=None), True
     yield x509.KeyUsage(True, False, False, False, False, False, False, False, False), True
     yield x509.ExtendedKeyUsage(uses), False
 
 
-def _host(host: str) -> x509.GeneralName:
+def _to_general_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ip_address(host))
     except ValueError:
@@ -375,11 +387,11 @@ def _host(host: str) -> x509.GeneralName:
         return x509.DNSName(host if host.isascii() else host.encode("idna").decode())
 
 
-def _subject(name: str) -> x509.Name:
+def _build_subject(name: str) -> x509.Name:
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name[:COMMON_NAME_CHARACTERS_MAX])])
 
 
-def _secret(key: ec.EllipticCurvePrivateKey) -> bytes:
+def _encode_private_key(key: ec.EllipticCurvePrivateKey) -> bytes:
     secret: bytes = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
     return secret
 
@@ -393,40 +405,42 @@ def revoke(folder: Path, cluster_id: str, names: Iterable[str]) -> Path:
     Their files are renamed so that new certificates can be issued. Raises `EngineStopped`.
     """
     require(folder.is_dir(), ExitCode.USAGE, f"there are no certificates in {folder}: name the --folder that has them")
-    with _alone_in(folder):
-        return _revoke(folder, cluster_id, [files_of(folder, name)[0] for name in dict.fromkeys(names)])
+    with _lock_folder(folder):
+        return _revoke(folder, cluster_id, [certificate_paths(folder, name)[0] for name in dict.fromkeys(names)])
 
 
 def _revoke(folder: Path, cluster_id: str, files: Sequence[Path]) -> Path:
-    path, authority = folder / REVOKED_FILE, authority_in(folder, cluster_id)
+    path, authority = folder / REVOKED_FILE, load_or_create_authority(folder, cluster_id)
     now = datetime.now(UTC)
     # Revoking a name again uses its renamed file, for example to rebuild a lost list.
     files = [
         revoked_file
-        if not cert_file.exists() and (revoked_file := cert_file.with_suffix(REVOKED)).exists()
+        if not cert_file.exists() and (revoked_file := cert_file.with_suffix(REVOKED_SUFFIX)).exists()
         else cert_file
         for cert_file in files
     ]
     try:
         entries = list(x509.load_pem_x509_crl(path.read_bytes())) if path.exists() else []
         serials = {x509.load_pem_x509_certificate(cert_file.read_bytes()).serial_number for cert_file in files}
-        serials |= {certificate.serial_number for cert_file in files for certificate in issued(cert_file)}
+        serials |= {
+            certificate.serial_number for cert_file in files for certificate in iter_unexpired_certificates(cert_file)
+        }
         entries += [
-            x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now - CLOCKS_APART).build()
+            x509.RevokedCertificateBuilder().serial_number(serial).revocation_date(now - CLOCK_SKEW_ALLOWANCE).build()
             for serial in sorted(serials - {entry.serial_number for entry in entries})
         ]
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(authority.certificate.subject)
-            .last_update(now - CLOCKS_APART)
+            .last_update(now - CLOCK_SKEW_ALLOWANCE)
             .next_update(now + timedelta(days=AUTHORITY_DAYS))
         )
         for entry in entries:
             builder = builder.add_revoked_certificate(entry)
-        write(path, builder.sign(authority.key, SHA256()).public_bytes(Encoding.PEM))
+        write_pem_file(path, builder.sign(authority.key, SHA256()).public_bytes(Encoding.PEM))
         for file in files:
-            file.replace(file.with_suffix(REVOKED))
-            file.with_suffix(EARLIER).unlink(missing_ok=True)
+            file.replace(file.with_suffix(REVOKED_SUFFIX))
+            file.with_suffix(REPLACED_SUFFIX).unlink(missing_ok=True)
     except OSError as error:
         problem = f"{error.filename} cannot be read or written ({error.strerror})"
         raise EngineStopped(

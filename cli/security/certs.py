@@ -6,19 +6,27 @@ from typing import Final
 
 import click
 
-from apps.common.cluster_file import FILE_NAME, config_of
+from apps.common.cluster_file import FILE_NAME, load_folder_config
 from apps.common.credentials import OPERATOR
-from apps.common.output import say
+from apps.common.output import print_line
 from cli.cluster.up_state import write_atomically
 from cli.options import folder_option
-from engine.config import NAME_PATTERN, ClusterConfig, PlainText, SecurityConfig, folder_of, load_config, parse_config
+from engine.config import (
+    NAME_PATTERN,
+    ClusterConfig,
+    PlainTextMode,
+    SecurityConfig,
+    load_config,
+    parse_config,
+    resolve_config_folder,
+)
 from engine.core.roles import Policy
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.security.certificates import AUTHORITY_FILE
 
-DAYS: Final = 365
-_SECTION: Final = (
+VALIDITY_DAYS_DEFAULT: Final = 365
+_SECURITY_SECTION: Final = (
     "\n# TLS with certificates on both sides, on every port: `posting-engine certs` makes them.\nsecurity: {}\n"
 )
 
@@ -29,16 +37,16 @@ def secure_cluster(path: Path) -> ClusterConfig:
     Raises `EngineStopped`.
     """
     # Imported late so that users who create certificates elsewhere do not need the cryptography library.
-    from cli.security.certificates import callers, make, processes_of
+    from cli.security.certificates import build_client_specs, build_process_specs, issue_certificates
 
     config = load_config(path)
     if not isinstance(config.security, SecurityConfig):
-        text = with_section(path.read_text())
-        config = parse_config(text.encode(), folder=folder_of(path), name=str(path))
+        text = append_security_section(path.read_text())
+        config = parse_config(text.encode(), folder=resolve_config_folder(path), name=str(path))
         write_atomically(path, text)
     if isinstance(config.security, SecurityConfig):
-        specs = [*processes_of(config), *callers([OPERATOR])]
-        make(Path(config.security.folder), config.cluster_id, specs, DAYS)
+        specs = [*build_process_specs(config), *build_client_specs([OPERATOR])]
+        issue_certificates(Path(config.security.folder), config.cluster_id, specs, VALIDITY_DAYS_DEFAULT)
     return config
 
 
@@ -51,12 +59,14 @@ def certify_new_groups(config: ClusterConfig, folder: Path) -> None:
         try:
             secure_cluster(folder / FILE_NAME)
         except EngineStopped as error:
-            say(f"first get certificates for the new replicas, by `posting-engine certs --folder {folder}`: {error}")
+            print_line(
+                f"first get certificates for the new replicas, by `posting-engine certs --folder {folder}`: {error}"
+            )
 
 
-def with_section(text: str) -> str:
+def append_security_section(text: str) -> str:
     """Return the text of a cluster.yml with a `security` section appended."""
-    return text.rstrip("\n") + "\n" + _SECTION
+    return text.rstrip("\n") + "\n" + _SECURITY_SECTION
 
 
 def was_secure(archive: Path | None, settings: Settings) -> bool:
@@ -69,24 +79,24 @@ def was_secure(archive: Path | None, settings: Settings) -> bool:
     return settings.roles.policy is not Policy.OFF or (archive is not None and is_secure(archive))
 
 
-def say_how_to_start(folder: Path, *, secure: bool) -> None:
+def print_start_instructions(folder: Path, *, secure: bool) -> None:
     """Print how to start a restored or standby cluster. `secure` says whether its source cluster was secure."""
     start, section = f"posting-engine up --folder {folder}", load_config(folder / FILE_NAME).security
-    requires_tls = isinstance(section, SecurityConfig) and section.plain is PlainText.REFUSED
+    requires_tls = isinstance(section, SecurityConfig) and section.plain is PlainTextMode.REFUSED
     if secure and not requires_tls:
         problem = "This cluster takes plain text, although its source cluster required certificates"
         warning = f"{problem}: anyone who reaches its ports can read and post everything, whatever `roles list` says."
         click.echo(f"warning: {warning}", err=True)
     if not isinstance(section, SecurityConfig):
-        say(f"Start it with: {start}")
+        print_line(f"Start it with: {start}")
         return
     prefix = "It was secure, and nobody gets in" if requires_tls else "It does not start"
-    say(f"{prefix} before it has certificates of its own. Make them, for each caller, too:")
-    say(f"  posting-engine certs --folder {folder} --client NAME")
-    say(f"Then start it with: {start}")
+    print_line(f"{prefix} before it has certificates of its own. Make them, for each caller, too:")
+    print_line(f"  posting-engine certs --folder {folder} --client NAME")
+    print_line(f"Then start it with: {start}")
 
 
-DAYS_MAX: Final = 3650
+VALIDITY_DAYS_MAX: Final = 3650
 
 
 @click.command()
@@ -107,8 +117,8 @@ DAYS_MAX: Final = 3650
 @click.option("--host", "hosts", multiple=True, help="Additional host name or address of the cluster. May be repeated.")
 @click.option(
     "--days",
-    type=click.IntRange(1, DAYS_MAX),
-    default=DAYS,
+    type=click.IntRange(1, VALIDITY_DAYS_MAX),
+    default=VALIDITY_DAYS_DEFAULT,
     show_default=True,
     help="Validity of new certificates, in days.",
 )
@@ -148,12 +158,18 @@ def certs(
     After you revoke a certificate, copy revoked.pem to every machine immediately.
     """
     # Imported late so that `--help` does not load the cryptography library.
-    from cli.security.certificates import callers, clients_in, make, processes_of, request
+    from cli.security.certificates import (
+        build_client_specs,
+        build_process_specs,
+        issue_certificates,
+        list_clients,
+        write_signing_requests,
+    )
 
     for name in clients:
         if not NAME_PATTERN.fullmatch(name):
             raise EngineStopped(ExitCode.USAGE, f"a client's name is letters, digits, '-', '_' or '.', not {name!r}")
-    config = config_of(folder) if config_path is None else load_config(config_path)
+    config = load_folder_config(folder) if config_path is None else load_config(config_path)
     path = folder / FILE_NAME if config_path is None else config_path
     section = config.security if isinstance(config.security, SecurityConfig) else None
     certificate_folder = path.parent / SecurityConfig().folder if section is None else Path(section.folder)
@@ -164,34 +180,40 @@ def certs(
         click.echo(
             f"{', '.join(revoked)} is revoked on machines that have {revocation_list}: copy it to every machine."
         )
-        if own_revoked := [spec.name for spec in (*processes_of(config), *callers([OPERATOR])) if spec.name in revoked]:
+        if own_revoked := [
+            spec.name
+            for spec in (*build_process_specs(config), *build_client_specs([OPERATOR]))
+            if spec.name in revoked
+        ]:
             click.echo(
                 f"The cluster refuses its own {', '.join(own_revoked)} until `posting-engine certs` has reissued it."
             )
         return
-    specs = [*processes_of(config, hosts), *callers([OPERATOR, *clients])]
+    specs = [*build_process_specs(config, hosts), *build_client_specs([OPERATOR, *clients])]
     existing_clients = [
-        spec for spec in callers(clients_in(certificate_folder)) if spec not in specs
+        spec for spec in build_client_specs(list_clients(certificate_folder)) if spec not in specs
     ]  # Renew these too.
     if requests:
-        paths = request(certificate_folder, config.cluster_id, [*specs, *existing_clients], renew=renew)
+        paths = write_signing_requests(certificate_folder, config.cluster_id, [*specs, *existing_clients], renew=renew)
         advice = (
             f"have them signed with all of their names, as .pem beside them and the authority's own {AUTHORITY_FILE}"
         )
     else:
-        paths = make(certificate_folder, config.cluster_id, [*specs, *existing_clients], days, renew=renew)
+        paths = issue_certificates(
+            certificate_folder, config.cluster_id, [*specs, *existing_clients], days, renew=renew
+        )
         advice = f"keep {certificate_folder / 'ca.key'} to yourself"
-    click.echo("\n".join(_said(paths, advice, path if section is None else None)))
+    click.echo("\n".join(_describe_result(paths, advice, path if section is None else None)))
 
 
-def _said(made: list[Path], advice: str, plain: Path | None) -> Iterator[str]:
+def _describe_result(paths: list[Path], advice: str, plain: Path | None) -> Iterator[str]:
     """Yield messages about the files created and the next steps.
 
     `plain` is the cluster.yml if it does not enable TLS yet.
     """
-    if made:
-        subject = made[0].name if len(made) == 1 else f"{len(made)} files"
-        yield f"Made {subject} in {made[0].parent}: {advice}."
+    if paths:
+        subject = paths[0].name if len(paths) == 1 else f"{len(paths)} files"
+        yield f"Made {subject} in {paths[0].parent}: {advice}."
     else:
         yield "Nothing was made: all certificates exist and are valid for at least 30 days."
     if plain is not None:

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, minor_units, whole_units
 from postingengine.faults import InvalidItem, invalid
 from postingengine.ids import NO_ID, Id, IdBytes, new_returned_id
-from postingengine.shared import Extended, read_when_shorter
+from postingengine.shared import ExtraAttributesMixin, accept_older_pickles
 from postingengine.texts import Reference
 from postingengine.v1.outcomes import Outcome
 
@@ -62,7 +62,7 @@ class _Allowance(NamedTuple):
     next_month_at: int
 
 
-class Allowance(Extended, _Allowance):
+class Allowance(ExtraAttributesMixin, _Allowance):
     """The used and remaining amounts under the velocity limits of one side of an account, in minor units."""
 
     counts_from: int | None = None
@@ -73,7 +73,7 @@ class Allowance(Extended, _Allowance):
     """
 
 
-@read_when_shorter
+@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class Account:
     """An account to create. Creating it again with the same fields is safe, and is reported as `replayed`."""
@@ -102,7 +102,7 @@ class Account:
     days. The default is the zone of the cluster's calendar, or "business" if no calendar was ever set."""
 
 
-@read_when_shorter
+@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class AccountUpdate:
     """A change to an account, applied only if the account still has `expected_version`.
@@ -159,7 +159,7 @@ class _Balance(NamedTuple):
     read_at: ReadPoint
 
 
-class Balance(Extended, _Balance):
+class Balance(ExtraAttributesMixin, _Balance):
     """An account's posted, reserved and available amounts, in minor units."""
 
     debit_allowance: Allowance | None = None
@@ -193,7 +193,7 @@ class _AccountState(NamedTuple):
     balance: Balance
 
 
-class AccountState(Extended, _AccountState):
+class AccountState(ExtraAttributesMixin, _AccountState):
     """An account's settings and balance at the time of a read."""
 
     description: str = ""
@@ -221,7 +221,7 @@ LIMITED_SIDES: Final[Mapping[int, str]] = {
 """For each velocity-limit outcome, the side ("debit" or "credit") whose account refused the transfer."""
 
 
-def _second(time_ns: int) -> str:
+def _format_utc_seconds(time_ns: int) -> str:
     return f"{datetime.fromtimestamp(time_ns // 10**9, UTC):%Y-%m-%dT%H:%M:%SZ}"
 
 
@@ -241,7 +241,7 @@ class Left(NamedTuple):
     free_at: int | None
     """When the limit resets, in nanoseconds since the Unix epoch, or None if waiting would not help."""
 
-    def said(self, account: str, time: Callable[[int], str] = _second) -> str:
+    def said(self, account: str, time: Callable[[int], str] = _format_utc_seconds) -> str:
         """Describe the remaining amount in a sentence, with `account` as the account's label and `time` as
         formatter.
         """

@@ -24,7 +24,7 @@ from postingengine.certificates import Pem, Shown, chosen
 from postingengine.events import Event, EventBatch
 from postingengine.faults import Fault, NotFound, Told, each, invalid, wrong_type
 from postingengine.finding import AccountSearch, Search, TransferPage, accounts_request, transfers_request
-from postingengine.following import Begin, Following, Wanted
+from postingengine.following import Begin, EventStreams, Wanted
 from postingengine.history import TransferHistory, history_of
 from postingengine.ids import NO_ID, Id, IdBytes, as_id
 from postingengine.messages import (
@@ -36,18 +36,18 @@ from postingengine.messages import (
     update_message,
 )
 from postingengine.posting import Posting
-from postingengine.reading import PAGE_ENTRIES, Consistency, Freshness, Reads
+from postingengine.reading import PAGE_ENTRIES, ClientReader, Consistency, Freshness
 from postingengine.results import BatchResults, Result, results_of_chain
 from postingengine.sending import forking
 from postingengine.sending.batch import Batch, Waiter
-from postingengine.sending.bulk import Items, Settling
+from postingengine.sending.bulk import BatchCall, BatchItems
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, QUEUE_TRANSFERS_MAX, Coalescer
-from postingengine.sending.endpoints import Endpoints, addresses_of
-from postingengine.sending.items import CREATE, UPDATE, AccountItems, PackedTransfers
-from postingengine.shared import items_of
+from postingengine.sending.endpoints import Endpoints, parse_addresses
+from postingengine.sending.items import CREATE_ACCOUNTS_RPC, UPDATE_ACCOUNTS_RPC, AccountItems, PackedTransfers
+from postingengine.shared import flatten_pages
 from postingengine.statements import Basis, Entry, Listed, PostedBalance, StoredTransfer
 from postingengine.texts import Reference, texts_of
-from postingengine.tracing import Tracer, Traces
+from postingengine.tracing import ClientTracing, Tracer
 from postingengine.transfers import Kind, Time, Transfer, follower, pack_transfer, time_ns
 from postingengine.v1 import posting_service_pb2 as api
 from postingengine.v1.finding_pb2 import ListAccountsResponse, ListTransfersResponse
@@ -141,15 +141,15 @@ class AsyncClient(Posting):
 
         Raises ValueError for a malformed address or unusable certificates.
         """
-        self._traces = None if tracer is None else Traces(tracer)
-        self._addresses, self._timeout_s = addresses_of(addresses), limit_of(timeout_s)
-        self._shown = chosen(credentials, ca, cert, key)
+        self._traces = None if tracer is None else ClientTracing(tracer)
+        self._addresses, self._timeout_s = parse_addresses(addresses), limit_of(timeout_s)
+        self._credentials = chosen(credentials, ca, cert, key)
         self._calls_max, self._queue_max = calls_in_flight_max, queue_transfers_max
-        self._running: _Running | None = None
+        self._loop_state: _LoopState | None = None
 
     async def __aenter__(self) -> "AsyncClient":
         """Bind the client to the running event loop and return it."""
-        self._run()
+        self._get_loop_state()
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -158,17 +158,17 @@ class AsyncClient(Posting):
 
     async def close(self) -> None:
         """Wait until pending posts finish or reach their deadlines, and then disconnect."""
-        if self._running is not None:
-            await self._running.coalescer.close()
-            await self._running.following.close()
-            while self._running.batches:
-                await asyncio.wait(self._running.batches)
-            await self._running.endpoints.close()
+        if self._loop_state is not None:
+            await self._loop_state.coalescer.close()
+            await self._loop_state.following.close()
+            while self._loop_state.batches:
+                await asyncio.wait(self._loop_state.batches)
+            await self._loop_state.endpoints.close()
 
-    async def _post_lone(self, record: bytes, deadline_s: float) -> Result:
-        running = self._run()
+    async def _post_single(self, record: bytes, deadline_s: float) -> Result:
+        running = self._get_loop_state()
         if running.coalescer.is_full:
-            await running.coalescer.room(deadline_s)
+            await running.coalescer.wait_for_room(deadline_s)
         result: asyncio.Future[Result] = running.loop.create_future()
         running.coalescer.submit(record, result, deadline_s)
         return await result
@@ -202,17 +202,17 @@ class AsyncClient(Posting):
             (stored,) = await self.transfers([transfer], timeout_s=timeout_s)
             if stored is None:
                 raise not_found("transfer", transfer)
-            ledger = None if ledger is None else await self._number(ledger, timeout_s)
+            ledger = None if ledger is None else await self._resolve_ledger(ledger, timeout_s)
             original = original_of(stored, debit, credit, ledger)
             debit = original.debit if debit is None else debit
             credit = original.credit if credit is None else credit
             ledger = original.ledger if ledger is None else ledger
         reversal = follower(Kind.REVERSE, transfer, debit, credit, amount, ledger, id, code, reference, description)
-        return await self.post_transfer(reversal, timeout_s=deadline_s - self._run().loop.time())
+        return await self.post_transfer(reversal, timeout_s=deadline_s - self._get_loop_state().loop.time())
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
-        running = self._run()
-        await running.coalescer.room(deadline_s)
+        running = self._get_loop_state()
+        await running.coalescer.wait_for_room(deadline_s)
         futures: list[asyncio.Future[Result]] = [running.loop.create_future() for _ in records]
         running.coalescer.submit_chain(records, futures, deadline_s)
         return results_of_chain(await asyncio.gather(*futures, return_exceptions=True))
@@ -231,9 +231,9 @@ class AsyncClient(Posting):
         """
         deadline_s = self._deadline_s(timeout_s)
         if not isinstance(batch, bytes | bytearray):
-            records = each(pack_transfer, *await self._measured(batch, deadline_s))
-            return await self._settle(PackedTransfers(b"".join(records), texts_of(records)), deadline_s)
-        return await self._settle(PackedTransfers(batch, texts_of([batch])), deadline_s)
+            records = each(pack_transfer, *await self._resolve_items(batch, deadline_s))
+            return await self._send_batch(PackedTransfers(b"".join(records), texts_of(records)), deadline_s)
+        return await self._send_batch(PackedTransfers(batch, texts_of([batch])), deadline_s)
 
     async def create_accounts(self, accounts: Iterable[Account], *, timeout_s: float | None = None) -> BatchResults:
         """Create up to 8190 accounts, and return one `Result` or `Fault` per account, in order.
@@ -241,8 +241,8 @@ class AsyncClient(Posting):
         Raises as `post_batch`. A retry is safe: an account that exists with the same fields is reported as `replayed`.
         """
         until_s = self._deadline_s(timeout_s)
-        messages = each(account_message, *await self._measured(accounts, until_s))
-        return await self._settle(AccountItems(messages, CREATE), until_s)
+        messages = each(account_message, *await self._resolve_items(accounts, until_s))
+        return await self._send_batch(AccountItems(messages, CREATE_ACCOUNTS_RPC), until_s)
 
     async def create_account(self, account: Account, *, timeout_s: float | None = None) -> Result:
         """Create one account and return its `Result`. Raises `Fault` if there is no outcome. A retry is safe."""
@@ -257,8 +257,8 @@ class AsyncClient(Posting):
         A retry with the same `AccountUpdate` objects is safe, because each has its own id.
         """
         until_s = self._deadline_s(timeout_s)
-        messages = each(update_message, *await self._measured(updates, until_s))
-        return await self._settle(AccountItems(messages, UPDATE), until_s)
+        messages = each(update_message, *await self._resolve_items(updates, until_s))
+        return await self._send_batch(AccountItems(messages, UPDATE_ACCOUNTS_RPC), until_s)
 
     async def update_account(self, update: AccountUpdate, *, timeout_s: float | None = None) -> Result:
         """Apply one account update and return its `Result`.
@@ -276,13 +276,15 @@ class AsyncClient(Posting):
         timeout_s: float | None = None,
     ) -> list[AccountState | None]:
         """Read up to 8190 accounts, in the order of `ids`. An account that does not exist is returned as None."""
-        return await self._accounts(ids, consistency, self._deadline_s(timeout_s))
+        return await self._read_accounts(ids, consistency, self._deadline_s(timeout_s))
 
-    async def _accounts(self, ids: Iterable[Id], freshness: Freshness, deadline_s: float) -> list[AccountState | None]:
-        reads, id_bytes = self._run().reads, [as_id(account_id, "account") for account_id in ids]
+    async def _read_accounts(
+        self, ids: Iterable[Id], freshness: Freshness, deadline_s: float
+    ) -> list[AccountState | None]:
+        reads, id_bytes = self._get_loop_state().reads, [as_id(account_id, "account") for account_id in ids]
         request = api.GetAccountsRequest(ids=id_bytes, consistency=reads.consistency(freshness))
-        response = await reads.ask(wire.GET_ACCOUNTS, request, api.GetAccountsResponse, deadline_s)
-        return await reads.states(response.accounts, deadline_s)
+        response = await reads.read(wire.GET_ACCOUNTS, request, api.GetAccountsResponse, deadline_s)
+        return await reads.decode_accounts(response.accounts, deadline_s)
 
     async def account(
         self, id: Id, *, consistency: Freshness = Consistency.LINEARIZABLE, timeout_s: float | None = None
@@ -340,12 +342,14 @@ class AsyncClient(Posting):
         does not exist.
         """
         deadline_s = self._deadline_s(timeout_s)
-        response = await self._run().reads.posted_at(account, time, basis, consistency, deadline_s)
+        response = await self._get_loop_state().reads.read_balance_at(account, time, basis, consistency, deadline_s)
         # The response has no ledger, so the scale comes from the account. A stale read is enough unless the replica
         # lags.
-        (state,) = await self._accounts([account], Consistency.STALE, deadline_s)
+        (state,) = await self._read_accounts([account], Consistency.STALE, deadline_s)
         if state is None:
-            (state,) = await self._accounts([account], {response.read_at.group: response.read_at.log_index}, deadline_s)
+            (state,) = await self._read_accounts(
+                [account], {response.read_at.group: response.read_at.log_index}, deadline_s
+            )
         return posted_balance(response, 0 if state is None else state.balance.scale)
 
     async def statement_pages(
@@ -360,7 +364,7 @@ class AsyncClient(Posting):
         timeout_s: float | None = None,
     ) -> AsyncIterator[list[Entry]]:
         """Iterate over the entries of `statement` one page at a time, as lists of at most `page_entries`."""
-        reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
+        reads, deadline_of = self._get_loop_state().reads, partial(self._deadline_s, timeout_s)
         request = api.ListEntriesRequest(
             account=as_id(account, "account"),
             basis=f"BASIS_{Basis(basis).name}",
@@ -374,7 +378,7 @@ class AsyncClient(Posting):
             if page.entries:
                 yield [entry_of(entry, scales[entry.ledger]) for entry in page.entries]
 
-    statement = items_of(
+    statement = flatten_pages(
         statement_pages,
         "statement",
         """Iterate over an account's statement entries, each with its running balance.
@@ -397,11 +401,11 @@ class AsyncClient(Posting):
         Refused transfers are included. The `read_at` attribute of the list gives the read point of each group that
         responded.
         """
-        reads = self._run().reads
+        reads = self._get_loop_state().reads
         request = api.GetTransfersRequest(
             ids=[as_id(transfer_id) for transfer_id in ids], consistency=reads.consistency(consistency)
         )
-        response = await reads.ask(wire.GET_TRANSFERS, request, api.GetTransfersResponse, self._deadline_s(timeout_s))
+        response = await reads.read(wire.GET_TRANSFERS, request, api.GetTransfersResponse, self._deadline_s(timeout_s))
         transfers = (
             stored_transfer(item.stored, item.duplicates) if item.WhichOneof("answer") == "stored" else None
             for item in response.transfers
@@ -415,13 +419,13 @@ class AsyncClient(Posting):
 
         Each page has `read_at`, and may be empty.
         """
-        reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
-        request = transfers_request(search, await self._number(search.get("ledger", 0), timeout_s))
+        reads, deadline_of = self._get_loop_state().reads, partial(self._deadline_s, timeout_s)
+        request = transfers_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
         async for page in reads.pages(wire.LIST_TRANSFERS, request, ListTransfersResponse, deadline_of):
             yield TransferPage(map(stored_transfer, page.transfers), tuple(map(read_point, page.read_at)))
 
-    find_transfers = items_of(
+    find_transfers = flatten_pages(
         transfer_pages,
         "find_transfers",
         """Iterate over the transfers of an `account` or with a `reference`, in booking order, with their current state.
@@ -443,15 +447,15 @@ class AsyncClient(Posting):
         self, *, timeout_s: float | None = None, **search: Unpack[AccountSearch]
     ) -> AsyncGenerator[list[AccountState], None]:
         """Iterate over the results of `find_accounts` one page at a time. A page may be empty."""
-        reads, deadline_of = self._run().reads, partial(self._deadline_s, timeout_s)
-        request = accounts_request(search, await self._number(search.get("ledger", 0), timeout_s))
+        reads, deadline_of = self._get_loop_state().reads, partial(self._deadline_s, timeout_s)
+        request = accounts_request(search, await self._resolve_ledger(search.get("ledger", 0), timeout_s))
         request.consistency.CopyFrom(reads.consistency(search.get("consistency", Consistency.LINEARIZABLE)))
         async for page in reads.pages(wire.LIST_ACCOUNTS, request, ListAccountsResponse, deadline_of):
-            states = await reads.states(page.accounts, deadline_of())
+            states = await reads.decode_accounts(page.accounts, deadline_of())
             # A group that runs a release without account names ignores the name filter, so drop its unnamed accounts.
             yield [state for state in states if state is not None and (state.name or not request.name)]
 
-    find_accounts = items_of(
+    find_accounts = flatten_pages(
         account_pages,
         "find_accounts",
         """Iterate over the accounts that match `ledger`, `codes`, `reference` and `name`, with their balances.
@@ -468,7 +472,7 @@ class AsyncClient(Posting):
         """Iterate over the results of `holds` one page at a time. A page may be empty."""
         return self.transfer_pages(timeout_s=timeout_s, account=account, open_holds=True, consistency=consistency)
 
-    holds = items_of(hold_pages, "holds", """Iterate over an account's open reservations, oldest first.""")
+    holds = flatten_pages(hold_pages, "holds", """Iterate over an account's open reservations, oldest first.""")
 
     async def history(
         self, transfer: Id, *, timeout_s: float | None = None, consistency: Freshness = Consistency.LINEARIZABLE
@@ -477,11 +481,11 @@ class AsyncClient(Posting):
 
         Raises `NotFound` if no transfer has this id.
         """
-        reads = self._run().reads
+        reads = self._get_loop_state().reads
         request = GetTransferHistoryRequest(
             id=as_id(transfer), consistency=reads.consistency(consistency), with_repeats=True
         )
-        response = await reads.ask(
+        response = await reads.read(
             wire.GET_TRANSFER_HISTORY, request, GetTransferHistoryResponse, self._deadline_s(timeout_s)
         )
         return history_of(response)
@@ -493,7 +497,9 @@ class AsyncClient(Posting):
         cross-group transfer. The call stores nothing and does not move existing accounts.
         """
         request = api.MakeIdsRequest(near=as_id(account, "account"), count=count)
-        response = await self._run().reads.ask(wire.MAKE_IDS, request, api.MakeIdsResponse, self._deadline_s(timeout_s))
+        response = await self._get_loop_state().reads.read(
+            wire.MAKE_IDS, request, api.MakeIdsResponse, self._deadline_s(timeout_s)
+        )
         return [IdBytes(new_id) for new_id in response.ids]
 
     async def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> AsyncGenerator[Event, None]:
@@ -527,28 +533,28 @@ class AsyncClient(Posting):
 
         An empty batch means that no matching event occurred up to its `cursor`.
         """
-        async with aclosing(self._run().following.batches(begin, wanted)) as batches:
+        async with aclosing(self._get_loop_state().following.batches(begin, wanted)) as batches:
             async for batch in batches:
                 yield batch
 
     async def ledgers(self, *, timeout_s: float | None = None) -> Mapping[int, Ledger]:
         """Read all ledgers, and return them by ledger number."""
-        return await self._run().reads.ledgers(self._deadline_s(timeout_s))
+        return await self._get_loop_state().reads.ledgers(self._deadline_s(timeout_s))
 
     async def minor(self, amount: Amount, ledger: LedgerName) -> int:
         """Convert an amount to the minor units of a ledger.
 
         Raises `InvalidItem`, which is also a ValueError, if the amount has more decimal places than the ledger.
         """
-        return (await self._measure(amount, ledger, self._deadline_s(None)))[0]
+        return (await self._resolve_amount(amount, ledger, self._deadline_s(None)))[0]
 
-    async def _number(self, ledger: LedgerName, timeout_s: float | None) -> int:
+    async def _resolve_ledger(self, ledger: LedgerName, timeout_s: float | None) -> int:
         if not isinstance(ledger, str):
             return ledger
-        return (await self._run().reads.measured(0, ledger, self._deadline_s(timeout_s)))[1]
+        return (await self._get_loop_state().reads.resolve_amount(0, ledger, self._deadline_s(timeout_s)))[1]
 
-    async def _measure(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
-        return await self._run().reads.measured(amount, ledger, deadline_s)
+    async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
+        return await self._get_loop_state().reads.resolve_amount(amount, ledger, deadline_s)
 
     @property
     def seen_log_indexes(self) -> Mapping[int, int]:
@@ -556,20 +562,20 @@ class AsyncClient(Posting):
 
         Pass the mapping as `consistency` to another client, so that its reads include these writes.
         """
-        return {} if self._running is None else dict(self._running.coalescer.log_indexes)
+        return {} if self._loop_state is None else dict(self._loop_state.coalescer.log_indexes)
 
     async def let_go(self) -> None:
         """Close all connections and pause until `go_on`, which retries pending calls.
 
         `Client` uses this before a fork.
         """
-        if self._running is not None:
-            await self._running.endpoints.let_go()
+        if self._loop_state is not None:
+            await self._loop_state.endpoints.pause()
 
     def go_on(self) -> None:
         """Allow new connections after `let_go`."""
-        if self._running is not None:
-            self._running.endpoints.go_on()
+        if self._loop_state is not None:
+            self._loop_state.endpoints.resume()
 
     async def submit_later(self, records: Sequence[bytes], answers: Sequence[Waiter], timeout_s: float) -> None:
         """Queue the packed records of one chain, waiting for room if necessary. For use by `Client`.
@@ -577,12 +583,12 @@ class AsyncClient(Posting):
         Each result is delivered to the matching future in `answers`. Raises `Fault` if the records cannot be queued.
         """
         deadline_s = self._deadline_s(timeout_s)
-        await self._run().coalescer.room(deadline_s)
-        self._run().coalescer.submit_chain(records, answers, deadline_s)
+        await self._get_loop_state().coalescer.wait_for_room(deadline_s)
+        self._get_loop_state().coalescer.submit_chain(records, answers, deadline_s)
 
     def submit_now(self, records: Sequence[bytes], answers: Sequence[Waiter], timeout_s: float) -> bool:
         """Queue records like `submit_later`, but return False instead of waiting if the queue is full."""
-        coalescer = self._run().coalescer
+        coalescer = self._get_loop_state().coalescer
         if coalescer.is_full:
             return False
         coalescer.submit_chain(records, answers, self._deadline_s(timeout_s))
@@ -591,11 +597,11 @@ class AsyncClient(Posting):
     @property
     def posts_nothing(self) -> bool:
         """Whether no single post or chain is queued or in flight."""
-        return self._running is None or self._running.coalescer.is_empty
+        return self._loop_state is None or self._loop_state.coalescer.is_empty
 
     def saw(self, log_indexes: Mapping[int, int]) -> None:
         """Record the log indexes of writes that `Client` sent directly, so that OWN_WRITES reads include them."""
-        self._run().coalescer.saw(log_indexes.items())
+        self._get_loop_state().coalescer.record_log_indexes(log_indexes.items())
 
     def take_over(
         self,
@@ -606,38 +612,38 @@ class AsyncClient(Posting):
         answer: api.PostTransfersResponse | Told,
     ) -> None:
         """Continue a chain whose first attempt `Client` sent directly to `address`. See `Coalescer.take_over`."""
-        running, batch, deadline_s = self._run(), Batch(), self._deadline_s(timeout_s)
+        running, batch, deadline_s = self._get_loop_state(), Batch(), self._deadline_s(timeout_s)
         for record, waiter in zip(records, answers, strict=True):
             batch.add(record, waiter, deadline_s)
         running.coalescer.take_over(batch, address, answer)
 
-    async def _settle(self, items: Items, deadline_s: float) -> BatchResults:
-        running = self._run()
-        batch_call = Settling(running.endpoints, items, deadline_s)
+    async def _send_batch(self, items: BatchItems, deadline_s: float) -> BatchResults:
+        running = self._get_loop_state()
+        batch_call = BatchCall(running.endpoints, items, deadline_s)
         finished: asyncio.Future[None] = running.loop.create_future()
         running.batches.add(finished)
         try:
-            return await batch_call.answers()
+            return await batch_call.run()
         finally:
             running.batches.discard(finished)
             finished.set_result(None)
-            running.coalescer.saw(batch_call.log_indexes.items())
+            running.coalescer.record_log_indexes(batch_call.log_indexes.items())
 
     def _deadline_s(self, timeout_s: float | None) -> float:
-        return self._run().loop.time() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
+        return self._get_loop_state().loop.time() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
 
-    def _run(self) -> "_Running":
-        running = self._running
+    def _get_loop_state(self) -> "_LoopState":
+        running = self._loop_state
         if running is None:
             forking.require_grpc()
-            endpoints = Endpoints(self._addresses, self._shown, self._traces)
+            endpoints = Endpoints(self._addresses, self._credentials, self._traces)
             coalescer = Coalescer(
                 endpoints,
                 calls_in_flight_max=self._calls_max,
                 queue_transfers_max=self._queue_max,
                 traces=self._traces,
             )
-            self._running = running = _Running(endpoints, coalescer, self._timeout_s)
+            self._loop_state = running = _LoopState(endpoints, coalescer, self._timeout_s)
         elif running.loop is not asyncio.get_running_loop():
             raise RuntimeError(
                 "this AsyncClient belongs to the event loop that first used it: make one in each loop, or use Client,"
@@ -646,7 +652,7 @@ class AsyncClient(Posting):
         return running
 
 
-class _Running:
+class _LoopState:
     """The parts of an `AsyncClient` that are bound to its event loop."""
 
     __slots__ = ("batches", "coalescer", "endpoints", "following", "loop", "reads")
@@ -654,7 +660,7 @@ class _Running:
     def __init__(self, endpoints: Endpoints, coalescer: Coalescer, timeout_s: float) -> None:
         self.loop = asyncio.get_running_loop()
         self.endpoints, self.coalescer = endpoints, coalescer
-        self.reads = Reads(endpoints, lambda: coalescer.log_indexes)
-        self.following = Following(endpoints, coalescer, self.reads, timeout_s)
+        self.reads = ClientReader(endpoints, lambda: coalescer.log_indexes)
+        self.following = EventStreams(endpoints, coalescer, self.reads, timeout_s)
         self.batches: set[asyncio.Future[None]] = set()
         """One future per explicit batch call that has not finished yet."""

@@ -29,13 +29,15 @@ def minor_units(amount: Amount, scale: int) -> int:
     """
     original = amount
     if isinstance(amount, Decimal):
-        amount = _exact(amount, scale)
+        amount = _scale_exactly(amount, scale)
     if not isinstance(amount, int) or isinstance(amount, bool):
         raise wrong_type(f"an amount is an int of minor units or a Decimal, not a {type(amount).__name__}", "amount")
     if amount < 0:
-        raise _unfit(f"{original} is out of range, below zero: to move money back, swap debit and credit account")
+        raise _invalid_amount(
+            f"{original} is out of range, below zero: to move money back, swap debit and credit account"
+        )
     if amount > AMOUNT_MAX:
-        raise _unfit(f"{original} is out of range: 0 to 2^128-1 minor units")
+        raise _invalid_amount(f"{original} is out of range: 0 to 2^128-1 minor units")
     return amount
 
 
@@ -69,24 +71,24 @@ def signed(number: Int128) -> int:
     return value - (1 << 128) if value & _SIGN_BIT else value
 
 
-def _unfit(words: str, reason: str = OUT_OF_RANGE) -> InvalidItem:
-    return invalid(words, "amount", reason)
+def _invalid_amount(message: str, reason: str = OUT_OF_RANGE) -> InvalidItem:
+    return invalid(message, "amount", reason)
 
 
-def _exact(amount: Decimal, scale: int) -> int:
+def _scale_exactly(amount: Decimal, scale: int) -> int:
     """Scale a `Decimal` to minor units digit by digit, because the decimal context would round large amounts."""
     sign, digits, exponent = amount.as_tuple()
     if not isinstance(exponent, int):
-        raise _unfit(f"{amount} is not a number")
+        raise _invalid_amount(f"{amount} is not a number")
     if not any(digits):
         return 0
     shift = exponent + scale
     if len(digits) + shift > _DIGITS_MAX:
-        raise _unfit(f"{amount} is out of range: 0 to 2^128-1 minor units")
+        raise _invalid_amount(f"{amount} is out of range: 0 to 2^128-1 minor units")
     integer_digits, fraction_digits = digits, digits[:0]
     if shift < 0:
         integer_digits, fraction_digits = digits[:shift], digits[shift:]
     if any(fraction_digits) or (shift < 0 and len(digits) < -shift):
-        raise _unfit(f"{amount} is not exact: its ledger has {scale} decimal places", "AMOUNT_INEXACT")
+        raise _invalid_amount(f"{amount} is not exact: its ledger has {scale} decimal places", "AMOUNT_INEXACT")
     number = int("".join(map(str, integer_digits)) or "0") * int(10 ** max(shift, 0))
     return -number if sign else number

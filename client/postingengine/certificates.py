@@ -15,16 +15,16 @@ Pem: TypeAlias = str | os.PathLike[str] | bytes
 
 HTTP2: Final = "h2"
 Files: TypeAlias = tuple[()] | tuple[Pem | None, Pem | None, Pem | None]
-OTHERS: Final = stat.S_IRWXG | stat.S_IRWXO
-ROOT: Final = 0
-MOUNTED: Final = ".."
-MOUNTED_AS: Final = "..data"
+GROUP_AND_OTHER_PERMISSIONS: Final = stat.S_IRWXG | stat.S_IRWXO
+ROOT_UID: Final = 0
+SECRET_FOLDER_PREFIX: Final = ".."
+SECRET_SYMLINK: Final = "..data"
 """Kubernetes mounts a secret in a folder such as `..2026_12_22`, with a symlink `..data` that points to it."""
 REVOKED: Final = 23
 """OpenSSL's verification error code for a revoked certificate."""
 _NO_PASSWORD: Final = "-"
 """A dummy password, because OpenSSL would otherwise prompt on the terminal for an encrypted key."""
-_WHY: Final = {
+_VERIFY_ERROR_TEXTS: Final = {
     9: "is not valid yet: compare the clocks of the two machines",
     10: "has expired: renew it",
     18: "is self-signed: have it signed by the authority that the cluster trusts",
@@ -37,17 +37,17 @@ _WHY: Final = {
     64: "names other addresses",
 }
 """Explanations of certificate problems, by OpenSSL verification error code."""
-_WHY_NOT_TLS: Final = {
+_PROTOCOL_ERROR_TEXTS: Final = {
     "HTTP_REQUEST": "it does not use TLS",
     "WRONG_VERSION_NUMBER": "it does not use TLS",
     "PEER_DID_NOT_RETURN_A_CERTIFICATE": "it presented no certificate",
 }
 _CLOSED: Final = "Socket closed"
 HUNG_UP: Final = "hung up before it answered: "
-_WANTS: Final = (
+_HANG_UP_ADVICE: Final = (
     "it wants a certificate that it knows, has not expired and was not revoked, or is just stopping; its log says which"
 )
-_WHY_BY_GRPC: Final = {
+_GRPC_ERROR_TEXTS: Final = {
     "VERIFY_FAILED: certificate has expired": "its certificate has expired",
     "VERIFY_FAILED: certificate is not yet valid": "its certificate is not valid yet: compare the clocks",
     "VERIFY_FAILED: unsupported certificate purpose": "its certificate was not made for this purpose",
@@ -70,7 +70,7 @@ class Shown:
         """
         self.channel, self.tls, self.version = channel, tls, 0
         """`version` increases each time the files are reloaded."""
-        self._files, self._read_as = files, _state(files)
+        self._files, self._loaded_fingerprints = files, _file_fingerprints(files)
 
     @property
     def may_change(self) -> bool:
@@ -79,15 +79,15 @@ class Shown:
 
     def look(self) -> None:
         """Reload the files if they have changed. Invalid files are ignored, because they may be partly written."""
-        state = _state(self._files)
-        if state == self._read_as:
+        state = _file_fingerprints(self._files)
+        if state == self._loaded_fingerprints:
             return
         try:
             channel, tls = credentials_of(*self._files), socket_context(*self._files)
         except ValueError:
             return
         if channel is not None:
-            self.channel, self.tls, self._read_as = channel, tls, state
+            self.channel, self.tls, self._loaded_fingerprints = channel, tls, state
             self.version += 1
 
     def why_hung_up(self) -> str:
@@ -118,7 +118,7 @@ def chosen(
     return Shown(channel_credentials, socket_context(ca, cert, key), (ca, cert, key) if may_change else ())
 
 
-def _state(files: Files) -> list[tuple[int, int]]:
+def _file_fingerprints(files: Files) -> list[tuple[int, int]]:
     """Return the modification time and inode of each file, to detect changes."""
     try:
         statuses = [Path(os.fsdecode(path)).stat() for path in files if path is not None]
@@ -169,13 +169,13 @@ def read_pem(pem: Pem) -> bytes:
 def read_key(pem: Pem) -> bytes:
     """Read a private key. Raise ValueError if the file is unreadable or is accessible to other users."""
     data = read_pem(pem)
-    if not isinstance(pem, bytes) and _is_for_others(pem):
+    if not isinstance(pem, bytes) and _is_accessible_to_others(pem):
         path = os.fspath(pem)
         raise ValueError(f"{path} is a private key that other users can read: run `chmod 600 {path}`")
     return data
 
 
-def _is_for_others(path: str | os.PathLike[str]) -> bool:
+def _is_accessible_to_others(path: str | os.PathLike[str]) -> bool:
     """Return whether users other than the owner can access a key file.
 
     Two cases are allowed for Kubernetes. A file owned by root may be group-readable. A mounted secret may be
@@ -185,10 +185,13 @@ def _is_for_others(path: str | os.PathLike[str]) -> bool:
         status, real = Path(path).stat(), Path(path).resolve()
     except OSError as error:
         raise ValueError(f"{os.fspath(path)} is gone ({error.strerror})") from error
-    if real.parent.name.startswith(MOUNTED) and (real.parents[1] / MOUNTED_AS).is_symlink():
+    if real.parent.name.startswith(SECRET_FOLDER_PREFIX) and (real.parents[1] / SECRET_SYMLINK).is_symlink():
         return False
-    is_provided_by_root = status.st_uid == ROOT != os.geteuid()
-    return bool(status.st_mode & (OTHERS & ~stat.S_IRGRP if is_provided_by_root else OTHERS))
+    is_provided_by_root = status.st_uid == ROOT_UID != os.geteuid()
+    return bool(
+        status.st_mode
+        & (GROUP_AND_OTHER_PERMISSIONS & ~stat.S_IRGRP if is_provided_by_root else GROUP_AND_OTHER_PERMISSIONS)
+    )
 
 
 def tried(ca: Path, cert: Path, key: Path, *, serves: bool = False) -> Mapping[str, Any]:
@@ -230,31 +233,33 @@ def context_of(purpose: ssl.Purpose, ca: Path, cert: Path, key: Path) -> ssl.SSL
 
 def refused_by_grpc(details: str) -> str:
     """Explain a failed gRPC TLS connection as the words after "the server", or return "" if no cause is known."""
-    distrusted = _distrusted(details)
+    distrusted = _explain_verify_error(details)
     if not distrusted and _WRONG_VERSION in details:
-        distrusted = f"{_WHY_NOT_TLS[_WRONG_VERSION]}: leave out the certificates"
-    return f"cannot be trusted: {distrusted}" if distrusted else HUNG_UP + _WANTS if _CLOSED in details else ""
+        distrusted = f"{_PROTOCOL_ERROR_TEXTS[_WRONG_VERSION]}: leave out the certificates"
+    return f"cannot be trusted: {distrusted}" if distrusted else HUNG_UP + _HANG_UP_ADVICE if _CLOSED in details else ""
 
 
 def why_by_grpc(written: str) -> str:
     """Explain a failed handshake from the line that gRPC logged for it, in the same form as `why`."""
     reason = _REASON.search(written)
-    return _distrusted(written) or _disagreed("unknown reason" if reason is None else reason[1])
+    return _explain_verify_error(written) or _explain_protocol_error("unknown reason" if reason is None else reason[1])
 
 
-def _distrusted(words: str) -> str:
-    return next((sentence for part, sentence in _WHY_BY_GRPC.items() if part in words), "")
+def _explain_verify_error(error_text: str) -> str:
+    return next((sentence for part, sentence in _GRPC_ERROR_TEXTS.items() if part in error_text), "")
 
 
-def _disagreed(reason: str) -> str:
-    return _WHY_NOT_TLS.get(reason, f"the two sides do not agree on TLS ({reason.replace('_', ' ').lower()})")
+def _explain_protocol_error(reason: str) -> str:
+    return _PROTOCOL_ERROR_TEXTS.get(reason, f"the two sides do not agree on TLS ({reason.replace('_', ' ').lower()})")
 
 
 def why(error: ssl.SSLError, certificate: str = "its certificate") -> str:
     """Explain a failed handshake as a clause for a message. `certificate` is the label for the peer's certificate."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        return f"{certificate} {_WHY.get(error.verify_code) or f'is not accepted ({error.verify_message})'}"
-    return _disagreed(error.reason or str(error))
+        return (
+            f"{certificate} {_VERIFY_ERROR_TEXTS.get(error.verify_code) or f'is not accepted ({error.verify_message})'}"
+        )
+    return _explain_protocol_error(error.reason or str(error))
 
 
 # Bearer tokens, for callers of a secure cluster that cannot hold a certificate.
@@ -272,7 +277,7 @@ def token_credentials(token: Token, ca: Pem | None = None) -> grpc.ChannelCreden
     """
     channel = grpc.ssl_channel_credentials(None if ca is None else read_pem(ca))
     if isinstance(token, os.PathLike):
-        _token_in(Path(token))
+        _read_token(Path(token))
     return grpc.composite_channel_credentials(channel, grpc.metadata_call_credentials(TokenPlugin(token)))
 
 
@@ -285,17 +290,17 @@ class TokenPlugin(grpc.AuthMetadataPlugin):
     def __call__(self, _: grpc.AuthMetadataContext, callback: grpc.AuthMetadataPluginCallback) -> None:
         """Pass the current token, or the error that prevented reading it, to gRPC."""
         try:
-            callback((("authorization", f"Bearer {self._now()}"),), None)
+            callback((("authorization", f"Bearer {self._current_token()}"),), None)
         except Exception as error:  # gRPC expects errors through the callback.
             callback((), error)
 
-    def _now(self) -> str:
+    def _current_token(self) -> str:
         if isinstance(self._token, os.PathLike):
-            return _token_in(Path(self._token))
+            return _read_token(Path(self._token))
         return self._token if isinstance(self._token, str) else self._token()
 
 
-def _token_in(path: Path) -> str:
+def _read_token(path: Path) -> str:
     try:
         return path.read_text().strip()
     except OSError as error:

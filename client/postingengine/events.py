@@ -16,14 +16,14 @@ from postingengine.faults import invalid
 from postingengine.ids import IdBytes
 from postingengine.messages import limits_of
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
-from postingengine.shared import Extended
+from postingengine.shared import ExtraAttributesMixin
 from postingengine.texts import reference_told
 from postingengine.transfers import EVENT_RECORD, RECORD_BYTES
 from postingengine.v1.event_pb2 import SubscribeResponse
 from postingengine.v1.outcomes import Outcome
 
-_PLACE: Final = r"[0-9]{1,4}:[0-9]{1,19}:[0-9]{1,19}"
-_CURSOR: Final = re.compile(f"{_PLACE}(,{_PLACE})*")
+_POSITION_PATTERN: Final = r"[0-9]{1,4}:[0-9]{1,19}:[0-9]{1,19}"
+_CURSOR: Final = re.compile(f"{_POSITION_PATTERN}(,{_POSITION_PATTERN})*")
 
 
 class EventKind(IntEnum):
@@ -111,7 +111,7 @@ class _Event(NamedTuple):
     description: str = ""
 
 
-class Event(Extended, _Event):
+class Event(ExtraAttributesMixin, _Event):
     """One ledger event, such as a posted transfer or a created account.
 
     The pair of `group` and `position` identifies the event permanently, so use it to detect redelivery.
@@ -197,7 +197,7 @@ class EventBatch:
     @property
     def positions(self) -> "array[int]":
         """The journal position of each event."""
-        return _numbers("Q", self._answer.positions)
+        return _unpack_numbers("Q", self._answer.positions)
 
     def parts(self, size: int) -> "Iterator[EventBatch]":
         """Split the batch into batches of at most `size` events, so that per-event reads delay delivery less."""
@@ -232,7 +232,7 @@ class EventBatch:
         """Decode and yield the events."""
         names = ("", *self._answer.callers)
         requested = {item.event: unsigned(item.amount) for item in self._answer.requested}
-        asked_by = _numbers("H", self._answer.asked_by) or repeat(0)
+        asked_by = _unpack_numbers("H", self._answer.asked_by) or repeat(0)
         records = zip(EVENT_RECORD.iter_unpack(self.packed), self.positions, asked_by, strict=False)
         texts = {item.event: item for item in self._answer.texts}
         limits = {item.event: item for item in self._answer.limits}
@@ -293,14 +293,14 @@ def read_answer(data: bytes) -> tuple[SubscribeResponse, bytes]:
 
     Raises `google.protobuf.message.DecodeError`.
     """
-    first, size = _after_length(data) if data.startswith(_PACKED_TAG) else (0, 0)
+    first, size = _locate_first_field(data) if data.startswith(_PACKED_TAG) else (0, 0)
     if not first or first + size > len(data):
         response = SubscribeResponse.FromString(data)
         return response, response.packed
     return SubscribeResponse.FromString(data[first + size :]), data[first : first + size]
 
 
-def _after_length(data: bytes) -> tuple[int, int]:
+def _locate_first_field(data: bytes) -> tuple[int, int]:
     """Return the offset and length of a message's first field, or zeros if the length is malformed."""
     size = 0
     for number, byte in enumerate(data[1 : 1 + _LENGTH_BYTES_MAX]):
@@ -323,8 +323,8 @@ def places_of(cursor: str) -> dict[int, Place]:
     return {group: Place(position, time) for group, position, time in parts}
 
 
-def _numbers(kind: str, packed: bytes) -> "array[int]":
-    numbers = array(kind, packed)
+def _unpack_numbers(typecode: str, packed: bytes) -> "array[int]":
+    numbers = array(typecode, packed)
     if byteorder == "big":
         numbers.byteswap()
     return numbers

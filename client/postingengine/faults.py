@@ -28,10 +28,10 @@ PUSHBACK_KEY: Final = "grpc-retry-pushback-ms"
 CODES: Final = {code.value[0]: code for code in grpc.StatusCode}
 UNKNOWN: Final = grpc.StatusCode.UNKNOWN
 OUT_OF_RANGE: Final = "VALUE_OUT_OF_RANGE"
-IDS_NAMED_MAX: Final = 3
+IDS_IN_MESSAGE_MAX: Final = 3
 """Most ids listed in a fault's message."""
 
-HOPELESS: Final = frozenset(
+PERMANENT_CODES: Final = frozenset(
     {
         grpc.StatusCode.UNAUTHENTICATED,
         grpc.StatusCode.PERMISSION_DENIED,
@@ -39,7 +39,7 @@ HOPELESS: Final = frozenset(
     }
 )
 """Status codes for which a retry cannot help, whether they come from the engine or from a proxy."""
-TRANSIENT: Final = frozenset(
+TRANSIENT_CODES: Final = frozenset(
     {
         grpc.StatusCode.UNAVAILABLE,
         grpc.StatusCode.DEADLINE_EXCEEDED,
@@ -102,8 +102,10 @@ class Fault(Exception):
     def _advice(self) -> str:
         if not self.outcome_unknown:
             return ""
-        named = ", ".join(map(str, self.ids[:IDS_NAMED_MAX]))
-        more = f" and {len(self.ids) - IDS_NAMED_MAX} more, see `ids`" if len(self.ids) > IDS_NAMED_MAX else ""
+        named = ", ".join(map(str, self.ids[:IDS_IN_MESSAGE_MAX]))
+        more = (
+            f" and {len(self.ids) - IDS_IN_MESSAGE_MAX} more, see `ids`" if len(self.ids) > IDS_IN_MESSAGE_MAX else ""
+        )
         return f"; the outcome is unknown: retry with the same id{'s' * (len(self.ids) > 1)} {named}{more}".rstrip()
 
 
@@ -167,9 +169,9 @@ class Told(NamedTuple):
     @property
     def is_transient(self) -> bool:
         """Whether a retry may succeed."""
-        if self.code in HOPELESS:
+        if self.code in PERMANENT_CODES:
             return False
-        return self.code in TRANSIENT or not self.reason or self.retry_after_s is not None
+        return self.code in TRANSIENT_CODES or not self.reason or self.retry_after_s is not None
 
     @property
     def is_caused_by_content(self) -> bool:
@@ -179,7 +181,7 @@ class Told(NamedTuple):
         return self.code is grpc.StatusCode.INVALID_ARGUMENT or self.reason in {TOO_LARGE.reason, MESSAGE_TOO_LARGE}
 
 
-_CLASSES: Final[dict[grpc.StatusCode, type[Fault]]] = {
+_FAULT_CLASSES: Final[dict[grpc.StatusCode, type[Fault]]] = {
     grpc.StatusCode.INVALID_ARGUMENT: InvalidRequest,
     grpc.StatusCode.OUT_OF_RANGE: InvalidRequest,
     grpc.StatusCode.UNAUTHENTICATED: NotAllowed,
@@ -195,7 +197,7 @@ def fault_of(told: Told, *, outcome_unknown: bool, attempts: int = 1, ids: Itera
     """Build the exception for a status. Each caller needs a new instance, because it collects a traceback."""
     if told.code is grpc.StatusCode.INVALID_ARGUMENT and not told.may_be_logged:
         outcome_unknown = False  # Every earlier attempt was equally invalid.
-    fault_class = _CLASSES.get(told.code, Fault)
+    fault_class = _FAULT_CLASSES.get(told.code, Fault)
     if fault_class is InvalidRequest and told.item is not None:
         fault_class = InvalidItem
     if fault_class is NotAdmitted and outcome_unknown:
@@ -234,7 +236,7 @@ def told_by(status: Status) -> Told:
         if detail.Is(ErrorInfo.DESCRIPTOR):
             detail.Unpack(info)
         elif detail.Is(RetryInfo.DESCRIPTOR):
-            retry_after_s = _seconds(detail.value)
+            retry_after_s = _parse_retry_delay_s(detail.value)
     code = CODES.get(status.code, UNKNOWN)
     if info.domain != DOMAIN:
         return Told(code, status.message, retry_after_s=retry_after_s)
@@ -250,7 +252,7 @@ def told_by(status: Status) -> Told:
     )
 
 
-_OLDER: Final = "the server runs an older version that does not support this call: upgrade it"
+_OLD_SERVER_MESSAGE: Final = "the server runs an older version that does not support this call: upgrade it"
 _HTTP_413: Final = "Received http2 header with status: 413"
 TOO_LARGE: Final = Told(
     grpc.StatusCode.FAILED_PRECONDITION,
@@ -282,7 +284,7 @@ def told_by_error(error: grpc.aio.AioRpcError) -> Told:
     if isinstance(details, bytes):
         status = told_by(Status.FromString(details))
     elif error.code() is grpc.StatusCode.UNIMPLEMENTED:
-        status = status._replace(message=_OLDER)
+        status = status._replace(message=_OLD_SERVER_MESSAGE)
     elif _HTTP_413 in error_text:
         return TOO_LARGE
     elif error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED and _OVER_SIZE_LIMIT.search(error_text):
@@ -293,6 +295,6 @@ def told_by_error(error: grpc.aio.AioRpcError) -> Told:
     return status
 
 
-def _seconds(packed_retry_info: bytes) -> float:
+def _parse_retry_delay_s(packed_retry_info: bytes) -> float:
     delay: Duration = RetryInfo.FromString(packed_retry_info).retry_delay
     return max(0.0, delay.seconds + delay.nanos / 1e9)

@@ -68,8 +68,8 @@ def accounts_request(search: AccountSearch, ledger: int) -> ListAccountsRequest:
     return ListAccountsRequest(
         ledger=whole(ledger, "ledger", LEDGER_MAX),
         codes=[whole(code, "codes", CODE_MAX) for code in search.get("codes", ())],
-        reference=_reference(search.get("reference")),
-        reference_text=_text(search.get("reference")),
+        reference=_reference_filter(search.get("reference")),
+        reference_text=_reference_text(search.get("reference")),
         name=search.get("name", ""),
         with_kept=search.get("with_kept", False),
         page_size=search.get("page_accounts", PAGE_ITEMS),
@@ -81,9 +81,9 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
     require_known(search, Search, "a search for transfers")
     amount_min, amount_max = search.get("amount_min", 0), search.get("amount_max")
     request = ListTransfersRequest(
-        account=_name(search.get("account"), "account"),
-        reference=_reference(search.get("reference")),
-        reference_text=_text(search.get("reference")),
+        account=_id_filter(search.get("account"), "account"),
+        reference=_reference_filter(search.get("reference")),
+        reference_text=_reference_text(search.get("reference")),
         ledger=whole(ledger, "ledger", LEDGER_MAX),
         kinds=[f"TRANSFER_KIND_{Kind(kind).name}" for kind in search.get("kinds", ())],
         codes=[whole(code, "codes", CODE_MAX) for code in search.get("codes", ())],
@@ -101,18 +101,18 @@ def transfers_request(search: Search, ledger: int) -> ListTransfersRequest:
     return request
 
 
-def _reference(reference: Reference | None) -> bytes:
+def _reference_filter(reference: Reference | None) -> bytes:
     if not isinstance(reference, str):
-        return _name(reference, "reference")
+        return _id_filter(reference, "reference")
     return reference_of(checked(reference, "reference", REFERENCE_BYTES_MAX)) if reference else b""
 
 
-def _text(reference: Reference | None) -> str:
+def _reference_text(reference: Reference | None) -> str:
     """Return the text of a text reference, which lets the server also match its other Unicode normal forms."""
     return reference if isinstance(reference, str) else getattr(reference, "text", "")
 
 
-def _name(id: Id | None, field: Literal["account", "reference"]) -> bytes:
+def _id_filter(id: Id | None, field: Literal["account", "reference"]) -> bytes:
     if id is None:
         return b""
     id_bytes = as_id(id, field)

@@ -16,39 +16,39 @@ from postingengine.events import EventBatch, EventKind, Place, cursor_of, places
 from postingengine.faults import Fault, NotFound, Told, Unavailable, fault_of, invalid, told_by_error, wrong_type
 from postingengine.ids import Id, as_id
 from postingengine.messages import CODE_MAX, LEDGER_MAX, require_known, whole
-from postingengine.reading import Consistency, Reads
+from postingengine.reading import ClientReader, Consistency
 from postingengine.sending.coalescer import CLOSED, Coalescer
 from postingengine.sending.endpoints import Endpoint, Endpoints
 from postingengine.sending.retry import pause_s
-from postingengine.sending.stream import NotAnswered
+from postingengine.sending.stream import AttemptFailed
 from postingengine.statements import Basis
-from postingengine.subscriptions import TAKEN, UNTOLD, Subscription
+from postingengine.subscriptions import STALL_WARNING, TAKEN, Subscription
 from postingengine.transfers import Time, time_ns
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
 
 LOG: Final = logging.getLogger(__name__)
 
-SILENT_S_MAX: Final = 5.0
+STREAM_IDLE_S_MAX: Final = 5.0
 """A server that sends nothing for this long is abandoned, because servers report progress every second or two."""
-BEGINS_S_MAX: Final = 40.0
+STREAM_START_S_MAX: Final = 40.0
 """Longest timeout for a stream's first responses.
 
 The timeout doubles after every server has timed out, because the groups may be slow.
 """
-UNTOLD_S: Final = 10.0
+STALL_WARNING_S: Final = 10.0
 """Time without any response after which the client logs one warning."""
-_AWAY: Final = "group %s does not answer: its events are missing until it does"
+_GROUP_UNAVAILABLE_WARNING: Final = "group %s does not answer: its events are missing until it does"
 GROUP_MAX: Final = 1023
-READS_MAX: Final = 32
+BALANCE_READS_MAX: Final = 32
 """Most concurrent balance reads."""
 WITH_BALANCES_MAX: Final = 64
 """Most events whose balances are read before any of them is delivered."""
-TRANSFERS: Final = frozenset(
+TRANSFER_EVENT_KINDS: Final = frozenset(
     (EventKind.POST, EventKind.RESERVE, EventKind.COMMIT, EventKind.RELEASE, EventKind.REVERSE, EventKind.EXPIRE)
 )
-_SILENT: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
-_ENDED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")
-_OLDER: Final = "the server runs a version without event streams: upgrade it"
+_STREAM_TIMED_OUT: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server stopped responding on the event stream")
+_STREAM_ENDED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the server ended the stream of events")
+_OLD_SERVER_MESSAGE: Final = "the server runs a version without event streams: upgrade it"
 
 Begin: TypeAlias = str | Time | None
 """Where an event stream starts: a cursor, a time (0 for the very first event), or None for new events only."""
@@ -81,41 +81,41 @@ class Wanted(TypedDict, total=False):
     """
 
 
-class Following:
+class EventStreams:
     """Runs the event streams of one client. Use it only on the client's event loop."""
 
-    def __init__(self, endpoints: Endpoints, coalescer: Coalescer, reads: Reads, timeout_s: float) -> None:
+    def __init__(self, endpoints: Endpoints, coalescer: Coalescer, reads: ClientReader, timeout_s: float) -> None:
         self._endpoints, self._coalescer, self._reads, self._timeout_s = endpoints, coalescer, reads, timeout_s
         self._now_s = asyncio.get_running_loop().time
-        self._kept: set[Subscription] = set()
+        self._subscriptions: set[Subscription] = set()
         """The named subscriptions that this client currently holds."""
-        self._told_away: frozenset[int] = frozenset()
+        self._reported_unavailable: frozenset[int] = frozenset()
         """Groups that were unavailable when the last stream started, remembered so that the warning is logged once."""
 
     async def close(self) -> None:
         """Release the named subscriptions, so that other instances can take over at once."""
-        for subscription in tuple(self._kept):
+        for subscription in tuple(self._subscriptions):
             await subscription.__aexit__(None, None, None)
 
     async def batches(self, begin: Begin, wanted: Wanted) -> AsyncGenerator[EventBatch, None]:
         """Yield event batches, as described in `AsyncClient.event_batches`."""
-        ledgers = [*_several(wanted, "ledgers")]
+        ledgers = [*_filter_items(wanted, "ledgers")]
         if any(isinstance(ledger, str) for ledger in ledgers):
             until_s = self._now_s() + self._timeout_s
-            ledgers = [(await self._reads.measured(0, ledger, until_s))[1] for ledger in ledgers]
+            ledgers = [(await self._reads.resolve_amount(0, ledger, until_s))[1] for ledger in ledgers]
         wanted["ledgers"] = ledgers
         name = wanted.get("subscription")
         if name is None:
             wait_s = wanted.get("wait_s", math.inf)
             async with aclosing(self._batches(request_of(begin, wanted), wait_s)) as batches:
                 async for batch in batches:
-                    for part in _parts(batch, wanted):
+                    for part in _split_for_balances(batch, wanted):
                         await self._add_balances(part, wanted)
                         yield part
             return
         for turn in itertools.count():
             try:
-                async with aclosing(self._kept_batches(name, begin, wanted, was_answered=turn > 0)) as batches:
+                async with aclosing(self._subscription_batches(name, begin, wanted, was_answered=turn > 0)) as batches:
                     async for batch in batches:
                         yield batch
             except Fault as fault:
@@ -123,7 +123,7 @@ class Following:
                     raise
                 # Another instance took over while this process was stalled or disconnected. Wait for the next turn.
 
-    async def _kept_batches(
+    async def _subscription_batches(
         self, name: str, begin: Begin, wanted: Wanted, *, was_answered: bool
     ) -> AsyncGenerator[EventBatch, None]:
         """Acquire a named subscription and yield its batches.
@@ -140,41 +140,42 @@ class Following:
             was_answered=was_answered,
             timeout_s=self._timeout_s,
         ) as subscription:
-            self._kept.add(subscription)
+            self._subscriptions.add(subscription)
             try:
                 request = request_of(
-                    await self._behind(subscription.places, begin, wanted) if subscription.places else begin, wanted
+                    await self._resume_cursor(subscription.places, begin, wanted) if subscription.places else begin,
+                    wanted,
                 )
                 async with aclosing(self._batches(request, wait_s, was_answered=True)) as batches:
                     async for batch in batches:
                         await subscription.begin(batch.places)
-                        for part in _parts(batch, wanted):
+                        for part in _split_for_balances(batch, wanted):
                             await self._add_balances(part, wanted)
                             subscription.require_held()
                             part.worked_on = subscription.worked_on
                             yield part
                             subscription.worked_on(part)
             finally:
-                self._kept.discard(subscription)
+                self._subscriptions.discard(subscription)
 
-    async def _behind(self, kept: Mapping[int, Place], begin: Begin, wanted: Wanted) -> str:
+    async def _resume_cursor(self, stored: Mapping[int, Place], begin: Begin, wanted: Wanted) -> str:
         """Return the cursor from which a named subscription resumes, given the positions that the engine stored.
 
         A group has no stored position if the first instance stopped before saving to every group. That group starts at
         `begin`, or else at the time that the other groups have reached. Starting it now would skip events.
         """
         request = request_of(None, wanted)
-        _add_places(request, {group: place for group, place in kept.items() if group in (request.groups or kept)})
-        places = await self._first_places(request, wanted)
+        _add_places(request, {group: place for group, place in stored.items() if group in (request.groups or stored)})
+        places = await self._start_positions(request, wanted)
         # A group at position zero was added later.
-        missing_groups = {group for group, place in places.items() if group not in kept and any(place)}
+        missing_groups = {group for group, place in places.items() if group not in stored and any(place)}
         if missing_groups:
-            since = max(place.time for place in kept.values()) if begin is None else begin
-            start_places = await self._first_places(request_of(since, wanted), wanted)
+            since = max(place.time for place in stored.values()) if begin is None else begin
+            start_places = await self._start_positions(request_of(since, wanted), wanted)
             places = {**places, **{group: start_places[group] for group in missing_groups & start_places.keys()}}
-        return cursor_of({**places, **kept})
+        return cursor_of({**places, **stored})
 
-    async def _first_places(self, request: SubscribeRequest, wanted: Wanted) -> Mapping[int, Place]:
+    async def _start_positions(self, request: SubscribeRequest, wanted: Wanted) -> Mapping[int, Place]:
         """Return the position at which each group's events would start for this request."""
         async with aclosing(self._batches(request, wanted.get("wait_s", math.inf), was_answered=True)) as batches:
             return (await anext(batches)).places
@@ -187,7 +188,7 @@ class Following:
         if not (batch and wanted.get("balances")):
             return
         until_s = self._now_s() + wanted.get("wait_s", math.inf)
-        transfers = [event for event in batch if event.kind in TRANSFERS]
+        transfers = [event for event in batch if event.kind in TRANSFER_EVENT_KINDS]
         lookups = [
             *{(account_id, event.timestamp) for event in transfers for account_id in (event.debit, event.credit)}
         ]
@@ -195,11 +196,11 @@ class Following:
 
         async def read() -> None:
             for account, time in waiting:
-                balance = await self._held(account, time, until_s)
+                balance = await self._read_balance(account, time, until_s)
                 if balance is not None:
                     balances[account, time] = balance
 
-        readers = [asyncio.ensure_future(read()) for _ in range(min(READS_MAX, len(lookups)))]
+        readers = [asyncio.ensure_future(read()) for _ in range(min(BALANCE_READS_MAX, len(lookups)))]
         try:
             await asyncio.gather(*readers)
         finally:
@@ -207,7 +208,7 @@ class Following:
                 reader.cancel()
         batch.balances = balances
 
-    async def _held(self, account: bytes, time: int, until_s: float) -> int | None:
+    async def _read_balance(self, account: bytes, time: int, until_s: float) -> int | None:
         """Return an account's posted balance at `time`, or None if it does not exist.
 
         Retry until `until_s`, then raise.
@@ -216,7 +217,7 @@ class Following:
         while True:
             try:
                 deadline_s = self._now_s() + self._timeout_s
-                response = await self._reads.posted_at(
+                response = await self._reads.read_balance_at(
                     account, time, Basis.BOOKED, Consistency.LINEARIZABLE, deadline_s
                 )
                 return signed(response.balance.balance)
@@ -238,91 +239,91 @@ class Following:
         """
         places: Mapping[int, Place] = {}
         failures, until_s = 0, self._now_s() + max(self._timeout_s, wait_s if was_answered else 0.0)
-        last_response_s, has_warned, silences = self._now_s(), False, _Silences()
-        start_timeout_s = SILENT_S_MAX
+        last_response_s, has_warned, silences = self._now_s(), False, _GroupStallMonitor()
+        start_timeout_s = STREAM_IDLE_S_MAX
         while True:
             endpoint = self._endpoints.current
-            status, has_started, requested_s = _ENDED, False, self._now_s()
+            status, has_started, requested_s = _STREAM_ENDED, False, self._now_s()
             try:
-                async with aclosing(_answers(endpoint, request, start_timeout_s)) as responses:
+                async with aclosing(_stream_responses(endpoint, request, start_timeout_s)) as responses:
                     async for response, packed in responses:
                         batch = EventBatch(response, packed, places)
                         # The first response does not count, because a server may send it and then fail at once.
                         if has_started:
-                            failures, start_timeout_s = 0, SILENT_S_MAX
+                            failures, start_timeout_s = 0, STREAM_IDLE_S_MAX
                         if has_started and has_warned:
                             has_warned = False
                             LOG.warning("the event stream has resumed")
                         is_progress, has_started = has_started, True
                         if not places:
-                            self._tell_away(batch.places)
+                            self._warn_unavailable_groups(batch.places)
                         places = batch.places
-                        silences.heard(batch, self._now_s() - requested_s)
+                        silences.record_batch(batch, self._now_s() - requested_s)
                         yield batch
                         requested_s = self._now_s()
                         until_s, last_response_s = requested_s + wait_s, requested_s if is_progress else last_response_s
-            except NotAnswered as failed:
-                status = failed.told
+            except AttemptFailed as failed:
+                status = failed.status
             failures += 1
-            if status is _SILENT and failures >= len(self._endpoints):
-                start_timeout_s = max(start_timeout_s, min(2 * start_timeout_s, BEGINS_S_MAX))
+            if status is _STREAM_TIMED_OUT and failures >= len(self._endpoints):
+                start_timeout_s = max(start_timeout_s, min(2 * start_timeout_s, STREAM_START_S_MAX))
             pause = pause_s(status, failures, len(self._endpoints))
             if self._coalescer.is_closed:
                 raise Unavailable(CLOSED, outcome_unknown=False)
             if not status.is_transient or self._now_s() + pause >= until_s:
                 raise fault_of(status, outcome_unknown=False, attempts=failures)
-            if not has_warned and self._now_s() - last_response_s >= UNTOLD_S:
+            if not has_warned and self._now_s() - last_response_s >= STALL_WARNING_S:
                 has_warned = True
-                LOG.warning(UNTOLD, status.message)
+                LOG.warning(STALL_WARNING, status.message)
             if places:
                 request.ClearField("from_time")
                 del request.groups[:], request.begin[:]
-                _begin_at(request, places)
-            self._endpoints.leave(endpoint)
+                _resume_at(request, places)
+            self._endpoints.fail_over(endpoint)
             await asyncio.sleep(pause)
 
-    def _tell_away(self, places: Mapping[int, Place]) -> None:
+    def _warn_unavailable_groups(self, places: Mapping[int, Place]) -> None:
         away = frozenset(group for group, place in places.items() if place.was_away)
-        if not away <= self._told_away:
-            LOG.warning(_AWAY, ", ".join(map(str, sorted(away))))
-        self._told_away = away
+        if not away <= self._reported_unavailable:
+            LOG.warning(_GROUP_UNAVAILABLE_WARNING, ", ".join(map(str, sorted(away))))
+        self._reported_unavailable = away
 
 
-class _Silences:
+class _GroupStallMonitor:
     """Logs a warning if one group stops sending events while others continue, because the router retries silently."""
 
     def __init__(self) -> None:
         self._waited_s = 0.0
         """Total time spent waiting for responses, which excludes the application's processing time."""
-        self._heard_s: dict[int, float] = {}
-        self._silent: set[int] = set()
+        self._last_batch_s: dict[int, float] = {}
+        self._stalled_groups: set[int] = set()
 
-    def heard(self, batch: EventBatch, waited_s: float) -> None:
+    def record_batch(self, batch: EventBatch, waited_s: float) -> None:
         self._waited_s += waited_s
-        self._heard_s[batch.group] = self._waited_s
-        if batch.group in self._silent:
-            self._silent.remove(batch.group)
+        self._last_batch_s[batch.group] = self._waited_s
+        if batch.group in self._stalled_groups:
+            self._stalled_groups.remove(batch.group)
             LOG.warning("the events of group %d have resumed", batch.group)
         for group, place in batch.places.items():
-            is_silent = self._waited_s - self._heard_s.setdefault(group, self._waited_s) > UNTOLD_S
-            if is_silent and group not in self._silent:
-                self._silent.add(group)
+            is_silent = self._waited_s - self._last_batch_s.setdefault(group, self._waited_s) > STALL_WARNING_S
+            if is_silent and group not in self._stalled_groups:
+                self._stalled_groups.add(group)
                 if not place.was_away:  # An unavailable group was already reported at the start.
-                    LOG.warning(_AWAY, group)
+                    LOG.warning(_GROUP_UNAVAILABLE_WARNING, group)
 
 
-def _parts(batch: EventBatch, wanted: Wanted) -> Iterable[EventBatch]:
+def _split_for_balances(batch: EventBatch, wanted: Wanted) -> Iterable[EventBatch]:
     return batch.parts(WITH_BALANCES_MAX) if wanted.get("balances") else (batch,)
 
 
-async def _answers(
-    endpoint: Endpoint, request: SubscribeRequest, begins_s: float
+async def _stream_responses(
+    endpoint: Endpoint, request: SubscribeRequest, start_timeout_s: float
 ) -> AsyncGenerator[tuple[SubscribeResponse, bytes], None]:
-    """Yield a server's decoded responses. Raise `NotAnswered` if the stream fails or goes quiet.
+    """Yield a server's decoded responses. Raise `AttemptFailed` if the stream fails or goes quiet.
 
     `start_timeout_s` is the timeout for each of the first two responses.
     """
-    timeouts_s = itertools.chain((begins_s, begins_s), itertools.repeat(SILENT_S_MAX))
+    timeouts_s = itertools.chain((start_timeout_s, start_timeout_s), itertools.repeat(STREAM_IDLE_S_MAX))
     call = await endpoint.subscribe(request.SerializeToString())
     credentials_version = endpoint.version
     try:
@@ -330,12 +331,12 @@ async def _answers(
         while isinstance(data := await asyncio.wait_for(call.read(), next(timeouts_s)), bytes):
             yield read_answer(data)
     except grpc.aio.AioRpcError as error:
-        status = endpoint.refused(told_by_error(error), credentials_version)
+        status = endpoint.reclassify_auth_failure(told_by_error(error), credentials_version)
         if error.code() is grpc.StatusCode.UNIMPLEMENTED:
-            status = status._replace(message=_OLDER)
-        raise NotAnswered(status) from None
+            status = status._replace(message=_OLD_SERVER_MESSAGE)
+        raise AttemptFailed(status) from None
     except TimeoutError:
-        raise NotAnswered(_SILENT) from None
+        raise AttemptFailed(_STREAM_TIMED_OUT) from None
     except asyncio.CancelledError:
         task = asyncio.current_task()
         if task is not None and task.cancelling():
@@ -349,11 +350,11 @@ def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
     """Build the `SubscribeRequest`. Raise `InvalidItem` for an invalid argument."""
     require_known(wanted, Wanted, "events")
     request = SubscribeRequest(
-        groups=_whole(wanted, "groups", GROUP_MAX),
-        ledgers=_whole(wanted, "ledgers", LEDGER_MAX),
-        accounts=[as_id(account, "accounts") for account in _several(wanted, "accounts")],
-        kinds=[f"EVENT_KIND_{EventKind(kind).name}" for kind in _several(wanted, "kinds")],
-        codes=_whole(wanted, "codes", CODE_MAX),
+        groups=_integer_filter(wanted, "groups", GROUP_MAX),
+        ledgers=_integer_filter(wanted, "ledgers", LEDGER_MAX),
+        accounts=[as_id(account, "accounts") for account in _filter_items(wanted, "accounts")],
+        kinds=[f"EVENT_KIND_{EventKind(kind).name}" for kind in _filter_items(wanted, "kinds")],
+        codes=_integer_filter(wanted, "codes", CODE_MAX),
         with_refusals=wanted.get("refusals", False),
     )
     if isinstance(begin, str):
@@ -371,7 +372,7 @@ def request_of(begin: Begin, wanted: Wanted) -> SubscribeRequest:
     return request
 
 
-def _begin_at(request: SubscribeRequest, places: Mapping[int, Place]) -> None:
+def _resume_at(request: SubscribeRequest, places: Mapping[int, Place]) -> None:
     """Make the request resume at `places`, and subscribe to those groups only."""
     request.groups[:] = places
     _add_places(request, places)
@@ -383,7 +384,7 @@ def _add_places(request: SubscribeRequest, places: Mapping[int, Place]) -> None:
     )
 
 
-def _several(wanted: Wanted, name: Literal["groups", "ledgers", "accounts", "kinds", "codes"]) -> Iterable[Any]:
+def _filter_items(wanted: Wanted, name: Literal["groups", "ledgers", "accounts", "kinds", "codes"]) -> Iterable[Any]:
     """Return the items of a filter. Raise `WrongType` for a bare item, because an id would be iterated as bytes."""
     items = wanted.get(name, ())
     if isinstance(items, str | bytes) or not isinstance(items, Iterable):
@@ -391,5 +392,5 @@ def _several(wanted: Wanted, name: Literal["groups", "ledgers", "accounts", "kin
     return items
 
 
-def _whole(wanted: Wanted, name: Literal["groups", "ledgers", "codes"], most: int) -> list[int]:
-    return [whole(item, name, most) for item in _several(wanted, name)]
+def _integer_filter(wanted: Wanted, name: Literal["groups", "ledgers", "codes"], maximum: int) -> list[int]:
+    return [whole(item, name, maximum) for item in _filter_items(wanted, name)]

@@ -76,28 +76,28 @@ def history_of(found: history_pb2.GetTransferHistoryResponse) -> TransferHistory
     """Convert a `GetTransferHistoryResponse` to a `TransferHistory`."""
     return TransferHistory(
         stored_transfer(found.transfer),
-        tuple(map(_event, found.events)),
+        tuple(map(_decode_event, found.events)),
         tuple(found.waits_for),
         tuple(found.missing),
     )
 
 
-def _event(one: history_pb2.TransferEvent) -> TransferEvent:
+def _decode_event(event: history_pb2.TransferEvent) -> TransferEvent:
     return TransferEvent(
-        IdBytes(one.transfer_id),
-        EventKind(one.kind),
-        Step(one.step),
-        Outcome(one.outcome) if one.outcome else None,
-        unsigned(one.amount),
-        one.timestamp,
-        one.group,
-        one.position,
-        one.asked_by,
-        one.asked_at,
-        one.attempt,
-        signed(one.debit_balance) if one.HasField("debit_balance") else None,
-        signed(one.credit_balance) if one.HasField("credit_balance") else None,
-        one.log_index,
-        one.block_hash,
-        one.description,
+        IdBytes(event.transfer_id),
+        EventKind(event.kind),
+        Step(event.step),
+        Outcome(event.outcome) if event.outcome else None,
+        unsigned(event.amount),
+        event.timestamp,
+        event.group,
+        event.position,
+        event.asked_by,
+        event.asked_at,
+        event.attempt,
+        signed(event.debit_balance) if event.HasField("debit_balance") else None,
+        signed(event.credit_balance) if event.HasField("credit_balance") else None,
+        event.log_index,
+        event.block_hash,
+        event.description,
     )

@@ -26,7 +26,7 @@ NAME_PREFIX: Final = "name:"
 UUID_VERSION_CUSTOM: Final = 8
 _NAME_DIGEST_PERSON: Final = b"posting-engine"
 _NS_PER_MS: Final = 1_000_000
-_PAIR: Final = struct.Struct(">QQ")
+_ID_HALVES: Final = struct.Struct(">QQ")
 _VERSION_7: Final = 7 << 12
 _VARIANT: Final = 2 << 62
 _LOW_RANDOM_MASK: Final = (1 << 61) - 1
@@ -73,9 +73,9 @@ class IdSource:
                 self._low = _VARIANT | bits & _LOW_RANDOM_MASK
             else:
                 self._low += 1
-            return _PAIR.pack(self._high, self._low)
+            return _ID_HALVES.pack(self._high, self._low)
 
-    def forget(self) -> None:
+    def reset_after_fork(self) -> None:
         """Reset the generator after a fork, so that the child does not generate the same ids as its parent."""
         self.__init__()  # type: ignore[misc]
 
@@ -85,21 +85,21 @@ def random_bits(octets: int) -> int:
     return int.from_bytes(os.urandom(octets), "big")
 
 
-_source: Final = IdSource()
-os.register_at_fork(after_in_child=_source.forget)
+_id_source: Final = IdSource()
+os.register_at_fork(after_in_child=_id_source.reset_after_fork)
 
-new_id_bytes = _source.new
+new_id_bytes = _id_source.new
 """Return a new time-ordered id as 16 bytes."""
 
 
 def new_returned_id() -> IdBytes:
     """Return a new time-ordered id as `IdBytes`, the type that responses use."""
-    return IdBytes(_source.new())
+    return IdBytes(_id_source.new())
 
 
 def new_id() -> uuid.UUID:
     """Return a new time-ordered id. Within a process, each id is bytewise greater than the previous one."""
-    return uuid.UUID(bytes=_source.new())
+    return uuid.UUID(bytes=_id_source.new())
 
 
 class NameId(uuid.UUID):

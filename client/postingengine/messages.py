@@ -19,7 +19,7 @@ from postingengine.amounts import signed, uint128, unsigned
 from postingengine.faults import Told, told_by, wrong_type
 from postingengine.ids import NO_ID, IdBytes, NameId, as_id
 from postingengine.results import NO_POSITION, OUTCOMES, PACKED_RESULT, REPLAYED, TOOK_EFFECT_MAX
-from postingengine.sending.bulk import Answers
+from postingengine.sending.bulk import AttemptResults
 from postingengine.statements import ChainState, Entry, PostedBalance, ReservationState, Side, StoredTransfer
 from postingengine.texts import (
     DESCRIPTION_BYTES_MAX,
@@ -73,7 +73,7 @@ def update_message(update: AccountUpdate, overdraft_minor: int) -> account_pb2.A
         overdraft_limit=uint128(overdraft_minor),
         frozen=update.frozen,
         closed=update.closed,
-        reference=_optional(as_id(update.reference, "reference")),
+        reference=_empty_if_zero(as_id(update.reference, "reference")),
         code=whole(update.code, "code", CODE_MAX),
         name=None if update.name is None else checked(update.name, "name", NAME_BYTES_MAX),
         debit_limits=_limits_message(update.debit_limits),
@@ -97,16 +97,16 @@ def limits_of(told: account_pb2.Limits) -> Limits:
     return Limits(*map(amounts.get, Limits._fields))
 
 
-def _allowance_of(told: account_pb2.Allowance) -> Allowance:
+def _decode_allowance(message: account_pb2.Allowance) -> Allowance:
     allowance = Allowance(
-        unsigned(told.left_today) if told.HasField("left_today") else None,
-        unsigned(told.left_this_month) if told.HasField("left_this_month") else None,
-        unsigned(told.spent_today),
-        unsigned(told.spent_this_month),
-        told.next_day_at,
-        told.next_month_at,
+        unsigned(message.left_today) if message.HasField("left_today") else None,
+        unsigned(message.left_this_month) if message.HasField("left_this_month") else None,
+        unsigned(message.spent_today),
+        unsigned(message.spent_this_month),
+        message.next_day_at,
+        message.next_month_at,
     )
-    allowance.counts_from = told.counts_from or None
+    allowance.counts_from = message.counts_from or None
     return allowance
 
 
@@ -128,7 +128,7 @@ def account_answers(
     asked: Iterable[account_pb2.Account | account_pb2.AccountUpdate],
     results: Iterable[account_pb2.AccountResult],
     log_indexes: Iterable[types_pb2.GroupLogIndex],
-) -> Answers:
+) -> AttemptResults:
     """Convert the results of an account call to packed form. Raise ValueError unless each request has a result."""
     packed, statuses = bytearray(), dict[int, Told]()
     for index, (request, result) in enumerate(zip(asked, results, strict=True)):
@@ -141,13 +141,13 @@ def account_answers(
         flags = REPLAYED if result.replayed else 0
         outcome = 0 if index in statuses else result.outcome
         packed += PACKED_RESULT.pack(position, result.timestamp, outcome, flags, result.group)
-    return Answers(bytes(packed), statuses, log_index_pairs(log_indexes))
+    return AttemptResults(bytes(packed), statuses, log_index_pairs(log_indexes))
 
 
-def post_answers(response: posting_service_pb2.PostTransfersResponse) -> Answers:
+def post_answers(response: posting_service_pb2.PostTransfersResponse) -> AttemptResults:
     """Extract the packed results, item faults and log indexes from a `PostTransfersResponse`."""
     statuses = {fault.index: told_by(fault.status) for fault in response.faults}
-    return Answers(response.packed_results, statuses, log_index_pairs(response.log_indexes))
+    return AttemptResults(response.packed_results, statuses, log_index_pairs(response.log_indexes))
 
 
 def log_index_pairs(log_indexes: Iterable[types_pb2.GroupLogIndex]) -> tuple[tuple[int, int], ...]:
@@ -192,11 +192,11 @@ def account_state(state: account_pb2.AccountState, point: types_pb2.ReadPoint, s
     if account.HasField("debit_limits"):
         decoded.debit_limits, balance.debit_allowance = (
             limits_of(account.debit_limits),
-            _allowance_of(totals.debit_allowance),
+            _decode_allowance(totals.debit_allowance),
         )
     if account.HasField("credit_limits"):
         decoded.credit_limits = limits_of(account.credit_limits)
-        balance.credit_allowance = _allowance_of(totals.credit_allowance)
+        balance.credit_allowance = _decode_allowance(totals.credit_allowance)
     return decoded
 
 
@@ -292,7 +292,7 @@ def whole(value: int | str, field: str, most: int) -> int:
     return int(value)
 
 
-def _optional(value: bytes) -> bytes:
+def _empty_if_zero(value: bytes) -> bytes:
     return b"" if value == NO_ID else value
 
 

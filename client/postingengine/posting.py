@@ -17,7 +17,7 @@ from postingengine.results import Reserved, Result
 from postingengine.texts import Reference
 from postingengine.transfers import Flag, Kind, Time, Transfer, chain_records, follower, pack, require_chain_end
 
-Asked = TypeVar("Asked", Transfer, Account, AccountUpdate)
+RequestItem = TypeVar("RequestItem", Transfer, Account, AccountUpdate)
 
 
 class Posting(ABC):
@@ -28,11 +28,11 @@ class Posting(ABC):
         """Return the deadline for a call with this timeout, on the subclass's clock."""
 
     @abstractmethod
-    async def _measure(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
+    async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
 
     @abstractmethod
-    async def _post_lone(self, record: bytes, deadline_s: float) -> Result:
+    async def _post_single(self, record: bytes, deadline_s: float) -> Result:
         """Post one packed transfer and return its result."""
 
     @abstractmethod
@@ -76,7 +76,7 @@ class Posting(ABC):
         if type(amount) is int and type(ledger) is int:
             minor, ledger_number = amount, ledger  # Fast path for the common case.
         else:
-            minor, ledger_number = await self._measure(amount, ledger, deadline_s)
+            minor, ledger_number = await self._resolve_amount(amount, ledger, deadline_s)
         record = pack(
             Kind.POST,
             new_id_bytes() if id is None else id,
@@ -93,7 +93,7 @@ class Posting(ABC):
             description,
         )
         require_chain_end(record, 0)
-        return await self._post_lone(record, deadline_s)
+        return await self._post_single(record, deadline_s)
 
     async def post_chain(self, transfers: Sequence[Transfer], *, timeout_s: float | None = None) -> list[Result]:
         """Post up to 8190 transfers atomically, and return one `Result` per leg, in order.
@@ -105,7 +105,7 @@ class Posting(ABC):
         Raises `Fault` if there is no outcome. A retry with the same `Transfer` objects in the same order is safe.
         """
         deadline_s = self._deadline_s(timeout_s)
-        records = chain_records(*await self._measured(transfers, deadline_s))
+        records = chain_records(*await self._resolve_items(transfers, deadline_s))
         require_chain_end(records[-1], len(records) - 1)
         results = await self._post_records(records, deadline_s)
         return [
@@ -215,15 +215,17 @@ class Posting(ABC):
         release = follower(Kind.RELEASE, reservation, debit, credit, 0, ledger, id, code, reference, description)
         return await self.post_transfer(release, timeout_s=timeout_s)
 
-    async def _measured(self, several: Iterable[Asked], deadline_s: float) -> tuple[list[Asked], list[int]]:
+    async def _resolve_items(
+        self, items: Iterable[RequestItem], deadline_s: float
+    ) -> tuple[list[RequestItem], list[int]]:
         """Resolve the ledger numbers of transfers, accounts or updates, and return them with their minor-unit
         amounts.
         """
-        resolved_items, minors = list[Asked](), list[int]()
+        resolved_items, minors = list[RequestItem](), list[int]()
         try:
-            for item in several:
+            for item in items:
                 amount = item.amount if isinstance(item, Transfer) else item.overdraft_limit
-                minor, ledger = await self._measure(amount, item.ledger, deadline_s)
+                minor, ledger = await self._resolve_amount(amount, item.ledger, deadline_s)
                 resolved = item if ledger is item.ledger else replace(item, ledger=ledger)
                 if not isinstance(resolved, Transfer) and (resolved.debit_limits, resolved.credit_limits) != (
                     None,
@@ -231,8 +233,8 @@ class Posting(ABC):
                 ):
                     resolved = replace(
                         resolved,
-                        debit_limits=await self._measured_limits(resolved.debit_limits, ledger, deadline_s),
-                        credit_limits=await self._measured_limits(resolved.credit_limits, ledger, deadline_s),
+                        debit_limits=await self._resolve_limits(resolved.debit_limits, ledger, deadline_s),
+                        credit_limits=await self._resolve_limits(resolved.credit_limits, ledger, deadline_s),
                     )
                 resolved_items.append(resolved)
                 minors.append(minor)
@@ -241,11 +243,11 @@ class Posting(ABC):
             raise
         return resolved_items, minors
 
-    async def _measured_limits(self, limits: Limits | None, ledger: int, deadline_s: float) -> Limits | None:
+    async def _resolve_limits(self, limits: Limits | None, ledger: int, deadline_s: float) -> Limits | None:
         if limits is None:
             return None
         if not isinstance(limits, Limits):
             raise wrong_type(f"velocity limits must be a `Limits`, not a {type(limits).__name__}")
         return Limits(
-            *[None if limit is None else (await self._measure(limit, ledger, deadline_s))[0] for limit in limits]
+            *[None if limit is None else (await self._resolve_amount(limit, ledger, deadline_s))[0] for limit in limits]
         )

@@ -26,16 +26,16 @@ from postingengine.v1 import types_pb2
 from postingengine.v1.account_pb2 import AccountAnswer
 from postingengine.v1.finding_pb2 import ListAccountsResponse
 
-Answer = TypeVar("Answer", bound=Message)
+ResponseType = TypeVar("ResponseType", bound=Message)
 
 PAGE_ENTRIES: Final = 1000
-READS_MAX: Final = 128
+CONCURRENT_READS_MAX: Final = 128
 """Most concurrent reads per RPC method. Further reads wait in the client, where they cannot delay payments."""
-HELD_S_MAX: Final = 2.0
+SLOT_HELD_S_MAX: Final = 2.0
 """A read that takes longer than this, for example from an unresponsive group, gives up its concurrency slot."""
-WAITED_MAX: Final = 0.8
+SLOT_WAIT_SHARE_MAX: Final = 0.8
 """Share of its timeout that a read may spend waiting for a slot. Sent any later, it would probably time out."""
-_NO_TURN: Final = Told(
+_NO_READ_SLOT: Final = Told(
     grpc.StatusCode.DEADLINE_EXCEEDED,
     "too many concurrent reads on this client, and this read timed out waiting for its turn: make fewer "
     "reads at a time, or raise timeout_s",
@@ -59,20 +59,20 @@ Freshness = Consistency | Mapping[int, int]
 
 
 @asynccontextmanager
-async def _turn(line: asyncio.Semaphore, attempts: Attempts) -> AsyncIterator[None]:
+async def _read_slot(slots: asyncio.Semaphore, attempts: Attempts) -> AsyncIterator[None]:
     """Hold a concurrency slot during the block. Raise `DeadlineExceeded` if none becomes free in time."""
     try:
-        async with asyncio.timeout(attempts.left_s() * WAITED_MAX if line.locked() else None):
-            await line.acquire()
+        async with asyncio.timeout(attempts.left_s() * SLOT_WAIT_SHARE_MAX if slots.locked() else None):
+            await slots.acquire()
     except TimeoutError:
-        raise fault_of(_NO_TURN, outcome_unknown=False, attempts=attempts.count) from None
-    held = [line]
+        raise fault_of(_NO_READ_SLOT, outcome_unknown=False, attempts=attempts.count) from None
+    held = [slots]
 
     def leave() -> None:
         if held:
             held.pop().release()
 
-    timer = asyncio.get_running_loop().call_later(HELD_S_MAX, leave)
+    timer = asyncio.get_running_loop().call_later(SLOT_HELD_S_MAX, leave)
     try:
         yield
     finally:
@@ -80,26 +80,26 @@ async def _turn(line: asyncio.Semaphore, attempts: Attempts) -> AsyncIterator[No
         leave()
 
 
-class Reads:
+class ClientReader:
     """Runs the reads of one client. Deadlines use the event loop's clock, and failures raise `Fault`."""
 
     def __init__(self, endpoints: Endpoints, own_writes: Callable[[], Mapping[int, int]]) -> None:
         """`own_writes` returns, for each group, the highest log index of a write acknowledged to this client."""
         self._endpoints, self._own_writes = endpoints, own_writes
         self.known_ledgers: Ledgers = {}
-        self._lines = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(READS_MAX))
+        self._slots_by_method = defaultdict[str, asyncio.Semaphore](lambda: asyncio.Semaphore(CONCURRENT_READS_MAX))
 
-    async def ask(self, path: str, request: Message, kind: type[Answer], deadline_s: float) -> Answer:
+    async def read(self, path: str, request: Message, kind: type[ResponseType], deadline_s: float) -> ResponseType:
         """Call a read method, retrying while an item has a transient fault. Raise any item fault except NOT_FOUND."""
         attempts, serialized = Attempts(self._endpoints, deadline_s, changes=False), request.SerializeToString()
         rounds = 0
         while True:
-            async with _turn(self._lines[path], attempts):
+            async with _read_slot(self._slots_by_method[path], attempts):
                 response = kind.FromString(await attempts.call(path, serialized))
             status = next(
                 (
                     item_status
-                    for item_status in map(told_by, _faults_in(response))
+                    for item_status in map(told_by, _item_faults(response))
                     if item_status.code != grpc.StatusCode.NOT_FOUND
                 ),
                 None,
@@ -113,17 +113,17 @@ class Reads:
             await asyncio.sleep(pause)
 
     async def pages(
-        self, path: str, request: Any, kind: type[Answer], deadline_of: Callable[[], float]
-    ) -> AsyncIterator[Answer]:
+        self, path: str, request: Any, kind: type[ResponseType], deadline_of: Callable[[], float]
+    ) -> AsyncIterator[ResponseType]:
         """Yield the pages of a list call. Each page gets a new deadline."""
         while True:
-            page: Any = await self.ask(path, request, kind, deadline_of())
+            page: Any = await self.read(path, request, kind, deadline_of())
             yield page
             request.page_token = page.next_page_token
             if not request.page_token:
                 return
 
-    async def states(self, answers: Sequence[AccountAnswer], deadline_s: float) -> list[AccountState | None]:
+    async def decode_accounts(self, answers: Sequence[AccountAnswer], deadline_s: float) -> list[AccountState | None]:
         """Decode the accounts of a response with their ledgers' scales. A missing account becomes None."""
         items = [(item.state, item.read_at) for item in answers]
         scales = await self.scales({state.account.ledger for state, _ in items if state.account.id}, deadline_s)
@@ -132,7 +132,7 @@ class Reads:
             for state, point in items
         ]
 
-    async def posted_at(
+    async def read_balance_at(
         self, account: Id, time: Time, basis: Basis, freshness: Freshness, deadline_s: float
     ) -> messages.GetBalanceAtResponse:
         """Read an account's posted balance as of `time`, inclusive."""
@@ -142,7 +142,7 @@ class Reads:
             time=time_ns(time, "time", is_of_old=True),
             consistency=self.consistency(freshness),
         )
-        return await self.ask(wire.GET_BALANCE_AT, request, messages.GetBalanceAtResponse, deadline_s)
+        return await self.read(wire.GET_BALANCE_AT, request, messages.GetBalanceAtResponse, deadline_s)
 
     async def ledgers(self, deadline_s: float) -> dict[int, Ledger]:
         """Read and cache all ledgers, and return them by number."""
@@ -156,7 +156,7 @@ class Reads:
         self.known_ledgers = by_name(by_number.values())
         return by_number
 
-    async def measured(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
+    async def resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         """Return the amount in minor units and the ledger number. Raise `InvalidItem` if either is invalid."""
         converted = measured(amount, ledger, self.known_ledgers)
         if converted is None:
@@ -183,10 +183,10 @@ class Reads:
         return at_least(freshness if isinstance(freshness, Mapping) else self._own_writes())
 
 
-def _faults_in(answer: Message) -> Iterable[Status]:
+def _item_faults(response: Message) -> Iterable[Status]:
     """Return the per-item faults in a read response."""
-    if isinstance(answer, messages.GetAccountsResponse | ListAccountsResponse):
-        return (item.fault for item in answer.accounts if item.WhichOneof("answer") != "state")
-    if isinstance(answer, messages.GetTransfersResponse):
-        return (item.fault for item in answer.transfers if item.WhichOneof("answer") != "stored")
+    if isinstance(response, messages.GetAccountsResponse | ListAccountsResponse):
+        return (item.fault for item in response.accounts if item.WhichOneof("answer") != "state")
+    if isinstance(response, messages.GetTransfersResponse):
+        return (item.fault for item in response.transfers if item.WhichOneof("answer") != "stored")
     return ()

@@ -11,7 +11,7 @@ from postingengine.v1.outcomes import Outcome
 
 PACKED_RESULT: Final = struct.Struct("<QQHHI")
 """Layout of a packed 24-byte result: position, timestamp, outcome, flags, group."""
-_OUTCOME_AT: Final = 16
+_OUTCOME_OFFSET: Final = 16
 """Offset of the outcome's low byte in a packed result."""
 NO_POSITION: Final = (1 << 64) - 1
 REPLAYED: Final = 1
@@ -110,7 +110,7 @@ def result_of(id: bytes, position: int, timestamp: int, outcome: int, flags: int
 
 def require_answers(packed: bytes, faults: int) -> None:
     """Raise ValueError if an item has neither an outcome nor a fault, because its caller would never be resolved."""
-    missing = packed[_OUTCOME_AT :: PACKED_RESULT.size].count(0)
+    missing = packed[_OUTCOME_OFFSET :: PACKED_RESULT.size].count(0)
     if missing > faults:
         missing = sum(not outcome for _, _, outcome, _, _ in PACKED_RESULT.iter_unpack(packed))
     if missing > faults:
@@ -143,12 +143,12 @@ class BatchResults(Sequence[Result | Fault]):
     def __getitem__(self, index: int | slice) -> Result | Fault | list[Result | Fault]:
         """Return the result or fault of one item, or a list of them for a slice."""
         if isinstance(index, slice):
-            return [self._at(position) for position in range(*index.indices(len(self)))]
-        return self._at(range(len(self))[index])
+            return [self._result_or_fault(position) for position in range(*index.indices(len(self)))]
+        return self._result_or_fault(range(len(self))[index])
 
     def __iter__(self) -> Iterator[Result | Fault]:
         """Iterate over the results and faults in request order."""
-        return (self._at(index) for index in range(len(self)))
+        return (self._result_or_fault(index) for index in range(len(self)))
 
     def outcomes(self) -> Iterator[Outcome | None]:
         """Yield each item's outcome; None for a fault."""
@@ -170,7 +170,7 @@ class BatchResults(Sequence[Result | Fault]):
             raise faults[0]
         return [self._result(index) for index in range(len(self))]
 
-    def _at(self, index: int) -> Result | Fault:
+    def _result_or_fault(self, index: int) -> Result | Fault:
         return self.faults.get(index) or self._result(index)
 
     def _result(self, index: int) -> Result:

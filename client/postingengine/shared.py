@@ -66,8 +66,8 @@ def documented_as(original: Callable[..., Any]) -> Callable[[Method], Method]:
     return document
 
 
-def items_of(
-    pages: Callable[Concatenate[Client, Arguments], AsyncIterator[Iterable[Value]]], name: str, said: str
+def flatten_pages(
+    pages: Callable[Concatenate[Client, Arguments], AsyncIterator[Iterable[Value]]], name: str, docstring: str
 ) -> Callable[Concatenate[Client, Arguments], AsyncGenerator[Value, None]]:
     """Build a method that yields individual items from a method that yields pages, with the given name and
     docstring.
@@ -79,17 +79,17 @@ def items_of(
             for item in page:
                 yield item
 
-    items.__name__, items.__doc__ = name, said
+    items.__name__, items.__doc__ = name, docstring
     items.__qualname__ = f"{pages.__qualname__.rpartition('.')[0]}.{name}"
     return items
 
 
 # These helpers let result types gain fields without breaking programs that construct, pickle or unpack them.
 
-Kind = TypeVar("Kind", bound=type)
+DataclassType = TypeVar("DataclassType", bound=type)
 
 
-class Extended:
+class ExtraAttributesMixin:
     """Mixin for a named tuple that has extra attributes outside the tuple, which `_replace` and `repr` then include.
 
     List it before the tuple class among the base classes.
@@ -110,12 +110,12 @@ class Extended:
         return f"{super().__repr__()[:-1]}{attributes})"
 
 
-def read_when_shorter(kind: Kind) -> Kind:
+def accept_older_pickles(cls: DataclassType) -> DataclassType:
     """Let a dataclass load pickles that were written when it had fewer fields. Missing fields get their defaults."""
-    set_fields = kind.__setstate__  # type: ignore[attr-defined]
+    set_fields = cls.__setstate__  # type: ignore[attr-defined]
 
     def set_state(self: Any, state: list[Any]) -> None:
         set_fields(self, [*state, *(field.default for field in fields(self)[len(state) :])])
 
-    kind.__setstate__ = set_state  # type: ignore[attr-defined]
-    return kind
+    cls.__setstate__ = set_state  # type: ignore[attr-defined]
+    return cls

@@ -20,17 +20,17 @@ from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlac
 
 LOG: Final = logging.getLogger(__name__)
 
-KEPT_S: Final = 1.0
+RENEW_INTERVAL_S: Final = 1.0
 """Interval at which the cursor is saved and the lease is renewed."""
 CALL_S: Final = 8.0
 """Timeout for one lease call. It is shorter than the 10 s after which servers revoke the lease."""
 CALL_S_MAX: Final = 16.0
 """Timeout for a lease call if the client allows more time for slow groups. Attempts stay under 10 s apart."""
-WAIT_S: Final = 1.0
+ACQUIRE_INTERVAL_S: Final = 1.0
 """Interval between attempts to acquire a subscription that another instance holds."""
 TAKEN: Final = "SUBSCRIPTION_TAKEN"
-UNTOLD: Final = "no events are arriving, still retrying: %s"
-_STANDS_BY: Final = "another instance holds the subscription %s: waiting until it is released"
+STALL_WARNING: Final = "no events are arriving, still retrying: %s"
+_STANDBY_WARNING: Final = "another instance holds the subscription %s: waiting until it is released"
 _TAKE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_TAKE
 _KEEP: Final = SubscriptionAction.SUBSCRIPTION_ACTION_KEEP
 _LEAVE: Final = SubscriptionAction.SUBSCRIPTION_ACTION_LEAVE
@@ -59,75 +59,75 @@ class Subscription:
         self._is_closed, self._was_answered = is_closed, was_answered
         self._endpoints, self._name, self._ledgers, self._wait_s = endpoints, name, tuple(ledgers), wait_s
         self._instance = new_id_bytes()
-        self._done: Event | EventBatch | None = None
+        self._last_processed: Event | EventBatch | None = None
         self.places: Mapping[int, Place] = {}
         """The positions that the engine has stored."""
-        self._keeping: asyncio.Task[None] | None = None
+        self._renewal_task: asyncio.Task[None] | None = None
 
     async def __aenter__(self) -> "Subscription":
         """Wait for the lease and start renewing it. Raise `Fault` if it cannot be acquired."""
-        self.places = await self._insist(_TAKE, {})
-        self._keeping = asyncio.create_task(self._keep_on())
+        self.places = await self._call_until_granted(_TAKE, {})
+        self._renewal_task = asyncio.create_task(self._renew_periodically())
         return self
 
     async def __aexit__(self, *_: object) -> None:
         """Save the final cursor and release the lease."""
-        renewal_task, self._keeping = self._keeping, None
+        renewal_task, self._renewal_task = self._renewal_task, None
         if renewal_task is None:
             return
         renewal_task.cancel()
         await asyncio.wait((renewal_task,))
         with suppress(Fault):  # On failure the lease expires, and the next instance receives a few events again.
-            await self._ask(_LEAVE, await self._to_keep())
+            await self._call_keep_place(_LEAVE, await self._positions_to_save())
 
     def worked_on(self, done: Event | EventBatch) -> None:
         """Mark an event or batch, and everything before it, as processed. Safe to call from any thread."""
-        self._done = done
+        self._last_processed = done
 
     async def begin(self, places: Mapping[int, Place]) -> None:
         """Save the starting position of any new group before events are processed. May raise `Fault`."""
         if not places.keys() <= self.places.keys():
-            self.places = {**self.places, **await self._insist(_KEEP, places)}
+            self.places = {**self.places, **await self._call_until_granted(_KEEP, places)}
 
     def require_held(self) -> None:
         """Raise `Fault` if another instance has taken over."""
-        if self._keeping is not None and self._keeping.done():
-            self._keeping.result()
+        if self._renewal_task is not None and self._renewal_task.done():
+            self._renewal_task.result()
 
-    async def _keep_on(self) -> None:
+    async def _renew_periodically(self) -> None:
         """Save the cursor and renew the lease periodically, until another instance takes over."""
         while True:
-            await asyncio.sleep(KEPT_S)
+            await asyncio.sleep(RENEW_INTERVAL_S)
             try:
-                changed = await self._to_keep()
-                stored = await self._ask(_KEEP, changed)
+                changed = await self._positions_to_save()
+                stored = await self._call_keep_place(_KEEP, changed)
                 # The first group always responds. If it has no position, the subscription was deleted in all groups.
                 self.places = {**self.places, **changed} if stored.keys() >= {*sorted(self.places)[:1]} else stored
             except Fault as fault:
                 if fault.reason == TAKEN or fault.code is grpc.StatusCode.INVALID_ARGUMENT:
                     raise
 
-    async def _to_keep(self) -> dict[int, Place]:
+    async def _positions_to_save(self) -> dict[int, Place]:
         """Return the positions that need saving. May raise `Fault`.
 
         If the subscription was deleted, all positions need saving. The first group reveals a deletion only in a call
         that sends it no position, so such a call is made first.
         """
-        moved = self._moved()
-        if moved.keys() & {*sorted(self.places)[:1]} and not await self._ask(_KEEP, {}):
+        moved = self._changed_positions()
+        if moved.keys() & {*sorted(self.places)[:1]} and not await self._call_keep_place(_KEEP, {}):
             self.places = {}
-            return self._moved()
+            return self._changed_positions()
         return moved
 
-    def _moved(self) -> dict[int, Place]:
+    def _changed_positions(self) -> dict[int, Place]:
         """Return the processed positions that differ from the stored positions."""
-        done = self._done
+        done = self._last_processed
         if done is None:
             return {}
         places = places_of(done.cursor)
         return {group: place for group, place in places.items() if self.places.get(group) != place}
 
-    async def _insist(self, action: SubscriptionAction, places: Mapping[int, Place]) -> dict[int, Place]:
+    async def _call_until_granted(self, action: SubscriptionAction, places: Mapping[int, Place]) -> dict[int, Place]:
         """Retry a lease call until it succeeds, logging each reason for waiting once.
 
         Raise `Fault` when the wait ends.
@@ -136,7 +136,7 @@ class Subscription:
         until_s = now_s() + self._wait_s
         while True:
             try:
-                stored = await self._ask(action, places)
+                stored = await self._call_keep_place(action, places)
             except Fault as fault:
                 is_taken = fault.reason == TAKEN
                 self._was_answered |= is_taken
@@ -145,15 +145,15 @@ class Subscription:
                     raise
                 if is_taken not in logged_reasons:
                     logged_reasons.add(is_taken)
-                    LOG.warning(*((_STANDS_BY, self._name) if is_taken else (UNTOLD, fault.told.message)))
+                    LOG.warning(*((_STANDBY_WARNING, self._name) if is_taken else (STALL_WARNING, fault.told.message)))
             else:
                 self._was_answered = True
                 return stored
-            await asyncio.sleep(WAIT_S)
+            await asyncio.sleep(ACQUIRE_INTERVAL_S)
             if self._is_closed():
                 raise Unavailable(CLOSED, outcome_unknown=False)
 
-    async def _ask(self, action: SubscriptionAction, places: Mapping[int, Place]) -> dict[int, Place]:
+    async def _call_keep_place(self, action: SubscriptionAction, places: Mapping[int, Place]) -> dict[int, Place]:
         request = KeepPlaceRequest(
             subscription=self._name,
             action=action,

@@ -30,36 +30,36 @@ from postingengine.posting import Posting
 from postingengine.results import Result, results_of_chain
 from postingengine.sending import forking, greenlets
 from postingengine.sending.coalescer import CALLS_IN_FLIGHT_MAX, CLOSED, QUEUE_TRANSFERS_MAX
-from postingengine.sending.direct import RECORDS_MAX, Direct, Submission, Tried, places_of
-from postingengine.sending.endpoints import addresses_of
+from postingengine.sending.direct import RECORDS_MAX, DirectSender, IncompleteAttempt, Submission, parse_direct_targets
+from postingengine.sending.endpoints import parse_addresses
 from postingengine.shared import documented_as
 from postingengine.subscriptions import CALL_S
-from postingengine.tracing import Tracer, Traces
+from postingengine.tracing import ClientTracing, Tracer
 
 Arguments = ParamSpec("Arguments")
 Value = TypeVar("Value")
 
 STOP_S_MAX: Final = 30.0
-LAST_S_MAX: Final = 1.0
+CLOSE_GRACE_S: Final = 1.0
 """Extra time that `close` gives to calls that other threads are still making."""
-ENDING_S: Final = 0.01
+CLOSE_POLL_INTERVAL_S: Final = 0.01
 """Interval between checks that a cancelled event iterator has finished."""
-_STUCK: Final = Told(
+_THREAD_BLOCKED: Final = Told(
     grpc.StatusCode.DEADLINE_EXCEEDED, "the client's background thread was blocked until after the deadline"
 )
-_CUT_OFF: Final = Told(
+_CLOSED_DURING_CALL: Final = Told(
     grpc.StatusCode.UNAVAILABLE, "the client was closed before the response arrived", "CLIENT_CLOSED"
 )
 
 
-def at_once(
+def _run_in_caller_thread(
     method: Callable[Concatenate[Posting, Arguments], Coroutine[Any, Any, Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Value]":
     """Wrap a `Posting` method as a `Client` method that runs in the calling thread."""
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Value:
-        posting = method(_Here(self), *args, **kwargs)
+        posting = method(_BlockingPosting(self), *args, **kwargs)
         try:
             posting.send(None)
         except StopIteration as ended:
@@ -70,7 +70,7 @@ def at_once(
     return call
 
 
-def by_loop(
+def _run_on_loop(
     method: Callable[Concatenate[AsyncClient, Arguments], Coroutine[Any, Any, Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Value]":
     """Wrap an `AsyncClient` method as a `Client` method that runs on the background event loop."""
@@ -83,7 +83,7 @@ def by_loop(
     return call
 
 
-def one_by_one(
+def _iterate_on_loop(
     method: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Generator[Value, None, None]]":
     """Wrap an async iterator of `AsyncClient` as a blocking generator of `Client`."""
@@ -97,12 +97,12 @@ def one_by_one(
     return call
 
 
-def by_pages(
+def _iterate_pages_on_loop(
     pages: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Iterable[Value]]],
     method: Callable[Concatenate[AsyncClient, Arguments], AsyncIterator[Value]],
 ) -> "Callable[Concatenate[Client, Arguments], Generator[Value, None, None]]":
     """Wrap a paged iterator as a blocking generator of items, switching threads only once per page."""
-    by_page = one_by_one(pages)
+    by_page = _iterate_on_loop(pages)
 
     @wraps(method)
     def call(self: "Client", /, *args: Arguments.args, **kwargs: Arguments.kwargs) -> Generator[Value, None, None]:
@@ -112,18 +112,18 @@ def by_pages(
     return call
 
 
-async def _next(coming: AsyncIterator[Value]) -> Value | None:
-    return await anext(coming, None)
+async def _next(iterator: AsyncIterator[Value]) -> Value | None:
+    return await anext(iterator, None)
 
 
 async def _next_batch(batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
     return await anext(batches)
 
 
-async def _closed(batches: AsyncGenerator[EventBatch, None]) -> None:
+async def _close_iterator(batches: AsyncGenerator[EventBatch, None]) -> None:
     """Close an event iterator, first waiting for a cancelled step that may still be releasing its subscription."""
     while getattr(batches, "ag_running", False):
-        await asyncio.sleep(ENDING_S)
+        await asyncio.sleep(CLOSE_POLL_INTERVAL_S)
     await batches.aclose()
 
 
@@ -158,8 +158,10 @@ class Client:
         may_go_direct = (tls_credentials is None or tls_credentials.tls) and min(
             calls_in_flight_max, queue_transfers_max
         ) > 1
-        self._places = places_of(addresses_of(addresses), tls_credentials) if may_go_direct else ()
-        direct_slots = min(len(self._places), 1)
+        self._direct_targets = (
+            parse_direct_targets(parse_addresses(addresses), tls_credentials) if may_go_direct else ()
+        )
+        direct_slots = min(len(self._direct_targets), 1)
         self._make_client = partial(
             AsyncClient,
             addresses,
@@ -169,15 +171,15 @@ class Client:
             queue_transfers_max=queue_transfers_max - direct_slots,
             tracer=tracer,
         )
-        self._timeout_s, self._traces = limit_of(timeout_s), None if tracer is None else Traces(tracer)
+        self._timeout_s, self._traces = limit_of(timeout_s), None if tracer is None else ClientTracing(tracer)
         self._ledgers: Ledgers = {}
         self._is_closed = False
-        self._begin()
-        forking.watch(self)
+        self._reset_state()
+        forking.register_client(self)
 
-    def _begin(self) -> None:
+    def _reset_state(self) -> None:
         self._client: AsyncClient = self._make_client()
-        self._direct = Direct(self._places, self._traces)
+        self._direct = DirectSender(self._direct_targets, self._traces)
         self._inbox: deque[Submission] = deque()
         self._is_woken = False
         self._waiting_for_room: set[asyncio.Task[None]] = set()
@@ -187,19 +189,19 @@ class Client:
         """The background event loop, or None until first use."""
         # The lock is reentrant because a signal handler, or another greenlet after late monkey patching, may run while
         # it is held.
-        self._asking = threading.RLock()
-        self._asked: set[Future[Any]] = set()
+        self._loop_lock = threading.RLock()
+        self._pending_calls: set[Future[Any]] = set()
         """Pending calls other than posts. Hold `_loop_lock` to add to this set and to start or close the loop."""
 
     @property
     def _loop(self) -> asyncio.AbstractEventLoop:
         """The background event loop, started on first access."""
         if self._running_loop is None:
-            with self._asking:
+            with self._loop_lock:
                 loop = self._running_loop or greenlets.shared_loop()
                 if loop is None:
                     loop = asyncio.new_event_loop()
-                    self._thread = threading.Thread(target=loop.run_forever, name=greenlets.THREAD, daemon=True)
+                    self._thread = threading.Thread(target=loop.run_forever, name=greenlets.THREAD_NAME, daemon=True)
                     self._thread.start()
                 self._running_loop = loop
         return self._running_loop
@@ -220,32 +222,34 @@ class Client:
         self._direct.close(STOP_S_MAX)
         if self._running_loop is not None:
             self._run(self._client.close(), STOP_S_MAX)
-            if self._asked:
-                futures.wait(tuple(self._asked), LAST_S_MAX)
-                self._cut_off()
+            if self._pending_calls:
+                futures.wait(tuple(self._pending_calls), CLOSE_GRACE_S)
+                self._cancel_pending_calls()
                 self._run(self._client.close(), STOP_S_MAX)  # Close the connections that those calls reopened.
         if self._running_loop is not None and self._thread is not None:
-            self._run(forking.calls_ended(), STOP_S_MAX)
+            self._run(forking.wait_for_calls_to_end(), STOP_S_MAX)
             self._running_loop.call_soon_threadsafe(self._running_loop.stop)
             self._thread.join(STOP_S_MAX)
-            with self._asking:
-                self._cut_off()
+            with self._loop_lock:
+                self._cancel_pending_calls()
                 self._running_loop.close()
-            self._refuse()
+            self._fail_inbox()
 
-    def _cut_off(self) -> None:
+    def _cancel_pending_calls(self) -> None:
         """Cancel all pending calls, so that no thread waits on a stopped loop."""
-        for pending in tuple(self._asked):
+        for pending in tuple(self._pending_calls):
             pending.cancel()
 
-    def _refuse(self) -> None:
+    def _fail_inbox(self) -> None:
         """Fail the posts submitted while the loop was stopping. Clearing `_is_woken` makes later posts fail too."""
         self._is_woken = False
         with suppress(IndexError):
             while True:
                 submission = self._inbox.popleft()
                 ids = [record[:ID_BYTES] for record in submission.records]
-                submission.fail(Unavailable(CLOSED, outcome_unknown=submission.tried is not None, attempts=0, ids=ids))
+                submission.fail(
+                    Unavailable(CLOSED, outcome_unknown=submission.first_attempt is not None, attempts=0, ids=ids)
+                )
 
     def let_go(self, until_s: float) -> None:
         """Close all connections before a fork, by the monotonic time `until_s`. The fork hook calls this."""
@@ -253,7 +257,7 @@ class Client:
 
     def leave_grpc(self, until_s: float) -> None:
         """Wait until the background thread has left gRPC before a fork. The fork hook calls this."""
-        self._before_fork(forking.calls_ended, until_s)
+        self._before_fork(forking.wait_for_calls_to_end, until_s)
 
     def _before_fork(self, step: Callable[[], Coroutine[Any, Any, None]], until_s: float) -> None:
         if self._running_loop is not None and not self._running_loop.is_closed():
@@ -272,44 +276,44 @@ class Client:
         reads still include the writes made before the fork.
         """
         if self._running_loop is not None:
-            forking.leave_behind(self._running_loop)
-        self._direct.leave()
+            forking.retain_inherited_loop(self._running_loop)
+        self._direct.disconnect()
         seen = self._client.seen_log_indexes, self._direct.log_indexes
-        self._begin()
+        self._reset_state()
         self._direct.log_indexes = {
             group: max(log_indexes.get(group, 0) for log_indexes in seen) for group in {*seen[0], *seen[1]}
         }
 
-    post = at_once(Posting.post)
-    post_chain = at_once(Posting.post_chain)
-    post_transfer = at_once(Posting.post_transfer)
-    reserve = at_once(Posting.reserve)
-    commit = at_once(Posting.commit)
-    release = at_once(Posting.release)
-    reverse = by_loop(AsyncClient.reverse)
-    post_batch = by_loop(AsyncClient.post_batch)
+    post = _run_in_caller_thread(Posting.post)
+    post_chain = _run_in_caller_thread(Posting.post_chain)
+    post_transfer = _run_in_caller_thread(Posting.post_transfer)
+    reserve = _run_in_caller_thread(Posting.reserve)
+    commit = _run_in_caller_thread(Posting.commit)
+    release = _run_in_caller_thread(Posting.release)
+    reverse = _run_on_loop(AsyncClient.reverse)
+    post_batch = _run_on_loop(AsyncClient.post_batch)
 
-    create_account = by_loop(AsyncClient.create_account)
-    create_accounts = by_loop(AsyncClient.create_accounts)
-    update_account = by_loop(AsyncClient.update_account)
-    update_accounts = by_loop(AsyncClient.update_accounts)
+    create_account = _run_on_loop(AsyncClient.create_account)
+    create_accounts = _run_on_loop(AsyncClient.create_accounts)
+    update_account = _run_on_loop(AsyncClient.update_account)
+    update_accounts = _run_on_loop(AsyncClient.update_accounts)
 
-    account = by_loop(AsyncClient.account)
-    accounts = by_loop(AsyncClient.accounts)
-    balance = by_loop(AsyncClient.balance)
-    balances = by_loop(AsyncClient.balances)
-    what_is_left = by_loop(AsyncClient.what_is_left)
-    balance_at = by_loop(AsyncClient.balance_at)
-    statement = by_pages(AsyncClient.statement_pages, AsyncClient.statement)
-    transfers = by_loop(AsyncClient.transfers)
-    ledgers = by_loop(AsyncClient.ledgers)
+    account = _run_on_loop(AsyncClient.account)
+    accounts = _run_on_loop(AsyncClient.accounts)
+    balance = _run_on_loop(AsyncClient.balance)
+    balances = _run_on_loop(AsyncClient.balances)
+    what_is_left = _run_on_loop(AsyncClient.what_is_left)
+    balance_at = _run_on_loop(AsyncClient.balance_at)
+    statement = _iterate_pages_on_loop(AsyncClient.statement_pages, AsyncClient.statement)
+    transfers = _run_on_loop(AsyncClient.transfers)
+    ledgers = _run_on_loop(AsyncClient.ledgers)
 
-    find_accounts = by_pages(AsyncClient.account_pages, AsyncClient.find_accounts)
-    find_transfers = by_pages(AsyncClient.transfer_pages, AsyncClient.find_transfers)
-    transfer_pages = one_by_one(AsyncClient.transfer_pages)
-    holds = by_pages(AsyncClient.hold_pages, AsyncClient.holds)
-    history = by_loop(AsyncClient.history)
-    ids_near = by_loop(AsyncClient.ids_near)
+    find_accounts = _iterate_pages_on_loop(AsyncClient.account_pages, AsyncClient.find_accounts)
+    find_transfers = _iterate_pages_on_loop(AsyncClient.transfer_pages, AsyncClient.find_transfers)
+    transfer_pages = _iterate_on_loop(AsyncClient.transfer_pages)
+    holds = _iterate_pages_on_loop(AsyncClient.hold_pages, AsyncClient.holds)
+    history = _run_on_loop(AsyncClient.history)
+    ids_near = _run_on_loop(AsyncClient.ids_near)
 
     @documented_as(AsyncClient.events)
     def events(self, begin: Begin = None, **wanted: Unpack[Wanted]) -> Generator[Event, None, None]:
@@ -331,21 +335,21 @@ class Client:
             while True:
                 if client is not self._client:  # this process was forked
                     client, batches = self._client, self._client.event_batches(begin, **wanted)
-                batch = self._next_of(batches)
+                batch = self._wait_for_batch(batches)
                 begin = batch.cursor
                 yield batch
         finally:
             if client is self._client and not self._is_closed:
                 # Wait for the release, so that the next instance can take over at once.
                 if "subscription" in wanted:
-                    futures.wait((asyncio.run_coroutine_threadsafe(_closed(batches), self._loop),), CALL_S)
+                    futures.wait((asyncio.run_coroutine_threadsafe(_close_iterator(batches), self._loop),), CALL_S)
                 else:
                     asyncio.run_coroutine_threadsafe(batches.aclose(), self._loop)
 
-    def _next_of(self, batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
+    def _wait_for_batch(self, batches: AsyncGenerator[EventBatch, None]) -> EventBatch:
         if self._is_closed:
             raise Unavailable(CLOSED, outcome_unknown=False)
-        future = self._begun(_next_batch(batches))
+        future = self._start_on_loop(_next_batch(batches))
         try:
             return future.result()  # The iterator enforces its own deadlines.
         except CancelledError:
@@ -374,7 +378,7 @@ class Client:
     def _until_s(self, timeout_s: float | None) -> float:
         return time.monotonic() + (self._timeout_s if timeout_s is None else limit_of(timeout_s))
 
-    def _answers(self, records: Sequence[bytes], until_s: float) -> list[Result]:
+    def _post_and_wait(self, records: Sequence[bytes], until_s: float) -> list[Result]:
         """Post the records of one chain and wait for the results, at the latest until the deadline."""
         if self._is_closed:
             raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
@@ -382,7 +386,7 @@ class Client:
         # Concurrent posts are batched on the loop, because one extra direct call would cost the servers as much as the
         # whole batch.
         is_alone = not self._inbox and self._client.posts_nothing
-        if len(records) > RECORDS_MAX or not is_alone or not self._direct.take():
+        if len(records) > RECORDS_MAX or not is_alone or not self._direct.try_acquire():
             return self._wait(self._submit(records, limit_s, None), limit_s)
         try:
             attempt = self._direct.post(records, limit_s)
@@ -390,10 +394,10 @@ class Client:
                 return attempt
             submitted = self._submit(records, max(until_s - time.monotonic(), 0.0), attempt)
         finally:
-            self._direct.let_next()
+            self._direct.release()
         return self._wait(submitted, limit_s)
 
-    def _submit(self, records: Sequence[bytes], timeout_s: float, tried: Tried | None) -> Submission:
+    def _submit(self, records: Sequence[bytes], timeout_s: float, tried: IncompleteAttempt | None) -> Submission:
         """Hand records to the background thread for posting."""
         context = None if self._traces is None else copy_context()
         submitted = Submission(records, [Future() for _ in records], timeout_s, tried, context)
@@ -403,28 +407,28 @@ class Client:
         if not self._is_woken:
             self._is_woken = True
             try:
-                self._loop.call_soon_threadsafe(self._look)
+                self._loop.call_soon_threadsafe(self._drain_inbox)
             except RuntimeError:  # The loop was closed concurrently.
-                self._refuse()
+                self._fail_inbox()
         return submitted
 
     def _wait(self, submitted: Submission, limit_s: float) -> list[Result]:
         try:
-            answers = [answer.exception(limit_s + STOP_S_MAX) or answer.result() for answer in submitted.answers]
+            answers = [answer.exception(limit_s + STOP_S_MAX) or answer.result() for answer in submitted.futures]
         except TimeoutError:
             ids = [record[:ID_BYTES] for record in submitted.records]
-            raise DeadlineExceeded(_STUCK, outcome_unknown=True, ids=ids) from None
+            raise DeadlineExceeded(_THREAD_BLOCKED, outcome_unknown=True, ids=ids) from None
         return results_of_chain(answers)
 
-    def _look(self) -> None:
+    def _drain_inbox(self) -> None:
         """Pass all posts in the inbox to the asyncio client. Runs on the background thread."""
         self._is_woken = False
         while self._inbox:
             submission = self._inbox.popleft()
             try:
-                if submission.tried is not None:
+                if submission.first_attempt is not None:
                     self._client.take_over(
-                        submission.records, submission.answers, submission.timeout_s, *submission.tried
+                        submission.records, submission.futures, submission.timeout_s, *submission.first_attempt
                     )
                 elif not submission.submit_to(self._client.submit_now):
                     task = self._loop.create_task(self._submit_later(submission))
@@ -433,11 +437,11 @@ class Client:
             except Exception as error:
                 submission.fail(error)
 
-    async def _submit_later(self, one: Submission) -> None:
+    async def _submit_later(self, submission: Submission) -> None:
         try:
-            await self._client.submit_later(one.records, one.answers, one.timeout_s)
+            await self._client.submit_later(submission.records, submission.futures, submission.timeout_s)
         except Exception as error:
-            one.fail(error)
+            submission.fail(error)
 
     def _limit_s(self, arguments: dict[str, Any]) -> float:
         timeout_s = arguments.get("timeout_s")
@@ -454,26 +458,26 @@ class Client:
 
     def _run(self, coroutine: Coroutine[Any, Any, Value], limit_s: float) -> Value:
         try:
-            return self._begun(coroutine).result(limit_s + STOP_S_MAX)
+            return self._start_on_loop(coroutine).result(limit_s + STOP_S_MAX)
         except TimeoutError:
-            raise DeadlineExceeded(_STUCK, outcome_unknown=True) from None
+            raise DeadlineExceeded(_THREAD_BLOCKED, outcome_unknown=True) from None
         except CancelledError:
-            raise Unavailable(_CUT_OFF, outcome_unknown=True) from None
+            raise Unavailable(_CLOSED_DURING_CALL, outcome_unknown=True) from None
 
-    def _begun(self, coroutine: Coroutine[Any, Any, Value]) -> Future[Value]:
+    def _start_on_loop(self, coroutine: Coroutine[Any, Any, Value]) -> Future[Value]:
         """Start a coroutine on the background thread, and register it so that `close` can cancel it."""
         loop = self._loop
-        with self._asking:
+        with self._loop_lock:
             if loop.is_closed():
                 coroutine.close()
                 raise Unavailable(CLOSED, outcome_unknown=False, attempts=0)
             future = asyncio.run_coroutine_threadsafe(coroutine, loop)
-            self._asked.add(future)
-        future.add_done_callback(self._asked.discard)
+            self._pending_calls.add(future)
+        future.add_done_callback(self._pending_calls.discard)
         return future
 
 
-class _Here(Posting):
+class _BlockingPosting(Posting):
     """Runs the `Posting` methods in the calling thread, by blocking wherever they would await."""
 
     def __init__(self, client: Client) -> None:
@@ -482,11 +486,11 @@ class _Here(Posting):
     def _deadline_s(self, timeout_s: float | None) -> float:
         return self._client._until_s(timeout_s)
 
-    async def _measure(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
+    async def _resolve_amount(self, amount: Amount, ledger: LedgerName, deadline_s: float) -> tuple[int, int]:
         return self._client._measure(amount, ledger, deadline_s)
 
-    async def _post_lone(self, record: bytes, deadline_s: float) -> Result:
-        return self._client._answers([record], deadline_s)[0]
+    async def _post_single(self, record: bytes, deadline_s: float) -> Result:
+        return self._client._post_and_wait([record], deadline_s)[0]
 
     async def _post_records(self, records: Sequence[bytes], deadline_s: float) -> list[Result]:
-        return self._client._answers(records, deadline_s)
+        return self._client._post_and_wait(records, deadline_s)

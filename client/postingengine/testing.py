@@ -81,7 +81,7 @@ class Engine:
         """Start the engine and wait until it accepts requests. Raise `EngineNotStarted` if it fails."""
         self._folder = tempfile.TemporaryDirectory(prefix="posting-engine-")
         try:
-            self._run(Path(self._folder.name))
+            self._launch(Path(self._folder.name))
         except BaseException:
             self.stop()
             raise
@@ -123,7 +123,7 @@ class Engine:
             )
         return codes.index(code) + 1
 
-    def _run(self, folder: Path) -> None:
+    def _launch(self, folder: Path) -> None:
         ready, log = folder / "ready.json", folder / "log.txt"
         options = [option for ledger in self._ledgers for option in ("--ledger", ledger)]
         path_options = ["--folder", str(folder / "cluster"), "--ready-file", str(ready)]
@@ -140,12 +140,12 @@ class Engine:
                 stdout=subprocess.DEVNULL,
                 stderr=output,
             )
-        self._wait_for(ready, log)
+        self._wait_until_ready(ready, log)
         state = json.loads(ready.read_text())
         self.address = str(state["router"])
         self.node_process_ids = tuple(int(node["pid"]) for node in state["nodes"])
 
-    def _wait_for(self, ready: Path, log: Path) -> None:
+    def _wait_until_ready(self, ready: Path, log: Path) -> None:
         """Wait until the ready file exists, copying the engine's output to standard error."""
         deadline_s, copied = time.monotonic() + START_S_MAX, 0
         while not ready.exists():

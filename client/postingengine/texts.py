@@ -22,21 +22,21 @@ REFERENCE_BYTES_MAX: Final = 64
 DESCRIPTION_BYTES_MAX: Final = 256
 NAME_BYTES_MAX: Final = 256
 KEPT_BY_BYTES_MAX: Final = 64
-_REFERENCE: Final = b"posting-engine reference\0"
-_DESCRIPTION: Final = b"posting-engine description\0"
-_CUT: Final = "…"
-_BREAKING: Final = frozenset(("Cc", "Zl", "Zp"))
+_REFERENCE_HASH_PREFIX: Final = b"posting-engine reference\0"
+_DESCRIPTION_HASH_PREFIX: Final = b"posting-engine description\0"
+_ELLIPSIS: Final = "…"
+_FORBIDDEN_CATEGORIES: Final = frozenset(("Cc", "Zl", "Zp"))
 """Unicode categories of control characters and line separators, which texts must not contain."""
 
 
 def reference_of(text: str) -> bytes:
     """Return the 16-byte digest that represents a text reference."""
-    return custom(hashlib.sha256(_REFERENCE + text.encode()).digest())
+    return custom(hashlib.sha256(_REFERENCE_HASH_PREFIX + text.encode()).digest())
 
 
 def described(reference: bytes, description: str) -> bytes:
     """Return the 16-byte digest that represents a description and its reference, which is all zeros if absent."""
-    return custom(hashlib.sha256(_DESCRIPTION + reference + description.encode()).digest())
+    return custom(hashlib.sha256(_DESCRIPTION_HASH_PREFIX + reference + description.encode()).digest())
 
 
 def fault_in(text: str, field: str, bytes_max: int) -> str | None:
@@ -50,7 +50,7 @@ def fault_in(text: str, field: str, bytes_max: int) -> str | None:
     if text.isprintable():
         return None
     for index, character in enumerate(text):
-        if unicodedata.category(character) in _BREAKING:
+        if unicodedata.category(character) in _FORBIDDEN_CATEGORIES:
             return (
                 f"{field} has the control character {character!r} at index {index}: replace it with a space, or "
                 "remove it"
@@ -61,12 +61,14 @@ def fault_in(text: str, field: str, bytes_max: int) -> str | None:
 def fitted(text: str, bytes_max: int = DESCRIPTION_BYTES_MAX) -> str:
     """Make an external text valid by collapsing it to one line and truncating it to `bytes_max`."""
     line = " ".join(
-        "".join(" " if unicodedata.category(character) in _BREAKING else character for character in text).split()
+        "".join(
+            " " if unicodedata.category(character) in _FORBIDDEN_CATEGORIES else character for character in text
+        ).split()
     )
     data = line.encode(errors="replace")
     if len(data) <= bytes_max:
         return data.decode()
-    return data[: bytes_max - len(_CUT.encode())].decode(errors="ignore") + _CUT
+    return data[: bytes_max - len(_ELLIPSIS.encode())].decode(errors="ignore") + _ELLIPSIS
 
 
 def checked(text: str, field: str, bytes_max: int) -> str:

@@ -24,7 +24,7 @@ class Tracer(Protocol):
         """Start a span."""
 
 
-class Sent:
+class RequestSpan:
     """The span of one request in flight."""
 
     def __init__(self, span: Any) -> None:
@@ -45,7 +45,7 @@ class Sent:
         self._span.end()
 
 
-class Traces:
+class ClientTracing:
     """Creates the spans of one client."""
 
     def __init__(self, tracer: Tracer) -> None:
@@ -58,14 +58,14 @@ class Traces:
         context = self._api.get_current_span().get_span_context()
         return context if context.is_valid and context.trace_flags.sampled else None
 
-    def begin(self, path: str, above: "Sequence[SpanContext]") -> Sent:
+    def begin(self, path: str, caller_spans: "Sequence[SpanContext]") -> RequestSpan:
         """Start the span for a call to `/service/method`, as a child of the first span and linked to the rest."""
-        parent = self._api.set_span_in_context(self._api.NonRecordingSpan(above[0]))
+        parent = self._api.set_span_in_context(self._api.NonRecordingSpan(caller_spans[0]))
         span = self._tracer.start_span(
             path[1:],
             parent,
             kind=self._api.SpanKind.CLIENT,
             attributes={"rpc.system.name": "grpc", "rpc.method": path[1:]},
-            links=[self._api.Link(context) for context in above[1:LINKS_MAX]],
+            links=[self._api.Link(context) for context in caller_spans[1:LINKS_MAX]],
         )
-        return Sent(span)
+        return RequestSpan(span)

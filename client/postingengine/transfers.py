@@ -11,7 +11,7 @@ from typing import Final, SupportsIndex, TypeAlias
 from postingengine.amounts import AMOUNT_ALL, AMOUNT_MAX, Amount, LedgerName
 from postingengine.faults import InvalidItem, each, invalid, wrong_type
 from postingengine.ids import NO_ID, Id, as_id, new_returned_id
-from postingengine.shared import read_when_shorter
+from postingengine.shared import accept_older_pickles
 from postingengine.texts import Record, Reference, is_text, with_texts
 
 RECORD: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBI")
@@ -74,7 +74,7 @@ _LINKED: Final = int(Flag.LINKED)
 """A plain int, because arithmetic on an `IntFlag` is too slow for every post."""
 
 
-@read_when_shorter
+@accept_older_pickles
 @dataclass(frozen=True, slots=True)
 class Transfer:
     """An immutable instruction to move an amount from a debit account to a credit account in one ledger.
@@ -108,11 +108,11 @@ class Transfer:
 
         With `keep_rest`, the remaining amount stays reserved. `id` is the commit's own id, and defaults to a new one.
         """
-        return self._followed_by(Kind.COMMIT, amount, id, Flag.KEEP_REST if keep_rest else Flag.NONE)
+        return self._build_dependent(Kind.COMMIT, amount, id, Flag.KEEP_REST if keep_rest else Flag.NONE)
 
     def release(self, *, id: Id | None = None) -> "Transfer":
         """Build a RELEASE of the remaining amount of this reservation. Nothing is posted yet."""
-        return self._followed_by(Kind.RELEASE, 0, id)
+        return self._build_dependent(Kind.RELEASE, 0, id)
 
     def reverse(self, amount: Amount | None = None, *, id: Id | None = None) -> "Transfer":
         """Build a REVERSE of this transfer for `amount`. Nothing is posted yet.
@@ -120,9 +120,9 @@ class Transfer:
         The default is the full amount, or for a balancing transfer the amount that actually moved.
         """
         full_amount = AMOUNT_ALL if self.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) else self.amount
-        return self._followed_by(Kind.REVERSE, full_amount if amount is None else amount, id)
+        return self._build_dependent(Kind.REVERSE, full_amount if amount is None else amount, id)
 
-    def _followed_by(self, kind: Kind, amount: Amount, id: Id | None, flags: Flag = Flag.NONE) -> "Transfer":
+    def _build_dependent(self, kind: Kind, amount: Amount, id: Id | None, flags: Flag = Flag.NONE) -> "Transfer":
         return Transfer(
             self.debit,
             self.credit,

@@ -45,7 +45,7 @@ _IN_PARTS: Final = b"\x28\x01"
 """StreamTransfersRequest.in_parts: field 5, true."""
 _RESULTS_TAG: Final = b"\x12"
 """StreamTransfersResponse.results: field 2, length-delimited."""
-_LONE_RESULT: Final = struct.Struct("<B2sQQHHI5B")
+_SINGLE_RESULT: Final = struct.Struct("<B2sQQHHI5B")
 """Layout of a response with one result: the length of the results, the tag and length of `packed_results`, the result
 itself, and the start of `log_indexes` (tag, length, group tag, group, index tag).
 """
@@ -55,7 +55,7 @@ _GROUP_TAG: Final = 0x08
 _INDEX_TAG: Final = 0x10
 _BYTE_VARINT_MAX: Final = 0x7F
 
-LoneResult: TypeAlias = tuple[tuple[int, int, int, int, int], int, int]
+SingleResult: TypeAlias = tuple[tuple[int, int, int, int, int], int, int]
 """The fields of a single packed result, with the group and log index at which it was applied."""
 
 
@@ -82,25 +82,25 @@ def numbered_request(
     return b"".join((head, _BATCH_TAG, varint(len(request)), request, tail))
 
 
-def lone_result(message: bytes, number: int) -> LoneResult | None:
+def decode_single_result(message: bytes, number: int) -> SingleResult | None:
     """Decode the `StreamTransfersResponse` for a one-transfer batch, or return None if it has any other shape.
 
     The generated classes could decode it too, but would add about a sixth to the CPU time of a single post.
     """
     head = _BATCH_NUMBER_TAG + varint(number) + _RESULTS_TAG
     size = len(message) - len(head)
-    if size <= _LONE_RESULT.size or not message.startswith(head):
+    if size <= _SINGLE_RESULT.size or not message.startswith(head):
         return None
-    length, tag, position, timestamp, outcome, flags, group, *index_header = _LONE_RESULT.unpack_from(
+    length, tag, position, timestamp, outcome, flags, group, *index_header = _SINGLE_RESULT.unpack_from(
         message, len(head)
     )
     index_group = index_header[3]
     if (length, tag) != (size - 1, _ONE_PACKED) or not outcome or index_group > _BYTE_VARINT_MAX:
         return None
-    if index_header != [_LOG_INDEX_TAG, size - _LONE_RESULT.size + 3, _GROUP_TAG, index_group, _INDEX_TAG]:
+    if index_header != [_LOG_INDEX_TAG, size - _SINGLE_RESULT.size + 3, _GROUP_TAG, index_group, _INDEX_TAG]:
         return None
     log_index = 0
-    for index, byte in enumerate(message[len(head) + _LONE_RESULT.size :]):
+    for index, byte in enumerate(message[len(head) + _SINGLE_RESULT.size :]):
         log_index |= (byte & _BYTE_VARINT_MAX) << 7 * index
     return (position, timestamp, outcome, flags, group), index_group, log_index
 

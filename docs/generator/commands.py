@@ -5,7 +5,7 @@ from typing import Final
 
 import click
 
-from cli.main import posting_engine
+from cli.main import ALIASES, posting_engine
 from docs.generator.markdown import format_code
 
 HELP_COLUMNS: Final = 100
@@ -27,5 +27,5 @@ def _render_command(command: click.Command, name: str, parent: click.Context | N
     if isinstance(command, click.Group):
         for child_name in command.list_commands(context):
             child = command.get_command(context, child_name)
-            if child is not None and not child.hidden:
+            if child is not None and not child.hidden and not (parent is None and child_name in ALIASES):
                 yield from _render_command(child, child_name, context)

@@ -47,7 +47,7 @@ def render() -> Iterator[str]:
         yield f"### {name}"
         yield from _render_class(owner, "####")
     yield "## Constants and aliases"
-    docs = {}
+    docs: dict[str, str] = {}
     for path in sorted((ROOT / "client" / "postingengine").glob("*.py")):
         docs |= read_assignment_docs(ast.parse(path.read_text()).body)
     yield format_table(("name", "meaning"), [(f"`{name}`", docs[name]) for name in exported if name in docs])
@@ -87,7 +87,7 @@ def _render_function(name: str, function: Callable[..., Any], heading: str) -> I
 
 def _format_signature(name: str, function: Callable[..., Any]) -> str:
     """Format parameters and defaults. Annotations are omitted, because their text differs between Python versions."""
-    parameters = []
+    parameters: list[str] = []
     for parameter in inspect.signature(function).parameters.values():
         if parameter.kind is parameter.KEYWORD_ONLY and not any(text.startswith("*") for text in parameters):
             parameters.append("*")

@@ -18,7 +18,7 @@ FIRST_VERSION: Final = 1
 """The version of a newly created account."""
 
 
-class Beside(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
+class AccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """The metadata of one account. This format is replicated: append fields, and never change one."""
 
     version: int
@@ -29,18 +29,18 @@ class Beside(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defau
     """The command that created the account for its own use. Empty for accounts that users created."""
 
 
-class SetBeside(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set beside accounts"):
+class SetAccountMetadata(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set beside accounts"):
     """A logged change that sets the metadata of one or more accounts."""
 
-    accounts: tuple[tuple[bytes, Beside], ...]
+    accounts: tuple[tuple[bytes, AccountMetadata], ...]
     """Pairs of account id and new metadata."""
 
 
-def composed(name: str) -> str:
+def normalize_account_name(name: str) -> str:
     """Return a name in Unicode NFC form, so that names that look alike compare equal. The result may be longer."""
     return normalize("NFC", name)
 
 
-def newer(before: Beside | None, after: Beside) -> bool:
+def is_newer_metadata(before: AccountMetadata | None, after: AccountMetadata) -> bool:
     """Return whether new metadata replaces the stored metadata, which requires a higher version."""
     return before is None or after.version > before.version

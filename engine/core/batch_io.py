@@ -12,16 +12,16 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.step_record import Sides
-from engine.core.cross_group.step_responses import StepAnswers
+from engine.core.cross_group.step_responses import StepResponses
 from engine.core.records import Words
 
 I64: Final = np.int64
-LaidOut: TypeAlias = tuple[npt.NDArray[np.uint8], Words, Sides, npt.NDArray[np.uint16], Words]
+CrossGroupFields: TypeAlias = tuple[npt.NDArray[np.uint8], Words, Sides, npt.NDArray[np.uint16], Words]
 """The five cross-group fields of `PreloadedRows`, from `transaction_state` to `expected_return`."""
 NO_ORIGINS: Final[Words] = np.empty((0, 2), np.uint64)
 
 
-class Known(NamedTuple):
+class PreloadedRows(NamedTuple):
     """The m stored journal rows that a batch of n records refers to, which storage loads before the batch is applied.
 
     The rows are transfers and UPDATE_ACCOUNT commands, whether posted or refused. For a CREATE_ACCOUNT of an existing
@@ -33,7 +33,7 @@ class Known(NamedTuple):
 
     id_row: npt.NDArray[np.int64]
     """Shape (n,): the index into `rows` of the first stored row with each record's id, or -1 if the id is new."""
-    followed_row: npt.NDArray[np.int64]
+    original_row: npt.NDArray[np.int64]
     """Shape (n,): the index into `rows` of the original transfer of each COMMIT, RELEASE or REVERSE.
 
     The value is -1 for other kinds, and if the original is not stored. Open reservations are included.
@@ -46,7 +46,7 @@ class Known(NamedTuple):
     """Shape (m, 2): the requested amount (low, high), which can differ from the moved amount, as in a balancing
     transfer.
     """
-    chain_last: npt.NDArray[np.bool_]
+    is_last_leg: npt.NDArray[np.bool_]
     """Shape (m,): whether each row is a single transfer or the last stored leg of its chain.
 
     The LINKED flag cannot be used for this, because a chain that reused an id is stored without that leg.
@@ -61,15 +61,15 @@ class Known(NamedTuple):
 
     Only reversals that this group decided are counted: local REVERSE rows and those of DECIDE steps.
     """
-    logged: npt.NDArray[np.uint8]
+    transaction_state: npt.NDArray[np.uint8]
     """Shape (m,), writable: this group's `State` of each row's cross-group transaction, or NONE for a local row."""
     digest: Words
     """Shape (m, 2): the digest of each row's cross-group transaction, or zeros for a local row."""
     sides: npt.NDArray[np.uint16]
     """Shape (m, 2): the groups of each row's debit and credit accounts. Both are this group for a local row."""
-    decider: npt.NDArray[np.uint16]
+    coordinator: npt.NDArray[np.uint16]
     """Shape (m,): the coordinator group of each row's transaction, or this group for a local row."""
-    given_back: Words
+    expected_return: Words
     """Shape (m, 2): for a prepared leg, the amount that its transaction expects the leg to return from a
     reservation.
     """
@@ -80,7 +80,7 @@ class Known(NamedTuple):
     """
 
 
-class Ended:
+class ReservationEnd:
     """The codes (u8) that record how a reservation ended."""
 
     OPEN: Final = 0
@@ -89,7 +89,7 @@ class Ended:
     EXPIRED: Final = 3
 
 
-RESULT: Final = np.dtype(
+RESULT_DTYPE: Final = np.dtype(
     [("position", "<u8"), ("timestamp", "<u8"), ("outcome", "<u2"), ("flags", "<u2"), ("group", "<u4")]
 )
 """The 24-byte result of one record, which is also the packed wire format.
@@ -101,7 +101,7 @@ CREATE_ACCOUNT, `position` is `NO_POSITION` and `timestamp` is 0.
 NO_POSITION: Final = (1 << 64) - 1
 
 
-class Applied(NamedTuple):
+class BatchResult(NamedTuple):
     """The result of applying one log record: the rows to append to the journal, and one result per record."""
 
     rows: Words
@@ -122,7 +122,7 @@ class Applied(NamedTuple):
     """
 
 
-class AppliedSteps(NamedTuple):
+class StepBatchResult(NamedTuple):
     """The result of applying one STEPS record: the rows to append to the journal, and one response per step."""
 
     rows: Words
@@ -140,7 +140,7 @@ class AppliedSteps(NamedTuple):
     The encoding is that of `engine.core.cross_group.step_record`, and covers the rows after the expiries. The payload
     is empty if no step changed the state.
     """
-    answers: StepAnswers
+    responses: StepResponses
     """One response per step, in order.
 
     The response to an ignored step has `ON_RECORD` set, and its `position` points at a stored row of the transaction
@@ -159,16 +159,16 @@ class AppliedSteps(NamedTuple):
     """
 
 
-def of_one_group(rows: int, group: int) -> LaidOut:
+def build_local_fields(row_count: int, group: int) -> CrossGroupFields:
     """Build the cross-group fields of `PreloadedRows` for rows that are all local to one group."""
-    groups, zeros = np.full((rows, 3), group, np.uint16), np.zeros((rows, 2), np.uint64)
-    return np.zeros(rows, np.uint8), zeros, groups[:, :2].copy(), groups[:, 2].copy(), zeros.copy()
+    groups, zeros = np.full((row_count, 3), group, np.uint16), np.zeros((row_count, 2), np.uint64)
+    return np.zeros(row_count, np.uint8), zeros, groups[:, :2].copy(), groups[:, 2].copy(), zeros.copy()
 
 
-def nothing_known(records: int) -> Known:
+def build_empty_preload(record_count: int) -> PreloadedRows:
     """Build the `PreloadedRows` of a batch whose ids are all new."""
-    no_rows = np.full(records, -1, np.int64)
-    return Known(no_rows, no_rows, *_NO_ROWS)
+    no_rows = np.full(record_count, -1, np.int64)
+    return PreloadedRows(no_rows, no_rows, *_NO_ROWS)
 
 
 _NO_ROWS: Final = (
@@ -178,6 +178,6 @@ _NO_ROWS: Final = (
     np.empty(0, np.bool_),
     np.empty(0, np.uint8),
     np.empty((0, 2), np.uint64),
-    *of_one_group(0, 0),
+    *build_local_fields(0, 0),
 )
 """Empty values for the per-row fields of `PreloadedRows`. They can be shared, because empty arrays cannot change."""

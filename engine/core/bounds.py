@@ -7,7 +7,7 @@ BATCH_TRANSFERS_MAX: Final = 8190
 BATCH_BYTES_MAX: Final = 1 << 20
 """The maximum size of one request's batch. It holds 8190 records of 128 bytes."""
 CHAIN_LEGS_MAX: Final = BATCH_TRANSFERS_MAX
-CHAIN_GROUPS_MAX: Final = 16
+TRANSACTION_GROUPS_MAX: Final = 16
 """The maximum number of groups in one cross-group transaction, including the coordinator. Each stores all legs."""
 LOG_RECORD_BYTES_TARGET: Final = 128 << 10
 """The size at which the batcher closes a log record. Chains are never divided, so a record can be larger."""
@@ -15,7 +15,7 @@ LOG_RECORD_BYTES_MAX: Final = (1 << 20) + (256 << 10)
 LOG_RECORD_CALLERS_MAX: Final = 4096
 ACCOUNTS_MAX: Final = 1 << 27
 OPEN_RESERVATIONS_MAX: Final = 1 << 24
-OPEN_CHAINS_MAX: Final = 1 << 24
+OPEN_TRANSACTIONS_MAX: Final = 1 << 24
 """The maximum number of cross-group transactions that one group has prepared and that await a decision."""
 EXPIRIES_PER_RECORD_MAX: Final = 1 << 16
 """The maximum number of reservations that one log record expires.

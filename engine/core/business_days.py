@@ -18,7 +18,7 @@ DAY_NS: Final = 86_400 * 10**9
 _EPOCH: Final = date(1970, 1, 1).toordinal()
 HOLIDAYS_MAX: Final = 2_000
 ZONE_CHARACTERS_MAX: Final = 64
-MIDNIGHT: Final = 24 * 60
+MIDNIGHT_MINUTES: Final = 24 * 60
 """The end of a calendar day, in minutes after its start."""
 WEEKDAYS: Final = ("Mon", "Tue", "Wed", "Thu", "Fri", "Sat", "Sun")
 
@@ -30,14 +30,14 @@ class Calendar(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The number of changes so far. The calendar with the highest version wins."""
     zone: str = "UTC"
     """The name of the time zone in the IANA database."""
-    ends: int = MIDNIGHT
+    ends: int = MIDNIGHT_MINUTES
     """The time at which a business day ends, in minutes after local midnight."""
     weekend: tuple[int, ...] = ()
     """The ISO weekdays that are not business days, in ascending order. Saturday is 6."""
     holidays: tuple[int, ...] = ()
     """The holidays as `date.toordinal` numbers, in ascending order."""
 
-    def has_business(self, day: int) -> bool:
+    def is_business_day(self, day: int) -> bool:
         """Return whether the day with this ordinal is a business day."""
         return day not in self.holidays and (day - 1) % 7 + 1 not in self.weekend
 
@@ -60,15 +60,15 @@ class ClosedDay(msgspec.Struct, frozen=True, array_like=True):
         """The day's cutoff and its date, both in nanoseconds, in the order of the kernel's counters."""
         return self.cut_ns, self.date_ns
 
-    def has(self, effective_ns: int) -> bool:
+    def covers(self, effective_ns: int) -> bool:
         """Return whether a transfer with this effective date or time belongs to this day or an earlier one."""
         return effective_ns <= (self.cut_ns if effective_ns % DAY_NS else self.date_ns)
 
 
-NEVER: Final = ClosedDay(0, 0)
+NO_CLOSED_DAY: Final = ClosedDay(0, 0)
 
 
-class Days(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class CalendarState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A cluster's business calendar and closed days. Every group logs its own copy."""
 
     calendar: Calendar = Calendar()
@@ -76,9 +76,9 @@ class Days(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The closed days, in ascending order."""
 
     @property
-    def last(self) -> ClosedDay:
+    def last_closed(self) -> ClosedDay:
         """The most recently closed day, or `NO_CLOSED_DAY` if no day has been closed."""
-        return self.closed[-1] if self.closed else NEVER
+        return self.closed[-1] if self.closed else NO_CLOSED_DAY
 
 
 class CloseDay(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="close day"):
@@ -104,50 +104,50 @@ class DayEnds(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="set 
     """Ascending pairs (day, seconds). From that day on, each day ends that many seconds after 00:00 UTC of its date."""
 
 
-def periods_at(days: Days, ends: DayEnds | None, time_ns: int) -> tuple[int, int]:
+def find_period_ends(days: CalendarState, day_ends: DayEnds | None, time_ns: int) -> tuple[int, int]:
     """Return the last nanosecond of the business day that is open at `time_ns`, and of that month's last
     business day.
     """
     calendar = days.calendar
-    shifts = ends.shifts if ends is not None and ends.shifts else ((0, calendar.ends * 60),)
+    shifts = day_ends.shifts if day_ends is not None and day_ends.shifts else ((0, calendar.ends * 60),)
 
     def cut_ns(day: int) -> int:
         _, seconds = shifts[max(0, bisect_right(shifts, day, key=lambda shift: shift[0]) - 1)]
         return (day - _EPOCH) * DAY_NS + seconds * 10**9 - 1
 
     day = time_ns // DAY_NS + _EPOCH - 2  # No time zone is two days behind UTC.
-    if days.last.cut_ns < time_ns:  # A closed day stays closed, even if a newer calendar would end it later.
-        day = max(day, days.last.day + 1)
-    while cut_ns(day) < time_ns or not calendar.has_business(day):
+    if days.last_closed.cut_ns < time_ns:  # A closed day stays closed, even if a newer calendar would end it later.
+        day = max(day, days.last_closed.day + 1)
+    while cut_ns(day) < time_ns or not calendar.is_business_day(day):
         day += 1
     month = date.fromordinal(day).month
     remaining_days = (ordinal for ordinal in range(day, day + 31) if date.fromordinal(ordinal).month == month)
-    return cut_ns(day), cut_ns(max(filter(calendar.has_business, remaining_days)))
+    return cut_ns(day), cut_ns(max(filter(calendar.is_business_day, remaining_days)))
 
 
-def day_begins(days: Days, ends: DayEnds | None, time_ns: int) -> int:
+def find_day_start(days: CalendarState, day_ends: DayEnds | None, time_ns: int) -> int:
     """Return the first nanosecond of the business day that is open at `time_ns`.
 
     Returns `time_ns` itself if the calendar is not in UTC and its day ends have not been logged yet.
     """
-    if ends is None and days.calendar.zone != "UTC":
+    if day_ends is None and days.calendar.zone != "UTC":
         return time_ns
-    until_ns, _ = periods_at(days, ends, time_ns)
-    first_ns = days.last.cut_ns + 1
-    return bisect_left(range(time_ns), until_ns, first_ns, key=lambda at_ns: periods_at(days, ends, at_ns)[0])
+    until_ns, _ = find_period_ends(days, day_ends, time_ns)
+    first_ns = days.last_closed.cut_ns + 1
+    return bisect_left(range(time_ns), until_ns, first_ns, key=lambda at_ns: find_period_ends(days, day_ends, at_ns)[0])
 
 
-def month_ends(days: Days, ends: DayEnds | None, until_ns: int) -> int:
+def find_month_end(days: CalendarState, day_ends: DayEnds | None, until_ns: int) -> int:
     """Return the end, under the current calendar, of the month that ended at `until_ns` under an earlier calendar.
 
     The month is identified by its middle, on which both calendars agree.
     """
-    if until_ns <= days.last.cut_ns:
+    if until_ns <= days.last_closed.cut_ns:
         return until_ns
-    return periods_at(days, ends, max(0, until_ns - 15 * DAY_NS))[1]
+    return find_period_ends(days, day_ends, max(0, until_ns - 15 * DAY_NS))[1]
 
 
-def days_behind(days: Days, change: CloseDay | SetCalendar, time_ns: int) -> Days:
+def apply_days_change(days: CalendarState, change: CloseDay | SetCalendar, time_ns: int) -> CalendarState:
     """Return the business days after a change applied at `time_ns`. A stale or premature change has no effect."""
     replace = msgspec.structs.replace
     if isinstance(change, SetCalendar):
@@ -159,33 +159,33 @@ def days_behind(days: Days, change: CloseDay | SetCalendar, time_ns: int) -> Day
     )
 
 
-def encode_days(days: Days) -> bytes:
+def encode_days(days: CalendarState) -> bytes:
     """Encode the business days as msgpack for other nodes and routers. The default value encodes as no bytes."""
-    return b"" if days == Days() else msgspec.msgpack.encode(days)
+    return b"" if days == CalendarState() else msgspec.msgpack.encode(days)
 
 
-def decode_days(data: bytes) -> Days:
+def decode_days(data: bytes) -> CalendarState:
     """Decode the output of `encode_days`. Empty input, which older engines also send, gives the default value."""
-    return msgspec.msgpack.decode(data, type=Days) if data else Days()
+    return msgspec.msgpack.decode(data, type=CalendarState) if data else CalendarState()
 
 
-def described_days(days: Days) -> dict[str, str]:
+def describe_days(days: CalendarState) -> dict[str, str]:
     """Return the calendar and the last closed day as text, keyed by setting name. Unset values are omitted."""
     descriptions = {}
     if days.calendar.version:
         calendar = days.calendar
         non_business_days = [WEEKDAYS[weekday - 1] for weekday in calendar.weekend] + [
-            day_text(day) for day in calendar.holidays
+            format_day_ordinal(day) for day in calendar.holidays
         ]
         exceptions_text = f", without {', '.join(non_business_days)}" if non_business_days else ""
         descriptions["business days"] = (
             f"until {calendar.ends // 60:02}:{calendar.ends % 60:02} {calendar.zone}{exceptions_text}"
         )
     if days.closed:
-        descriptions["closed through"] = day_text(days.closed[-1].day)
+        descriptions["closed through"] = format_day_ordinal(days.closed[-1].day)
     return descriptions
 
 
-def day_text(day: int) -> str:
+def format_day_ordinal(day: int) -> str:
     """Format a day's ordinal as an ISO date, such as 2026-12-17."""
     return date.fromordinal(day).isoformat()

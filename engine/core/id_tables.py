@@ -9,38 +9,38 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import GROUPS_MAX
-from engine.core.jit import kept
+from engine.core.jit import cached_jit
 from engine.core.placement import hash_id
 from engine.core.records import Words
 
-PLACES_MIN: Final = 1 << 12
-PLACES_A_ROW: Final = 3
+CLAIM_SLOTS_MIN: Final = 1 << 12
+SLOTS_PER_CLAIM_MIN: Final = 3
 """The minimum number of table slots per claim, which keeps nearly every id in the first slot that is probed."""
-REFUSED: Final = np.uint64(1)
+CLAIM_REFUSED: Final = np.uint64(1)
 """The bit that marks a hashed id whose claim was refused."""
-_NOTHING: Final = np.uint64(0)
+_EMPTY: Final = np.uint64(0)
 _ONE: Final = np.uint64(1)
-_ONCE: Final = np.uint32(1)
-_NOT_ONCE: Final = np.uint32(0)
-_DEBIT: Final = np.uint64(10)
-_MORE: Final = np.uint64(1 << 20)
-_SEVERAL: Final = np.uint64(1 << 21)
-_ID: Final = np.uint64(22)
-_FIRST_ID: Final = np.uint64(1 << 22)
-_ID_PART: Final = np.uint64((1 << 64) - (1 << 22))
+_ONE_CLAIM: Final = np.uint32(1)
+_NO_CLAIMS: Final = np.uint32(0)
+_DEBIT_GROUP_SHIFT: Final = np.uint64(10)
+_HAS_EXTRA_CLAIMS: Final = np.uint64(1 << 20)
+_HAS_MIXED_GROUPS: Final = np.uint64(1 << 21)
+_ID_SHIFT: Final = np.uint64(22)
+_ID_HASH_MIN: Final = np.uint64(1 << 22)
+_ID_MASK: Final = np.uint64((1 << 64) - (1 << 22))
 
 if GROUPS_MAX > 1 << 10:
     raise AssertionError("the number of a group needs more than 10 bits")
 
 
-@kept("i8(u8[:, :], u2[:, :], u8, b1, u8[::1], u4[::1], u8[::1])", nogil=True)
-def _claim(
-    words: Words,
+@cached_jit("i8(u8[:, :], u2[:, :], u8, b1, u8[::1], u4[::1], u8[::1])", nogil=True)
+def _claim_ids(
+    rows: Words,
     sides: npt.NDArray[np.uint16],
     seed: np.uint64,
-    anyway: bool,
+    force: bool,
     table: npt.NDArray[np.uint64],
-    more: npt.NDArray[np.uint32],
+    extra_claims: npt.NDArray[np.uint32],
     claimed: npt.NDArray[np.uint64],
 ) -> int:
     """Claim each row's id, write the hashed ids to `claimed`, and return the number of refused claims.
@@ -48,28 +48,34 @@ def _claim(
     An id that is already claimed for other groups gets the `CLAIM_REFUSED` bit. The table must have a free slot.
     """
     slot_mask, refused_count = np.uint64(len(table) - 1), 0
-    for row_index in range(len(words)):
-        hashed = hash_id(words[row_index, 0], words[row_index, 1], seed) & _ID_PART
-        if hashed == _NOTHING:
-            hashed = _FIRST_ID
-        new_entry = hashed | np.uint64(sides[row_index, 0]) << _DEBIT | np.uint64(sides[row_index, 1])
-        slot = (hashed >> _ID) & slot_mask
-        while table[slot] != _NOTHING and (table[slot] ^ hashed) & _ID_PART != _NOTHING:
+    for row_index in range(len(rows)):
+        hashed = hash_id(rows[row_index, 0], rows[row_index, 1], seed) & _ID_MASK
+        if hashed == _EMPTY:
+            hashed = _ID_HASH_MIN
+        new_entry = hashed | np.uint64(sides[row_index, 0]) << _DEBIT_GROUP_SHIFT | np.uint64(sides[row_index, 1])
+        slot = (hashed >> _ID_SHIFT) & slot_mask
+        while table[slot] != _EMPTY and (table[slot] ^ hashed) & _ID_MASK != _EMPTY:
             slot = (slot + _ONE) & slot_mask
         claimed[row_index] = hashed
-        if table[slot] == _NOTHING:
+        if table[slot] == _EMPTY:
             table[slot] = new_entry
-        elif anyway or table[slot] & ~_MORE == new_entry:
-            table[slot] |= _MORE if table[slot] & ~_MORE == new_entry else _MORE | _SEVERAL
-            more[slot] += _ONCE
+        elif force or table[slot] & ~_HAS_EXTRA_CLAIMS == new_entry:
+            table[slot] |= (
+                _HAS_EXTRA_CLAIMS
+                if table[slot] & ~_HAS_EXTRA_CLAIMS == new_entry
+                else _HAS_EXTRA_CLAIMS | _HAS_MIXED_GROUPS
+            )
+            extra_claims[slot] += _ONE_CLAIM
         else:
-            claimed[row_index] |= REFUSED
+            claimed[row_index] |= CLAIM_REFUSED
             refused_count += 1
     return refused_count
 
 
-@kept("i8(u8[::1], u8[::1], u4[::1])", nogil=True)
-def _give_back(claimed: npt.NDArray[np.uint64], table: npt.NDArray[np.uint64], more: npt.NDArray[np.uint32]) -> int:
+@cached_jit("i8(u8[::1], u8[::1], u4[::1])", nogil=True)
+def _release_claims(
+    claimed: npt.NDArray[np.uint64], table: npt.NDArray[np.uint64], extra_claims: npt.NDArray[np.uint32]
+) -> int:
     """Remove claims from the table, and return how many were removed.
 
     Later entries shift back into a freed slot, so that linear probing still finds them.
@@ -77,46 +83,46 @@ def _give_back(claimed: npt.NDArray[np.uint64], table: npt.NDArray[np.uint64], m
     slot_mask, count = np.uint64(len(table) - 1), 0
     for row_index in range(len(claimed)):
         hashed = claimed[row_index]
-        if hashed & REFUSED != _NOTHING:
+        if hashed & CLAIM_REFUSED != _EMPTY:
             continue
-        gap = (hashed >> _ID) & slot_mask
-        while table[gap] != _NOTHING and (table[gap] ^ hashed) & _ID_PART != _NOTHING:
+        gap = (hashed >> _ID_SHIFT) & slot_mask
+        while table[gap] != _EMPTY and (table[gap] ^ hashed) & _ID_MASK != _EMPTY:
             gap = (gap + _ONE) & slot_mask
-        if table[gap] == _NOTHING:
+        if table[gap] == _EMPTY:
             continue  # The claim was already released.
         count += 1
-        if table[gap] & _MORE != _NOTHING:
-            more[gap] -= _ONCE
-            if more[gap] == _NOT_ONCE:
-                table[gap] &= ~_MORE
+        if table[gap] & _HAS_EXTRA_CLAIMS != _EMPTY:
+            extra_claims[gap] -= _ONE_CLAIM
+            if extra_claims[gap] == _NO_CLAIMS:
+                table[gap] &= ~_HAS_EXTRA_CLAIMS
             continue
         slot = (gap + _ONE) & slot_mask
-        while table[slot] != _NOTHING:
-            if (slot - (table[slot] >> _ID)) & slot_mask >= (slot - gap) & slot_mask:
+        while table[slot] != _EMPTY:
+            if (slot - (table[slot] >> _ID_SHIFT)) & slot_mask >= (slot - gap) & slot_mask:
                 table[gap] = table[slot]
-                if table[slot] & _MORE != _NOTHING:
-                    more[gap], more[slot] = more[slot], _NOT_ONCE
+                if table[slot] & _HAS_EXTRA_CLAIMS != _EMPTY:
+                    extra_claims[gap], extra_claims[slot] = extra_claims[slot], _NO_CLAIMS
                 gap = slot
             slot = (slot + _ONE) & slot_mask
-        table[gap] = _NOTHING
+        table[gap] = _EMPTY
     return count
 
 
-@kept("void(u8[::1], u4[::1], u8[::1], u4[::1])", nogil=True)
-def _move(
+@cached_jit("void(u8[::1], u4[::1], u8[::1], u4[::1])", nogil=True)
+def _rehash_claims(
     table: npt.NDArray[np.uint64],
-    more: npt.NDArray[np.uint32],
+    extra_claims: npt.NDArray[np.uint32],
     new_table: npt.NDArray[np.uint64],
-    new_more: npt.NDArray[np.uint32],
+    new_extra_claims: npt.NDArray[np.uint32],
 ) -> None:
     """Copy all claims into a larger, empty table."""
     slot_mask = np.uint64(len(new_table) - 1)
     for old_slot in range(len(table)):
-        if table[old_slot] != _NOTHING:
-            slot = (table[old_slot] >> _ID) & slot_mask
-            while new_table[slot] != _NOTHING:
+        if table[old_slot] != _EMPTY:
+            slot = (table[old_slot] >> _ID_SHIFT) & slot_mask
+            while new_table[slot] != _EMPTY:
                 slot = (slot + _ONE) & slot_mask
-            new_table[slot], new_more[slot] = table[old_slot], more[old_slot]
+            new_table[slot], new_extra_claims[slot] = table[old_slot], extra_claims[old_slot]
 
 
 class ClaimedIds:
@@ -124,57 +130,57 @@ class ClaimedIds:
 
     def __init__(self, seed: int = 0) -> None:
         """Create an empty table. Keep the 64-bit `seed` secret, so that callers cannot craft ids that collide."""
-        self.rows = 0
+        self.claim_count = 0
         """The number of claims that are currently held."""
         self._seed = np.uint64(seed)
-        self._table, self._more = np.zeros(PLACES_MIN, np.uint64), np.zeros(PLACES_MIN, np.uint32)
+        self._table, self._extra_claims = np.zeros(CLAIM_SLOTS_MIN, np.uint64), np.zeros(CLAIM_SLOTS_MIN, np.uint32)
 
     def claim(
-        self, words: Words, sides: npt.NDArray[np.uint16], *, anyway: bool = False
+        self, rows: Words, sides: npt.NDArray[np.uint16], *, force: bool = False
     ) -> tuple[npt.NDArray[np.uint64], int]:
         """Claim the ids of rows, shape (n, 16), for the groups of their accounts, shape (n, 2).
 
         Returns the hashed ids, shape (n,), to pass to `release`, and the number of refused claims. An id that is
         already claimed for other groups has the `CLAIM_REFUSED` bit, unless `force` is set.
         """
-        self._make_room(self.rows + len(words))
-        claimed = np.empty(len(words), np.uint64)
+        self._ensure_capacity(self.claim_count + len(rows))
+        claimed = np.empty(len(rows), np.uint64)
         # The compiled loop accepts only writable arrays.
-        writable = words if words.flags.writeable else words.copy()
+        writable = rows if rows.flags.writeable else rows.copy()
         sides = np.ascontiguousarray(sides)
-        refused_count = _claim(writable, sides, self._seed, anyway, self._table, self._more, claimed)
-        self.rows += len(words) - refused_count
+        refused_count = _claim_ids(writable, sides, self._seed, force, self._table, self._extra_claims, claimed)
+        self.claim_count += len(rows) - refused_count
         return claimed, refused_count
 
-    def give_back(self, claimed: npt.NDArray[np.uint64]) -> None:
+    def release(self, claimed: npt.NDArray[np.uint64]) -> None:
         """Release the claims that `claim` returned."""
-        self.rows -= _give_back(claimed, self._table, self._more)
+        self.claim_count -= _release_claims(claimed, self._table, self._extra_claims)
 
-    def _make_room(self, rows: int) -> None:
+    def _ensure_capacity(self, claim_count: int) -> None:
         slot_count = len(self._table)
-        while slot_count < PLACES_A_ROW * rows:
+        while slot_count < SLOTS_PER_CLAIM_MIN * claim_count:
             slot_count *= 2
         if slot_count > len(self._table):
             table, extra_claims = np.zeros(slot_count, np.uint64), np.zeros(slot_count, np.uint32)
-            _move(self._table, self._more, table, extra_claims)
-            self._table, self._more = table, extra_claims
+            _rehash_claims(self._table, self._extra_claims, table, extra_claims)
+            self._table, self._extra_claims = table, extra_claims
 
 
 # Bulk hashing of ids, for tables outside the kernel.
 
 
-@kept("u8[:](u8[:, :], u8)", nogil=True)
-def _hashes(ids: npt.NDArray[np.uint64], seed: np.uint64) -> npt.NDArray[np.uint64]:
+@cached_jit("u8[:](u8[:, :], u8)", nogil=True)
+def _hash_ids(ids: npt.NDArray[np.uint64], seed: np.uint64) -> npt.NDArray[np.uint64]:
     hashes = np.empty(len(ids), np.uint64)
     for row_index in range(len(ids)):
         hashes[row_index] = hash_id(ids[row_index, 0], ids[row_index, 1], seed)
     return hashes
 
 
-def hashes_of(ids: npt.NDArray[np.uint64], seed: int) -> npt.NDArray[np.uint64]:
+def hash_ids(ids: npt.NDArray[np.uint64], seed: int) -> npt.NDArray[np.uint64]:
     """Return the `hash_id` of each id, shape (n,), for ids of shape (n, 2)."""
     writable = ids if ids.flags.writeable else ids.copy()  # The compiled loop accepts only writable arrays.
-    hashes: npt.NDArray[np.uint64] = _hashes(writable, np.uint64(seed))
+    hashes: npt.NDArray[np.uint64] = _hash_ids(writable, np.uint64(seed))
     return hashes
 
 
@@ -182,16 +188,16 @@ def hashes_of(ids: npt.NDArray[np.uint64], seed: int) -> npt.NDArray[np.uint64]:
 #
 # A router checks the table before it posts, because an id that previously went to other groups may be a reused id.
 
-PLACES: Final = 1 << 16
+RECENT_ID_SLOTS: Final = 1 << 16
 """The number of slots in `RecentIds`. At 512 KiB the table stays in the CPU cache, so bulk loads are not slowed."""
-_MASK: Final = np.uint64(PLACES - 1)
-_GROUP: Final = np.uint64(0x3FF)
+_RECENT_SLOT_MASK: Final = np.uint64(RECENT_ID_SLOTS - 1)
+_GROUP_MASK: Final = np.uint64(0x3FF)
 _SEED: Final = np.uint64(0)
 
 
-@kept("i8(u8[:, :], u2[:, :], u8[::1], i8[::1])", nogil=True)
-def _note(
-    words: Words, sides: npt.NDArray[np.uint16], places: npt.NDArray[np.uint64], found: npt.NDArray[np.int64]
+@cached_jit("i8(u8[:, :], u2[:, :], u8[::1], i8[::1])", nogil=True)
+def _record_groups(
+    rows: Words, sides: npt.NDArray[np.uint16], table: npt.NDArray[np.uint64], suspect_rows: npt.NDArray[np.int64]
 ) -> int:
     """Record the groups of each row whose id is not in the table, and return the number of suspected reuses.
 
@@ -199,14 +205,16 @@ def _note(
     `suspect_rows`.
     """
     count = 0
-    for row_index in range(len(words)):
-        hashed = hash_id(words[row_index, 0], words[row_index, 1], _SEED)
-        slot = np.int64(hashed & _MASK)
-        stored_entry, credit_group = places[slot], np.uint64(sides[row_index, 1])
-        if (stored_entry ^ hashed) & _ID_PART != _NOTHING:
-            places[slot] = hashed & _ID_PART | np.uint64(sides[row_index, 0]) << _DEBIT | credit_group
-        elif stored_entry & _GROUP != credit_group and stored_entry & _GROUP != np.uint64(sides[row_index, 0]):
-            found[count] = row_index
+    for row_index in range(len(rows)):
+        hashed = hash_id(rows[row_index, 0], rows[row_index, 1], _SEED)
+        slot = np.int64(hashed & _RECENT_SLOT_MASK)
+        stored_entry, credit_group = table[slot], np.uint64(sides[row_index, 1])
+        if (stored_entry ^ hashed) & _ID_MASK != _EMPTY:
+            table[slot] = hashed & _ID_MASK | np.uint64(sides[row_index, 0]) << _DEBIT_GROUP_SHIFT | credit_group
+        elif stored_entry & _GROUP_MASK != credit_group and stored_entry & _GROUP_MASK != np.uint64(
+            sides[row_index, 0]
+        ):
+            suspect_rows[count] = row_index
             count += 1
     return count
 
@@ -216,31 +224,31 @@ class RecentIds:
 
     def __init__(self) -> None:
         """Create an empty cache."""
-        self._places = np.zeros(PLACES, np.uint64)
+        self._table = np.zeros(RECENT_ID_SLOTS, np.uint64)
 
-    def note(self, words: Words, sides: npt.NDArray[np.uint16]) -> dict[int, set[int]]:
+    def check_and_record(self, rows: Words, sides: npt.NDArray[np.uint16]) -> dict[int, set[int]]:
         """Record the groups of new ids, and return the rows whose id previously went to other groups.
 
         `rows` has shape (n, 16), and `sides`, shape (n, 2), holds the groups of each row's accounts. The result maps a
         row index to the earlier groups that the row does not involve now. A row that still involves the earlier
         coordinator is omitted.
         """
-        suspect_rows = np.empty(len(words), np.int64)
+        suspect_rows = np.empty(len(rows), np.int64)
         # The compiled loop accepts only writable arrays.
-        writable = words if words.flags.writeable else words.copy()
-        count = _note(writable, np.ascontiguousarray(sides), self._places, suspect_rows)
+        writable = rows if rows.flags.writeable else rows.copy()
+        count = _record_groups(writable, np.ascontiguousarray(sides), self._table, suspect_rows)
         return {
-            row_index: self._groups_of(words[row_index]).difference(sides[row_index].tolist())
+            row_index: self._look_up_groups(rows[row_index]).difference(sides[row_index].tolist())
             for row_index in suspect_rows[:count].tolist()
         }
 
-    def move(self, words: Words, sides: npt.NDArray[np.uint16]) -> None:
+    def overwrite(self, rows: Words, sides: npt.NDArray[np.uint16]) -> None:
         """Record the groups of these rows, replacing any earlier entries for their ids."""
-        hashed = hashes_of(words[:, :2], 0)
-        self._places[(hashed & _MASK).astype(np.int64)] = (
-            hashed & _ID_PART | sides[:, 0].astype(np.uint64) << _DEBIT | sides[:, 1]
+        hashed = hash_ids(rows[:, :2], 0)
+        self._table[(hashed & _RECENT_SLOT_MASK).astype(np.int64)] = (
+            hashed & _ID_MASK | sides[:, 0].astype(np.uint64) << _DEBIT_GROUP_SHIFT | sides[:, 1]
         )
 
-    def _groups_of(self, row: npt.NDArray[np.uint64]) -> set[int]:
-        stored_entry = self._places[int(hash_id(row[0], row[1], _SEED)) & (PLACES - 1)]
-        return {int(stored_entry & _GROUP), int(stored_entry >> _DEBIT & _GROUP)}
+    def _look_up_groups(self, record: npt.NDArray[np.uint64]) -> set[int]:
+        stored_entry = self._table[int(hash_id(record[0], record[1], _SEED)) & (RECENT_ID_SLOTS - 1)]
+        return {int(stored_entry & _GROUP_MASK), int(stored_entry >> _DEBIT_GROUP_SHIFT & _GROUP_MASK)}

@@ -22,14 +22,14 @@ from numba.core.typeconv.castgraph import Conversion
 from numba.core.typing.templates import AttributeTemplate, infer_getattr
 from numba.extending import NativeValue, lower_getattr_generic, models, register_model, unbox
 
-from engine.core.machine_code import place, processor
+from engine.core.machine_code import detect_cpu_level, find_cache_root
 
 # By default, Numba optimizes each helper and generates machine code for it, although only entry points are called.
 #
 # The classes below do that work once per entry point, which halves the compile time. They depend on Numba's internals,
 # so they are used only with releases known to work. Other releases compile the same source with the default pipeline.
 
-KNOWN: Final = numba.__version__.startswith("0.68.")
+IS_SUPPORTED_NUMBA: Final = numba.__version__.startswith("0.68.")
 
 
 class _NoEnvironment:
@@ -39,7 +39,7 @@ class _NoEnvironment:
         """Do nothing, because a helper has no machine code in which Numba could set the environment's address."""
 
 
-class _Part(JITCodeLibrary):
+class _HelperLibrary(JITCodeLibrary):
     """A Numba code library that keeps a helper as unoptimized LLVM IR."""
 
     codegen = _NoEnvironment()
@@ -56,7 +56,7 @@ class _Part(JITCodeLibrary):
         return 0
 
 
-class _Whole(JITCodeLibrary):
+class _EntryLibrary(JITCodeLibrary):
     """A Numba code library for an entry point. Its helpers get internal linkage, so that LLVM drops unused code."""
 
     def _optimize_final_module(self) -> None:
@@ -66,7 +66,7 @@ class _Whole(JITCodeLibrary):
         super()._optimize_final_module()  # type: ignore[no-untyped-call]
 
 
-class _Lean(_Whole):
+class _LargeEntryLibrary(_EntryLibrary):
     """An entry point library in which inlining is only a hint, so that LLVM decides which helpers to inline."""
 
     def _optimize_final_module(self) -> None:
@@ -76,7 +76,7 @@ class _Lean(_Whole):
         super()._optimize_final_module()
 
 
-class _Linked(Compiler):
+class _CustomLibraryCompiler(Compiler):
     """The base of Numba compiler pipelines that emit into a custom code library."""
 
     library: type[JITCodeLibrary]
@@ -89,77 +89,77 @@ class _Linked(Compiler):
         return super().define_pipelines()  # type: ignore[no-untyped-call]
 
 
-class Part(_Linked):
+class HelperCompiler(_CustomLibraryCompiler):
     """The Numba compiler pipeline for kernel helpers."""
 
-    library = _Part
+    library = _HelperLibrary
 
 
-class Whole(_Linked):
+class EntryCompiler(_CustomLibraryCompiler):
     """The Numba compiler pipeline for kernel entry points."""
 
-    library = _Whole
+    library = _EntryLibrary
 
 
-class Lean(_Linked):
+class LargeEntryCompiler(_CustomLibraryCompiler):
     """The Numba compiler pipeline for large entry points that are rarely the bottleneck. It inlines less."""
 
-    library = _Lean
+    library = _LargeEntryLibrary
 
 
 # Numba passes a tuple of arrays field by field, which copies 400 words for the ledger state and a batch at every call
 # that is not inlined. With the type below, the tuple stays on the entry point's stack and helpers receive its address.
 
 
-class ByAddress(types.Type):
+class TupleByAddress(types.Type):
     """The Numba type of a named tuple of arrays that is passed by address. Compiled code may only read its fields."""
 
-    def __init__(self, fields: Sequence[types.Array], kind: type) -> None:
+    def __init__(self, fields: Sequence[types.Array], tuple_class: type) -> None:
         """Create the type. `fields` lists the array types in the field order of `tuple_class`."""
-        self.whole: Any = types.NamedTuple(fields, kind)  # type: ignore[no-untyped-call]
-        super().__init__(f"&{self.whole}")
+        self.tuple_type: Any = types.NamedTuple(fields, tuple_class)  # type: ignore[no-untyped-call]
+        super().__init__(f"&{self.tuple_type}")
 
     def can_convert_from(self, context: Any, other: Any) -> Any:
         """Tell Numba that the plain named tuple, which Python passes to an entry point, converts safely to this
         type.
         """
-        return Conversion.safe if other == self.whole else None
+        return Conversion.safe if other == self.tuple_type else None
 
 
-@register_model(ByAddress)
-class _Address(models.PrimitiveModel):
+@register_model(TupleByAddress)
+class _AddressModel(models.PrimitiveModel):
     """The Numba data model that represents a `TupleByAddress` as a pointer."""
 
-    def __init__(self, manager: Any, kind: ByAddress) -> None:
-        super().__init__(manager, kind, manager.lookup(kind.whole).get_value_type().as_pointer())  # type: ignore[no-untyped-call]
+    def __init__(self, manager: Any, address_type: TupleByAddress) -> None:
+        super().__init__(manager, address_type, manager.lookup(address_type.tuple_type).get_value_type().as_pointer())  # type: ignore[no-untyped-call]
 
 
-@unbox(ByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
-def _put_down(kind: ByAddress, given: Any, boxing: Any) -> Any:
-    unboxed = boxing.unbox(kind.whole, given)
+@unbox(TupleByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
+def _unbox_to_stack(address_type: TupleByAddress, python_tuple: Any, boxing: Any) -> Any:
+    unboxed = boxing.unbox(address_type.tuple_type, python_tuple)
     address = cgutils.alloca_once_value(boxing.builder, unboxed.value)  # type: ignore[no-untyped-call]
     return NativeValue(address, unboxed.is_error, unboxed.cleanup)  # type: ignore[no-untyped-call]
 
 
 @infer_getattr
-class _Fields(AttributeTemplate):
+class _FieldResolver(AttributeTemplate):
     """Resolves the types of a `TupleByAddress`'s fields for Numba."""
 
-    key = ByAddress
+    key = TupleByAddress
 
-    def generic_resolve(self, kind: ByAddress, name: str) -> Any:  # type: ignore[override]
+    def generic_resolve(self, address_type: TupleByAddress, name: str) -> Any:  # type: ignore[override]
         """Return the type of the named field, or None if there is no such field. Numba calls this method."""
-        return dict(zip(kind.whole.fields, kind.whole, strict=True)).get(name)
+        return dict(zip(address_type.tuple_type.fields, address_type.tuple_type, strict=True)).get(name)
 
 
-@lower_getattr_generic(ByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
-def _field(context: Any, builder: Any, kind: ByAddress, address: Any, name: str) -> Any:
-    return _constant_at(builder, address, kind.whole.fields.index(name))
+@lower_getattr_generic(TupleByAddress)  # type: ignore[no-untyped-call, untyped-decorator]
+def _lower_field_access(context: Any, builder: Any, address_type: TupleByAddress, address: Any, name: str) -> Any:
+    return _load_invariant_field(builder, address, address_type.tuple_type.fields.index(name))
 
 
-def _constant_at(builder: Any, whole: Any, field: int) -> Any:
+def _load_invariant_field(builder: Any, tuple_address: Any, field: int) -> Any:
     """Emit loads for a tuple field, marked as invariant so that LLVM does not reload the field after every store."""
-    address = cgutils.gep_inbounds(builder, whole, 0, field)  # type: ignore[no-untyped-call]
+    address = cgutils.gep_inbounds(builder, tuple_address, 0, field)  # type: ignore[no-untyped-call]
     field_type = address.type.pointee
     if not isinstance(field_type, ir.Aggregate):
         word = builder.load(address)
@@ -167,31 +167,33 @@ def _constant_at(builder: Any, whole: Any, field: int) -> Any:
         return word
     value = field_type(ir.Undefined)
     for element_index in range(len(field_type.elements)):
-        value = builder.insert_value(value, _constant_at(builder, address, element_index), element_index)
+        value = builder.insert_value(value, _load_invariant_field(builder, address, element_index), element_index)
     return value
 
 
 Function = TypeVar("Function", bound=Callable[..., Any])
 
-_HERE: Final = Path(__file__).parent
+_CORE_FOLDER: Final = Path(__file__).parent
 _CONFIG: Any = config  # Typed as Any because Numba creates its attributes at import time.
-_CONFIG.CPU_NAME, _CONFIG.CPU_FEATURES = processor(), _CONFIG.CPU_FEATURES or ""
+_CONFIG.CPU_NAME, _CONFIG.CPU_FEATURES = detect_cpu_level(), _CONFIG.CPU_FEATURES or ""
 # Numba's runtime is disabled because its reference counting takes nine tenths of the time. This is safe because the
 # kernel allocates no arrays, and the caller owns all arrays for the duration of the call.
-_ALL: Final[dict[str, Any]] = {"error_model": "numpy", "_nrt": False}
+_COMMON_OPTIONS: Final[dict[str, Any]] = {"error_model": "numpy", "_nrt": False}
 # Helpers are never called from Python, and compile much faster without the wrappers for such calls.
-_INNER: Final[dict[str, Any]] = {**_ALL, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
-_PART: Final[dict[str, Any]] = {**_INNER, "pipeline_class": Part} if KNOWN else _INNER
+_NO_WRAPPER_OPTIONS: Final[dict[str, Any]] = {**_COMMON_OPTIONS, "no_cpython_wrapper": True, "no_cfunc_wrapper": True}
+_HELPER_OPTIONS: Final[dict[str, Any]] = (
+    {**_NO_WRAPPER_OPTIONS, "pipeline_class": HelperCompiler} if IS_SUPPORTED_NUMBA else _NO_WRAPPER_OPTIONS
+)
 _LARGE: Final = ("apply_step_batch", "replay_step_rows")
 
 
 def cache_folder(sources: Iterable[Path]) -> Path:
     """Return the cache folder for machine code built from `sources` and from the modules that define its constants."""
-    digest = hashlib.sha256(b"\0".join(path.read_bytes() for path in [*sources, *CONSTANTS])).hexdigest()[:16]
-    return place() / f"kernel-{digest}"
+    digest = hashlib.sha256(b"\0".join(path.read_bytes() for path in [*sources, *CONSTANT_SOURCES])).hexdigest()[:16]
+    return find_cache_root() / f"kernel-{digest}"
 
 
-class InFolder(UserProvidedCacheLocator):
+class PortableCacheLocator(UserProvidedCacheLocator):
     """A Numba cache locator whose folder does not depend on the source's absolute path, so that the cache can
     be moved.
     """
@@ -202,7 +204,7 @@ class InFolder(UserProvidedCacheLocator):
         self._cache_path = str(Path(_CONFIG.CACHE_DIR) / Path(source).parent.name)
 
     @classmethod
-    def from_function(cls, function: Callable[..., Any], source: str) -> "InFolder":
+    def from_function(cls, function: Callable[..., Any], source: str) -> "PortableCacheLocator":
         """Create a locator without checking that the folder is writable, because a read-only cache is already
         complete.
         """
@@ -220,15 +222,19 @@ def _forbid_floats(compiled: Any) -> None:
             raise TypeError(f"{compiled.__name__} computes with floats: wrap its constants in np.uint64")
 
 
-def entries_kept_in(folder: Path) -> Callable[[Any], Callable[[Function], Function]]:
+def make_entry_decorator(folder: Path) -> Callable[[Any], Callable[[Function], Function]]:
     """Return a decorator for entry points whose machine code is cached in `folder`."""
 
     def entry(signature: Any) -> Callable[[Function], Function]:
         """Compile an entry point for `signature` when its module is imported, or load it from the cache."""
 
         def compile_now(function: Function) -> Function:
-            pipeline_options = {"pipeline_class": Lean if function.__name__ in _LARGE else Whole} if KNOWN else {}
-            compiled = _compile(function, signature, folder, nogil=True, **pipeline_options, **_ALL)
+            pipeline_options = (
+                {"pipeline_class": LargeEntryCompiler if function.__name__ in _LARGE else EntryCompiler}
+                if IS_SUPPORTED_NUMBA
+                else {}
+            )
+            compiled = _compile(function, signature, folder, nogil=True, **pipeline_options, **_COMMON_OPTIONS)
             if compiled.stats.cache_misses:
                 _forbid_floats(compiled)
             return cast(Function, compiled)
@@ -240,7 +246,7 @@ def entries_kept_in(folder: Path) -> Callable[[Any], Callable[[Function], Functi
 
 def _compile(function: Function, signature: Any, folder: Path, **options: Any) -> Any:
     saved_config = _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES
-    _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = str(folder), f"{__name__}.{InFolder.__name__}"
+    _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = str(folder), f"{__name__}.{PortableCacheLocator.__name__}"
     try:
         return numba.njit(signature, cache=True, **options)(function)
     except OSError:  # The cache folder is not writable.
@@ -249,30 +255,30 @@ def _compile(function: Function, signature: Any, folder: Path, **options: Any) -
         _CONFIG.CACHE_DIR, _CONFIG.CACHE_LOCATOR_CLASSES = saved_config
 
 
-_CONSTANTS: Final = (
+_CONSTANT_MODULES: Final = (
     "velocity_limits jit request_faults id_tables batch_io bounds outcomes placement records settings "
     "cross_group/digests cross_group/plan cross_group/step_responses cross_group/states limit_zones"
 )
-CONSTANTS: Final = [_HERE / f"{name}.py" for name in _CONSTANTS.split()]
-KERNEL: Final = sorted((_HERE / "kernel").glob("*.py"))
-_OUTSIDE: Final = cache_folder([])
-entry: Final = entries_kept_in(cache_folder(KERNEL))
+CONSTANT_SOURCES: Final = [_CORE_FOLDER / f"{name}.py" for name in _CONSTANT_MODULES.split()]
+KERNEL_SOURCES: Final = sorted((_CORE_FOLDER / "kernel").glob("*.py"))
+_NON_KERNEL_CACHE: Final = cache_folder([])
+entry: Final = make_entry_decorator(cache_folder(KERNEL_SOURCES))
 
 
-def kept(signature: Any, **options: Any) -> Callable[[Function], Function]:
+def cached_jit(signature: Any, **options: Any) -> Callable[[Function], Function]:
     """Return a decorator that compiles a function outside the kernel at import time, or loads it from the cache."""
 
     def compile_now(function: Function) -> Function:
-        return cast(Function, _compile(function, signature, _OUTSIDE, **options))
+        return cast(Function, _compile(function, signature, _NON_KERNEL_CACHE, **options))
 
     return compile_now
 
 
 def helper(function: Function) -> Function:
     """Mark a kernel function that only compiled code calls. It is inlined into each entry point that uses it."""
-    return cast(Function, numba.njit(forceinline=True, **_PART)(function))
+    return cast(Function, numba.njit(forceinline=True, **_HELPER_OPTIONS)(function))
 
 
 def outlined(function: Function) -> Function:
     """Mark a kernel helper on a rare path. It is not forced inline, so that the hot loop stays small."""
-    return cast(Function, numba.njit(**_PART)(function))
+    return cast(Function, numba.njit(**_HELPER_OPTIONS)(function))

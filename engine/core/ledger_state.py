@@ -53,46 +53,46 @@ import numpy.typing as npt
 from engine.core.bounds import (
     ACCOUNTS_MAX,
     EXPIRIES_PER_RECORD_MAX,
-    OPEN_CHAINS_MAX,
     OPEN_RESERVATIONS_MAX,
+    OPEN_TRANSACTIONS_MAX,
     SLOTS,
 )
-from engine.core.business_days import DayEnds, Days, day_begins, month_ends, periods_at
+from engine.core.business_days import CalendarState, DayEnds, find_day_start, find_month_end, find_period_ends
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
-    ALLOWANCE_COUNT,
-    CHAIN_COUNT,
-    CHAIN_FREE_COUNT,
-    CHAIN_HIGH,
+    ACCOUNT_REMOTE,
     CLOSED_THROUGH,
-    COUNTERS,
-    DAY_UNTIL,
+    DAY_END_NS,
     DEADLINE_COUNT,
     DEFAULT_ZONE,
-    ELSEWHERE,
-    FAR_DEADLINE_COUNT,
-    FREE_COUNT,
+    FREE_RESERVATION_COUNT,
+    FREE_TRANSACTION_COUNT,
     GROUP,
     HASH_SEED,
     LAST_TIMESTAMP,
     NEXT_POSITION,
     NOW,
     PLACEMENT_HASH,
+    REMOTE_DEADLINE_COUNT,
     RESERVATION_COUNT,
-    RESERVATION_HIGH,
-    Tables,
+    RESERVATION_HIGH_WATER,
+    TABLE_COUNTER_WORDS,
+    TRANSACTION_COUNT,
+    TRANSACTION_HIGH_WATER,
+    VELOCITY_ROW_COUNT,
+    LedgerTables,
     U64Array,
 )
-from engine.core.kernel.in_doubt import fill_in_doubt
-from engine.core.kernel.reservations import fill_deadlines
-from engine.core.kernel.tables import find_accounts_here, find_rows, index_accounts, index_reservations
-from engine.core.limit_zones import ZONE_NUMBERS, LimitZone, LimitZones, calendar_periods_at, default_zone, with_zone
-from engine.core.placement import slots_of
-from engine.core.records import ACCOUNT, LEDGER, RECORD_WORDS, Words
-from engine.core.reshard_history import ENGINES_OWN, Relaid, noting_cuts
-from engine.core.settings import FIRST_HASH, Settings, group_of_slots
-from engine.core.settings_change import Awaited, KeptPlace
-from engine.core.velocity_limits import COUNTED, DAY, MONTH, SINCE, UNTIL, ZONE_FLAGS
+from engine.core.kernel.in_doubt import rebuild_in_doubt
+from engine.core.kernel.reservations import rebuild_deadline_heaps
+from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
+from engine.core.limit_zones import ZONE_NUMBERS, LimitZone, LimitZones, default_zone, find_zone_period_ends, with_zone
+from engine.core.placement import compute_account_slots
+from engine.core.records import ACCOUNT_DTYPE, LEDGER, RECORD_WORDS, Words
+from engine.core.reshard_history import INTERNAL_ID_PREFIX, ReshardView, extend_cutover_positions
+from engine.core.settings import LEGACY_HASH_VERSION, Settings, list_slot_owners
+from engine.core.settings_change import PendingCutover, SubscriptionCursor
+from engine.core.velocity_limits import DAY_USAGE, MONTH_USAGE, PERIOD_END, PERIOD_START, VELOCITY_FLAGS, ZONE_FLAGS
 from engine.exit_codes import ExitCode, require
 
 # Allocating and growing the tables.
@@ -104,147 +104,152 @@ _STALE_DEADLINES_MIN: Final = 1024
 _Word = TypeVar("_Word", bound=np.generic)
 
 
-def empty_tables(accounts: int, reservations: int, chains: int, counters: U64Array) -> Tables:
+def allocate_tables(accounts: int, reservations: int, transactions: int, counters: U64Array) -> LedgerTables:
     """Allocate empty tables with the given row capacities. They have no ledgers and own no slots."""
-    return Tables(
-        accounts=_aligned_rows(accounts),
-        account_slots=_empty_slots(accounts),
-        reservations=_aligned_rows(reservations),
-        reservation_slots=_empty_slots(reservations),
+    return LedgerTables(
+        accounts=_allocate_aligned_rows(accounts),
+        account_slots=_allocate_hash_table(accounts),
+        reservations=_allocate_aligned_rows(reservations),
+        reservation_slots=_allocate_hash_table(reservations),
         free_reservations=np.zeros(reservations, np.uint64),
-        deadlines=_no_deadlines(reservations),
+        deadlines=_allocate_deadline_heap(reservations),
         slot_is_ours=np.zeros(SLOTS, np.bool_),
         ledgers=np.zeros(0, np.uint64),
-        dirty_accounts=np.zeros(_chunks(accounts), np.uint8),
-        dirty_reservations=np.zeros(_chunks(reservations), np.uint8),
+        dirty_accounts=np.zeros(_count_chunks(accounts), np.uint8),
+        dirty_reservations=np.zeros(_count_chunks(reservations), np.uint8),
         counters=counters,
-        chains=_aligned_rows(chains),
-        chain_slots=_empty_slots(chains),
-        free_chains=np.zeros(chains, np.uint64),
-        in_doubt=_nothing_in_doubt(accounts),
-        far_deadlines=_no_deadlines(reservations),
-        allowances=_aligned_rows(0),
+        transactions=_allocate_aligned_rows(transactions),
+        transaction_slots=_allocate_hash_table(transactions),
+        free_transactions=np.zeros(transactions, np.uint64),
+        in_doubt=_allocate_in_doubt(accounts),
+        remote_deadlines=_allocate_deadline_heap(reservations),
+        velocity_rows=_allocate_aligned_rows(0),
     )
 
 
-def with_accounts(tables: Tables, rows: int) -> Tables:
+def grow_account_table(tables: LedgerTables, rows: int) -> LedgerTables:
     """Return the tables with a larger account table that has capacity for more than `rows` accounts."""
-    capacity = capacity_for(rows)
+    capacity = round_up_capacity(rows)
     grown = tables._replace(
-        accounts=_grown_rows(tables.accounts, capacity),
-        account_slots=_empty_slots(capacity),
-        dirty_accounts=_grown(tables.dirty_accounts, _chunks(capacity)),
-        in_doubt=_nothing_in_doubt(capacity),
+        accounts=_grow_rows(tables.accounts, capacity),
+        account_slots=_allocate_hash_table(capacity),
+        dirty_accounts=_grow_array(tables.dirty_accounts, _count_chunks(capacity)),
+        in_doubt=_allocate_in_doubt(capacity),
     )
-    index_accounts(grown.account_slots, grown.accounts, int(tables.counters[ACCOUNT_COUNT]), _seed(tables))
-    fill_in_doubt(grown)
+    index_accounts(grown.account_slots, grown.accounts, int(tables.counters[ACCOUNT_COUNT]), _read_hash_seed(tables))
+    rebuild_in_doubt(grown)
     return grown
 
 
-def with_reservations(tables: Tables, rows: int) -> Tables:
+def grow_reservation_table(tables: LedgerTables, rows: int) -> LedgerTables:
     """Return the tables with a larger reservation table that has capacity for more than `rows` reservations."""
-    capacity = capacity_for(rows)
-    deadlines, remote_deadlines = _no_deadlines(capacity), _no_deadlines(capacity)
+    capacity = round_up_capacity(rows)
+    deadlines, remote_deadlines = _allocate_deadline_heap(capacity), _allocate_deadline_heap(capacity)
     deadlines[: len(tables.deadlines)], remote_deadlines[: len(tables.deadlines)] = (
         tables.deadlines,
-        tables.far_deadlines,
+        tables.remote_deadlines,
     )
     grown = tables._replace(
-        reservations=_grown_rows(tables.reservations, capacity),
-        reservation_slots=_empty_slots(capacity),
-        free_reservations=_grown(tables.free_reservations, capacity),
+        reservations=_grow_rows(tables.reservations, capacity),
+        reservation_slots=_allocate_hash_table(capacity),
+        free_reservations=_grow_array(tables.free_reservations, capacity),
         deadlines=deadlines,
-        far_deadlines=remote_deadlines,
-        dirty_reservations=_grown(tables.dirty_reservations, _chunks(capacity)),
+        remote_deadlines=remote_deadlines,
+        dirty_reservations=_grow_array(tables.dirty_reservations, _count_chunks(capacity)),
     )
-    used_rows = int(tables.counters[RESERVATION_HIGH])
-    index_reservations(grown.reservation_slots, grown.reservations, used_rows, _seed(tables))
+    used_rows = int(tables.counters[RESERVATION_HIGH_WATER])
+    index_reservations(grown.reservation_slots, grown.reservations, used_rows, _read_hash_seed(tables))
     return grown
 
 
-def with_chains(tables: Tables, rows: int) -> Tables:
+def grow_transaction_table(tables: LedgerTables, rows: int) -> LedgerTables:
     """Return the tables with a larger table of open transactions that has capacity for more than `rows` of them."""
-    capacity = capacity_for(rows)
+    capacity = round_up_capacity(rows)
     grown = tables._replace(
-        chains=_grown_rows(tables.chains, capacity),
-        chain_slots=_empty_slots(capacity),
-        free_chains=_grown(tables.free_chains, capacity),
+        transactions=_grow_rows(tables.transactions, capacity),
+        transaction_slots=_allocate_hash_table(capacity),
+        free_transactions=_grow_array(tables.free_transactions, capacity),
     )
-    index_reservations(grown.chain_slots, grown.chains, int(tables.counters[CHAIN_HIGH]), _seed(tables))
+    index_reservations(
+        grown.transaction_slots,
+        grown.transactions,
+        int(tables.counters[TRANSACTION_HIGH_WATER]),
+        _read_hash_seed(tables),
+    )
     return grown
 
 
-def index_all(tables: Tables) -> None:
+def rebuild_indexes(tables: LedgerTables) -> None:
     """Rebuild the hash tables of accounts, reservations and open transactions."""
-    for slots in (tables.account_slots, tables.reservation_slots, tables.chain_slots):
+    for slots in (tables.account_slots, tables.reservation_slots, tables.transaction_slots):
         slots[:] = 0
-    counters, seed = tables.counters, _seed(tables)
+    counters, seed = tables.counters, _read_hash_seed(tables)
     index_accounts(tables.account_slots, tables.accounts, int(counters[ACCOUNT_COUNT]), seed)
-    index_reservations(tables.reservation_slots, tables.reservations, int(counters[RESERVATION_HIGH]), seed)
-    index_reservations(tables.chain_slots, tables.chains, int(counters[CHAIN_HIGH]), seed)
+    index_reservations(tables.reservation_slots, tables.reservations, int(counters[RESERVATION_HIGH_WATER]), seed)
+    index_reservations(tables.transaction_slots, tables.transactions, int(counters[TRANSACTION_HIGH_WATER]), seed)
 
 
-def _seed(tables: Tables) -> np.uint64:
+def _read_hash_seed(tables: LedgerTables) -> np.uint64:
     return np.uint64(tables.counters[HASH_SEED])
 
 
-def capacity_for(rows: int) -> int:
+def round_up_capacity(rows: int) -> int:
     """Return the smallest power of two above `rows`, but at least `CHUNK_ROWS`."""
     return max(CHUNK_ROWS, 1 << rows.bit_length())
 
 
-def _chunks(rows: int) -> int:
+def _count_chunks(rows: int) -> int:
     return -(-rows // CHUNK_ROWS)
 
 
-def _empty_slots(rows: int) -> U64Array:
+def _allocate_hash_table(rows: int) -> U64Array:
     """Allocate a hash table that is at most half full when it holds `rows` entries."""
     return np.zeros(1 << (2 * rows - 1).bit_length(), np.uint64)
 
 
-def _nothing_in_doubt(accounts: int) -> Words:
+def _allocate_in_doubt(accounts: int) -> Words:
     """Allocate zeroed in-doubt debits and credits, shape (accounts, 4). Pages that are never written use no memory."""
     return np.zeros((accounts, 4), np.uint64)
 
 
-def _no_deadlines(reservations: int) -> U64Array:
+def _allocate_deadline_heap(reservations: int) -> U64Array:
     return np.zeros((2 * reservations + _STALE_DEADLINES_MIN, 3), np.uint64)
 
 
-def _aligned_rows(rows: int) -> Words:
+def _allocate_aligned_rows(rows: int) -> Words:
     """Allocate zeroed rows that start on a cache line, so that each row spans two cache lines instead of three."""
     raw = np.zeros((rows * RECORD_WORDS + _CACHE_LINE_BYTES // 8,), np.uint64)
     first = (-raw.ctypes.data % _CACHE_LINE_BYTES) // 8
     return raw[first : first + rows * RECORD_WORDS].reshape(rows, RECORD_WORDS)
 
 
-def _grown_rows(rows: Words, capacity: int) -> Words:
-    grown = _aligned_rows(capacity)
+def _grow_rows(rows: Words, capacity: int) -> Words:
+    grown = _allocate_aligned_rows(capacity)
     grown[: len(rows)] = rows
     return grown
 
 
-def _grown(words: npt.NDArray[_Word], count: int) -> npt.NDArray[_Word]:
+def _grow_array(words: npt.NDArray[_Word], count: int) -> npt.NDArray[_Word]:
     grown = np.zeros(count, words.dtype)
     grown[: len(words)] = words
     return grown
 
 
-_NO_OTHER_GROUP: Final = np.uint64(0xFFFF_FFFF)
+_LOCAL_LEDGER_WORD_MAX: Final = np.uint64(0xFFFF_FFFF)
 """The largest value of word 14 in a local reservation. Cross-group reservations also use the upper 32 bits."""
 _NO_ROWS: Final[Words] = np.empty((0, RECORD_WORDS), np.uint64)
 
 
-class BookScalars(NamedTuple):
+class LedgerScalars(NamedTuple):
     """The counters of the ledger state that storage saves in addition to the rows and the settings."""
 
     account_count: int
     last_timestamp_ns: int
     next_position: int
-    allowance_count: int = 0
+    velocity_row_count: int = 0
 
 
-class Book:
+class LedgerState:
     """The in-memory accounts, open reservations, open transactions and settings of one group."""
 
     def __init__(
@@ -253,9 +258,9 @@ class Book:
         *,
         accounts: int = CHUNK_ROWS,
         reservations: int = CHUNK_ROWS,
-        chains: int = CHUNK_ROWS,
+        transactions: int = CHUNK_ROWS,
         expiries_per_record_max: int = EXPIRIES_PER_RECORD_MAX,
-        becomes: tuple[int, ...] = (),
+        future_groups: tuple[int, ...] = (),
     ) -> None:
         """Create the empty state of `group`, with the given row capacities. It has no ledgers until settings are
         applied.
@@ -263,29 +268,29 @@ class Book:
         `future_groups` is set while a new group copies its source group's journal. It lists the groups whose identity
         this state takes at successive cutovers (`engine.core.reshard_history`).
         """
-        self.group, self.becomes, self._logged_by = group, becomes, group
+        self.group, self.future_groups, self._log_group = group, future_groups, group
         # Set after a cutover, to map old journal rows to the groups that own their accounts now.
-        self.relaid: Relaid | None = None
+        self.reshard_view: ReshardView | None = None
         # The cached number of accounts that belong to other groups, valid only for the same `reshard_view`.
-        self._elsewhere: tuple[Relaid, int] | None = None
+        self._foreign_count_cache: tuple[ReshardView, int] | None = None
         self.settings: Settings | None = None
-        self._noted: tuple[int, ...] = ()
+        self._cutover_positions: tuple[int, ...] = ()
         """The journal position at which this group logged each cutover."""
-        self.places: tuple[KeptPlace, ...] = ()
+        self.cursors: tuple[SubscriptionCursor, ...] = ()
         """The cursors of the named subscriptions, sorted by name."""
-        self.awaited: Awaited | None = None
+        self.pending_cutover: PendingCutover | None = None
         """The cutover that this group is waiting for, if any."""
         self.day_ends: DayEnds | None = None
         self.zones: LimitZones = ()
         """The time zones in which velocity limits count calendar days."""
-        self._today = range(0)
+        self._period_ends_valid_range = range(0)
         """The range of times for which the day and month ends in the counters are valid."""
         self.expiries_per_record_max = expiries_per_record_max
-        counters = np.zeros(COUNTERS, np.uint64)
-        counters[GROUP], counters[PLACEMENT_HASH] = group, FIRST_HASH
-        self.tables = empty_tables(accounts, reservations, chains, counters)
+        counters = np.zeros(TABLE_COUNTER_WORDS, np.uint64)
+        counters[GROUP], counters[PLACEMENT_HASH] = group, LEGACY_HASH_VERSION
+        self.tables = allocate_tables(accounts, reservations, transactions, counters)
 
-    def has_slots_of(self, group: int) -> bool:
+    def group_has_slots(self, group: int) -> bool:
         """Return whether the settings assign any slots to a group."""
         return self.settings is not None and any(slot_range.group == group for slot_range in self.settings.slots)
 
@@ -294,49 +299,60 @@ class Book:
         cls,
         group: int,
         settings: Settings | None,
-        scalars: BookScalars,
+        scalars: LedgerScalars,
         account_chunks: Iterable[Words],
         reservation_rows: Words,
-        chain_rows: Words = _NO_ROWS,
-        becomes: tuple[int, ...] = (),
-        noted: tuple[int, ...] = (),
-        allowances: Words = _NO_ROWS,
-    ) -> "Book":
+        transaction_rows: Words = _NO_ROWS,
+        future_groups: tuple[int, ...] = (),
+        cutover_positions: tuple[int, ...] = (),
+        velocity_rows: Words = _NO_ROWS,
+    ) -> "LedgerState":
         """Rebuild the ledger state from a checkpoint. No chunk is dirty afterwards.
 
         `account_chunks` yields the account rows in order, in chunks of any length. Free rows in `reservation_rows` and
         `transaction_rows` are skipped. `cutover_positions` holds the journal position at which the group logged each
         cutover. Raises `EngineStopped(DATA_DAMAGED)` if the number of account rows differs from `scalars`.
         """
-        open_rows, transactions = reservation_rows[reservation_rows[:, 15] != 0], chain_rows[chain_rows[:, 15] != 0]
-        capacities = capacity_for(scalars.account_count), capacity_for(len(open_rows)), capacity_for(len(transactions))
+        open_rows, transactions = (
+            reservation_rows[reservation_rows[:, 15] != 0],
+            transaction_rows[transaction_rows[:, 15] != 0],
+        )
+        capacities = (
+            round_up_capacity(scalars.account_count),
+            round_up_capacity(len(open_rows)),
+            round_up_capacity(len(transactions)),
+        )
         ledger_state = cls(
-            group, accounts=capacities[0], reservations=capacities[1], chains=capacities[2], becomes=becomes
+            group,
+            accounts=capacities[0],
+            reservations=capacities[1],
+            transactions=capacities[2],
+            future_groups=future_groups,
         )
         account_count = 0
         for chunk in account_chunks:
-            require(account_count + len(chunk) <= scalars.account_count, ExitCode.DATA_DAMAGED, _ROWS_DIFFER)
+            require(account_count + len(chunk) <= scalars.account_count, ExitCode.DATA_DAMAGED, _ROW_COUNT_MESSAGE)
             ledger_state.tables.accounts[account_count : account_count + len(chunk)] = chunk
             account_count += len(chunk)
-        require(account_count == scalars.account_count, ExitCode.DATA_DAMAGED, _ROWS_DIFFER)
+        require(account_count == scalars.account_count, ExitCode.DATA_DAMAGED, _ROW_COUNT_MESSAGE)
         ledger_state.tables.reservations[: len(open_rows)] = open_rows
-        ledger_state.tables.chains[: len(transactions)] = transactions
-        ledger_state.ensure_allowance_room(len(allowances))
-        ledger_state.tables.allowances[: len(allowances)] = allowances
-        ledger_state.tables.counters[ALLOWANCE_COUNT] = len(allowances)
+        ledger_state.tables.transactions[: len(transactions)] = transactions
+        ledger_state.ensure_velocity_capacity(len(velocity_rows))
+        ledger_state.tables.velocity_rows[: len(velocity_rows)] = velocity_rows
+        ledger_state.tables.counters[VELOCITY_ROW_COUNT] = len(velocity_rows)
         counters = ledger_state.tables.counters
-        counters[ACCOUNT_COUNT], counters[RESERVATION_COUNT], counters[RESERVATION_HIGH] = (
+        counters[ACCOUNT_COUNT], counters[RESERVATION_COUNT], counters[RESERVATION_HIGH_WATER] = (
             account_count,
             *(2 * [len(open_rows)]),
         )
-        counters[CHAIN_COUNT], counters[CHAIN_HIGH] = len(transactions), len(transactions)
+        counters[TRANSACTION_COUNT], counters[TRANSACTION_HIGH_WATER] = len(transactions), len(transactions)
         counters[LAST_TIMESTAMP], counters[NEXT_POSITION] = scalars.last_timestamp_ns, scalars.next_position
         if settings is not None:
-            ledger_state._noted = noted
+            ledger_state._cutover_positions = cutover_positions
             ledger_state.adopt_settings(settings)
-        index_all(ledger_state.tables)
-        fill_deadlines(ledger_state.tables, len(open_rows))
-        fill_in_doubt(ledger_state.tables)
+        rebuild_indexes(ledger_state.tables)
+        rebuild_deadline_heaps(ledger_state.tables, len(open_rows))
+        rebuild_in_doubt(ledger_state.tables)
         return ledger_state
 
     @property
@@ -372,71 +388,71 @@ class Book:
         """The version of the hash that assigns accounts to slots, or 0 if this group owns all slots."""
         return int(self.tables.counters[PLACEMENT_HASH])
 
-    def scalars(self) -> BookScalars:
+    def scalars(self) -> LedgerScalars:
         """Return the counters that storage saves with every applied record and every checkpoint."""
-        return BookScalars(self.account_count, self.last_timestamp_ns, self.next_position, self.allowance_count)
+        return LedgerScalars(self.account_count, self.last_timestamp_ns, self.next_position, self.velocity_row_count)
 
     @property
-    def allowance_count(self) -> int:
+    def velocity_row_count(self) -> int:
         """The number of velocity limit rows: two for each account that has ever had a velocity limit."""
-        return int(self.tables.counters[ALLOWANCE_COUNT])
+        return int(self.tables.counters[VELOCITY_ROW_COUNT])
 
-    def allowance_rows(self) -> Words:
+    def velocity_rows(self) -> Words:
         """Return a view of the velocity limit rows, shape (n, 16). It is valid until the next record is applied."""
-        return self.tables.allowances[: self.allowance_count]
+        return self.tables.velocity_rows[: self.velocity_row_count]
 
     @property
-    def _calendar(self) -> tuple[Days, DayEnds | None]:
-        return Days() if self.settings is None else self.settings.days, self.day_ends
+    def _calendar(self) -> tuple[CalendarState, DayEnds | None]:
+        return CalendarState() if self.settings is None else self.settings.days, self.day_ends
 
-    def periods_at(self, time_ns: int, zone: int = 0) -> tuple[int, int]:
+    def find_period_ends(self, time_ns: int, zone: int = 0) -> tuple[int, int]:
         """Return the last nanosecond of the day and of the month that contain `time_ns`.
 
         Zone 0 is the business calendar.
         """
         if 0 < zone <= len(self.zones):
-            return calendar_periods_at(self.zones[zone - 1], time_ns)
-        return periods_at(*self._calendar, time_ns)
+            return find_zone_period_ends(self.zones[zone - 1], time_ns)
+        return find_period_ends(*self._calendar, time_ns)
 
     def set_time(self, time_ns: int) -> None:
         """Set the time that the kernel uses for velocity limits. All rows of a log record share this time."""
         counters = self.tables.counters
         counters[NOW] = time_ns
-        if time_ns not in self._today:
-            ends = [self.periods_at(time_ns, zone) for zone in range(len(self.zones) + 1)]
-            by_zone = counters[DAY_UNTIL : DAY_UNTIL + 2 * ZONE_NUMBERS].reshape(ZONE_NUMBERS, 2)
+        if time_ns not in self._period_ends_valid_range:
+            ends = [self.find_period_ends(time_ns, zone) for zone in range(len(self.zones) + 1)]
+            by_zone = counters[DAY_END_NS : DAY_END_NS + 2 * ZONE_NUMBERS].reshape(ZONE_NUMBERS, 2)
             by_zone[: len(ends)], by_zone[len(ends) :] = ends, ends[0]
             counters[DEFAULT_ZONE] = default_zone(self.zones)
-            self._today = range(time_ns, min(day_until_ns for day_until_ns, _ in ends) + 1)
+            self._period_ends_valid_range = range(time_ns, min(day_until_ns for day_until_ns, _ in ends) + 1)
 
     def adopt_zone(self, change: LimitZone) -> None:
         """Add or update a time zone. Days and months that have already started keep their end times."""
-        self.zones, self._today = with_zone(self.zones, change), range(0)
+        self.zones, self._period_ends_valid_range = with_zone(self.zones, change), range(0)
 
-    def follow_calendar(self, time_ns: int) -> None:
+    def realign_velocity_periods(self, time_ns: int) -> None:
         """Move the ends of the current velocity limit periods to match a changed business calendar, keeping their
         usage.
 
         Each month stays the same calendar month, and no day ends after its month. A day that had ended is reopened if
         it started within the current business day of the new calendar.
         """
-        self._today = range(0)
-        if self.allowance_count:
+        self._period_ends_valid_range = range(0)
+        if self.velocity_row_count:
             accounts = self.account_rows()
-            has_zone = (accounts.reshape(-1).view(ACCOUNT)["flags"] & ZONE_FLAGS) != 0
-            by_business_days = np.ones(self.allowance_count, np.bool_)
-            by_business_days[allowances_of(accounts[has_zone])] = False
-            rows = self.allowance_rows()[by_business_days]
-            old_month_ends, month_indices = np.unique(rows[:, MONTH + UNTIL], return_inverse=True)
-            months = [month_ends(*self._calendar, until_ns) for until_ns in old_month_ends.tolist()]
-            rows[:, MONTH + UNTIL] = np.array(months, np.uint64)[month_indices]
-            is_current_day = (rows[:, DAY + UNTIL] >= time_ns) | (
-                rows[:, DAY + SINCE] >= day_begins(*self._calendar, time_ns)
+            has_zone = (accounts.reshape(-1).view(ACCOUNT_DTYPE)["flags"] & ZONE_FLAGS) != 0
+            by_business_days = np.ones(self.velocity_row_count, np.bool_)
+            by_business_days[find_velocity_rows(accounts[has_zone])] = False
+            rows = self.velocity_rows()[by_business_days]
+            old_month_ends, month_indices = np.unique(rows[:, MONTH_USAGE + PERIOD_END], return_inverse=True)
+            months = [find_month_end(*self._calendar, until_ns) for until_ns in old_month_ends.tolist()]
+            rows[:, MONTH_USAGE + PERIOD_END] = np.array(months, np.uint64)[month_indices]
+            is_current_day = (rows[:, DAY_USAGE + PERIOD_END] >= time_ns) | (
+                rows[:, DAY_USAGE + PERIOD_START] >= find_day_start(*self._calendar, time_ns)
             )
-            rows[is_current_day, DAY + UNTIL] = np.minimum(
-                rows[is_current_day, MONTH + UNTIL], np.uint64(self.periods_at(time_ns)[0])
+            rows[is_current_day, DAY_USAGE + PERIOD_END] = np.minimum(
+                rows[is_current_day, MONTH_USAGE + PERIOD_END], np.uint64(self.find_period_ends(time_ns)[0])
             )
-            self.allowance_rows()[by_business_days] = rows
+            self.velocity_rows()[by_business_days] = rows
             self.tables.dirty_accounts[:] = 1
 
     def account_rows(self) -> Words:
@@ -462,72 +478,74 @@ class Book:
 
     def find_accounts(self, ids: Words) -> npt.NDArray[np.int64]:
         """Return the row of each account id, or -1 if it has none. `ids` has shape (n, 2), and the result (n,)."""
-        return self._find(self.tables.account_slots, self.tables.accounts, ids)
+        return self._find_rows(self.tables.account_slots, self.tables.accounts, ids)
 
-    def place_accounts(self, ids: Words) -> npt.NDArray[np.int64]:
+    def locate_accounts(self, ids: Words) -> npt.NDArray[np.int64]:
         """Return the row of each account id, -1 if the account is unknown, or -2 if it belongs to another group."""
         rows = np.empty(len(ids), np.int64)
-        find_accounts_here(self.tables, np.array(ids, np.uint64, order="C"), rows)
+        find_local_accounts(self.tables, np.array(ids, np.uint64, order="C"), rows)
         return rows
 
-    def slots_of(self, ids: Words) -> npt.NDArray[np.uint16]:
+    def compute_slots(self, ids: Words) -> npt.NDArray[np.uint16]:
         """Return the slot of each account id. `ids` has shape (n, 2)."""
         hash_version = 0 if self.settings is None else self.settings.placement_hash
-        return slots_of(np.ascontiguousarray(ids), 0, self.hash_seed, hash_version)
+        return compute_account_slots(np.ascontiguousarray(ids), 0, self.hash_seed, hash_version)
 
-    def rows_here(self) -> npt.NDArray[np.int64]:
+    def local_account_rows(self) -> npt.NDArray[np.int64]:
         """Return the rows of the accounts that this group owns, omitting those that a cutover left with another
         group.
         """
         rows = self.account_rows()
-        if self.relaid is None:
+        if self.reshard_view is None:
             return np.arange(len(rows))
-        return np.flatnonzero((self.place_accounts(rows[:, :2]) != ELSEWHERE) | (rows[:, 0] == ENGINES_OWN))
+        return np.flatnonzero(
+            (self.locate_accounts(rows[:, :2]) != ACCOUNT_REMOTE) | (rows[:, 0] == INTERNAL_ID_PREFIX)
+        )
 
     def account(self, account_id: bytes) -> npt.NDArray[np.void] | None:
         """Return a copy of one account as an `ACCOUNT_DTYPE` array of shape (1,), or None if the account is unknown."""
         row = int(self.find_accounts(np.frombuffer(account_id, "<u8").reshape(1, 2))[0])
-        return None if row < 0 else self.tables.accounts[row].copy().view(ACCOUNT)
+        return None if row < 0 else self.tables.accounts[row].copy().view(ACCOUNT_DTYPE)
 
     def open_reservations(self) -> Words:
         """Return a copy of the open reservations' rows, shape (n, 16), in table order.
 
         The module docstring has the layout.
         """
-        rows = self.tables.reservations[: int(self.tables.counters[RESERVATION_HIGH])]
+        rows = self.tables.reservations[: int(self.tables.counters[RESERVATION_HIGH_WATER])]
         open_rows: Words = rows[rows[:, 15] != 0]
         return open_rows
 
     def find_reservations(self, ids: Words) -> npt.NDArray[np.int64]:
         """Return the row in `tables.reservations` of each id, shape (n, 2), or -1 if it is not an open reservation."""
-        return self._find(self.tables.reservation_slots, self.tables.reservations, ids)
+        return self._find_rows(self.tables.reservation_slots, self.tables.reservations, ids)
 
-    def own_holds(self, ids: Words) -> npt.NDArray[np.int64]:
+    def find_local_reservations(self, ids: Words) -> npt.NDArray[np.int64]:
         """Return the row of each open reservation that involves only this group, and -1 for all other ids."""
         rows = self.find_reservations(ids)
         open_indices = np.flatnonzero(rows >= 0)
-        rows[open_indices[self.tables.reservations[rows[open_indices], LEDGER] > _NO_OTHER_GROUP]] = -1
+        rows[open_indices[self.tables.reservations[rows[open_indices], LEDGER] > _LOCAL_LEDGER_WORD_MAX]] = -1
         return rows
 
     @property
-    def open_chain_count(self) -> int:
+    def open_transaction_count(self) -> int:
         """The number of cross-group transactions that are prepared here and await their coordinator's decision."""
-        return int(self.tables.counters[CHAIN_COUNT])
+        return int(self.tables.counters[TRANSACTION_COUNT])
 
-    def open_chains(self) -> Words:
+    def open_transactions(self) -> Words:
         """Return a copy of the open transactions' rows, shape (n, 16), in table order.
 
         The module docstring has the layout.
         """
-        rows = self.tables.chains[: int(self.tables.counters[CHAIN_HIGH])]
+        rows = self.tables.transactions[: int(self.tables.counters[TRANSACTION_HIGH_WATER])]
         open_rows: Words = rows[rows[:, 15] != 0]
         return open_rows
 
-    def find_chains(self, ids: Words) -> npt.NDArray[np.int64]:
+    def find_transactions(self, ids: Words) -> npt.NDArray[np.int64]:
         """Return the row in `tables.transactions` of each id, shape (n, 2), or -1 if it is not an open transaction."""
-        return self._find(self.tables.chain_slots, self.tables.chains, ids)
+        return self._find_rows(self.tables.transaction_slots, self.tables.transactions, ids)
 
-    def _find(self, slots: U64Array, rows: Words, ids: Words) -> npt.NDArray[np.int64]:
+    def _find_rows(self, slots: U64Array, rows: Words, ids: Words) -> npt.NDArray[np.int64]:
         row_numbers = np.empty(len(ids), np.int64)
         find_rows(slots, rows, np.array(ids, np.uint64, order="C"), self.tables.counters[HASH_SEED], row_numbers)
         return row_numbers
@@ -541,11 +559,11 @@ class Book:
             return None
         return int(self.tables.deadlines[0, 0])
 
-    def has_far_due(self, time_ns: int) -> bool:
+    def has_overdue_remote_reservation(self, time_ns: int) -> bool:
         """Return whether a reservation that another group coordinates may be past its deadline at `time_ns`."""
-        return bool(self.tables.counters[FAR_DEADLINE_COUNT] and self.tables.far_deadlines[0, 0] <= time_ns)
+        return bool(self.tables.counters[REMOTE_DEADLINE_COUNT] and self.tables.remote_deadlines[0, 0] <= time_ns)
 
-    def has_many_due(self, time_ns: int) -> bool:
+    def has_expiry_backlog(self, time_ns: int) -> bool:
         """Return whether more reservations are due at `time_ns` than one log record can expire.
 
         The count may include reservations that ended early.
@@ -559,55 +577,62 @@ class Book:
 
         `apply_settings` applies logged settings.
         """
-        self._today = range(0)
-        owners = np.array(group_of_slots(settings), np.int64)
+        self._period_ends_valid_range = range(0)
+        owners = np.array(list_slot_owners(settings), np.int64)
         ledgers = np.array(sorted(ledger.ledger for ledger in settings.ledgers), np.uint64)
         reseeded = settings.hash_seed != self.hash_seed
         has_new_cutover = self.settings is None or self.settings.cuts != settings.cuts
         self.settings = settings
-        self._noted = noting_cuts(self._noted, settings, settings.changes[-1] if settings.changes else 0)
+        self._cutover_positions = extend_cutover_positions(
+            self._cutover_positions, settings, settings.changes[-1] if settings.changes else 0
+        )
         self.tables = self.tables._replace(slot_is_ours=owners == self.group, ledgers=ledgers)
         self.tables.counters[HASH_SEED] = settings.hash_seed
-        self.tables.counters[CLOSED_THROUGH : CLOSED_THROUGH + 2] = settings.days.last.bounds
+        self.tables.counters[CLOSED_THROUGH : CLOSED_THROUGH + 2] = settings.days.last_closed.bounds
         self.tables.counters[PLACEMENT_HASH] = 0 if (owners == self.group).all() else settings.placement_hash
         # This must follow the update of the slots, because a thread that reads old rows checks afterwards whether the
         # account is still in this group.
-        if has_new_cutover or (self.relaid is not None and self.relaid.eras[-1].group != self.group):
-            self.relaid = Relaid(settings, self.group, self._noted) if settings.cuts else None
-        self._logged_by = self.group  # This must be assigned last, because `group_at` reads it first.
+        if has_new_cutover or (self.reshard_view is not None and self.reshard_view.eras[-1].group != self.group):
+            self.reshard_view = ReshardView(settings, self.group, self._cutover_positions) if settings.cuts else None
+        self._log_group = self.group  # This must be assigned last, because `group_at` reads it first.
         if reseeded:
-            index_all(self.tables)
+            rebuild_indexes(self.tables)
 
     @property
-    def accounts_here(self) -> int:
+    def local_account_count(self) -> int:
         """The number of accounts that this group owns (`local_account_rows`). Any thread may read it."""
-        reshard_view, cached = self.relaid, self._elsewhere
+        reshard_view, cached = self.reshard_view, self._foreign_count_cache
         if reshard_view is None:
             return self.account_count
         if cached is None or cached[0] is not reshard_view:
             count = self.account_count  # Accounts that are created during the scan all belong to this group.
-            cached = self._elsewhere = reshard_view, count - int(np.searchsorted(self.rows_here(), count))
+            cached = self._foreign_count_cache = (
+                reshard_view,
+                count - int(np.searchsorted(self.local_account_rows(), count)),
+            )
         return self.account_count - cached[1]
 
     @property
-    def has_counted(self) -> bool:
+    def is_local_count_cached(self) -> bool:
         """Whether `local_account_count` is cached.
 
         After a cutover, the first read scans all accounts and can take seconds.
         """
-        return self.relaid is None or (self._elsewhere is not None and self._elsewhere[0] is self.relaid)
+        return self.reshard_view is None or (
+            self._foreign_count_cache is not None and self._foreign_count_cache[0] is self.reshard_view
+        )
 
     @property
-    def is_copied(self) -> bool:
+    def is_source_copy(self) -> bool:
         """Whether this state is still a copy of a source group's state, because its cutover has not been applied."""
         # The second condition holds while the cutover is being applied. See `group_at`.
-        return bool(self.becomes) or self._logged_by != self.group
+        return bool(self.future_groups) or self._log_group != self.group
 
-    def tells(self, position: int) -> bool:
+    def is_own_row(self, position: int) -> bool:
         """Return whether the journal row at `position` came from this group's own log, and not from its source
         group.
         """
-        return not self.becomes and self.group_at(position) == self.group
+        return not self.future_groups and self.group_at(position) == self.group
 
     @property
     def first_own_position(self) -> int:
@@ -615,7 +640,9 @@ class Book:
 
         For a new group, that row follows its cutover.
         """
-        return 0 if self.relaid is None or len(self.relaid.eras) == 1 else self.relaid.eras[-2].end + 1
+        return (
+            0 if self.reshard_view is None or len(self.reshard_view.eras) == 1 else self.reshard_view.eras[-2].end + 1
+        )
 
     def group_at(self, position: int) -> int:
         """Return the group whose log produced the journal row at `position`. Before a new group's cutover, that is its
@@ -625,100 +652,106 @@ class Book:
         settings do not yet record the cutover's position.
         """
         # The order of these reads matters, because `adopt_settings` writes them in the opposite order.
-        log_group, reshard_view = self._logged_by, self.relaid
+        log_group, reshard_view = self._log_group, self.reshard_view
         return log_group if reshard_view is None else reshard_view.group_at(position)
 
-    def become(self, group: int, becomes: tuple[int, ...]) -> None:
+    def assume_group(self, group: int, future_groups: tuple[int, ...]) -> None:
         """Assign this state to another group. `future_groups` lists its groups after later cutovers."""
-        self.group, self.becomes = group, becomes
+        self.group, self.future_groups = group, future_groups
         self.tables.counters[GROUP] = group
         if self.settings is None:
-            self._logged_by = group
+            self._log_group = group
 
-    def add_account(self, words: npt.NDArray[np.uint64], digest: int) -> int:
+    def add_account(self, account_row: npt.NDArray[np.uint64], id_hash: int) -> int:
         """Append the row, shape (16,), of an account that does not exist yet, and return its row number."""
-        self.ensure_room(1, 0)
+        self.ensure_capacity(1, 0)
         row, slots = self.account_count, self.tables.account_slots
-        self.tables.accounts[row] = words
+        self.tables.accounts[row] = account_row
         self.tables.counters[ACCOUNT_COUNT] += np.uint64(1)
-        slot = digest & (len(slots) - 1)
+        slot = id_hash & (len(slots) - 1)
         while slots[slot]:
             slot = (slot + 1) & (len(slots) - 1)
-        slots[slot] = digest >> 32 << 32 | row + 1
+        slots[slot] = id_hash >> 32 << 32 | row + 1
         return row
 
     def replace_reservations(self, rows: Words) -> None:
         """Replace all open reservations with `rows`, shape (n, 16), which must not outnumber the current ones."""
         tables, count = self.tables, len(rows)
         tables.reservations[:count] = rows
-        tables.reservations[count : int(tables.counters[RESERVATION_HIGH]), 15] = 0
+        tables.reservations[count : int(tables.counters[RESERVATION_HIGH_WATER]), 15] = 0
         tables.reservation_slots[:] = 0
-        tables.counters[RESERVATION_COUNT] = tables.counters[RESERVATION_HIGH] = count
-        tables.counters[FREE_COUNT] = 0
+        tables.counters[RESERVATION_COUNT] = tables.counters[RESERVATION_HIGH_WATER] = count
+        tables.counters[FREE_RESERVATION_COUNT] = 0
         index_reservations(tables.reservation_slots, tables.reservations, count, self.tables.counters[HASH_SEED])
-        fill_deadlines(tables, count)
+        rebuild_deadline_heaps(tables, count)
         tables.dirty_reservations[:] = 1
 
-    def ensure_room(self, accounts: int, reservations: int, chains: int = 0) -> None:
+    def ensure_capacity(self, accounts: int, reservations: int, transactions: int = 0) -> None:
         """Grow the tables to fit this many more accounts, reservations and open transactions.
 
         Call this before each batch, because the kernel cannot grow a table.
         """
         if accounts:
-            self._ensure_account_room(accounts)
+            self._ensure_account_capacity(accounts)
         if reservations:
-            self._ensure_reservation_room(reservations)
-        if chains:
-            self._ensure_chain_room(chains)
+            self._ensure_reservation_capacity(reservations)
+        if transactions:
+            self._ensure_transaction_capacity(transactions)
 
-    def ensure_allowance_room(self, allowances: int) -> None:
+    def ensure_velocity_capacity(self, velocity_rows: int) -> None:
         """Grow the velocity limit table to fit this many more rows."""
-        rows = self.allowance_count + allowances
-        if rows > len(self.tables.allowances):
-            self.tables = self.tables._replace(allowances=_grown_rows(self.tables.allowances, capacity_for(rows)))
+        rows = self.velocity_row_count + velocity_rows
+        if rows > len(self.tables.velocity_rows):
+            self.tables = self.tables._replace(
+                velocity_rows=_grow_rows(self.tables.velocity_rows, round_up_capacity(rows))
+            )
 
-    def _ensure_account_room(self, accounts: int) -> None:
+    def _ensure_account_capacity(self, accounts: int) -> None:
         rows = self.account_count + accounts
-        require(rows <= ACCOUNTS_MAX, ExitCode.APPLY_FAILED, _TOO_MANY.format("accounts", ACCOUNTS_MAX))
+        require(rows <= ACCOUNTS_MAX, ExitCode.APPLY_FAILED, _TABLE_FULL_MESSAGE.format("accounts", ACCOUNTS_MAX))
         if rows > len(self.tables.accounts):
-            self.tables = with_accounts(self.tables, rows)
+            self.tables = grow_account_table(self.tables, rows)
 
-    def _ensure_chain_room(self, chains: int) -> None:
+    def _ensure_transaction_capacity(self, transactions: int) -> None:
         counters = self.tables.counters
         # Reset the empty table, because scans for open transactions visit every row that was ever used.
-        if not counters[CHAIN_COUNT]:
-            counters[CHAIN_HIGH] = counters[CHAIN_FREE_COUNT] = 0
-        rows = int(counters[CHAIN_HIGH]) + max(0, chains - int(counters[CHAIN_FREE_COUNT]))
-        require(rows <= OPEN_CHAINS_MAX, ExitCode.APPLY_FAILED, _TOO_MANY.format("open chains", OPEN_CHAINS_MAX))
-        if rows > len(self.tables.chains):
-            self.tables = with_chains(self.tables, rows)
+        if not counters[TRANSACTION_COUNT]:
+            counters[TRANSACTION_HIGH_WATER] = counters[FREE_TRANSACTION_COUNT] = 0
+        rows = int(counters[TRANSACTION_HIGH_WATER]) + max(0, transactions - int(counters[FREE_TRANSACTION_COUNT]))
+        require(
+            rows <= OPEN_TRANSACTIONS_MAX,
+            ExitCode.APPLY_FAILED,
+            _TABLE_FULL_MESSAGE.format("open chains", OPEN_TRANSACTIONS_MAX),
+        )
+        if rows > len(self.tables.transactions):
+            self.tables = grow_transaction_table(self.tables, rows)
 
-    def _ensure_reservation_room(self, reservations: int) -> None:
+    def _ensure_reservation_capacity(self, reservations: int) -> None:
         counters, count_max = self.tables.counters, OPEN_RESERVATIONS_MAX
-        rows = int(counters[RESERVATION_HIGH]) + max(0, reservations - int(counters[FREE_COUNT]))
-        require(rows <= count_max, ExitCode.APPLY_FAILED, _TOO_MANY.format("open reservations", count_max))
+        rows = int(counters[RESERVATION_HIGH_WATER]) + max(0, reservations - int(counters[FREE_RESERVATION_COUNT]))
+        require(rows <= count_max, ExitCode.APPLY_FAILED, _TABLE_FULL_MESSAGE.format("open reservations", count_max))
         if rows > len(self.tables.reservations):
-            self.tables = with_reservations(self.tables, rows)
-        count_max = max(int(counters[DEADLINE_COUNT]), int(counters[FAR_DEADLINE_COUNT]))
+            self.tables = grow_reservation_table(self.tables, rows)
+        count_max = max(int(counters[DEADLINE_COUNT]), int(counters[REMOTE_DEADLINE_COUNT]))
         # Rebuild the heaps, because rolled-back transfers may have left many stale entries.
         if count_max + reservations > len(self.tables.deadlines):
-            fill_deadlines(self.tables, int(counters[RESERVATION_HIGH]))
+            rebuild_deadline_heaps(self.tables, int(counters[RESERVATION_HIGH_WATER]))
 
 
-_ROWS_DIFFER: Final = (
+_ROW_COUNT_MESSAGE: Final = (
     "the number of saved accounts differs from the checkpoint's count: restore or replace this replica"
 )
-_TOO_MANY: Final = "a group holds no more than {1} {0}: spread them over more groups"
+_TABLE_FULL_MESSAGE: Final = "a group holds no more than {1} {0}: spread them over more groups"
 
 
-def allowances_of(accounts: Words) -> npt.NDArray[np.int64]:
+def find_velocity_rows(accounts: Words) -> npt.NDArray[np.int64]:
     """Return the velocity limit row numbers of accounts, shape (n, 16): two for each account that has any, in order."""
     flag_words = accounts[:, 14]
-    pairs = (flag_words[flag_words & np.uint64(sum(COUNTED) << 16) != 0] >> np.uint64(32)).astype(np.int64)
+    pairs = (flag_words[flag_words & np.uint64(sum(VELOCITY_FLAGS) << 16) != 0] >> np.uint64(32)).astype(np.int64)
     return np.stack((2 * pairs - 2, 2 * pairs - 1), axis=1).reshape(-1)
 
 
-def iterate_accounts(book: Book) -> Iterator[npt.NDArray[np.void]]:
+def iterate_accounts(ledger_state: LedgerState) -> Iterator[npt.NDArray[np.void]]:
     """Yield the accounts in chunks, as `ACCOUNT_DTYPE` views that are valid until the next record is applied."""
-    for first in range(0, book.account_count, CHUNK_ROWS):
-        yield book.account_rows()[first : first + CHUNK_ROWS].reshape(-1).view(ACCOUNT)
+    for first in range(0, ledger_state.account_count, CHUNK_ROWS):
+        yield ledger_state.account_rows()[first : first + CHUNK_ROWS].reshape(-1).view(ACCOUNT_DTYPE)

@@ -9,7 +9,7 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from engine.core.business_days import DayEnds, Days, periods_at
+from engine.core.business_days import CalendarState, DayEnds, find_period_ends
 
 ZONE_BITS: Final = 6
 ZONE_NUMBERS: Final = 1 << ZONE_BITS
@@ -54,6 +54,6 @@ def with_zone(zones: LimitZones, change: LimitZone) -> LimitZones:
     )
 
 
-def calendar_periods_at(zone: LimitZone, time_ns: int) -> tuple[int, int]:
+def find_zone_period_ends(zone: LimitZone, time_ns: int) -> tuple[int, int]:
     """Return the last nanosecond of the zone's calendar day at a time, and of its calendar month."""
-    return periods_at(Days(), zone.midnights, time_ns)
+    return find_period_ends(CalendarState(), zone.midnights, time_ns)

@@ -50,14 +50,14 @@ import xxhash
 from engine.core.records import RECORD_BYTES, Words, as_words
 
 FORMAT_VERSION: Final = 3
-WITH_LIMITS: Final = 4
+VELOCITY_LIMITS_VERSION: Final = 4
 RULES_2: Final = 2
 RULES_3: Final = 3
 RULES_5: Final = 5
 RULES_6: Final = 6
 RULES_7: Final = 7
 """The RULES constants are the format versions that changed the rules. The module docstring lists the changes."""
-READS: Final = range(1, RULES_7 + 1)
+READABLE_VERSIONS: Final = range(1, RULES_7 + 1)
 """The log record format versions that this engine can read."""
 
 HEADER: Final = struct.Struct("<QHHIQIIIIQ16s")
@@ -70,8 +70,8 @@ duplicate count.
 HEADER_BYTES: Final = 64
 DUPLICATES: Final = struct.Struct("<QII")
 """The header's duplicate field: the time of the first duplicate (ns), the count, and 1 if the leader counts them."""
-_DUPLICATES_AT: Final = HEADER_BYTES - DUPLICATES.size
-NOT_COUNTED: Final = bytes(DUPLICATES.size)
+_DUPLICATES_OFFSET: Final = HEADER_BYTES - DUPLICATES.size
+DUPLICATES_NOT_COUNTED: Final = bytes(DUPLICATES.size)
 NO_DUPLICATES: Final = DUPLICATES.pack(0, 0, 1)
 CALLER: Final = struct.Struct("<IIHHIQ")
 """One entry of the caller table.
@@ -79,7 +79,7 @@ CALLER: Final = struct.Struct("<IIHHIQ")
 Its fields are the first row, the row count, the attempt, the size of the identity, 1 if the rows must stay in order
 (from version 6 on), and the time at which the request was first seen (ns UTC).
 """
-NO_RUNS: Final[Words] = np.empty((0, 2), np.uint64)
+NO_ORDERED_RANGES: Final[Words] = np.empty((0, 2), np.uint64)
 
 if HEADER.size != HEADER_BYTES:
     raise AssertionError("the header is 64 bytes")
@@ -101,7 +101,7 @@ class RecordKind(IntEnum):
 
 
 _KINDS: Final = {int(kind): kind for kind in RecordKind}
-_UNKNOWN_VERSION: Final = f"log record format {{}} is unknown to this engine, which reads up to {READS[-1]}"
+_UNKNOWN_VERSION: Final = f"log record format {{}} is unknown to this engine, which reads up to {READABLE_VERSIONS[-1]}"
 _UNKNOWN_KIND: Final = "log records of kind {} are unknown to this engine: upgrade it"
 
 
@@ -117,7 +117,7 @@ class Caller(NamedTuple):
     """Whether the caller's rows must not overtake an earlier row of the range that is in doubt."""
 
 
-class Duplicates(NamedTuple):
+class DuplicateCount(NamedTuple):
     """The number of retried transfers that the leader answered with their stored outcome, without moving money."""
 
     since_ns: int
@@ -143,13 +143,13 @@ class LogRecord(NamedTuple):
 
         They are decoded on demand, because applying a record does not need them.
         """
-        return callers_of(self.preamble)
+        return read_callers(self.preamble)
 
     @property
-    def in_order(self) -> Words:
+    def ordered_ranges(self) -> Words:
         """The first row and the row count of each range whose rows must stay in order, shape (r, 2)."""
         if self.version < RULES_6:
-            return NO_RUNS
+            return NO_ORDERED_RANGES
         words_per_caller, caller_count = CALLER.size // 4, HEADER.unpack_from(self.preamble)[5]
         table = np.frombuffer(self.preamble, "<u4", caller_count * words_per_caller, HEADER_BYTES).reshape(
             caller_count, words_per_caller
@@ -169,7 +169,7 @@ def encode_log_record(
     callers: list[Caller],
     extra: bytes = b"",
     version: int = FORMAT_VERSION,
-    duplicates: bytes = NOT_COUNTED,
+    duplicates: bytes = DUPLICATES_NOT_COUNTED,
 ) -> bytes:
     """Encode a log record from packed rows (n x 128 bytes). `duplicates` is packed with `DUPLICATES`."""
     table, names = bytearray(), bytearray()
@@ -207,7 +207,7 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
     checksum, version, kind, row_count, timestamp_ns, caller_count, names_bytes, padding, extra_bytes, *_ = (
         HEADER.unpack_from(view)
     )
-    if version not in READS:
+    if version not in READABLE_VERSIONS:
         raise LogRecordDamaged(_UNKNOWN_VERSION.format(version))
     names_offset = HEADER_BYTES + caller_count * CALLER.size
     rows_offset = names_offset + names_bytes + padding
@@ -229,31 +229,31 @@ def decode_log_record(data: bytes | bytearray | memoryview) -> LogRecord:
     )
 
 
-def kind_of(preamble: bytes | memoryview) -> RecordKind:
+def read_record_kind(preamble: bytes | memoryview) -> RecordKind:
     """Return the record kind in a preamble.
 
     Raises `LogRecordDamaged` if this engine does not know the version or kind.
     """
     _, version, kind, *_ = HEADER.unpack_from(preamble)
-    if version not in READS:
+    if version not in READABLE_VERSIONS:
         raise LogRecordDamaged(_UNKNOWN_VERSION.format(version))
     if kind not in _KINDS:
         raise LogRecordDamaged(_UNKNOWN_KIND.format(kind))
     return _KINDS[kind]
 
 
-def version_of(preamble: bytes | memoryview) -> int:
+def read_format_version(preamble: bytes | memoryview) -> int:
     """Return the format version in a log record's preamble."""
     return int(HEADER.unpack_from(preamble)[1])
 
 
-def duplicates_of(preamble: bytes | memoryview) -> Duplicates | None:
+def read_duplicate_count(preamble: bytes | memoryview) -> DuplicateCount | None:
     """Return the duplicate count in a log record's preamble, or None if its leader did not count duplicates."""
-    since_ns, count, is_counted = DUPLICATES.unpack_from(preamble, _DUPLICATES_AT)
-    return Duplicates(since_ns, count) if is_counted else None
+    since_ns, count, is_counted = DUPLICATES.unpack_from(preamble, _DUPLICATES_OFFSET)
+    return DuplicateCount(since_ns, count) if is_counted else None
 
 
-def callers_of(preamble: bytes | memoryview) -> tuple[Caller, ...]:
+def read_callers(preamble: bytes | memoryview) -> tuple[Caller, ...]:
     """Decode the callers in a log record's preamble, in the order of their rows."""
     view, (_, _, _, _, _, caller_count, *_) = memoryview(preamble), HEADER.unpack_from(preamble)
     callers, name_offset = [], HEADER_BYTES + caller_count * CALLER.size

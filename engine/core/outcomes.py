@@ -138,13 +138,13 @@ FIRST_CONFLICT: Final = 10
 LAST_CONFLICT: Final = 39
 
 
-EFFECT_MAX: Final = 9
+EFFECTIVE_OUTCOME_MAX: Final = 9
 """The highest outcome number that means that the request took effect."""
 
 
 def took_effect(outcome: int) -> bool:
     """Return whether an outcome changed the ledger: it moved or reserved money, or created or updated an account."""
-    return 1 <= outcome <= EFFECT_MAX
+    return 1 <= outcome <= EFFECTIVE_OUTCOME_MAX
 
 
 def is_conflict(outcome: int) -> bool:
@@ -201,7 +201,7 @@ of a refused chain get CHAIN_FAILED.
 """
 
 
-def ranks() -> npt.NDArray[np.uint8]:
+def build_precedence_ranks() -> npt.NDArray[np.uint8]:
     """Return an array that maps each outcome to its rank in `PRECEDENCE`, from 1.
 
     Outcomes that are not listed get 0.

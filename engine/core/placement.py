@@ -14,8 +14,8 @@ from numba import types
 from numba.extending import intrinsic
 
 from engine.core.bounds import SLOTS
-from engine.core.jit import kept
-from engine.core.settings import FIRST_HASH
+from engine.core.jit import cached_jit
+from engine.core.settings import LEGACY_HASH_VERSION
 
 _MIX_1: Final = np.uint64(0x9E3779B97F4A7C15)
 _MIX_2: Final = np.uint64(0xC2B2AE3D27D4EB4F)
@@ -24,14 +24,14 @@ _MIX_4: Final = np.uint64(0xE7037ED1A0B428DB)
 _SHIFT_29: Final = np.uint64(29)
 _SHIFT_32: Final = np.uint64(32)
 _SLOT_SHIFT: Final = np.uint64(52)
-_FIRST: Final = np.uint64(FIRST_HASH)
+_LEGACY_HASH_VERSION: Final = np.uint64(LEGACY_HASH_VERSION)
 
 if SLOTS != 1 << (64 - 52):
     raise AssertionError("the slot is the top 12 bits of the hash")
 
 
 @intrinsic
-def _folded_product(typing_context: Any, one: Any, other: Any) -> Any:
+def _folded_product(typing_context: Any, left: Any, right: Any) -> Any:
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         int64_type, int128_type = ir.IntType(64), ir.IntType(128)
         product = builder.mul(*(builder.zext(argument, int128_type) for argument in arguments))
@@ -41,25 +41,27 @@ def _folded_product(typing_context: Any, one: Any, other: Any) -> Any:
     return types.uint64(types.uint64, types.uint64), generate
 
 
-_fold: Final = cast(Any, _folded_product)
+_multiply_and_fold: Final = cast(Any, _folded_product)
 """Multiply two u64 values to 128 bits, and return the XOR of the two halves.
 
 One CPU multiplication thereby mixes every input bit into both higher and lower bits. Only compiled code can call this.
 """
 
 
-@kept("u8(u8, u8, u8)", inline="always")
+@cached_jit("u8(u8, u8, u8)", inline="always")
 def hash_id(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
     """Return a well-mixed 64-bit hash of a 16-byte id, given as two little-endian u64 words.
 
     The hash is seeded, because otherwise a caller could craft ids that collide in every table.
     """
-    hashed: np.uint64 = _fold(_fold(low ^ seed ^ _MIX_3, high ^ (seed * _MIX_1) ^ _MIX_4) ^ seed, _MIX_2)
+    hashed: np.uint64 = _multiply_and_fold(
+        _multiply_and_fold(low ^ seed ^ _MIX_3, high ^ (seed * _MIX_1) ^ _MIX_4) ^ seed, _MIX_2
+    )
     return hashed
 
 
-@kept("u8(u8, u8, u8)", inline="always")
-def first_hash(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
+@cached_jit("u8(u8, u8, u8)", inline="always")
+def legacy_hash(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
     """Hash an id with the original hash function, which older clusters' slots and stored hashes depend on."""
     hashed = (low ^ seed ^ ((high ^ (seed >> _SHIFT_32)) * _MIX_2)) * _MIX_1
     hashed ^= hashed >> _SHIFT_32
@@ -70,37 +72,39 @@ def first_hash(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
     return hashed
 
 
-@kept("u8(u8, u8, u8, u8, u8)", inline="always")
-def slot_in(digest: np.uint64, low: np.uint64, high: np.uint64, seed: np.uint64, version: np.uint64) -> np.uint64:
+@cached_jit("u8(u8, u8, u8, u8, u8)", inline="always")
+def slot_from_hash(
+    id_hash: np.uint64, low: np.uint64, high: np.uint64, seed: np.uint64, version: np.uint64
+) -> np.uint64:
     """Return the slot of an id under placement hash `version`. `id_hash` must be the id's `hash_id`."""
-    if version == _FIRST:
-        return first_hash(low, high, seed) >> _SLOT_SHIFT
-    return digest >> _SLOT_SHIFT
+    if version == _LEGACY_HASH_VERSION:
+        return legacy_hash(low, high, seed) >> _SLOT_SHIFT
+    return id_hash >> _SLOT_SHIFT
 
 
-@kept("u2[:](u8[:, :], i8, u8, u8)", nogil=True)
-def _slots(
-    words: npt.NDArray[np.uint64], first_word: int, seed: np.uint64, version: np.uint64
+@cached_jit("u2[:](u8[:, :], i8, u8, u8)", nogil=True)
+def _compute_slots(
+    rows: npt.NDArray[np.uint64], first_word: int, seed: np.uint64, version: np.uint64
 ) -> npt.NDArray[np.uint16]:
-    slots = np.empty(len(words), np.uint16)
-    for row_index in range(len(words)):
-        low, high = words[row_index, first_word], words[row_index, first_word + 1]
-        slots[row_index] = slot_in(hash_id(low, high, seed), low, high, seed, version)
+    slots = np.empty(len(rows), np.uint16)
+    for row_index in range(len(rows)):
+        low, high = rows[row_index, first_word], rows[row_index, first_word + 1]
+        slots[row_index] = slot_from_hash(hash_id(low, high, seed), low, high, seed, version)
     return slots
 
 
-def slots_of(
-    words: npt.NDArray[np.uint64], first_word: int, seed: np.uint64 | int, version: int = FIRST_HASH
+def compute_account_slots(
+    rows: npt.NDArray[np.uint64], first_word: int, seed: np.uint64 | int, version: int = LEGACY_HASH_VERSION
 ) -> npt.NDArray[np.uint16]:
     """Return the slot (u16, below 4096) of the id that starts at word `first_word` of each row.
 
     `seed` and `version` are `hash_seed` and `placement_hash` from the cluster's settings.
     """
-    slots: npt.NDArray[np.uint16] = _slots(words, first_word, np.uint64(seed), np.uint64(version))
+    slots: npt.NDArray[np.uint16] = _compute_slots(rows, first_word, np.uint64(seed), np.uint64(version))
     return slots
 
 
-def slot_of(account_id: bytes, seed: int, version: int = FIRST_HASH) -> int:
+def compute_account_slot(account_id: bytes, seed: int, version: int = LEGACY_HASH_VERSION) -> int:
     """Return the slot of one 16-byte account id."""
     words = np.frombuffer(account_id, "<u8").reshape(1, 2).copy()
-    return int(slots_of(words, 0, seed, version)[0])
+    return int(compute_account_slots(words, 0, seed, version)[0])

@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 from engine.core.records import LEG_SHIFT, STEP_SHIFT, Flag, Kind
 
 NO_ID: Final = bytes(16)
-_LOW: Final = (1 << 64) - 1
+_LOW_WORD_MASK: Final = (1 << 64) - 1
 _STEP_IN_LEG: Final = int(STEP_SHIFT - LEG_SHIFT)
-LAYOUT: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBHH")
+RECORD_STRUCT: Final = struct.Struct("<16s16s16sQQ16s16sQQIIHBBHH")
 """The `struct` layout of one record, equivalent to `records.RECORD_DTYPE`."""
 
 
@@ -65,7 +65,7 @@ class Event(NamedTuple):
 
 def unpack(packed: bytes) -> Iterator[Event]:
     """Yield an `Event` for each 128-byte record in `packed`."""
-    for fields in LAYOUT.iter_unpack(packed):
+    for fields in RECORD_STRUCT.iter_unpack(packed):
         event_id, debit, credit, low, high, followed, reference, effective_at, timestamp, ledger, timeout = fields[:11]
         code, kind, flags, outcome, leg = fields[11:]
         yield Event(
@@ -89,11 +89,11 @@ def unpack(packed: bytes) -> Iterator[Event]:
 
 def pack(event: Event) -> bytes:
     """Encode one `Event` as a 128-byte record."""
-    return LAYOUT.pack(
+    return RECORD_STRUCT.pack(
         event.id,
         event.debit,
         event.credit,
-        event.amount & _LOW,
+        event.amount & _LOW_WORD_MASK,
         event.amount >> 64,
         event.followed,
         event.reference,

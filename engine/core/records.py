@@ -35,7 +35,7 @@ import numpy.typing as npt
 RECORD_BYTES: Final = 128
 RECORD_WORDS: Final = 16
 
-RECORD: Final = np.dtype(
+RECORD_DTYPE: Final = np.dtype(
     [
         ("id", "V16"),
         ("debit", "V16"),
@@ -88,7 +88,7 @@ class Kind(IntEnum):
     """A journal row that marks a settings change. The block's extra payload holds the settings."""
 
 
-FOLLOWERS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE})
+DEPENDENT_KINDS: Final = frozenset({Kind.COMMIT, Kind.RELEASE, Kind.REVERSE})
 CALLER_TRANSFER_KINDS: Final = frozenset({Kind.POST, Kind.RESERVE, Kind.COMMIT, Kind.RELEASE, Kind.REVERSE})
 
 
@@ -141,7 +141,7 @@ class AccountFlag(IntFlag):
     """Makes `int & AccountFlag` return a plain int, which is much faster than IntFlag's operator."""
 
 
-ACCOUNT: Final = np.dtype(
+ACCOUNT_DTYPE: Final = np.dtype(
     [
         ("id", "V16"),
         ("debits_posted_low", "<u8"),
@@ -186,10 +186,10 @@ def as_words(packed: bytes | bytearray | memoryview) -> Words:
 
 def as_records(words: Words) -> npt.NDArray[np.void]:
     """View rows of words, shape (n, 16), as a `RECORD_DTYPE` array of shape (n,)."""
-    return words.reshape(-1).view(RECORD)
+    return words.reshape(-1).view(RECORD_DTYPE)
 
 
-def pairs_at(words: Words, word: int) -> Words:
+def copy_word_pairs(words: Words, word: int) -> Words:
     """Return a copy of two adjacent words of each row, shape (n, 2).
 
     This is three times faster than a plain NumPy copy.
@@ -212,7 +212,7 @@ EFFECTIVE_AT: Final = 12
 TIMESTAMP: Final = 13
 LEDGER: Final = 14
 """The word that holds the ledger, and in its upper half a reservation's timeout or an update's expected version."""
-LAST: Final = 15
+LAST_WORD: Final = 15
 """The word that holds, from the lowest bit: code (16 bits), kind (8), flags (8), outcome (16), leg (13) and
 step (3).
 """
@@ -234,24 +234,24 @@ _BYTE: Final = np.uint64(0xFF)
 _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
 
-def codes_of(words: Column) -> Column:
+def extract_codes(last_words: Column) -> Column:
     """Extract the code from the last word of each row."""
-    return words & _SIXTEEN_BITS
+    return last_words & _SIXTEEN_BITS
 
 
-def kinds_of(words: Column) -> Column:
+def extract_kinds(last_words: Column) -> Column:
     """Extract the `Kind` from the last word of each row."""
-    return (words >> KIND_SHIFT) & _BYTE
+    return (last_words >> KIND_SHIFT) & _BYTE
 
 
-def flags_of(words: Column) -> Column:
+def extract_flags(last_words: Column) -> Column:
     """Extract the `Flag` bits from the last word of each row."""
-    return (words >> FLAGS_SHIFT) & _BYTE
+    return (last_words >> FLAGS_SHIFT) & _BYTE
 
 
-def outcomes_of(words: Column) -> Column:
+def extract_outcomes(last_words: Column) -> Column:
     """Extract the `Outcome` from the last word of each row."""
-    return (words >> OUTCOME_SHIFT) & _SIXTEEN_BITS
+    return (last_words >> OUTCOME_SHIFT) & _SIXTEEN_BITS
 
 
 # Counters that wrap around at 2^128.
@@ -260,24 +260,24 @@ def outcomes_of(words: Column) -> Column:
 # no caller's account comes near its own bound. These counters therefore wrap, and only their differences are
 # meaningful.
 
-TURN: Final = 1 << 128
-EASED_FROM: Final = 1 << 120
+COUNTER_MODULUS: Final = 1 << 128
+SHARE_NETTING_THRESHOLD: Final = 1 << 120
 """The value at which a share account's posted counters are netted, so that they never overflow.
 
 After both counters reach it, the smaller is subtracted from both. It affects replicated state, and must never change.
 """
 
 
-def signed(value: int) -> int:
+def to_signed(value: int) -> int:
     """Convert a difference of wrapping counters to the equivalent number from -2^127 to 2^127 - 1."""
-    return (value + TURN // 2) % TURN - TURN // 2
+    return (value + COUNTER_MODULUS // 2) % COUNTER_MODULUS - COUNTER_MODULUS // 2
 
 
-def evened(debits: int, credits: int) -> tuple[int, int]:
+def unwrap_totals(debits: int, credits: int) -> tuple[int, int]:
     """Return a ledger's debit and credit totals, corrected if one has wrapped around more often than the other.
 
     The results are equal exactly if the inputs are equal modulo 2^128. Totals that never wrapped are returned
     unchanged.
     """
-    difference = signed(credits - debits)
+    difference = to_signed(credits - debits)
     return max(debits, credits - difference), max(credits, debits + difference)

@@ -20,23 +20,23 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import SLOTS
-from engine.core.placement import slots_of
+from engine.core.placement import compute_account_slots
 from engine.core.records import CREDIT, DEBIT, Words
-from engine.core.settings import Cut, Settings, SlotRange, group_of_slots
+from engine.core.settings import Settings, SlotCutover, SlotRange, list_slot_owners
 
 Sides = npt.NDArray[np.uint16]
-ENGINES_OWN: Final = np.uint64((1 << 64) - 1)
+INTERNAL_ID_PREFIX: Final = np.uint64((1 << 64) - 1)
 """The first word of the id of every internal account. Internal accounts have no slot."""
-EVER: Final = 1 << 63
+POSITION_INFINITY: Final = 1 << 63
 """A journal position that is greater than any real position."""
-INDEX_SHIFT: Final = 40
+LOG_INDEX_SHIFT: Final = 40
 """A group that copied another group's journal starts its own log at index `group << LOG_INDEX_SHIFT`.
 
 The copied entries have lower indexes, because a source group always has a lower number.
 """
 
 
-class Era(NamedTuple):
+class JournalEra(NamedTuple):
     """A range of a journal whose rows all came from one group's log."""
 
     end: int
@@ -45,32 +45,34 @@ class Era(NamedTuple):
     """The group whose log produced the era's rows."""
 
 
-def eras_of(cuts: Sequence[Cut], group: int) -> list[Era]:
+def list_journal_eras(cutovers: Sequence[SlotCutover], group: int) -> list[JournalEra]:
     """Return the eras of a group's journal in order. The last era comes from the group's own log."""
-    eras = [Era(EVER, group)]
-    for cutover in reversed(cuts):
+    eras = [JournalEra(POSITION_INFINITY, group)]
+    for cutover in reversed(cutovers):
         if cutover.group == eras[0].group:
-            eras.insert(0, Era(cutover.position, cutover.source))
+            eras.insert(0, JournalEra(cutover.position, cutover.source))
     return eras
 
 
-def own_index(log_index: int, group: int, *, copies: bool) -> int:
+def to_own_log_index(log_index: int, group: int, *, copies: bool) -> int:
     """Return a log index relative to the start of the group's own log.
 
     `copies` says whether the group began by copying another group's journal.
     """
-    return max(0, log_index - (group << INDEX_SHIFT)) if copies else log_index
+    return max(0, log_index - (group << LOG_INDEX_SHIFT)) if copies else log_index
 
 
-def path_to(cuts: Sequence[Cut], group: int) -> tuple[int, ...]:
+def list_group_lineage(cutovers: Sequence[SlotCutover], group: int) -> tuple[int, ...]:
     """Return the groups whose logs produced a group's journal, in order, ending with the group itself."""
-    return tuple(era.group for era in eras_of(cuts, group))
+    return tuple(era.group for era in list_journal_eras(cutovers, group))
 
 
-def shared_until(cuts: Sequence[Cut], group: int, other: int) -> int:
+def find_shared_journal_end(cutovers: Sequence[SlotCutover], group: int, other_group: int) -> int:
     """Return the position up to which two groups' journals are identical, or 0 if they share no rows."""
     end = 0
-    for era, other_era in zip(eras_of(cuts, group), eras_of(cuts, other), strict=False):
+    for era, other_era in zip(
+        list_journal_eras(cutovers, group), list_journal_eras(cutovers, other_group), strict=False
+    ):
         if era.group != other_era.group:
             break
         end = min(era.end, other_era.end)
@@ -79,18 +81,18 @@ def shared_until(cuts: Sequence[Cut], group: int, other: int) -> int:
     return end
 
 
-def has_slots(cut: Cut) -> npt.NDArray[np.bool_]:
+def build_moved_slot_mask(cutover: SlotCutover) -> npt.NDArray[np.bool_]:
     """Return a mask, shape (4096,), of the slots that a cutover moves."""
     is_moved = np.zeros(SLOTS, np.bool_)
-    for first, last in cut.slots:
+    for first, last in cutover.slots:
         is_moved[first : last + 1] = True
     return is_moved
 
 
-def slots_behind(settings: Settings, cut: Cut) -> tuple[SlotRange, ...]:
+def reassign_slots(settings: Settings, cutover: SlotCutover) -> tuple[SlotRange, ...]:
     """Return the slot ranges of all groups after a cutover."""
-    owners = np.array(group_of_slots(settings))
-    owners[has_slots(cut)] = cut.group
+    owners = np.array(list_slot_owners(settings))
+    owners[build_moved_slot_mask(cutover)] = cutover.group
     starts = np.flatnonzero(np.diff(owners, prepend=-1))
     ends = np.append(starts[1:], SLOTS)
     return tuple(
@@ -98,21 +100,24 @@ def slots_behind(settings: Settings, cut: Cut) -> tuple[SlotRange, ...]:
     )
 
 
-def problem_with(settings: Settings, cut: Cut) -> str | None:
+def check_cutover(settings: Settings, cutover: SlotCutover) -> str | None:
     """Return why a cutover is invalid under these settings, or None if it is valid."""
-    if any(slot_range.group == cut.group for slot_range in settings.slots):
-        return f"group {cut.group} has slots already"
-    if not cut.slots or not (np.array(group_of_slots(settings))[has_slots(cut)] == cut.source).all():
-        return f"group {cut.source} does not have all of these slots"
+    if any(slot_range.group == cutover.group for slot_range in settings.slots):
+        return f"group {cutover.group} has slots already"
+    if (
+        not cutover.slots
+        or not (np.array(list_slot_owners(settings))[build_moved_slot_mask(cutover)] == cutover.source).all()
+    ):
+        return f"group {cutover.source} does not have all of these slots"
     return None
 
 
-def noting_cuts(noted: tuple[int, ...], settings: Settings, position: int) -> tuple[int, ...]:
+def extend_cutover_positions(cutover_positions: tuple[int, ...], settings: Settings, position: int) -> tuple[int, ...]:
     """Return the journal position at which a group logged each cutover, using `position` for any new cutover."""
-    return (*noted, *(position for _ in settings.cuts))[: len(settings.cuts)]
+    return (*cutover_positions, *(position for _ in settings.cuts))[: len(settings.cuts)]
 
 
-class _Moved(NamedTuple):
+class _CutoverView(NamedTuple):
     """One cutover as it affects the rows of one group's journal."""
 
     source: int
@@ -126,22 +131,28 @@ class _Moved(NamedTuple):
     """
 
 
-class Relaid:
+class ReshardView:
     """Maps the rows of one group's journal to the groups that own their accounts after all cutovers."""
 
-    def __init__(self, settings: Settings, group: int, noted: tuple[int, ...]) -> None:
+    def __init__(self, settings: Settings, group: int, cutover_positions: tuple[int, ...]) -> None:
         """Create the view of `group`'s journal. `cutover_positions` comes from `extend_cutover_positions`."""
-        self._seed, self._hash = settings.hash_seed, settings.placement_hash
-        self.eras = eras_of(settings.cuts, group)
-        self._moved = [
-            self._moved_at(cutover, position)
-            for cutover, position in zip(settings.cuts, noted, strict=True)
+        self._seed, self._hash_version = settings.hash_seed, settings.placement_hash
+        self.eras = list_journal_eras(settings.cuts, group)
+        self._cutovers = [
+            self._build_cutover_view(cutover, position)
+            for cutover, position in zip(settings.cuts, cutover_positions, strict=True)
             if cutover.slots
         ]
 
-    def _moved_at(self, cut: Cut, noted: int) -> _Moved:
-        is_own = self.group_at(cut.position - 1) == cut.source
-        return _Moved(cut.source, cut.group, has_slots(cut), cut.position if is_own else noted, is_own)
+    def _build_cutover_view(self, cutover: SlotCutover, logged_position: int) -> _CutoverView:
+        is_own = self.group_at(cutover.position - 1) == cutover.source
+        return _CutoverView(
+            cutover.source,
+            cutover.group,
+            build_moved_slot_mask(cutover),
+            cutover.position if is_own else logged_position,
+            is_own,
+        )
 
     def group_at(self, position: int) -> int:
         """Return the group whose log produced the row at a journal position."""
@@ -154,52 +165,54 @@ class Relaid:
         row_groups: npt.NDArray[np.uint16] = groups[np.searchsorted(ends, positions, side="right")]
         return row_groups
 
-    def told_from(self, account: Words) -> int:
+    def first_reported_position(self, account: Words) -> int:
         """Return the first journal position from which this group reports the entries of an account, shape (1, 2).
 
         Earlier entries are reported by the group that kept or received the account, or its bucket, at a cutover.
         """
-        first, slot = 0, slots_of(account, 0, self._seed, self._hash)[0]
-        for cutover_view in self._moved:
+        first, slot = 0, compute_account_slots(account, 0, self._seed, self._hash_version)[0]
+        for cutover_view in self._cutovers:
             if cutover_view.is_own and (
                 cutover_view.group if cutover_view.slots[slot] else cutover_view.source
             ) != self.group_at(cutover_view.end):
                 first = cutover_view.end
         return first
 
-    def has_cut_within(self, first: int, end: int) -> bool:
+    def has_cutover_between(self, first: int, end: int) -> bool:
         """Return whether this group lost or gained accounts at a position after `first`, up to and including `end`."""
-        return any(cutover_view.is_own and first < cutover_view.end <= end for cutover_view in self._moved)
+        return any(cutover_view.is_own and first < cutover_view.end <= end for cutover_view in self._cutovers)
 
-    def sides(self, rows: Words, positions: npt.NDArray[np.uint64], sides: Sides) -> Sides:
+    def remap_sides(self, rows: Words, positions: npt.NDArray[np.uint64], sides: Sides) -> Sides:
         """Return the groups that now own the debit and credit side of each row, shape (m, 2).
 
         `sides` holds the groups with which the rows were written.
         """
         current_sides = sides.copy()
-        for cutover_view in self._moved:
-            self._move(cutover_view, rows, current_sides, positions < np.uint64(cutover_view.end))
+        for cutover_view in self._cutovers:
+            self._remap_for_cutover(cutover_view, rows, current_sides, positions < np.uint64(cutover_view.end))
         return current_sides
 
-    def new_sides(self, rows: Words, sides: Sides) -> Sides:
+    def remap_unlogged_sides(self, rows: Words, sides: Sides) -> Sides:
         """Return the sides of rows that are not logged yet, after applying the cutovers between other groups.
 
         If the result differs from `sides`, either the row was routed with an outdated slot map, or its account has
         since been split.
         """
         current_sides, all_rows = sides.copy(), np.ones(len(rows), np.bool_)
-        for cutover_view in self._moved:
+        for cutover_view in self._cutovers:
             if not cutover_view.is_own:
-                self._move(cutover_view, rows, current_sides, all_rows)
+                self._remap_for_cutover(cutover_view, rows, current_sides, all_rows)
         return current_sides
 
-    def _move(self, moved: _Moved, rows: Words, sides: Sides, old: npt.NDArray[np.bool_]) -> None:
+    def _remap_for_cutover(
+        self, cutover_view: _CutoverView, rows: Words, sides: Sides, is_old: npt.NDArray[np.bool_]
+    ) -> None:
         """Replace the source group with the new group in `sides`, for the old rows whose account moved."""
-        names_source = (sides == moved.source) & old[:, None]
+        names_source = (sides == cutover_view.source) & is_old[:, None]
         if not names_source.any():
             return
         for side, word in enumerate((DEBIT, CREDIT)):
-            row_indices = np.flatnonzero(names_source[:, side] & (rows[:, word] != ENGINES_OWN))
+            row_indices = np.flatnonzero(names_source[:, side] & (rows[:, word] != INTERNAL_ID_PREFIX))
             account_ids = np.ascontiguousarray(rows[row_indices, word : word + 2])
-            slots = slots_of(account_ids, 0, self._seed, self._hash)
-            sides[row_indices[moved.slots[slots]], side] = moved.group
+            slots = compute_account_slots(account_ids, 0, self._seed, self._hash_version)
+            sides[row_indices[cutover_view.slots[slots]], side] = cutover_view.group

@@ -29,7 +29,7 @@ class Role(StrEnum):
     """Grant and revoke roles."""
 
 
-PER_LEDGER: Final = frozenset(role for role in Role if role is not Role.ADMIN)
+PER_LEDGER_ROLES: Final = frozenset(role for role in Role if role is not Role.ADMIN)
 """The roles that can be limited to one ledger. The admin role always applies to the whole cluster."""
 
 
@@ -80,28 +80,31 @@ def decode_roles(data: bytes) -> Roles:
     return msgspec.msgpack.decode(data, type=Roles) if data else Roles()
 
 
-def roles_in(roles: Roles, before: str, after: str) -> Roles:
+def rebind_roles_to_cluster(roles: Roles, old_cluster_id: str, new_cluster_id: str) -> Roles:
     """Return the roles with the cluster id in each identity replaced, for a cluster restored under a new id.
 
     This is necessary because the identity in a certificate contains the cluster id.
     """
     replace = msgspec.structs.replace
-    grants = (replace(grant, name=grant.name.replace(f"//{before}/", f"//{after}/", 1)) for grant in roles.grants)
+    grants = (
+        replace(grant, name=grant.name.replace(f"//{old_cluster_id}/", f"//{new_cluster_id}/", 1))
+        for grant in roles.grants
+    )
     return replace(roles, grants=tuple(sorted(grants)))
 
 
-def problem_with(roles: Roles) -> str | None:
+def check_roles(roles: Roles) -> str | None:
     """Return why these roles are invalid, or None if they are valid."""
     if len(roles.grants) > GRANTS_MAX:
         return f"more than {GRANTS_MAX} roles are granted"
     if roles.policy is not Policy.OFF and not roles.administrators():
         return "no caller would have the admin role, so roles could no longer be granted"
-    if any(grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER for grant in roles.grants):
+    if any(grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER_ROLES for grant in roles.grants):
         return "the admin role cannot be limited to one ledger"
     return None
 
 
-def described_roles(roles: Roles) -> dict[str, str]:
+def describe_roles(roles: Roles) -> dict[str, str]:
     """Return the policy and each caller's roles as text, keyed by setting name. Empty if roles were never set."""
     if not roles.version:
         return {}

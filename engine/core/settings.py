@@ -5,18 +5,18 @@ from typing import Annotated, Final, cast
 import msgspec
 
 from engine.core.bounds import LEDGERS_MAX, SLOTS
-from engine.core.business_days import Days
-from engine.core.roles import Roles, problem_with
+from engine.core.business_days import CalendarState
+from engine.core.roles import Roles, check_roles
 
 SETTINGS_VERSION: Final = 1
 SCALE_MAX: Final = 38
 """The maximum number of decimal places, because 10^38 is the largest power of ten below 2^127."""
-FIRST_HASH: Final = 1
+LEGACY_HASH_VERSION: Final = 1
 """The version number of `engine.core.placement.legacy_hash`, which older clusters use to place accounts.
 
 That hash puts most accounts on a few slots if both halves of their ids are small big-endian numbers.
 """
-NEWEST_HASH: Final = 2
+NEWEST_HASH_VERSION: Final = 2
 """The version number of `engine.core.placement.hash_id`, which new clusters use to place accounts."""
 
 
@@ -39,7 +39,7 @@ class SlotRange(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     last: int
 
 
-class Cut(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SlotCutover(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """A resharding step that moves slots and their accounts from a source group to a new group.
 
     See `engine.core.reshard_history`.
@@ -68,15 +68,15 @@ class Settings(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_def
     slots: tuple[SlotRange, ...]
     version: int = SETTINGS_VERSION
     placement_epoch: int = 1
-    placement_hash: Annotated[int, msgspec.Meta(ge=FIRST_HASH, le=NEWEST_HASH)] = FIRST_HASH
+    placement_hash: Annotated[int, msgspec.Meta(ge=LEGACY_HASH_VERSION, le=NEWEST_HASH_VERSION)] = LEGACY_HASH_VERSION
     """The version of the hash that assigns accounts to slots. It never changes."""
     announced: tuple[int, ...] = ()
     """The ledgers, in ascending order, that are announced but accept no accounts until every group knows them."""
     changes: tuple[int, ...] = ()
     """The positions in this group's journal at which the settings changed, excluding the initial settings."""
     roles: Roles = Roles()
-    days: Days = Days()
-    cuts: tuple[Cut, ...] = ()
+    days: CalendarState = CalendarState()
+    cuts: tuple[SlotCutover, ...] = ()
     """The cutovers so far, oldest first."""
 
 
@@ -84,7 +84,13 @@ def encode_settings(settings: Settings) -> bytes:
     """Encode the settings as msgpack with keys in declaration order, for the `extra` of a SETTINGS record."""
     fields = msgspec.structs.asdict(settings)
     del fields["changes"]  # Applying the record derives this field.
-    defaults = {"placement_hash": FIRST_HASH, "announced": (), "roles": Roles(), "days": Days(), "cuts": ()}
+    defaults = {
+        "placement_hash": LEGACY_HASH_VERSION,
+        "announced": (),
+        "roles": Roles(),
+        "days": CalendarState(),
+        "cuts": (),
+    }
     for name, default in defaults.items():
         if fields[name] == default:
             del fields[name]  # Older replicas would reject a field that they do not know.
@@ -96,7 +102,7 @@ def decode_settings(data: bytes) -> Settings:
     return msgspec.msgpack.decode(data, type=Settings)
 
 
-def group_of_slots(settings: Settings) -> list[int]:
+def list_slot_owners(settings: Settings) -> list[int]:
     """Return the group of each of the 4096 slots; raise ValueError unless every slot has exactly one."""
     owners: list[int | None] = [None] * SLOTS
     for slot_range in settings.slots:
@@ -120,7 +126,7 @@ def check_change(before: Settings | None, after: Settings) -> str | None:
     Call this before proposing settings, because a committed record cannot be rejected.
     """
     try:
-        group_of_slots(after)
+        list_slot_owners(after)
     except ValueError as error:
         return str(error)
     if len({ledger.ledger for ledger in after.ledgers}) != len(after.ledgers):
@@ -129,10 +135,10 @@ def check_change(before: Settings | None, after: Settings) -> str | None:
         return f"a ledger's number must be within 1..2^32-1, and its scale within 0..{SCALE_MAX}"
     if len(after.ledgers) > LEDGERS_MAX:
         return f"more than {LEDGERS_MAX} ledgers"
-    return problem_with(after.roles) or (None if before is None else _check_kept(before, after))
+    return check_roles(after.roles) or (None if before is None else _check_permanent_fields(before, after))
 
 
-def _check_kept(before: Settings, after: Settings) -> str | None:
+def _check_permanent_fields(before: Settings, after: Settings) -> str | None:
     """Return why a change alters a permanent setting, or None if it does not.
 
     Existing accounts depend on the hash and its seed for their placement, and on the ledger's scale for their amounts.

@@ -13,11 +13,11 @@ from typing import Final, TypeAlias
 
 import msgspec
 
-from engine.core.account_metadata import SetBeside
-from engine.core.business_days import CloseDay, DayEnds, SetCalendar, days_behind, described_days
+from engine.core.account_metadata import SetAccountMetadata
+from engine.core.business_days import CloseDay, DayEnds, SetCalendar, apply_days_change, describe_days
 from engine.core.limit_zones import LimitZone
-from engine.core.roles import Roles, described_roles, roles_in
-from engine.core.settings import Cut, Ledger, Settings, check_change
+from engine.core.roles import Roles, describe_roles, rebind_roles_to_cluster
+from engine.core.settings import Ledger, Settings, SlotCutover, check_change
 from engine.exit_codes import EngineStopped, ExitCode
 
 # The cursors of named subscriptions.
@@ -29,7 +29,7 @@ SUBSCRIPTIONS_MAX: Final = 100
 NAME_CHARACTERS_MAX: Final = 64
 
 
-class KeptPlace(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class SubscriptionCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The position in one group's journal at which a named subscription resumes."""
 
     subscription: str
@@ -39,33 +39,35 @@ class KeptPlace(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The booking time of the row before `position`, which verifies that the cursor belongs to this journal."""
 
 
-class KeepPlace(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="keep place"):
+class SaveCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="keep place"):
     """A logged change that creates a named subscription or moves its cursor."""
 
-    place: KeptPlace
+    place: SubscriptionCursor
 
 
-class ForgetPlace(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="forget place"):
+class DeleteCursor(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="forget place"):
     """A logged change that deletes a named subscription."""
 
     subscription: str
 
 
-PlaceChange: TypeAlias = KeepPlace | ForgetPlace
+CursorChange: TypeAlias = SaveCursor | DeleteCursor
 
 
-def places_behind(places: tuple[KeptPlace, ...], change: PlaceChange) -> tuple[KeptPlace, ...]:
+def apply_cursor_change(
+    cursors: tuple[SubscriptionCursor, ...], change: CursorChange
+) -> tuple[SubscriptionCursor, ...]:
     """Return the cursors after a change, sorted by name. A new subscription is ignored if the list is full."""
-    name = change.subscription if isinstance(change, ForgetPlace) else change.place.subscription
-    other_cursors = [cursor for cursor in places if cursor.subscription != name]
-    if isinstance(change, ForgetPlace):
+    name = change.subscription if isinstance(change, DeleteCursor) else change.place.subscription
+    other_cursors = [cursor for cursor in cursors if cursor.subscription != name]
+    if isinstance(change, DeleteCursor):
         return tuple(other_cursors)
     if len(other_cursors) >= SUBSCRIPTIONS_MAX:
-        return places
+        return cursors
     return tuple(sorted([*other_cursors, change.place], key=lambda cursor: cursor.subscription))
 
 
-TIME_MAX: Final = (1 << 64) - 1
+TIME_NS_MAX: Final = (1 << 64) - 1
 """A timestamp that is later than any group's time."""
 
 
@@ -109,13 +111,13 @@ class BecomeCluster(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag
     cluster_id: str
 
 
-class CutSlots(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="cut slots"):
+class MoveSlots(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="cut slots"):
     """A logged change that moves slots and their accounts to a new group (`engine.core.reshard_history`)."""
 
-    cut: Cut
+    cut: SlotCutover
 
 
-class AwaitCut(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="await cut"):
+class AwaitCutover(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="await cut"):
     """A logged change that stops a group from starting transactions with the source group of a coming cutover.
 
     The pause survives leader changes. It ends when the cutover is applied, or when the source group cancels it.
@@ -132,7 +134,7 @@ class AwaitCut(msgspec.Struct, frozen=True, forbid_unknown_fields=True, tag="awa
     """
 
 
-class Awaited(msgspec.Struct, frozen=True):
+class PendingCutover(msgspec.Struct, frozen=True):
     """A cutover that a group is waiting for. It is replicated, but writes no journal row."""
 
     group: int
@@ -143,75 +145,75 @@ class Awaited(msgspec.Struct, frozen=True):
     """The time of the log record that started the wait. In the source group, it identifies the cutover attempt."""
 
 
-def awaited_behind(
-    awaited: Awaited | None, change: AwaitCut | CutSlots | BecomeCluster, time_ns: int
-) -> Awaited | None:
+def update_pending_cutover(
+    pending: PendingCutover | None, change: AwaitCutover | MoveSlots | BecomeCluster, time_ns: int
+) -> PendingCutover | None:
     """Return the pending cutover after a change has taken effect, or None if no cutover is pending."""
     if isinstance(change, BecomeCluster):
         return None  # The new group will never join a restored cluster.
-    if isinstance(change, AwaitCut) and not change.is_over and change.source is not None:
-        return Awaited(change.group, change.source, time_ns)
-    group = change.group if isinstance(change, AwaitCut) else change.cut.group
-    return None if awaited is not None and awaited.group == group else awaited
+    if isinstance(change, AwaitCutover) and not change.is_over and change.source is not None:
+        return PendingCutover(change.group, change.source, time_ns)
+    group = change.group if isinstance(change, AwaitCutover) else change.cut.group
+    return None if pending is not None and pending.group == group else pending
 
 
-Change: TypeAlias = (
+SettingsChange: TypeAlias = (
     AnnounceLedger
     | OpenLedger
     | RenameLedger
     | SetRoles
-    | KeepPlace
-    | ForgetPlace
+    | SaveCursor
+    | DeleteCursor
     | BecomeCluster
     | CloseDay
     | SetCalendar
-    | CutSlots
-    | AwaitCut
-    | SetBeside
+    | MoveSlots
+    | AwaitCutover
+    | SetAccountMetadata
     | DayEnds
     | LimitZone
 )
 
 
-def encode_change(change: Change) -> bytes:
+def encode_change(change: SettingsChange) -> bytes:
     """Encode a change as msgpack, for the `extra` of a CHANGE record."""
     return msgspec.msgpack.encode(change)
 
 
-def decode_change(data: bytes) -> Change:
+def decode_change(data: bytes) -> SettingsChange:
     """Decode the output of `encode_change`. Raises `EngineStopped(DATA_DAMAGED)` for a change from a newer engine."""
     try:
-        change: Change = msgspec.msgpack.decode(data, type=Change)
+        change: SettingsChange = msgspec.msgpack.decode(data, type=SettingsChange)
     except msgspec.MsgspecError as error:
         message = f"a log record changes the settings in a way that this engine does not know ({error}): upgrade it"
         raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
     return change
 
 
-def changed(settings: Settings, change: Change, time_ns: int = TIME_MAX) -> Settings | None:
+def apply_settings_change(settings: Settings, change: SettingsChange, time_ns: int = TIME_NS_MAX) -> Settings | None:
     """Return the settings after a change applied at `time_ns`, or None if the change is redundant or invalid.
 
     Changes to state outside the settings, such as subscription cursors, also return None.
     """
-    if isinstance(change, KeepPlace | ForgetPlace | AwaitCut | SetBeside | DayEnds | LimitZone):
+    if isinstance(change, SaveCursor | DeleteCursor | AwaitCutover | SetAccountMetadata | DayEnds | LimitZone):
         # The ledger state keeps these values outside the settings, and the store keeps account metadata.
         return None
     if isinstance(change, BecomeCluster):
-        roles = roles_in(settings.roles, settings.cluster_id, change.cluster_id)
+        roles = rebind_roles_to_cluster(settings.roles, settings.cluster_id, change.cluster_id)
         return msgspec.structs.replace(settings, cluster_id=change.cluster_id, roles=roles)
-    if isinstance(change, CutSlots):
+    if isinstance(change, MoveSlots):
         # Imported here because the module loads compiled code.
-        from engine.core.reshard_history import problem_with as problem_with_cut  # noqa: PLC0415
+        from engine.core.reshard_history import check_cutover as problem_with_cut  # noqa: PLC0415
 
-        return None if problem_with_cut(settings, change.cut) else _behind(settings, change.cut)
+        return None if problem_with_cut(settings, change.cut) else _apply_cutover(settings, change.cut)
     if isinstance(change, CloseDay | SetCalendar):
-        after = msgspec.structs.replace(settings, days=days_behind(settings.days, change, time_ns))
+        after = msgspec.structs.replace(settings, days=apply_days_change(settings.days, change, time_ns))
     else:
-        after = _after(settings, change)
+        after = _apply_ledger_or_role_change(settings, change)
     return None if after == settings or check_change(settings, after) is not None else after
 
 
-def noting_change(before: Settings | None, after: Settings, position: int) -> Settings:
+def record_change_position(before: Settings | None, after: Settings, position: int) -> Settings:
     """Return the new settings with `position`, the journal row at which they take effect, added to their history."""
     # The source group's own log determines the cutover's position.
     if after.cuts and not after.cuts[-1].position:
@@ -221,19 +223,21 @@ def noting_change(before: Settings | None, after: Settings, position: int) -> Se
     return msgspec.structs.replace(after, changes=() if before is None else (*before.changes, position))
 
 
-def _behind(settings: Settings, cut: Cut) -> Settings:
+def _apply_cutover(settings: Settings, cutover: SlotCutover) -> Settings:
     """Return the settings after a valid cutover."""
-    from engine.core.reshard_history import slots_behind  # noqa: PLC0415 - as above
+    from engine.core.reshard_history import reassign_slots  # noqa: PLC0415 - as above
 
     return msgspec.structs.replace(
         settings,
-        slots=slots_behind(settings, cut),
+        slots=reassign_slots(settings, cutover),
         placement_epoch=settings.placement_epoch + 1,
-        cuts=(*settings.cuts, cut),
+        cuts=(*settings.cuts, cutover),
     )
 
 
-def _after(settings: Settings, change: AnnounceLedger | OpenLedger | RenameLedger | SetRoles) -> Settings:
+def _apply_ledger_or_role_change(
+    settings: Settings, change: AnnounceLedger | OpenLedger | RenameLedger | SetRoles
+) -> Settings:
     """Return the settings after a change of ledgers or roles. A redundant change leaves them as they are."""
     ledgers, replace = settings.ledgers, msgspec.structs.replace
     if isinstance(change, SetRoles):
@@ -258,7 +262,7 @@ def _after(settings: Settings, change: AnnounceLedger | OpenLedger | RenameLedge
     )
 
 
-def described(settings: Settings) -> dict[str, str]:
+def describe_settings(settings: Settings) -> dict[str, str]:
     """Return each setting as text, keyed by name. Comparing two such dicts shows what changed."""
     slots: dict[int, list[str]] = {}
     for slot_range in settings.slots:
@@ -269,11 +273,11 @@ def described(settings: Settings) -> dict[str, str]:
         "placement_hash": str(settings.placement_hash),
         "placement_epoch": str(settings.placement_epoch),
         **{f"slots of group {group}": ", ".join(ranges) for group, ranges in sorted(slots.items())},
-        **{f"ledger {ledger.ledger}": _ledger_text(ledger, settings) for ledger in settings.ledgers},
-        **described_roles(settings.roles),
-        **described_days(settings.days),
+        **{f"ledger {ledger.ledger}": _format_ledger(ledger, settings) for ledger in settings.ledgers},
+        **describe_roles(settings.roles),
+        **describe_days(settings.days),
     }
 
 
-def _ledger_text(ledger: Ledger, settings: Settings) -> str:
+def _format_ledger(ledger: Ledger, settings: Settings) -> str:
     return f"{ledger.code}:{ledger.scale}{', not in use yet' if ledger.ledger in settings.announced else ''}"

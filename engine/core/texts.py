@@ -28,7 +28,7 @@ import numpy.typing as npt
 from engine.core.record_objects import NO_ID
 from engine.core.records import REFERENCE, Words
 
-_HEAD: Final = struct.Struct("<16sH")
+_TEXT_HEADER: Final = struct.Struct("<16sH")
 ID_BYTES: Final = 16
 
 _VERSION: Final = np.uint64(0xF << 52)
@@ -37,7 +37,7 @@ _VARIANT: Final = np.uint64(0xC0)
 _VARIANT_RFC: Final = np.uint64(0x80)
 
 
-class Sort(IntEnum):
+class TextKind(IntEnum):
     """The type of a stored text. This format is replicated: append members, and never renumber them."""
 
     REFERENCE = 1
@@ -45,7 +45,7 @@ class Sort(IntEnum):
     DESCRIPTION_WITH_REFERENCE = 3
 
 
-class Said(NamedTuple):
+class ResolvedReference(NamedTuple):
     """The reference, reference text and description that a row's 16-byte reference field stands for."""
 
     reference: bytes
@@ -58,33 +58,33 @@ class TextsDamaged(ValueError):
     """Raised if a payload is not a valid encoding of texts."""
 
 
-def reference_value(text: str) -> bytes:
+def encode_reference_text(text: str) -> bytes:
     """Encode a reference text as a stored value."""
-    return bytes((Sort.REFERENCE,)) + text.encode()
+    return bytes((TextKind.REFERENCE,)) + text.encode()
 
 
-def description_value(reference: bytes, text: str) -> bytes:
+def encode_description(reference: bytes, text: str) -> bytes:
     """Encode a description and its transfer's reference as a stored value. A reference of zeros is omitted."""
     if reference == NO_ID:
-        return bytes((Sort.DESCRIPTION,)) + text.encode()
-    return bytes((Sort.DESCRIPTION_WITH_REFERENCE,)) + reference + text.encode()
+        return bytes((TextKind.DESCRIPTION,)) + text.encode()
+    return bytes((TextKind.DESCRIPTION_WITH_REFERENCE,)) + reference + text.encode()
 
 
 def encode_texts(texts: Iterable[tuple[bytes, bytes]]) -> bytes:
     """Encode pairs of key and stored value as the payload of a TEXTS record."""
-    return b"".join(piece for key, value in texts for piece in (_HEAD.pack(key, len(value)), value))
+    return b"".join(piece for key, value in texts for piece in (_TEXT_HEADER.pack(key, len(value)), value))
 
 
 def decode_texts(payload: bytes) -> list[tuple[bytes, bytes]]:
     """Decode a TEXTS payload into pairs of key and stored value. Raises `TextsDamaged` if the payload is invalid."""
     texts, offset, end = [], 0, len(payload)
     while offset < end:
-        if offset + _HEAD.size >= end:
+        if offset + _TEXT_HEADER.size >= end:
             raise TextsDamaged("the texts of a log record are truncated")
-        key, size = _HEAD.unpack_from(payload, offset)
-        offset += _HEAD.size
+        key, size = _TEXT_HEADER.unpack_from(payload, offset)
+        offset += _TEXT_HEADER.size
         value = payload[offset : offset + size]
-        if len(value) < size or not value or value[0] not in Sort._value2member_map_:
+        if len(value) < size or not value or value[0] not in TextKind._value2member_map_:
             raise TextsDamaged(
                 "the texts of a log record are truncated, or of a type that this engine does not know: upgrade it"
             )
@@ -105,7 +105,7 @@ def may_have_text(reference: bytes) -> bool:
     return reference[6] >> 4 == 8 and reference[8] >> 6 == 2
 
 
-def names_in(rows: Words) -> list[bytes]:
+def list_text_keys(rows: Words) -> list[bytes]:
     """Return the distinct references in rows, shape (n, 16), that may be keys of texts."""
     references = rows[:, REFERENCE : REFERENCE + 2]
     is_text_key = may_have_texts(references)
@@ -115,21 +115,21 @@ def names_in(rows: Words) -> list[bytes]:
     return list(dict.fromkeys(packed[offset : offset + ID_BYTES] for offset in range(0, len(packed), ID_BYTES)))
 
 
-def beside(value: bytes) -> bytes:
+def extract_reference(value: bytes) -> bytes:
     """Return the reference inside a description's stored value, or zeros if it has none."""
-    return value[1 : 1 + ID_BYTES] if value[0] == Sort.DESCRIPTION_WITH_REFERENCE else NO_ID
+    return value[1 : 1 + ID_BYTES] if value[0] == TextKind.DESCRIPTION_WITH_REFERENCE else NO_ID
 
 
-def text_of(value: bytes) -> str:
+def extract_text(value: bytes) -> str:
     """Return the text inside a stored value."""
-    return value[1 + ID_BYTES if value[0] == Sort.DESCRIPTION_WITH_REFERENCE else 1 :].decode()
+    return value[1 + ID_BYTES if value[0] == TextKind.DESCRIPTION_WITH_REFERENCE else 1 :].decode()
 
 
-def said_by(name: bytes, values: Mapping[bytes, bytes]) -> Said:
+def resolve_reference(key: bytes, values: Mapping[bytes, bytes]) -> ResolvedReference:
     """Resolve a row's reference field to its reference and texts, using stored values by key."""
-    value, description = values[name], ""
-    if value[0] != Sort.REFERENCE:
-        name, description = beside(value), text_of(value)
-        value = values.get(name, b"")
-    is_text = value[:1] == bytes((Sort.REFERENCE,))
-    return Said(name, text_of(value) if is_text else "", description)
+    value, description = values[key], ""
+    if value[0] != TextKind.REFERENCE:
+        key, description = extract_reference(value), extract_text(value)
+        value = values.get(key, b"")
+    is_text = value[:1] == bytes((TextKind.REFERENCE,))
+    return ResolvedReference(key, extract_text(value) if is_text else "", description)

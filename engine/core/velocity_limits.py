@@ -41,51 +41,51 @@ from engine.core.limit_zones import ZONE_NUMBERS
 from engine.core.record_objects import Event
 from engine.core.records import (
     AMOUNT_ALL,
+    COUNTER_MODULUS,
     CREDIT,
     EFFECTIVE_AT,
     FOLLOWED,
-    LAST,
+    LAST_WORD,
     LIMIT_EXEMPT_BIT,
-    TURN,
     Flag,
     Kind,
     Words,
-    flags_of,
-    kinds_of,
+    extract_flags,
+    extract_kinds,
 )
 
 NO_LIMIT: Final = AMOUNT_ALL
 DIGITS_MAX: Final = 14
 """The maximum number of digits in a limit, not counting trailing zeros."""
-NAMES_LIMITS: Final = 128
+SETS_LIMITS_FLAG: Final = 128
 """The flag that marks an account command as carrying velocity limits. It is never stored on the account."""
-COUNTED: Final = (256, 512)
+VELOCITY_FLAGS: Final = (256, 512)
 """The account flags that mark the debit side and the credit side as having a velocity limit row. They are internal."""
 ZONE_SHIFT: Final = 10
 ZONE_FLAGS: Final = (ZONE_NUMBERS - 1) << ZONE_SHIFT
 """The internal account flag bits that hold the number of the account's time zone."""
 
 # Word offsets in a velocity limit row. `PERIOD_START` and `PERIOD_END` are relative to a period's usage word.
-PAYMENT_MAX: Final = 0
-DAY_MAX: Final = 2
-MONTH_MAX: Final = 4
-DAY: Final = 6
-MONTH: Final = 10
-SINCE: Final = 2
-UNTIL: Final = 3
-UNDECIDED: Final = 14
+PAYMENT_LIMIT_WORD: Final = 0
+DAY_LIMIT_WORD: Final = 2
+MONTH_LIMIT_WORD: Final = 4
+DAY_USAGE: Final = 6
+MONTH_USAGE: Final = 10
+PERIOD_START: Final = 2
+PERIOD_END: Final = 3
+UNDECIDED_USAGE: Final = 14
 
 LIMIT_WORDS: Final = (CREDIT, CREDIT + 1, FOLLOWED, FOLLOWED + 1, EFFECTIVE_AT)
 LIMIT_BITS: Final = 53
 ZONE_BIT: Final = LIMIT_BITS - 1
-REST_BITS: Final = 11
+SPILL_BITS: Final = 11
 ZEROS_BITS: Final = 5
-NONE: Final = 31
-_LOW: Final = (1 << 64) - 1
+NO_LIMIT_CODE: Final = 31
+_LOW_WORD_MASK: Final = (1 << 64) - 1
 _EXEMPT: Final = int(LIMIT_EXEMPT_BIT)
 
 
-class Period(NamedTuple):
+class PeriodUsage(NamedTuple):
     """The amount counted against a velocity limit in one day or month, with the period's start and end."""
 
     spent: int = 0
@@ -97,37 +97,45 @@ class Period(NamedTuple):
         return self.spent if time_ns <= self.until_ns else 0
 
 
-class Allowance(NamedTuple):
+class VelocityLimit(NamedTuple):
     """The velocity limits of one side of an account, with the usage of the current day and month."""
 
     limits: tuple[int, ...]
     """The limits per payment, per day and per month, in that order."""
-    day: Period
-    month: Period
+    day: PeriodUsage
+    month: PeriodUsage
     undecided: int = 0
 
-    def words(self) -> list[int]:
+    def to_words(self) -> list[int]:
         """Encode the limits and their usage as the sixteen words of a row."""
-        periods = [word for period in (self.day, self.month) for word in (*_halves(period.spent), *period[1:])]
-        return [*(word for limit in self.limits for word in _halves(limit)), *periods, *_halves(self.undecided)]
+        periods = [word for period in (self.day, self.month) for word in (*_split_amount(period.spent), *period[1:])]
+        return [
+            *(word for limit in self.limits for word in _split_amount(limit)),
+            *periods,
+            *_split_amount(self.undecided),
+        ]
 
 
-def allowance_in(words: Sequence[int]) -> Allowance:
+def decode_velocity_row(words: Sequence[int]) -> VelocityLimit:
     """Decode a velocity limit row of sixteen words."""
     day, month = (
-        Period(_whole(words, word_offset), words[word_offset + SINCE], words[word_offset + UNTIL])
-        for word_offset in (DAY, MONTH)
+        PeriodUsage(
+            _read_amount(words, word_offset), words[word_offset + PERIOD_START], words[word_offset + PERIOD_END]
+        )
+        for word_offset in (DAY_USAGE, MONTH_USAGE)
     )
-    limits = tuple(_whole(words, word_offset) for word_offset in (PAYMENT_MAX, DAY_MAX, MONTH_MAX))
-    return Allowance(limits, day, month, _whole(words, UNDECIDED))
+    limits = tuple(
+        _read_amount(words, word_offset) for word_offset in (PAYMENT_LIMIT_WORD, DAY_LIMIT_WORD, MONTH_LIMIT_WORD)
+    )
+    return VelocityLimit(limits, day, month, _read_amount(words, UNDECIDED_USAGE))
 
 
-def _halves(amount: int) -> tuple[int, int]:
-    return amount & _LOW, amount >> 64
+def _split_amount(amount: int) -> tuple[int, int]:
+    return amount & _LOW_WORD_MASK, amount >> 64
 
 
-def _whole(words: Sequence[int], at: int) -> int:
-    return words[at] | words[at + 1] << 64
+def _read_amount(words: Sequence[int], word_offset: int) -> int:
+    return words[word_offset] | words[word_offset + 1] << 64
 
 
 def is_payment(event: Event) -> bool:
@@ -135,21 +143,21 @@ def is_payment(event: Event) -> bool:
     return event.kind in (Kind.POST, Kind.RESERVE) and not event.flags & Flag.LIMIT_EXEMPT
 
 
-def exempt_rows(rows: Words) -> npt.NDArray[np.bool_]:
+def find_exempt_rows(rows: Words) -> npt.NDArray[np.bool_]:
     """Return which rows, shape (n, 16), have the LIMIT_EXEMPT flag."""
-    flagged: npt.NDArray[np.bool_] = (rows[:, LAST] & LIMIT_EXEMPT_BIT) != 0
+    flagged: npt.NDArray[np.bool_] = (rows[:, LAST_WORD] & LIMIT_EXEMPT_BIT) != 0
     return flagged
 
 
 def has_exempt_row(rows: Words) -> bool:
     """Return whether any row, shape (n, 16), has the LIMIT_EXEMPT flag. This is fast enough for every batch."""
-    last_words = rows.item(0, LAST) if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST]))
+    last_words = rows.item(0, LAST_WORD) if len(rows) == 1 else int(np.bitwise_or.reduce(rows[:, LAST_WORD]))
     return bool(last_words & _EXEMPT)
 
 
-def is_limit(amount: int) -> bool:
+def is_encodable_limit(amount: int) -> bool:
     """Return whether an amount can be encoded as a velocity limit in an account command."""
-    return amount == NO_LIMIT or (amount < TURN // 2 and len(str(amount).rstrip("0")) <= DIGITS_MAX)
+    return amount == NO_LIMIT or (amount < COUNTER_MODULUS // 2 and len(str(amount).rstrip("0")) <= DIGITS_MAX)
 
 
 def with_limits(command: Event, limits: Sequence[int | None], zone: int = 0) -> Event:
@@ -158,65 +166,65 @@ def with_limits(command: Event, limits: Sequence[int | None], zone: int = 0) -> 
     A limit of None and a zone of 0 leave the current values unchanged.
     """
     *first_fields, last_field = fields = [
-        _field(limit) | (zone >> bit & 1) << ZONE_BIT for bit, limit in enumerate(limits)
+        _encode_limit(limit) | (zone >> bit & 1) << ZONE_BIT for bit, limit in enumerate(limits)
     ]
     if not any(fields):
         return command
-    spill_mask = (1 << REST_BITS) - 1
+    spill_mask = (1 << SPILL_BITS) - 1
     words = [
-        field | (last_field >> REST_BITS * word_index & spill_mask) << LIMIT_BITS
+        field | (last_field >> SPILL_BITS * word_index & spill_mask) << LIMIT_BITS
         for word_index, field in enumerate(first_fields)
     ]
-    credit, followed = (_whole(words, word_index).to_bytes(16, "little") for word_index in (0, 2))
-    flags = command.flags | NAMES_LIMITS
+    credit, followed = (_read_amount(words, word_index).to_bytes(16, "little") for word_index in (0, 2))
+    flags = command.flags | SETS_LIMITS_FLAG
     return command._replace(credit=credit, followed=followed, effective_at=words[-1], flags=flags)
 
 
-def _field(limit: int | None) -> int:
+def _encode_limit(limit: int | None) -> int:
     if limit is None or limit == NO_LIMIT:
-        return 0 if limit is None else NONE
-    zeros = min(len(str(limit)) - len(str(limit).rstrip("0")), NONE - 2)
+        return 0 if limit is None else NO_LIMIT_CODE
+    zeros = min(len(str(limit)) - len(str(limit).rstrip("0")), NO_LIMIT_CODE - 2)
     return limit // 10**zeros << ZEROS_BITS | zeros + 1  # type: ignore[no-any-return]
 
 
-def _fields_in(command: Event) -> list[int]:
+def _extract_limit_fields(command: Event) -> list[int]:
     packed = int.from_bytes(command.credit + command.followed, "little") | command.effective_at << 256
     words = [
-        packed >> 64 * word_index & _LOW if command.flags & NAMES_LIMITS else 0
+        packed >> 64 * word_index & _LOW_WORD_MASK if command.flags & SETS_LIMITS_FLAG else 0
         for word_index in range(len(LIMIT_WORDS))
     ]
-    last_field = sum(word >> LIMIT_BITS << REST_BITS * word_index for word_index, word in enumerate(words))
+    last_field = sum(word >> LIMIT_BITS << SPILL_BITS * word_index for word_index, word in enumerate(words))
     return [word & (1 << LIMIT_BITS) - 1 for word in (*words, last_field)]
 
 
-def zone_in(command: Event) -> int:
+def decode_zone_number(command: Event) -> int:
     """Return the time zone number that `with_limits` encoded in an account command."""
-    return sum(field >> ZONE_BIT << bit for bit, field in enumerate(_fields_in(command)))
+    return sum(field >> ZONE_BIT << bit for bit, field in enumerate(_extract_limit_fields(command)))
 
 
-def limits_in(command: Event) -> list[int | None]:
+def decode_limits(command: Event) -> list[int | None]:
     """Return the six limits that `with_limits` encoded in an account command. None means unchanged."""
-    fields = [divmod(field & (1 << ZONE_BIT) - 1, 1 << ZEROS_BITS) for field in _fields_in(command)]
+    fields = [divmod(field & (1 << ZONE_BIT) - 1, 1 << ZEROS_BITS) for field in _extract_limit_fields(command)]
     return [
-        None if not zeros else NO_LIMIT if zeros == NONE else digits * 10 ** (zeros - 1) % TURN
+        None if not zeros else NO_LIMIT if zeros == NO_LIMIT_CODE else digits * 10 ** (zeros - 1) % COUNTER_MODULUS
         for digits, zeros in fields
     ]
 
 
-def naming_limits(rows: Words) -> npt.NDArray[np.int64]:
+def find_limit_commands(rows: Words) -> npt.NDArray[np.int64]:
     """Return the indices of the rows, shape (n, 16), that are account commands with velocity limits."""
-    last_words = rows[:, LAST]
-    flagged = np.flatnonzero(flags_of(last_words) >= NAMES_LIMITS)
-    return flagged[kinds_of(last_words[flagged]) >= Kind.CREATE_ACCOUNT]
+    last_words = rows[:, LAST_WORD]
+    flagged = np.flatnonzero(extract_flags(last_words) >= SETS_LIMITS_FLAG)
+    return flagged[extract_kinds(last_words[flagged]) >= Kind.CREATE_ACCOUNT]
 
 
 def without_limits(rows: Words) -> Words:
     """Return rows, shape (n, 16), with encoded limits cleared, so that readers do not mistake them for ids or a
     date.
     """
-    command_rows = naming_limits(rows)
+    command_rows = find_limit_commands(rows)
     if len(command_rows):
         rows = rows.copy()
         rows[command_rows[:, None], list(LIMIT_WORDS)] = 0
-        rows[command_rows, LAST] ^= np.uint64(NAMES_LIMITS << 24)
+        rows[command_rows, LAST_WORD] ^= np.uint64(SETS_LIMITS_FLAG << 24)
     return rows

@@ -9,20 +9,20 @@ from typing import Final, NamedTuple
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.replication.raft.boot import LOG_FOLDER, require_fit
+from engine.replication.raft.boot import LOG_FOLDER, require_log_covers_store
 from engine.replication.raft.identity import (
+    FEATURE_TAGS,
     IDENTITY_FILE,
-    KNOWS,
     DiskFiles,
-    Peer,
+    KnownPeer,
     decode_identity,
     encode_identity,
     make_identity,
 )
-from engine.replication.wal.disk import Bytes, Disk
+from engine.replication.wal.disk import BytesLike, Disk
 from engine.replication.wal.recovery import recover
 from engine.replication.wal.segment_format import SEGMENT_HEADER_BYTES, decode_segment_header
-from engine.replication.wal.segment_format import Identity as LogIdentity
+from engine.replication.wal.segment_format import LogOwner as LogIdentity
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT, SegmentFiles
 
@@ -40,7 +40,7 @@ class LogReport(NamedTuple):
     """Number of valid records after the end of the log that no sync confirmed. The next start discards them."""
 
 
-class LookingDisk(Disk):
+class ReadOnlyDisk(Disk):
     """A `Disk` that ignores all writes, so that recovery can inspect a log without changing it."""
 
     def open(self, path: Path, *, create: bool = False) -> int:
@@ -51,7 +51,7 @@ class LookingDisk(Disk):
             message = f"cannot read {path} ({error.strerror}); give this user access to it"
             raise EngineStopped(ExitCode.FAILED, message) from error
 
-    def pwrite(self, descriptor: int, buffers: Sequence[Bytes], offset: int) -> None:
+    def pwrite(self, descriptor: int, buffers: Sequence[BytesLike], offset: int) -> None:
         """Ignore the write."""
 
     def sync(self, descriptor: int) -> None:
@@ -81,9 +81,9 @@ def inspect_log(folder: Path, applied_index: int) -> LogReport:
     )
     if not segments:
         return LogReport(1, 0, 0, 0)
-    report = _read(records, segments[-1])
+    report = _inspect_segments(records, segments[-1])
     if not _is_installing(folder):
-        require_fit(report.first_index - 1, report.last_index, applied_index)
+        require_log_covers_store(report.first_index - 1, report.last_index, applied_index)
     return report
 
 
@@ -104,12 +104,12 @@ def records_folder(folder: Path) -> Path:
     return folder / LOG_FOLDER if (folder / LOG_FOLDER).is_dir() else folder
 
 
-def _read(records: Path, newest: Path) -> LogReport:
+def _inspect_segments(records: Path, newest: Path) -> LogReport:
     header = decode_segment_header(newest.read_bytes()[:SEGMENT_HEADER_BYTES])
     if header is None:
         message = f"the header of {newest} is damaged; nothing was changed: restore or replace this replica"
         raise EngineStopped(ExitCode.DATA_DAMAGED, message)
-    files = SegmentFiles(LookingDisk(), records, header.identity, SEGMENT_BYTES_DEFAULT)
+    files = SegmentFiles(ReadOnlyDisk(), records, header.identity, SEGMENT_BYTES_DEFAULT)
     try:
         recovered = recover(files)
     finally:
@@ -127,11 +127,11 @@ def _is_installing(folder: Path) -> bool:
 
 # Creating the logs of a restored group. Each log is empty and starts after the store's last applied record.
 
-NOBODY: Final = None
+NO_VOTE: Final = None
 """The vote stored in a restored log, whose group has not yet held an election."""
 
 
-def begin_logs(
+def create_restored_logs(
     cluster: str, group: int, folders: Mapping[str, Path], log_index: int, term: int, *, now_ns: int
 ) -> None:
     """Create an empty log that starts after `log_index` for every replica of a restored group.
@@ -146,12 +146,12 @@ def begin_logs(
         log = SegmentedLog.open(records, LogIdentity(cluster, group, name), disk=disk)
         try:
             log.reset(log_index, term)
-            log.save_vote(term, NOBODY)
+            log.save_vote(term, NO_VOTE)
         finally:
             log.close()
         if len(folders) > 1:  # a single-replica log needs no identity file
             peers = {
-                peer: Peer(identity.incarnation, identity.made_at_ns, len(KNOWS))
+                peer: KnownPeer(identity.incarnation, identity.made_at_ns, len(FEATURE_TAGS))
                 for peer, identity in identities.items()
                 if peer != name
             }

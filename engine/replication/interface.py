@@ -9,7 +9,7 @@ from collections.abc import Callable, Collection, Sequence
 from enum import Enum, IntEnum
 from typing import Final, NamedTuple, Protocol
 
-from engine.replication.wal.segmented_log import Entry
+from engine.replication.wal.segmented_log import LogEntry
 
 
 class Role(Enum):
@@ -32,7 +32,7 @@ class NotProposed(Exception):
         self.full = full
 
 
-class Grade(IntEnum):
+class HealthSeverity(IntEnum):
     """Severity of a running replica's health problem. A replica with a higher value is a worse choice of leader."""
 
     SOUND = 0
@@ -42,17 +42,17 @@ class Grade(IntEnum):
     """The replica is low on disk space and refuses writes."""
 
 
-class Trouble(NamedTuple):
+class ReplicaHealth(NamedTuple):
     """The most severe health problem that a replica has detected in itself. Replicas report it to each other."""
 
-    grade: int = Grade.SOUND
-    sentence: str = ""
+    severity: int = HealthSeverity.SOUND
+    message: str = ""
     """A message for the operator that describes the problem and its remedy."""
 
     @property
     def is_full(self) -> bool:
         """Whether the replica would refuse writes if it were the leader."""
-        return self.grade >= Grade.FULL
+        return self.severity >= HealthSeverity.FULL
 
 
 NEVER_HEARD_S: Final = 1e9
@@ -70,17 +70,17 @@ class ReplicaStatus(NamedTuple):
     role: Role
     match_index: int
     """The highest log index known to be durable on that replica."""
-    heard_s: float
+    since_contact_s: float
     """Seconds since the replica's last message: 0 for the local replica, `NEVER_HEARD_S` if none has arrived."""
-    is_earlier: bool = False
+    is_older_release: bool = False
     """Whether the replica last connected with an older release that cannot apply account names or velocity limits."""
-    trouble: Trouble = Trouble()
+    trouble: ReplicaHealth = ReplicaHealth()
     """The health problem that the replica reported. A replica that reports nothing counts as healthy."""
     format_level: int = 0
     """The `FORMAT_LEVEL` that a peer reported last, even before this process started; 0 if it never reported one."""
 
 
-class ChangeRefused(Exception):
+class MembershipChangeRefused(Exception):
     """A membership change was refused. The message gives the reason and the next step."""
 
 
@@ -102,7 +102,7 @@ class LogStatus(NamedTuple):
     first_index: int
     last_index: int
     commit_index: int
-    handed_index: int
+    delivered_index: int
     """Every record up to this index has been delivered to `apply`, except for the log's own no-ops."""
     durable_index: int
     log_bytes: int
@@ -129,7 +129,7 @@ class ComparedClock(Protocol):
     def reading(self) -> ClockReading:
         """Return the current readings of this replica's clocks."""
 
-    def heard(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
+    def record_peer_reading(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
         """Record a peer's response to the request sent at monotonic time `asked_ns`. `leads` marks the leader."""
 
 
@@ -143,17 +143,17 @@ class KnownAddresses(Protocol):
     def own(self) -> Sequence[str]:
         """The addresses that this replica announces to its peers."""
 
-    def heard(self, peer: str, addresses: Sequence[str]) -> None:
+    def record_peer_addresses(self, peer: str, addresses: Sequence[str]) -> None:
         """Record the addresses that a peer announced."""
 
-    def left(self, peer: str) -> None:
+    def on_peer_disconnected(self, peer: str) -> None:
         """Note that a peer disconnected. It may reconnect from a different address."""
 
 
 ApplyRecord = Callable[[int, int, bytes | memoryview], None]
 """Callback that receives one committed record as (log index, term, bytes). It must not block or raise."""
 
-Proposed = Callable[[int | None], None]
+ProposalCallback = Callable[[int | None], None]
 """Callback that reports the result of a proposal, exactly once and on the event loop.
 
 It receives the log index after the record is committed and delivered to `apply`. It receives None if the outcome is
@@ -181,13 +181,13 @@ class ReplicatedLog(Protocol):
     async def stop(self) -> None:
         """Flush pending writes, transfer leadership if there are peers, and close the log. Idempotent."""
 
-    def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
         """Append an opaque record of at least two bytes. Raises `NotProposed` unless this replica is the leader.
 
         Returns the log index and term. If `apply` later receives the same index and term, it receives this record.
         """
 
-    def barrier(self, done: Proposed) -> None:
+    def barrier(self, done: ProposalCallback) -> None:
         """Call `done(index)` after a quorum has confirmed this leader and all earlier records have been delivered.
 
         Linearizable reads are built on this. Concurrent barriers share one confirmation. Raises `NotProposed`.
@@ -206,7 +206,7 @@ class ReplicatedLog(Protocol):
         to be up", or an empty string if there is none. This replica keeps accepting writes while a condition is unmet.
         """
 
-    def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
+    def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
         """Return the service's records that follow `log_index`, whether committed or not.
 
         The result is limited to `bytes_max` bytes, but it includes at least one record if any exists.
@@ -215,7 +215,7 @@ class ReplicatedLog(Protocol):
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
         """Take the next possible step towards the `wanted` voters. Call this repeatedly until the change is complete.
 
-        Raises `NotProposed` if this replica is not the leader, and `ChangeRefused` if the change is unsafe.
+        Raises `NotProposed` if this replica is not the leader, and `MembershipChangeRefused` if the change is unsafe.
         """
 
     def status(self) -> LogStatus:
@@ -239,7 +239,7 @@ class ReplicatedLog(Protocol):
         Followers compare their hashes with the leader's, and a mismatch stops the process with HASH_DIVERGED.
         """
 
-    def note_trouble(self, trouble: Trouble) -> None:
+    def report_health(self, trouble: ReplicaHealth) -> None:
         """Report this replica's current health problem.
 
         Leadership transfers prefer the healthiest follower, and a leader with a full disk gives up leadership.
@@ -258,7 +258,7 @@ NO_OP_BYTES: Final = 1
 """Length of the no-op records that the log writes for itself. The service's records are always longer."""
 
 
-class HeldRecords(Protocol):
+class RecordSource(Protocol):
     """Read access to a log's records by log index."""
 
     @property
@@ -269,11 +269,11 @@ class HeldRecords(Protocol):
     def last_index(self) -> int:
         """The index of the newest record."""
 
-    def entry_at(self, index: int, /) -> Entry:
+    def entry_at(self, index: int, /) -> LogEntry:
         """Return the record at `index`. This may read from disk."""
 
 
-def records_behind(log: HeldRecords, log_index: int, bytes_max: int) -> list[LoggedRecord]:
+def read_records_after(log: RecordSource, log_index: int, bytes_max: int) -> list[LoggedRecord]:
     """Return the records that follow `log_index`, without no-ops (see `ReplicatedLog.records_after`)."""
     records: list[LoggedRecord] = []
     for index in range(max(log_index, log.base_index) + 1, log.last_index + 1):

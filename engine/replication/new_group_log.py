@@ -9,48 +9,48 @@ from collections.abc import Callable, Collection
 from pathlib import Path
 from typing import Final
 
-from engine.core.reshard_history import INDEX_SHIFT
+from engine.core.reshard_history import LOG_INDEX_SHIFT
 from engine.replication.interface import (
     ApplyRecord,
     LoggedRecord,
     LogStatus,
-    Proposed,
+    ProposalCallback,
+    ReplicaHealth,
     ReplicatedLog,
     Role,
-    Trouble,
     VoterChange,
 )
 from engine.replication.raft.snapshot import Snapshot, SnapshotStore
 
-KEPT_BYTES_MAX: Final = 16 << 20
+BUFFERED_BYTES_MAX: Final = 16 << 20
 """Maximum bytes of committed records buffered in memory during the copy. Further records wait in the log."""
 
 
 def first_index(group: int) -> int:
     """Return the offset that is added to every log index of a group created by resharding."""
-    return group << INDEX_SHIFT
+    return group << LOG_INDEX_SHIFT
 
 
-class BehindCopy:
+class NewGroupLog:
     """A `ReplicatedLog` that shifts another log's indexes and delays delivery until the journal copy is complete."""
 
     def __init__(self, log: ReplicatedLog, group: int) -> None:
         """Wrap `log`, whose indexes start at 1. No record is delivered before `release` is called."""
-        self._log, self._first = log, first_index(group)
+        self._log, self._index_offset = log, first_index(group)
         self._apply: ApplyRecord | None = None
-        self._kept: list[tuple[int, int, bytes | memoryview]] | None = []
-        self._kept_bytes, self._waits = 0, False
-        self.copying = ""
+        self._buffered: list[tuple[int, int, bytes | memoryview]] | None = []
+        self._buffered_bytes, self._is_paused = 0, False
+        self.copy_progress = ""
         """One sentence that describes the progress of the journal copy, or empty after the copy has finished."""
 
     def release(self) -> None:
         """Mark the copy as complete, deliver the buffered records, and deliver later records directly."""
-        buffered, self._kept, self.copying = self._kept, None, ""
+        buffered, self._buffered, self.copy_progress = self._buffered, None, ""
         if self._apply is not None and buffered:
             for entry in buffered:
                 self._apply(*entry)
-        if self._waits:
-            self._waits = False
+        if self._is_paused:
+            self._is_paused = False
             self._log.resume_applying()
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
@@ -58,34 +58,34 @@ class BehindCopy:
         self._apply = apply
 
         def deliver_or_buffer(log_index: int, term: int, record: bytes | memoryview) -> None:
-            if self._kept is None:
-                apply(log_index + self._first, term, record)
+            if self._buffered is None:
+                apply(log_index + self._index_offset, term, record)
             else:
-                self._kept.append((log_index + self._first, term, bytes(record)))
-                self._kept_bytes += len(record)
-                if self._kept_bytes > KEPT_BYTES_MAX and not self._waits:
-                    self._waits = True
+                self._buffered.append((log_index + self._index_offset, term, bytes(record)))
+                self._buffered_bytes += len(record)
+                if self._buffered_bytes > BUFFERED_BYTES_MAX and not self._is_paused:
+                    self._is_paused = True
                     self._log.pause_applying()
 
-        await self._log.start(deliver_or_buffer, self._inner(applied_index))
+        await self._log.start(deliver_or_buffer, self._to_inner_index(applied_index))
 
     async def stop(self) -> None:
         """Stop the wrapped log."""
         await self._log.stop()
 
-    def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
         """Propose a record to the wrapped log, and return its shifted log index and its term."""
-        log_index, term = self._log.propose(record, self._told(proposed))
-        return log_index + self._first, term
+        log_index, term = self._log.propose(record, self._wrap_callback(proposed))
+        return log_index + self._index_offset, term
 
-    def barrier(self, done: Proposed) -> None:
+    def barrier(self, done: ProposalCallback) -> None:
         """Request a read barrier. `done` receives the shifted log index."""
-        self._log.barrier(self._told(done))
+        self._log.barrier(self._wrap_callback(done))
 
     def truncate_below(self, log_index: int) -> None:
         """Allow the wrapped log to discard records up to the shifted `log_index`."""
-        if log_index > self._first:
-            self._log.truncate_below(log_index - self._first)
+        if log_index > self._index_offset:
+            self._log.truncate_below(log_index - self._index_offset)
 
     def transfer_leadership(self, *among: str) -> str:
         """Start a leadership transfer (see `ReplicatedLog.transfer_leadership`)."""
@@ -95,21 +95,21 @@ class BehindCopy:
         """Take the next step of a membership change (see `ReplicatedLog.change_voters`)."""
         return self._log.change_voters(wanted)
 
-    def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
+    def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
         """Return the records that follow `log_index`, with shifted indexes."""
-        records = self._log.records_behind(self._inner(log_index), bytes_max)
-        return [record._replace(log_index=record.log_index + self._first) for record in records]
+        records = self._log.records_after(self._to_inner_index(log_index), bytes_max)
+        return [record._replace(log_index=record.log_index + self._index_offset) for record in records]
 
     def status(self) -> LogStatus:
         """Return the wrapped log's status with every index shifted."""
         inner = self._log.status()
         return inner._replace(
-            first_index=inner.first_index + self._first,
-            last_index=inner.last_index + self._first,
-            commit_index=inner.commit_index + self._first,
-            handed_index=inner.handed_index + self._first,
-            durable_index=inner.durable_index + self._first,
-            peers=tuple(peer._replace(match_index=peer.match_index + self._first) for peer in inner.peers),
+            first_index=inner.first_index + self._index_offset,
+            last_index=inner.last_index + self._index_offset,
+            commit_index=inner.commit_index + self._index_offset,
+            delivered_index=inner.delivered_index + self._index_offset,
+            durable_index=inner.durable_index + self._index_offset,
+            peers=tuple(peer._replace(match_index=peer.match_index + self._index_offset) for peer in inner.peers),
         )
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
@@ -126,52 +126,52 @@ class BehindCopy:
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """Pass on the state hash of one of the group's own records. Hashes of copied records are ignored."""
-        if log_index > self._first:
-            self._log.note_state_hash(log_index - self._first, state_hash)
+        if log_index > self._index_offset:
+            self._log.note_state_hash(log_index - self._index_offset, state_hash)
 
-    def note_trouble(self, trouble: Trouble) -> None:
+    def report_health(self, trouble: ReplicaHealth) -> None:
         """Report this replica's health problem to the wrapped log."""
-        self._log.note_trouble(trouble)
+        self._log.report_health(trouble)
 
     def staleness_s(self) -> float | None:
         """Return an upper bound on the age of this replica's state in seconds, or None if it is unknown."""
         return self._log.staleness_s()
 
-    def _inner(self, log_index: int) -> int:
-        return max(0, log_index - self._first)
+    def _to_inner_index(self, log_index: int) -> int:
+        return max(0, log_index - self._index_offset)
 
-    def _told(self, proposed: Proposed) -> Proposed:
-        return lambda log_index: proposed(None if log_index is None else log_index + self._first)
+    def _wrap_callback(self, proposed: ProposalCallback) -> ProposalCallback:
+        return lambda log_index: proposed(None if log_index is None else log_index + self._index_offset)
 
 
-class SnapshotsBehindCopy:
+class NewGroupSnapshotStore:
     """A `SnapshotStore` that converts between a new group's shifted log indexes and those of its Raft log."""
 
     def __init__(self, snapshots: SnapshotStore, group: int) -> None:
         """Wrap `snapshots`, using the same index offset as the group's `NewGroupLog`."""
-        self._snapshots, self._first = snapshots, first_index(group)
+        self._snapshots, self._index_offset = snapshots, first_index(group)
 
     async def make(self) -> Snapshot:
         """Create a snapshot, and return it with its unshifted log index."""
         snapshot = await self._snapshots.make()
-        return snapshot._replace(log_index=max(0, snapshot.log_index - self._first))
+        return snapshot._replace(log_index=max(0, snapshot.log_index - self._index_offset))
 
     async def install(self, path: Path, index: int, term: int) -> None:
         """Install a snapshot at the shifted log index."""
-        await self._snapshots.install(path, index + self._first, term)
+        await self._snapshots.install(path, index + self._index_offset, term)
 
     def discard(self, snapshot: Snapshot) -> None:
         """Delete a snapshot file that is no longer needed."""
         self._snapshots.discard(snapshot)
 
-    def lacks_room(self, size: int) -> str:
+    def explain_missing_space(self, size: int) -> str:
         """Return the reason why a snapshot of `size` bytes does not fit on disk, or an empty string if it fits."""
-        return self._snapshots.lacks_room(size)
+        return self._snapshots.explain_missing_space(size)
 
-    def must_go(self) -> str:
+    def explain_required_cleanup(self) -> str:
         """Return the reason why snapshot files must be deleted now, or an empty string if they may stay."""
-        return self._snapshots.must_go()
+        return self._snapshots.explain_required_cleanup()
 
-    def incoming(self) -> Path:
+    def incoming_path(self) -> Path:
         """Return the path at which an incoming snapshot is assembled."""
-        return self._snapshots.incoming()
+        return self._snapshots.incoming_path()

@@ -14,30 +14,30 @@ from typing import Final, NamedTuple
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.interface import (
     ApplyRecord,
-    ChangeRefused,
     LoggedRecord,
     LogStatus,
+    MembershipChangeRefused,
     NotProposed,
-    Proposed,
+    ProposalCallback,
+    ReplicaHealth,
     ReplicaStatus,
     Role,
-    Trouble,
     VoterChange,
-    records_behind,
+    read_records_after,
 )
-from engine.replication.wal.disk import Bytes, Disk
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.disk import BytesLike, Disk
+from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import CACHE_BYTES_DEFAULT, SegmentedLog
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT
 from engine.replication.worker import ThreadWorker
 
-REST_EVERY_S: Final = 1.0
+MAINTENANCE_INTERVAL_S: Final = 1.0
 """Interval between calls to the write-ahead log's idle maintenance (`SegmentedLog.maintain`)."""
 STOP_S_MAX: Final = 30.0
 """How long `stop` waits for in-flight records. After that, their outcome is reported as unknown."""
 REPLAY_BYTES_PER_TURN: Final = 1 << 20
 """Bytes of records replayed at startup before yielding to other tasks on the event loop."""
-_STOPPED: Final = "the log of this replica is not running; retry after it has started"
+_NOT_RUNNING_MESSAGE: Final = "the log of this replica is not running; retry after it has started"
 
 
 class SingleLogLimits(NamedTuple):
@@ -55,10 +55,10 @@ class SingleLogLimits(NamedTuple):
 class _Proposal(NamedTuple):
     log_index: int
     record: bytes
-    proposed: Proposed
+    proposed: ProposalCallback
 
 
-class SingleLog:
+class SingleReplicaLog:
     """Implements `interface.ReplicatedLog` for a group with one replica. Use it only on the event loop.
 
     `stopped` is called once with any fatal error, such as a failed sync, a full disk or a record that cannot be
@@ -68,22 +68,22 @@ class SingleLog:
     def __init__(
         self,
         folder: Path,
-        identity: Identity,
+        identity: LogOwner,
         *,
         stopped: Callable[[EngineStopped], None],
         limits: SingleLogLimits | None = None,
         disk: Disk | None = None,
     ) -> None:
         """Store the configuration. No file is opened until `start`."""
-        self._folder, self._identity, self._stopped, self._disk = folder, identity, stopped, disk
+        self._folder, self._identity, self._on_fatal_error, self._disk = folder, identity, stopped, disk
         self._limits = limits or SingleLogLimits()
         self._role, self._role_changed = Role.FOLLOWER, list[Callable[[Role, int], None]]()
         self._log: SegmentedLog | None = None
         self._running, self._flush_due = False, False
         self._commit_index, self._in_flight_bytes = 0, 0
         self._in_flight: deque[_Proposal] = deque()
-        self._barriers: deque[tuple[int, Proposed]] = deque()
-        self._settled = asyncio.Event()
+        self._barriers: deque[tuple[int, ProposalCallback]] = deque()
+        self._drained = asyncio.Event()
         self._stopping: asyncio.Future[None] | None = None
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
@@ -93,9 +93,9 @@ class SingleLog:
         cover `applied_index`.
         """
         self._apply, self._loop = apply, asyncio.get_running_loop()
-        self._log = log = await self._opened()
+        self._log = log = await self._open_log()
         try:
-            _require_fit(log, applied_index, self._folder)
+            _require_log_covers_store(log, applied_index, self._folder)
             log.save_vote(log.term + 1, self._identity.replica)
             await self._replay(log, applied_index)
             if log.failure is not None:  # the log failed during replay, before `on_failure` was set
@@ -106,7 +106,7 @@ class SingleLog:
             raise
         log.on_durable, log.on_failure = self._commit, self._fail
         self._running = True
-        self._resting = self._loop.call_later(REST_EVERY_S, self._rest)
+        self._maintenance_timer = self._loop.call_later(MAINTENANCE_INTERVAL_S, self._run_maintenance)
         self._change_role(Role.LEADER)
 
     async def stop(self) -> None:
@@ -115,10 +115,10 @@ class SingleLog:
             self._stopping = asyncio.ensure_future(self._stop_once())
         await asyncio.shield(self._stopping)
 
-    def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
         """Append a record, and call `proposed` after it is durable and delivered. Raises `NotProposed`."""
-        log = self._leading()
-        self._check_room(log, len(record))
+        log = self._require_running_log()
+        self._check_capacity(log, len(record))
         index = log.append(log.term, record)
         self._in_flight.append(_Proposal(index, record, proposed))
         self._in_flight_bytes += len(record)
@@ -127,9 +127,9 @@ class SingleLog:
             self._loop.call_soon(self._flush)
         return index, log.term
 
-    def barrier(self, done: Proposed) -> None:
+    def barrier(self, done: ProposalCallback) -> None:
         """Call `done(index)` after all earlier proposals have been delivered. Raises `NotProposed`."""
-        log = self._leading()
+        log = self._require_running_log()
         if not self._in_flight:
             self._loop.call_soon(done, self._commit_index)
             return
@@ -141,11 +141,11 @@ class SingleLog:
         """Discard the segments that hold no record above `log_index`, which the store has synced."""
         log, index = self._log, min(log_index, self._commit_index)
         if log is not None and log.failure is None and log.frees_segments(index):
-            log.forget_to(index)
+            log.discard_through(index)
 
-    def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
+    def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
         """Return the records that follow `log_index`, which the service may not have applied yet."""
-        return [] if self._log is None else records_behind(self._log, log_index, bytes_max)
+        return [] if self._log is None else read_records_after(self._log, log_index, bytes_max)
 
     def transfer_leadership(self, *_: str) -> str:
         """Report that leadership cannot be transferred, because the group has no other replica."""
@@ -156,7 +156,9 @@ class SingleLog:
         if set(wanted) == {self._identity.replica}:
             return VoterChange((self._identity.replica,), "")
         reason = f"cluster.yml gave it {self._identity.replica} alone when that was started"
-        raise ChangeRefused(f"{reason}: name the other replicas there, and start {self._identity.replica} again")
+        raise MembershipChangeRefused(
+            f"{reason}: name the other replicas there, and start {self._identity.replica} again"
+        )
 
     def status(self) -> LogStatus:
         """Return the log's status. All indexes are zero before `start` and after `stop`."""
@@ -191,7 +193,7 @@ class SingleLog:
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """Ignore the hash, because there is no peer to compare it with."""
 
-    def note_trouble(self, trouble: Trouble) -> None:
+    def report_health(self, trouble: ReplicaHealth) -> None:
         """Ignore the health problem, because no other replica could take over."""
 
     def staleness_s(self) -> float | None:
@@ -200,7 +202,7 @@ class SingleLog:
 
     # Starting and stopping.
 
-    async def _opened(self) -> SegmentedLog:
+    async def _open_log(self) -> SegmentedLog:
         worker = ThreadWorker(self._loop)
         opening = partial(
             SegmentedLog.open,
@@ -222,7 +224,7 @@ class SingleLog:
         turn_bytes = 0
         for index in range(applied_index + 1, log.last_index + 1):
             entry = log.entry_at(index)
-            self._hand_over(index, entry.term, entry.record)
+            self._deliver(index, entry.term, entry.record)
             turn_bytes += len(entry.record)
             if turn_bytes >= REPLAY_BYTES_PER_TURN:
                 turn_bytes = 0
@@ -235,21 +237,21 @@ class SingleLog:
             return
         if self._running:
             self._running = False
-            self._resting.cancel()
+            self._maintenance_timer.cancel()
             log.start_sync()
-            await self._settle()
+            await self._wait_for_in_flight()
             self._change_role(Role.FOLLOWER)
         self._log = None
         log.close()
 
-    async def _settle(self) -> None:
+    async def _wait_for_in_flight(self) -> None:
         """Wait up to `STOP_S_MAX` for in-flight proposals, then report the remaining ones as unknown."""
-        self._settled.clear()
+        self._drained.clear()
         if self._in_flight:
             try:
-                await asyncio.wait_for(self._settled.wait(), STOP_S_MAX)
+                await asyncio.wait_for(self._drained.wait(), STOP_S_MAX)
             except TimeoutError:
-                self._give_up()
+                self._abandon_pending()
 
     def _change_role(self, role: Role) -> None:
         self._role = role
@@ -259,12 +261,12 @@ class SingleLog:
 
     # Proposing, syncing and committing records.
 
-    def _leading(self) -> SegmentedLog:
+    def _require_running_log(self) -> SegmentedLog:
         if not self._running or self._log is None or self._log.failure is not None:
-            raise NotProposed(_STOPPED)
+            raise NotProposed(_NOT_RUNNING_MESSAGE)
         return self._log
 
-    def _check_room(self, log: SegmentedLog, size: int) -> None:
+    def _check_capacity(self, log: SegmentedLog, size: int) -> None:
         limits = self._limits
         if len(self._in_flight) >= limits.in_flight_records_max:
             raise NotProposed(f"{len(self._in_flight)} records are waiting for the disk; retry later", full=True)
@@ -291,17 +293,17 @@ class SingleLog:
         except EngineStopped as failure:
             self._fail(failure)
         if not self._in_flight:
-            self._settled.set()
+            self._drained.set()
 
     def _commit_one(self, term: int) -> None:
         index, record, proposed = self._in_flight[0]
-        self._hand_over(index, term, record)
+        self._deliver(index, term, record)
         self._in_flight.popleft()
         self._in_flight_bytes -= len(record)
         self._commit_index = index
         proposed(index)
 
-    def _hand_over(self, index: int, term: int, record: Bytes) -> None:
+    def _deliver(self, index: int, term: int, record: BytesLike) -> None:
         try:
             # The log may hold a bytearray, but `apply` accepts only bytes or a memoryview.
             self._apply(index, term, memoryview(record) if isinstance(record, bytearray) else record)
@@ -313,31 +315,31 @@ class SingleLog:
                 f"log record {index} could not be applied ({error!r}); report this, and restore or replace the replica",
             ) from error
 
-    def _rest(self) -> None:
+    def _run_maintenance(self) -> None:
         log = self._log
         if log is None or log.failure is not None or not self._running:
             return
-        log.rest()
-        self._resting = self._loop.call_later(REST_EVERY_S, self._rest)
+        log.maintain()
+        self._maintenance_timer = self._loop.call_later(MAINTENANCE_INTERVAL_S, self._run_maintenance)
 
     def _fail(self, failure: EngineStopped) -> None:
         """Handle a fatal error: report in-flight proposals as unknown, then stop the process."""
         self._running = False
-        self._resting.cancel()
-        self._give_up()
-        self._stopped(failure)
+        self._maintenance_timer.cancel()
+        self._abandon_pending()
+        self._on_fatal_error(failure)
 
-    def _give_up(self) -> None:
+    def _abandon_pending(self) -> None:
         waiting = [proposal.proposed for proposal in self._in_flight] + [done for _, done in self._barriers]
         self._in_flight.clear()
         self._barriers.clear()
         self._in_flight_bytes = 0
-        self._settled.set()
+        self._drained.set()
         for callback in waiting:
             callback(None)
 
 
-def _require_fit(log: SegmentedLog, applied_index: int, folder: Path) -> None:
+def _require_log_covers_store(log: SegmentedLog, applied_index: int, folder: Path) -> None:
     """Raise DATA_MISSING unless the log covers `applied_index`, because a gap would lose acknowledged writes."""
     require(
         log.base_index <= applied_index,

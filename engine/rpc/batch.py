@@ -15,8 +15,8 @@ from google.protobuf.message import DecodeError
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unreadable
-from engine.rpc.message_codec import words_of_transfers
-from engine.rpc.texts import Texts, put_into
+from engine.rpc.message_codec import transfers_to_rows
+from engine.rpc.texts import Texts, attach_packed_texts
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 
 _PACKED_TAG: Final = 0x12
@@ -25,19 +25,19 @@ _SHARED_TAG: Final = 0x20
 _BATCH_TAGS: Final = frozenset({_PACKED_TAG, _ATTEMPT_TAG, _SHARED_TAG})
 _LENGTH_DELIMITED: Final = 2
 _VARINT_BITS_MAX: Final = 70
-_LONE_HEAD: Final = b"\x12\x80\x01"
+_SINGLE_RECORD_PREFIX: Final = b"\x12\x80\x01"
 """The first bytes of a request with a single packed record, as clients and routers encode it.
 
 The attempt number follows the record.
 """
-_LONE_AT: Final = len(_LONE_HEAD)
-_LONE_BYTES: Final = _LONE_AT + RECORD_BYTES + 2
+_SINGLE_RECORD_OFFSET: Final = len(_SINGLE_RECORD_PREFIX)
+_SINGLE_RECORD_REQUEST_BYTES: Final = _SINGLE_RECORD_OFFSET + RECORD_BYTES + 2
 _BYTES: Final = tuple(bytes((byte,)) for byte in range(256))
 _WORD: Final = np.dtype("<u8")
 ATTEMPT_MAX: Final = 65535
-GRACE_S: Final = 0.05
+SHARED_BATCH_GRACE_S: Final = 0.05
 """Minimum time for which the finished items of a shared batch wait for its delayed items."""
-PATIENCE_S: Final = 0.25
+SHARED_BATCH_WAIT_S: Final = 0.25
 """How long the response to a shared batch waits for its first outcome if a group is unresponsive."""
 
 
@@ -62,35 +62,40 @@ class Batch(msgspec.Struct, frozen=True):
 
 def read_batch(data: bytes) -> Batch:
     """Parse a serialized `PostTransfersRequest`. Raises `CallFailed` (INVALID_ARGUMENT)."""
-    if len(data) == _LONE_BYTES and data[:_LONE_AT] == _LONE_HEAD and data[-2] == _ATTEMPT_TAG and 0 < data[-1] < 0x80:
-        rows = np.frombuffer(data, _WORD, RECORD_WORDS, _LONE_AT).reshape(1, RECORD_WORDS).copy()
+    if (
+        len(data) == _SINGLE_RECORD_REQUEST_BYTES
+        and data[:_SINGLE_RECORD_OFFSET] == _SINGLE_RECORD_PREFIX
+        and data[-2] == _ATTEMPT_TAG
+        and 0 < data[-1] < 0x80
+    ):
+        rows = np.frombuffer(data, _WORD, RECORD_WORDS, _SINGLE_RECORD_OFFSET).reshape(1, RECORD_WORDS).copy()
         return Batch(rows, True, data[-1], [])
     fields = read_fields(data, _BATCH_TAGS)
     if fields is None or _PACKED_TAG not in fields[1]:
-        return _read_generated(data)
+        return _parse_with_generated_class(data)
     varint_fields, byte_fields = fields
     attempt = varint_fields.get(_ATTEMPT_TAG, 0) & 0xFFFFFFFF
     is_shared = bool(varint_fields.get(_SHARED_TAG))
-    return Batch(words_of_packed(byte_fields[_PACKED_TAG]), True, attempt_of(attempt), [], is_shared)
+    return Batch(rows_from_packed(byte_fields[_PACKED_TAG]), True, clamp_attempt(attempt), [], is_shared)
 
 
-def batch_of(request: PostTransfersRequest) -> Batch:
+def batch_from_request(request: PostTransfersRequest) -> Batch:
     """Convert a decoded `PostTransfersRequest` to a batch. Raises `CallFailed` (INVALID_ARGUMENT)."""
     if request.packed and request.transfers:
         raise CallFailed(
             invalid(Reason.BATCH_BOTH_FORMS, "a batch is either typed or packed, not both", field="transfers")
         )
     if request.packed:
-        rows = words_of_packed(request.packed)
-        texts = put_into(rows, request.texts) if request.texts else {}
-        return Batch(rows, True, attempt_of(request.attempt), [], request.shared, texts)
+        rows = rows_from_packed(request.packed)
+        texts = attach_packed_texts(rows, request.texts) if request.texts else {}
+        return Batch(rows, True, clamp_attempt(request.attempt), [], request.shared, texts)
     require_count(len(request.transfers), "transfers")
     texts = Texts()
-    rows, faults = words_of_transfers(request.transfers, texts)
-    return Batch(rows, False, attempt_of(request.attempt), faults, request.shared, texts)
+    rows, faults = transfers_to_rows(request.transfers, texts)
+    return Batch(rows, False, clamp_attempt(request.attempt), faults, request.shared, texts)
 
 
-def words_of_packed(packed: bytes | memoryview) -> Words:
+def rows_from_packed(packed: bytes | memoryview) -> Words:
     """Return packed records as writable rows, shape (n, 16), copying only if necessary.
 
     Raises `CallFailed` if there are no records, too many records or a partial record.
@@ -116,7 +121,7 @@ def require_count(items: int, field: str) -> None:
         raise CallFailed(invalid(Reason.BATCH_TOO_LARGE, message, field=field))
 
 
-def attempt_of(attempt: int) -> int:
+def clamp_attempt(attempt: int) -> int:
     """Clamp an attempt number to the valid range. Zero, the value of an absent field, means the first attempt."""
     if 1 <= attempt <= ATTEMPT_MAX:
         return attempt
@@ -132,15 +137,15 @@ def encode_varint(number: int) -> bytes:
     return encoded + _BYTES[number]
 
 
-def _read_generated(data: bytes) -> Batch:
+def _parse_with_generated_class(data: bytes) -> Batch:
     try:
         request = PostTransfersRequest.FromString(data)
     except DecodeError as error:
         raise CallFailed(unreadable("PostTransfersRequest")) from error
-    return batch_of(request)
+    return batch_from_request(request)
 
 
-def read_fields(data: bytes, known: Set[int]) -> tuple[dict[int, int], dict[int, memoryview]] | None:
+def read_fields(data: bytes, allowed_tags: Set[int]) -> tuple[dict[int, int], dict[int, memoryview]] | None:
     """Return the varint fields and the length-delimited fields of a protobuf message, each keyed by tag.
 
     Returns None if the message is malformed, repeats a field or has a tag outside `allowed_tags`. The caller then falls
@@ -153,7 +158,7 @@ def read_fields(data: bytes, known: Set[int]) -> tuple[dict[int, int], dict[int,
     try:
         while offset < end:
             tag, offset = view[offset], offset + 1
-            if tag not in known or tag in varint_fields or tag in byte_fields:
+            if tag not in allowed_tags or tag in varint_fields or tag in byte_fields:
                 return None
             value, bits, byte = 0, 0, 0x80
             while byte & 0x80 and bits < _VARINT_BITS_MAX:

@@ -188,22 +188,22 @@ class CallFailed(Exception):
         self.fault = fault
 
 
-def number_of(code: grpc.StatusCode) -> int:
+def status_code_number(code: grpc.StatusCode) -> int:
     """Return the wire number of a gRPC status code."""
     number: int = code.value[0]
     return number
 
 
-CODES: Final = {number_of(code): code for code in grpc.StatusCode}
-INVALID_ARGUMENT: Final = number_of(grpc.StatusCode.INVALID_ARGUMENT)
-DEADLINE_EXCEEDED: Final = number_of(grpc.StatusCode.DEADLINE_EXCEEDED)
-NOT_FOUND: Final = number_of(grpc.StatusCode.NOT_FOUND)
-RESOURCE_EXHAUSTED: Final = number_of(grpc.StatusCode.RESOURCE_EXHAUSTED)
-FAILED_PRECONDITION: Final = number_of(grpc.StatusCode.FAILED_PRECONDITION)
-ABORTED: Final = number_of(grpc.StatusCode.ABORTED)
-PERMISSION_DENIED: Final = number_of(grpc.StatusCode.PERMISSION_DENIED)
-UNAUTHENTICATED: Final = number_of(grpc.StatusCode.UNAUTHENTICATED)
-UNAVAILABLE: Final = number_of(grpc.StatusCode.UNAVAILABLE)
+CODES: Final = {status_code_number(code): code for code in grpc.StatusCode}
+INVALID_ARGUMENT: Final = status_code_number(grpc.StatusCode.INVALID_ARGUMENT)
+DEADLINE_EXCEEDED: Final = status_code_number(grpc.StatusCode.DEADLINE_EXCEEDED)
+NOT_FOUND: Final = status_code_number(grpc.StatusCode.NOT_FOUND)
+RESOURCE_EXHAUSTED: Final = status_code_number(grpc.StatusCode.RESOURCE_EXHAUSTED)
+FAILED_PRECONDITION: Final = status_code_number(grpc.StatusCode.FAILED_PRECONDITION)
+ABORTED: Final = status_code_number(grpc.StatusCode.ABORTED)
+PERMISSION_DENIED: Final = status_code_number(grpc.StatusCode.PERMISSION_DENIED)
+UNAUTHENTICATED: Final = status_code_number(grpc.StatusCode.UNAUTHENTICATED)
+UNAVAILABLE: Final = status_code_number(grpc.StatusCode.UNAVAILABLE)
 
 
 def invalid(reason: str, message: str, *, field: str = "", item: int | None = None) -> Fault:
@@ -232,7 +232,7 @@ def unavailable(reason: Reason, message: str, *, logged: Logged = Logged.NO, lea
     return Fault(UNAVAILABLE, reason, message, logged, retry_after_ms=PUSHBACK_NO_LEADER_MS, leader=leader)
 
 
-def not_measured(message: str) -> Fault:
+def statistics_disabled(message: str) -> Fault:
     """Return the FAILED_PRECONDITION fault for a request for hot-account statistics while they are turned off."""
     return Fault(FAILED_PRECONDITION, Reason.HEAT_NOT_MEASURED, message)
 
@@ -247,7 +247,7 @@ def stale_placement(message: str) -> Fault:
     return Fault(ABORTED, Reason.PLACEMENT_STALE, message, retry_after_ms=0)
 
 
-def fate_unknown(message: str) -> Fault:
+def outcome_unknown(message: str) -> Fault:
     """Return the fault for a request that may have been logged. A retry with the same ids returns its outcome."""
     return unavailable(Reason.FATE_UNKNOWN, message, logged=Logged.UNKNOWN)
 
@@ -262,16 +262,16 @@ def after_unknown(fault: Fault) -> Fault:
         return fault
     # A caller that saw this reason would send the request to another group as if it were new.
     if fault.reason == Reason.PLACEMENT_STALE:
-        return fate_unknown("some accounts are moving to another group; retry with the same ids")
+        return outcome_unknown("some accounts are moving to another group; retry with the same ids")
     return fault._replace(logged=Logged.UNKNOWN)
 
 
-def doubt(status: Status) -> bool:
+def mark_status_unknown(status: Status) -> bool:
     """Apply `after_unknown` to an engine status in place, and return whether the status changed."""
-    fault = fault_of(status)
+    fault = fault_from_status(status)
     if fault is None or (adjusted := after_unknown(fault)) == fault:
         return False
-    status.CopyFrom(status_of(adjusted))
+    status.CopyFrom(fault_to_status(adjusted))
     return True
 
 
@@ -284,42 +284,44 @@ NOT_FROZEN: Final = refused(
     Reason.ACCOUNT_NOT_FROZEN,
     "a split account is closed in two updates: freeze it first, so that its sum can be proven to be zero",
 )
-GIVEN_UP: Final = Fault(number_of(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller stopped waiting for the response")
+CALLER_CANCELLED: Final = Fault(
+    status_code_number(grpc.StatusCode.CANCELLED), "GIVEN_UP", "the caller stopped waiting for the response"
+)
 """The fault of a request that its caller cancelled. It is reported to request observers and never sent."""
-BUG: Final = fate_unknown("the server has a bug; retry with the same ids")
+INTERNAL_ERROR: Final = outcome_unknown("the server has a bug; retry with the same ids")
 
 
-def status_of(fault: Fault) -> Status:
+def fault_to_status(fault: Fault) -> Status:
     """Convert a fault to a `google.rpc.Status`."""
-    info = ErrorInfo(reason=fault.reason, domain=DOMAIN, metadata=_metadata(fault))
-    status = Status(code=fault.code, message=fault.message, details=[_packed(info)])
+    info = ErrorInfo(reason=fault.reason, domain=DOMAIN, metadata=_build_error_metadata(fault))
+    status = Status(code=fault.code, message=fault.message, details=[_pack_detail(info)])
     if fault.retry_after_ms is not None:
         delay = Duration()
         delay.FromNanoseconds(fault.retry_after_ms * MILLISECOND_NS)
-        status.details.append(_packed(RetryInfo(retry_delay=delay)))
+        status.details.append(_pack_detail(RetryInfo(retry_delay=delay)))
     return status
 
 
-def fault_of(status: Status) -> Fault | None:
+def fault_from_status(status: Status) -> Fault | None:
     """Convert a `google.rpc.Status` to a fault. Returns None if the status has no ErrorInfo from this engine."""
     for detail in status.details:
         info = ErrorInfo()
         if detail.Unpack(info) and info.domain == DOMAIN:
-            return _from_info(status, info)
+            return _fault_from_error_info(status, info)
     return None
 
 
-def fault_of_error(error: grpc.aio.AioRpcError) -> Fault | None:
+def fault_from_rpc_error(error: grpc.aio.AioRpcError) -> Fault | None:
     """Return the fault that a failed gRPC call carries.
 
     Returns None if the error did not come from the engine, in which case the outcome is unknown.
     """
     for key, value in error.trailing_metadata() or ():
         if key == DETAILS_KEY and isinstance(value, bytes):
-            return fault_of(Status.FromString(value))
+            return fault_from_status(Status.FromString(value))
     if error.code() is grpc.StatusCode.UNIMPLEMENTED:
         message = "the node runs an older version that does not support this call: upgrade it"
-        return Fault(number_of(error.code()), Reason.CALL_UNKNOWN, message)
+        return Fault(status_code_number(error.code()), Reason.CALL_UNKNOWN, message)
     return None
 
 
@@ -327,7 +329,7 @@ def trailing_metadata(fault: Fault) -> tuple[tuple[str, str | bytes], ...]:
     """Return the trailing metadata of a failed call: the status details, plus gRPC's retry pushback if a retry can
     help.
     """
-    details = (DETAILS_KEY, status_of(fault).SerializeToString())
+    details = (DETAILS_KEY, fault_to_status(fault).SerializeToString())
     if fault.retry_after_ms is None:
         return (details,)
     return (details, (PUSHBACK_KEY, str(fault.retry_after_ms)))
@@ -338,12 +340,12 @@ async def abort(context: "grpc.aio.ServicerContext[bytes, bytes]", fault: Fault)
     await context.abort(CODES[fault.code], fault.message, trailing_metadata(fault))
 
 
-def at_item(fault: Fault, item: int) -> Fault:
+def with_item_index(fault: Fault, item: int) -> Fault:
     """Return a copy of the fault that refers to the batch item with index `item`."""
     return fault._replace(item=item)
 
 
-def _metadata(fault: Fault) -> dict[str, str]:
+def _build_error_metadata(fault: Fault) -> dict[str, str]:
     metadata = {"logged": str(fault.logged)}
     if fault.item is not None:
         metadata["item"] = str(fault.item)
@@ -356,13 +358,13 @@ def _metadata(fault: Fault) -> dict[str, str]:
     return metadata
 
 
-def _packed(message: ErrorInfo | RetryInfo) -> Any:
+def _pack_detail(message: ErrorInfo | RetryInfo) -> Any:
     packed = Any()
     packed.Pack(message)
     return packed
 
 
-def _from_info(status: Status, info: ErrorInfo) -> Fault:
+def _fault_from_error_info(status: Status, info: ErrorInfo) -> Fault:
     item, group = info.metadata.get("item", ""), info.metadata.get("group", "")
     return Fault(
         status.code,
@@ -388,12 +390,12 @@ def _retry_after_ms(status: Status) -> int | None:
 # A server responds shortly before the caller's deadline, so that the caller receives a specific fault instead of a bare
 # timeout.
 
-MARGIN: Final = 0.2
+DEADLINE_MARGIN_FRACTION: Final = 0.2
 """Fraction of the caller's remaining time that is set aside for sending a fault."""
-MARGIN_S_MAX: Final = 0.25
+DEADLINE_MARGIN_S_MAX: Final = 0.25
 """Upper bound of the time that is set aside for sending a fault."""
 
 
 def time_to_answer_s(left_s: float) -> float:
     """Return how much of the caller's remaining time the server may use before it must respond."""
-    return left_s - min(MARGIN * left_s, MARGIN_S_MAX)
+    return left_s - min(DEADLINE_MARGIN_FRACTION * left_s, DEADLINE_MARGIN_S_MAX)

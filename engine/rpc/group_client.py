@@ -18,13 +18,13 @@ import grpc
 
 from engine.config import ClusterConfig, GroupConfig
 from engine.rpc import faults
-from engine.rpc.adaptive_timeout import PATIENCE_S_MAX, Lateness
+from engine.rpc.adaptive_timeout import ADAPTIVE_TIMEOUT_S_MAX, AdaptiveTimeout
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason
-from engine.rpc.process.logs import REFUSED
+from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from engine.rpc.security.certificates import Security
 from engine.rpc.sockets import open_channel
-from engine.rpc.tcp_transport.client import LinkFailed, Links
-from engine.rpc.tcp_transport.frames import Metadata, greeting
+from engine.rpc.tcp_transport.client import ReplicaConnectionPool, TransportCallFailed
+from engine.rpc.tcp_transport.frames import Metadata, encode_greeting
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ServedAt
 
 # Detecting an unresponsive leader.
@@ -34,14 +34,14 @@ from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, ServedAt
 # they have elected a new leader, the calls that wait for the old leader are abandoned. Their outcome is unknown, and
 # retrying them is safe.
 
-REPLICA_SILENT_S: Final = 0.25
+REPLICA_UNRESPONSIVE_S: Final = 0.25
 """If calls wait and a replica has sent no response for this long, the client asks the other replicas for their leader.
 
 This is longer than nearly all responses take, and about as long as an election.
 """
-LOOK_S: Final = 0.1
+LEADER_CHECK_INTERVAL_S: Final = 0.1
 """Interval between checks for an unresponsive replica while calls are waiting."""
-ASK_S: Final = 0.5
+LEADER_QUERY_TIMEOUT_S: Final = 0.5
 """Minimum timeout for asking a replica which replica leads its group."""
 
 
@@ -60,22 +60,22 @@ class LeaderWatch:
 
     def __init__(
         self,
-        ask: Callable[[str], Awaitable[LeaderClaim | None]],
+        query_leader: Callable[[str], Awaitable[LeaderClaim | None]],
         addresses: Iterable[str],
-        moved: Callable[[str], None],
+        on_new_leader: Callable[[str], None],
     ) -> None:
         """Create a watch over the replicas at `addresses`.
 
         `query_leader` returns the claim of the replica at an address, or None if it does not respond. `on_new_leader`
         is called with the new leader's address, which is always in `addresses`.
         """
-        self._ask, self.addresses, self._moved = ask, tuple(addresses), moved
+        self._query_leader, self.addresses, self._on_new_leader = query_leader, tuple(addresses), on_new_leader
         self._waiting: dict[asyncio.Timeout, tuple[str, float]] = {}
-        self._heard_s: dict[str, float] = {}
-        self._looking: asyncio.TimerHandle | None = None
-        self._asking: asyncio.Task[None] | None = None
+        self._last_response_s: dict[str, float] = {}
+        self._check_timer: asyncio.TimerHandle | None = None
+        self._query_task: asyncio.Task[None] | None = None
 
-    async def answer_of(self, address: str, answer: Awaitable[bytes]) -> bytes:
+    async def wait_for_response(self, address: str, pending_response: Awaitable[bytes]) -> bytes:
         """Wait for a replica's response.
 
         Raises TimeoutError if the replica is unresponsive and another replica has become leader.
@@ -83,53 +83,57 @@ class LeaderWatch:
         loop = asyncio.get_running_loop()
         async with asyncio.timeout(None) as timeout:
             self._waiting[timeout] = (address, loop.time())
-            if self._looking is None:
-                self._looking = loop.call_later(LOOK_S, self._look)
+            if self._check_timer is None:
+                self._check_timer = loop.call_later(LEADER_CHECK_INTERVAL_S, self._check_replicas)
             try:
-                response = await answer
+                response = await pending_response
             finally:
                 self._waiting.pop(timeout, None)
-            self._heard_s[address] = loop.time()
+            self._last_response_s[address] = loop.time()
         return response
 
     def close(self) -> None:
         """Stop checking for unresponsive replicas."""
-        if self._looking is not None:
-            self._looking.cancel()
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._check_timer is not None:
+            self._check_timer.cancel()
+        if self._query_task is not None:
+            self._query_task.cancel()
 
-    def _look(self) -> None:
+    def _check_replicas(self) -> None:
         loop = asyncio.get_running_loop()
-        self._looking = loop.call_later(LOOK_S, self._look) if self._waiting else None
-        unresponsive = self._silent(loop.time() - REPLICA_SILENT_S)
-        if unresponsive and (self._asking is None or self._asking.done()):
-            self._asking = loop.create_task(self._ask_others(unresponsive))
+        self._check_timer = loop.call_later(LEADER_CHECK_INTERVAL_S, self._check_replicas) if self._waiting else None
+        unresponsive = self._find_unresponsive(loop.time() - REPLICA_UNRESPONSIVE_S)
+        if unresponsive and (self._query_task is None or self._query_task.done()):
+            self._query_task = loop.create_task(self._switch_to_new_leader(unresponsive))
 
-    def _silent(self, since_s: float) -> set[str]:
+    def _find_unresponsive(self, since_s: float) -> set[str]:
         return {
             address
             for address, sent_s in self._waiting.values()
-            if sent_s <= since_s and self._heard_s.get(address, 0.0) <= since_s
+            if sent_s <= since_s and self._last_response_s.get(address, 0.0) <= since_s
         }
 
-    async def _ask_others(self, silent: set[str]) -> None:
-        newest = max((claim for claim in await self._claims(silent) if claim.address), default=None)
-        if newest is None or newest.address in silent or newest.address not in self.addresses:
+    async def _switch_to_new_leader(self, unresponsive: set[str]) -> None:
+        newest = max((claim for claim in await self._collect_claims(unresponsive) if claim.address), default=None)
+        if newest is None or newest.address in unresponsive or newest.address not in self.addresses:
             return
-        self._moved(newest.address)
-        for timeout in [pending for pending, (address, _) in self._waiting.items() if address in silent]:
+        self._on_new_leader(newest.address)
+        for timeout in [pending for pending, (address, _) in self._waiting.items() if address in unresponsive]:
             del self._waiting[timeout]
             timeout.reschedule(0.0)
 
-    async def _claims(self, silent: set[str]) -> list[LeaderClaim]:
+    async def _collect_claims(self, unresponsive: set[str]) -> list[LeaderClaim]:
         """Collect leader claims from the responsive replicas.
 
         Slow replicas are awaited only until the first claim arrives.
         """
-        queries = [asyncio.ensure_future(self._ask(address)) for address in self.addresses if address not in silent]
+        queries = [
+            asyncio.ensure_future(self._query_leader(address))
+            for address in self.addresses
+            if address not in unresponsive
+        ]
         try:
-            waiting = (await asyncio.wait(queries, timeout=ASK_S))[1] if queries else set()
+            waiting = (await asyncio.wait(queries, timeout=LEADER_QUERY_TIMEOUT_S))[1] if queries else set()
             while (
                 not (claims := [claim for query in queries if query.done() and (claim := query.result())]) and waiting
             ):
@@ -140,9 +144,9 @@ class LeaderWatch:
                 query.cancel()
 
 
-def claim_in(described: DescribeClusterResponse, group: int, address: str) -> LeaderClaim | None:
+def extract_leader_claim(description: DescribeClusterResponse, group: int, address: str) -> LeaderClaim | None:
     """Extract the leader claim of the replica at `address` from its DescribeCluster response."""
-    for section in described.groups:
+    for section in description.groups:
         if section.group == group:
             addresses = {replica.replica: replica.address for replica in section.replicas}
             terms = [replica.term for replica in section.replicas if replica.address == address]
@@ -154,54 +158,54 @@ def claim_in(described: DescribeClusterResponse, group: int, address: str) -> Le
 
 LOG: Final = logging.getLogger(__name__)
 
-SILENT_S_MIN: Final = 1.0
+UNRESPONSIVE_WARNING_S_MIN: Final = 1.0
 """Minimum time without a response before a group is logged as unresponsive.
 
 A caller's shorter deadline does not trigger the warning.
 """
 
 
-class Silence:
+class ResponsivenessTracker:
     """Tracks whether one group responds to this process, and logs when that changes."""
 
-    def __init__(self, group: int, patience_s: Callable[[float], float] = lambda least_s: least_s) -> None:
+    def __init__(self, group: int, timeout_s: Callable[[float], float] = lambda least_s: least_s) -> None:
         """Track `group`. `timeout_s` takes a minimum timeout and raises it if the group is known to be slow."""
-        self._group, self._patience_s = group, patience_s
+        self._group, self._timeout_s = group, timeout_s
         self._since_s: float | None = None
         """Monotonic time at which the first unanswered request was sent, or None if the latest request got a
         response.
         """
-        self._is_told = self._is_of_calls = False
+        self._has_warned = self._has_unanswered_calls = False
 
     @property
     def is_suspected(self) -> bool:
         """Whether a request went unanswered and no response has arrived since."""
         return self._since_s is not None
 
-    def unanswered(self, since_s: float, *, is_call: bool = True) -> None:
+    def record_timeout(self, since_s: float, *, is_call: bool = True) -> None:
         """Record that a request sent at `since_s` got no response. `is_call` is False for a status probe."""
         if self._since_s is None:
             self._since_s = since_s
-        self._is_of_calls = self._is_of_calls or is_call
-        if not self._is_told and time.monotonic() - self._since_s >= self._patience_s(SILENT_S_MIN):
-            self._is_told = True
+        self._has_unanswered_calls = self._has_unanswered_calls or is_call
+        if not self._has_warned and time.monotonic() - self._since_s >= self._timeout_s(UNRESPONSIVE_WARNING_S_MIN):
+            self._has_warned = True
             LOG.warning("group %d does not answer", self._group, extra={"silent_group": self._group})
 
-    def answered(self, *, is_call: bool = True) -> None:
+    def record_response(self, *, is_call: bool = True) -> None:
         """Record a response.
 
         A response to a status probe does not clear unanswered calls, because a group can report its status and still
         fail to serve calls.
         """
-        if self._since_s is None or (self._is_of_calls and not is_call):
+        if self._since_s is None or (self._has_unanswered_calls and not is_call):
             return
-        if self._is_told:
+        if self._has_warned:
             unresponsive_s = round(time.monotonic() - self._since_s, 1)
             message = "group %d answers again after %.1f s"
             LOG.warning(
                 message, self._group, unresponsive_s, extra={"silent_group": self._group, "seconds": unresponsive_s}
             )
-        self._since_s, self._is_told, self._is_of_calls = None, False, False
+        self._since_s, self._has_warned, self._has_unanswered_calls = None, False, False
 
 
 DESCRIBE_CLUSTER: Final = "/postingengine.v1.AdminService/DescribeCluster"
@@ -213,9 +217,9 @@ them from scratch.
 """
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
-RETIRE_S_MAX: Final = 30.0
+CHANNEL_DRAIN_S_MAX: Final = 30.0
 """Time that calls in flight get to finish on a channel that has been replaced."""
-SILENT_S: Final = 0.4
+GROUP_UNRESPONSIVE_S: Final = 0.4
 """A group counts as unresponsive if it leaves normally fast requests unanswered for this long.
 
 The value must exceed `SHARED_BATCH_WAIT_S`.
@@ -227,20 +231,20 @@ _OLD_EPOCH: Final = re.compile(r"placement epoch \d+ is old")
 
 A cutover that is only pending has another message, because it may still be abandoned.
 """
-LAST_S_MIN: Final = 0.01
+ATTEMPT_S_MIN: Final = 0.01
 """No new attempt starts with less time left than this, because the attempt would only make the outcome unknown."""
-ELSEWHERE: Final = frozenset({Reason.NOT_LEADER, Reason.NOT_READY, Reason.STOPPING})
+RETRY_ELSEWHERE_REASONS: Final = frozenset({Reason.NOT_LEADER, Reason.NOT_READY, Reason.STOPPING})
 """Fault reasons which guarantee that the replica logged nothing.
 
 The request may succeed later or on another replica.
 """
 
 
-class Answer(NamedTuple):
+class LeaderResponse(NamedTuple):
     """A serialized response from a group's leader."""
 
     data: bytes
-    follows_lost: bool
+    follows_lost_attempt: bool
     """Whether an earlier attempt may have been logged, regardless of what this response says about its items."""
 
 
@@ -253,7 +257,7 @@ class GroupClient:
 
     cluster_id = ""
     """The expected cluster id, if known. No requests are sent to a server that has reported another cluster id."""
-    _due, _served_s = 0, 0.0
+    _pending_count, _served_s = 0, 0.0
     """The number of pending `expect_prompt_response` blocks, and the time at which the latest one finished or the first
     one started.
     """
@@ -262,28 +266,31 @@ class GroupClient:
         self,
         group: int,
         addresses: Sequence[str],
-        links: Links | None = None,
+        links: ReplicaConnectionPool | None = None,
         credentials: grpc.ChannelCredentials | None = None,
     ) -> None:
         """Open one channel per replica, without sending anything. Without credentials the channels use plain text."""
-        self.group, self.silence = group, Silence(group, lambda minimum_s: self.patience_s(self._leader, minimum_s))
-        self._calls = Lateness()
+        self.group, self.responsiveness = (
+            group,
+            ResponsivenessTracker(group, lambda minimum_s: self.probe_timeout_s(self._leader, minimum_s)),
+        )
+        self._call_timeout = AdaptiveTimeout()
         """Adaptive timeout for calls to the leader, which may have to wait for replication or for other groups."""
-        self._round_trips = defaultdict[str, Lateness](Lateness)
+        self._round_trips = defaultdict[str, AdaptiveTimeout](AdaptiveTimeout)
         """Adaptive timeout per address for requests that a replica answers immediately."""
-        self._measuring = dict[str, asyncio.Task[None]]()
+        self._probe_tasks = dict[str, asyncio.Task[None]]()
         self._links = links
         self.addresses = tuple(addresses)
         self._channels = {address: open_channel(address, credentials) for address in self.addresses}
         self._retiring: set[asyncio.Task[None]] = set()
         self._leader = self.addresses[0]
-        self._watch = LeaderWatch(self._ask_who_leads, self.addresses, self._follow)
-        self._others: set[str] = set()
+        self._watch = LeaderWatch(self._query_leader, self.addresses, self._set_leader)
+        self._foreign_addresses: set[str] = set()
         """Addresses at which a server of another cluster has responded."""
-        self._served: dict[str, ServedAt] = {}
+        self._endpoints: dict[str, ServedAt] = {}
         """The addresses on which each replica serves, by replica id."""
         self._credentials = credentials
-        self._asking: asyncio.Task[None] | None = None
+        self._refresh_task: asyncio.Task[None] | None = None
 
     def reconnect(self, credentials: grpc.ChannelCredentials) -> None:
         """Open new channels with new credentials. Calls in flight may finish on the old channels."""
@@ -293,117 +300,119 @@ class GroupClient:
             {address: open_channel(address, credentials) for address in self.addresses},
         )
         for channel in old_channels.values():
-            retiring = asyncio.get_running_loop().create_task(channel.close(RETIRE_S_MAX))
+            retiring = asyncio.get_running_loop().create_task(channel.close(CHANNEL_DRAIN_S_MAX))
             self._retiring.add(retiring)
             retiring.add_done_callback(self._retiring.discard)
 
     async def close(self) -> None:
         """Close every channel."""
         self._watch.close()
-        if self._asking is not None:
-            self._asking.cancel()
-        for task in (*self._retiring, *self._measuring.values()):
+        if self._refresh_task is not None:
+            self._refresh_task.cancel()
+        for task in (*self._retiring, *self._probe_tasks.values()):
             task.cancel()
         if self._links is not None:
             await self._links.close()
         await asyncio.gather(*(channel.close() for channel in self._channels.values()))
 
-    def know(self, replica: str, served: ServedAt) -> None:
+    def set_replica_addresses(self, replica: str, endpoints: ServedAt) -> None:
         """Record the addresses of a replica. They come from cluster.yml at first, and later from the replica itself."""
-        previous, self._served[replica] = self._served.get(replica), served
+        previous, self._endpoints[replica] = self._endpoints.get(replica), endpoints
         if self._links is not None:
-            self._links.know(served.api, served.link)
-        if served.api in self.addresses:
+            self._links.set_transport_address(endpoints.api, endpoints.link)
+        if endpoints.api in self.addresses:
             return
         old_address = None if previous is None else previous.api
         new_addresses = [address for address in self.addresses if address != old_address]
         new_addresses.insert(
-            self.addresses.index(old_address) if old_address in self.addresses else len(new_addresses), served.api
+            self.addresses.index(old_address) if old_address in self.addresses else len(new_addresses), endpoints.api
         )
         self.addresses = tuple(new_addresses)
         self._watch.addresses = self.addresses
         if self._leader == old_address:
-            self._leader = served.api
+            self._leader = endpoints.api
 
     @property
-    def callers(self) -> list[str]:
+    def direct_post_addresses(self) -> list[str]:
         """The addresses on which the replicas accept direct posts from clients while they lead."""
-        return [endpoints.callers for endpoints in self._served.values() if endpoints.callers]
+        return [endpoints.callers for endpoints in self._endpoints.values() if endpoints.callers]
 
     @property
-    def is_silent(self) -> bool:
+    def is_unresponsive(self) -> bool:
         """Whether prompt responses are pending and none has arrived for `GROUP_UNRESPONSIVE_S`."""
-        return self._due > 0 and time.monotonic() - self._served_s >= SILENT_S
+        return self._pending_count > 0 and time.monotonic() - self._served_s >= GROUP_UNRESPONSIVE_S
 
     @contextmanager
-    def answers_soon(self) -> Iterator[None]:
+    def expect_prompt_response(self) -> Iterator[None]:
         """Mark a block in which a healthy group responds quickly, even if it is waiting for other groups."""
-        if not self._due:
+        if not self._pending_count:
             self._served_s = time.monotonic()
-        self._due += 1
+        self._pending_count += 1
         try:
             yield
             self._served_s = time.monotonic()
         finally:
-            self._due -= 1
+            self._pending_count -= 1
 
     async def call(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> bytes:
         """Send a request like `request`, and return only the response bytes."""
-        return (await self.ask(method, request, deadline_s, metadata)).data
+        return (await self.request(method, request, deadline_s, metadata)).data
 
-    async def ask(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> Answer:
+    async def request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> LeaderResponse:
         """Send a request to the leader, retrying until `deadline_s` on the monotonic clock, and return the response.
 
         Raises `CallFailed` with the group's fault if that fault is final. Otherwise it raises shortly before the
         deadline, with a fault that says whether anything may have been logged.
         """
         pause_s, may_be_logged, time_needed_s, started_s = PAUSE_S_MIN, False, 0.0, time.monotonic()
-        is_read = only_reads(method)
-        attempt_s = math.inf if is_read else self._calls.patience_s(ATTEMPT_S_MAX, math.inf)
+        is_read = is_read_only(method)
+        attempt_s = math.inf if is_read else self._call_timeout.timeout_s(ATTEMPT_S_MAX, math.inf)
         deadline_fault: Fault | None = None
         while True:
             is_sent, sent_s = True, time.monotonic()
             left_s = deadline_s - sent_s
             if left_s <= time_needed_s and deadline_fault is not None:
                 raise CallFailed(
-                    self._too_late(faults.after_unknown(deadline_fault) if may_be_logged else deadline_fault, started_s)
+                    self._group_deadline_fault(
+                        faults.after_unknown(deadline_fault) if may_be_logged else deadline_fault, started_s
+                    )
                 )
             if left_s <= time_needed_s:
-                self.silence.unanswered(started_s)
-                raise CallFailed(self._out_of_time(may_be_logged)._replace(group=self.group))
+                self.responsiveness.record_timeout(started_s)
+                raise CallFailed(self._no_response_fault(may_be_logged)._replace(group=self.group))
             timeout_s = min(left_s, attempt_s)
             address = self._leader
             try:
-                response = await self._watch.answer_of(
+                response = await self._watch.wait_for_response(
                     address, self._send(address, method, request, timeout_s, metadata)
                 )
-                self._calls.answered(time.monotonic() - sent_s)
-                if self.silence.is_suspected:
-                    self.silence.answered()
-                return Answer(response, may_be_logged)
+                self._call_timeout.record_response(time.monotonic() - sent_s)
+                if self.responsiveness.is_suspected:
+                    self.responsiveness.record_response()
+                return LeaderResponse(response, may_be_logged)
             except grpc.aio.AioRpcError as error:
-                fault = faults.fault_of_error(error)
+                fault = faults.fault_from_rpc_error(error)
                 is_sent = _NOT_SENT.match(error.details() or "") is None
-            except LinkFailed as failed:
+            except TransportCallFailed as failed:
                 fault = failed.fault
             except TimeoutError:  # The replica is unresponsive, and another replica has become leader.
                 may_be_logged = True
                 continue
             # This also lengthens the timeout if the caller retries.
-            self._calls.missed(time.monotonic() - sent_s)
-            attempt_s = self._calls.patience_s(attempt_s, math.inf)
+            self._call_timeout.record_timeout(time.monotonic() - sent_s)
+            attempt_s = self._call_timeout.timeout_s(attempt_s, math.inf)
             if may_be_logged and fault is not None:
                 fault = _after_lost_attempt(fault, is_read=is_read)
             if fault is not None and fault.reason == Reason.DEADLINE_PASSED:
                 if timeout_s == left_s or time.monotonic() - sent_s < timeout_s / 2:
-                    raise CallFailed(self._too_late(fault, started_s))
+                    raise CallFailed(self._group_deadline_fault(fault, started_s))
                 deadline_fault = fault  # Only this attempt timed out. The caller still has time.
-            elif fault is not None and not _worth_another_try(fault):
-                self.silence.answered()
+            elif fault is not None and not _is_retryable(fault):
+                self.responsiveness.record_response()
                 raise CallFailed(fault)
             may_be_logged = may_be_logged or (is_sent if fault is None else fault.logged is Logged.UNKNOWN)
-            time_needed_s = 0.0 if may_be_logged else LAST_S_MIN
-            if not self._look_elsewhere(address, fault):
+            time_needed_s = 0.0 if may_be_logged else ATTEMPT_S_MIN
+            if not self._choose_next_replica(address, fault):
                 await asyncio.sleep(min(pause_s, max(0.0, deadline_s - time.monotonic())))
                 pause_s = min(pause_s * 2, PAUSE_S_MAX)
 
@@ -427,12 +436,12 @@ class GroupClient:
         """The address of the replica that is believed to be the leader."""
         return self._leader
 
-    def patience_s(self, address: str, least_s: float) -> float:
+    def probe_timeout_s(self, address: str, minimum_s: float) -> float:
         """Return the timeout for a request that the replica answers immediately.
 
         It is `minimum_s` unless the replica is known to be slow.
         """
-        return self._round_trips[address].patience_s(least_s)
+        return self._round_trips[address].timeout_s(minimum_s)
 
     async def describe(self, address: str, timeout_s: float) -> DescribeClusterResponse:
         """Call DescribeCluster on one replica, and record the addresses that it reports.
@@ -443,49 +452,49 @@ class GroupClient:
             description = DescribeClusterResponse.FromString(await self._round_trip(address, timeout_s))
         except grpc.aio.AioRpcError as error:
             if error.code() is grpc.StatusCode.DEADLINE_EXCEEDED:
-                self._missed(address, timeout_s)
+                self._probe_after_timeout(address, timeout_s)
             raise
         if self.cluster_id and description.cluster_id not in ("", self.cluster_id):
-            self._others.add(address)
+            self._foreign_addresses.add(address)
             message = f"the server at {address} belongs to another cluster and is ignored: check cluster.yml"
-            REFUSED.tell(message)
+            REFUSED_CONNECTIONS.report(message)
             raise grpc.aio.AioRpcError(grpc.StatusCode.UNAVAILABLE, grpc.aio.Metadata(), grpc.aio.Metadata(), message)
-        self._others.discard(address)
+        self._foreign_addresses.discard(address)
         for section in description.groups:
             for replica in section.replicas if section.group == self.group else ():
                 if replica.HasField("served_at"):
-                    self.know(replica.replica, replica.served_at)
+                    self.set_replica_addresses(replica.replica, replica.served_at)
         return description
 
-    async def look_around(self) -> None:
+    async def refresh_addresses(self) -> None:
         """Refresh the addresses of all replicas from the first replica that responds."""
         for address in sorted(self.addresses, key=lambda candidate: candidate != self._leader):
             with suppress(grpc.aio.AioRpcError):
-                await self.describe(address, self.patience_s(address, ASK_S))
+                await self.describe(address, self.probe_timeout_s(address, LEADER_QUERY_TIMEOUT_S))
                 return
 
     async def _round_trip(self, address: str, timeout_s: float) -> bytes:
         sent_s = time.monotonic()
         response = await self.call_replica(address, DESCRIBE_CLUSTER, b"", timeout_s)
-        self._round_trips[address].answered(time.monotonic() - sent_s)
+        self._round_trips[address].record_response(time.monotonic() - sent_s)
         return response
 
-    def _missed(self, address: str, waited_s: float) -> None:
+    def _probe_after_timeout(self, address: str, waited_s: float) -> None:
         """After a timeout, start a probe with a long timeout to learn whether the replica is slow or down.
 
         Until the probe returns, the replica is treated as down and gets the minimum timeout, so that it delays no
         caller.
         """
-        if waited_s >= self.patience_s(address, 0.0):
+        if waited_s >= self.probe_timeout_s(address, 0.0):
             self._round_trips.pop(address)
-        if address not in self._measuring or self._measuring[address].done():
-            self._measuring[address] = asyncio.get_running_loop().create_task(self._measure(address))
+        if address not in self._probe_tasks or self._probe_tasks[address].done():
+            self._probe_tasks[address] = asyncio.get_running_loop().create_task(self._measure_round_trip(address))
 
-    async def _measure(self, address: str) -> None:
+    async def _measure_round_trip(self, address: str) -> None:
         with suppress(grpc.aio.AioRpcError):
             # Measure twice, because the first round trip may include connecting or the end of a stall.
             for _ in range(2):
-                await self._round_trip(address, PATIENCE_S_MAX)
+                await self._round_trip(address, ADAPTIVE_TIMEOUT_S_MAX)
 
     def _channel(self, address: str) -> grpc.aio.Channel:
         """Return the channel to an address, opening it if needed.
@@ -499,14 +508,16 @@ class GroupClient:
     def _send(
         self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata
     ) -> Coroutine[None, None, bytes]:
-        link = None if self._links is None else self._links.ready(address, method)
+        link = None if self._links is None else self._links.get_ready_connection(address, method)
         if link is not None:
             return link.call(method, request, timeout_s, metadata)
-        return self._by_grpc(address, method, request, timeout_s, metadata)
+        return self._send_by_grpc(address, method, request, timeout_s, metadata)
 
-    async def _by_grpc(self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata) -> bytes:
-        if address in self._others:
-            await self._meet(address, timeout_s)
+    async def _send_by_grpc(
+        self, address: str, method: str, request: bytes, timeout_s: float, metadata: Metadata
+    ) -> bytes:
+        if address in self._foreign_addresses:
+            await self._verify_cluster(address, timeout_s)
         try:
             return await self.call_replica(address, method, request, timeout_s, metadata)
         except asyncio.CancelledError:
@@ -514,72 +525,74 @@ class GroupClient:
             if task is None or task.cancelling():
                 raise
             # gRPC raises CancelledError if this process closed the channel to renew its certificate.
-            raise LinkFailed(None) from None
+            raise TransportCallFailed(None) from None
 
-    async def _meet(self, address: str, timeout_s: float) -> None:
+    async def _verify_cluster(self, address: str, timeout_s: float) -> None:
         """Check that the server at `address` no longer belongs to another cluster, which would book our posts as its
         own.
 
-        Raises `LinkFailed` if the check fails. The request has not been sent in that case.
+        Raises `TransportCallFailed` if the check fails. The request has not been sent in that case.
         """
         try:
-            await self.describe(address, min(timeout_s, self.patience_s(address, ASK_S)))
+            await self.describe(address, min(timeout_s, self.probe_timeout_s(address, LEADER_QUERY_TIMEOUT_S)))
         except grpc.aio.AioRpcError as error:
             message = f"another cluster has the address {address} of a replica: check cluster.yml"
-            raise LinkFailed(faults.unavailable(Reason.NOT_READY, message)) from error
+            raise TransportCallFailed(faults.unavailable(Reason.NOT_READY, message)) from error
 
-    async def _ask_who_leads(self, address: str) -> LeaderClaim | None:
+    async def _query_leader(self, address: str) -> LeaderClaim | None:
         try:
-            return claim_in(await self.describe(address, self.patience_s(address, ASK_S)), self.group, address)
+            return extract_leader_claim(
+                await self.describe(address, self.probe_timeout_s(address, LEADER_QUERY_TIMEOUT_S)), self.group, address
+            )
         except grpc.aio.AioRpcError:
             return None
 
-    def _follow(self, leader: str) -> None:
+    def _set_leader(self, leader: str) -> None:
         self._leader = leader
 
-    def heed(self, fault: Fault) -> None:
+    def update_leader_from_fault(self, fault: Fault) -> None:
         """Update the leader guess from an item's fault, which may show that the replica is not the leader."""
         if fault.leader in self.addresses:
             self._leader = fault.leader
-        elif fault.reason in ELSEWHERE:
-            self._find(fault.leader)
-            self._leader = self.behind(self._leader)
+        elif fault.reason in RETRY_ELSEWHERE_REASONS:
+            self._refresh_if_unknown(fault.leader)
+            self._leader = self.next_address(self._leader)
 
-    def behind(self, address: str) -> str:
+    def next_address(self, address: str) -> str:
         """Return the address to try after `address`, in round-robin order."""
         index = self.addresses.index(address) if address in self.addresses else -1
         return self.addresses[(index + 1) % len(self.addresses)]
 
-    def _look_elsewhere(self, asked: str, fault: Fault | None) -> bool:
+    def _choose_next_replica(self, tried_address: str, fault: Fault | None) -> bool:
         """Choose the replica for the next attempt.
 
         Return True if the fault named another replica as leader, so that the retry needs no pause.
         """
-        if fault is not None and fault.leader in self.addresses and fault.leader != asked:
+        if fault is not None and fault.leader in self.addresses and fault.leader != tried_address:
             self._leader = fault.leader
             return True
-        self._find("" if fault is None else fault.leader)
-        if self._leader == asked and (fault is None or fault.reason in ELSEWHERE):
-            self._leader = self.behind(asked)
+        self._refresh_if_unknown("" if fault is None else fault.leader)
+        if self._leader == tried_address and (fault is None or fault.reason in RETRY_ELSEWHERE_REASONS):
+            self._leader = self.next_address(tried_address)
         return False
 
-    def _find(self, leader: str) -> None:
+    def _refresh_if_unknown(self, leader: str) -> None:
         """Refresh the replica addresses in the background if `leader` is an unknown address."""
-        if leader and leader not in self.addresses and (self._asking is None or self._asking.done()):
-            self._asking = asyncio.get_running_loop().create_task(self.look_around())
+        if leader and leader not in self.addresses and (self._refresh_task is None or self._refresh_task.done()):
+            self._refresh_task = asyncio.get_running_loop().create_task(self.refresh_addresses())
 
-    def _too_late(self, fault: Fault, began_s: float) -> Fault:
+    def _group_deadline_fault(self, fault: Fault, started_s: float) -> Fault:
         """Return the fault to report after the group responded that the deadline passed."""
         message = f"group {self.group}: {fault.message}"
         if fault.group is not None:  # The group itself is responsive, and is waiting for another group.
-            self.silence.answered()
+            self.responsiveness.record_response()
             return fault._replace(message=message)
-        self.silence.unanswered(began_s)
+        self.responsiveness.record_timeout(started_s)
         return fault._replace(message=message, group=self.group)
 
-    def _out_of_time(self, unknown: bool) -> Fault:
-        if unknown:
-            return faults.fate_unknown(
+    def _no_response_fault(self, may_be_logged: bool) -> Fault:
+        if may_be_logged:
+            return faults.outcome_unknown(
                 f"group {self.group} did not answer within the deadline; retry with the same ids"
             )
         return faults.unavailable(
@@ -587,29 +600,31 @@ class GroupClient:
         )
 
 
-def client_of(
+def create_group_client(
     config: ClusterConfig,
     section: GroupConfig,
     security: Security | None = None,
-    make: Callable[..., GroupClient] | None = None,
+    factory: Callable[..., GroupClient] | None = None,
 ) -> GroupClient:
     """Create a client for a group from the addresses in cluster.yml.
 
     `security` holds the credentials of the node or router that will use the client. `factory` replaces the
     `GroupClient` constructor.
     """
-    make = make or GroupClient
+    factory = factory or GroupClient
     addresses = [replica.grpc for replica in section.replicas]
-    handshake = greeting(config.cluster_id, section.group)
+    handshake = encode_greeting(config.cluster_id, section.group)
     if security is None:
-        client = make(section.group, addresses, Links(handshake, {}))
+        client = factory(section.group, addresses, ReplicaConnectionPool(handshake, {}))
     else:
-        links = Links(handshake, {}, security.dialling)
-        client = make(section.group, addresses, links, security.channel_credentials)
+        links = ReplicaConnectionPool(handshake, {}, security.client_context)
+        client = factory(section.group, addresses, links, security.channel_credentials)
         security.on_renewal.append(client.reconnect)
     client.cluster_id = config.cluster_id
     for replica in section.replicas:
-        client.know(replica.id, ServedAt(api=replica.grpc, link=replica.link or "", callers=replica.callers or ""))
+        client.set_replica_addresses(
+            replica.id, ServedAt(api=replica.grpc, link=replica.link or "", callers=replica.callers or "")
+        )
     return client
 
 
@@ -626,8 +641,8 @@ def _after_lost_attempt(fault: Fault, *, is_read: bool) -> Fault:
     return faults.after_unknown(fault)
 
 
-def _worth_another_try(fault: Fault) -> bool:
-    return fault.reason in ELSEWHERE or fault.reason == Reason.FATE_UNKNOWN
+def _is_retryable(fault: Fault) -> bool:
+    return fault.reason in RETRY_ELSEWHERE_REASONS or fault.reason == Reason.FATE_UNKNOWN
 
 
 # Request metadata that tells a group how a request was routed, and the test for read-only methods.
@@ -643,18 +658,18 @@ SPLIT_EPOCH_KEY: Final = "split-epoch"
 The value is the directory's newest epoch in decimal digits. If the group has no bucket for an item, it rejects the item
 with FAILED_PRECONDITION and BUCKET_MISSING before logging anything.
 """
-MOMENT_KEY: Final = "postingengine-moment"
+SNAPSHOT_TIME_KEY: Final = "postingengine-moment"
 """Metadata key for the point in time at which a router reads balances from several groups, in nanoseconds UTC as
 decimal digits.
 """
-_READING: Final = ("Audit", "Get", "List", "Read", "Report", "Sum")
+_READ_METHOD_PREFIXES: Final = ("Audit", "Get", "List", "Read", "Report", "Sum")
 
 
-def only_reads(method: str) -> bool:
+def is_read_only(method: str) -> bool:
     """Return whether an RPC is read-only, judging by the prefix of its name."""
-    return method.rpartition("/")[2].startswith(_READING)
+    return method.rpartition("/")[2].startswith(_READ_METHOD_PREFIXES)
 
 
-def by_epoch(epoch: int) -> Metadata:
+def epoch_metadata(epoch: int) -> Metadata:
     """Return the request metadata that carries a placement epoch."""
     return ((EPOCH_KEY, str(epoch)),)

@@ -8,12 +8,12 @@ from typing import Final, TypeAlias, TypeVar
 
 import numpy as np
 
-from engine.core.account_metadata import composed
-from engine.core.record_objects import LAYOUT, NO_ID, pack, unpack
+from engine.core.account_metadata import normalize_account_name
+from engine.core.record_objects import NO_ID, RECORD_STRUCT, pack, unpack
 from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words, as_words
-from engine.core.velocity_limits import DIGITS_MAX, NO_LIMIT, is_limit, with_limits
+from engine.core.velocity_limits import DIGITS_MAX, NO_LIMIT, is_encodable_limit, with_limits
 from engine.rpc.faults import Fault, Reason, invalid
-from engine.rpc.texts import TextRefused, Texts, reference_in
+from engine.rpc.texts import TextRefused, Texts, register_item_texts
 from postingengine.amounts import unsigned
 from postingengine.texts import KEPT_BY_BYTES_MAX, NAME_BYTES_MAX, fault_in
 from postingengine.v1.account_pb2 import Account, AccountUpdate
@@ -31,7 +31,7 @@ ZoneNumbers: TypeAlias = Mapping[str, int | Fault]
 Item = TypeVar("Item")
 
 
-class _NotARecord(Exception):
+class _UnencodableField(Exception):
     """Raised when a field of an item cannot be encoded in the fixed-size record."""
 
     def __init__(self, reason: Reason, field: str, message: str) -> None:
@@ -40,118 +40,120 @@ class _NotARecord(Exception):
         self.field = field
 
 
-def words_of_transfers(transfers: Sequence[Transfer], texts: Texts) -> tuple[Words, list[Fault]]:
+def transfers_to_rows(transfers: Sequence[Transfer], texts: Texts) -> tuple[Words, list[Fault]]:
     """Convert transfers to rows, shape (n, 16), and return the faults of transfers that cannot be converted.
 
     The texts that the rows refer to are added to `texts`.
     """
-    return _words_of(transfers, lambda transfer: _record_of_transfer(transfer, texts), _linked_only)
+    return _items_to_rows(transfers, lambda transfer: _encode_transfer(transfer, texts), _linked_flag)
 
 
-def words_of_accounts(accounts: Sequence[Account], texts: Texts, zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
+def accounts_to_rows(accounts: Sequence[Account], texts: Texts, zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
     """Convert accounts to CREATE_ACCOUNT rows, shape (n, 16), and return the faults of accounts that cannot be
     converted.
 
     The texts that the rows refer to are added to `texts`.
     """
-    return _words_of(accounts, lambda account: _record_of_account(account, texts, zones), lambda _: 0)
+    return _items_to_rows(accounts, lambda account: _encode_account(account, texts, zones), lambda _: 0)
 
 
-def words_of_updates(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
+def updates_to_rows(updates: Sequence[AccountUpdate], zones: ZoneNumbers) -> tuple[Words, list[Fault]]:
     """Convert account updates to UPDATE_ACCOUNT rows, shape (n, 16), and return the faults of updates that cannot be
     converted.
     """
-    return _words_of(updates, lambda update: _record_of_update(update, zones), lambda _: 0)
+    return _items_to_rows(updates, lambda update: _encode_update(update, zones), lambda _: 0)
 
 
-def words_of_ids(ids: Sequence[bytes]) -> Words:
+def ids_to_words(ids: Sequence[bytes]) -> Words:
     """Convert 16-byte ids to pairs of 64-bit words, shape (n, 2)."""
     return np.frombuffer(b"".join(ids), "<u8").reshape(len(ids), 2).astype(np.uint64)
 
 
-def id_if_any(identity: bytes) -> bytes:
+def id_or_empty(identity: bytes) -> bytes:
     """Return an id as a protobuf field value, which is empty for the all-zero id."""
     return b"" if identity == NO_ID else identity
 
 
-def _words_of(
-    items: Sequence[Item], record_of: Callable[[Item], bytes], flags_of: Callable[[Item], int]
+def _items_to_rows(
+    items: Sequence[Item], encode_item: Callable[[Item], bytes], fallback_flags: Callable[[Item], int]
 ) -> tuple[Words, list[Fault]]:
     packed, faults = bytearray(len(items) * RECORD_BYTES), list[Fault]()
     for index, item in enumerate(items):
         try:
-            record = record_of(item)
-        except _NotARecord as problem:
+            record = encode_item(item)
+        except _UnencodableField as problem:
             faults.append(invalid(problem.reason, str(problem), field=problem.field, item=index))
-            record = LAYOUT.pack(NO_ID, NO_ID, NO_ID, 0, 0, NO_ID, NO_ID, 0, 0, 0, 0, 0, 0, flags_of(item), 0, 0)
+            record = RECORD_STRUCT.pack(
+                NO_ID, NO_ID, NO_ID, 0, 0, NO_ID, NO_ID, 0, 0, 0, 0, 0, 0, fallback_flags(item), 0, 0
+            )
         packed[index * RECORD_BYTES : (index + 1) * RECORD_BYTES] = record
     return as_words(packed), faults
 
 
-def _record_of_transfer(transfer: Transfer, texts: Texts) -> bytes:
+def _encode_transfer(transfer: Transfer, texts: Texts) -> bytes:
     amount = transfer.amount
-    return LAYOUT.pack(
-        _id(transfer.id, "id"),
-        _id(transfer.debit_account, "debit_account"),
-        _id(transfer.credit_account, "credit_account"),
+    return RECORD_STRUCT.pack(
+        _require_id(transfer.id, "id"),
+        _require_id(transfer.debit_account, "debit_account"),
+        _require_id(transfer.credit_account, "credit_account"),
         amount.low,
         amount.high,
-        _id_or_none(transfer.followed, "followed"),
-        _reference(transfer, texts),
+        _optional_id(transfer.followed, "followed"),
+        _encode_reference(transfer, texts),
         transfer.effective_at,
         0,
         transfer.ledger,
         transfer.timeout_s,
-        _at_most(transfer.code, CODE_MAX, "code"),
-        _at_most(transfer.kind, KIND_MAX, "kind"),
-        _bits(transfer.flags, Flag),
+        _require_at_most(transfer.code, CODE_MAX, "code"),
+        _require_at_most(transfer.kind, KIND_MAX, "kind"),
+        _encode_flags(transfer.flags, Flag),
         0,
         0,
     )
 
 
-def _record_of_account(account: Account, texts: Texts, zones: ZoneNumbers) -> bytes:
+def _encode_account(account: Account, texts: Texts, zones: ZoneNumbers) -> bytes:
     overdraft = account.overdraft_limit
     _check_name(account.name)
     _check_text(account.kept_by, "kept_by", KEPT_BY_BYTES_MAX)
-    record = LAYOUT.pack(
-        _id(account.id, "id"),
+    record = RECORD_STRUCT.pack(
+        _require_id(account.id, "id"),
         NO_ID,
         NO_ID,
         overdraft.low,
         overdraft.high,
         NO_ID,
-        _reference(account, texts),
+        _encode_reference(account, texts),
         0,
         0,
         account.ledger,
         0,
-        _at_most(account.code, CODE_MAX, "code"),
+        _require_at_most(account.code, CODE_MAX, "code"),
         Kind.CREATE_ACCOUNT,
-        _bits(account.flags, AccountFlag),
+        _encode_flags(account.flags, AccountFlag),
         0,
         0,
     )
     return _with_limits(record, account, zones)
 
 
-def _record_of_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
+def _encode_update(update: AccountUpdate, zones: ZoneNumbers) -> bytes:
     overdraft = update.overdraft_limit
     _check_name(update.name)
     flags = update.frozen * AccountFlag.FROZEN | update.closed * AccountFlag.CLOSED
-    record = LAYOUT.pack(
-        _id(update.id, "id"),
-        _id(update.account, "account"),
+    record = RECORD_STRUCT.pack(
+        _require_id(update.id, "id"),
+        _require_id(update.account, "account"),
         NO_ID,
         overdraft.low,
         overdraft.high,
         NO_ID,
-        _id_or_none(update.reference, "reference"),
+        _optional_id(update.reference, "reference"),
         0,
         0,
         update.ledger,
         update.expected_version,
-        _at_most(update.code, CODE_MAX, "code"),
+        _require_at_most(update.code, CODE_MAX, "code"),
         Kind.UPDATE_ACCOUNT,
         flags,
         0,
@@ -166,24 +168,24 @@ def _with_limits(record: bytes, command: Account | AccountUpdate, zones: ZoneNum
         return record
     zone = zones[command.limits_time_zone] if command.limits_time_zone else 0
     if isinstance(zone, Fault):
-        raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, ZONE_FIELD, zone.message)
+        raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, ZONE_FIELD, zone.message)
     limits = list[int | None]()
     for side, side_limits in (("debit_limits", command.debit_limits), ("credit_limits", command.credit_limits)):
         for field in LIMIT_FIELDS:
             limit = unsigned(getattr(side_limits, field)) if side_limits.HasField(field) else None
-            if limit is not None and not is_limit(limit):
+            if limit is not None and not is_encodable_limit(limit):
                 advice = (
                     f"a limit is below 2^127, with at most {DIGITS_MAX} digits before the zeros at its end: round it"
                 )
-                raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {advice}")
+                raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, f"{side}.{field}", f"{field} is {limit}; {advice}")
             limits.append(None if limit == NO_LIMIT and isinstance(command, Account) else limit)
     if zone and isinstance(command, Account) and all(limit is None for limit in limits):
         message = f"{ZONE_FIELD} is {command.limits_time_zone!r}, but there is no limit: set one, or omit the zone"
-        raise _NotARecord(Reason.REQUEST_INVALID, ZONE_FIELD, message)
+        raise _UnencodableField(Reason.REQUEST_INVALID, ZONE_FIELD, message)
     return pack(with_limits(next(unpack(record)), limits, zone))
 
 
-def _linked_only(transfer: Transfer) -> int:
+def _linked_flag(transfer: Transfer) -> int:
     """Return only the LINKED flag of a transfer.
 
     An invalid item keeps this flag, so that its own chain fails with it and neighboring chains do not.
@@ -191,14 +193,14 @@ def _linked_only(transfer: Transfer) -> int:
     return int(Flag.LINKED) if TransferFlag.TRANSFER_FLAG_LINKED in transfer.flags else 0
 
 
-def _reference(item: Transfer | Account, texts: Texts) -> bytes:
-    reference = _id_or_none(item.reference, "reference")
+def _encode_reference(item: Transfer | Account, texts: Texts) -> bytes:
+    reference = _optional_id(item.reference, "reference")
     if not (item.reference_text or item.description):
         return reference
     try:
-        return reference_in(reference, item, texts)
+        return register_item_texts(reference, item, texts)
     except TextRefused as refused:
-        raise _NotARecord(Reason.TEXT_INVALID, refused.field, str(refused)) from refused
+        raise _UnencodableField(Reason.TEXT_INVALID, refused.field, str(refused)) from refused
 
 
 def _check_name(name: str) -> None:
@@ -209,39 +211,39 @@ def _check_name(name: str) -> None:
     if not name:
         return
     _check_text(name, "name", NAME_BYTES_MAX)
-    fault = fault_in(composed(name), "name, composed as Unicode's NFC,", NAME_BYTES_MAX)
+    fault = fault_in(normalize_account_name(name), "name, composed as Unicode's NFC,", NAME_BYTES_MAX)
     if fault is not None:
-        raise _NotARecord(Reason.TEXT_INVALID, "name", fault)
+        raise _UnencodableField(Reason.TEXT_INVALID, "name", fault)
 
 
 def _check_text(text: str, field: str, bytes_max: int) -> None:
     fault = fault_in(text, field, bytes_max) if text else None
     if fault is not None:
-        raise _NotARecord(Reason.TEXT_INVALID, field, fault)
+        raise _UnencodableField(Reason.TEXT_INVALID, field, fault)
 
 
-def _id(value: bytes, field: str) -> bytes:
+def _require_id(value: bytes, field: str) -> bytes:
     if len(value) != ID_BYTES:
-        raise _NotARecord(
+        raise _UnencodableField(
             Reason.ID_LENGTH_INVALID, field, f"{field} has {len(value)} bytes; an id has {ID_BYTES} bytes"
         )
     return value
 
 
-def _id_or_none(value: bytes, field: str) -> bytes:
-    return _id(value, field) if value else NO_ID
+def _optional_id(value: bytes, field: str) -> bytes:
+    return _require_id(value, field) if value else NO_ID
 
 
-def _at_most(value: int, most: int, field: str) -> int:
-    if not 0 <= value <= most:
-        raise _NotARecord(Reason.VALUE_OUT_OF_RANGE, field, f"{field} is {value}; it may be 0 to {most}")
+def _require_at_most(value: int, maximum: int, field: str) -> int:
+    if not 0 <= value <= maximum:
+        raise _UnencodableField(Reason.VALUE_OUT_OF_RANGE, field, f"{field} is {value}; it may be 0 to {maximum}")
     return value
 
 
-def _bits(flags: Iterable[int], known: type[Flag] | type[AccountFlag]) -> int:
+def _encode_flags(flags: Iterable[int], flag_type: type[Flag] | type[AccountFlag]) -> int:
     bits = 0
     for flag in flags:
-        if flag and (flag not in known._value2member_map_ or flag & bits):
-            raise _NotARecord(Reason.FLAGS_INVALID, "flags", f"flag {flag} is unknown, or set twice")
+        if flag and (flag not in flag_type._value2member_map_ or flag & bits):
+            raise _UnencodableField(Reason.FLAGS_INVALID, "flags", f"flag {flag} is unknown, or set twice")
         bits |= flag
     return bits

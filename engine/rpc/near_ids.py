@@ -13,15 +13,15 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.bounds import SLOTS
-from engine.core.placement import slots_of
+from engine.core.placement import compute_account_slots
 from engine.core.settings import Settings
 from engine.rpc.faults import CallFailed, Reason, invalid
-from engine.rpc.message_codec import words_of_ids
+from engine.rpc.message_codec import ids_to_words
 from postingengine.v1.posting_service_pb2 import MakeIdsRequest, MakeIdsResponse
 
 ID_BYTES: Final = 16
 IDS_MAX: Final = 1000
-TRIED_AT_ONCE: Final = 8 * SLOTS
+CANDIDATES_PER_ROUND: Final = 8 * SLOTS
 _NS_PER_MS: Final = 10**6
 
 
@@ -34,19 +34,21 @@ def make_ids(settings: Settings, request: MakeIdsRequest) -> MakeIdsResponse:
         message = f"count must be from 1 to {IDS_MAX}, not {request.count}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="count"))
     hash_arguments = settings.hash_seed, settings.placement_hash
-    target_slot, ids = slots_of(words_of_ids([request.near]), 0, *hash_arguments)[0], list[bytes]()
+    target_slot, ids = compute_account_slots(ids_to_words([request.near]), 0, *hash_arguments)[0], list[bytes]()
     while len(ids) < request.count:
         candidates = _random_ids(time.time_ns() // _NS_PER_MS)
         ids += [
             candidate.tobytes()
-            for candidate in candidates[slots_of(candidates.view("<u8"), 0, *hash_arguments) == target_slot]
+            for candidate in candidates[
+                compute_account_slots(candidates.view("<u8"), 0, *hash_arguments) == target_slot
+            ]
         ]
     return MakeIdsResponse(ids=ids[: request.count])
 
 
 def _random_ids(time_ms: int) -> npt.NDArray[np.uint8]:
     """Return random version 7 UUIDs, shape (`CANDIDATES_PER_ROUND`, 16)."""
-    ids = np.frombuffer(os.urandom(TRIED_AT_ONCE * ID_BYTES), np.uint8).reshape(-1, ID_BYTES).copy()
+    ids = np.frombuffer(os.urandom(CANDIDATES_PER_ROUND * ID_BYTES), np.uint8).reshape(-1, ID_BYTES).copy()
     ids[:, :6] = np.frombuffer(time_ms.to_bytes(6, "big"), np.uint8)
     ids[:, 6] = ids[:, 6] & 0x0F | 0x70
     ids[:, 8] = ids[:, 8] & 0x3F | 0x80

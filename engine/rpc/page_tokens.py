@@ -31,18 +31,18 @@ def read_token(token: str, arguments: tuple[object, ...]) -> list[object]:
     Raises `CallFailed` (PAGE_TOKEN_INVALID) if the token is malformed or was made for other arguments.
     """
     if len(token) > TOKEN_CHARACTERS_MAX:
-        raise not_ours()
+        raise invalid_token_error()
     try:
         data = base64.b64decode(token.encode(), altchars=b"-_", validate=True)
         state = msgspec.msgpack.decode(data[8:], type=list[object])
     except (binascii.Error, msgspec.DecodeError, UnicodeError) as error:
-        raise not_ours() from error
+        raise invalid_token_error() from error
     if data[:8] != _checksum(arguments, data[8:]):
-        raise not_ours()
+        raise invalid_token_error()
     return state
 
 
-def arguments_of(request: Message) -> tuple[object, ...]:
+def token_arguments(request: Message) -> tuple[object, ...]:
     """Return the arguments that a request's page tokens are tied to: every field except paging and consistency."""
     filters = type(request)()
     filters.CopyFrom(request)
@@ -52,23 +52,23 @@ def arguments_of(request: Message) -> tuple[object, ...]:
     return (filters.SerializeToString(deterministic=True),)
 
 
-def page_size_of(asked: int) -> int:
+def resolve_page_size(requested_size: int) -> int:
     """Return the effective page size, applying the default and the maximum.
 
     Raises `CallFailed` (INVALID_ARGUMENT) if the size is negative.
     """
-    if asked < 0:
+    if requested_size < 0:
         raise CallFailed(
-            invalid(Reason.VALUE_OUT_OF_RANGE, f"page_size is {asked}; ask for 1 or more", field="page_size")
+            invalid(Reason.VALUE_OUT_OF_RANGE, f"page_size is {requested_size}; ask for 1 or more", field="page_size")
         )
-    return min(asked or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)
+    return min(requested_size or PAGE_SIZE_DEFAULT, PAGE_SIZE_MAX)
 
 
 def _checksum(arguments: tuple[object, ...], body: bytes) -> bytes:
     return xxhash.xxh3_64_digest(msgspec.msgpack.encode(arguments) + body)
 
 
-def not_ours() -> CallFailed:
+def invalid_token_error() -> CallFailed:
     """Return the error for a page token that does not belong to the request."""
     message = "page_token is invalid or belongs to other arguments; start again without it"
     return CallFailed(invalid(Reason.PAGE_TOKEN_INVALID, message, field="page_token"))

@@ -10,43 +10,43 @@ from typing import Final
 
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Fault, Reason
 
-LOOKS_MAX: Final = 64
+LOOKUPS_MAX: Final = 64
 """Maximum number of concurrent lookups by id per RPC method."""
 SEARCHES_MAX: Final = 16
 """Maximum number of concurrent reads per RPC method that scans many rows."""
-HELD_S_MAX: Final = 0.5
+PERMIT_S_MAX: Final = 0.5
 """A read holds its permit for at most this long. The next read then starts concurrently with it."""
 WAIT_S_MAX: Final = 1.5
 """Maximum time that a read waits in the queue.
 
 Clients retry after 3 s without a response, so the read is rejected earlier, with a reason.
 """
-COME_AGAIN_MS: Final = 500
-TURNS: Final = 6
+RETRY_DELAY_MS: Final = 500
+RETRY_DELAY_STEPS: Final = 6
 """Number of different retry delays that rejected callers are given, so that they do not all retry at once."""
 _SEARCHES: Final = ("GetBalanceAt", "GetTransferHistory", "ListAccounts", "ListEntries", "ListTransfers")
-_SERVED_MAX: Final = {
-    **dict.fromkeys(("GetAccounts", "GetTransfers"), LOOKS_MAX),
+_CONCURRENT_READS_MAX: Final = {
+    **dict.fromkeys(("GetAccounts", "GetTransfers"), LOOKUPS_MAX),
     **dict.fromkeys(_SEARCHES, SEARCHES_MAX),
 }
 
 
-class Line:
+class ReadQueue:
     """Limits concurrent reads for one RPC method, so that reads cannot delay payments.
 
     Use it only on the event loop.
     """
 
-    def __init__(self, served_max: int) -> None:
-        self._free = served_max
+    def __init__(self, concurrent_reads_max: int) -> None:
+        self._free_permits = concurrent_reads_max
         self._waiting: deque[asyncio.Future[None]] = deque()
         self.refused = 0
 
-    async def enter(self) -> "Place":
+    async def acquire(self) -> "ReadPermit":
         """Wait for a permit to run a read. Raises `CallFailed` (RESOURCE_EXHAUSTED) after `WAIT_S_MAX`."""
-        if self._free and not self._waiting:
-            self._free -= 1
-            return Place(self)
+        if self._free_permits and not self._waiting:
+            self._free_permits -= 1
+            return ReadPermit(self)
         waiter: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._waiting.append(waiter)
         try:
@@ -55,44 +55,44 @@ class Line:
         except BaseException as error:
             # The permit arrived just as the wait timed out or was cancelled, so pass it on.
             if waiter.done() and not waiter.cancelled():
-                self.let_next()
+                self.admit_next()
             if isinstance(error, TimeoutError):
-                raise self._turned_away() from None
+                raise self._reject() from None
             raise
-        return Place(self)
+        return ReadPermit(self)
 
-    def let_next(self) -> None:
+    def admit_next(self) -> None:
         """Hand a released permit to the next waiting read, or mark it as free."""
         while self._waiting:
             waiter = self._waiting.popleft()
             if not waiter.done():
                 waiter.set_result(None)
                 return
-        self._free += 1
+        self._free_permits += 1
 
-    def _turned_away(self) -> CallFailed:
-        wait_ms = COME_AGAIN_MS * (1 + self.refused % TURNS)
+    def _reject(self) -> CallFailed:
+        wait_ms = RETRY_DELAY_MS * (1 + self.refused % RETRY_DELAY_STEPS)
         self.refused += 1
         waiting = sum(not waiter.done() for waiter in self._waiting)
         message = f"too many reads at once, and {waiting} are still waiting: retry in {wait_ms} ms"
         return CallFailed(Fault(RESOURCE_EXHAUSTED, Reason.OVERLOADED, message, retry_after_ms=wait_ms))
 
 
-class Place:
+class ReadPermit:
     """The permit of a running read. It is released automatically after `PERMIT_S_MAX`."""
 
-    def __init__(self, line: Line) -> None:
-        self._line: Line | None = line
-        self._timer = asyncio.get_running_loop().call_later(HELD_S_MAX, self.leave)
+    def __init__(self, queue: ReadQueue) -> None:
+        self._queue: ReadQueue | None = queue
+        self._timer = asyncio.get_running_loop().call_later(PERMIT_S_MAX, self.release)
 
-    def leave(self) -> None:
+    def release(self) -> None:
         """Release the permit to the next read. Calling this again has no effect."""
-        queue, self._line = self._line, None
+        queue, self._queue = self._queue, None
         if queue is not None:
             self._timer.cancel()
-            queue.let_next()
+            queue.admit_next()
 
 
-def line_of(method: str) -> Line | None:
+def create_read_queue(method: str) -> ReadQueue | None:
     """Return a new queue for a read method that is limited, or None for any other method."""
-    return Line(_SERVED_MAX[method]) if method in _SERVED_MAX else None
+    return ReadQueue(_CONCURRENT_READS_MAX[method]) if method in _CONCURRENT_READS_MAX else None

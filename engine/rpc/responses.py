@@ -1,4 +1,4 @@
-"""Builds protobuf responses from `RESULT` rows and faults."""
+"""Builds protobuf responses from `RESULT_DTYPE` rows and faults."""
 
 from collections.abc import Iterable, Sequence
 from typing import Final, cast
@@ -8,10 +8,10 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core import outcomes
-from engine.core.batch_io import NO_POSITION, RESULT
+from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
 from engine.core.outcomes import ResultFlag
 from engine.rpc.batch import encode_varint
-from engine.rpc.faults import Fault, status_of
+from engine.rpc.faults import Fault, fault_to_status
 from postingengine.v1.account_pb2 import AccountResult
 from postingengine.v1.fault_pb2 import ItemFault
 from postingengine.v1.outcome_pb2 import Outcome
@@ -20,13 +20,13 @@ from postingengine.v1.transfer_pb2 import TransferResult
 from postingengine.v1.types_pb2 import GroupLogIndex
 
 Results = npt.NDArray[np.void]
-"""An array of per-item results with dtype `RESULT`, shape (n,)."""
+"""An array of per-item results with dtype `RESULT_DTYPE`, shape (n,)."""
 
 _PACKED_RESULTS_TAG: Final = b"\x12"
 _LOG_INDEXES_TAG: Final = b"\x22"
 
 
-class Answered(msgspec.Struct, frozen=True):
+class BatchResponse(msgspec.Struct, frozen=True):
     """The results of a batch. Each item has either an outcome in `results`, or outcome 0 and an entry in `faults`."""
 
     results: Results
@@ -36,27 +36,27 @@ class Answered(msgspec.Struct, frozen=True):
     """The (group, log index) pairs at which these outcomes were applied."""
 
 
-def no_results(items: int) -> Results:
+def empty_results(items: int) -> Results:
     """Return `items` empty results, each with outcome 0 and no journal position."""
-    results = np.zeros(items, RESULT)
+    results = np.zeros(items, RESULT_DTYPE)
     results["position"] = NO_POSITION
     return results
 
 
-def post_response(answered: Answered, *, is_packed: bool) -> bytes:
+def serialize_post_response(batch_result: BatchResponse, *, is_packed: bool) -> bytes:
     """Serialize a `PostTransfersResponse`, in packed or typed form."""
     if not is_packed:
         return PostTransfersResponse(
-            results=transfer_results(answered), log_indexes=log_indexes(answered.log_indexes)
+            results=transfer_results(batch_result), log_indexes=log_indexes(batch_result.log_indexes)
         ).SerializeToString()
     other_fields = b""
-    for group, index in answered.log_indexes:
+    for group, index in batch_result.log_indexes:
         if index:
             other_fields += _packed_log_index(group, index)
-    if answered.faults:
-        faults = [ItemFault(index=fault.item or 0, status=status_of(fault)) for fault in answered.faults]
+    if batch_result.faults:
+        faults = [ItemFault(index=fault.item or 0, status=fault_to_status(fault)) for fault in batch_result.faults]
         other_fields += PostTransfersResponse(faults=faults).SerializeToString()
-    packed = answered.results.tobytes()
+    packed = batch_result.results.tobytes()
     # Protobuf fields may come in any order, so the packed results are written unchanged and the other fields follow.
     return b"".join((_PACKED_RESULTS_TAG, encode_varint(len(packed)), packed, other_fields))
 
@@ -74,10 +74,10 @@ def log_indexes(pairs: Iterable[tuple[int, int]]) -> list[GroupLogIndex]:
     return [GroupLogIndex(group=group, log_index=index) for group, index in pairs if index]
 
 
-def transfer_results(answered: Answered) -> list[TransferResult]:
+def transfer_results(batch_result: BatchResponse) -> list[TransferResult]:
     """Return one `TransferResult` message per item."""
     return [
-        TransferResult(fault=status_of(fault))
+        TransferResult(fault=fault_to_status(fault))
         if fault is not None
         else TransferResult(
             outcome=cast("Outcome", outcome),
@@ -87,11 +87,11 @@ def transfer_results(answered: Answered) -> list[TransferResult]:
             group=group,
             position=None if position == NO_POSITION else position,
         )
-        for fault, position, timestamp, outcome, flags, group in _items(answered)
+        for fault, position, timestamp, outcome, flags, group in _iterate_results(batch_result)
     ]
 
 
-_OF_LIMITS: Final = dict.fromkeys(
+_LIMIT_CONFLICT_OUTCOMES: Final = dict.fromkeys(
     (
         int(outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT),
         int(outcomes.Outcome.ID_REUSED_WITH_DIFFERENT_FOLLOWED_ID),
@@ -104,13 +104,13 @@ limits in those fields.
 """
 
 
-def account_results(answered: Answered) -> list[AccountResult]:
+def account_results(batch_result: BatchResponse) -> list[AccountResult]:
     """Return one `AccountResult` message per account or update."""
     return [
-        AccountResult(fault=status_of(fault))
+        AccountResult(fault=fault_to_status(fault))
         if fault is not None
         else AccountResult(
-            outcome=cast("Outcome", _OF_LIMITS.get(outcome, outcome)),
+            outcome=cast("Outcome", _LIMIT_CONFLICT_OUTCOMES.get(outcome, outcome)),
             replayed=bool(flags & ResultFlag.REPLAYED),
             timestamp=timestamp,
             group=group,
@@ -118,12 +118,12 @@ def account_results(answered: Answered) -> list[AccountResult]:
             knows_limits=True,
             knows_limits_time_zone=True,
         )
-        for fault, position, timestamp, outcome, flags, group in _items(answered)
+        for fault, position, timestamp, outcome, flags, group in _iterate_results(batch_result)
     ]
 
 
-def _items(answered: Answered) -> Iterable[tuple[Fault | None, int, int, int, int, int]]:
+def _iterate_results(batch_result: BatchResponse) -> Iterable[tuple[Fault | None, int, int, int, int, int]]:
     """Yield (fault, position, timestamp, outcome, flags, group) of each item."""
-    faults = {fault.item: fault for fault in answered.faults}
-    for item, (position, timestamp, outcome, flags, group) in enumerate(answered.results.tolist()):
+    faults = {fault.item: fault for fault in batch_result.faults}
+    for item, (position, timestamp, outcome, flags, group) in enumerate(batch_result.results.tolist()):
         yield faults.get(item), position, timestamp, outcome, flags, group

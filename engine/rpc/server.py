@@ -19,8 +19,8 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 from grpc_reflection.v1alpha import reflection
 
 from engine.rpc.faults import (
-    BUG,
-    GIVEN_UP,
+    CALLER_CANCELLED,
+    INTERNAL_ERROR,
     CallFailed,
     Fault,
     abort,
@@ -30,9 +30,9 @@ from engine.rpc.faults import (
     unreadable,
 )
 from engine.rpc.process import process as open_files
-from engine.rpc.read_admission import Line, line_of
-from engine.rpc.security.mixed_tls_port import BothPorts
-from engine.rpc.sockets import GONE_S, HANDSHAKE_S_MAX, address_in_use
+from engine.rpc.read_admission import ReadQueue, create_read_queue
+from engine.rpc.security.mixed_tls_port import MixedTlsPort
+from engine.rpc.sockets import DEAD_PEER_TIMEOUT_S, HANDSHAKE_S_MAX, address_in_use
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -51,9 +51,9 @@ CONCURRENT_STREAMS_MAX: Final = 8192
 It exceeds the default `calls_max`, so that an overloaded server rejects calls with its own ErrorInfo.
 """
 KEEPALIVE_MS: Final = 10_000
-PINGS_APART_MS_MIN: Final = 5_000
+PING_INTERVAL_MS_MIN: Final = 5_000
 """Minimum interval between a client's keepalive pings. A client that pings more often is disconnected."""
-CALLERS_FEW: Final = 800
+CONNECTIONS_WARNING_THRESHOLD: Final = 800
 """The server warns if the open-file limit allows fewer connections than this.
 
 The usual limit of 1024 files allows more.
@@ -65,27 +65,27 @@ OPTIONS: Final = (
     ("grpc.server.max_pending_requests", CONCURRENT_STREAMS_MAX),
     ("grpc.server.max_pending_requests_hard_limit", 2 * CONCURRENT_STREAMS_MAX),
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
-    ("grpc.http2.ping_timeout_ms", int(1000 * GONE_S)),
+    ("grpc.http2.ping_timeout_ms", int(1000 * DEAD_PEER_TIMEOUT_S)),
     ("grpc.http2.max_pings_without_data", 0),
-    ("grpc.http2.min_ping_interval_without_data_ms", PINGS_APART_MS_MIN),
+    ("grpc.http2.min_ping_interval_without_data_ms", PING_INTERVAL_MS_MIN),
     ("grpc.keepalive_permit_without_calls", 1),
 )
 
 Context: TypeAlias = "grpc.aio.ServicerContext[bytes, bytes]"
-Unary: TypeAlias = Callable[[bytes, Context], Awaitable[bytes]]
-Wrap: TypeAlias = Callable[[str, Unary], Unary]
+UnaryHandler: TypeAlias = Callable[[bytes, Context], Awaitable[bytes]]
+HandlerDecorator: TypeAlias = Callable[[str, UnaryHandler], UnaryHandler]
 """A decorator for handlers. It takes the method's path, `/service/name`, and the handler."""
-Stream: TypeAlias = Callable[[Context], Awaitable[None]]
+StreamHandler: TypeAlias = Callable[[Context], Awaitable[None]]
 Handlers: TypeAlias = "dict[str, grpc.RpcMethodHandler[bytes, bytes]]"
 """The gRPC handlers of a service, by method name."""
-Watch: TypeAlias = Callable[[float, Fault | None, bytes, Context], None]
+RequestObserver: TypeAlias = Callable[[float, Fault | None, bytes, Context], None]
 """A callback for each finished request.
 
 It receives the start time (`time.perf_counter`), the fault if any, the request bytes and the context.
 """
 
 
-class Calls:
+class CallLimiter:
     """Counts and limits the calls that a process serves concurrently."""
 
     def __init__(self, calls_max: int) -> None:
@@ -127,8 +127,8 @@ class Server:
         *,
         credentials: grpc.ServerCredentials | None = None,
         other_ports: Mapping[str, grpc.ServerCredentials] | None = None,
-        takes_plain: bool = False,
-        joins: bool = False,
+        accepts_plain: bool = False,
+        shares_port: bool = False,
     ) -> None:
         """Configure the server. It does not listen until `start` is called.
 
@@ -140,12 +140,16 @@ class Server:
         """
         self._names, self._ports = tuple(services), {address: credentials, **(other_ports or {})}
         self.services = services
-        self._both: BothPorts | None = None
-        if takes_plain and credentials is not None:
-            self._both = BothPorts(address, joins=joins)
-            self._ports = {self._both.tls: credentials, self._both.plain: None, **(other_ports or {})}
+        self._mixed_port: MixedTlsPort | None = None
+        if accepts_plain and credentials is not None:
+            self._mixed_port = MixedTlsPort(address, joins=shares_port)
+            self._ports = {
+                self._mixed_port.tls_address: credentials,
+                self._mixed_port.plain_address: None,
+                **(other_ports or {}),
+            }
         # By default gRPC lets any two processes share a port, and each would get half of the calls.
-        options = (*options_at(address), ("grpc.so_reuseport", int(joins)))
+        options = (*build_server_options(address), ("grpc.so_reuseport", int(shares_port)))
         if credentials is not None:
             options += (("grpc.server_handshake_timeout_ms", int(HANDSHAKE_S_MAX * 1000)),)
         self._server = grpc.aio.server(options=options)
@@ -171,41 +175,41 @@ class Server:
             except RuntimeError as error:
                 raise address_in_use(address) from error
         await self._server.start()
-        if self._both is not None:
-            await self._both.start()
+        if self._mixed_port is not None:
+            await self._mixed_port.start()
 
-    async def ready(self) -> None:
+    async def mark_ready(self) -> None:
         """Report SERVING to health checks."""
         for name in ("", *self._names):
             await self._health.set(name, health_pb2.HealthCheckResponse.SERVING)
 
-    async def tell(self, name: str, *, holds: bool) -> None:
+    async def set_health_condition(self, name: str, *, is_met: bool) -> None:
         """Set the health check result for `name`, which names a condition such as `CAUGHT_UP` instead of a service."""
         statuses = health_pb2.HealthCheckResponse
-        await self._health.set(name, statuses.SERVING if holds else statuses.NOT_SERVING)
+        await self._health.set(name, statuses.SERVING if is_met else statuses.NOT_SERVING)
 
-    async def leave(self) -> None:
+    async def mark_draining(self) -> None:
         """Report NOT_SERVING to health checks permanently. Calls that still arrive are served until `stop`."""
         await self._health.enter_graceful_shutdown()
 
     async def stop(self, grace_s: float) -> None:
         """Stop accepting calls, and give running calls `grace_s` to finish."""
-        if self._both is not None:
-            await self._both.stop()
+        if self._mixed_port is not None:
+            await self._mixed_port.stop()
         await self._server.stop(grace_s)
 
 
-def options_at(address: str) -> tuple[tuple[str, int], ...]:
+def build_server_options(address: str) -> tuple[tuple[str, int], ...]:
     """Return the gRPC options for a server at `address`.
 
     Connections are limited, so that the process keeps enough file descriptors for its own files.
     """
     callers_max = open_files.connections_max()
-    if callers_max < CALLERS_FEW:
+    if callers_max < CONNECTIONS_WARNING_THRESHOLD:
         LOG.warning(
             "this process may open %d files, so that at most %d callers can be connected to %s at a time: raise the"
             " limit by `ulimit -n`, or LimitNOFILE= of systemd",
-            open_files.limit(),
+            open_files.open_files_limit(),
             callers_max,
             address,
         )
@@ -217,7 +221,7 @@ def options_at(address: str) -> tuple[tuple[str, int], ...]:
     )
 
 
-def method_handlers(service: Service, calls: Calls, wrap: Wrap | None = None) -> Handlers:
+def method_handlers(service: Service, calls: CallLimiter, wrap: HandlerDecorator | None = None) -> Handlers:
     """Return the gRPC handlers for all methods of a service. If `wrap` is given, it decorates each unary handler."""
     handlers: Handlers = {}
     for method in service.descriptor.methods:
@@ -225,23 +229,23 @@ def method_handlers(service: Service, calls: Calls, wrap: Wrap | None = None) ->
             continue  # gRPC responds with UNIMPLEMENTED, as an older node would.
         handler = getattr(service.servicer, method.name)
         if method.client_streaming:
-            handlers[method.name] = grpc.stream_stream_rpc_method_handler(streaming(handler))
+            handlers[method.name] = grpc.stream_stream_rpc_method_handler(wrap_stream_handler(handler))
         else:
-            bytes_handler = behaviour_of(service, method.name)
+            bytes_handler = build_bytes_handler(service, method.name)
             if wrap is not None:
                 bytes_handler = wrap(f"/{service.descriptor.full_name}/{method.name}", bytes_handler)
             handlers[method.name] = grpc.unary_unary_rpc_method_handler(
-                counted(bytes_handler, calls, line=line_of(method.name))
+                wrap_unary_handler(bytes_handler, calls, read_queue=create_read_queue(method.name))
             )
     return handlers
 
 
-def behaviour_of(service: Service, name: str) -> Unary:
+def build_bytes_handler(service: Service, name: str) -> UnaryHandler:
     """Return a handler that takes and returns bytes for the named method. The handler may raise `CallFailed`."""
-    handler: Unary = getattr(service.servicer, name)
+    handler: UnaryHandler = getattr(service.servicer, name)
     if name in service.raw:
         return handler
-    return _parsed(
+    return _with_message_parsing(
         getattr(service.servicer, name), GetMessageClass(service.descriptor.methods_by_name[name].input_type)
     )
 
@@ -256,18 +260,22 @@ def deadline_s(context: Context, default_s: float) -> float:
     return asyncio.get_running_loop().time() + left_s
 
 
-def _parsed(behaviour: Callable[[Message, Context], Awaitable[Message]], kind: type[Message]) -> Unary:
+def _with_message_parsing(
+    handler: Callable[[Message, Context], Awaitable[Message]], request_type: type[Message]
+) -> UnaryHandler:
     async def call(data: bytes, context: Context) -> bytes:
         try:
-            request = kind.FromString(data)
+            request = request_type.FromString(data)
         except DecodeError as error:
-            raise CallFailed(unreadable(kind.DESCRIPTOR.name)) from error
-        return (await behaviour(request, context)).SerializeToString()
+            raise CallFailed(unreadable(request_type.DESCRIPTOR.name)) from error
+        return (await handler(request, context)).SerializeToString()
 
     return call
 
 
-def counted(behaviour: Unary, calls: Calls, watch: Watch | None = None, line: Line | None = None) -> Unary:
+def wrap_unary_handler(
+    handler: UnaryHandler, calls: CallLimiter, watch: RequestObserver | None = None, read_queue: ReadQueue | None = None
+) -> UnaryHandler:
     """Wrap a unary handler with admission control, and convert its `CallFailed` to a gRPC status.
 
     `calls` limits concurrent calls. If `read_queue` is given, each request first waits for a permit from it.
@@ -275,27 +283,27 @@ def counted(behaviour: Unary, calls: Calls, watch: Watch | None = None, line: Li
 
     async def call(data: bytes, context: Context) -> bytes:
         started_s = time.perf_counter()
-        fault: Fault | None = BUG
+        fault: Fault | None = INTERNAL_ERROR
         try:
             if len(data) > REQUEST_BYTES_MAX:
                 raise CallFailed(too_large(len(data), REQUEST_BYTES_MAX))
             calls.enter()
             permit = None
             try:
-                permit = None if line is None else await line.enter()
-                response = await behaviour(data, context)
+                permit = None if read_queue is None else await read_queue.acquire()
+                response = await handler(data, context)
                 fault = None
                 return response
             finally:
                 calls.leave()
                 if permit is not None:
-                    permit.leave()
+                    permit.release()
         except CallFailed as failed:
             fault = failed.fault
             await abort(context, fault)
             raise
         except asyncio.CancelledError:
-            fault = GIVEN_UP
+            fault = CALLER_CANCELLED
             raise
         finally:
             if watch is not None:
@@ -304,7 +312,7 @@ def counted(behaviour: Unary, calls: Calls, watch: Watch | None = None, line: Li
     return call
 
 
-def streaming(behaviour: Stream) -> "Callable[[object, Context], Awaitable[None]]":
+def wrap_stream_handler(handler: StreamHandler) -> "Callable[[object, Context], Awaitable[None]]":
     """Wrap a streaming handler, and convert its `CallFailed` to a gRPC status.
 
     The stream does not count as a call, because it may be idle. Each batch on the stream is counted instead.
@@ -312,7 +320,7 @@ def streaming(behaviour: Stream) -> "Callable[[object, Context], Awaitable[None]
 
     async def call(_: object, context: Context) -> None:
         try:
-            await behaviour(context)
+            await handler(context)
         except CallFailed as failed:
             await abort(context, failed.fault)
             raise
@@ -326,7 +334,7 @@ CAUGHT_UP: Final = "caught-up"
 """Health check name: whether the replica has caught up with its group."""
 LEADS: Final = "leads"
 """Health check name: whether the replica is its group's leader."""
-NEEDS: Final = "needs/"
+NEEDS_REPLICA_PREFIX: Final = "needs/"
 """Prefix of a health check name, followed by a replica id: whether this replica leads and would lose its majority
 without the named replica.
 """

@@ -9,23 +9,23 @@ from typing import Any, Final, Protocol
 import grpc
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.tls_listener import Door, bound
+from engine.rpc.security.tls_listener import TlsListener, bind_sockets
 
-UNANSWERED_MS_MAX: Final = 5000
+UNACKNOWLEDGED_MS_MAX: Final = 5000
 """The kernel closes a connection if sent data stays unacknowledged for this long, because the peer's machine is
 presumably down.
 """
 
-GONE_S: Final = 20.0
+DEAD_PEER_TIMEOUT_S: Final = 20.0
 """A connection is closed if its handshake or a ping gets no response for this long.
 
 The value is generous, because reconnecting takes three round trips and loses all requests in flight. It cannot be
 adaptive, because it is set before the peer first responds. Failover does not wait for this timeout (see `LeaderWatch`).
 """
-HANDSHAKE_S_MAX: Final = GONE_S
+HANDSHAKE_S_MAX: Final = DEAD_PEER_TIMEOUT_S
 
 
-class Listening(Protocol):
+class Listener(Protocol):
     """A listening socket that can be closed."""
 
     def close(self) -> None:
@@ -41,9 +41,9 @@ async def listen(
     port: int,
     tls: ssl.SSLContext | None = None,
     *,
-    takes_plain: bool = False,
-    joins: bool = False,
-) -> Listening:
+    accepts_plain: bool = False,
+    shares_port: bool = False,
+) -> Listener:
     """Listen on a port, and create a new `protocol` for each connection. Raises `EngineStopped` (ADDRESS_IN_USE).
 
     With `accepts_plain`, a TLS port also accepts plain-text connections. With `shares_port`, the port may be shared
@@ -54,15 +54,15 @@ async def listen(
     async def take(connection: socket.socket, speaks_tls: bool) -> None:
         if speaks_tls:
             await loop.connect_accepted_socket(protocol, connection, ssl=tls, ssl_handshake_timeout=HANDSHAKE_S_MAX)
-        elif takes_plain:
+        elif accepts_plain:
             await loop.connect_accepted_socket(protocol, connection)
         else:
             connection.close()
 
     try:
         if tls is None:
-            return await loop.create_server(protocol, host, port, reuse_port=joins or None)
-        return Door(await bound(host, port, joins=joins), take, HANDSHAKE_S_MAX)
+            return await loop.create_server(protocol, host, port, reuse_port=shares_port or None)
+        return TlsListener(await bind_sockets(host, port, joins=shares_port), take, HANDSHAKE_S_MAX)
     except OSError as error:
         raise address_in_use(f"[{host}]:{port}" if ":" in host else f"{host}:{port}") from error
 
@@ -81,18 +81,18 @@ async def dial(
     )
 
 
-def peer_of(transport: asyncio.BaseTransport | None) -> str:
+def format_peer_address(transport: asyncio.BaseTransport | None) -> str:
     """Return the peer's address in gRPC's notation, such as `ipv4:127.0.0.1:7000`."""
     name = None if transport is None else transport.get_extra_info("peername")
-    return address_text(name) if isinstance(name, tuple) else "link"
+    return format_socket_address(name) if isinstance(name, tuple) else "link"
 
 
-def address_text(name: tuple[Any, ...]) -> str:
+def format_socket_address(name: tuple[Any, ...]) -> str:
     """Format a socket address in gRPC's notation."""
     return f"ipv6:[{name[0]}]:{name[1]}" if ":" in name[0] else f"ipv4:{name[0]}:{name[1]}"
 
 
-def tune(raw: socket.socket | None, *, pings: bool = False) -> None:
+def configure_socket(raw: socket.socket | None, *, pings: bool = False) -> None:
     """Turn off Nagle's algorithm, and make the kernel close connections to machines that are gone.
 
     Pass `pings` if both ends detect that themselves, because the kernel's timeout would also close a slow connection
@@ -103,7 +103,7 @@ def tune(raw: socket.socket | None, *, pings: bool = False) -> None:
     raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     raw.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     if hasattr(socket, "TCP_USER_TIMEOUT"):
-        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0 if pings else UNANSWERED_MS_MAX)
+        raw.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 0 if pings else UNACKNOWLEDGED_MS_MAX)
 
 
 def address_in_use(address: str) -> EngineStopped:
@@ -124,11 +124,11 @@ CHANNEL_OPTIONS: Final = (
     ("grpc.initial_reconnect_backoff_ms", 50),
     ("grpc.max_reconnect_backoff_ms", 500),
     # Despite its name, this option is the minimum timeout for connecting.
-    ("grpc.min_reconnect_backoff_ms", int(1000 * GONE_S)),
+    ("grpc.min_reconnect_backoff_ms", int(1000 * DEAD_PEER_TIMEOUT_S)),
     # A host that loses power leaves a connection that never responds or closes. grpcio ignores
     # `grpc.keepalive_timeout_ms`, and by default stops pinging on an idle connection.
     ("grpc.keepalive_time_ms", KEEPALIVE_MS),
-    ("grpc.http2.ping_timeout_ms", int(1000 * GONE_S)),
+    ("grpc.http2.ping_timeout_ms", int(1000 * DEAD_PEER_TIMEOUT_S)),
     ("grpc.http2.max_pings_without_data", 0),
     # Ignore `http_proxy` in the environment, because a web proxy cannot reach the replicas.
     ("grpc.enable_http_proxy", 0),
@@ -145,10 +145,10 @@ def open_channel(address: str, credentials: grpc.ChannelCredentials | None = Non
 
 
 def open_blocking_channel(
-    address: str, credentials: grpc.ChannelCredentials | None = None, connects_s: float = GONE_S
+    address: str, credentials: grpc.ChannelCredentials | None = None, connect_timeout_s: float = DEAD_PEER_TIMEOUT_S
 ) -> grpc.Channel:
     """Open a blocking gRPC channel to host:port. Without credentials the channel uses plain text."""
-    options = tuple((dict(CHANNEL_OPTIONS) | {"grpc.min_reconnect_backoff_ms": int(1000 * connects_s)}).items())
+    options = tuple((dict(CHANNEL_OPTIONS) | {"grpc.min_reconnect_backoff_ms": int(1000 * connect_timeout_s)}).items())
     if credentials is None:
         return grpc.insecure_channel(address, options=options)
     return grpc.secure_channel(address, credentials, options=options)

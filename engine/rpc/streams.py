@@ -18,18 +18,18 @@ from msgspec.structs import replace
 
 from engine.rpc.batch import encode_varint, read_fields
 from engine.rpc.faults import (
-    BUG,
+    INTERNAL_ERROR,
     CallFailed,
     Fault,
     Logged,
     Reason,
     deadline_passed,
+    fault_to_status,
     overloaded,
-    status_of,
     unavailable,
     unreadable,
 )
-from engine.rpc.server import Calls, Context, Watch
+from engine.rpc.server import CallLimiter, Context, RequestObserver
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.v1.posting_service_pb2 import StreamTransfersRequest, StreamTransfersResponse
 
@@ -40,10 +40,10 @@ STREAMS_MAX: Final = 4096
 
 Each client process holds one stream, and falls back to PostTransfers if it is rejected.
 """
-ACCEPTS: Final = (("postingengine-stream", "timeout_ms"),)
+STREAM_FEATURES: Final = (("postingengine-stream", "timeout_ms"),)
 """Initial metadata that lists the stream features this server supports (see posting_service.proto)."""
 TIMEOUT_MS_MAX: Final = 3_600_000
-LATE_S_MAX: Final = 0.1
+TIMEOUT_GRACE_S: Final = 0.1
 """A batch that is still unanswered this long after its timeout is cancelled, as gRPC cancels an expired call."""
 
 _NUMBER_TAG: Final = 0x08
@@ -55,7 +55,7 @@ _TAGS: Final = frozenset({_NUMBER_TAG, _BATCH_TAG, _TIMEOUT_MS_TAG, _TRACEPARENT
 _RESULTS_TAG: Final = b"\x12"
 _REST_FOLLOWS: Final = b"\x20\x01"
 
-TellPart = Callable[[bytes], None]
+SendPartialResponse = Callable[[bytes], None]
 """A callback that sends a partial `PostTransfersResponse`, serialized, with zeros for the items that are not
 finished.
 """
@@ -73,7 +73,7 @@ class NumberedBatch(msgspec.Struct, frozen=True):
     """The W3C `traceparent` of the caller's trace, or an empty string."""
     in_parts: bool = False
     """Whether the caller accepts partial results before the whole batch is finished."""
-    tell: TellPart | None = None
+    tell: SendPartialResponse | None = None
     """Sends partial results. It is None unless the caller accepts them."""
 
 
@@ -85,14 +85,18 @@ class Streams:
     """The open StreamTransfers calls of one server. Use it only on the event loop."""
 
     def __init__(
-        self, calls: Calls, in_flight_max: int, tells: Callable[[], Metadata] = tuple, watch: Watch | None = None
+        self,
+        calls: CallLimiter,
+        in_flight_max: int,
+        extra_metadata: Callable[[], Metadata] = tuple,
+        watch: RequestObserver | None = None,
     ) -> None:
         """Create an empty set of streams whose batches count against `calls`.
 
         A stream is read only while fewer than `in_flight_max` of its batches are unanswered. `extra_metadata` returns
         initial metadata to send with `STREAM_FEATURES`. `watch` is called after each batch.
         """
-        self._calls, self._in_flight_max, self._tells = calls, in_flight_max, tells
+        self._calls, self._in_flight_max, self._extra_metadata = calls, in_flight_max, extra_metadata
         self._watch = watch
         self._open: set[_Stream] = set()
         self._is_ending = False
@@ -109,7 +113,7 @@ class Streams:
         stream = _Stream(context, post, self._calls, self._in_flight_max, self._watch)
         self._open.add(stream)
         try:
-            await context.send_initial_metadata((*ACCEPTS, *self._tells()))
+            await context.send_initial_metadata((*STREAM_FEATURES, *self._extra_metadata()))
             await stream.serve()
         finally:
             self._open.discard(stream)
@@ -128,7 +132,7 @@ class _Stream:
     """
 
     def __init__(
-        self, context: Context, post: PostBatch, calls: Calls, in_flight_max: int, watch: Watch | None
+        self, context: Context, post: PostBatch, calls: CallLimiter, in_flight_max: int, watch: RequestObserver | None
     ) -> None:
         self._context, self._post, self._calls, self._in_flight_max = context, post, calls, in_flight_max
         self._watch = watch
@@ -136,23 +140,23 @@ class _Stream:
         self._tasks: set[asyncio.Task[None]] = set()
         self._reader: asyncio.Task[None]
         """The newest task. It reads a batch while `_is_reading` is true, and then answers that batch."""
-        self._late: set[asyncio.Task[None]] = set()
+        self._timed_out_tasks: set[asyncio.Task[None]] = set()
         """The tasks that were cancelled because their batch timed out."""
         self._in_flight = 0
-        self._is_reading = self._is_read = self._is_ending = self._is_over = self._is_writing = False
+        self._is_reading = self._is_input_finished = self._is_ending = self._is_finished = self._is_writing = False
         self._unwritten: deque[tuple[bytes, bool]] = deque()
         """Responses that wait to be written, each with a flag that marks the last response of its batch."""
         self._failure: CallFailed | None = None
-        self._over: asyncio.Future[None] = self._loop.create_future()
+        self._finished: asyncio.Future[None] = self._loop.create_future()
 
     async def serve(self) -> None:
         """Run until the caller has sent its last batch or `end` was called, and every batch has been answered."""
-        self._read_on()
-        self._look_for_end()
+        self._start_next_read()
+        self._finish_if_done()
         try:
-            await self._over
+            await self._finished
         finally:
-            self._is_over = True
+            self._is_finished = True
             for task in self._tasks:
                 task.cancel()
         if self._failure is not None:
@@ -161,46 +165,46 @@ class _Stream:
     def end(self) -> None:
         """End the stream after the batches that were already read are answered."""
         self._is_ending = True
-        self._look_for_end()
+        self._finish_if_done()
 
-    def _read_on(self) -> None:
-        if self._is_reading or self._is_read or self._is_over or self._in_flight >= self._in_flight_max:
+    def _start_next_read(self) -> None:
+        if self._is_reading or self._is_input_finished or self._is_finished or self._in_flight >= self._in_flight_max:
             return
         self._is_reading = True
-        self._reader = self._loop.create_task(self._take())
+        self._reader = self._loop.create_task(self._serve_next_batch())
         self._tasks.add(self._reader)
 
-    async def _take(self) -> None:
+    async def _serve_next_batch(self) -> None:
         """Read one batch, post it and write its response."""
         task = self._reader
         try:
             data = await self._context.read()
             self._is_reading = False
             # Any other value is gRPC's end-of-stream marker.
-            numbered = self._read(data) if isinstance(data, bytes) else None
+            numbered = self._parse_message(data) if isinstance(data, bytes) else None
             if numbered is None:
-                self._is_read = True
-                self._look_for_end()
+                self._is_input_finished = True
+                self._finish_if_done()
                 return
             self._in_flight += 1
-            self._read_on()
+            self._start_next_read()
             started_s = time.perf_counter()
-            response = await self._answer(numbered, task)
+            response = await self._post_batch(numbered, task)
             fault = response if isinstance(response, Fault) else None
             if self._watch is not None:
                 self._watch(started_s, fault, numbered.batch, self._context)
             self._unwritten.append(
-                (response if isinstance(response, bytes) else _with_fault(numbered.number, response), True)
+                (response if isinstance(response, bytes) else _encode_fault(numbered.number, response), True)
             )
             await self._write()
         except Exception as error:
-            self._gone(error)
+            self._handle_disconnect(error)
         finally:
             self._tasks.discard(task)
 
-    def _tell(self, number: int, response: bytes) -> None:
+    def _send_partial(self, number: int, response: bytes) -> None:
         """Queue a partial response. A separate task writes it, so that the posting code does not wait."""
-        self._unwritten.append((_with_results(number, response) + _REST_FOLLOWS, False))
+        self._unwritten.append((_encode_results(number, response) + _REST_FOLLOWS, False))
         if not self._is_writing:
             writing = self._loop.create_task(self._write())
             self._tasks.add(writing)
@@ -220,70 +224,72 @@ class _Stream:
                 await self._context.write(message)
                 if is_last:
                     self._in_flight -= 1
-                    self._read_on()
+                    self._start_next_read()
         except Exception as error:
-            return self._gone(error)
+            return self._handle_disconnect(error)
         finally:
             self._is_writing = False
-        return self._look_for_end()
+        return self._finish_if_done()
 
-    def _gone(self, error: Exception) -> None:
+    def _handle_disconnect(self, error: Exception) -> None:
         """End the stream after gRPC failed to read from the caller or write to it."""
         LOG.debug("a stream's caller disconnected", exc_info=error)
-        self._is_read = self._is_ending = True
+        self._is_input_finished = self._is_ending = True
         self._in_flight = 0
-        self._look_for_end()
+        self._finish_if_done()
 
-    def _read(self, data: bytes) -> NumberedBatch | None:
+    def _parse_message(self, data: bytes) -> NumberedBatch | None:
         """Parse a request message.
 
         A malformed message returns None and ends the stream, because it has no batch number to respond to.
         """
         try:
             numbered = read_numbered_batch(data)
-            return replace(numbered, tell=partial(self._tell, numbered.number)) if numbered.in_parts else numbered
+            return (
+                replace(numbered, tell=partial(self._send_partial, numbered.number)) if numbered.in_parts else numbered
+            )
         except CallFailed as failed:
             self._failure = failed
             return None
 
-    async def _answer(self, numbered: NumberedBatch, task: "asyncio.Task[None]") -> bytes | Fault:
+    async def _post_batch(self, numbered: NumberedBatch, task: "asyncio.Task[None]") -> bytes | Fault:
         expiry: asyncio.TimerHandle | None = None
         if numbered.timeout_ms:  # `asyncio.timeout` would cost several times as much as this timer.
-            expiry = self._loop.call_later(numbered.timeout_ms / 1000 + LATE_S_MAX, self._give_up, task)
+            expiry = self._loop.call_later(numbered.timeout_ms / 1000 + TIMEOUT_GRACE_S, self._cancel_timed_out, task)
         try:
             if self._is_ending:
                 raise CallFailed(_STOPPING)
             self._calls.enter()
             try:
-                return _with_results(numbered.number, await self._post(numbered))
+                return _encode_results(numbered.number, await self._post(numbered))
             finally:
                 self._calls.leave()
         except CallFailed as failed:
             return failed.fault
         except asyncio.CancelledError:
-            if task not in self._late or task.uncancel():
+            if task not in self._timed_out_tasks or task.uncancel():
                 raise
-            self._late.remove(task)
-            return deadline_passed(_TOO_LATE, logged=Logged.UNKNOWN)
+            self._timed_out_tasks.remove(task)
+            return deadline_passed(_TIMED_OUT_MESSAGE, logged=Logged.UNKNOWN)
         except TimeoutError:
-            return deadline_passed(_TOO_LATE, logged=Logged.UNKNOWN)
+            return deadline_passed(_TIMED_OUT_MESSAGE, logged=Logged.UNKNOWN)
         except Exception:
             LOG.exception("a batch of a stream failed")
-            return BUG
+            return INTERNAL_ERROR
         finally:
             if expiry is not None:
                 expiry.cancel()
 
-    def _give_up(self, task: "asyncio.Task[None]") -> None:
+    def _cancel_timed_out(self, task: "asyncio.Task[None]") -> None:
         """Cancel the task of a batch that has timed out."""
-        self._late.add(task)
+        self._timed_out_tasks.add(task)
         task.cancel()
 
-    def _look_for_end(self) -> None:
-        if (self._is_read or self._is_ending) and not self._in_flight and not self._is_over:
-            self._is_over = True
-            if not self._over.done():  # The future is cancelled if the call was cancelled.
-                self._over.set_result(None)
+    def _finish_if_done(self) -> None:
+        if (self._is_input_finished or self._is_ending) and not self._in_flight and not self._is_finished:
+            self._is_finished = True
+            if not self._finished.done():  # The future is cancelled if the call was cancelled.
+                self._finished.set_result(None)
 
 
 def read_numbered_batch(data: bytes) -> NumberedBatch:
@@ -307,14 +313,14 @@ def read_numbered_batch(data: bytes) -> NumberedBatch:
     )
 
 
-def _with_results(number: int, response: bytes) -> bytes:
+def _encode_results(number: int, response: bytes) -> bytes:
     head = b"\x08" + encode_varint(number) if number else b""
     return head + _RESULTS_TAG + encode_varint(len(response)) + response
 
 
-def _with_fault(number: int, fault: Fault) -> bytes:
-    return StreamTransfersResponse(batch_number=number, fault=status_of(fault)).SerializeToString()
+def _encode_fault(number: int, fault: Fault) -> bytes:
+    return StreamTransfersResponse(batch_number=number, fault=fault_to_status(fault)).SerializeToString()
 
 
-_TOO_LATE: Final = "the batch timed out; retry with the same ids"
+_TIMED_OUT_MESSAGE: Final = "the batch timed out; retry with the same ids"
 _STOPPING: Final = unavailable(Reason.STOPPING, "the server is stopping; retry on another server, or on this one later")

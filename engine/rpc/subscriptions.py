@@ -13,20 +13,20 @@ from postingengine.v1.event_pb2 import SubscribeRequest
 
 SUBSCRIPTIONS_MAX: Final = 256
 """Maximum number of open subscriptions per server."""
-MARK_S: Final = 1.0
+PROGRESS_MARK_INTERVAL_S: Final = 1.0
 """A subscriber that has received nothing for this long is sent a progress mark."""
 _STOPPING: Final = "the server is stopping; retry on another server, or on this one later"
 _TOO_MANY: Final = f"{SUBSCRIPTIONS_MAX} subscriptions are open, the most allowed; close one, or use another server"
 
-Tell = Callable[[SubscribeRequest, Context], Awaitable[None]]
+PublishEvents = Callable[[SubscribeRequest, Context], Awaitable[None]]
 """A function that writes events to a subscriber until it is cancelled. It may raise `CallFailed`."""
 
 
 class Subscriptions:
     """The open subscriptions of one server. They do not count against `calls_max`, because most of them are idle."""
 
-    def __init__(self, tell: Tell) -> None:
-        self._tell = tell
+    def __init__(self, publish: PublishEvents) -> None:
+        self._publish = publish
         self._open: set[asyncio.Future[None]] = set()
         self._is_ending = False
 
@@ -57,7 +57,7 @@ class Subscriptions:
             request = SubscribeRequest.FromString(data)
         except DecodeError as error:
             raise CallFailed(unreadable("SubscribeRequest")) from error
-        publisher_task = asyncio.ensure_future(self._tell(request, context))
+        publisher_task = asyncio.ensure_future(self._publish(request, context))
         self._open.add(publisher_task)
         try:
             await asyncio.wait((publisher_task,))

@@ -14,15 +14,15 @@ import numpy as np
 from engine.core.record_objects import NO_ID
 from engine.core.records import REFERENCE, Words
 from engine.core.texts import (
-    Said,
-    Sort,
-    beside,
+    ResolvedReference,
+    TextKind,
     decode_texts,
-    description_value,
+    encode_description,
+    encode_reference_text,
     encode_texts,
-    names_in,
-    reference_value,
-    text_of,
+    extract_reference,
+    extract_text,
+    list_text_keys,
 )
 from engine.peer.v1.peer_service_pb2 import KeepTextsRequest
 from engine.rpc.faults import CallFailed, Logged, Reason, invalid
@@ -34,10 +34,10 @@ Texts: TypeAlias = dict[bytes, bytes]
 """Maps 16-byte reference keys to their stored text values (see `engine.core.texts`)."""
 NO_TEXTS: Final[Texts] = {}
 ID_BYTES: Final = 16
-FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
+UNICODE_FORMS: Final[tuple[Literal["NFC", "NFD"], ...]] = ("NFC", "NFD")
 
 
-class Worded(Protocol):
+class MessageWithTexts(Protocol):
     """Any message that has a reference and may have a reference text and a description."""
 
     reference: bytes
@@ -45,7 +45,7 @@ class Worded(Protocol):
     description: str
 
 
-class Searching(Protocol):
+class ReferenceSearch(Protocol):
     """Any request that searches by reference."""
 
     reference: bytes
@@ -60,23 +60,23 @@ class TextRefused(Exception):
         self.field = field
 
 
-def reference_in(given: bytes, item: Worded, texts: Texts) -> bytes:
+def register_item_texts(raw_reference: bytes, item: MessageWithTexts, texts: Texts) -> bytes:
     """Return the 16-byte key that a row stores for an item's reference and texts, and add the texts to `texts`.
 
     `raw_reference` is the item's binary reference, or zeros. Raises `TextRefused`.
     """
-    reference, text, description = given, item.reference_text, item.description
+    reference, text, description = raw_reference, item.reference_text, item.description
     if text:
-        reference = _named(given, text)
-        texts[reference] = reference_value(text)
+        reference = _reference_text_key(raw_reference, text)
+        texts[reference] = encode_reference_text(text)
     if description:
-        _check(description, "description", DESCRIPTION_BYTES_MAX)
+        _check_text(description, "description", DESCRIPTION_BYTES_MAX)
         inner_reference, reference = reference, described(reference, description)
-        texts[reference] = description_value(inner_reference, description)
+        texts[reference] = encode_description(inner_reference, description)
     return reference
 
 
-def put_into(words: Words, packed: Iterable[PackedText]) -> Texts:
+def attach_packed_texts(rows: Words, packed: Iterable[PackedText]) -> Texts:
     """Replace the caller's text keys in packed rows, shape (n, 16), with the engine's keys, in place.
 
     Returns the texts to store. Raises `CallFailed` (INVALID_ARGUMENT).
@@ -84,25 +84,25 @@ def put_into(words: Words, packed: Iterable[PackedText]) -> Texts:
     texts, replacements = Texts(), dict[bytes, bytes]()
     for index, packed_text in enumerate(packed):
         try:
-            raw_reference = _id(packed_text.reference, "reference") if packed_text.reference else NO_ID
-            key = reference_in(raw_reference, packed_text, texts)
-            if _id(packed_text.key, "key") != key:
+            raw_reference = _require_id(packed_text.reference, "reference") if packed_text.reference else NO_ID
+            key = register_item_texts(raw_reference, packed_text, texts)
+            if _require_id(packed_text.key, "key") != key:
                 replacements[packed_text.key] = key
         except TextRefused as refused:
             message = f"texts[{index}]: {refused}"
             raise CallFailed(invalid(Reason.TEXT_INVALID, message, field="texts")) from refused
     if replacements:
-        for row in words:
+        for row in rows:
             key = replacements.get(row[REFERENCE : REFERENCE + 2].tobytes(), b"")
             if key:
                 row[REFERENCE : REFERENCE + 2] = np.frombuffer(key, np.uint64)
     return texts
 
 
-def needed(words: Words, texts: Texts) -> Texts:
+def select_referenced_texts(rows: Words, texts: Texts) -> Texts:
     """Return the subset of `texts` that the rows, shape (n, 16), refer to directly or through a description."""
-    direct = {key: texts[key] for key in names_in(words) if key in texts}
-    inner_keys = {beside(value) for value in direct.values()}
+    direct = {key: texts[key] for key in list_text_keys(rows) if key in texts}
+    inner_keys = {extract_reference(value) for value in direct.values()}
     return direct | {key: texts[key] for key in inner_keys if key in texts}
 
 
@@ -112,9 +112,11 @@ def packed_texts(texts: Texts) -> list[PackedText]:
     This is the inverse of `attach_packed_texts`.
     """
     return [
-        PackedText(key=key, reference_text=text_of(value))
-        if value[0] == Sort.REFERENCE
-        else PackedText(key=key, reference=_if_any(beside(value)), description=text_of(value))
+        PackedText(key=key, reference_text=extract_text(value))
+        if value[0] == TextKind.REFERENCE
+        else PackedText(
+            key=key, reference=_reference_or_empty(extract_reference(value)), description=extract_text(value)
+        )
         for key, value in texts.items()
     ]
 
@@ -123,7 +125,7 @@ def read_texts(payload: bytes) -> Texts:
     """Decode and verify the texts that a router or another group sent. Raises `CallFailed` (INVALID_ARGUMENT)."""
     try:
         texts = Texts(decode_texts(payload))
-        is_valid = all(key == name_of(value) for key, value in texts.items())
+        is_valid = all(key == compute_text_key(value) for key, value in texts.items())
     except ValueError:  # For example `TextsDamaged`, or invalid UTF-8.
         is_valid = False
     if not is_valid:
@@ -131,21 +133,21 @@ def read_texts(payload: bytes) -> Texts:
     return texts
 
 
-def name_of(value: bytes) -> bytes:
+def compute_text_key(value: bytes) -> bytes:
     """Compute the reference key of a stored text value."""
-    text = text_of(value)
-    return reference_of(text) if value[0] == Sort.REFERENCE else described(beside(value), text)
+    text = extract_text(value)
+    return reference_of(text) if value[0] == TextKind.REFERENCE else described(extract_reference(value), text)
 
 
-def tell(message: Worded, said: Mapping[bytes, Said]) -> None:
+def expand_texts(message: MessageWithTexts, texts_by_key: Mapping[bytes, ResolvedReference]) -> None:
     """Replace the reference key in a response message with the full texts, if the key has any."""
-    texts = said.get(message.reference)
+    texts = texts_by_key.get(message.reference)
     if texts is not None:
-        message.reference = _if_any(texts.reference)
+        message.reference = _reference_or_empty(texts.reference)
         message.reference_text, message.description = texts.reference_text, texts.description
 
 
-def settle_reference(request: Searching) -> tuple[bytes, ...]:
+def resolve_search_reference(request: ReferenceSearch) -> tuple[bytes, ...]:
     """Replace a search request's `reference_text` with its key, in place. Raises `CallFailed`.
 
     Returns the keys of the text's other Unicode forms (NFC and NFD). The search must include them, because texts are
@@ -155,37 +157,37 @@ def settle_reference(request: Searching) -> tuple[bytes, ...]:
     if not text:
         return ()
     try:
-        request.reference = _named(request.reference or NO_ID, text)
+        request.reference = _reference_text_key(request.reference or NO_ID, text)
     except TextRefused as refused:
         raise CallFailed(invalid(Reason.TEXT_INVALID, str(refused), field=refused.field)) from refused
     request.reference_text = ""
-    forms = {unicodedata.normalize(form, text): None for form in FORMS}
+    forms = {unicodedata.normalize(form, text): None for form in UNICODE_FORMS}
     return tuple(reference_of(variant) for variant in forms if variant != text)
 
 
-def _if_any(reference: bytes) -> bytes:
+def _reference_or_empty(reference: bytes) -> bytes:
     return b"" if reference == NO_ID else reference
 
 
-def _named(given: bytes, text: str) -> bytes:
+def _reference_text_key(raw_reference: bytes, text: str) -> bytes:
     """Return the key of a reference text.
 
     A request may carry both the key and the text if they agree, because responses contain both.
     """
-    _check(text, "reference_text", REFERENCE_BYTES_MAX)
+    _check_text(text, "reference_text", REFERENCE_BYTES_MAX)
     key = reference_of(text)
-    if given not in (NO_ID, key):
+    if raw_reference not in (NO_ID, key):
         raise TextRefused("reference", "reference does not match reference_text: give only one of them")
     return key
 
 
-def _check(text: str, field: str, bytes_max: int) -> None:
+def _check_text(text: str, field: str, bytes_max: int) -> None:
     fault = fault_in(text, field, bytes_max)
     if fault is not None:
         raise TextRefused(field, fault)
 
 
-def _id(value: bytes, field: str) -> bytes:
+def _require_id(value: bytes, field: str) -> bytes:
     if len(value) != ID_BYTES or value == NO_ID:
         raise TextRefused(field, f"{field} must be {ID_BYTES} bytes and not all zeros; got {len(value)} bytes")
     return value
@@ -194,23 +196,23 @@ def _id(value: bytes, field: str) -> bytes:
 # Sends texts to other groups before the steps whose rows refer to them.
 
 KEEP_TEXTS: Final = "/engine.peer.v1.PeerService/KeepTexts"
-KNOWN_MAX: Final = 1 << 16
+CACHED_KEYS_MAX: Final = 1 << 16
 
 
 class GroupTexts:
     """Sends texts to groups, and caches which texts each group is known to have stored."""
 
-    def __init__(self, cluster_id: str, client_of: Callable[[int], GroupClient]) -> None:
+    def __init__(self, cluster_id: str, get_client: Callable[[int], GroupClient]) -> None:
         """Start with an empty cache. `get_client` returns the client for a group, and may raise `CallFailed`."""
-        self._cluster_id, self._client_of = cluster_id, client_of
-        self._known: dict[int, OrderedDict[bytes, None]] = {}
+        self._cluster_id, self._get_client = cluster_id, get_client
+        self._stored_keys: dict[int, OrderedDict[bytes, None]] = {}
 
-    def unknown(self, group: int, texts: Texts) -> Texts:
+    def select_missing(self, group: int, texts: Texts) -> Texts:
         """Return the subset of `texts` that the group may not have stored yet."""
-        stored_keys = self._known.get(group, ())
+        stored_keys = self._stored_keys.get(group, ())
         return {name: value for name, value in texts.items() if name not in stored_keys}
 
-    async def keep(self, group: int, texts: Texts, deadline_s: float, *, frees: bool = False) -> None:
+    async def store(self, group: int, texts: Texts, deadline_s: float, *, frees: bool = False) -> None:
         """Store texts in a group, retrying until `deadline_s` on the monotonic clock. Raises `CallFailed`.
 
         `frees` is passed on as `KeepTextsRequest.frees`.
@@ -220,14 +222,14 @@ class GroupTexts:
             cluster_id=self._cluster_id, group=group, texts=payload, frees=frees
         ).SerializeToString()
         try:
-            await self._client_of(group).call(KEEP_TEXTS, request, deadline_s)
+            await self._get_client(group).call(KEEP_TEXTS, request, deadline_s)
         except CallFailed as failed:  # None of the rows that refer to these texts has been logged yet.
             fault = failed.fault._replace(logged=Logged.NO)
             if fault.reason == Reason.FATE_UNKNOWN:
                 message = f"group {group} did not answer within the deadline; try again shortly"
                 fault = fault._replace(reason=Reason.GROUP_UNREACHABLE, message=message)
             raise CallFailed(fault) from failed
-        stored_keys = self._known.setdefault(group, OrderedDict())
+        stored_keys = self._stored_keys.setdefault(group, OrderedDict())
         stored_keys.update(dict.fromkeys(texts))
-        while len(stored_keys) > KNOWN_MAX:
+        while len(stored_keys) > CACHED_KEYS_MAX:
             stored_keys.popitem(last=False)

@@ -8,13 +8,13 @@ import grpc
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import decode_steps
 from engine.peer.v1.peer_service_pb2 import StepRequest
-from engine.rpc.group_client import Answer, GroupClient
-from engine.rpc.process.tracing import Tracing, traceparent_in
-from engine.rpc.tcp_transport.client import Links
+from engine.rpc.group_client import GroupClient, LeaderResponse
+from engine.rpc.process.tracing import Tracing, get_traceparent
+from engine.rpc.tcp_transport.client import ReplicaConnectionPool
 from engine.rpc.tcp_transport.frames import STEP, Metadata
 
-GROUP: Final = "postingengine.group"
-STEPS: Final = "postingengine.steps"
+GROUP_ATTRIBUTE: Final = "postingengine.group"
+STEPS_ATTRIBUTE: Final = "postingengine.steps"
 """Span attribute that lists the cross-group steps in a request, such as reserve, decide and commit."""
 
 
@@ -26,30 +26,30 @@ class TracedGroupClient(GroupClient):
         tracing: Tracing,
         group: int,
         addresses: Sequence[str],
-        links: Links | None = None,
+        links: ReplicaConnectionPool | None = None,
         credentials: grpc.ChannelCredentials | None = None,
     ) -> None:
         """Create a group client that reports its spans to `tracing`."""
         super().__init__(group, addresses, links, credentials)
         self._tracing = tracing
 
-    async def ask(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> Answer:
+    async def request(self, method: str, request: bytes, deadline_s: float, metadata: Metadata = ()) -> LeaderResponse:
         """Send a request to the leader, inside a span if the request's metadata carries a trace."""
-        if not traceparent_in(metadata):
-            return await super().ask(method, request, deadline_s, metadata)
-        attributes: dict[str, str | int] = {GROUP: self.group}
+        if not get_traceparent(metadata):
+            return await super().request(method, request, deadline_s, metadata)
+        attributes: dict[str, str | int] = {GROUP_ATTRIBUTE: self.group}
         if method == STEP:
-            attributes[STEPS] = steps_in(request)
+            attributes[STEPS_ATTRIBUTE] = format_step_names(request)
 
-        return await self._tracing.calling(
+        return await self._tracing.send_traced(
             method,
             metadata,
             attributes,
-            lambda span_metadata: GroupClient.ask(self, method, request, deadline_s, span_metadata),
+            lambda span_metadata: GroupClient.request(self, method, request, deadline_s, span_metadata),
         )
 
 
-def steps_in(request: bytes) -> str:
+def format_step_names(request: bytes) -> str:
     """Return the distinct step names in a serialized `StepRequest`, separated by commas."""
     step_request = StepRequest.FromString(request)
     steps = decode_steps(step_request.rows, step_request.steps).steps["step"]

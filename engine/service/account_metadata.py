@@ -8,35 +8,41 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import Final
 
-from engine.core.account_metadata import FIRST_VERSION, Beside, SetBeside, composed, newer
+from engine.core.account_metadata import (
+    FIRST_VERSION,
+    AccountMetadata,
+    SetAccountMetadata,
+    is_newer_metadata,
+    normalize_account_name,
+)
 from engine.core.settings_change import encode_change
-from engine.rpc.faults import CallFailed, Logged, Reason, fate_unknown, refused
-from engine.service.reading.atomic_reads import AS_IT_IS
+from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, refused
+from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
 from postingengine.v1.account_pb2 import Account, AccountResult, AccountUpdate
 from postingengine.v1.outcome_pb2 import Outcome
 
 ACCOUNTS_PER_RECORD_MAX: Final = 2048
 """Maximum number of accounts per metadata record. Each takes at most 400 bytes."""
-_UNNAMED: Final = "the accounts exist, but their names may not be stored; retry with the same ids"
+_NAMES_UNKNOWN_MESSAGE: Final = "the accounts exist, but their names may not be stored; retry with the same ids"
 
 
 def require_upgraded(replica: Replica) -> None:
     """Raise `CallFailed` if any replica of the group runs a release that cannot apply account names or velocity
     limits.
     """
-    if earlier := earlier_replicas(replica):
-        outdated = f"replica {earlier[0]} of group {replica.place.group}"
+    if earlier := outdated_replicas(replica):
+        outdated = f"replica {earlier[0]} of group {replica.identity.group}"
         message = f"{outdated} is of a release without names and limits: finish `posting-engine upgrade`, then retry"
         raise CallFailed(refused(Reason.CALL_UNKNOWN, message))
 
 
-def earlier_replicas(replica: Replica) -> list[str]:
+def outdated_replicas(replica: Replica) -> list[str]:
     """Return the ids of this group's replicas that run an earlier release."""
-    return [peer.replica for peer in replica.log.status().peers if peer.is_earlier]
+    return [peer.replica for peer in replica.log.status().peers if peer.is_older_release]
 
 
-async def note_created(
+async def log_created_metadata(
     replica: Replica, accounts: Sequence[Account], results: Sequence[AccountResult], identity: str, deadline_s: float
 ) -> None:
     """Log the metadata of newly created accounts. Raises `CallFailed`.
@@ -45,15 +51,15 @@ async def note_created(
     stop an old replica.
     """
     values = [
-        (account.id, Beside(FIRST_VERSION, composed(account.name), account.kept_by))
+        (account.id, AccountMetadata(FIRST_VERSION, normalize_account_name(account.name), account.kept_by))
         for account, result in zip(accounts, results, strict=True)
         if (account.name or account.kept_by) and result.outcome == Outcome.OUTCOME_ACCOUNT_CREATED
     ]
-    if values and not earlier_replicas(replica):
-        await _log(replica, values, identity, deadline_s)
+    if values and not outdated_replicas(replica):
+        await _log_metadata(replica, values, identity, deadline_s)
 
 
-async def note_updated(
+async def log_updated_names(
     replica: Replica,
     updates: Sequence[AccountUpdate],
     results: Sequence[AccountResult],
@@ -67,51 +73,59 @@ async def note_updated(
         if update.HasField("name") and result.outcome == Outcome.OUTCOME_ACCOUNT_UPDATED
     ]
     if named:
-        stored = await _known(replica, {update.account for update in named}, deadline_s)
+        stored = await _load_metadata(replica, {update.account for update in named}, deadline_s)
         kept_by = {account: metadata.kept_by for account, metadata in stored.items()}
         values = [
             (
                 update.account,
-                Beside(update.expected_version + 1, composed(update.name), kept_by.get(update.account, "")),
+                AccountMetadata(
+                    update.expected_version + 1, normalize_account_name(update.name), kept_by.get(update.account, "")
+                ),
             )
             for update in named
         ]
-        await _log(replica, values, identity, deadline_s)
+        await _log_metadata(replica, values, identity, deadline_s)
 
 
-async def tell_beside(replica: Replica, accounts: Iterable[Account], deadline_s: float) -> None:
+async def fill_account_metadata(replica: Replica, accounts: Iterable[Account], deadline_s: float) -> None:
     """Fill in the stored metadata of the accounts in a response. Raises `CallFailed`."""
-    metadata_store = replica.machine.store.beside
+    metadata_store = replica.machine.store.account_metadata
     existing = [candidate for candidate in accounts if candidate.id] if metadata_store.has_any else []
     if ids := {candidate.id for candidate in existing}:
-        stored = await replica.read(AS_IT_IS, deadline_s, lambda: metadata_store.of(ids))
+        stored = await replica.read(CURRENT_STATE, deadline_s, lambda: metadata_store.read(ids))
         for account in existing:
             if metadata := stored.get(account.id):
                 account.name, account.kept_by = metadata.name, metadata.kept_by
 
 
-async def _known(replica: Replica, accounts: Iterable[bytes], deadline_s: float) -> dict[bytes, Beside]:
+async def _load_metadata(
+    replica: Replica, accounts: Iterable[bytes], deadline_s: float
+) -> dict[bytes, AccountMetadata]:
     """Read the current metadata of accounts. The lookup runs on the apply thread because it may wait for the disk."""
     try:
         async with asyncio.timeout_at(deadline_s):
-            return await replica.applier.run(lambda: replica.machine.store.beside.of(accounts))
+            return await replica.applier.run(lambda: replica.machine.store.account_metadata.read(accounts))
     except TimeoutError:
-        raise CallFailed(fate_unknown(_UNNAMED)) from None
+        raise CallFailed(outcome_unknown(_NAMES_UNKNOWN_MESSAGE)) from None
 
 
-async def _log(replica: Replica, values: Sequence[tuple[bytes, Beside]], identity: str, deadline_s: float) -> None:
+async def _log_metadata(
+    replica: Replica, values: Sequence[tuple[bytes, AccountMetadata]], identity: str, deadline_s: float
+) -> None:
     """Log, in order, the metadata that is newer than the stored version.
 
     For each account, the store keeps the first entry with the highest version.
     """
-    stored = await _known(replica, {account for account, _ in values}, deadline_s)
-    newer_values = [(account, metadata) for account, metadata in values if newer(stored.get(account), metadata)]
+    stored = await _load_metadata(replica, {account for account, _ in values}, deadline_s)
+    newer_values = [
+        (account, metadata) for account, metadata in values if is_newer_metadata(stored.get(account), metadata)
+    ]
     try:
         async with asyncio.timeout_at(deadline_s):
             for first in range(0, len(newer_values), ACCOUNTS_PER_RECORD_MAX):
-                change = SetBeside(tuple(newer_values[first : first + ACCOUNTS_PER_RECORD_MAX]))
-                await replica.batcher.change(encode_change(change), identity)
+                change = SetAccountMetadata(tuple(newer_values[first : first + ACCOUNTS_PER_RECORD_MAX]))
+                await replica.batcher.log_change(encode_change(change), identity)
     except TimeoutError:
-        raise CallFailed(fate_unknown(_UNNAMED)) from None
+        raise CallFailed(outcome_unknown(_NAMES_UNKNOWN_MESSAGE)) from None
     except CallFailed as error:  # the account rows are already logged
         raise CallFailed(error.fault._replace(logged=Logged.UNKNOWN)) from error

@@ -7,32 +7,32 @@ from typing import Final
 
 LOG: Final = logging.getLogger(__name__)
 
-TURN_S_MAX: Final = 1.0
+ROUND_WAIT_S_MAX: Final = 1.0
 """How long one round of per-group work waits for a slow or unavailable group."""
 
 
-def begun(work: Coroutine[None, None, None], what: str) -> "asyncio.Task[None]":
+def start_background_task(work: Coroutine[None, None, None], description: str) -> "asyncio.Task[None]":
     """Start a background task that logs its failure. `description` says what the task does."""
-    task = asyncio.create_task(work, name=what)
-    task.add_done_callback(_tell)
+    task = asyncio.create_task(work, name=description)
+    task.add_done_callback(_log_task_failure)
     return task
 
 
-def shared(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
+def start_shared_task(work: Coroutine[None, None, None]) -> "asyncio.Task[None]":
     """Start a task that several callers may await. Its failure is not reported if none of them is still waiting."""
     task = asyncio.create_task(work)
     task.add_done_callback(lambda done: done.cancelled() or done.exception())
     return task
 
 
-async def ended(task: "asyncio.Task[None] | None") -> None:
+async def cancel_and_wait(task: "asyncio.Task[None] | None") -> None:
     """Cancel a task and wait for it to exit. Its errors are ignored so that shutdown can continue."""
     if task is not None:
         task.cancel()
         await asyncio.wait((task,))
 
 
-class Turns:
+class PerGroupTasks:
     """Runs repeated work for several groups, with at most one task per group, so that a slow group does not delay the
     others.
     """
@@ -40,13 +40,13 @@ class Turns:
     def __init__(self) -> None:
         self._tasks = dict[int, asyncio.Task[bool]]()
 
-    async def take(self, groups: Iterable[int], work: Callable[[int], Coroutine[None, None, bool]]) -> bool:
+    async def run_round(self, groups: Iterable[int], work: Callable[[int], Coroutine[None, None, bool]]) -> bool:
         """Start `work` for each group that has no running task. Return whether any finished task reported more work."""
         has_more = self._collect()
         new = {group: asyncio.create_task(work(group)) for group in groups if group not in self._tasks}
         self._tasks |= new
         if new:
-            await asyncio.wait(new.values(), timeout=TURN_S_MAX)
+            await asyncio.wait(new.values(), timeout=ROUND_WAIT_S_MAX)
         return self._collect() or has_more
 
     async def stop(self) -> None:
@@ -61,7 +61,7 @@ class Turns:
         return sum(self._tasks.pop(group).result() for group in done) > 0
 
 
-def _tell(task: "asyncio.Task[None]") -> None:
+def _log_task_failure(task: "asyncio.Task[None]") -> None:
     if not task.cancelled() and (error := task.exception()) is not None:
         message = 'the background task "%s" failed and will not run until this replica restarts; report this'
         LOG.error(message, task.get_name(), exc_info=error)

@@ -13,20 +13,20 @@ from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.inspection import records_folder
-from engine.replication.wal.scrub import read_again as log_again
+from engine.replication.wal.scrub import scrub_segments as log_again
 from engine.rpc.faults import CallFailed
-from engine.service.background_tasks import begun, ended
-from engine.service.data_marker import mend_of, note_data
+from engine.service.background_tasks import cancel_and_wait, start_background_task
+from engine.service.data_marker import format_recovery_advice, write_data_marker
 from engine.service.replica import Replica
-from engine.service.subscriptions.feed import Feed
+from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.folder import IDENTITY_FILE
-from engine.storage.journal.pages import At
-from engine.storage.journal.pages import read_again as journal_again
+from engine.storage.journal.pages import ScrubCursor
+from engine.storage.journal.pages import scrub_journal as journal_again
 
-LOOK_EVERY_S: Final = 1.0
+FOLDER_CHECK_INTERVAL_S: Final = 1.0
 
 
-class FolderWatch:
+class DataFolderMonitor:
     """Stops the replica if its data folder is removed, unmounted or replaced. Use it only on the event loop."""
 
     def __init__(self, replica: Replica, folder: Path) -> None:
@@ -36,23 +36,23 @@ class FolderWatch:
 
     def start(self) -> None:
         """Start checking the data folder periodically."""
-        self._task = begun(self._run(), "watching the data folder")
+        self._task = start_background_task(self._run(), "watching the data folder")
 
     async def stop(self) -> None:
         """Stop checking the data folder."""
-        await ended(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
         identity, has_marker = self._folder / IDENTITY_FILE, False
         # Held open, so that no other file gets its inode.
         with contextlib.suppress(FileNotFoundError, NotADirectoryError), identity.open("rb") as identity_file:
-            while await asyncio.to_thread(is_there, identity, identity_file.fileno()):
+            while await asyncio.to_thread(is_same_file, identity, identity_file.fileno()):
                 if not has_marker and self._has_own_data():
-                    await asyncio.to_thread(note_data, self._replica.place)
+                    await asyncio.to_thread(write_data_marker, self._replica.identity)
                     has_marker = True
-                await asyncio.sleep(LOOK_EVERY_S)
+                await asyncio.sleep(FOLDER_CHECK_INTERVAL_S)
         problem = f"the data folder {self._folder} was removed, unmounted or exchanged while this replica ran"
-        remedy = f"bring it back and start again, or, if it is lost, {mend_of(self._replica.place)}"
+        remedy = f"bring it back and start again, or, if it is lost, {format_recovery_advice(self._replica.identity)}"
         self._replica.fail(EngineStopped(ExitCode.DATA_MISSING, f"{problem}: {remedy}"))
 
     def _has_own_data(self) -> bool:
@@ -61,17 +61,17 @@ class FolderWatch:
         A standby or a new group that is still copying can rebuild its data.
         """
         book = self._replica.machine.book
-        return self._replica.place.config.standby is None and book.settings is not None and not book.is_copied
+        return self._replica.identity.config.standby is None and book.settings is not None and not book.is_source_copy
 
 
-def is_there(path: Path, held: int) -> bool:
+def is_same_file(path: Path, descriptor: int) -> bool:
     """Return whether `path` still names the open file `descriptor`.
 
     Raises `FileNotFoundError` or `NotADirectoryError` if the path is gone. Other errors count as transient and return
     True.
     """
     try:
-        return os.path.samestat(path.stat(), os.fstat(held))
+        return os.path.samestat(path.stat(), os.fstat(descriptor))
     except (FileNotFoundError, NotADirectoryError):
         raise
     except OSError:
@@ -82,57 +82,59 @@ def is_there(path: Path, held: int) -> bool:
 
 LOG: Final = logging.getLogger(__name__)
 
-PIECE_BYTES: Final = 128 << 10
+SCRUB_READ_BYTES: Final = 128 << 10
 """Amount of data scrubbed per read, small enough not to delay other work."""
-ROUND_EVERY_S: Final = 600.0
+SCRUB_PASS_INTERVAL_S: Final = 600.0
 """Pause between the end of one scrub pass and the start of the next."""
-AGAIN_S: Final = 60.0
+VERIFIED_BLOCK_TTL_S: Final = 60.0
 """How long readers trust a verified journal block before they check its checksum again."""
-AWAY_S: Final = 1.0
+STORE_UNAVAILABLE_RETRY_S: Final = 1.0
 """Delay before the scrub retries while a snapshot is replacing the store."""
-_WHAT_TO_DO: Final = "replace this replica while the others are whole, or, if its group has no other, restore a backup"
+_DAMAGE_REMEDY: Final = (
+    "replace this replica while the others are whole, or, if its group has no other, restore a backup"
+)
 
 
-class Rereading:
+class DiskScrubber:
     """Verifies a replica's journal and log in the background. Use it on the event loop; it reads in other threads."""
 
-    def __init__(self, replica: Replica, feed: Feed, log_folder: Path) -> None:
+    def __init__(self, replica: Replica, feed: JournalFeed, log_folder: Path) -> None:
         """Set up the scrubber. `log_folder` is the replica's `log` folder."""
         self._replica, self._feed, self._log_folder = replica, feed, log_folder
-        self._bytes_per_s = replica.place.config.limits.reread_bytes_per_s
+        self._bytes_per_s = replica.identity.config.limits.reread_bytes_per_s
         self._task: asyncio.Task[None] | None = None
-        self._forgetting: asyncio.Task[None] | None = None
+        self._expiry_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start scrubbing, and start expiring the cache of verified blocks."""
-        self._task = begun(self._run(), "reading old journal and log again")
-        self._forgetting = begun(self._forget(), "checking blocks again")
+        self._task = start_background_task(self._run(), "reading old journal and log again")
+        self._expiry_task = start_background_task(self._expire_verified_blocks(), "checking blocks again")
 
     async def stop(self) -> None:
         """Stop scrubbing without waiting for a read in progress."""
-        await ended(self._task)
-        await ended(self._forgetting)
+        await cancel_and_wait(self._task)
+        await cancel_and_wait(self._expiry_task)
 
-    async def _forget(self) -> None:
+    async def _expire_verified_blocks(self) -> None:
         while True:
-            await asyncio.sleep(AGAIN_S)
-            self._replica.machine.store.journal.check_again()
+            await asyncio.sleep(VERIFIED_BLOCK_TTL_S)
+            self._replica.machine.store.journal.reset_verified_pages()
 
     async def _run(self) -> None:
         """Scrub repeatedly, and stop after reporting the first damage."""
         try:
             while True:
-                for part in (self._journal(), self._log()):
+                for part in (self._scrub_journal(), self._scrub_log()):
                     async with aclosing(part) as pieces:
                         async for size in pieces:
                             self._replica.reread_bytes += size
                             await asyncio.sleep(size / self._bytes_per_s)
-                await asyncio.sleep(ROUND_EVERY_S)
+                await asyncio.sleep(SCRUB_PASS_INTERVAL_S)
         except EngineStopped as damaged:
-            self._replica.damage = f"{damaged}: {_WHAT_TO_DO}"
+            self._replica.damage = f"{damaged}: {_DAMAGE_REMEDY}"
             LOG.error("%s", self._replica.damage)
 
-    async def _journal(self) -> AsyncGenerator[int, None]:
+    async def _scrub_journal(self) -> AsyncGenerator[int, None]:
         """Verify the whole journal, starting at a random position so that frequent restarts still cover all of it.
 
         Yields the bytes read.
@@ -140,17 +142,17 @@ class Rereading:
         end = self._replica.machine.book.next_position
         begin = random.randrange(end) if end else 0
         for first, until in ((begin, end), (0, begin)):
-            cursor = At(first)
+            cursor = ScrubCursor(first)
             while not cursor.is_end and cursor.position < until:
                 before_bytes = cursor.read_bytes
                 read = partial(journal_again, folder=self._replica.machine.store.folder, after=cursor)
                 try:
-                    cursor = await self._feed.look(partial(read, bytes_max=PIECE_BYTES))
+                    cursor = await self._feed.run_on_journal(partial(read, bytes_max=SCRUB_READ_BYTES))
                 except CallFailed:
-                    await asyncio.sleep(AWAY_S)
+                    await asyncio.sleep(STORE_UNAVAILABLE_RETRY_S)
                 yield cursor.read_bytes - before_bytes
 
-    async def _log(self) -> AsyncGenerator[int, None]:
+    async def _scrub_log(self) -> AsyncGenerator[int, None]:
         """Check the log's finished segments."""
         pieces = log_again(records_folder(self._log_folder))
         while size := await asyncio.to_thread(next, pieces, 0):

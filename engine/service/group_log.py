@@ -8,71 +8,78 @@ from typing import Any
 from engine.config import group_config
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ComparedClock, ReplicatedLog
-from engine.replication.new_group_log import BehindCopy, SnapshotsBehindCopy
-from engine.replication.raft.boot import Placement, has_peers, meet_first_peers, this_machine
+from engine.replication.new_group_log import NewGroupLog, NewGroupSnapshotStore
+from engine.replication.raft.boot import ReplicaPlacement, convert_to_raft_log, has_peers, real_environment
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.snapshot import SnapshotStore
-from engine.replication.single_replica_log import SingleLog, SingleLogLimits
+from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
 from engine.replication.transport.transport import AsyncioTransport, PeerSecurity
 from engine.replication.wal.disk import Disk
-from engine.replication.wal.segment_format import Identity as LogIdentity
-from engine.rpc.security.certificates import node_name, uri_of, uris_in
-from engine.service.replica_identity import Members, Place
+from engine.replication.wal.segment_format import LogOwner as LogIdentity
+from engine.rpc.security.certificates import certificate_uris, node_name, spiffe_uri
+from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
 from engine.service.snapshots import StoreSnapshots
 from engine.service.standby import ArchiveLog
 from engine.storage.folder import STANDBY_FILE, DataFolder
 
 LOG_FOLDER = "log"
 
-Failed = Callable[[EngineStopped], None]
+FatalErrorHandler = Callable[[EngineStopped], None]
 
 
 def make_log(
-    place: Place, folder: DataFolder, snapshots: StoreSnapshots, failed: Failed, disk: Disk, clock: ComparedClock
+    place: ReplicaIdentity,
+    folder: DataFolder,
+    snapshots: StoreSnapshots,
+    failed: FatalErrorHandler,
+    disk: Disk,
+    clock: ComparedClock,
 ) -> ReplicatedLog:
     """Build this replica's log without starting it. `failed` receives errors that must end the process."""
-    members = place.members or Members(place.config, place.group, place.replica.id)
+    members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
     if place.config.standby is not None:
         (folder.path / STANDBY_FILE).touch()  # explains to other tools why this folder has no log
         return ArchiveLog(place.replica.id)
     if group_config(place.config, place.group).splits is not None:
-        counted = SnapshotsBehindCopy(snapshots, place.group)
-        return BehindCopy(_own(place, members, folder, counted, failed, disk, clock), place.group)
-    return _own(place, members, folder, snapshots, failed, disk, clock)
+        counted = NewGroupSnapshotStore(snapshots, place.group)
+        return NewGroupLog(_build_own_log(place, members, folder, counted, failed, disk, clock), place.group)
+    return _build_own_log(place, members, folder, snapshots, failed, disk, clock)
 
 
-def _own(
-    place: Place,
-    members: Members,
+def _build_own_log(
+    place: ReplicaIdentity,
+    members: GroupAddresses,
     folder: DataFolder,
     snapshots: SnapshotStore,
-    failed: Failed,
+    failed: FatalErrorHandler,
     disk: Disk,
     clock: ComparedClock,
 ) -> ReplicatedLog:
     if len(members.peers) == 1 and not has_peers(folder.path / LOG_FOLDER):
-        return _single(place, folder, failed, disk)
-    return _raft(place, members, folder, snapshots, failed, disk, clock)
+        return _build_single_log(place, folder, failed, disk)
+    return _build_raft_log(place, members, folder, snapshots, failed, disk, clock)
 
 
-def _single(place: Place, folder: DataFolder, failed: Failed, disk: Disk) -> SingleLog:
+def _build_single_log(
+    place: ReplicaIdentity, folder: DataFolder, failed: FatalErrorHandler, disk: Disk
+) -> SingleReplicaLog:
     identity = LogIdentity(place.config.cluster_id, place.group, place.replica.id)
     limits = SingleLogLimits(segment_bytes=place.config.limits.segment_bytes)
-    return SingleLog(folder.path / LOG_FOLDER, identity, stopped=failed, limits=limits, disk=disk)
+    return SingleReplicaLog(folder.path / LOG_FOLDER, identity, stopped=failed, limits=limits, disk=disk)
 
 
-def _raft(
-    place: Place,
-    members: Members,
+def _build_raft_log(
+    place: ReplicaIdentity,
+    members: GroupAddresses,
     folder: DataFolder,
     snapshots: SnapshotStore,
-    failed: Failed,
+    failed: FatalErrorHandler,
     disk: Disk,
     clock: ComparedClock,
 ) -> RaftLog:
-    placement = Placement(place.config.cluster_id, place.group, place.replica.id, tuple(members.peers))
-    meet_first_peers(placement, folder.path / LOG_FOLDER, disk)
+    placement = ReplicaPlacement(place.config.cluster_id, place.group, place.replica.id, tuple(members.peers))
+    convert_to_raft_log(placement, folder.path / LOG_FOLDER, disk)
     limits = place.config.limits
     return RaftLog(
         placement,
@@ -83,11 +90,13 @@ def _raft(
         settings=RaftSettings(
             retained_bytes_min=limits.log_retained_bytes_min, retained_bytes_max=limits.log_retained_bytes_max
         ),
-        machine=this_machine()._replace(segment_bytes=limits.segment_bytes, disk=disk, clock=clock, addresses=members),
+        machine=real_environment()._replace(
+            segment_bytes=limits.segment_bytes, disk=disk, clock=clock, addresses=members
+        ),
     )
 
 
-def peer_security(place: Place) -> PeerSecurity | None:
+def peer_security(place: ReplicaIdentity) -> PeerSecurity | None:
     """Return the TLS settings that authenticate peer replicas by certificate, or None if security is off."""
     security = place.security
     if security is None:
@@ -96,7 +105,9 @@ def peer_security(place: Place) -> PeerSecurity | None:
     def authorise(certificate: Mapping[str, Any], replica: str) -> bool:
         if not certificate:  # the peer connected in plain text
             return security.takes_plain
-        names_replica = uri_of(place.config.cluster_id, node_name(place.group, replica)) in uris_in(certificate)
+        names_replica = spiffe_uri(place.config.cluster_id, node_name(place.group, replica)) in certificate_uris(
+            certificate
+        )
         return names_replica and not security.is_revoked(certificate)
 
-    return PeerSecurity(security.listening, security.dialling, authorise, security.takes_plain)
+    return PeerSecurity(security.server_context, security.client_context, authorise, security.takes_plain)

@@ -7,34 +7,41 @@ from enum import Enum
 from typing import Final
 
 from engine.replication.interface import ReplicatedLog
-from engine.replication.transport.transport import Address
-from engine.service.writing.clock import AHEAD, BEHIND, DIFFERENCE_NS_MAX, NS_PER_S, STEADY, GroupClock
+from engine.replication.transport.transport import PeerAddress
+from engine.service.writing.clock import (
+    CATCH_UP_RATE,
+    CLOCK_SKEW_NS_MAX,
+    NORMAL_RATE,
+    NS_PER_S,
+    SLOW_DOWN_RATE,
+    GroupClock,
+)
 
 LOG: Final = logging.getLogger(__name__)
 
-SURE_S: Final = 3.0
+CLOCK_PROBLEM_CONFIRMATION_S: Final = 3.0
 """How long a clock problem must persist before it is reported, because peer readings may predate a jump of all
 clocks.
 """
-HAND_OVER_EVERY_S: Final = 10.0
+TRANSFER_BACKOFF_S: Final = 10.0
 """Initial delay between attempts to transfer leadership away from a wrong clock.
 
 The delay doubles after each attempt.
 """
-HAND_OVER_EVERY_S_MAX: Final = 600.0
+TRANSFER_BACKOFF_S_MAX: Final = 600.0
 """Longest delay between leadership transfer attempts. Attempts must be rare because each one pauses posting."""
-HEARD_S_MAX: Final = 1.0
+LAST_CONTACT_S_MAX: Final = 1.0
 """Longest time since the last contact at which a follower still counts as responsive."""
 
 
-class Wrong(Enum):
+class ClockProblem(Enum):
     """A kind of clock problem: this replica's wall clock is wrong, or group time differs from clocks that agree."""
 
     CLOCK = "the clock of this replica"
     TIME = "the time of the group's records, by clocks that agree"
 
 
-class ClockWatch:
+class ClockMonitor:
     """Warns of clock problems, and transfers leadership away from a replica with a wrong clock.
 
     Use it only on the event loop.
@@ -56,119 +63,127 @@ class ClockWatch:
         """
         self._clock, self._log, self._last_record_ns, self._now = clock, log, last_record_ns, now
         self._replica, self._group = replica, group
-        self._seen: Wrong | None = None
-        self._warned: Wrong | None = None
+        self._observed_problem: ClockProblem | None = None
+        self._reported_problem: ClockProblem | None = None
         self._since_s = now()
-        self._hand_over_at_s, self._pause_s = 0.0, HAND_OVER_EVERY_S
+        self._hand_over_at_s, self._backoff_s = 0.0, TRANSFER_BACKOFF_S
         self.warning = ""
         """A sentence describing the problem with this replica's clock or its group's time. Empty if there is none."""
 
-    def lead(self) -> None:
+    def on_elected(self) -> None:
         """Initialize group time after an election. Call this before the new leader proposes any record."""
-        self._clock.lead(self._last_record_ns())
-        self._hand_over_at_s, self._pause_s = 0.0, HAND_OVER_EVERY_S
+        self._clock.start_leading(self._last_record_ns())
+        self._hand_over_at_s, self._backoff_s = 0.0, TRANSFER_BACKOFF_S
 
-    def step(self, *, leads: bool) -> None:
+    def check(self, *, leads: bool) -> None:
         """Compare the clocks, update the warning and transfer leadership if needed. Call this once per tick."""
-        self._clock.keep(self._last_record_ns(), leads=leads)
-        now_s, problem = self._now(), self._wrong(leads=leads)
-        if problem is not self._seen:
-            self._seen, self._since_s = problem, now_s
-        if problem is not None and now_s - self._since_s < SURE_S:
+        self._clock.synchronize(self._last_record_ns(), leads=leads)
+        now_s, problem = self._now(), self._find_problem(leads=leads)
+        if problem is not self._observed_problem:
+            self._observed_problem, self._since_s = problem, now_s
+        if problem is not None and now_s - self._since_s < CLOCK_PROBLEM_CONFIRMATION_S:
             return
-        self.warning = self._sentence(problem)
-        if problem is not self._warned:
-            self._warned = problem
+        self.warning = self._format_warning(problem)
+        if problem is not self._reported_problem:
+            self._reported_problem = problem
             LOG.log(logging.WARNING if problem else logging.INFO, "%s", self.warning or "clocks and time agree again")
-        if problem is Wrong.CLOCK and leads and now_s >= self._hand_over_at_s:
-            self._hand_over(now_s)
+        if problem is ClockProblem.CLOCK and leads and now_s >= self._hand_over_at_s:
+            self._transfer_leadership(now_s)
 
-    def _wrong(self, *, leads: bool) -> Wrong | None:
-        if self._clock.is_off:
-            return Wrong.CLOCK
-        return Wrong.TIME if leads and abs(self._clock.time_ahead_ns) > DIFFERENCE_NS_MAX else None
+    def _find_problem(self, *, leads: bool) -> ClockProblem | None:
+        if self._clock.is_skewed:
+            return ClockProblem.CLOCK
+        return ClockProblem.TIME if leads and abs(self._clock.time_ahead_ns) > CLOCK_SKEW_NS_MAX else None
 
-    def _sentence(self, wrong: Wrong | None) -> str:
+    def _format_warning(self, problem: ClockProblem | None) -> str:
         clock, group = self._clock, self._group
-        if wrong is None:
+        if problem is None:
             return ""
-        if wrong is Wrong.CLOCK:
+        if problem is ClockProblem.CLOCK:
             return (
-                f"the clock of replica {self._replica} is {_apart(clock.clock_ahead_ns)} the others of group {group}: "
-                "set it right; until then it stamps no records, and another replica leads where one can"
+                f"the clock of replica {self._replica} is {_format_offset(clock.clock_ahead_ns)} the "
+                f"others of group {group}: set it right; until then it stamps no records, and another "
+                "replica leads where one can"
             )
-        ahead, pace = clock.time_ahead_ns, (AHEAD if clock.time_ahead_ns > 0 else BEHIND) / STEADY
+        ahead, pace = clock.time_ahead_ns, (SLOW_DOWN_RATE if clock.time_ahead_ns > 0 else CATCH_UP_RATE) / NORMAL_RATE
         at_once = "" if ahead > 0 else ", or at once if you stop all replicas of the group and start them again"
         return (
-            f"the time of group {group}'s records is {_apart(ahead)} its clocks: if these are wrong, set them right; "
-            f"if not, they meet by themselves, since time and timeouts run at {pace:g} times their speed{at_once}"
+            f"the time of group {group}'s records is {_format_offset(ahead)} its clocks: if these are "
+            "wrong, set them right; if not, they meet by themselves, since time and timeouts run at "
+            f"{pace:g} times their speed{at_once}"
         )
 
-    def _hand_over(self, now_s: float) -> None:
+    def _transfer_leadership(self, now_s: float) -> None:
         """Try to transfer leadership to a responsive follower whose clock is correct."""
-        in_sync = self._clock.right_peers()
+        in_sync = self._clock.peers_in_sync()
         followers = [
-            peer for peer in self._log.status().peers if peer.replica in in_sync and peer.heard_s <= HEARD_S_MAX
+            peer
+            for peer in self._log.status().peers
+            if peer.replica in in_sync and peer.since_contact_s <= LAST_CONTACT_S_MAX
         ]
         # the transfer has started, so posts are paused
         if followers and not self._log.transfer_leadership(*(peer.replica for peer in followers)):
-            self._hand_over_at_s, self._pause_s = now_s + self._pause_s, min(2 * self._pause_s, HAND_OVER_EVERY_S_MAX)
+            self._hand_over_at_s, self._backoff_s = (
+                now_s + self._backoff_s,
+                min(2 * self._backoff_s, TRANSFER_BACKOFF_S_MAX),
+            )
 
 
-def _apart(ahead_ns: int) -> str:
+def _format_offset(ahead_ns: int) -> str:
     """Format a clock offset to the second, such as "0:05:00 ahead of"."""
     return f"{timedelta(seconds=round(abs(ahead_ns) / NS_PER_S))} {'ahead of' if ahead_ns > 0 else 'behind'}"
 
 
 # Reporting which peers a replica is waiting for while its group has no leader.
 
-LOOK_EVERY_S: Final = 1.0
-LEADERLESS_S: Final = 2.0
+QUORUM_CHECK_INTERVAL_S: Final = 1.0
+LEADERLESS_WARNING_S: Final = 2.0
 """Time without a leader, or without contact with a peer, after which a warning is logged. An election is faster."""
 
 
-class QuorumWatch:
+class QuorumMonitor:
     """Logs which replicas are missing while the group has no leader. Use it only on the event loop."""
 
     def __init__(
-        self, log: ReplicatedLog, group: int, addresses: Mapping[str, Address], now: Callable[[], float]
+        self, log: ReplicatedLog, group: int, addresses: Mapping[str, PeerAddress], now: Callable[[], float]
     ) -> None:
         """Set up the monitor. `addresses` maps replica ids to peer addresses, and `now` is a monotonic clock."""
         self._log, self._group, self._addresses, self._now = log, group, addresses, now
-        self._led_s = self._look_at_s = now()
-        self._warned = ""
+        self._leader_seen_s = self._next_check_s = now()
+        self._last_warning = ""
 
-    def step(self) -> None:
+    def check(self) -> None:
         """Check whether the group has a leader. Calls within the check interval return immediately."""
         now_s = self._now()
-        if now_s < self._look_at_s:
+        if now_s < self._next_check_s:
             return
-        self._look_at_s = now_s + LOOK_EVERY_S
+        self._next_check_s = now_s + QUORUM_CHECK_INTERVAL_S
         status = self._log.status()
         if status.leader is not None:
-            self._led_s = now_s
-            if self._warned:
-                self._warned = ""
+            self._leader_seen_s = now_s
+            if self._last_warning:
+                self._last_warning = ""
                 LOG.info("group %d is led by replica %s", self._group, status.leader)
             return
         voters = status.voters or tuple(self._addresses)
         peers = [peer for peer in status.peers if peer.replica in voters and peer.replica != status.replica]
-        unresponsive = [peer.replica for peer in peers if peer.heard_s > LEADERLESS_S]
+        unresponsive = [peer.replica for peer in peers if peer.since_contact_s > LEADERLESS_WARNING_S]
         if (
-            now_s - self._led_s >= LEADERLESS_S
-            and (sentence := self._sentence(len(voters), unresponsive)) != self._warned
+            now_s - self._leader_seen_s >= LEADERLESS_WARNING_S
+            and (sentence := self._format_warning(len(voters), unresponsive)) != self._last_warning
         ):
-            self._warned = sentence
+            self._last_warning = sentence
             LOG.warning(sentence)
 
-    def _sentence(self, count: int, silent: list[str]) -> str:
+    def _format_warning(self, count: int, unresponsive: list[str]) -> str:
         needed = f"group {self._group} has no leader: {count // 2 + 1} of its {count} replicas must be up"
-        if not silent:
+        if not unresponsive:
             return (
                 f"{needed}, which they are; a leader will be elected shortly if enough of them have their "
                 "data: see `describe`"
             )
         missing_peers = " and ".join(
-            f"replica {peer} at {self._addresses.get(peer, 'an address that cluster.yml lacks')}" for peer in silent
+            f"replica {peer} at {self._addresses.get(peer, 'an address that cluster.yml lacks')}"
+            for peer in unresponsive
         )
         return f"{needed}, and this one waits for {missing_peers}: start what is down there, or correct the address"

@@ -17,7 +17,7 @@ from engine.core.limit_zones import (
 )
 from engine.core.settings_change import encode_change
 from engine.formatting import EPOCH
-from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, invalid
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown
 from engine.rpc.message_codec import ZONE_FIELD
 from engine.service.replica import Replica
 from engine.service.upgrade import upgrade_fault
@@ -27,7 +27,7 @@ from postingengine.v1.account_pb2 import Account, AccountUpdate
 LOG: Final = logging.getLogger(__name__)
 
 
-async def keep_day_ends(replica: Replica, identity: str, deadline_s: float) -> None:
+async def ensure_day_ends_logged(replica: Replica, identity: str, deadline_s: float) -> None:
     """Log the end times of the business days, unless the log already has them. Raises `CallFailed` at the deadline.
 
     If this host does not know the calendar's zone, the logged times stay in force, because a request such as revoking a
@@ -38,18 +38,18 @@ async def keep_day_ends(replica: Replica, identity: str, deadline_s: float) -> N
         return
     if not is_known_zone(calendar.zone):
         LOG.warning("this host does not know the time zone %s of the calendar: update tzdata", calendar.zone)
-    elif (ends := _ends(replica, calendar)) != book.day_ends:
-        await _log(replica, ends, identity, deadline_s)
+    elif (ends := _compute_day_ends(replica, calendar)) != book.day_ends:
+        await _log_change(replica, ends, identity, deadline_s)
 
 
-async def keep_default_zone(replica: Replica, identity: str, deadline_s: float) -> None:
+async def ensure_default_zone_logged(replica: Replica, identity: str, deadline_s: float) -> None:
     """Make the calendar's zone the default for new limits, if a calendar was set and all replicas support zones."""
     calendar = replica.settings().days.calendar
     if calendar.version and is_known_zone(calendar.zone) and upgrade_fault(replica, ZONE_FIELD) is None:
-        await _keep_zone(replica, calendar.zone, identity, deadline_s, is_default=True)
+        await _ensure_zone_logged(replica, calendar.zone, identity, deadline_s, is_default=True)
 
 
-async def zone_numbers(
+async def resolve_zone_numbers(
     replica: Replica, commands: Sequence[Account] | Sequence[AccountUpdate], identity: str, deadline_s: float
 ) -> dict[str, int | Fault]:
     """Log the time zones that account commands name. Return each zone's number, or the fault that refuses it.
@@ -60,34 +60,39 @@ async def zone_numbers(
     for name in dict.fromkeys(command.limits_time_zone for command in commands if command.limits_time_zone):
         if version_fault := upgrade_fault(replica, ZONE_FIELD):
             raise CallFailed(version_fault)
-        numbers[name] = await _number(replica, name, identity, deadline_s)
+        numbers[name] = await _resolve_zone(replica, name, identity, deadline_s)
     return numbers
 
 
-async def _number(replica: Replica, name: str, identity: str, deadline_s: float) -> int | Fault:
+async def _resolve_zone(replica: Replica, name: str, identity: str, deadline_s: float) -> int | Fault:
     if name == BUSINESS_DAYS:
         return SELECT_BUSINESS_DAYS
     if is_known_zone(name):
-        await _keep_zone(replica, name, identity, deadline_s, is_default=False)
+        await _ensure_zone_logged(replica, name, identity, deadline_s, is_default=False)
         problem = f"the group has {ZONES_MAX} time zones, the most allowed: use one of them instead of {name!r}"
     else:
         problem = f"the time zone {name[:64]!r} is unknown: write a name such as Europe/Berlin, or {BUSINESS_DAYS!r}"
     return zone_number(replica.machine.book.zones, name) or invalid(Reason.VALUE_OUT_OF_RANGE, problem)
 
 
-async def _keep_zone(replica: Replica, name: str, identity: str, deadline_s: float, *, is_default: bool) -> None:
-    change, zones = LimitZone(name, _ends(replica, Calendar(zone=name)), is_default), replica.machine.book.zones
+async def _ensure_zone_logged(
+    replica: Replica, name: str, identity: str, deadline_s: float, *, is_default: bool
+) -> None:
+    change, zones = (
+        LimitZone(name, _compute_day_ends(replica, Calendar(zone=name)), is_default),
+        replica.machine.book.zones,
+    )
     if with_zone(zones, change) != zones:
-        await _log(replica, change, identity, deadline_s)
+        await _log_change(replica, change, identity, deadline_s)
 
 
-def _ends(replica: Replica, calendar: Calendar) -> DayEnds:
+def _compute_day_ends(replica: Replica, calendar: Calendar) -> DayEnds:
     return day_ends(calendar, (EPOCH + timedelta(microseconds=replica.now_ns() // 1000)).year)
 
 
-async def _log(replica: Replica, change: DayEnds | LimitZone, identity: str, deadline_s: float) -> None:
+async def _log_change(replica: Replica, change: DayEnds | LimitZone, identity: str, deadline_s: float) -> None:
     try:
         async with asyncio.timeout_at(deadline_s):
-            await replica.batcher.change(encode_change(change), identity)
+            await replica.batcher.log_change(encode_change(change), identity)
     except TimeoutError:
-        raise CallFailed(fate_unknown("no response before the deadline; retry")) from None
+        raise CallFailed(outcome_unknown("no response before the deadline; retry")) from None

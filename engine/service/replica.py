@@ -12,56 +12,56 @@ from typing import Final, TypeVar, cast
 
 from engine.config import ClusterConfig, initial_settings
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.log_record import RecordKind, kind_of
+from engine.core.log_record import RecordKind, read_record_kind
 from engine.core.records import Words
 from engine.core.settings import Settings, encode_settings
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
-from engine.replication.interface import Grade, NotProposed, ReplicatedLog, Role, Trouble
+from engine.replication.interface import HealthSeverity, NotProposed, ReplicaHealth, ReplicatedLog, Role
 from engine.rpc.faults import CallFailed, Fault, Reason, deadline_passed, overloaded, unavailable
-from engine.rpc.texts import NO_TEXTS, Texts, needed
-from engine.service.background_tasks import shared
-from engine.service.health_monitors import ClockWatch, QuorumWatch
+from engine.rpc.texts import NO_TEXTS, Texts, select_referenced_texts
+from engine.service.background_tasks import start_shared_task
+from engine.service.health_monitors import ClockMonitor, QuorumMonitor
 from engine.service.hot_accounts.statistics import HotAccountStatistics
-from engine.service.recovery.outbox import Circles
-from engine.service.replica_identity import Members, Place
-from engine.service.reused_ids.findings import Findings
+from engine.service.recovery.outbox import DeadlockDetector
+from engine.service.replica_identity import GroupAddresses, ReplicaIdentity
+from engine.service.reused_ids.findings import ReusedIdFindings
 from engine.service.writing.applier import Applier
 from engine.service.writing.batcher import Batcher
 from engine.service.writing.clock import GroupClock
-from engine.service.writing.cross_group_pause import ChainPause
-from engine.service.writing.in_doubt import InDoubt, StepsInDoubt
-from engine.service.writing.step_queue import LoneStep, StepSubmission
-from engine.service.writing.submission import RECORD_WAIT_S_MAX, Caller, Submission, duplicates_among
-from engine.service.writing.transaction_waiters import ChainsEnded
-from engine.storage.retry_log import Repeats
+from engine.service.writing.cross_group_pause import CrossGroupPause
+from engine.service.writing.in_doubt import InDoubtResolver, InDoubtStepCache
+from engine.service.writing.step_queue import SingleStep, StepSubmission
+from engine.service.writing.submission import RECORD_WAIT_S_MAX, Caller, Submission, count_duplicate_transfers
+from engine.service.writing.transaction_waiters import TransactionWaiter
+from engine.storage.retry_log import RetryLog
 from engine.storage.state_machine import StateMachine
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
 T = TypeVar("T")
 LOG: Final = logging.getLogger(__name__)
 
-SPACE_EVERY_S: Final = 1.0
+SPACE_CHECK_INTERVAL_S: Final = 1.0
 """Interval between measurements of the free space for the log and the store."""
 UNAPPLIED_BYTES_MAX: Final = 1 << 20
 """Amount of unapplied log that a new leader scans for placement changes.
 
 If there is more, it applies the log before admitting writes.
 """
-HAND_OVER_S_MAX: Final = 5.0
+LEADERSHIP_TRANSFER_TIMEOUT_S: Final = 5.0
 """How long a stopping leader waits for another replica to take over."""
-ALONE_S_MAX: Final = 1.0
+NO_PEER_TIMEOUT_S: Final = 1.0
 """How long a stopping leader waits if it hears from no other replica, for example because all are stopping."""
-HAND_OVER_LOOK_S: Final = 0.01
-LED_RECORD_S_MAX: Final = 0.5
+LEADERSHIP_POLL_INTERVAL_S: Final = 0.01
+EX_LEADER_PROPOSAL_TIMEOUT_S: Final = 0.5
 """How long callers wait for a proposed record after this replica lost leadership.
 
 It is short because the replica may have stopped applying.
 """
-_LATE: Final = "the deadline passed before this could be answered; retry with a longer one"
-_NOT_READY: Final = "this group has no settings yet; its first leader is about to log them"
-_COPYING: Final = "this new group is still copying its accounts; send the request to the source group"
-_TAKING_OVER: Final = "this replica has just become leader and is catching up; retry now"
-_STOPPING: Final = "this replica is stopping; retry on another replica, or here later"
+_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before this could be answered; retry with a longer one"
+_NO_SETTINGS_MESSAGE: Final = "this group has no settings yet; its first leader is about to log them"
+_COPYING_MESSAGE: Final = "this new group is still copying its accounts; send the request to the source group"
+_CATCHING_UP_MESSAGE: Final = "this replica has just become leader and is catching up; retry now"
+_STOPPING_MESSAGE: Final = "this replica is stopping; retry on another replica, or here later"
 
 
 class Replica:
@@ -69,7 +69,7 @@ class Replica:
 
     def __init__(
         self,
-        place: Place,
+        place: ReplicaIdentity,
         machine: StateMachine,
         log: ReplicatedLog,
         *,
@@ -82,9 +82,9 @@ class Replica:
         `failed` receives errors that must end the process. `clock` must be the clock that `log` compares with its
         peers. Without it, time comes from `clock_ns`.
         """
-        self.place, self.machine, self.log, self.clock = place, machine, log, clock or GroupClock(clock_ns)
+        self.identity, self.machine, self.log, self.clock = place, machine, log, clock or GroupClock(clock_ns)
         self._loop = asyncio.get_running_loop()
-        self.clock_watch = ClockWatch(
+        self.clock_monitor = ClockMonitor(
             self.clock,
             log,
             replica=place.replica.id,
@@ -92,8 +92,8 @@ class Replica:
             last_record_ns=lambda: machine.book.last_timestamp_ns,
             now=self._loop.time,
         )
-        members = self.members = place.members or Members(place.config, place.group, place.replica.id)
-        self._quorum_watch = QuorumWatch(log, place.group, members.peers, self._loop.time)
+        members = self.members = place.members or GroupAddresses(place.config, place.group, place.replica.id)
+        self._quorum_monitor = QuorumMonitor(log, place.group, members.peers, self._loop.time)
         self.started_s = self._loop.time()
         limits = place.config.limits
         self.batcher = Batcher(
@@ -103,36 +103,36 @@ class Replica:
             machine,
             log,
             self._loop,
-            answered=self.batcher.answered,
+            answered=self.batcher.deliver_results,
             failed=failed,
             group_records_max=limits.apply_group_records_max,
         )
-        self.batcher.prepare_with(self.applier.prepare)
-        self.chains_ended = ChainsEnded(machine, self.applier, self.now_ns)
-        self.circles = Circles(self.now_ns)
-        self._in_doubt = InDoubt(machine, self.applier, self.batcher, self.chains_ended, self.now_ns)
-        self.batcher.keeps_order = partial(self._in_doubt.keeps_order, log.status)
-        self.steps_in_doubt = StepsInDoubt(machine, self.applier, self.now_ns)
+        self.batcher.set_preloader(self.applier.prepare)
+        self.transaction_waiter = TransactionWaiter(machine, self.applier, self.now_ns)
+        self.deadlock_detector = DeadlockDetector(self.now_ns)
+        self._in_doubt = InDoubtResolver(machine, self.applier, self.batcher, self.transaction_waiter, self.now_ns)
+        self.batcher.needs_ordered_record = partial(self._in_doubt.needs_ordered_record, log.status)
+        self.steps_in_doubt = InDoubtStepCache(machine, self.applier, self.now_ns)
         self.hot_accounts = HotAccountStatistics(
             place.config.hot_accounts, lambda: machine.book, lambda: self.is_leader, groups=len(place.config.groups)
         )
-        machine.on_rows.append(self.hot_accounts.note)
-        self.repeats = Repeats(machine.store.folder.parent)
-        machine.on_repeats.append(self.repeats.note)
+        machine.on_rows.append(self.hot_accounts.record_rows)
+        self.repeats = RetryLog(machine.store.folder.parent)
+        machine.on_retries.append(self.repeats.append)
         self.batcher.placement_epoch = lambda: self.placement_epoch
-        self.chain_pause = ChainPause(machine, self.applier, place.config)
-        self.reused_ids = Findings()
-        self._failed = failed
-        self._upkeep: asyncio.Task[None] | None = None
-        self._genesis: asyncio.Task[None] | None = None
-        self._taking_over: asyncio.Task[None] | None = None
-        self._advancing: asyncio.Task[None] | None = None
+        self.cross_group_pause = CrossGroupPause(machine, self.applier, place.config)
+        self.reused_ids = ReusedIdFindings()
+        self._on_fatal_error = failed
+        self._maintenance_task: asyncio.Task[None] | None = None
+        self._initial_settings_task: asyncio.Task[None] | None = None
+        self._catch_up_task: asyncio.Task[None] | None = None
+        self._advance_task: asyncio.Task[None] | None = None
         self._role = Role.FOLLOWER
         self.leader_changes = 0
         """The number of times that this replica gained or lost leadership."""
         self.role_since_s = 0.0
         """The event loop time at which this replica last gained or lost leadership."""
-        self.shortage = ""
+        self.space_warning = ""
         """A sentence explaining why writes are refused for lack of space. Empty if there is enough space."""
         self.damage = ""
         """A sentence describing damage found in the journal or log. Empty if none was found."""
@@ -151,30 +151,30 @@ class Replica:
         self.applier.start()
         self.log.on_role_change(self._role_changed)
         await self.log.start(self.applier.put, self.machine.applied_index)
-        self._upkeep = asyncio.create_task(self._keep_up())
-        self._upkeep.add_done_callback(self._upkeep_ended)
+        self._maintenance_task = asyncio.create_task(self._run_maintenance())
+        self._maintenance_task.add_done_callback(self._on_maintenance_exit)
 
-    def know_groups(self, config: ClusterConfig) -> None:
+    def update_groups(self, config: ClusterConfig) -> None:
         """Adopt a reloaded cluster.yml that lists additional groups."""
-        self.place = self.place._replace(config=config)
-        self.chain_pause.know_groups(config)
+        self.identity = self.identity._replace(config=config)
+        self.cross_group_pause.update_groups(config)
         self.hot_accounts.groups = len(config.groups)
 
-    def refuse(self, fault: Fault | None = None) -> None:
+    def stop_admitting(self, fault: Fault | None = None) -> None:
         """Permanently stop admitting writes, and refuse them with `fault` or, by default, with STOPPING."""
         self._stopping = True
-        self.batcher.refusal = fault or unavailable(Reason.STOPPING, _STOPPING)
+        self.batcher.refusal = fault or unavailable(Reason.STOPPING, _STOPPING_MESSAGE)
 
     async def drain(self) -> None:
         """Finish admitted requests within `drain_ms_max`.
 
         Requests that are still not logged then fail with STOPPING.
         """
-        if not await self.batcher.drained(self.place.config.limits.drain_ms_max / 1000):
+        if not await self.batcher.wait_until_drained(self.identity.config.limits.drain_ms_max / 1000):
             LOG.warning("some transfers were still in flight when the drain timeout expired")
-        self.batcher.give_up_waiting(unavailable(Reason.STOPPING, _STOPPING))
+        self.batcher.fail_queued(unavailable(Reason.STOPPING, _STOPPING_MESSAGE))
 
-    async def hand_over(self, *among: str, within_s: float = HAND_OVER_S_MAX) -> str:
+    async def transfer_leadership(self, *among: str, within_s: float = LEADERSHIP_TRANSFER_TIMEOUT_S) -> str:
         """Transfer leadership to one of the named replicas, or to any. This replica leads until the target can serve.
 
         Returns an empty string on success. After a timeout, or if no peer responds, returns what the transfer is
@@ -184,18 +184,18 @@ class Replica:
         while self.leads_log and len(self.members.peers) > 1:
             waits_for = self.log.transfer_leadership(*among) or "another replica to take over"
             passed_s = self._loop.time() - started_s
-            if passed_s >= within_s or (passed_s >= ALONE_S_MAX and not self._hears_others()):
+            if passed_s >= within_s or (passed_s >= NO_PEER_TIMEOUT_S and not self._has_responsive_peer()):
                 return waits_for
-            await asyncio.sleep(HAND_OVER_LOOK_S)
+            await asyncio.sleep(LEADERSHIP_POLL_INTERVAL_S)
         return ""
 
-    def _hears_others(self) -> bool:
-        own = self.place.replica.id
-        return any(peer.heard_s < ALONE_S_MAX for peer in self.log.status().peers if peer.replica != own)
+    def _has_responsive_peer(self) -> bool:
+        own = self.identity.replica.id
+        return any(peer.since_contact_s < NO_PEER_TIMEOUT_S for peer in self.log.status().peers if peer.replica != own)
 
     async def stop(self) -> None:
         """Close the log, then apply and save the records that it has delivered."""
-        for task in (self._upkeep, self._genesis, self._taking_over):
+        for task in (self._maintenance_task, self._initial_settings_task, self._catch_up_task):
             if task is not None:
                 task.cancel()
         await self.log.stop()
@@ -209,51 +209,53 @@ class Replica:
 
         False while a new group is copying.
         """
-        return self._role is Role.LEADER and not self.machine.book.is_copied
+        return self._role is Role.LEADER and not self.machine.book.is_source_copy
 
     @property
     def leads_log(self) -> bool:
         """Whether this replica leads the group's log, even if the group is still copying its accounts."""
         return self._role is Role.LEADER
 
-    async def post(self, words: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
+    async def post(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
         """Log and apply valid rows (`Batcher.post`), retrying in-doubt rows until `deadline_s` (event loop time).
 
         `texts` holds the texts that the rows may refer to.
         """
-        await self.accounts_come(deadline_s)
+        await self.wait_for_accounts(deadline_s)
         self.settings()
-        submission = await self.batcher.post(words, caller, deadline_s, needed(words, texts) if texts else texts)
-        if not submission.is_plain:
-            await self._in_doubt.settle(submission, words, deadline_s)
-            self.note_duplicates(duplicates_among(words, submission.results))
+        submission = await self.batcher.post(
+            rows, caller, deadline_s, select_referenced_texts(rows, texts) if texts else texts
+        )
+        if not submission.has_no_flags:
+            await self._in_doubt.resolve(submission, rows, deadline_s)
+            self.note_duplicates(count_duplicate_transfers(rows, submission.results))
         return submission
 
     def note_duplicates(self, count: int) -> None:
         """Count `count` duplicate transfers that got their stored outcome, for reporting in the next log record."""
-        self.batcher.duplicates.answered(count, max(self.now_ns(), self.machine.book.last_timestamp_ns))
+        self.batcher.duplicates.add(count, max(self.now_ns(), self.machine.book.last_timestamp_ns))
 
-    async def keep_texts(self, texts: Texts, deadline_s: float, *, frees: bool) -> None:
+    async def log_texts(self, texts: Texts, deadline_s: float, *, frees: bool) -> None:
         """Log texts that later rows will refer to, and wait until they are applied. Raises `CallFailed`."""
         if not self.is_leader:
-            raise CallFailed(self.not_leading())
+            raise CallFailed(self.not_leader_fault())
         try:
             async with asyncio.timeout_at(deadline_s):
-                await self.batcher.keep(texts, frees=frees)
+                await self.batcher.log_texts(texts, frees=frees)
         except TimeoutError:
-            raise CallFailed(deadline_passed(_LATE)) from None
+            raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 
-    async def step(self, steps: StepRecord | LoneStep, caller: Caller, deadline_s: float) -> StepSubmission:
+    async def step(self, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float) -> StepSubmission:
         """Log and apply steps (`Batcher.step`), within the deadline on the loop's clock."""
         settings = self.settings()
         submission = StepSubmission(steps, caller, deadline_s, self._loop)
-        self.chain_pause.require_known(submission, settings)
-        if self.chain_pause.is_on:
-            await self.chain_pause.over(submission)
-        starts_transaction = submission.begins
+        self.cross_group_pause.require_current_placement(submission, settings)
+        if self.cross_group_pause.is_active:
+            await self.cross_group_pause.wait_until_allowed(submission)
+        starts_transaction = submission.starts_transaction
         expiry, in_flight_counter = (
             self._loop.call_at(deadline_s, submission.expire),
-            self.chain_pause.let_pass(begins=starts_transaction),
+            self.cross_group_pause.count_in_flight(begins=starts_transaction),
         )
         try:
             return await self.batcher.step(submission)
@@ -263,9 +265,9 @@ class Replica:
 
     def fail(self, stopped: EngineStopped) -> None:
         """End the process with a fatal error."""
-        self._failed(stopped)
+        self._on_fatal_error(stopped)
 
-    def found_damaged(self, journal: JournalDamaged) -> CallFailed:
+    def handle_journal_damage(self, journal: JournalDamaged) -> CallFailed:
         """Handle journal damage found by a read, and return the error for the caller.
 
         If the group has other replicas, this process ends so that they serve instead. A group's only replica keeps
@@ -273,10 +275,10 @@ class Replica:
         """
         self.damage = str(journal)
         if len(self.members.replicas) > 1:
-            self._failed(journal)
+            self._on_fatal_error(journal)
         return CallFailed(unavailable(Reason.NOT_READY, str(journal)))
 
-    def not_leading(self) -> Fault:
+    def not_leader_fault(self) -> Fault:
         """Return the fault for a request that only the leader can serve."""
         if self.batcher.refusal is not None and self.batcher.refusal.reason == Reason.STANDBY:
             return self.batcher.refusal
@@ -287,39 +289,39 @@ class Replica:
         self, consistency: Consistency, deadline_s: float, job: Callable[[], T], *, is_short: bool = False
     ) -> T:
         """Run a read job (`Applier.run`) after the state meets the requested consistency. Raises `CallFailed`."""
-        await self.accounts_come(deadline_s)
-        if self.machine.book.is_copied:
+        await self.wait_for_accounts(deadline_s)
+        if self.machine.book.is_source_copy:
             raise CallFailed(self._not_ready())
         try:
             async with asyncio.timeout_at(deadline_s):
-                await self._fresh(consistency)
+                await self._wait_for_consistency(consistency)
                 if consistency.WhichOneof("level") not in ("stale", "at_least"):
-                    return await self._run_expired(job, is_short=is_short)
-                aged = partial(self._with_age, self.true_since_s(consistency), job)
+                    return await self._run_after_expiry(job, is_short=is_short)
+                aged = partial(self._with_age, self.last_current_s(consistency), job)
                 return await self.applier.run(aged, is_short=is_short)
         except TimeoutError:
-            raise CallFailed(deadline_passed(_LATE)) from None
+            raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 
-    async def advance(self, to_ns: int) -> bool:
+    async def advance_time(self, to_ns: int) -> bool:
         """Log an empty record no earlier than `to_ns`, or wait for one that another caller is already logging.
 
         Returns whether this call logged the record. Raises `CallFailed`.
         """
-        if is_own := self._advancing is None or self._advancing.done():
-            self._advancing = shared(self.batcher.advance(to_ns))
-        await asyncio.shield(self._advancing)
+        if is_own := self._advance_task is None or self._advance_task.done():
+            self._advance_task = start_shared_task(self.batcher.advance_time(to_ns))
+        await asyncio.shield(self._advance_task)
         return is_own
 
     def read_point(self) -> ReadPoint:
         """Return the log index, group time and staleness of the state being read. Runs on the apply thread."""
         return ReadPoint(
-            group=self.place.group,
+            group=self.identity.group,
             log_index=self.machine.applied_index,
             as_of=self.machine.book.last_timestamp_ns,
             stale_ms=None if self._read_since_s is None else ceil((time.monotonic() - self._read_since_s) * 1000),
         )
 
-    def true_since_s(self, consistency: Consistency) -> float | None:
+    def last_current_s(self, consistency: Consistency) -> float | None:
         """For a stale read, return the monotonic time at which this replica was last known to be up to date.
 
         Call this before queuing the job, because records delivered while the job waits do not make its result fresher.
@@ -333,7 +335,7 @@ class Replica:
         """Return the name of the group's leader; empty if none is known in time."""
         until_s = self._loop.time() + within_s
         while self.log.status().leader is None and self._loop.time() < until_s:
-            await asyncio.sleep(HAND_OVER_LOOK_S)
+            await asyncio.sleep(LEADERSHIP_POLL_INTERVAL_S)
         return self.log.status().leader or ""
 
     def now_ns(self) -> int:
@@ -344,22 +346,22 @@ class Replica:
         """Return how long this replica has been running, in milliseconds."""
         return int((self._loop.time() - self.started_s) * 1000)
 
-    async def accounts_come(self, deadline_s: float) -> None:
+    async def wait_for_accounts(self, deadline_s: float) -> None:
         """On the leader of a new group that is still copying, wait briefly for the accounts, because requests can
         arrive just before them.
         """
-        if self.machine.book.is_copied and self.leads_log:
-            await self.chain_pause.accounts_come(deadline_s)
+        if self.machine.book.is_source_copy and self.leads_log:
+            await self.cross_group_pause.wait_for_accounts(deadline_s)
 
-    def begin_own(self) -> None:
+    def start_serving_accounts(self) -> None:
         """Start serving after this new group has taken over its accounts."""
-        self.chain_pause.have_come()
-        self._refuse_without_room()
+        self.cross_group_pause.notify_accounts_arrived()
+        self._update_write_refusal()
 
     def settings(self) -> Settings:
         """Return the replicated settings; raises `CallFailed` before the group's first record was applied."""
         settings = self.machine.book.settings
-        if settings is None or self.machine.book.is_copied:
+        if settings is None or self.machine.book.is_source_copy:
             raise CallFailed(self._not_ready())
         return settings
 
@@ -371,7 +373,7 @@ class Replica:
 
     # -- freshness
 
-    async def _run_expired(self, job: Callable[[], T], *, is_short: bool = False) -> T:
+    async def _run_after_expiry(self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a job on the apply thread after expiring every reservation that is already due, so that a read agrees
         with the next write.
         """
@@ -386,14 +388,14 @@ class Replica:
             is_due, result = await self.applier.run(run, is_short=is_short)
             if not is_due:
                 return cast("T", result)
-            await self.advance(read_time_ns)  # pass the time explicitly, because the clock may have been set back
+            await self.advance_time(read_time_ns)  # pass the time explicitly, because the clock may have been set back
 
     def _with_age(self, since_s: float | None, job: Callable[[], T]) -> T:
         """Run a job on the apply thread, setting the staleness that `read_point` reports to it."""
         self._read_since_s = since_s
         return job()
 
-    async def _fresh(self, consistency: Consistency) -> None:
+    async def _wait_for_consistency(self, consistency: Consistency) -> None:
         """Wait until every record that a read at this consistency level must see has been queued for the apply
         thread.
         """
@@ -404,9 +406,9 @@ class Replica:
             wanted = [
                 group_index.log_index
                 for group_index in consistency.at_least.log_indexes
-                if group_index.group == self.place.group
+                if group_index.group == self.identity.group
             ]
-            await self.applier.handed_over(max(wanted, default=0))
+            await self.applier.wait_until_delivered(max(wanted, default=0))
             return
         await self.barrier()
 
@@ -429,10 +431,10 @@ class Replica:
             raise CallFailed(unavailable(Reason.NOT_LEADER, "this replica stopped leading; ask its group's leader"))
 
     def _not_ready(self) -> Fault:
-        if self.machine.book.is_copied:
+        if self.machine.book.is_source_copy:
             leader = "" if self.leads_log else self.members.address_of(self.log.status().leader)
-            return unavailable(Reason.NOT_READY, _COPYING, leader=leader)
-        return unavailable(Reason.NOT_READY, _NOT_READY) if self.is_leader else self.not_leading()
+            return unavailable(Reason.NOT_READY, _COPYING_MESSAGE, leader=leader)
+        return unavailable(Reason.NOT_READY, _NO_SETTINGS_MESSAGE) if self.is_leader else self.not_leader_fault()
 
     # -- upkeep
 
@@ -443,54 +445,58 @@ class Replica:
             self.role_since_s = asyncio.get_running_loop().time()
         self._role = role
         self._is_taking_over = self.is_leader and (
-            self._may_be_placed_anew() or self.machine.book.has_many_due(self.now_ns())
+            self._may_have_unapplied_change() or self.machine.book.has_expiry_backlog(self.now_ns())
         )
-        self._refuse_without_room()
-        self.applier.hurry(role is Role.LEADER)
+        self._update_write_refusal()
+        self.applier.set_leading(role is Role.LEADER)
         if role is Role.LEADER:
-            self.clock_watch.lead()
-            self.chain_pause.await_anew()
+            self.clock_monitor.on_elected()
+            self.cross_group_pause.restart_overdue_timer()
             self._ensure_settings()
-            if self._taking_over is not None:
-                self._taking_over.cancel()  # the task belongs to an earlier term
+            if self._catch_up_task is not None:
+                self._catch_up_task.cancel()  # the task belongs to an earlier term
             if self._is_taking_over:
-                self._taking_over = asyncio.create_task(self._take_over())
+                self._catch_up_task = asyncio.create_task(self._catch_up())
         else:
             leader = self.members.address_of(self.log.status().leader)
-            self.batcher.give_up_waiting(unavailable(Reason.NOT_LEADER, "this replica stopped leading", leader=leader))
+            self.batcher.fail_queued(unavailable(Reason.NOT_LEADER, "this replica stopped leading", leader=leader))
 
-    def _may_be_placed_anew(self) -> bool:
+    def _may_have_unapplied_change(self) -> bool:
         """Return whether the unapplied log may contain a settings change, which could move accounts."""
-        unapplied = self.log.records_behind(self.machine.applied_index, UNAPPLIED_BYTES_MAX)
-        has_more = unapplied and self.log.records_behind(unapplied[-1].log_index, 0)
-        return bool(has_more) or any(kind_of(entry.record) == RecordKind.CHANGE for entry in unapplied)
+        unapplied = self.log.records_after(self.machine.applied_index, UNAPPLIED_BYTES_MAX)
+        has_more = unapplied and self.log.records_after(unapplied[-1].log_index, 0)
+        return bool(has_more) or any(read_record_kind(entry.record) == RecordKind.CHANGE for entry in unapplied)
 
-    async def _take_over(self) -> None:
+    async def _catch_up(self) -> None:
         """Catch up as a new leader: apply earlier leaders' records and expire due reservations, then admit writes."""
         while self._is_taking_over and self.is_leader:
             try:
                 await self.barrier()
-                await self._run_expired(lambda: None)
+                await self._run_after_expiry(lambda: None)
                 self._is_taking_over = False
             except CallFailed:
-                await asyncio.sleep(HAND_OVER_LOOK_S)
-        self._refuse_without_room()
+                await asyncio.sleep(LEADERSHIP_POLL_INTERVAL_S)
+        self._update_write_refusal()
 
-    def _refuse_without_room(self) -> None:
+    def _update_write_refusal(self) -> None:
         """Set or clear the fault with which writes are refused during catch-up or disk shortage.
 
         A follower sets none, because its callers must get NOT_LEADER and look for the leader.
         """
         if not self._stopping and self._is_taking_over and self.is_leader:
-            self.batcher.refusal = unavailable(Reason.NOT_READY, _TAKING_OVER)
+            self.batcher.refusal = unavailable(Reason.NOT_READY, _CATCHING_UP_MESSAGE)
         elif not self._stopping:
-            is_short = self.shortage and self.is_leader
-            self.batcher.refusal = overloaded(self.shortage, reason=Reason.DISK_NEARLY_FULL) if is_short else None
+            is_short = self.space_warning and self.is_leader
+            self.batcher.refusal = overloaded(self.space_warning, reason=Reason.DISK_NEARLY_FULL) if is_short else None
 
     def _ensure_settings(self) -> None:
         """Start proposing the initial settings if this replica leads a group that has none."""
-        if self.is_leader and self.machine.book.settings is None and (self._genesis is None or self._genesis.done()):
-            self._genesis = asyncio.create_task(self._propose_settings())
+        if (
+            self.is_leader
+            and self.machine.book.settings is None
+            and (self._initial_settings_task is None or self._initial_settings_task.done())
+        ):
+            self._initial_settings_task = asyncio.create_task(self._propose_settings())
 
     async def _propose_settings(self) -> None:
         """Propose the initial settings as the group's first record, unless an earlier leader has already logged
@@ -503,38 +509,46 @@ class Replica:
             LOG.info("the group's settings wait: %s", failed)
             return
         if settings is None and self.is_leader and not self._stopping:
-            self.batcher.propose_alone(RecordKind.SETTINGS, encode_settings(initial_settings(self.place.config)))
+            self.batcher.propose_without_rows(
+                RecordKind.SETTINGS, encode_settings(initial_settings(self.identity.config))
+            )
 
-    async def _keep_up(self) -> None:
+    async def _run_maintenance(self) -> None:
         """On every tick, run the health monitors, expire reservations, fail overdue proposals and truncate the saved
         log.
         """
         space_s = 0.0
         while True:
-            await asyncio.sleep(self.place.config.limits.tick_ms / 1000)
-            self.clock_watch.step(leads=self.is_leader)
-            self._quorum_watch.step()
+            await asyncio.sleep(self.identity.config.limits.tick_ms / 1000)
+            self.clock_monitor.check(leads=self.is_leader)
+            self._quorum_monitor.check()
             self._ensure_settings()
             self._expire_due()
-            self.batcher.give_up_overdue(RECORD_WAIT_S_MAX if self.leads_log or self._stopping else LED_RECORD_S_MAX)
+            self.batcher.fail_overdue(
+                RECORD_WAIT_S_MAX if self.leads_log or self._stopping else EX_LEADER_PROPOSAL_TIMEOUT_S
+            )
             self.log.truncate_below(self.machine.synced_log_index)
             if self._loop.time() >= space_s:
-                space_s = self._loop.time() + SPACE_EVERY_S
+                space_s = self._loop.time() + SPACE_CHECK_INTERVAL_S
                 await self._measure_space()
-            self.log.note_trouble(self._trouble())
+            self.log.report_health(self._health_problem())
 
-    def _trouble(self) -> Trouble:
-        clock = self.clock_watch.warning if self.clock.is_off else ""
-        problems = ((Grade.FULL, self.shortage), (Grade.DAMAGED, self.damage), (Grade.CLOCK_WRONG, clock))
-        return next((Trouble(grade, sentence) for grade, sentence in problems if sentence), Trouble())
+    def _health_problem(self) -> ReplicaHealth:
+        clock = self.clock_monitor.warning if self.clock.is_skewed else ""
+        problems = (
+            (HealthSeverity.FULL, self.space_warning),
+            (HealthSeverity.DAMAGED, self.damage),
+            (HealthSeverity.CLOCK_WRONG, clock),
+        )
+        return next((ReplicaHealth(grade, sentence) for grade, sentence in problems if sentence), ReplicaHealth())
 
-    def _upkeep_ended(self, upkeep: "asyncio.Task[None]") -> None:
+    def _on_maintenance_exit(self, upkeep: "asyncio.Task[None]") -> None:
         """End the process if the maintenance task failed, because the replica would otherwise never expire
         reservations.
         """
         if not upkeep.cancelled() and (error := upkeep.exception()) is not None:
             message = f"this replica's maintenance task failed ({error!r}); report this, and restart the node"
-            self._failed(error if isinstance(error, EngineStopped) else EngineStopped(ExitCode.FAILED, message))
+            self._on_fatal_error(error if isinstance(error, EngineStopped) else EngineStopped(ExitCode.FAILED, message))
 
     def _expire_due(self) -> None:
         """Log an empty record if a reservation is due and the leader is idle, so that it expires without traffic."""
@@ -542,7 +556,7 @@ class Replica:
             return
         due_ns = self.machine.book.next_deadline_ns()
         if due_ns is not None and due_ns <= self.clock.stamp_ns():
-            self.batcher.propose_alone(RecordKind.EVENTS)
+            self.batcher.propose_without_rows(RecordKind.EVENTS)
 
     async def _measure_space(self) -> None:
         """Measure free space, and refuse writes while the disk or the store's memory map is nearly full.
@@ -550,13 +564,13 @@ class Replica:
         Reads continue.
         """
         try:
-            spare = self.place.config.limits.disk_free_bytes_min
+            spare = self.identity.config.limits.disk_free_bytes_min
             space = await self._loop.run_in_executor(None, self.machine.space, spare)
         except OSError as error:
             LOG.warning("the free space cannot be measured: %s", error)
             return
         self.disk_bytes_free = space.disk_bytes_free
-        before, self.shortage = self.shortage, space.nearly_full or ""
-        self._refuse_without_room()
-        if self.shortage and not before:
-            LOG.warning("writes are refused while this replica leads: %s", self.shortage)
+        before, self.space_warning = self.space_warning, space.nearly_full or ""
+        self._update_write_refusal()
+        if self.space_warning and not before:
+            LOG.warning("writes are refused while this replica leads: %s", self.space_warning)

@@ -10,7 +10,7 @@ import msgspec
 from prometheus_client.metrics_core import Metric
 
 from engine.config import ClusterConfig, ReplicaConfig, group_config, metrics_address, split_address
-from engine.replication.transport.transport import Address
+from engine.replication.transport.transport import PeerAddress
 from engine.rpc.faults import Fault
 from engine.rpc.responses import Results
 from engine.rpc.security.certificates import Security, is_loopback
@@ -21,15 +21,15 @@ from engine.rpc.server import Context
 LOG: Final = logging.getLogger(__name__)
 
 
-class Members:
+class GroupAddresses:
     """The current addresses of a group's replicas. Implements `interface.KnownAddresses`."""
 
     def __init__(self, config: ClusterConfig, group: int, replica: str) -> None:
         """Load the group's addresses from `config`. `replica` is the id of this replica."""
         self._replica = replica
-        self._known = {member.id: member for member in group_config(config, group).replicas}
-        self._heard = {replica}
-        self.peers = {member.id: _peer(member) for member in self._known.values()}
+        self._replica_configs = {member.id: member for member in group_config(config, group).replicas}
+        self._announced = {replica}
+        self.peers = {member.id: _peer_address(member) for member in self._replica_configs.values()}
         """The replication address of each replica, by id.
 
         It is updated in place when a replica announces a new address.
@@ -38,26 +38,26 @@ class Members:
     @property
     def replicas(self) -> Sequence[ReplicaConfig]:
         """The group's replicas with their current addresses, in the order of cluster.yml."""
-        return tuple(self._known.values())
+        return tuple(self._replica_configs.values())
 
     @property
     def own(self) -> Sequence[str]:
         """This replica's peer, API, binary transport, direct caller and metrics addresses, for announcing to peers."""
-        own = self._known[self._replica]
+        own = self._replica_configs[self._replica]
         return own.peer, own.grpc, own.link or "", own.callers or "", metrics_address(own) or ""
 
-    def has_heard(self, replica: str) -> bool:
+    def has_announced(self, replica: str) -> bool:
         """Return whether a replica is connected and has announced its own addresses."""
-        return replica in self._heard
+        return replica in self._announced
 
     def address_of(self, replica: str | None) -> str:
         """Return a replica's API address, or an empty string for an unknown replica."""
-        return "" if replica is None or replica not in self._known else self._known[replica].grpc
+        return "" if replica is None or replica not in self._replica_configs else self._replica_configs[replica].grpc
 
-    def heard(self, peer: str, addresses: Sequence[str]) -> None:
+    def record_peer_addresses(self, peer: str, addresses: Sequence[str]) -> None:
         """Adopt the addresses that a peer announced, unless they are usable only on the peer's own machine."""
-        current, addresses = self._known.get(peer), addresses[: len(self.own)]
-        if current is None or len(addresses) < len(self.own) or not _reaches(current.grpc, addresses):
+        current, addresses = self._replica_configs.get(peer), addresses[: len(self.own)]
+        if current is None or len(addresses) < len(self.own) or not _are_usable_addresses(current.grpc, addresses):
             return
         peer_address, api, link, callers, metrics = addresses
         announced = msgspec.structs.replace(
@@ -65,19 +65,19 @@ class Members:
         )
         if announced.grpc != current.grpc:
             LOG.info("replica %s serves at %s now", peer, announced.grpc)
-        self._known[peer], self.peers[peer] = announced, _peer(announced)
-        self._heard.add(peer)
+        self._replica_configs[peer], self.peers[peer] = announced, _peer_address(announced)
+        self._announced.add(peer)
 
-    def left(self, peer: str) -> None:
+    def on_peer_disconnected(self, peer: str) -> None:
         """Record that a peer has disconnected. Its last addresses stay in use."""
-        self._heard.discard(peer)
+        self._announced.discard(peer)
 
 
-def _peer(replica: ReplicaConfig) -> Address:
-    return Address(*split_address(replica.peer))
+def _peer_address(replica: ReplicaConfig) -> PeerAddress:
+    return PeerAddress(*split_address(replica.peer))
 
 
-def _reaches(known: str, addresses: Sequence[str]) -> bool:
+def _are_usable_addresses(known_address: str, addresses: Sequence[str]) -> bool:
     """Return whether a peer's announced addresses are usable from this machine, given its currently known API
     address.
     """
@@ -85,13 +85,13 @@ def _reaches(known: str, addresses: Sequence[str]) -> bool:
         hosts = [split_address(address)[0] for address in addresses if address]
     except ValueError:
         return False
-    is_remote = not is_loopback(split_address(known)[0])
+    is_remote = not is_loopback(split_address(known_address)[0])
     return bool(addresses[0] and addresses[1]) and not any(
-        _is_any(host) or (is_remote and is_loopback(host)) for host in hosts[:2]
+        _is_wildcard_host(host) or (is_remote and is_loopback(host)) for host in hosts[:2]
     )
 
 
-def _is_any(host: str) -> bool:
+def _is_wildcard_host(host: str) -> bool:
     try:
         return ip_address(host).is_unspecified
     except ValueError:
@@ -101,11 +101,11 @@ def _is_any(host: str) -> bool:
 # Metrics for batches that clients post directly to a replica, where no router counts them.
 
 
-class CallerFigures(Protocol):
+class DirectPostRecorder(Protocol):
     """Records metrics for batches that clients post directly to this replica."""
 
-    def watch(self, began_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
-        """Record a finished batch's duration and fault (`engine.rpc.server.Watch`)."""
+    def watch(self, started_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
+        """Record a finished batch's duration and fault (`engine.rpc.server.RequestObserver`)."""
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
         """Count the outcomes and faults of a batch's transfers."""
@@ -114,10 +114,10 @@ class CallerFigures(Protocol):
         """Return the collected metrics."""
 
 
-class NotCounted:
+class NullPostRecorder:
     """A `DirectPostRecorder` that records nothing, for nodes that are not started from the command line."""
 
-    def watch(self, began_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
+    def watch(self, started_s: float, fault: Fault | None, batch: bytes, context: Context) -> None:
         """Ignore the finished batch."""
 
     def transfers(self, results: Results, faults: list[Fault]) -> None:
@@ -128,7 +128,7 @@ class NotCounted:
         return ()
 
 
-class Place(NamedTuple):
+class ReplicaIdentity(NamedTuple):
     """The replica that this process runs: its cluster configuration, group number and own configuration section."""
 
     config: ClusterConfig
@@ -136,10 +136,10 @@ class Place(NamedTuple):
     replica: ReplicaConfig
     security: Security | None = None
     """The TLS credentials, which are loaded at startup. None if security is off."""
-    caller_figures: CallerFigures = NotCounted()
-    members: Members | None = None
+    direct_post_metrics: DirectPostRecorder = NullPostRecorder()
+    members: GroupAddresses | None = None
     """The group's current addresses, which the log keeps up to date. If None, those in cluster.yml apply."""
-    file: Path | None = None
+    config_path: Path | None = None
     """The path of cluster.yml, which is reloaded to learn of new groups. If None, the configuration never changes."""
 
     @property

@@ -12,30 +12,37 @@ from typing import Final, TypeAlias
 from engine.core.log_record import Caller
 from engine.core.settings import Settings
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.formatting import time_text
-from engine.replication.inspection import begin_logs
+from engine.formatting import format_timestamp
+from engine.replication.inspection import create_restored_logs
 from engine.service.group_log import LOG_FOLDER
-from engine.storage.archive.manifest import ArchivedGroup, Manifest, folder_of
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, group_folder
 from engine.storage.archive.reader import (
-    ArchivedJournal,
-    Blocks,
-    ends_beyond,
-    follows,
-    head_behind,
+    ArchivedJournalReader,
+    BlockIterator,
+    add_restore_hint,
+    compute_restore_limits,
+    head_after_block,
     read_blocks,
-    with_moment,
+    verify_next_block,
 )
-from engine.storage.archive.rebuild import Standing, apply_tail, changes_to, make_own, rebuild, standing
-from engine.storage.archive.tail import Logged, Tails, times_of
+from engine.storage.archive.rebuild import (
+    StoreProgress,
+    append_settings_changes,
+    apply_tail,
+    plan_settings_changes,
+    read_store_progress,
+    rebuild_store,
+)
+from engine.storage.archive.tail import TailRecord, Tails, read_record_times
 from engine.storage.environment import DATA_FILE
 from engine.storage.files import sync_descriptor, sync_folder
-from engine.storage.folder import STANDBY_FILE, DataFolder, Identity, give_folder, open_existing, open_folder
+from engine.storage.folder import STANDBY_FILE, DataFolder, FolderIdentity, open_existing, open_folder, reassign_folder
 from engine.storage.recovery import StoreLimits
 from engine.storage.store import MAP_BYTES_MAX
 
-Layout: TypeAlias = Mapping[int, Mapping[str, Path]]
+DataFolderLayout: TypeAlias = Mapping[int, Mapping[str, Path]]
 """The data folders of a cluster, by group number and replica id."""
-MAP_PER_BYTE: Final = 4
+MAP_BYTES_PER_JOURNAL_BYTE: Final = 4
 """Address space to reserve per byte of journal.
 
 The id index is smaller than the journal, and doubles during a merge.
@@ -44,37 +51,37 @@ The id index is smaller than the journal, and doubles during a merge.
 
 def restore(
     archive: Path,
-    manifest: Manifest,
+    manifest: ArchiveManifest,
     until_ns: int,
     cluster_id: str,
-    layout: Layout,
-    tell: Callable[[str], None],
+    layout: DataFolderLayout,
+    report: Callable[[str], None],
     tails: Tails,
     *,
     beyond: bool = False,
 ) -> Settings:
     """Fill new data folders with the state of all groups at `until_ns`, and return the new cluster's settings.
 
-    `until_ns` must be consistent across groups (`Manifest.whole_at`). `tails` holds the log records after each archived
-    journal that were used to choose it. With `beyond`, later records are restored too unless they depend on data that
-    another group lost. `report` receives progress messages. Raises `EngineStopped`.
+    `until_ns` must be consistent across groups (`ArchiveManifest.last_consistent_time`). `tails` holds the log records
+    after each archived journal that were used to choose it. With `beyond`, later records are restored too unless they
+    depend on data that another group lost. `report` receives progress messages. Raises `EngineStopped`.
     """
     settings_by_group: dict[int, Settings] = {}
-    limits = {archived_group.group: _limits(archived_group) for archived_group in manifest.groups}
-    ends = _ends(archive, manifest, tails, until_ns, beyond=beyond)
+    limits = {archived_group.group: _store_limits(archived_group) for archived_group in manifest.groups}
+    ends = _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
     for archived in manifest.groups:
         number = archived.group
-        with _first_of(layout, cluster_id, number) as folder:
+        with _open_first_folder(layout, cluster_id, number) as folder:
             blocks = read_blocks(archive, archived, ends[number])
-            settings_by_group[number] = rebuild(folder, number, blocks, limits[number], archived.path)
+            settings_by_group[number] = rebuild_store(folder, number, blocks, limits[number], archived.path)
             if tail := _tail_until(tails.get(number, ()), ends[number]):
                 settings_by_group[number] = apply_tail(folder, archived, tail, limits[number])
-        tell(f"group {number} is replayed{_left_out(archived, ends[number], beyond=beyond)}")
-    return _become(layout, cluster_id, settings_by_group, limits, f"restore of cluster {manifest.cluster_id}")
+        report(f"group {number} is replayed{_format_omission(archived, ends[number], beyond=beyond)}")
+    return _finalize_cluster(layout, cluster_id, settings_by_group, limits, f"restore of cluster {manifest.cluster_id}")
 
 
 def prepare_standby(
-    archive: Path, manifest: Manifest, until_ns: int, layout: Layout, tell: Callable[[str], None]
+    archive: Path, manifest: ArchiveManifest, until_ns: int, layout: DataFolderLayout, report: Callable[[str], None]
 ) -> Settings:
     """Fill new data folders for a standby with the unchanged state of all groups at `until_ns`, and return the
     settings.
@@ -84,29 +91,31 @@ def prepare_standby(
     settings_by_group: dict[int, Settings] = {}
     for archived in manifest.groups:
         number, folders = archived.group, layout[archived.group]
-        with _first_of(layout, manifest.cluster_id, number) as folder:
+        with _open_first_folder(layout, manifest.cluster_id, number) as folder:
             blocks = read_blocks(archive, archived, until_ns)
-            settings_by_group[number] = rebuild(folder, number, blocks, _limits(archived), archived.path)
+            settings_by_group[number] = rebuild_store(folder, number, blocks, _store_limits(archived), archived.path)
             _copy_store(folder, manifest.cluster_id, number, folders)
         for path in folders.values():
             (path / STANDBY_FILE).touch()
-        tell(f"group {number} is replayed")
+        report(f"group {number} is replayed")
     return settings_by_group[min(settings_by_group)]
 
 
-def sound_first(manifest: Manifest, layout: Layout, *, furthest: bool = False) -> tuple[Layout, dict[int, Standing]]:
+def order_intact_first(
+    manifest: ArchiveManifest, layout: DataFolderLayout, *, furthest: bool = False
+) -> tuple[DataFolderLayout, dict[int, StoreProgress]]:
     """Reorder a standby's folders so that each group's first one is intact, and return the state of those folders.
 
     The other folders are later copied from the first. With `furthest`, the most advanced intact folder is chosen. No
     process may have the folders open. Raises `EngineStopped` if a group has no intact folder.
     """
-    ordered, states_by_group = dict[int, dict[str, Path]](), dict[int, Standing]()
+    ordered, states_by_group = dict[int, dict[str, Path]](), dict[int, StoreProgress]()
     for archived in manifest.groups:
-        group, folders, folder_states = archived.group, layout[archived.group], dict[str, Standing]()
+        group, folders, folder_states = archived.group, layout[archived.group], dict[str, StoreProgress]()
         for name, path in folders.items():
             try:
                 with open_existing(path) as folder:
-                    folder_states[name] = standing(folder, group, _limits(archived))
+                    folder_states[name] = read_store_progress(folder, group, _store_limits(archived))
             except EngineStopped as stopped:
                 if stopped.code not in (ExitCode.DATA_DAMAGED, ExitCode.DATA_MISSING) or len(folders) == 1:
                     raise
@@ -121,12 +130,12 @@ def sound_first(manifest: Manifest, layout: Layout, *, furthest: bool = False) -
 
 def promote(
     archive: Path | None,
-    manifest: Manifest,
+    manifest: ArchiveManifest,
     until_ns: int,
     cluster_id: str,
-    layout: Layout,
-    stands: Mapping[int, Standing],
-    tell: Callable[[str], None],
+    layout: DataFolderLayout,
+    folder_states: Mapping[int, StoreProgress],
+    report: Callable[[str], None],
     tails: Tails,
     *,
     beyond: bool = False,
@@ -139,105 +148,117 @@ def promote(
     An interrupted promotion can be repeated with the same cluster id. After any group has taken that id, the same
     `until_ns` must be used too. Raises `EngineStopped`.
     """
-    settings_by_group = {group: state.settings for group, state in stands.items()}
-    limits = {archived_group.group: _limits(archived_group) for archived_group in manifest.groups}
-    ends = {} if archive is None else _ends(archive, manifest, tails, until_ns, beyond=beyond)
+    settings_by_group = {group: state.settings for group, state in folder_states.items()}
+    limits = {archived_group.group: _store_limits(archived_group) for archived_group in manifest.groups}
+    ends = {} if archive is None else _restore_end_times(archive, manifest, tails, until_ns, beyond=beyond)
     for archived in manifest.groups:
         number = archived.group
         name, path = next(iter(layout[number].items()))
-        give_folder(path, Identity(cluster_id, number, name))
+        reassign_folder(path, FolderIdentity(cluster_id, number, name))
         (path / STANDBY_FILE).unlink(missing_ok=True)
         if archive is not None and settings_by_group[number].cluster_id != cluster_id:
-            with _first_of(layout, cluster_id, number) as folder:
-                blocks = _blocks_behind(archive, archived, stands[number], ends[number])
-                settings_by_group[number] = rebuild(folder, number, blocks, limits[number])
+            with _open_first_folder(layout, cluster_id, number) as folder:
+                blocks = _read_blocks_after(archive, archived, folder_states[number], ends[number])
+                settings_by_group[number] = rebuild_store(folder, number, blocks, limits[number])
                 if tail := _tail_until(tails.get(number, ()), ends[number]):
                     settings_by_group[number] = apply_tail(folder, archived, tail, limits[number])
-            left_out = _left_out(archived, ends[number], beyond=beyond)
-            tell(f"group {number} has all that the archive has{left_out}")
-    _become(layout, cluster_id, settings_by_group, limits, f"promotion of a standby of cluster {manifest.cluster_id}")
+            left_out = _format_omission(archived, ends[number], beyond=beyond)
+            report(f"group {number} has all that the archive has{left_out}")
+    _finalize_cluster(
+        layout, cluster_id, settings_by_group, limits, f"promotion of a standby of cluster {manifest.cluster_id}"
+    )
 
 
-def _ends(archive: Path, manifest: Manifest, tails: Tails, until_ns: int, *, beyond: bool) -> Mapping[int, int]:
+def _restore_end_times(
+    archive: Path, manifest: ArchiveManifest, tails: Tails, until_ns: int, *, beyond: bool
+) -> Mapping[int, int]:
     """Return, for each group, the time up to which its records are restored."""
     if beyond:
-        return ends_beyond(archive, manifest, tails, until_ns)
+        return compute_restore_limits(archive, manifest, tails, until_ns)
     return {archived_group.group: until_ns for archived_group in manifest.groups}
 
 
-def _left_out(group: ArchivedGroup, until_ns: int, *, beyond: bool) -> str:
+def _format_omission(group: ArchivedGroup, until_ns: int, *, beyond: bool) -> str:
     """Format a note on where a group's restore stopped because another group lost data.
 
     Empty if nothing was left out.
     """
     if not beyond or until_ns >= group.last_ns:
         return ""
-    return f" until {time_text(until_ns)}: what it logged later needs what another group has lost"
+    return f" until {format_timestamp(until_ns)}: what it logged later needs what another group has lost"
 
 
-def _blocks_behind(archive: Path, group: ArchivedGroup, stands: Standing, until_ns: int) -> Blocks:
+def _read_blocks_after(
+    archive: Path, group: ArchivedGroup, folder_state: StoreProgress, until_ns: int
+) -> BlockIterator:
     """Yield a group's archived blocks that follow a store's head, verifying each because a damaged block would corrupt
     the store.
     """
-    journal = ArchivedJournal(archive, group.group, stands.head.log_index)
-    previous_head, before_ns = stands.head, stands.time_ns
+    journal = ArchivedJournalReader(archive, group.group, folder_state.head.log_index)
+    previous_head, before_ns = folder_state.head, folder_state.time_ns
     try:
         while blocks := journal.next_blocks(group, until_ns):
             for data in blocks:
-                header = follows(data, previous_head, folder_of(archive, group.group))
-                previous_head, before_ns = head_behind(header), header.timestamp_ns
+                header = verify_next_block(data, previous_head, group_folder(archive, group.group))
+                previous_head, before_ns = head_after_block(header), header.timestamp_ns
                 yield header, data
     except EngineStopped as damaged:
-        raise with_moment(damaged, before_ns) from damaged
+        raise add_restore_hint(damaged, before_ns) from damaged
 
 
-def _become(
-    layout: Layout, cluster_id: str, found: dict[int, Settings], limits: Mapping[int, StoreLimits], words: str
+def _finalize_cluster(
+    layout: DataFolderLayout,
+    cluster_id: str,
+    settings_by_group: dict[int, Settings],
+    limits: Mapping[int, StoreLimits],
+    changed_by: str,
 ) -> Settings:
     """Give each group's store the new cluster id, copy it to the group's other replicas, and create their logs.
 
     `settings_by_group` is updated in place. `changed_by` is recorded in the settings history. Returns the new settings.
     """
     now_ns = time.time_ns()
-    caller = Caller(0, 0, words, now_ns)
+    caller = Caller(0, 0, changed_by, now_ns)
     for group in layout:
-        with _first_of(layout, cluster_id, group) as folder:
-            changes = changes_to(cluster_id, found[group], list(found.values()))
-            head, found[group] = make_own(folder, group, changes, caller, limits[group])
+        with _open_first_folder(layout, cluster_id, group) as folder:
+            changes = plan_settings_changes(cluster_id, settings_by_group[group], list(settings_by_group.values()))
+            head, settings_by_group[group] = append_settings_changes(folder, group, changes, caller, limits[group])
             _copy_store(folder, cluster_id, group, layout[group])
             logs = {name: path / LOG_FOLDER for name, path in layout[group].items()}
             for log in logs.values():
                 shutil.rmtree(log, ignore_errors=True)  # left by an interrupted promotion
-            begin_logs(cluster_id, group, logs, head.log_index, head.term, now_ns=now_ns)
-    return found[min(found)]
+            create_restored_logs(cluster_id, group, logs, head.log_index, head.term, now_ns=now_ns)
+    return settings_by_group[min(settings_by_group)]
 
 
-def _tail_until(records: Sequence[Logged], until_ns: int) -> list[Logged]:
+def _tail_until(records: Sequence[TailRecord], until_ns: int) -> list[TailRecord]:
     """Return the log records that follow a group's archived journal, up to `until_ns`."""
-    return [record for record in records if times_of(record)[0] <= until_ns]
+    return [record for record in records if read_record_times(record)[0] <= until_ns]
 
 
-def _limits(group: ArchivedGroup) -> StoreLimits:
+def _store_limits(group: ArchivedGroup) -> StoreLimits:
     """Return store limits large enough for a group's archived journal. They reserve address space, not disk."""
-    return StoreLimits(map_bytes_max=max(MAP_BYTES_MAX, MAP_PER_BYTE * sum(part.bytes for part in group.parts)))
+    return StoreLimits(
+        map_bytes_max=max(MAP_BYTES_MAX, MAP_BYTES_PER_JOURNAL_BYTE * sum(part.bytes for part in group.parts))
+    )
 
 
-def _first_of(layout: Layout, cluster_id: str, group: int) -> DataFolder:
+def _open_first_folder(layout: DataFolderLayout, cluster_id: str, group: int) -> DataFolder:
     """Open the folder of a group's first replica, in which its store is built."""
     name, folder = next(iter(layout[group].items()))
-    return open_folder(folder, Identity(cluster_id, group, name))
+    return open_folder(folder, FolderIdentity(cluster_id, group, name))
 
 
-def _copy_store(made: DataFolder, cluster_id: str, group: int, folders: Mapping[str, Path]) -> None:
+def _copy_store(source: DataFolder, cluster_id: str, group: int, folders: Mapping[str, Path]) -> None:
     """Copy a group's store to the folders of its other replicas, replacing their contents."""
     for name, folder in folders.items():
-        if folder != made.path:
+        if folder != source.path:
             shutil.rmtree(folder, ignore_errors=True)
-            with open_folder(folder, Identity(cluster_id, group, name)) as opened:
-                _copy(made.store / DATA_FILE, opened.store / DATA_FILE)
+            with open_folder(folder, FolderIdentity(cluster_id, group, name)) as opened:
+                _copy_durably(source.store / DATA_FILE, opened.store / DATA_FILE)
 
 
-def _copy(source: Path, target: Path) -> None:
+def _copy_durably(source: Path, target: Path) -> None:
     target.parent.mkdir()
     shutil.copyfile(source, target)
     with target.open("rb") as file:

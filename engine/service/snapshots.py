@@ -9,25 +9,25 @@ from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.raft.snapshot import Snapshot
-from engine.service.reading.statements import Statements
+from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
-from engine.service.subscriptions.feed import Feed
+from engine.service.subscriptions.feed import JournalFeed
 from engine.service.writing.applier import Applier
 from engine.storage.environment import disk_bytes_free
-from engine.storage.folder import DataFolder, Identity
+from engine.storage.folder import DataFolder, FolderIdentity
 from engine.storage.recovery import StoreLimits, open_state
 from engine.storage.snapshot import SnapshotInfo, install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 
 LOG: Final = logging.getLogger(__name__)
 
-FOLDER: Final = "snapshots"
-OUTGOING: Final = "outgoing"
-INCOMING: Final = "incoming"
+SNAPSHOT_FOLDER: Final = "snapshots"
+OUTGOING_FILE_PREFIX: Final = "outgoing"
+INCOMING_FILE: Final = "incoming"
 MEGABYTE: Final = 10**6
-BEGIN_TIMES: Final = 3
+START_HEADROOM_MULTIPLIER: Final = 3
 """Free disk space that a new snapshot must leave, as a multiple of the minimum that writes need."""
-STAY_TIMES: Final = 2
+KEEP_HEADROOM_MULTIPLIER: Final = 2
 """Free disk space below which a snapshot is discarded so that writes can continue, as a multiple of the minimum that
 writes need.
 """
@@ -40,7 +40,12 @@ class StoreSnapshots:
     """
 
     def __init__(
-        self, folder: DataFolder, identity: Identity, machine: StateMachine, limits: StoreLimits, disk_bytes_spare: int
+        self,
+        folder: DataFolder,
+        identity: FolderIdentity,
+        machine: StateMachine,
+        limits: StoreLimits,
+        disk_bytes_spare: int,
     ) -> None:
         """Prepare an empty snapshot folder. Call `attach` before the log starts.
 
@@ -48,15 +53,15 @@ class StoreSnapshots:
         """
         self._data, self._identity, self._machine, self._limits = folder, identity, machine, limits
         self._disk_bytes_spare = disk_bytes_spare
-        self._folder = folder.path / FOLDER
+        self._folder = folder.path / SNAPSHOT_FOLDER
         self._folder.mkdir(exist_ok=True)
         for leftover in self._folder.iterdir():
             leftover.unlink()
-        self._made = 0
+        self._snapshot_count = 0
         self._applier: Applier | None = None
-        self._readers: tuple[Statements | Feed, ...] = ()
+        self._readers: tuple[StatementReader | JournalFeed, ...] = ()
 
-    def attach(self, applier: Applier, *readers: Statements | Feed) -> None:
+    def attach(self, applier: Applier, *readers: StatementReader | JournalFeed) -> None:
         """Register the applier, whose thread replaces the store, and the readers that must be suspended meanwhile."""
         self._applier, self._readers = applier, readers
 
@@ -65,10 +70,10 @@ class StoreSnapshots:
 
         Cancelling the call stops the copy, because the store cannot be closed while it is being copied.
         """
-        space_advice = self._lacks(self._machine.space(self._disk_bytes_spare).map_bytes_used)
+        space_advice = self._format_space_needed(self._machine.space(self._disk_bytes_spare).map_bytes_used)
         require(not space_advice, ExitCode.DISK_FULL, space_advice)
-        self._made += 1  # use a new name, because a cancelled snapshot may still be running
-        path, is_wanted = self._folder / f"{OUTGOING}-{self._made}", [True]
+        self._snapshot_count += 1  # use a new name, because a cancelled snapshot may still be running
+        path, is_wanted = self._folder / f"{OUTGOING_FILE_PREFIX}-{self._snapshot_count}", [True]
 
         def write() -> SnapshotInfo:
             info = write_snapshot(self._machine.store, self._identity, path, lambda: is_wanted[0])
@@ -90,34 +95,34 @@ class StoreSnapshots:
         require(applier is not None, ExitCode.FAILED, "a snapshot arrived before the replica started: report this")
         if applier is not None:
             await applier.run(lambda: self._install(path, index, term))
-            applier.jumped_to(index)
+            applier.skip_to(index)
 
     def discard(self, snapshot: Snapshot) -> None:
         """Delete a snapshot file that no follower needs any more."""
         snapshot.path.unlink(missing_ok=True)
 
-    def lacks_room(self, size: int) -> str:
+    def explain_missing_space(self, size: int) -> str:
         """Describe the space to free for an incoming snapshot of `size` bytes, or return an empty string if it fits.
 
         The file of an earlier incoming snapshot counts as free space.
         """
-        partial_file = self.incoming()
-        return self._lacks(size - (partial_file.stat().st_size if partial_file.exists() else 0))
+        partial_file = self.incoming_path()
+        return self._format_space_needed(size - (partial_file.stat().st_size if partial_file.exists() else 0))
 
-    def must_go(self) -> str:
+    def explain_required_cleanup(self) -> str:
         """Describe the space to free if the disk is too full to keep a snapshot. Otherwise return an empty string."""
-        return self._lacks(0, STAY_TIMES)
+        return self._format_space_needed(0, KEEP_HEADROOM_MULTIPLIER)
 
-    def incoming(self) -> Path:
+    def incoming_path(self) -> Path:
         """Return the path at which an incoming snapshot is assembled."""
-        return self._folder / INCOMING
+        return self._folder / INCOMING_FILE
 
-    def _lacks(self, size: int, times: int = BEGIN_TIMES) -> str:
+    def _format_space_needed(self, size: int, multiplier: int = START_HEADROOM_MULTIPLIER) -> str:
         """Describe the space to free before writing `size` bytes, or return an empty string if there is enough.
 
         A snapshot that filled the disk would stop every replica that shares it.
         """
-        missing_bytes = size + times * self._disk_bytes_spare - disk_bytes_free(self._folder)
+        missing_bytes = size + multiplier * self._disk_bytes_spare - disk_bytes_free(self._folder)
         return f"free {-(-missing_bytes // MEGABYTE):,} MB on the disk of {self._folder}" if missing_bytes > 0 else ""
 
     def _install(self, path: Path, index: int, term: int) -> None:
@@ -126,19 +131,19 @@ class StoreSnapshots:
             reader.suspend()
         self._machine.abandon()
         info = install_snapshot(path, self._data, self._identity)
-        _require_fit(info, index, term)
+        _require_announced_index(info, index, term)
         state, recovered = open_state(self._data, self._identity.group, self._limits)
-        self._machine.go_on_from(state)
+        self._machine.switch_to_state(state)
         for reader in self._readers:
             reader.resume()
         LOG.info(
             "installed a snapshot as the store: %s",
-            recovered.sentence(),
+            recovered.format_summary(),
             extra={"log_index": index, "seconds": round(time.monotonic() - started, 3)},
         )
 
 
-def _require_fit(info: SnapshotInfo, index: int, term: int) -> None:
+def _require_announced_index(info: SnapshotInfo, index: int, term: int) -> None:
     """Raise `EngineStopped` unless the snapshot file is at the log index and term that the log announced."""
     actual = (info.head.log_index, info.head.term)
     require(
@@ -151,7 +156,7 @@ def _require_fit(info: SnapshotInfo, index: int, term: int) -> None:
 # Applying journal blocks that another replica wrote, as a standby or a new group does.
 
 
-async def take_over(
+async def apply_journal_blocks(
     replica: Replica, blocks: Sequence[bytes], until: Callable[[], bool] = lambda: False, *, saves: bool = True
 ) -> None:
     """Apply the next journal blocks on the apply thread, stopping early if `until` returns True.
@@ -165,7 +170,7 @@ async def take_over(
     def take() -> EngineStopped | None:
         damaged = None
         try:
-            machine.take(blocks, until)
+            machine.replay_blocks(blocks, until)
         except EngineStopped as stopped:
             if stopped.code is not ExitCode.DATA_DAMAGED:
                 raise

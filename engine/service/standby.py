@@ -10,33 +10,33 @@ from typing import Final
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import (
     ApplyRecord,
-    ChangeRefused,
     LoggedRecord,
     LogStatus,
+    MembershipChangeRefused,
     NotProposed,
-    Proposed,
+    ProposalCallback,
+    ReplicaHealth,
     Role,
-    Trouble,
     VoterChange,
 )
 from engine.rpc.faults import FAILED_PRECONDITION, Fault, Reason
-from engine.service.background_tasks import begun, ended
+from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.replica import Replica
-from engine.service.snapshots import take_over
-from engine.storage.archive.manifest import Manifest, newest_archive, read_manifest
-from engine.storage.archive.reader import ArchivedJournal
+from engine.service.snapshots import apply_journal_blocks
+from engine.storage.archive.manifest import ArchiveManifest, newest_archive, read_manifest
+from engine.storage.archive.reader import ArchivedJournalReader
 
 LOG: Final = logging.getLogger(__name__)
 
-LOOK_EVERY_S: Final = 1.0
+ARCHIVE_POLL_INTERVAL_S: Final = 1.0
 NS_PER_S: Final = 10**9
-STANDBY: Final = Fault(
+STANDBY_FAULT: Final = Fault(
     FAILED_PRECONDITION,
     Reason.STANDBY,
     "this cluster follows the archive of another one: read from it with a stale consistency, or promote it",
 )
 
-STANDS_BEFORE: Final = (
+GROUP_ADDED_MESSAGE: Final = (
     "group {group} was added to the cluster after this standby was made, which has all up to that moment: run "
     "`posting-engine standby {archive} --to {folder}`, then `posting-engine up --reload --folder {folder}`"
 )
@@ -53,9 +53,9 @@ class ArchiveLog:
         self._replica = replica
         self.log_index = 0
         """The log index up to which the replica has applied the archive."""
-        self.true_at_ns = 0
+        self.complete_until_ns = 0
         """The time up to which the replica has everything that the primary cluster logged."""
-        self.stays = ""
+        self.stall_reason = ""
         """A sentence explaining why the standby cannot advance. Empty while it is advancing."""
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
@@ -65,18 +65,18 @@ class ArchiveLog:
     async def stop(self) -> None:
         """Do nothing, because this log holds no resources."""
 
-    def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
         """Raise `NotProposed`, because a standby accepts no writes."""
-        raise NotProposed(STANDBY.message)
+        raise NotProposed(STANDBY_FAULT.message)
 
-    def barrier(self, done: Proposed) -> None:
+    def barrier(self, done: ProposalCallback) -> None:
         """Raise `NotProposed`, because a standby cannot serve linearizable reads."""
-        raise NotProposed(STANDBY.message)
+        raise NotProposed(STANDBY_FAULT.message)
 
     def truncate_below(self, log_index: int) -> None:
         """Do nothing, because this log stores no records."""
 
-    def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
+    def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
         """Return an empty list, because this log stores no records."""
         return []
 
@@ -85,8 +85,8 @@ class ArchiveLog:
         return ""
 
     def change_voters(self, wanted: Collection[str]) -> VoterChange:
-        """Raise `ChangeRefused`, because a standby has no voters."""
-        raise ChangeRefused(STANDBY.message)
+        """Raise `MembershipChangeRefused`, because a standby has no voters."""
+        raise MembershipChangeRefused(STANDBY_FAULT.message)
 
     def status(self) -> LogStatus:
         """Return a follower's status with an empty leader name, so that callers do not wait for an election."""
@@ -105,17 +105,17 @@ class ArchiveLog:
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """Ignore the hash, because each archived block is verified against its predecessor."""
 
-    def note_trouble(self, trouble: Trouble) -> None:
+    def report_health(self, trouble: ReplicaHealth) -> None:
         """Ignore the health problem, because a standby elects no leader."""
 
     def staleness_s(self) -> float | None:
         """Return how many seconds this replica lags behind the primary cluster, or None before it has read the
         archive.
         """
-        return max(0.0, time.time() - self.true_at_ns / NS_PER_S) if self.true_at_ns else None
+        return max(0.0, time.time() - self.complete_until_ns / NS_PER_S) if self.complete_until_ns else None
 
 
-class Standby:
+class ArchiveFollower:
     """Polls an archive and applies its new blocks to a standby replica.
 
     Use it on the event loop; it reads in other threads.
@@ -128,63 +128,63 @@ class Standby:
 
     def start(self) -> None:
         """Start following the archive, and refuse all writes."""
-        self._replica.refuse(STANDBY)
-        self._task = begun(self._run(), "following the archive")
+        self._replica.stop_admitting(STANDBY_FAULT)
+        self._task = start_background_task(self._run(), "following the archive")
 
     async def stop(self) -> None:
         """Stop following the archive. Blocks that are being applied are applied completely."""
-        await ended(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
-        group, machine = self._replica.place.group, self._replica.machine
-        archive, journal = self._archive, ArchivedJournal(self._archive, group, machine.applied_index)
+        group, machine = self._replica.identity.group, self._replica.machine
+        archive, journal = self._archive, ArchivedJournalReader(self._archive, group, machine.applied_index)
         while True:
             try:
                 newest = await asyncio.to_thread(newest_archive, self._archive)
                 if newest != archive:  # archives in the folder are rotated
-                    archive, journal = newest, ArchivedJournal(newest, group, machine.applied_index)
+                    archive, journal = newest, ArchivedJournalReader(newest, group, machine.applied_index)
                 manifest = await asyncio.to_thread(read_manifest, archive)
                 stall_reason = await self._follow(manifest, journal)
             except (EngineStopped, OSError) as error:  # the archive may return, or be copied here again
                 read_problem = f"{archive} cannot be read ({error}): bring it back"
                 stall_reason = str(error) if isinstance(error, EngineStopped) else read_problem
-                journal = ArchivedJournal(archive, group, machine.applied_index)
-            if stall_reason and stall_reason != self._log.stays:
+                journal = ArchivedJournalReader(archive, group, machine.applied_index)
+            if stall_reason and stall_reason != self._log.stall_reason:
                 LOG.warning("this standby cannot advance: %s", stall_reason)
-            self._log.stays = stall_reason
-            await asyncio.sleep(LOOK_EVERY_S)
+            self._log.stall_reason = stall_reason
+            await asyncio.sleep(ARCHIVE_POLL_INTERVAL_S)
 
-    async def _follow(self, manifest: Manifest, journal: ArchivedJournal) -> str:
+    async def _follow(self, manifest: ArchiveManifest, journal: ArchivedJournalReader) -> str:
         """Apply the archive up to the latest time that is consistent across groups.
 
         Returns the reason why the standby cannot advance further, or an empty string.
         """
-        until_ns = manifest.whole_at(manifest.last_ns)
-        known_groups = {section.group for section in self._replica.place.config.groups}
-        added = manifest.added_to(known_groups)
+        until_ns = manifest.last_consistent_time(manifest.last_ns)
+        known_groups = {section.group for section in self._replica.identity.config.groups}
+        added = manifest.first_unknown_group(known_groups)
         if added is not None:
             # After that time, some accounts live in a group that this standby does not have.
             until_ns = min(until_ns, added.own_ns - 1)
         archived = next(
-            (candidate for candidate in manifest.groups if candidate.group == self._replica.place.group), None
+            (candidate for candidate in manifest.groups if candidate.group == self._replica.identity.group), None
         )
         if archived is None:
             return ""
         machine = self._replica.machine
         if archived.path and not machine.applied_index:  # the store is empty, so its disk was lost
-            await self._replica.applier.run(lambda: machine.begin_as(archived.path, copies=False))
-        while not self._replica.shortage:  # a full disk would end the process and stop reads
+            await self._replica.applier.run(lambda: machine.set_origin(archived.path, is_live_copy=False))
+        while not self._replica.space_warning:  # a full disk would end the process and stop reads
             if not (blocks := await asyncio.to_thread(journal.next_blocks, archived, until_ns)):
                 break
-            await take_over(self._replica, blocks)
+            await apply_journal_blocks(self._replica, blocks)
             self._log.log_index = self._replica.machine.applied_index
-            self._replica.applier.jumped_to(self._log.log_index)
-        if self._replica.shortage:
-            return self._replica.shortage
-        self._log.true_at_ns = until_ns
+            self._replica.applier.skip_to(self._log.log_index)
+        if self._replica.space_warning:
+            return self._replica.space_warning
+        self._log.complete_until_ns = until_ns
         if added is None:
             return ""
-        file = self._replica.place.file
-        return STANDS_BEFORE.format(
+        file = self._replica.identity.config_path
+        return GROUP_ADDED_MESSAGE.format(
             group=added.group, archive=self._archive, folder="FOLDER" if file is None else file.parent
         )

@@ -27,13 +27,13 @@ class StoreAccess:
                 self._changed.wait()
 
     @contextmanager
-    def reading(self, within_s: float = 0.0) -> Iterator[bool]:
+    def reading(self, timeout_s: float = 0.0) -> Iterator[bool]:
         """Keep the store open for the duration of the block.
 
         Yields False if the store did not open within `timeout_s`.
         """
         with self._changed:
-            is_open = self._changed.wait_for(lambda: self._is_open, within_s)
+            is_open = self._changed.wait_for(lambda: self._is_open, timeout_s)
             self._readers += is_open
         try:
             yield is_open

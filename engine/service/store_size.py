@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.service.background_tasks import begun, ended
+from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.storage.environment import address_space_bytes_max, data_file_bytes
 from engine.storage.folder import STORE_FOLDER, VIEWS_FOLDER
 
@@ -85,11 +85,11 @@ class StoreSizeWatch:
 
     def start(self) -> None:
         """Start measuring in the background."""
-        self._task = begun(self._run(), "measuring the store")
+        self._task = start_background_task(self._run(), "measuring the store")
 
     async def stop(self) -> None:
         """Stop measuring."""
-        await ended(self._task)
+        await cancel_and_wait(self._task)
 
     async def poll(self) -> None:
         """Measure once, and log a warning if the store has passed `WARNING_SHARE` of its limit since the last poll."""

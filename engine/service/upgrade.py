@@ -14,7 +14,7 @@ def upgrade_fault(replica: Replica, feature: str) -> Fault | None:
     for peer in status.peers:
         if peer.replica != status.replica and peer.format_level < FORMAT_LEVEL:
             message = (
-                f"replica {peer.replica} of group {replica.place.group} is not known to support {feature}: "
+                f"replica {peer.replica} of group {replica.identity.group} is not known to support {feature}: "
                 "start it, or finish `posting-engine upgrade`, and retry"
             )
             return refused(Reason.CALL_UNKNOWN, message)

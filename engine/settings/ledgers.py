@@ -21,10 +21,10 @@ from typing import Final, NamedTuple, TypeAlias
 from engine.core.bounds import LEDGERS_MAX
 from engine.core.settings import SCALE_MAX, Settings
 from engine.core.settings import Ledger as LedgerSetting
-from engine.core.settings_change import AnnounceLedger, Change, OpenLedger, RenameLedger, encode_change
+from engine.core.settings_change import AnnounceLedger, OpenLedger, RenameLedger, SettingsChange, encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Reason, invalid, overloaded, refused, status_of
-from engine.rpc.page_tokens import make_token, page_size_of, read_token
+from engine.rpc.faults import NOT_FOUND, CallFailed, Fault, Reason, fault_to_status, invalid, overloaded, refused
+from engine.rpc.page_tokens import make_token, read_token, resolve_page_size
 from postingengine.v1.admin_service_pb2 import (
     AddLedgerRequest,
     AddLedgerResponse,
@@ -37,37 +37,41 @@ from postingengine.v1.types_pb2 import Ledger
 
 CHANGE_LEDGERS: Final = "/engine.peer.v1.PeerService/ChangeLedgers"
 CODE_CHARACTERS_MAX: Final = 32
-NUMBER_MAX: Final = (1 << 32) - 1
+LEDGER_NUMBER_MAX: Final = (1 << 32) - 1
 CHANGED_BY_BYTES_MAX: Final = 100
 ROUNDS_MAX: Final = 8
 """Maximum number of attempts when concurrent changes interfere. After that the operator is told to retry."""
 
-Ask: TypeAlias = Callable[[int, ChangeLedgersRequest], Awaitable[ChangeLedgersResponse | Fault]]
+SendSettingsRequest: TypeAlias = Callable[[int, ChangeLedgersRequest], Awaitable[ChangeLedgersResponse | Fault]]
 """A function that sends a settings request to a group's leader, and returns the response or a fault."""
 
 
-class Known(NamedTuple):
+class GroupLedgers(NamedTuple):
     """The ledgers that one group knows, and the numbers of those that are announced but not open yet."""
 
     ledgers: dict[int, Ledger]
     announced: frozenset[int]
 
 
-class _Missing(Exception):
+class _GroupsUnavailable(Exception):
     """Raised when some groups did not respond. Changes that other groups have logged stay in place."""
 
     def __init__(self, faults: dict[int, Fault]) -> None:
         super().__init__()
-        self.unreachable = [UnreachableGroup(group=group, fault=status_of(fault)) for group, fault in faults.items()]
+        self.unreachable = [
+            UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
+        ]
 
 
-class Changes:
+class SettingsCoordinator:
     """Base class for changing settings in all groups on behalf of one caller.
 
     The first group decides the order of changes.
     """
 
-    def __init__(self, cluster_id: str, groups: Sequence[int], ask: Ask, changed_by: str = "") -> None:
+    def __init__(
+        self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, changed_by: str = ""
+    ) -> None:
         """`groups` lists all of the cluster's groups in ascending order, and `changed_by` names the caller.
 
         Raises `CallFailed` if that name is too long.
@@ -75,19 +79,19 @@ class Changes:
         if len(changed_by.encode()) > CHANGED_BY_BYTES_MAX:
             message = f"changed_by has more than {CHANGED_BY_BYTES_MAX} bytes of UTF-8; shorten it"
             raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="changed_by"))
-        self._cluster_id, self._ask, self._changed_by = cluster_id, ask, changed_by
-        self._groups, self._first, self._others = groups, groups[0], groups[1:]
+        self._cluster_id, self._send_request, self._changed_by = cluster_id, send_request, changed_by
+        self._groups, self._first_group, self._other_groups = groups, groups[0], groups[1:]
 
-    async def _logged(self, group: int, change: Change | None) -> ChangeLedgersResponse | Fault:
+    async def _send_change(self, group: int, change: SettingsChange | None) -> ChangeLedgersResponse | Fault:
         """Have a group log `change`, if given, and return the group's current settings or a fault."""
         encoded = b"" if change is None else encode_change(change)
         request = ChangeLedgersRequest(
             cluster_id=self._cluster_id, group=group, change=encoded, changed_by=self._changed_by
         )
-        return await self._ask(group, request)
+        return await self._send_request(group, request)
 
 
-class LedgerChanges(Changes):
+class LedgerChanges(SettingsCoordinator):
     """Adds and renames ledgers in all groups on behalf of one caller."""
 
     async def add(self, request: AddLedgerRequest) -> AddLedgerResponse:
@@ -99,14 +103,14 @@ class LedgerChanges(Changes):
         ledger = Ledger(ledger=request.ledger, code=request.code, scale=request.scale)
         try:
             for _ in range(ROUNDS_MAX):
-                ledger = _chosen(request, await self._tell(self._groups))
+                ledger = _resolve_ledger(request, await self._read_groups(self._groups))
                 announced = AnnounceLedger(ledger.ledger, ledger.code, ledger.scale)
-                if (await self._changed(self._first, announced)).ledgers.get(ledger.ledger) == ledger:
-                    await self._spread(ledger.ledger)
+                if (await self._change_group(self._first_group, announced)).ledgers.get(ledger.ledger) == ledger:
+                    await self._propagate(ledger.ledger)
                     return AddLedgerResponse(ledger=ledger, in_use=True)
-        except _Missing as missing:
+        except _GroupsUnavailable as missing:
             return AddLedgerResponse(ledger=ledger, unreachable=missing.unreachable)
-        raise CallFailed(_contended())
+        raise CallFailed(_contention_fault())
 
     async def rename(self, request: RenameLedgerRequest) -> RenameLedgerResponse:
         """Change a ledger's code, or finish an interrupted rename.
@@ -115,31 +119,33 @@ class LedgerChanges(Changes):
         """
         _require_code(request.code)
         try:
-            first_group = (await self._tell((self._first,)))[self._first]
+            first_group = (await self._read_groups((self._first_group,)))[self._first_group]
             if request.ledger not in first_group.ledgers:
                 message = f"the cluster has no ledger {request.ledger}; see `posting-engine ledgers`"
                 raise CallFailed(Fault(NOT_FOUND, Reason.LEDGER_NOT_FOUND, message, field="ledger"))
-            _require_new(
+            _require_unused_code(
                 request.code, [other for other in first_group.ledgers.values() if other.ledger != request.ledger]
             )
-            await self._changed(self._first, RenameLedger(request.ledger, request.code))
-            return RenameLedgerResponse(ledger=await self._spread(request.ledger))
-        except _Missing as missing:
+            await self._change_group(self._first_group, RenameLedger(request.ledger, request.code))
+            return RenameLedgerResponse(ledger=await self._propagate(request.ledger))
+        except _GroupsUnavailable as missing:
             ledger = Ledger(ledger=request.ledger, code=request.code)
             return RenameLedgerResponse(ledger=ledger, unreachable=missing.unreachable)
 
-    async def _spread(self, number: int) -> Ledger:
+    async def _propagate(self, number: int) -> Ledger:
         """Copy the first group's definition of a ledger to every group, and open the ledger where it is only
         announced.
         """
         for _ in range(ROUNDS_MAX):
-            ledgers_by_group = await self._tell(self._groups)
-            ledger = ledgers_by_group[self._first].ledgers[number]
-            outdated_groups = [group for group in self._others if ledgers_by_group[group].ledgers.get(number) != ledger]
+            ledgers_by_group = await self._read_groups(self._groups)
+            ledger = ledgers_by_group[self._first_group].ledgers[number]
+            outdated_groups = [
+                group for group in self._other_groups if ledgers_by_group[group].ledgers.get(number) != ledger
+            ]
             if outdated_groups:
                 for group in outdated_groups:
-                    _require_fitting(ledger, ledgers_by_group[group], group, ledgers_by_group[self._first])
-                await self._each(
+                    _require_compatible(ledger, ledgers_by_group[group], group, ledgers_by_group[self._first_group])
+                await self._change_groups(
                     {
                         group: RenameLedger(number, ledger.code)
                         if number in ledgers_by_group[group].ledgers
@@ -148,94 +154,117 @@ class LedgerChanges(Changes):
                     }
                 )
                 continue
-            await self._each(
-                {group: OpenLedger(number) for group in self._others if number in ledgers_by_group[group].announced}
+            await self._change_groups(
+                {
+                    group: OpenLedger(number)
+                    for group in self._other_groups
+                    if number in ledgers_by_group[group].announced
+                }
             )
-            if number in ledgers_by_group[self._first].announced:
-                await self._changed(self._first, OpenLedger(number))
+            if number in ledgers_by_group[self._first_group].announced:
+                await self._change_group(self._first_group, OpenLedger(number))
             return ledger
-        raise CallFailed(_contended())
+        raise CallFailed(_contention_fault())
 
-    async def _tell(self, groups: Sequence[int]) -> dict[int, Known]:
+    async def _read_groups(self, groups: Sequence[int]) -> dict[int, GroupLedgers]:
         """Read the ledgers of the given groups. Raises `_GroupsUnavailable`."""
-        return await self._each(dict.fromkeys(groups))
+        return await self._change_groups(dict.fromkeys(groups))
 
-    async def _changed(self, group: int, change: Change) -> Known:
-        return (await self._each({group: change}))[group]
+    async def _change_group(self, group: int, change: SettingsChange) -> GroupLedgers:
+        return (await self._change_groups({group: change}))[group]
 
-    async def _each(self, changes: Mapping[int, Change | None]) -> dict[int, Known]:
+    async def _change_groups(self, changes: Mapping[int, SettingsChange | None]) -> dict[int, GroupLedgers]:
         """Send each group its change concurrently, and return the resulting ledgers by group.
 
         Raises `_GroupsUnavailable`.
         """
-        responses = await asyncio.gather(*(self._logged(group, change) for group, change in changes.items()))
+        responses = await asyncio.gather(*(self._send_change(group, change) for group, change in changes.items()))
         results = dict(zip(changes, responses, strict=True))
         faults = {group: result for group, result in results.items() if isinstance(result, Fault)}
         if faults:
-            raise _Missing(faults)
-        return {group: _known(result) for group, result in results.items() if isinstance(result, ChangeLedgersResponse)}
+            raise _GroupsUnavailable(faults)
+        return {
+            group: _parse_group_ledgers(result)
+            for group, result in results.items()
+            if isinstance(result, ChangeLedgersResponse)
+        }
 
 
-def _known(answer: ChangeLedgersResponse) -> Known:
-    return Known({ledger.ledger: ledger for ledger in answer.ledgers}, frozenset(answer.announced))
+def _parse_group_ledgers(response: ChangeLedgersResponse) -> GroupLedgers:
+    return GroupLedgers({ledger.ledger: ledger for ledger in response.ledgers}, frozenset(response.announced))
 
 
-def _chosen(request: AddLedgerRequest, known: dict[int, Known]) -> Ledger:
+def _resolve_ledger(request: AddLedgerRequest, ledgers_by_group: dict[int, GroupLedgers]) -> Ledger:
     """Return the requested ledger with its existing number, or with a free number if it is new.
 
     Raises `CallFailed` if the request conflicts with a ledger in any group.
     """
-    ledgers = [existing for group in known.values() for existing in group.ledgers.values()]
+    ledgers = [existing for group in ledgers_by_group.values() for existing in group.ledgers.values()]
     for existing in ledgers:
         if existing.code == request.code:
             if (request.ledger or existing.ledger, request.scale) == (existing.ledger, existing.scale):
                 return existing
             raise CallFailed(
-                refused(Reason.LEDGER_DIFFERS, f"{_text(existing)}, which cannot change: choose another code")
+                refused(
+                    Reason.LEDGER_DIFFERS, f"{_describe_ledger(existing)}, which cannot change: choose another code"
+                )
             )
         if existing.ledger == request.ledger:
             raise CallFailed(
-                refused(Reason.LEDGER_DIFFERS, f"{_text(existing)}, which cannot change: choose another number")
+                refused(
+                    Reason.LEDGER_DIFFERS, f"{_describe_ledger(existing)}, which cannot change: choose another number"
+                )
             )
-    _require_new(request.code, ledgers)
+    _require_unused_code(request.code, ledgers)
     numbers = {existing.ledger for existing in ledgers}
     if len(numbers) >= LEDGERS_MAX:
         message = f"the cluster has {LEDGERS_MAX} ledgers, which is the maximum"
         raise CallFailed(refused(Reason.LEDGER_DIFFERS, message))
     number = request.ledger or max(numbers, default=0) + 1
-    if number > NUMBER_MAX:
+    if number > LEDGER_NUMBER_MAX:
         number = min(set(range(1, LEDGERS_MAX + 1)) - numbers)
     return Ledger(ledger=number, code=request.code, scale=request.scale)
 
 
-def _text(one: Ledger) -> str:
-    return f"{one.code} is ledger {one.ledger} with {one.scale} decimal places"
+def _describe_ledger(ledger: Ledger) -> str:
+    return f"{ledger.code} is ledger {ledger.ledger} with {ledger.scale} decimal places"
 
 
-def _require_fitting(ledger: Ledger, known: Known, group: int, first: Known) -> None:
+def _require_compatible(
+    ledger: Ledger, group_ledgers: GroupLedgers, group: int, first_group_ledgers: GroupLedgers
+) -> None:
     """Raise `CallFailed` if a group cannot adopt the first group's definition of a ledger.
 
     The group may have another scale for the ledger, which only a restored backup can cause. It may also use the code
     for another ledger, because a rename was never finished.
     """
-    for existing in known.ledgers.values():
+    for existing in group_ledgers.ledgers.values():
         if existing.ledger == ledger.ledger and existing.scale != ledger.scale:
-            message = f"in group {group} {_text(existing)}, but {_text(ledger)} in the first group: do not use either"
+            message = (
+                f"in group {group} {_describe_ledger(existing)}, but {_describe_ledger(ledger)} in the "
+                "first group: do not use either"
+            )
             raise CallFailed(
                 refused(Reason.LEDGER_DIFFERS, f"{message}, and restore all groups from backups of the same time")
             )
         if existing.ledger != ledger.ledger and existing.code == ledger.code:
-            code = first.ledgers[existing.ledger].code if existing.ledger in first.ledgers else "CODE"
+            code = (
+                first_group_ledgers.ledgers[existing.ledger].code
+                if existing.ledger in first_group_ledgers.ledgers
+                else "CODE"
+            )
             message = f"in group {group} ledger {existing.ledger} is still called {existing.code}"
             remedy = f"finish the rename with `posting-engine ledgers rename {existing.ledger} {code}`"
             raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{message}: {remedy}"))
 
 
-def _require_new(code: str, known: Sequence[Ledger]) -> None:
+def _require_unused_code(code: str, ledgers: Sequence[Ledger]) -> None:
     """Raise `CallFailed` if a ledger already has this code, ignoring case."""
-    for existing in known:
+    for existing in ledgers:
         if code.casefold() == existing.code.casefold():
-            raise CallFailed(refused(Reason.LEDGER_DIFFERS, f"{_text(existing)}: {code} would be confused with it"))
+            raise CallFailed(
+                refused(Reason.LEDGER_DIFFERS, f"{_describe_ledger(existing)}: {code} would be confused with it")
+            )
 
 
 def _require_valid(request: AddLedgerRequest) -> None:
@@ -258,7 +287,7 @@ def _require_code(code: str) -> None:
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="code"))
 
 
-def _contended() -> Fault:
+def _contention_fault() -> Fault:
     return overloaded("other requests are changing ledgers right now; retry shortly")
 
 
@@ -267,10 +296,10 @@ def _contended() -> Fault:
 
 def list_ledgers(settings: Settings, request: ListLedgersRequest) -> ListLedgersResponse:
     """Return a page of ledgers by ascending number. Raises `CallFailed` if the page token is invalid."""
-    size = page_size_of(request.page_size) if request.page_size else LEDGERS_MAX
+    size = resolve_page_size(request.page_size) if request.page_size else LEDGERS_MAX
     after = read_token(request.page_token, ()) if request.page_token else [0]
-    ledgers = sorted(in_use(settings), key=lambda ledger: ledger.ledger)
-    remaining = [ledger for ledger in ledgers if ledger.ledger > _number(after)]
+    ledgers = sorted(open_ledgers(settings), key=lambda ledger: ledger.ledger)
+    remaining = [ledger for ledger in ledgers if ledger.ledger > _last_ledger_number(after)]
     page = remaining[:size]
     return ListLedgersResponse(
         ledgers=ledger_messages(page),
@@ -278,12 +307,12 @@ def list_ledgers(settings: Settings, request: ListLedgersRequest) -> ListLedgers
     )
 
 
-def in_use(settings: Settings) -> list[LedgerSetting]:
+def open_ledgers(settings: Settings) -> list[LedgerSetting]:
     """Return the open ledgers, in which accounts can be created."""
     return [ledger for ledger in settings.ledgers if ledger.ledger not in settings.announced]
 
 
-def unfinished(settings: Settings) -> list[str]:
+def unopened_ledger_warnings(settings: Settings) -> list[str]:
     """Return a warning for each ledger that is announced but not open yet."""
     return [
         f"ledger {ledger.ledger} ({ledger.code}) is not in use, as some group may not know it yet: "
@@ -298,5 +327,5 @@ def ledger_messages(ledgers: Iterable[LedgerSetting]) -> list[Ledger]:
     return [Ledger(ledger=ledger.ledger, code=ledger.code, scale=ledger.scale) for ledger in ledgers]
 
 
-def _number(state: Sequence[object]) -> int:
+def _last_ledger_number(state: Sequence[object]) -> int:
     return state[0] if state and isinstance(state[0], int) else 0

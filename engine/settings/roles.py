@@ -14,40 +14,51 @@ from typing import Final
 import msgspec
 
 from engine.core.bounds import IDENTITY_BYTES_MAX
-from engine.core.roles import ALL_LEDGERS, PER_LEDGER, Grant, Policy, Role, Roles, decode_roles, problem_with
+from engine.core.roles import ALL_LEDGERS, PER_LEDGER_ROLES, Grant, Policy, Role, Roles, check_roles, decode_roles
 from engine.core.settings_change import SetRoles
-from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, invalid, overloaded, refused, status_of
-from engine.rpc.security.callers import Asker
-from engine.settings.ledgers import ROUNDS_MAX, Ask, Changes
+from engine.rpc.faults import (
+    PERMISSION_DENIED,
+    CallFailed,
+    Fault,
+    Reason,
+    fault_to_status,
+    invalid,
+    overloaded,
+    refused,
+)
+from engine.rpc.security.callers import CallerIdentity
+from engine.settings.ledgers import ROUNDS_MAX, SendSettingsRequest, SettingsCoordinator
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, ChangeRolesResponse, RoleGrant, UnreachableGroup
 
-ME: Final = "posting-engine roles grant me admin"
-_UNPROVEN: Final = refused(
+GRANT_SELF_COMMAND: Final = "posting-engine roles grant me admin"
+_UNAUTHENTICATED: Final = refused(
     Reason.NAME_UNPROVEN,
     "roles require authenticated callers, and this port does not authenticate them: first secure the "
     "cluster, see `posting-engine certs --help`",
 )
 
 
-class RoleChanges(Changes):
+class RoleChanges(SettingsCoordinator):
     """Changes roles and the enforcement policy in all groups on behalf of one caller."""
 
-    def __init__(self, cluster_id: str, groups: Sequence[int], ask: Ask, asker: Asker | None) -> None:
+    def __init__(
+        self, cluster_id: str, groups: Sequence[int], send_request: SendSettingsRequest, caller: CallerIdentity | None
+    ) -> None:
         """`groups` lists all of the cluster's groups in ascending order.
 
         Raises `CallFailed` if the caller is not authenticated.
         """
-        if asker is None:
-            raise CallFailed(_UNPROVEN)
-        super().__init__(cluster_id, groups, ask)
-        self._asker = asker
+        if caller is None:
+            raise CallFailed(_UNAUTHENTICATED)
+        super().__init__(cluster_id, groups, send_request)
+        self._caller = caller
 
     async def change(self, request: ChangeRolesRequest) -> ChangeRolesResponse:
         """Apply the requested grants, revocations and policy, or finish an interrupted change. Raises `CallFailed`."""
-        grant, revoke = (self._grants(items) for items in (request.grant, request.revoke))
-        policy = _policy(request.policy)
+        grant, revoke = (self._parse_grants(items) for items in (request.grant, request.revoke))
+        policy = _parse_policy(request.policy)
         for _ in range(ROUNDS_MAX):
-            current = await self._decided(None)
+            current = await self._change_first_group(None)
             updated = Roles(
                 current.version + 1,
                 current.policy if policy is None else policy,
@@ -55,11 +66,11 @@ class RoleChanges(Changes):
             )
             self._require_administrator(current, updated)
             if msgspec.structs.replace(updated, version=current.version) == current:
-                return await self._spread(current)
-            if (problem := problem_with(updated)) is not None:
+                return await self._propagate(current)
+            if (problem := check_roles(updated)) is not None:
                 raise CallFailed(refused(Reason.REQUEST_INVALID, f"{problem} then: nothing was changed"))
-            if await self._decided(updated) == updated:
-                return await self._spread(updated)
+            if await self._change_first_group(updated) == updated:
+                return await self._propagate(updated)
         raise CallFailed(overloaded("other requests are changing roles right now; retry shortly"))
 
     def _require_administrator(self, before: Roles, after: Roles) -> None:
@@ -68,61 +79,65 @@ class RoleChanges(Changes):
         Nodes and routers are always allowed, so that an operator with access to the machines can help administrators
         who lost their keys.
         """
-        if self._asker.is_member:
+        if self._caller.is_member:
             return
-        name, administrators = self._asker.name, before.administrators()
+        name, administrators = self._caller.name, before.administrators()
         if administrators and name not in administrators:
             problem = f"{name} is not an administrator, and only administrators can change roles"
             message = f"{problem}: `posting-engine roles list` shows whom to ask"
             raise CallFailed(Fault(PERMISSION_DENIED, Reason.ROLE_MISSING, message))
         if name not in after.administrators():
-            message = f"first make yourself the administrator: `{ME}`"
+            message = f"first make yourself the administrator: `{GRANT_SELF_COMMAND}`"
             if administrators:
                 message = "you cannot revoke your own admin role: have another administrator do it"
             raise CallFailed(refused(Reason.ROLE_MISSING, message))
 
-    async def _decided(self, roles: Roles | None) -> Roles:
+    async def _change_first_group(self, roles: Roles | None) -> Roles:
         """Send `roles` to the first group, if given, and return that group's current roles. Raises `CallFailed`."""
-        result = await self._changed(self._first, roles)
+        result = await self._change_group(self._first_group, roles)
         if isinstance(result, Fault):
             raise CallFailed(result)
         return result
 
-    async def _spread(self, roles: Roles) -> ChangeRolesResponse:
+    async def _propagate(self, roles: Roles) -> ChangeRolesResponse:
         """Copy the first group's roles to all other groups, and build the response."""
-        results = await asyncio.gather(*(self._changed(group, roles) for group in self._others))
+        results = await asyncio.gather(*(self._change_group(group, roles) for group in self._other_groups))
         faults = {
-            group: result for group, result in zip(self._others, results, strict=True) if isinstance(result, Fault)
+            group: result
+            for group, result in zip(self._other_groups, results, strict=True)
+            if isinstance(result, Fault)
         }
         return ChangeRolesResponse(
             policy=roles.policy,
             grants=[RoleGrant(name=grant.name, role=grant.role, ledger=grant.ledger) for grant in roles.grants],
-            unreachable=[UnreachableGroup(group=group, fault=status_of(fault)) for group, fault in faults.items()],
+            unreachable=[
+                UnreachableGroup(group=group, fault=fault_to_status(fault)) for group, fault in faults.items()
+            ],
         )
 
-    async def _changed(self, group: int, roles: Roles | None) -> Roles | Fault:
-        response = await self._logged(group, None if roles is None else SetRoles(roles))
+    async def _change_group(self, group: int, roles: Roles | None) -> Roles | Fault:
+        response = await self._send_change(group, None if roles is None else SetRoles(roles))
         return response if isinstance(response, Fault) else decode_roles(response.roles)
 
-    def _grants(self, items: Iterable[RoleGrant]) -> set[Grant]:
-        return {Grant(grant.name or self._asker.name, _role(grant), grant.ledger) for grant in items}
+    def _parse_grants(self, items: Iterable[RoleGrant]) -> set[Grant]:
+        return {Grant(grant.name or self._caller.name, _parse_role(grant), grant.ledger) for grant in items}
 
 
-def _role(one: RoleGrant) -> Role:
+def _parse_role(grant: RoleGrant) -> Role:
     """Validate a grant and return its role. Raises `CallFailed`."""
-    if len(one.name.encode()) > IDENTITY_BYTES_MAX:
-        message = f"a caller's name has at most {IDENTITY_BYTES_MAX} bytes of UTF-8; {one.name[:40]}... has more"
+    if len(grant.name.encode()) > IDENTITY_BYTES_MAX:
+        message = f"a caller's name has at most {IDENTITY_BYTES_MAX} bytes of UTF-8; {grant.name[:40]}... has more"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="name"))
-    if one.role not in list(Role):
-        message = f"there is no role {one.role[:40]!r}, only {', '.join(Role)}"
+    if grant.role not in list(Role):
+        message = f"there is no role {grant.role[:40]!r}, only {', '.join(Role)}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="role"))
-    if one.ledger != ALL_LEDGERS and one.role not in PER_LEDGER:
-        message = f"the role {one.role} is for the whole cluster: leave out the ledger"
+    if grant.ledger != ALL_LEDGERS and grant.role not in PER_LEDGER_ROLES:
+        message = f"the role {grant.role} is for the whole cluster: leave out the ledger"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="ledger"))
-    return Role(one.role)
+    return Role(grant.role)
 
 
-def _policy(text: str) -> Policy | None:
+def _parse_policy(text: str) -> Policy | None:
     if text and text not in list(Policy):
         message = f"there is no policy {text[:40]!r}, only {', '.join(Policy)}"
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, message, field="policy"))

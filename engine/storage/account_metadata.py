@@ -3,7 +3,7 @@
 ===================  ==================================================================================================
 key                  value
 ===================  ==================================================================================================
-`i` id               msgpack of `Beside`
+`i` id               msgpack of `AccountMetadata`
 `n` name 0 id        `since`: the account has this name now
 `f` name 0 id until  `since`: the account had this name formerly
 ===================  ==================================================================================================
@@ -30,11 +30,11 @@ from typing import Final
 import lmdb
 import msgspec
 
-from engine.core.account_metadata import Beside, SetBeside, newer
-from engine.core.log_record import RecordKind, kind_of
+from engine.core.account_metadata import AccountMetadata, SetAccountMetadata, is_newer_metadata
+from engine.core.log_record import RecordKind, read_record_kind
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import Brought
+from engine.storage.environment import RecordPayloadStore
 from engine.storage.journal.block import HEADER_BYTES, Block, peek_header
 from engine.storage.journal.rows import PackedBlock
 
@@ -46,44 +46,46 @@ NAME_KEYS_PER_PAGE_MAX: Final = 1 << 16
 _BY_NAME: Final = b"n"
 _BY_FORMER_NAME: Final = b"f"
 _LOG_INDEX_BYTES: Final = 8
-_decoder: Final = msgspec.msgpack.Decoder(Beside)
+_decoder: Final = msgspec.msgpack.Decoder(AccountMetadata)
 
-Values = dict[bytes, Beside]
+MetadataByAccount = dict[bytes, AccountMetadata]
 """Account metadata keyed by account id."""
 
 
-class StoredBeside(Brought[Beside]):
+class AccountMetadataStore(RecordPayloadStore[AccountMetadata]):
     """Stores and searches the names and other metadata of one group's accounts."""
 
     def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
         super().__init__(environment, DATABASE, folder)
 
-    def take(self, change: object) -> None:
+    def add_change(self, change: object) -> None:
         """Record a change that is being applied, if it sets account metadata. Other changes are ignored."""
-        if isinstance(change, SetBeside):
-            previous = self.of([account for account, _ in change.accounts])
+        if isinstance(change, SetAccountMetadata):
+            previous = self.read([account for account, _ in change.accounts])
             for account, value in change.accounts:
-                if newer(previous.get(account), value):
+                if is_newer_metadata(previous.get(account), value):
                     previous[account] = self._unsaved[account] = value
             self.has_any = True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Write the metadata changes of the blocks that are being appended, in the caller's transaction."""
         for block in blocks:
-            if kind_of(memoryview(block.data)[HEADER_BYTES:]) == RecordKind.CHANGE:
-                change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_at :]))
-                if isinstance(change, SetBeside):
+            if read_record_kind(memoryview(block.data)[HEADER_BYTES:]) == RecordKind.CHANGE:
+                change = decode_change(bytes(memoryview(block.data)[peek_header(block.data).extra_offset :]))
+                if isinstance(change, SetAccountMetadata):
                     self.has_any = True
                     self._put(transaction, change, block.log_index)
 
-    def of(self, accounts: Iterable[bytes]) -> Values:
+    def read(self, accounts: Iterable[bytes]) -> MetadataByAccount:
         """Return the metadata of `accounts`, keyed by account id. Accounts without metadata are omitted."""
         if not self.has_any:
-            return Values()
+            return MetadataByAccount()
         unsaved, saved = self._look_up(list(accounts), _BY_ID)
-        return unsaved | {key[1:]: self._decoded(value) for key, value in saved}
+        return unsaved | {key[1:]: self._decode(value) for key, value in saved}
 
-    def find(self, name: str, *, begins: bool, behind: bytes, count: int, log_index: int) -> tuple[list[bytes], bytes]:
+    def find(
+        self, name: str, *, is_prefix: bool, cursor: bytes, count: int, log_index: int
+    ) -> tuple[list[bytes], bytes]:
         """Return up to `count` accounts that had a name at `log_index`, sorted by that name, and the next cursor.
 
         The search reads only saved changes. An account that got its first name after `log_index` is found by that name.
@@ -93,39 +95,39 @@ class StoredBeside(Brought[Beside]):
         accounts = list[bytes]()
         if self._database is None:
             return accounts, b""
-        prefix = name.encode() + (b"" if begins else b"\0")
+        prefix = name.encode() + (b"" if is_prefix else b"\0")
         with self._environment.begin(db=self._database) as transaction:
             entries = heapq.merge(
-                _current_names(transaction, prefix, behind, log_index),
-                _former_names(transaction, prefix, behind, log_index),
+                _current_names(transaction, prefix, cursor, log_index),
+                _former_names(transaction, prefix, cursor, log_index),
             )
             # An account that returned to a former name has several entries with the same key.
             for keys_read, (key, periods) in enumerate(groupby(entries, itemgetter(0))):
                 was_valid = any(is_valid for _, is_valid in periods)
                 if keys_read == NAME_KEYS_PER_PAGE_MAX or (was_valid and len(accounts) == count):
-                    return accounts, behind
+                    return accounts, cursor
                 if was_valid:
                     accounts.append(key[-ID_BYTES:])
-                behind = key
+                cursor = key
         return accounts, b""
 
-    def is_just(self, expected: Mapping[bytes, Beside]) -> bool:
+    def matches_exactly(self, expected: Mapping[bytes, AccountMetadata]) -> bool:
         """Return whether the saved metadata and the index of current names match `expected` exactly."""
         if self._database is None:
             return not expected
         with self._environment.begin(db=self._database) as transaction:
-            saved = {key[1:]: self._decoded(value) for key, value in _items(transaction, _BY_ID)}
+            saved = {key[1:]: self._decode(value) for key, value in _items(transaction, _BY_ID)}
             names = [key for key, _ in _items(transaction, _BY_NAME)]
         expected_names = sorted(_name_key(account, value) for account, value in expected.items() if value.name)
         return saved == expected and names == expected_names
 
-    def _put(self, transaction: lmdb.Transaction, change: SetBeside, log_index: int) -> None:
+    def _put(self, transaction: lmdb.Transaction, change: SetAccountMetadata, log_index: int) -> None:
         database = self._database
         encoded_log_index = log_index.to_bytes(_LOG_INDEX_BYTES, "big")
         for account, value in change.accounts:
             encoded = transaction.get(_BY_ID + account, db=database)
-            previous = None if encoded is None else self._decoded(encoded)
-            if not newer(previous, value):
+            previous = None if encoded is None else self._decode(encoded)
+            if not is_newer_metadata(previous, value):
                 continue
             transaction.put(_BY_ID + account, msgspec.msgpack.encode(value), db=database)
             if previous is not None and previous.name == value.name:
@@ -138,7 +140,7 @@ class StoredBeside(Brought[Beside]):
             if value.name:
                 transaction.put(_name_key(account, value), b"" if previous is None else encoded_log_index, db=database)
 
-    def _decoded(self, value: bytes | memoryview) -> Beside:
+    def _decode(self, value: bytes | memoryview) -> AccountMetadata:
         try:
             return _decoder.decode(value)
         except msgspec.MsgspecError as error:
@@ -146,17 +148,17 @@ class StoredBeside(Brought[Beside]):
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: upgrade it") from error
 
 
-def note_change(values: Values, block: Block) -> None:
+def apply_metadata_change(values: MetadataByAccount, block: Block) -> None:
     """Apply a block's account metadata change, if it has one, to the dictionary `values`."""
-    change = decode_change(block.extra) if kind_of(block.preamble) == RecordKind.CHANGE else None
-    if isinstance(change, SetBeside):
+    change = decode_change(block.extra) if read_record_kind(block.preamble) == RecordKind.CHANGE else None
+    if isinstance(change, SetAccountMetadata):
         for account, value in change.accounts:
-            if newer(values.get(account), value):
+            if is_newer_metadata(values.get(account), value):
                 values[account] = value
 
 
-def _name_key(account: bytes, beside: Beside) -> bytes:
-    return _BY_NAME + beside.name.encode() + b"\0" + account
+def _name_key(account: bytes, metadata: AccountMetadata) -> bytes:
+    return _BY_NAME + metadata.name.encode() + b"\0" + account
 
 
 def _current_names(

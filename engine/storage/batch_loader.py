@@ -9,164 +9,178 @@ from typing import Any, Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply_batch import plain
-from engine.core.batch_io import Known, LaidOut, nothing_known, of_one_group
+from engine.core.apply_batch import as_kernel_array
+from engine.core.batch_io import CrossGroupFields, PreloadedRows, build_empty_preload, build_local_fields
 from engine.core.cross_group.states import State
 from engine.core.cross_group.step_record import StepRecord, step_words
-from engine.core.kernel.open_transactions import know_bodies
+from engine.core.kernel.open_transactions import mark_verifiable_rows
 from engine.core.kernel.reservations import POSITION, RESERVED
-from engine.core.ledger_state import Book
-from engine.core.outcomes import EFFECT_MAX, Outcome
+from engine.core.ledger_state import LedgerState
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.records import (
     AMOUNT,
     FOLLOWED,
     KIND_SHIFT,
-    LAST,
+    LAST_WORD,
     OUTCOME_SHIFT,
     STEP_SHIFT,
     TIMESTAMP,
     Kind,
     Words,
-    kinds_of,
-    outcomes_of,
+    extract_kinds,
+    extract_outcomes,
 )
-from engine.storage.cross_group.transaction_states import StateReader, rows_named
-from engine.storage.ids.index import NOTHING_FOUND, Followed, Found, IdempotencyIndex, Named
+from engine.storage.cross_group.transaction_states import TransactionStateReader, match_rows_to_ids
+from engine.storage.ids.index import NO_MATCHES, BatchLookup, DependentTotals, IdempotencyIndex, IndexMatches
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows
 from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS, StepRows
 
 _RESERVE_META: Final = (np.uint64(Kind.RESERVE) << KIND_SHIFT) | (np.uint64(Outcome.POSTED) << OUTCOME_SHIFT)
 """The last word of a posted RESERVE row, without its code and flags."""
-_MET_STEPS: Final = FIRST_STEPS | LATER_STEPS
+_REGISTERED_STEPS: Final = FIRST_STEPS | LATER_STEPS
 _POSITION_WORD: Final = 15
 """Index of the word in an account's row that holds the position of its CREATE_ACCOUNT."""
 
 
-class Loader:
+class BatchLoader:
     """Finds the stored rows for a batch's ids in the ledger state, the id index and the journal.
 
     Use it only on the apply thread.
     """
 
-    def __init__(self, book: Book, ids: IdempotencyIndex, journal: Journal) -> None:
+    def __init__(self, book: LedgerState, ids: IdempotencyIndex, journal: Journal) -> None:
         """Keep references to the three data sources, which their owners modify only between calls."""
         self._book, self.ids, self._journal = book, ids, journal
-        self.chain_states = StateReader(book, ids, journal)
+        self.transaction_states = TransactionStateReader(book, ids, journal)
 
-    def load(self, batch: Words, spared: npt.NDArray[np.bool_] | None = None) -> Known:
+    def load(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> PreloadedRows:
         """Look up the ids in a batch, shape (n, 16), and return the stored rows that they refer to.
 
         `skipped_rows`, shape (n,), marks rows whose own id needs no lookup. It is ignored if the batch has a dependent
         transfer.
         """
-        return self.known(batch, self.ids.find(batch, spared))
+        return self.load_from_lookup(batch, self.ids.find(batch, skipped_rows))
 
-    def known(self, batch: Words, named: Named) -> Known:
+    def load_from_lookup(self, batch: Words, lookup: BatchLookup) -> PreloadedRows:
         """Return the stored rows that a batch, shape (n, 16), refers to, given the result of its id index lookup."""
-        return self._known(batch, named, self._book.own_holds(batch[:, 8:10]) if named.followers else _NONE)
+        return self._load_matches(
+            batch, lookup, self._book.find_local_reservations(batch[:, 8:10]) if lookup.dependent_count else _NO_INDEXES
+        )
 
-    def known_here(self, batch: Words, named: Named) -> Known:
+    def load_for_events(self, batch: Words, lookup: BatchLookup) -> PreloadedRows:
         """Return the stored rows that an EVENTS record refers to, given the result of its id index lookup.
 
         Open reservations are taken from the ledger state, which has everything that the kernel needs. Reading them from
         the journal would take four times as long.
         """
         # A retried RESERVE may also be the original of a dependent transfer in this batch.
-        if not named.followers or len(named.own.numbers):
-            return self.known(batch, named)
-        reservations = self._book.own_holds(batch[:, 8:10])
-        dependent_rows = np.flatnonzero((reservations >= 0) & (named.followed != 0))
+        if not lookup.dependent_count or len(lookup.own_matches.key_indexes):
+            return self.load_from_lookup(batch, lookup)
+        reservations = self._book.find_local_reservations(batch[:, 8:10])
+        dependent_rows = np.flatnonzero((reservations >= 0) & (lookup.original_keys != 0))
         if not len(dependent_rows):
-            return self._known(batch, named, reservations)
-        from_journal = nothing_known(len(batch))
-        if named.creates or len(dependent_rows) < named.followers:
-            original_keys = named.followed.copy()
+            return self._load_matches(batch, lookup, reservations)
+        from_journal = build_empty_preload(len(batch))
+        if lookup.create_count or len(dependent_rows) < lookup.dependent_count:
+            original_keys = lookup.original_keys.copy()
             original_keys[dependent_rows] = 0
-            from_journal = self._known(batch, named._replace(followed=original_keys), _NONE)
-        positions, first, index = _first_of_each(self._book.tables.reservations[reservations[dependent_rows], POSITION])
+            from_journal = self._load_matches(batch, lookup._replace(original_keys=original_keys), _NO_INDEXES)
+        positions, first, index = _unique_with_indexes(
+            self._book.tables.reservations[reservations[dependent_rows], POSITION]
+        )
         rows = self._book.tables.reservations[reservations[dependent_rows if first is None else dependent_rows[first]]]
-        original_row = from_journal.followed_row.copy()
+        original_row = from_journal.original_row.copy()
         original_row[dependent_rows] = len(from_journal.rows) + index
-        stored = _as_stored(rows, positions, self._book.group)
+        stored = _reservations_as_stored_rows(rows, positions, self._book.group)
         if len(from_journal.rows):
             fields: tuple[npt.NDArray[Any], ...] = from_journal[2:-1]
             stored = tuple(np.concatenate(pair) for pair in zip(fields, stored, strict=True))
-        loaded = Known(from_journal.id_row, original_row, *stored)
+        loaded = PreloadedRows(from_journal.id_row, original_row, *stored)
         if from_journal.reserved_ns is None:
             return loaded
         return loaded._replace(reserved_ns=np.pad(from_journal.reserved_ns, (0, len(rows))))
 
-    def _known(self, batch: Words, named: Named, holds: npt.NDArray[np.int64]) -> Known:
-        creates, created_positions = self._created(batch) if named.creates else (_NONE, _NO_POSITIONS)
-        own_matches, original_matches = named.own, self._followed(named, holds) if named.followers else NOTHING_FOUND
-        if not len(own_matches.numbers) and not len(original_matches.numbers) and not len(creates):
-            return nothing_known(len(batch))
-        positions, index = _distinct(
+    def _load_matches(self, batch: Words, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> PreloadedRows:
+        creates, created_positions = (
+            self._find_existing_accounts(batch) if lookup.create_count else (_NO_INDEXES, _NO_POSITIONS)
+        )
+        own_matches, original_matches = (
+            lookup.own_matches,
+            self._find_originals(lookup, reservations) if lookup.dependent_count else NO_MATCHES,
+        )
+        if not len(own_matches.key_indexes) and not len(original_matches.key_indexes) and not len(creates):
+            return build_empty_preload(len(batch))
+        positions, index = _unique_positions(
             np.concatenate((own_matches.entries[:, 1], original_matches.entries[:, 1], created_positions))
         )
-        stored = self.stored_at(positions)
+        stored = self.stored_rows_at(positions)
         own_index, original_index, created_index = np.split(
-            index, np.cumsum([len(own_matches.numbers), len(original_matches.numbers)])
+            index, np.cumsum([len(own_matches.key_indexes), len(original_matches.key_indexes)])
         )
-        id_row = rows_named(batch[:, 0:2], own_matches.numbers, stored.rows, own_index)
+        id_row = match_rows_to_ids(batch[:, 0:2], own_matches.key_indexes, stored.rows, own_index)
         id_row[creates] = created_index
-        original_row = rows_named(batch[:, 8:10], original_matches.numbers, stored.rows, original_index)
-        own_unmatched, original_unmatched = id_row[own_matches.numbers] < 0, original_row[original_matches.numbers] < 0
+        original_row = match_rows_to_ids(batch[:, 8:10], original_matches.key_indexes, stored.rows, original_index)
+        own_unmatched, original_unmatched = (
+            id_row[own_matches.key_indexes] < 0,
+            original_row[original_matches.key_indexes] < 0,
+        )
         if own_unmatched.any() or original_unmatched.any():
             # Either two ids share a fingerprint, or the disk damaged an id. Rule out damage, because it would let a
             # transfer be posted twice.
             keys = (
-                named.keys[own_matches.numbers[own_unmatched]],
-                named.followed[original_matches.numbers[original_unmatched]],
+                lookup.keys[own_matches.key_indexes[own_unmatched]],
+                lookup.original_keys[original_matches.key_indexes[original_unmatched]],
             )
-            self.ids.require_sound(np.concatenate(keys))
-            self._journal.check_at(
+            self.ids.require_undamaged(np.concatenate(keys))
+            self._journal.verify_blocks_at(
                 positions[np.concatenate((own_index[own_unmatched], original_index[original_unmatched]))]
             )
         # The extra last element absorbs the index -1, which means no row.
         is_original = np.zeros(len(stored.rows) + 1, np.bool_)
         is_original[original_row] = True
-        totals = self._became(stored.rows, np.flatnonzero(is_original[:-1]))
-        return Known(
+        totals = self._read_selected_totals(stored.rows, np.flatnonzero(is_original[:-1]))
+        return PreloadedRows(
             id_row,
             original_row,
             stored.rows,
             positions,
             stored.requested,
-            stored.chain_last,
+            stored.is_last_leg,
             totals.ended,
             totals.reversed,
-            *self._laid_out(stored.rows, positions, id_row, original_row),
-            self._reserved_ns(stored.rows, is_original[:-1]) if self._book.allowance_count else None,
+            *self._read_cross_group_fields(stored.rows, positions, id_row, original_row),
+            self._read_reservation_times(stored.rows, is_original[:-1]) if self._book.velocity_row_count else None,
         )
 
-    def _reserved_ns(self, rows: Words, is_followed: npt.NDArray[np.bool_]) -> npt.NDArray[np.uint64]:
+    def _read_reservation_times(self, rows: Words, is_original: npt.NDArray[np.bool_]) -> npt.NDArray[np.uint64]:
         """Return the time of each original COMMIT's reservation, because velocity limits count a COMMIT on that day."""
         times = np.zeros(len(rows), np.uint64)
-        commits = np.flatnonzero(is_followed & (kinds_of(rows[:, LAST]) == Kind.COMMIT))
+        commits = np.flatnonzero(is_original & (extract_kinds(rows[:, LAST_WORD]) == Kind.COMMIT))
         if len(commits):
-            reservation_positions = self.positions_of(rows[commits, FOLLOWED : FOLLOWED + 2])
-            positions, index = _distinct(reservation_positions[reservation_positions >= 0].astype(np.uint64))
-            times[commits[reservation_positions >= 0]] = self.stored_at(positions).rows[index, TIMESTAMP]
+            reservation_positions = self.find_positions(rows[commits, FOLLOWED : FOLLOWED + 2])
+            positions, index = _unique_positions(reservation_positions[reservation_positions >= 0].astype(np.uint64))
+            times[commits[reservation_positions >= 0]] = self.stored_rows_at(positions).rows[index, TIMESTAMP]
         return times
 
-    def _followed(self, named: Named, holds: npt.NDArray[np.int64]) -> Found:
+    def _find_originals(self, lookup: BatchLookup, reservations: npt.NDArray[np.int64]) -> IndexMatches:
         """Find the original transfers of a batch's dependent transfers.
 
         Open reservations come from the ledger state, and all others from the id index.
         """
-        open_rows = np.flatnonzero(holds >= 0)
+        open_rows = np.flatnonzero(reservations >= 0)
         if not len(open_rows):
-            return self.ids.find_keys(named.followed)
-        remaining_keys = named.followed.copy()
+            return self.ids.find_keys(lookup.original_keys)
+        remaining_keys = lookup.original_keys.copy()
         remaining_keys[open_rows] = 0
         matches = self.ids.find_keys(remaining_keys)
-        positions = self._book.tables.reservations[holds[open_rows], POSITION]
-        entries = np.stack((named.followed[open_rows], positions), axis=1)
-        return Found(np.concatenate((open_rows, matches.numbers)), np.concatenate((entries, matches.entries)))
+        positions = self._book.tables.reservations[reservations[open_rows], POSITION]
+        entries = np.stack((lookup.original_keys[open_rows], positions), axis=1)
+        return IndexMatches(
+            np.concatenate((open_rows, matches.key_indexes)), np.concatenate((entries, matches.entries))
+        )
 
-    def load_steps(self, steps: StepRecord, kinds: frozenset[int]) -> tuple[Known, Named | None]:
+    def load_steps(self, steps: StepRecord, kinds: frozenset[int]) -> tuple[PreloadedRows, BatchLookup | None]:
         """Return the stored rows that a record's cross-group steps refer to, and the id index lookup if it registered
         the ids.
 
@@ -178,129 +192,147 @@ class Loader:
         skipped_rows = None
         if not kinds.isdisjoint(LATER_STEPS):
             skipped_rows = np.zeros(len(steps.rows), np.bool_)
-            know_bodies(self._book.tables, plain(step_words(steps.steps), np.uint64), steps.rows, skipped_rows)
-        if not steps.compact or not kinds <= _MET_STEPS:
+            mark_verifiable_rows(
+                self._book.tables, as_kernel_array(step_words(steps.steps), np.uint64), steps.rows, skipped_rows
+            )
+        if not steps.compact or not kinds <= _REGISTERED_STEPS:
             return self.load(steps.rows, skipped_rows), None
-        lookup = self.ids.meet(steps.rows, skipped_rows)
-        return self.known(steps.rows, lookup), lookup
+        lookup = self.ids.find_and_register(steps.rows, skipped_rows)
+        return self.load_from_lookup(steps.rows, lookup), lookup
 
-    def _laid_out(
+    def _read_cross_group_fields(
         self,
         rows: Words,
         positions: npt.NDArray[np.uint64],
         id_row: npt.NDArray[np.int64],
-        followed_row: npt.NDArray[np.int64],
-    ) -> LaidOut:
+        original_row: npt.NDArray[np.int64],
+    ) -> CrossGroupFields:
         """Return the cross-group fields of the kernel's input: state, digest, sides, coordinator and released amount.
 
         States are read only for rows that the batch refers to.
         """
-        if not (rows[:, 15] >> STEP_SHIFT).any() and self._book.relaid is None:
-            return of_one_group(len(rows), self._book.group)
-        steps = self.chain_states.step_rows(rows, positions)
+        if not (rows[:, 15] >> STEP_SHIFT).any() and self._book.reshard_view is None:
+            return build_local_fields(len(rows), self._book.group)
+        steps = self.transaction_states.read_step_details(rows, positions)
         # The extra last element absorbs the index -1, which means no row.
         is_referenced = np.zeros(len(rows) + 1, np.bool_)
-        is_referenced[id_row], is_referenced[followed_row] = True, True
+        is_referenced[id_row], is_referenced[original_row] = True, True
         referenced = np.flatnonzero(is_referenced[:-1])
-        if len(referenced) == len(rows) and self._book.relaid is None:
-            return self.chain_states.states(rows, steps), steps.digest, steps.sides, steps.decider, steps.given_back
+        if len(referenced) == len(rows) and self._book.reshard_view is None:
+            return (
+                self.transaction_states.read_states(rows, steps),
+                steps.digest,
+                steps.sides,
+                steps.coordinator,
+                steps.released_amount,
+            )
         states = np.zeros(len(rows), np.uint8)
-        states[referenced] = self.chain_states.states(
+        states[referenced] = self.transaction_states.read_states(
             rows[referenced], StepRows._make(field[referenced] for field in steps)
         )
-        if self._book.relaid is not None:
-            self._name_holds(rows, positions, states, steps)
-        return states, steps.digest, steps.sides, steps.decider, steps.given_back
+        if self._book.reshard_view is not None:
+            self._update_reservation_digests(rows, positions, states, steps)
+        return states, steps.digest, steps.sides, steps.coordinator, steps.released_amount
 
-    def _name_holds(
+    def _update_reservation_digests(
         self, rows: Words, positions: npt.NDArray[np.uint64], states: npt.NDArray[np.uint8], steps: StepRows
     ) -> None:
         """Replace the digests of open cross-group reservations with their digests after resharding, because the
         coordinator ends them by the current digest.
         """
-        reservation_rows = np.flatnonzero((states == State.HELD) & (kinds_of(rows[:, 15]) == Kind.RESERVE))
+        reservation_rows = np.flatnonzero((states == State.HELD) & (extract_kinds(rows[:, 15]) == Kind.RESERVE))
         for row in reservation_rows.tolist():
-            digest = self.chain_states.state_at(int(positions[row])).chain.digest
+            digest = self.transaction_states.state_at(int(positions[row])).transaction.digest
             steps.digest[row] = np.frombuffer(digest, np.uint64)
 
-    def stored_at(self, positions: npt.NDArray[np.uint64]) -> StoredRows:
+    def stored_rows_at(self, positions: npt.NDArray[np.uint64]) -> StoredRows:
         """Return the journal rows at the ascending `positions`, shape (m,), whether saved or not."""
-        return self._journal.stored_at(positions)
+        return self._journal.stored_rows_at(positions)
 
     def versions_at(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         """Return the format version of the log record that produced each row at the ascending `positions`."""
         return self._journal.versions_at(positions)
 
-    def booked_at(self, positions: npt.NDArray[np.uint64]) -> Words:
+    def rows_with_booking_times(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the journal rows at `positions`, with each timestamp replaced by the row's booking time."""
-        return self._journal.booked_at(positions)
+        return self._journal.rows_with_booking_times(positions)
 
-    def positions_of(self, ids: Words) -> npt.NDArray[np.int64]:
+    def find_positions(self, ids: Words) -> npt.NDArray[np.int64]:
         """Return the journal position, shape (n,), of each transfer in `ids`, shape (n, 2), or -1 if it is not
         stored.
         """
-        return self.chain_states.first_positions(ids)
+        return self.transaction_states.find_first_positions(ids)
 
-    def became(self, rows: Words) -> Followed:
+    def read_dependent_totals(self, rows: Words) -> DependentTotals:
         """Return the reversed amount, expired amount and end state of each stored row, shape (m, 16).
 
         All three are zero for open reservations and for rows that cannot have dependent transfers.
         """
-        return self._became(rows, np.arange(len(rows)))
+        return self._read_selected_totals(rows, np.arange(len(rows)))
 
-    def _created(self, batch: Words) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.uint64]]:
+    def _find_existing_accounts(self, batch: Words) -> tuple[npt.NDArray[np.int64], npt.NDArray[np.uint64]]:
         """Return the batch rows that create an account that already exists, and the positions of the first
         CREATE_ACCOUNTs.
         """
-        creates = np.flatnonzero(kinds_of(batch[:, 15]) == Kind.CREATE_ACCOUNT)
+        creates = np.flatnonzero(extract_kinds(batch[:, 15]) == Kind.CREATE_ACCOUNT)
         accounts = self._book.find_accounts(batch[creates, 0:2])
         exists = accounts >= 0
         return creates[exists], self._book.tables.accounts[accounts[exists], _POSITION_WORD]
 
-    def _became(self, rows: Words, which: npt.NDArray[np.int64]) -> Followed:
+    def _read_selected_totals(self, rows: Words, indexes: npt.NDArray[np.int64]) -> DependentTotals:
         """Return the dependent totals of the rows at `indexes`, and zeros for all other rows."""
         zeros = np.zeros((len(rows), 2), np.uint64)
-        totals = Followed(zeros, zeros.copy(), np.zeros(len(rows), np.uint8))
-        candidates = which[self._may_be_followed(rows[which])]
+        totals = DependentTotals(zeros, zeros.copy(), np.zeros(len(rows), np.uint8))
+        candidates = indexes[self._needs_dependent_totals(rows[indexes])]
         if len(candidates):
-            indexed_totals = self.ids.followed(np.ascontiguousarray(rows[candidates, 0:2]))
+            indexed_totals = self.ids.read_dependent_totals(np.ascontiguousarray(rows[candidates, 0:2]))
             totals.reversed[candidates] = indexed_totals.reversed
             totals.expired[candidates] = indexed_totals.expired
             totals.ended[candidates] = indexed_totals.ended
         return totals
 
-    def _may_be_followed(self, rows: Words) -> npt.NDArray[np.bool_]:
+    def _needs_dependent_totals(self, rows: Words) -> npt.NDArray[np.bool_]:
         """Return which rows need their dependent totals from the id index: effective transfers, except open
         reservations.
 
         An open reservation may have partial COMMITs, whose index entries would wrongly mark it as ended.
         """
-        kinds, outcomes = kinds_of(rows[:, 15]), outcomes_of(rows[:, 15])
-        needs_totals = (outcomes >= 1) & (outcomes <= EFFECT_MAX) & np.isin(kinds, _FOLLOWED_KINDS)
+        kinds, outcomes = extract_kinds(rows[:, 15]), extract_outcomes(rows[:, 15])
+        needs_totals = (outcomes >= 1) & (outcomes <= EFFECTIVE_OUTCOME_MAX) & np.isin(kinds, _ORIGINAL_KINDS)
         reserves = np.flatnonzero(needs_totals & (kinds == Kind.RESERVE))
         if len(reserves):
             needs_totals[reserves] = self._book.find_reservations(rows[reserves, 0:2]) < 0
         return needs_totals
 
 
-_NONE: Final = np.empty(0, np.int64)
+_NO_INDEXES: Final = np.empty(0, np.int64)
 _NO_POSITIONS: Final = np.empty(0, np.uint64)
-_FOLLOWED_KINDS: Final = np.array([Kind.POST, Kind.RESERVE, Kind.COMMIT], np.uint64)
+_ORIGINAL_KINDS: Final = np.array([Kind.POST, Kind.RESERVE, Kind.COMMIT], np.uint64)
 
 
-def _as_stored(holds: Words, positions: npt.NDArray[np.uint64], group: int) -> "tuple[npt.NDArray[Any], ...]":
+def _reservations_as_stored_rows(
+    reservations: Words, positions: npt.NDArray[np.uint64], group: int
+) -> "tuple[npt.NDArray[Any], ...]":
     """Convert open reservations from the ledger state, shape (m, 16), into the kernel's input for their RESERVE rows.
 
     The array is modified in place. Only the fields that a dependent transfer reads are meaningful. The result has the
     kernel input's fields after the first two.
     """
-    count, reserved = len(holds), holds[:, RESERVED : RESERVED + 2].copy()
-    holds[:, AMOUNT : AMOUNT + 2], holds[:, LAST] = reserved, _RESERVE_META
+    count, reserved = len(reservations), reservations[:, RESERVED : RESERVED + 2].copy()
+    reservations[:, AMOUNT : AMOUNT + 2], reservations[:, LAST_WORD] = reserved, _RESERVE_META
     ended, reversed_sums = np.zeros(count, np.uint8), np.zeros((count, 2), np.uint64)
-    return holds, positions, reserved, np.ones(count, np.bool_), ended, reversed_sums, *of_one_group(count, group)
+    return (
+        reservations,
+        positions,
+        reserved,
+        np.ones(count, np.bool_),
+        ended,
+        reversed_sums,
+        *build_local_fields(count, group),
+    )
 
 
-def _first_of_each(
+def _unique_with_indexes(
     positions: npt.NDArray[np.uint64],
 ) -> tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64] | None, npt.NDArray[np.int64]]:
     """Return the sorted distinct positions, the index of each one's first occurrence, and each input's index among
@@ -315,7 +347,7 @@ def _first_of_each(
     return ascending, first.astype(np.int64, copy=False), index.astype(np.int64, copy=False)
 
 
-def _distinct(positions: npt.NDArray[np.uint64]) -> tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64]]:
+def _unique_positions(positions: npt.NDArray[np.uint64]) -> tuple[npt.NDArray[np.uint64], npt.NDArray[np.int64]]:
     """Return the sorted distinct positions, and the index of each input position among them."""
-    ascending, _, index = _first_of_each(positions)
+    ascending, _, index = _unique_with_indexes(positions)
     return ascending, index

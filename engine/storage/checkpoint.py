@@ -19,20 +19,20 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DayEnds
-from engine.core.kernel.arrays import RESERVATION_HIGH
+from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
 from engine.core.kernel.reservations import OPEN
-from engine.core.ledger_state import CHUNK_ROWS, Book, BookScalars, allowances_of
+from engine.core.ledger_state import CHUNK_ROWS, LedgerScalars, LedgerState, find_velocity_rows
 from engine.core.limit_zones import LimitZones
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 from engine.core.settings import Settings
-from engine.core.settings_change import Awaited, KeptPlace
-from engine.exit_codes import DerivedDamaged
-from engine.storage.environment import has_checksum, seal, unseal, with_checksum, writing
+from engine.core.settings_change import PendingCutover, SubscriptionCursor
+from engine.exit_codes import DerivedDataDamaged
+from engine.storage.environment import has_valid_checksum, seal, unseal, with_checksum, write_transaction
 from engine.storage.journal.block import GENESIS_HASH
-from engine.storage.journal.journal import Head
-from engine.storage.read_ahead import ValuesAhead
+from engine.storage.journal.journal import JournalHead
+from engine.storage.read_ahead import ValuePrefetcher
 from engine.storage.store import Store
-from engine.storage.sums.settings_changes import cuts_noted
+from engine.storage.sums.settings_changes import find_cutover_positions
 
 # A consistent copy of the ledger state, made incrementally while records continue to be applied.
 #
@@ -41,12 +41,12 @@ from engine.storage.sums.settings_changes import cuts_noted
 # much faster, because its memory is already allocated. If chunks change as fast as they are copied, the remaining
 # chunks are finally copied in one step.
 
-AGAIN_PER_NEW: Final = 16
+RECOPIES_PER_FIRST_COPY: Final = 16
 """Number of changed chunks that a step may copy again in place of one first-time copy.
 
 That takes a few times as long, and covers more chunks than one record of single transfers changes.
 """
-PATIENCE: Final = 8
+EXTRA_COPY_STEPS: Final = 8
 """Extra copy steps allowed beyond the number needed if half of each step's chunks change again."""
 
 
@@ -57,22 +57,22 @@ class CopiedRows(NamedTuple):
     """The account rows, by chunk number, of the chunks that changed since the previous checkpoint."""
     reservations: list[Words]
     """All open reservations, in table order."""
-    allowances: dict[int, Words]
+    velocity_limits: dict[int, Words]
     """The velocity limit rows of the copied accounts, by chunk number."""
 
 
-class BookCopy:
+class LedgerStateCopy:
     """Copies a ledger state incrementally for a checkpoint, clearing the dirty mark of each chunk that it copies.
 
     The ledger state may change only between calls.
     """
 
-    def __init__(self, book: Book) -> None:
+    def __init__(self, book: LedgerState) -> None:
         """Start an empty copy, and mark all reservation chunks as needing to be copied."""
         self._accounts: dict[int, Words] = {}
-        self._allowances: dict[int, Words] = {}
+        self._velocity_limits: dict[int, Words] = {}
         self._reservations: dict[int, Words] = {}
-        self._open: dict[int, int] = {}
+        self._open_counts: dict[int, int] = {}
         """The number of open reservations in each chunk of `_reservations`."""
         book.tables.dirty_reservations[:] = 1
         self._steps_left: int | None = None
@@ -80,7 +80,7 @@ class BookCopy:
         copied.
         """
 
-    def step(self, book: Book, chunks: int | None = None) -> bool:
+    def step(self, book: LedgerState, chunks: int | None = None) -> bool:
         """Copy some dirty chunks, and return whether the copy now equals the ledger state.
 
         A step copies up to `chunks` chunks for the first time, or `RECOPIES_PER_FIRST_COPY` times as many again. If
@@ -94,59 +94,63 @@ class BookCopy:
             self._copy(book, new_accounts, new_reservations[: chunks - len(new_accounts)])
             return False
         dirty_count = len(accounts) + len(reservations)
-        if chunks is not None and dirty_count > chunks * AGAIN_PER_NEW and self._is_patient(dirty_count, chunks):
-            accounts = accounts[: chunks * AGAIN_PER_NEW]
-            self._copy(book, accounts, reservations[: chunks * AGAIN_PER_NEW - len(accounts)])
+        if (
+            chunks is not None
+            and dirty_count > chunks * RECOPIES_PER_FIRST_COPY
+            and self._spend_incremental_step(dirty_count, chunks)
+        ):
+            accounts = accounts[: chunks * RECOPIES_PER_FIRST_COPY]
+            self._copy(book, accounts, reservations[: chunks * RECOPIES_PER_FIRST_COPY - len(accounts)])
             return False
         self._copy(book, accounts, reservations)
         return True
 
-    def rows(self, book: Book) -> CopiedRows:
+    def rows(self, book: LedgerState) -> CopiedRows:
         """Return the copied rows. Call this after `step` returns True and before the ledger state changes."""
-        count, reservation_chunk_count = book.account_count, _reservation_chunks(book)
+        count, reservation_chunk_count = book.account_count, _count_reservation_chunks(book)
         accounts = {chunk: rows[: count - chunk * CHUNK_ROWS] for chunk, rows in sorted(self._accounts.items())}
         reservations = [
-            self._reservations[chunk][: self._open[chunk]]
+            self._reservations[chunk][: self._open_counts[chunk]]
             for chunk in range(reservation_chunk_count)
-            if self._open[chunk]
+            if self._open_counts[chunk]
         ]
-        return CopiedRows(accounts, reservations, self._allowances)
+        return CopiedRows(accounts, reservations, self._velocity_limits)
 
-    def _is_patient(self, left: int, chunks: int) -> bool:
+    def _spend_incremental_step(self, dirty_count: int, chunks: int) -> bool:
         """Use up one step of the budget, and return whether copying may stay incremental."""
         if self._steps_left is None:
-            self._steps_left = PATIENCE + 2 * left // (chunks * AGAIN_PER_NEW)
+            self._steps_left = EXTRA_COPY_STEPS + 2 * dirty_count // (chunks * RECOPIES_PER_FIRST_COPY)
         self._steps_left -= 1
         return self._steps_left >= 0
 
-    def _copy(self, book: Book, accounts: list[int], reservations: list[int]) -> None:
+    def _copy(self, book: LedgerState, accounts: list[int], reservations: list[int]) -> None:
         tables = book.tables
         for chunk in accounts:
             rows = book.account_chunk(chunk)
-            _room_in(self._accounts, chunk)[: len(rows)] = rows
-            if book.allowance_count:
-                self._allowances[chunk] = tables.allowances[allowances_of(rows)]
+            _ensure_chunk_buffer(self._accounts, chunk)[: len(rows)] = rows
+            if book.velocity_row_count:
+                self._velocity_limits[chunk] = tables.velocity_rows[find_velocity_rows(rows)]
             tables.dirty_accounts[chunk] = 0
-        high = int(tables.counters[RESERVATION_HIGH])
+        high = int(tables.counters[RESERVATION_HIGH_WATER])
         for chunk in reservations:
             rows = tables.reservations[chunk * CHUNK_ROWS : min((chunk + 1) * CHUNK_ROWS, high)]
             open_rows = np.flatnonzero(rows[:, OPEN])
             # Copy into existing memory. Without "clip", NumPy makes an extra copy so that it can raise for a bad index.
-            np.take(rows, open_rows, 0, _room_in(self._reservations, chunk)[: len(open_rows)], "clip")
-            self._open[chunk] = len(open_rows)
+            np.take(rows, open_rows, 0, _ensure_chunk_buffer(self._reservations, chunk)[: len(open_rows)], "clip")
+            self._open_counts[chunk] = len(open_rows)
             tables.dirty_reservations[chunk] = 0
 
 
-def _reservation_chunks(book: Book) -> int:
-    return -(-int(book.tables.counters[RESERVATION_HIGH]) // CHUNK_ROWS)
+def _count_reservation_chunks(book: LedgerState) -> int:
+    return -(-int(book.tables.counters[RESERVATION_HIGH_WATER]) // CHUNK_ROWS)
 
 
-def _dirty_reservation_chunks(book: Book) -> list[int]:
-    marks: npt.NDArray[np.uint8] = book.tables.dirty_reservations[: _reservation_chunks(book)]
+def _dirty_reservation_chunks(book: LedgerState) -> list[int]:
+    marks: npt.NDArray[np.uint8] = book.tables.dirty_reservations[: _count_reservation_chunks(book)]
     return np.flatnonzero(marks).tolist()
 
 
-def _room_in(copied: dict[int, Words], chunk: int) -> Words:
+def _ensure_chunk_buffer(copied: dict[int, Words], chunk: int) -> Words:
     if chunk not in copied:
         copied[chunk] = np.empty((CHUNK_ROWS, RECORD_WORDS), np.uint64)
     return copied[chunk]
@@ -156,23 +160,23 @@ DATABASE: Final = b"checkpoint"
 MANIFEST_KEY: Final = b"checkpoint"
 MANIFEST_VERSION: Final = 1
 KEY: Final = struct.Struct(">cIQ")
-ACCOUNTS: Final = b"a"
-RESERVATIONS: Final = b"r"
-CHAINS: Final = b"c"
+ACCOUNTS_SECTION: Final = b"a"
+RESERVATIONS_SECTION: Final = b"r"
+TRANSACTIONS_SECTION: Final = b"c"
 CHUNKS_PER_SAVE: Final = 4
 """Number of checkpoint chunks that one save writes along with its journal blocks, which is 2 MiB."""
-COPIED_PER_RECORD: Final = 2
+CHUNKS_COPIED_PER_RECORD: Final = 2
 """Number of chunks that the apply thread copies after each log record, which takes about a millisecond."""
-COPIED_PER_SAVE: Final = 8
+CHUNKS_COPIED_PER_SAVE: Final = 8
 """Number of chunks that the apply thread copies before each save."""
-JOURNAL_BYTES: Final = 64 << 20
+CHECKPOINT_INTERVAL_BYTES: Final = 64 << 20
 """Journal growth that triggers a checkpoint, unless twice the account table is larger.
 
 This bounds the replay at startup, and keeps checkpoint writes to about half the volume of journal writes.
 """
 
 
-class Manifest(msgspec.Struct, frozen=True):
+class CheckpointManifest(msgspec.Struct, frozen=True):
     """Describes the current checkpoint: its journal position, its chunks and the small parts of the ledger state."""
 
     generation: int = 0
@@ -187,9 +191,9 @@ class Manifest(msgspec.Struct, frozen=True):
     reservation_chunks: int = 0
     settings: Settings | None = None
     chain_chunks: int = 0
-    places: tuple[KeptPlace, ...] = ()
+    places: tuple[SubscriptionCursor, ...] = ()
     version: int = MANIFEST_VERSION
-    awaited: Awaited | None = None
+    awaited: PendingCutover | None = None
     allowance_count: int = 0
     day_ends: DayEnds | None = None
     zones: LimitZones = ()
@@ -201,13 +205,13 @@ class _Chunk(NamedTuple):
     section: bytes
     number: int
     rows: Words
-    allowances: Words | None = None
+    velocity_limits: Words | None = None
 
 
-class _Copied(NamedTuple):
+class _CopiedCheckpoint(NamedTuple):
     """A checkpoint that is completely copied in memory and waiting to be written."""
 
-    manifest: Manifest
+    manifest: CheckpointManifest
     chunks: list[_Chunk]
 
 
@@ -217,57 +221,60 @@ class Checkpoints:
     Only the state machine's thread may use it, except that the save thread calls `write`.
     """
 
-    def __init__(self, store: Store, *, journal_bytes: int = JOURNAL_BYTES) -> None:
+    def __init__(self, store: Store, *, journal_bytes: int = CHECKPOINT_INTERVAL_BYTES) -> None:
         """Open the checkpoint database. A checkpoint is due after `journal_bytes` of new journal."""
         self._store = store
         self._journal_bytes_max = journal_bytes
         self._journal_bytes = 0
         readonly = store.environment.flags()["readonly"]
         self._database = store.environment.open_db(DATABASE, create=not readonly)
-        self._ahead = ValuesAhead(store.environment)
+        self._prefetcher = ValuePrefetcher(store.environment)
         self.manifest = self._read_manifest()
-        self._copy: BookCopy | None = None
-        self._copied: _Copied | None = None
-        self._pending: list[_Chunk] = []
-        self._next: Manifest | None = None
+        self._copy: LedgerStateCopy | None = None
+        self._copied: _CopiedCheckpoint | None = None
+        self._unwritten_chunks: list[_Chunk] = []
+        self._next_manifest: CheckpointManifest | None = None
 
-    def load(self, group: int) -> Book:
-        """Build the ledger state as of the checkpoint. Raises `DerivedDamaged` if a chunk is missing or damaged."""
+    def load(self, group: int) -> LedgerState:
+        """Build the ledger state as of the checkpoint. Raises `DerivedDataDamaged` if a chunk is missing or damaged."""
         manifest = self.manifest
-        role = self._store.role_in(manifest.settings, group)
+        role = self._store.resolve_role(manifest.settings, group)
         chunks = [
-            self._chunk(ACCOUNTS, number, generation) for number, generation in enumerate(manifest.account_chunks)
+            self._read_chunk(ACCOUNTS_SECTION, number, generation)
+            for number, generation in enumerate(manifest.account_chunks)
         ]
         allowances = np.zeros((manifest.allowance_count, RECORD_WORDS), np.uint64)
         for number, chunk in enumerate(chunks if len(allowances) else ()):
             count = min(CHUNK_ROWS, manifest.account_count - number * CHUNK_ROWS)
-            chunks[number], allowances[allowances_of(chunk[:count])] = chunk[:count], chunk[count:]
+            chunks[number], allowances[find_velocity_rows(chunk[:count])] = chunk[:count], chunk[count:]
         reservation_chunks = [
-            self._chunk(RESERVATIONS, number, manifest.generation) for number in range(manifest.reservation_chunks)
+            self._read_chunk(RESERVATIONS_SECTION, number, manifest.generation)
+            for number in range(manifest.reservation_chunks)
         ]
         transaction_chunks = [
-            self._chunk(CHAINS, number, manifest.generation) for number in range(manifest.chain_chunks)
+            self._read_chunk(TRANSACTIONS_SECTION, number, manifest.generation)
+            for number in range(manifest.chain_chunks)
         ]
-        scalars = BookScalars(manifest.account_count, manifest.last_timestamp_ns, manifest.next_position)
-        tables = chunks, _joined(reservation_chunks), _joined(transaction_chunks)
-        cutover_positions = cuts_noted(self._store.journal, manifest.settings)
-        book = Book.restore(
+        scalars = LedgerScalars(manifest.account_count, manifest.last_timestamp_ns, manifest.next_position)
+        tables = chunks, _concatenate_chunks(reservation_chunks), _concatenate_chunks(transaction_chunks)
+        cutover_positions = find_cutover_positions(self._store.journal, manifest.settings)
+        book = LedgerState.restore(
             role.group,
             manifest.settings,
             scalars,
             *tables,
-            becomes=role.becomes,
-            noted=cutover_positions,
-            allowances=allowances,
+            future_groups=role.becomes,
+            cutover_positions=cutover_positions,
+            velocity_rows=allowances,
         )
-        book.places, book.awaited, book.day_ends = manifest.places, manifest.awaited, manifest.day_ends
+        book.cursors, book.pending_cutover, book.day_ends = manifest.places, manifest.awaited, manifest.day_ends
         book.zones = manifest.zones
         return book
 
-    def sweep(self) -> None:
+    def delete_incomplete(self) -> None:
         """Delete the chunks of any checkpoint that was never completed."""
-        live_keys = set(self._keys(self.manifest))
-        with writing(self._store.environment, self._store.folder) as transaction:
+        live_keys = set(self._list_chunk_keys(self.manifest))
+        with write_transaction(self._store.environment, self._store.folder) as transaction:
             cursor = transaction.cursor(db=self._database)
             for key in [key for key in cursor.iternext(values=False) if key not in live_keys]:
                 transaction.delete(key, db=self._database)
@@ -275,49 +282,54 @@ class Checkpoints:
     @property
     def in_progress(self) -> bool:
         """Whether a checkpoint has been started and is not complete yet."""
-        return self._next is not None or self._copied is not None or self._copy is not None
+        return self._next_manifest is not None or self._copied is not None or self._copy is not None
 
-    def note(self, journal_bytes: int) -> None:
+    def count_journal_bytes(self, journal_bytes: int) -> None:
         """Count newly saved journal bytes toward the next checkpoint."""
         self._journal_bytes += journal_bytes
 
-    def due(self, book: Book) -> bool:
+    def is_due(self, book: LedgerState) -> bool:
         """Return whether enough journal has been written to start a checkpoint."""
         threshold_bytes = max(self._journal_bytes_max, 2 * book.account_count * RECORD_BYTES)
         return not self.in_progress and self._journal_bytes >= threshold_bytes
 
-    def begin(self, book: Book) -> None:
+    def begin(self, book: LedgerState) -> None:
         """Start a checkpoint of the changes since the previous one."""
-        self._copy = BookCopy(book)
+        self._copy = LedgerStateCopy(book)
 
-    def copy_on(self, book: Book, head: Head, chunks: int | None = COPIED_PER_RECORD) -> None:
+    def continue_copy(
+        self, book: LedgerState, head: JournalHead, chunks: int | None = CHUNKS_COPIED_PER_RECORD
+    ) -> None:
         """Copy up to `chunks` more chunks, or all if None, if a checkpoint is in progress.
 
         The ledger state must be at `head`.
         """
         if self._copy is not None and self._copy.step(book, chunks):
-            self._copied, self._copy = self._complete(self._copy, book, head), None
+            self._copied, self._copy = self._finish_copy(self._copy, book, head), None
 
-    def write_next(self) -> None:
+    def queue_for_writing(self) -> None:
         """Hand a completely copied checkpoint to `write`.
 
         The journal blocks up to its position must be saved before it or with it.
         """
         if self._copied is not None:
-            (self._next, self._pending), self._copied = self._copied, None
+            (self._next_manifest, self._unwritten_chunks), self._copied = self._copied, None
             self._journal_bytes = 0
 
-    def _complete(self, copy: BookCopy, book: Book, head: Head) -> _Copied:
+    def _finish_copy(self, copy: LedgerStateCopy, book: LedgerState, head: JournalHead) -> _CopiedCheckpoint:
         rows, generation = copy.rows(book), self.manifest.generation + 1
         chunk_generations = list(self.manifest.account_chunks)
         chunk_generations += [generation] * (-(-book.account_count // CHUNK_ROWS) - len(chunk_generations))
         for chunk in rows.accounts:
             chunk_generations[chunk] = generation
-        transaction_chunks = _split(book.open_chains())
-        chunks = [_Chunk(ACCOUNTS, number, part, rows.allowances.get(number)) for number, part in rows.accounts.items()]
-        chunks += [_Chunk(RESERVATIONS, number, part) for number, part in enumerate(rows.reservations)]
-        chunks += [_Chunk(CHAINS, number, part) for number, part in enumerate(transaction_chunks)]
-        manifest = Manifest(
+        transaction_chunks = _split_into_chunks(book.open_transactions())
+        chunks = [
+            _Chunk(ACCOUNTS_SECTION, number, part, rows.velocity_limits.get(number))
+            for number, part in rows.accounts.items()
+        ]
+        chunks += [_Chunk(RESERVATIONS_SECTION, number, part) for number, part in enumerate(rows.reservations)]
+        chunks += [_Chunk(TRANSACTIONS_SECTION, number, part) for number, part in enumerate(transaction_chunks)]
+        manifest = CheckpointManifest(
             generation,
             head.log_index,
             head.hash,
@@ -328,68 +340,70 @@ class Checkpoints:
             len(rows.reservations),
             book.settings,
             len(transaction_chunks),
-            book.places,
-            awaited=book.awaited,
-            allowance_count=book.allowance_count,
+            book.cursors,
+            awaited=book.pending_cutover,
+            allowance_count=book.velocity_row_count,
             day_ends=book.day_ends,
             zones=book.zones,
         )
-        return _Copied(manifest, chunks)
+        return _CopiedCheckpoint(manifest, chunks)
 
     def write(self, transaction: lmdb.Transaction, chunks: int = CHUNKS_PER_SAVE) -> None:
         """Write some chunks of the checkpoint in progress. After the last chunk, make it the current checkpoint."""
-        if self._next is None:
+        if self._next_manifest is None:
             return
-        for _ in range(min(chunks, len(self._pending))):
-            chunk = self._pending.pop()
-            key = KEY.pack(chunk.section, chunk.number, self._next.generation)
-            rows = chunk.rows if chunk.allowances is None else np.concatenate((chunk.rows, chunk.allowances))
+        for _ in range(min(chunks, len(self._unwritten_chunks))):
+            chunk = self._unwritten_chunks.pop()
+            key = KEY.pack(chunk.section, chunk.number, self._next_manifest.generation)
+            rows = chunk.rows if chunk.velocity_limits is None else np.concatenate((chunk.rows, chunk.velocity_limits))
             transaction.put(key, with_checksum(rows.tobytes()), db=self._database)
-        if not self._pending:
-            self._replace(transaction, self._next)
+        if not self._unwritten_chunks:
+            self._switch_manifest(transaction, self._next_manifest)
 
-    def _replace(self, transaction: lmdb.Transaction, following: Manifest) -> None:
-        live_keys = set(self._keys(following))
-        for key in self._keys(self.manifest):
+    def _switch_manifest(self, transaction: lmdb.Transaction, new_manifest: CheckpointManifest) -> None:
+        live_keys = set(self._list_chunk_keys(new_manifest))
+        for key in self._list_chunk_keys(self.manifest):
             if key not in live_keys:
                 transaction.delete(key, db=self._database)
-        transaction.put(MANIFEST_KEY, seal(following), db=self._store.state)
-        self.manifest, self._next = following, None
+        transaction.put(MANIFEST_KEY, seal(new_manifest), db=self._store.state)
+        self.manifest, self._next_manifest = new_manifest, None
 
-    def _keys(self, manifest: Manifest) -> list[bytes]:
-        accounts = [KEY.pack(ACCOUNTS, number, generation) for number, generation in enumerate(manifest.account_chunks)]
+    def _list_chunk_keys(self, manifest: CheckpointManifest) -> list[bytes]:
+        accounts = [
+            KEY.pack(ACCOUNTS_SECTION, number, generation) for number, generation in enumerate(manifest.account_chunks)
+        ]
         generation = manifest.generation
-        sections = ((RESERVATIONS, manifest.reservation_chunks), (CHAINS, manifest.chain_chunks))
+        sections = ((RESERVATIONS_SECTION, manifest.reservation_chunks), (TRANSACTIONS_SECTION, manifest.chain_chunks))
         return accounts + [
             KEY.pack(section, number, generation) for section, count in sections for number in range(count)
         ]
 
-    def _read_manifest(self) -> Manifest:
+    def _read_manifest(self) -> CheckpointManifest:
         with self._store.environment.begin() as transaction:
             sealed = transaction.get(MANIFEST_KEY, db=self._store.state)
-        return Manifest() if sealed is None else unseal(sealed, Manifest, self._store.folder)
+        return CheckpointManifest() if sealed is None else unseal(sealed, CheckpointManifest, self._store.folder)
 
-    def _chunk(self, section: bytes, number: int, generation: int) -> Words:
+    def _read_chunk(self, section: bytes, number: int, generation: int) -> Words:
         with self._store.environment.begin(db=self._database, buffers=True) as transaction:
             cursor, value = transaction.cursor(), b""
             if cursor.set_key(KEY.pack(section, number, generation)):
-                self._ahead.read(cursor)
+                self._prefetcher.prefetch(cursor)
                 value = bytes(cursor.value())
-        if not has_checksum(value):
-            raise DerivedDamaged(f"chunk {number} of checkpoint {generation} in {self._store.folder} is damaged")
+        if not has_valid_checksum(value):
+            raise DerivedDataDamaged(f"chunk {number} of checkpoint {generation} in {self._store.folder} is damaged")
         return np.frombuffer(value, np.uint64)[:-1].reshape(-1, RECORD_WORDS)
 
 
-def forget_checkpoint(store: Store) -> None:
+def delete_checkpoint(store: Store) -> None:
     """Delete the checkpoint, so that the next startup replays the whole journal."""
-    with writing(store.environment, store.folder) as transaction:
+    with write_transaction(store.environment, store.folder) as transaction:
         transaction.delete(MANIFEST_KEY, db=store.state)
         transaction.drop(store.environment.open_db(DATABASE, txn=transaction), delete=False)
 
 
-def _joined(chunks: list[Words]) -> Words:
+def _concatenate_chunks(chunks: list[Words]) -> Words:
     return np.concatenate(chunks) if chunks else np.empty((0, RECORD_WORDS), np.uint64)
 
 
-def _split(rows: Words) -> list[Words]:
+def _split_into_chunks(rows: Words) -> list[Words]:
     return [rows[first : first + CHUNK_ROWS] for first in range(0, len(rows), CHUNK_ROWS)]

@@ -18,7 +18,7 @@ import xxhash
 from blake3 import blake3
 from lmdb.verify import VerifyError, verify
 
-from engine.exit_codes import DerivedDamaged, EngineStopped, ExitCode
+from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
 from engine.storage.files import sync_folder
 
 if TYPE_CHECKING:
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
 
 DATABASES_MAX: Final = 16
 READERS_MAX: Final = 256
-DISK_BYTES_FULL: Final = 16 << 20
+DISK_FULL_THRESHOLD_BYTES: Final = 16 << 20
 """If less disk space than this is free, an I/O error on a write is reported as a full disk rather than a broken one."""
 DATA_FILE: Final = "data.mdb"
 LOCK_FILE: Final = "lock.mdb"
 
-_DISK_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
-_DAMAGED: Final = (
+_DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_CORRUPTION_ERRORS: Final = (
     lmdb.CorruptedError,
     lmdb.PageNotFoundError,
     lmdb.InvalidError,
@@ -53,7 +53,7 @@ def open_environment(
         map_bytes_max = 1  # LMDB rounds this up to the pages in use, and a read-only file does not grow.
     else:
         folder.mkdir(parents=True, exist_ok=True)
-    with explained(folder), _mapping_failure_explained(folder, map_bytes_max):
+    with translate_storage_errors(folder), _translate_mapping_failure(folder, map_bytes_max):
         environment = lmdb.open(
             str(folder),
             map_size=map_bytes_max,
@@ -77,7 +77,7 @@ def address_space_bytes_max() -> int | None:
 
 
 @contextmanager
-def _mapping_failure_explained(folder: Path, map_bytes: int) -> Iterator[None]:
+def _translate_mapping_failure(folder: Path, map_bytes: int) -> Iterator[None]:
     """Report a memory map that does not fit as a configuration error, because a restart would fail the same way."""
     try:
         yield
@@ -99,24 +99,24 @@ def data_file_bytes(folder: Path) -> int:
 
 
 @contextmanager
-def explained(folder: Path) -> Iterator[None]:
+def translate_storage_errors(folder: Path) -> Iterator[None]:
     """Convert LMDB errors and a full disk into `EngineStopped`, because the process cannot continue after any
     of them.
     """
     try:
         yield
     except lmdb.Error as error:
-        raise _stopped(error, folder) from error
+        raise _translate_lmdb_error(error, folder) from error
     except OSError as error:
-        if error.errno in _DISK_FULL:
-            raise _disk_full(folder) from error
+        if error.errno in _DISK_FULL_ERRNOS:
+            raise _build_disk_full_error(folder) from error
         raise
 
 
 @contextmanager
-def writing(environment: lmdb.Environment, folder: Path) -> Iterator[lmdb.Transaction]:
+def write_transaction(environment: lmdb.Environment, folder: Path) -> Iterator[lmdb.Transaction]:
     """Open a write transaction that is committed and synced atomically when the block ends. Raises `EngineStopped`."""
-    with explained(folder), environment.begin(write=True) as transaction:
+    with translate_storage_errors(folder), environment.begin(write=True) as transaction:
         yield transaction
 
 
@@ -136,17 +136,17 @@ def check_pages(folder: Path) -> None:
     try:
         problems: list[str] = verify(str(folder), subdir=True)  # type: ignore[no-untyped-call]
     except VerifyError as error:
-        raise damaged(f"{path} is not an LMDB file ({error})") from error
+        raise build_damaged_error(f"{path} is not an LMDB file ({error})") from error
     if problems:
-        raise damaged(f"{path} is damaged ({problems[0]}; {len(problems) - 1} more)")
+        raise build_damaged_error(f"{path} is damaged ({problems[0]}; {len(problems) - 1} more)")
 
 
-def damaged(what: str) -> EngineStopped:
+def build_damaged_error(problem: str) -> EngineStopped:
     """Build the `DATA_DAMAGED` error for stored bytes that have been corrupted."""
-    return EngineStopped(ExitCode.DATA_DAMAGED, f"{what}: restore or replace this replica")
+    return EngineStopped(ExitCode.DATA_DAMAGED, f"{problem}: restore or replace this replica")
 
 
-def _stopped(error: lmdb.Error, folder: Path) -> EngineStopped:
+def _translate_lmdb_error(error: lmdb.Error, folder: Path) -> EngineStopped:
     if isinstance(error, lmdb.MapFullError):
         return EngineStopped(
             ExitCode.MAP_FULL,
@@ -154,24 +154,26 @@ def _stopped(error: lmdb.Error, folder: Path) -> EngineStopped:
             "under `limits` in cluster.yml and start again",
         )
     # LMDB reports a write that a full disk cut short as EIO, and a write that failed entirely as ENOSPC.
-    if error.code in _DISK_FULL or (error.code == errno.EIO and disk_bytes_free(folder) < DISK_BYTES_FULL):
-        return _disk_full(folder)
+    if error.code in _DISK_FULL_ERRNOS or (
+        error.code == errno.EIO and disk_bytes_free(folder) < DISK_FULL_THRESHOLD_BYTES
+    ):
+        return _build_disk_full_error(folder)
     if error.code == errno.EIO:
         return EngineStopped(
             ExitCode.SYNC_FAILED, f"the disk refused to store {folder} ({error}): check the disk, then start again"
         )
-    if isinstance(error, _DAMAGED):
+    if isinstance(error, _CORRUPTION_ERRORS):
         return EngineStopped(
             ExitCode.DATA_DAMAGED, f"{folder} is damaged ({error}): replace this replica or restore its folder"
         )
     return EngineStopped(ExitCode.FAILED, f"{folder} failed ({error}): report this with the log")
 
 
-def _disk_full(folder: Path) -> EngineStopped:
+def _build_disk_full_error(folder: Path) -> EngineStopped:
     return EngineStopped(ExitCode.DISK_FULL, f"no space is left for {folder}: free some and start again")
 
 
-def database_if_any(environment: lmdb.Environment, name: bytes) -> "_Database | None":
+def open_optional_database(environment: lmdb.Environment, name: bytes) -> "_Database | None":
     """Open a database that earlier releases did not create. Return None if it is missing from a read-only store."""
     with suppress(lmdb.NotFoundError, lmdb.ReadonlyError):
         return environment.open_db(name, create=not environment.flags()["readonly"])
@@ -181,7 +183,7 @@ def database_if_any(environment: lmdb.Environment, name: bytes) -> "_Database | 
 Value = TypeVar("Value")
 
 
-class Brought(Generic[Value]):
+class RecordPayloadStore(Generic[Value]):
     """Base class for key-value data that log records carry in addition to rows, such as texts and account metadata.
 
     The data has its own database, which is written in the transaction that appends the records' blocks. Values that are
@@ -189,9 +191,9 @@ class Brought(Generic[Value]):
     """
 
     def __init__(self, environment: lmdb.Environment, name: bytes, folder: Path) -> None:
-        self._environment, self._folder, self._database = environment, folder, database_if_any(environment, name)
+        self._environment, self._folder, self._database = environment, folder, open_optional_database(environment, name)
         self._unsaved: dict[bytes, Value] = {}
-        self._leaving: dict[bytes, Value] = {}
+        self._saving: dict[bytes, Value] = {}
         """Values that the save in progress is writing."""
         with environment.begin() as transaction:
             self.has_any = self._database is not None and transaction.stat(self._database)["entries"] > 0
@@ -201,13 +203,13 @@ class Brought(Generic[Value]):
         """Mark all values added so far as part of the save that is about to start."""
         if self._unsaved:
             # Assign this first, so that a concurrent reader finds each value in one of the two dictionaries.
-            self._leaving = self._unsaved
+            self._saving = self._unsaved
             self._unsaved = {}
 
-    def saved(self) -> None:
+    def end_save(self) -> None:
         """Drop the in-memory copies of the values that the finished save wrote."""
-        if self._leaving:
-            self._leaving = {}
+        if self._saving:
+            self._saving = {}
 
     def _look_up(
         self, keys: Collection[bytes], prefix: bytes = b""
@@ -217,7 +219,7 @@ class Brought(Generic[Value]):
         """
         in_memory = dict[bytes, Value]()
         # Check memory first, because a value leaves memory only after it is in the database.
-        for pending in (self._unsaved, self._leaving):
+        for pending in (self._unsaved, self._saving):
             in_memory |= {key: pending[key] for key in keys if key in pending and key not in in_memory}
         missing = [prefix + key for key in keys if key not in in_memory]
         if not missing or self._database is None:
@@ -240,15 +242,15 @@ def seal(manifest: msgspec.Struct) -> bytes:
     return _digest(data) + data
 
 
-def unseal(sealed: bytes, kind: type[Manifest], folder: Path) -> Manifest:
-    """Verify and decode a value that `seal` encoded. Raises `DerivedDamaged`."""
+def unseal(sealed: bytes, struct_type: type[Manifest], folder: Path) -> Manifest:
+    """Verify and decode a value that `seal` encoded. Raises `DerivedDataDamaged`."""
     data = sealed[DIGEST_BYTES:]
     try:
         if sealed[:DIGEST_BYTES] != _digest(data):
             raise ValueError("its digest does not match")
-        return msgspec.msgpack.decode(data, type=kind)
+        return msgspec.msgpack.decode(data, type=struct_type)
     except ValueError as error:  # msgspec's errors are subclasses of ValueError.
-        raise DerivedDamaged(f"a manifest of {folder} is damaged ({error})") from error
+        raise DerivedDataDamaged(f"a manifest of {folder} is damaged ({error})") from error
 
 
 def with_checksum(data: bytes) -> bytes:
@@ -256,7 +258,7 @@ def with_checksum(data: bytes) -> bytes:
     return data + xxhash.xxh3_64_digest(data)
 
 
-def has_checksum(value: bytes | memoryview) -> bool:
+def has_valid_checksum(value: bytes | memoryview) -> bool:
     """Return whether `value` ends with the correct checksum of its preceding bytes."""
     view = memoryview(value)
     return xxhash.xxh3_64_digest(view[:-CHECKSUM_BYTES]) == view[-CHECKSUM_BYTES:]

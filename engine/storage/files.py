@@ -58,22 +58,22 @@ def write_durably(path: Path, content: bytes) -> None:
 
     A crash leaves either the old file or the complete new one, and a full disk leaves no temporary file.
     """
-    write_whole(path, content, path.with_name(path.name + ".new"))
+    write_and_rename(path, content, path.with_name(path.name + ".new"))
     sync_folder(path.parent)
 
 
-def write_whole(path: Path, content: bytes, beside: Path) -> None:
+def write_and_rename(path: Path, content: bytes, temporary_path: Path) -> None:
     """Write `content` to `temporary_path`, sync it and rename it to `path`, without syncing the folder.
 
     Use this to write many files and then call `sync_folder` once. Until then, a crash may undo the rename.
     """
     try:
-        with beside.open("wb") as file:
+        with temporary_path.open("wb") as file:
             file.write(content)
             file.flush()
-            sync_descriptor(file.fileno(), beside)
-        beside.replace(path)
+            sync_descriptor(file.fileno(), temporary_path)
+        temporary_path.replace(path)
     except BaseException:
         with suppress(OSError):
-            beside.unlink()
+            temporary_path.unlink()
         raise

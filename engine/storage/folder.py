@@ -15,7 +15,7 @@ from typing import IO, Final
 import msgspec
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import check_pages, explained
+from engine.storage.environment import check_pages, translate_storage_errors
 from engine.storage.files import sync_parent, write_durably
 
 IDENTITY_VERSION: Final = 1
@@ -27,7 +27,7 @@ STANDBY_FILE: Final = "standby"
 """Name of the marker file in a standby replica's folder, which has no Raft log."""
 
 
-class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class FolderIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The cluster, group and replica that own a data folder."""
 
     cluster_id: str
@@ -39,10 +39,10 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class DataFolder:
     """An open, locked data folder. Use as a context manager, or call `close`."""
 
-    def __init__(self, path: Path, identity: Identity | None, held: IO[bytes]) -> None:
+    def __init__(self, path: Path, identity: FolderIdentity | None, lock_file: IO[bytes]) -> None:
         self.path = path
         self.identity = identity
-        self._held = held
+        self._lock_file = lock_file
 
     @property
     def store(self) -> Path:
@@ -56,7 +56,7 @@ class DataFolder:
 
     def close(self) -> None:
         """Release the lock, so that another process can open the folder."""
-        self._held.close()
+        self._lock_file.close()
 
     def __enter__(self) -> "DataFolder":
         """Return this folder, which is already open."""
@@ -67,22 +67,22 @@ class DataFolder:
         self.close()
 
 
-def open_folder(path: Path, identity: Identity) -> DataFolder:
+def open_folder(path: Path, identity: FolderIdentity) -> DataFolder:
     """Lock a data folder and check that it belongs to `identity`. A new folder is created and assigned that identity.
 
     Raises `EngineStopped` with CONFIG_INVALID if the folder cannot be created, or with FOLDER_IN_USE, CLUSTER_MISMATCH
     or DATA_DAMAGED.
     """
     try:
-        with explained(path):
+        with translate_storage_errors(path):
             path.mkdir(parents=True, exist_ok=True)
     except OSError as error:
         message = f"the data folder {path} cannot be created ({error.strerror}): correct `folder` in cluster.yml"
         raise EngineStopped(ExitCode.CONFIG_INVALID, f"{message}, or the folder's permissions") from error
     sync_parent(path)
-    lock_file = _lock(path)
+    lock_file = _lock_folder(path)
     try:
-        _claim(path, identity)
+        _claim_folder(path, identity)
     except BaseException:
         lock_file.close()
         raise
@@ -93,7 +93,7 @@ def open_existing(path: Path) -> DataFolder:
     """Lock an existing data folder without checking its owner, for offline tools. Its `identity` may be None."""
     if not path.is_dir():
         raise EngineStopped(ExitCode.DATA_MISSING, f"there is no data folder {path}: check the path")
-    lock_file = _lock(path)
+    lock_file = _lock_folder(path)
     try:
         return DataFolder(path, read_identity(path), lock_file)
     except BaseException:
@@ -101,26 +101,26 @@ def open_existing(path: Path) -> DataFolder:
         raise
 
 
-def give_folder(path: Path, identity: Identity) -> None:
+def reassign_folder(path: Path, identity: FolderIdentity) -> None:
     """Assign a data folder to another replica, as promoting a standby does. No process may have the folder open."""
     with open_existing(path):
         write_durably(path / IDENTITY_FILE, msgspec.json.encode(identity))
 
 
-def read_identity(path: Path) -> Identity | None:
+def read_identity(path: Path) -> FolderIdentity | None:
     """Return the identity stored in a data folder, or None if it has none yet."""
     file = path / IDENTITY_FILE
     if not file.exists():
         return None
     try:
-        return msgspec.json.decode(file.read_bytes(), type=Identity)
+        return msgspec.json.decode(file.read_bytes(), type=FolderIdentity)
     except msgspec.DecodeError as error:
         raise EngineStopped(
             ExitCode.DATA_DAMAGED, f"{file} is damaged ({error}): replace this replica or restore its folder"
         ) from error
 
 
-def _claim(path: Path, identity: Identity) -> None:
+def _claim_folder(path: Path, identity: FolderIdentity) -> None:
     """Write `identity` to a new folder, or check that an existing folder has that identity."""
     stored = read_identity(path)
     if stored is None:
@@ -133,15 +133,16 @@ def _claim(path: Path, identity: Identity) -> None:
     if stored != identity:
         raise EngineStopped(
             ExitCode.CLUSTER_MISMATCH,
-            f"{path} belongs to {_describe(stored)}, not to {_describe(identity)}: give this replica its own folder",
+            f"{path} belongs to {_format_identity(stored)}, not to {_format_identity(identity)}: give "
+            "this replica its own folder",
         )
 
 
-def _describe(identity: Identity) -> str:
+def _format_identity(identity: FolderIdentity) -> str:
     return f"replica {identity.replica} of group {identity.group} of cluster {identity.cluster_id}"
 
 
-def _lock(path: Path) -> IO[bytes]:
+def _lock_folder(path: Path) -> IO[bytes]:
     file = (path / LOCK_FILE).open("ab")
     try:
         fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -156,19 +157,19 @@ def _lock(path: Path) -> IO[bytes]:
 # A fatal signal, such as one caused by reading a damaged page, leaves a stack trace in this file. The next startup sees
 # the file and verifies the store before LMDB reads it.
 
-FILE: Final = "fatal-error.txt"
+FATAL_ERROR_FILE: Final = "fatal-error.txt"
 LOG: Final = logging.getLogger(__name__)
 
 
 @contextmanager
-def fatal_errors_noted(folder: DataFolder) -> Iterator[None]:
+def record_fatal_errors(folder: DataFolder) -> Iterator[None]:
     """Record fatal signals in the data folder. Wrap the whole use of an open folder in this context.
 
     If the previous process died from a fatal signal, the store is verified first. A damaged store raises
     `EngineStopped(DATA_DAMAGED)` on every start until it is replaced.
     """
-    path = folder.path / FILE
-    if _says_anything(path):
+    path = folder.path / FATAL_ERROR_FILE
+    if _is_nonempty_file(path):
         LOG.warning("the previous process ended with a fatal error (see %s), so the store is checked first", path)
         if folder.store.is_dir():
             check_pages(folder.store)
@@ -182,7 +183,7 @@ def fatal_errors_noted(folder: DataFolder) -> Iterator[None]:
         yield
 
 
-def _says_anything(path: Path) -> bool:
+def _is_nonempty_file(path: Path) -> bool:
     try:
         return path.stat().st_size > 0
     except FileNotFoundError:

@@ -14,34 +14,36 @@ from llvmlite import ir  # type: ignore[import-untyped]
 from numba import types
 from numba.extending import intrinsic
 
-from engine.core.jit import KERNEL, cache_folder, entries_kept_in, helper, outlined
-from engine.core.outcomes import EFFECT_MAX
+from engine.core.jit import KERNEL_SOURCES, cache_folder, helper, make_entry_decorator, outlined
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
 from engine.core.records import Words
 
 __all__ = ["copy_row", "entry", "helper", "outlined"]
 
 _HERE: Final = Path(__file__).parent
-_COMPILES: Final = re.compile("^@(entry|helper|outlined)", re.MULTILINE)
-SOURCES: Final = [path for path in sorted(_HERE.rglob("*.py")) if _COMPILES.search(path.read_text())]
+_COMPILED_FUNCTION_PATTERN: Final = re.compile("^@(entry|helper|outlined)", re.MULTILINE)
+COMPILED_SOURCES: Final = [
+    path for path in sorted(_HERE.rglob("*.py")) if _COMPILED_FUNCTION_PATTERN.search(path.read_text())
+]
 
-entry: Final = entries_kept_in(cache_folder([*KERNEL, *SOURCES]))
+entry: Final = make_entry_decorator(cache_folder([*KERNEL_SOURCES, *COMPILED_SOURCES]))
 
 # These are typed constants because Numba converts the combination of a u64 and a Python int to a float.
-BYTE: Final = np.uint64(0xFF)
-SIXTEEN_BITS: Final = np.uint64(0xFFFF)
-HALF: Final = np.uint64(0xFFFFFFFF)
+BYTE_MASK: Final = np.uint64(0xFF)
+LOW_16_MASK: Final = np.uint64(0xFFFF)
+LOW_32_MASK: Final = np.uint64(0xFFFFFFFF)
 SHIFT_16: Final = np.uint64(16)
 SHIFT_32: Final = np.uint64(32)
 SHIFT_48: Final = np.uint64(48)
-LAST_EFFECTIVE: Final = np.uint64(EFFECT_MAX)
+LAST_EFFECTIVE_OUTCOME: Final = np.uint64(EFFECTIVE_OUTCOME_MAX)
 """The highest outcome value that means a transfer took effect."""
 
 
 @helper
-def copy_row(into: Words, at: int, source: Words, number: int) -> None:
+def copy_row(into: Words, target_row: int, source: Words, source_row: int) -> None:
     """Copy one row of `source` to one row of `into`, word by word, because a slice assignment needs Numba's runtime."""
     for word in range(into.shape[1]):
-        into[at, word] = source[number, word]
+        into[target_row, word] = source[source_row, word]
 
 
 # Arrays of u64 words held by address, so that a compiled loop can search many LMDB values in one call.
@@ -67,11 +69,11 @@ class MappedWords(NamedTuple):
     """The first word of the array's first entry."""
     owner: object
     """The object that keeps a private copy alive, or None if the words are in LMDB's memory map."""
-    outline: Words | None = None
+    sparse_index: Words | None = None
     """The sparse index of an array in LMDB's memory map. See `engine.storage.ids.runs`."""
 
 
-def mapped(value: "memoryview | bytes | Words", width: int) -> MappedWords:
+def pin_words(value: "memoryview | bytes | Words", width: int) -> MappedWords:
     """Return the address of a value's entries, each `width` words long. A value that LMDB may move is copied first."""
     words: npt.NDArray[np.uint64] = np.frombuffer(value, np.uint64).reshape(-1, width)
     owner = None
@@ -83,7 +85,7 @@ def mapped(value: "memoryview | bytes | Words", width: int) -> MappedWords:
 
 
 @intrinsic
-def _load(typing_context: Any, address: Any, number: Any) -> Any:
+def _load(typing_context: Any, address: Any, index: Any) -> Any:
     def generate(context: Any, builder: Any, signature: Any, arguments: Any) -> Any:
         pointer = builder.inttoptr(arguments[0], ir.IntType(64).as_pointer())
         return builder.load(builder.gep(pointer, [arguments[1]]))
@@ -91,5 +93,5 @@ def _load(typing_context: Any, address: Any, number: Any) -> Any:
     return types.uint64(types.uint64, types.int64), generate
 
 
-state_at: Final[Callable[[np.uint64, int], np.uint64]] = cast(Any, _load)
+load_word: Final[Callable[[np.uint64, int], np.uint64]] = cast(Any, _load)
 """Load the u64 word at an index from a raw address. Only compiled code may call this."""

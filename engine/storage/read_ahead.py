@@ -18,27 +18,30 @@ import numpy.typing as npt
 
 from engine.storage.environment import DATA_FILE
 
-_ADVISE: Final = getattr(ctypes.CDLL(None), "madvise", None)
+_MADVISE: Final = getattr(ctypes.CDLL(None), "madvise", None)
 _WILL_NEED: Final = getattr(mmap, "MADV_WILLNEED", None)
 _POPULATE_READ: Final = 22 if sys.platform == "linux" else None
 """Linux's MADV_POPULATE_READ. Kernels before 5.14 reject it, which is harmless."""
-_MAPS: Final = Path("/proc/self/maps")
-_NODE: Final = struct.Struct("=4H")
+_PROC_MAPS: Final = Path("/proc/self/maps")
+_NODE_HEADER: Final = struct.Struct("=4H")
 """LMDB's node header, which precedes a key: the value's size (low half, high half), flags and the key's size."""
-_IN_PAGES_OF_ITS_OWN: Final = 1
+_BIG_DATA_FLAG: Final = 1
 _PAGE_NUMBER_BYTES: Final = 8
-_PAGE_HEAD: Final = struct.Struct("=QHHI")
+_PAGE_HEADER: Final = struct.Struct("=QHHI")
 """LMDB's page header: page number, padding, flags and, for the first page of a large value, its page count."""
-_IS_OVERFLOW: Final = 4
-_MEMORY_AT: Final = ctypes.pythonapi.PyMemoryView_FromMemory
-_MEMORY_AT.argtypes, _MEMORY_AT.restype = (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int), ctypes.py_object
+_OVERFLOW_PAGE_FLAG: Final = 4
+_MEMORYVIEW_FROM_ADDRESS: Final = ctypes.pythonapi.PyMemoryView_FromMemory
+_MEMORYVIEW_FROM_ADDRESS.argtypes, _MEMORYVIEW_FROM_ADDRESS.restype = (
+    (ctypes.c_void_p, ctypes.c_ssize_t, ctypes.c_int),
+    ctypes.py_object,
+)
 _READ_ONLY: Final = 0x100
 
 
-def advise(first: int, size: int, advice: int) -> None:
+def advise(address: int, size: int, advice: int) -> None:
     """Call madvise(2) on a range of mapped memory, if the platform has it."""
-    if _ADVISE is not None:
-        _ADVISE(ctypes.c_void_p(first), ctypes.c_size_t(size), advice)
+    if _MADVISE is not None:
+        _MADVISE(ctypes.c_void_p(address), ctypes.c_size_t(size), advice)
 
 
 def read_ahead(address: int, size: int) -> None:
@@ -48,7 +51,7 @@ def read_ahead(address: int, size: int) -> None:
         advise(page_start, address + size - page_start, _WILL_NEED)
 
 
-def fetch(address: int, size: int) -> None:
+def load_pages(address: int, size: int) -> None:
     """Load a mapped range into memory with the GIL released, because a page fault in Python code blocks all other
     threads.
     """
@@ -57,20 +60,20 @@ def fetch(address: int, size: int) -> None:
         advise(page_start, address + size - page_start, _POPULATE_READ)
 
 
-FETCHED_BYTES_MAX: Final = 64 << 10
+PRELOADED_BYTES_MAX: Final = 64 << 10
 
 
-def fetched(words: npt.NDArray[Any]) -> npt.NDArray[Any]:
+def preload_if_small(words: npt.NDArray[Any]) -> npt.NDArray[Any]:
     """Load a small mapped array into memory and return it.
 
     A large array is left alone, because only parts may be read.
     """
-    if 0 < words.nbytes <= FETCHED_BYTES_MAX:
-        fetch(words.__array_interface__["data"][0], words.nbytes)
+    if 0 < words.nbytes <= PRELOADED_BYTES_MAX:
+        load_pages(words.__array_interface__["data"][0], words.nbytes)
     return words
 
 
-class ValuesAhead:
+class ValuePrefetcher:
     """Prefetches large LMDB values in one request, or exposes them without reading their pages.
 
     The LMDB binding touches each page of a value before returning it, which costs one disk read per page. This class
@@ -80,48 +83,54 @@ class ValuesAhead:
 
     def __init__(self, environment: lmdb.Environment) -> None:
         """Find the address range at which the environment's data file is mapped."""
-        self._first, self._end = mapped_at(Path(environment.path()))
+        self._map_start, self._map_end = find_mapped_range(Path(environment.path()))
         self._page_bytes = environment.stat()["psize"]
 
-    def read(self, cursor: lmdb.Cursor) -> None:
+    def prefetch(self, cursor: lmdb.Cursor) -> None:
         """Start reading the value under the cursor in the background. The transaction must use `buffers=True`."""
-        location = self._place(cursor)
+        location = self._locate_value(cursor)
         if location is not None:
             page, size = location
-            address = self._first + page * self._page_bytes
-            read_ahead(address, min(size + _PAGE_HEAD.size, max(0, self._end - address)))
+            address = self._map_start + page * self._page_bytes
+            read_ahead(address, min(size + _PAGE_HEADER.size, max(0, self._map_end - address)))
 
-    def value(self, cursor: lmdb.Cursor) -> memoryview:
+    def lazy_value(self, cursor: lmdb.Cursor) -> memoryview:
         """Return the value under the cursor, reading only its first page. The transaction must use `buffers=True`."""
-        location = self._place(cursor)
+        location = self._locate_value(cursor)
         if location is not None:
             page, size = location
-            address = self._first + page * self._page_bytes
-            if address + _PAGE_HEAD.size + size <= self._end:
-                fetch(address, _PAGE_HEAD.size)
-                page_number, _, flags, pages = _PAGE_HEAD.unpack(ctypes.string_at(address, _PAGE_HEAD.size))
-                if page_number == page and flags & _IS_OVERFLOW and _PAGE_HEAD.size + size <= pages * self._page_bytes:
-                    view: memoryview = _MEMORY_AT(address + _PAGE_HEAD.size, size, _READ_ONLY)
+            address = self._map_start + page * self._page_bytes
+            if address + _PAGE_HEADER.size + size <= self._map_end:
+                load_pages(address, _PAGE_HEADER.size)
+                page_number, _, flags, pages = _PAGE_HEADER.unpack(ctypes.string_at(address, _PAGE_HEADER.size))
+                if (
+                    page_number == page
+                    and flags & _OVERFLOW_PAGE_FLAG
+                    and _PAGE_HEADER.size + size <= pages * self._page_bytes
+                ):
+                    view: memoryview = _MEMORYVIEW_FROM_ADDRESS(address + _PAGE_HEADER.size, size, _READ_ONLY)
                     return view
         return memoryview(cursor.value())
 
-    def _place(self, cursor: lmdb.Cursor) -> tuple[int, int] | None:
+    def _locate_value(self, cursor: lmdb.Cursor) -> tuple[int, int] | None:
         """Return the first page number and the size of the value under the cursor, or None if it is stored inline with
         its key.
         """
         key = np.frombuffer(cursor.key(), np.uint8)
         key_address: int = key.__array_interface__["data"][0]
-        if self._first <= key_address < self._end:
-            low, high, flags, _ = _NODE.unpack(ctypes.string_at(key_address - _NODE.size, _NODE.size))
-            if flags & _IN_PAGES_OF_ITS_OWN:
+        if self._map_start <= key_address < self._map_end:
+            low, high, flags, _ = _NODE_HEADER.unpack(
+                ctypes.string_at(key_address - _NODE_HEADER.size, _NODE_HEADER.size)
+            )
+            if flags & _BIG_DATA_FLAG:
                 page = int.from_bytes(ctypes.string_at(key_address + len(key), _PAGE_NUMBER_BYTES), sys.byteorder)
                 return page, low + (high << 16)
         return None
 
 
-def mapped_at(folder: Path) -> tuple[int, int]:
+def find_mapped_range(folder: Path) -> tuple[int, int]:
     """Return the start and end addresses of an environment's mapped data file, or (0, 0) if they are unavailable."""
     data_file = str((folder / DATA_FILE).resolve())
-    lines = _MAPS.read_text().splitlines() if _MAPS.exists() else []
+    lines = _PROC_MAPS.read_text().splitlines() if _PROC_MAPS.exists() else []
     address_ranges = [line.split(" ", 1)[0].split("-") for line in lines if line.endswith(data_file)]
     return (int(address_ranges[0][0], 16), int(address_ranges[-1][1], 16)) if address_ranges else (0, 0)

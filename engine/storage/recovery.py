@@ -9,15 +9,15 @@ from typing import Final, NamedTuple, TypeVar
 
 import numpy as np
 
-from engine.core.ledger_state import Book
-from engine.core.log_record import LogRecordDamaged, kind_of
-from engine.exit_codes import DerivedDamaged, EngineStopped, ExitCode
-from engine.storage.checkpoint import JOURNAL_BYTES, Checkpoints, Manifest, forget_checkpoint
-from engine.storage.environment import check_pages, damaged, explained, writing
+from engine.core.ledger_state import LedgerState
+from engine.core.log_record import LogRecordDamaged, read_record_kind
+from engine.exit_codes import DerivedDataDamaged, EngineStopped, ExitCode
+from engine.storage.checkpoint import CHECKPOINT_INTERVAL_BYTES, CheckpointManifest, Checkpoints, delete_checkpoint
+from engine.storage.environment import build_damaged_error, check_pages, translate_storage_errors, write_transaction
 from engine.storage.folder import DataFolder
-from engine.storage.ids.index import IdempotencyIndex, IdLimits
+from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits
 from engine.storage.journal.block import Block, BlockDamaged, check_block, decode_block
-from engine.storage.journal.journal import Begun, Head, Journal, write_head
+from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import RECENT_ROWS, RecentBlocks
 from engine.storage.state_machine import StateMachine, StoredState, replay_block
 from engine.storage.store import MAP_BYTES_MAX, RESIDENT_BYTES_MAX, Store
@@ -31,15 +31,15 @@ class StoreLimits(NamedTuple):
 
     map_bytes_max: int = MAP_BYTES_MAX
     resident_bytes_max: int = RESIDENT_BYTES_MAX
-    checkpoint_journal_bytes: int = JOURNAL_BYTES
+    checkpoint_journal_bytes: int = CHECKPOINT_INTERVAL_BYTES
     recent_rows: int = RECENT_ROWS
-    ids: IdLimits = IdLimits()
+    ids: IdIndexLimits = IdIndexLimits()
 
 
 DEFAULT_LIMITS: Final = StoreLimits()
 
 
-class Recovered(NamedTuple):
+class RecoverySummary(NamedTuple):
     """A summary of what startup recovered, for the operator's log."""
 
     log_index: int
@@ -54,7 +54,7 @@ class Recovered(NamedTuple):
     rows_replayed: int
     elapsed_s: float
 
-    def sentence(self) -> str:
+    def format_summary(self) -> str:
         """Format the summary as one log line."""
         return (
             f"recovered {self.position} journal rows up to log index {self.log_index}, {self.accounts} accounts, "
@@ -66,7 +66,7 @@ class Recovered(NamedTuple):
 
 def open_state_machine(
     folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS, source: int | None = None
-) -> tuple[StateMachine, Recovered]:
+) -> tuple[StateMachine, RecoverySummary]:
     """Open or create the store in a data folder, and return its state machine. Raises `EngineStopped`.
 
     For a group that resharding added, `source` is the group whose journal it starts with
@@ -78,14 +78,14 @@ def open_state_machine(
 
 def open_state(
     folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS, source: int | None = None
-) -> tuple[StoredState, Recovered]:
+) -> tuple[StoredState, RecoverySummary]:
     """Open or create the store in a data folder, and bring its state up to the end of the journal.
 
     Raises `EngineStopped`, with DATA_DAMAGED if a block after the checkpoint breaks the hash chain.
     """
     started = time.monotonic()
     try:
-        with explained(folder.store):
+        with translate_storage_errors(folder.store):
             state, recovered = _open(folder, group, limits, source)
     except Exception as error:  # A damaged page can cause any kind of exception.
         if not isinstance(error, EngineStopped) or error.code == ExitCode.FAILED:
@@ -94,43 +94,45 @@ def open_state(
     return state, recovered._replace(elapsed_s=time.monotonic() - started)
 
 
-def _open(folder: DataFolder, group: int, limits: StoreLimits, source: int | None) -> tuple[StoredState, Recovered]:
+def _open(
+    folder: DataFolder, group: int, limits: StoreLimits, source: int | None
+) -> tuple[StoredState, RecoverySummary]:
     store = Store(folder.store, map_bytes_max=limits.map_bytes_max, resident_bytes_max=limits.resident_bytes_max)
     try:
         if source is not None and not store.head().log_index:
-            store.begin_as(Begun((source, group), copies=True))
+            store.set_origin(StoreOrigin((source, group), is_live_copy=True))
         return _recover(store, group, limits)
     except BaseException:
         store.close()
         raise
 
 
-def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState, Recovered]:
-    def load() -> tuple[Checkpoints, Book]:
+def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState, RecoverySummary]:
+    def load() -> tuple[Checkpoints, LedgerState]:
         loaded = Checkpoints(store, journal_bytes=limits.checkpoint_journal_bytes)
-        loaded.sweep()
+        loaded.delete_incomplete()
         return loaded, loaded.load(group)
 
     def list_ids() -> IdempotencyIndex:
-        store.sweep()
+        store.delete_unlisted_runs()
         return IdempotencyIndex(store.runs, limits.ids, store.journal.rows_at)
 
-    checkpoints, book = _or_anew(store, load, lambda: forget_checkpoint(store))
-    head, manifest = _head_of(store), checkpoints.manifest
+    checkpoints, book = _load_or_rebuild(store, load, lambda: delete_checkpoint(store))
+    head, manifest = _read_verified_head(store), checkpoints.manifest
     blocks, journal_bytes = roll_forward(book, store.journal, manifest, head)
-    checkpoints.note(journal_bytes)
-    ids = _or_anew(store, list_ids, store.runs.forget)
+    checkpoints.count_journal_bytes(journal_bytes)
+    ids = _load_or_rebuild(store, list_ids, store.runs.delete_all)
     ids.add_blocks(
-        store.journal.sound_from(ids.covered_position)
+        store.journal.verified_blocks_from(ids.covered_position)
     )  # Verify the blocks, because a damaged id would let its transfer be posted twice.
-    store.resident.give_back()  # Startup has read every id run, so release those pages.
+    store.resident.release_pages()  # Startup has read every id run, so release those pages.
     store.journal.recent = RecentBlocks(head.next_position, head.log_index, limits.recent_rows)
-    return StoredState(store, book, ids, checkpoints, head), Recovered(
+    return StoredState(store, book, ids, checkpoints, head), RecoverySummary(
         log_index=head.log_index,
         position=head.next_position,
         accounts=book.account_count,
         reservations=book.open_reservation_count,
-        chains=book.open_chain_count,
+        chains=book.open_transaction_count,
         checkpoint_position=manifest.next_position,
         blocks_replayed=blocks,
         rows_replayed=head.next_position - manifest.next_position,
@@ -138,7 +140,7 @@ def _recover(store: Store, group: int, limits: StoreLimits) -> tuple[StoredState
     )
 
 
-def _head_of(store: Store) -> Head:
+def _read_verified_head(store: Store) -> JournalHead:
     """Return the journal's head, after checking it against the last block.
 
     The head has no checksum, and a wrong log index would skip records. If the head has the last block's hash or log
@@ -146,54 +148,56 @@ def _head_of(store: Store) -> Head:
     """
     head, last_header = store.head(), store.journal.last_header()
     expected_head = (
-        Head()
+        JournalHead()
         if last_header is None
-        else Head(last_header.log_index, last_header.term, last_header.end_position, last_header.hash)
+        else JournalHead(last_header.log_index, last_header.term, last_header.end_position, last_header.hash)
     )
     if expected_head == head:
         return head
     message = f"the journal ends at log index {expected_head.log_index}, the store says {head.log_index}"
     if expected_head.hash != head.hash and expected_head.log_index != head.log_index:
-        raise damaged(message)
-    store.journal.check_at(np.array([expected_head.next_position], np.uint64))
+        raise build_damaged_error(message)
+    store.journal.verify_blocks_at(np.array([expected_head.next_position], np.uint64))
     LOG.warning("the head in %s is damaged, and is rebuilt from the journal's last block", store.folder)
-    with writing(store.environment, store.folder) as transaction:
+    with write_transaction(store.environment, store.folder) as transaction:
         write_head(transaction, store.state, expected_head)
     return expected_head
 
 
-def _or_anew(store: Store, read: Callable[[], T], forget: Callable[[], None]) -> T:
+def _load_or_rebuild(store: Store, read: Callable[[], T], delete: Callable[[], None]) -> T:
     """Load data that is derived from the journal. If it is damaged, delete it and load again, which rebuilds it."""
     try:
         return read()
-    except DerivedDamaged as error:
+    except DerivedDataDamaged as error:
         LOG.warning("%s, and is rebuilt from the whole journal, which may take minutes", error.what)
     check_pages(store.folder)
-    forget()
+    delete()
     return read()
 
 
-def roll_forward(book: Book, journal: Journal, since: Manifest, head: Head) -> tuple[int, int]:
+def roll_forward(book: LedgerState, journal: Journal, since: CheckpointManifest, head: JournalHead) -> tuple[int, int]:
     """Replay the journal from the checkpoint `since` up to `head`, verifying the hash chain.
 
     Returns the number of blocks replayed and their size in bytes.
     """
     block_count, journal_bytes, previous_hash = 0, 0, since.hash
-    for _, data in journal.raw_after(since.next_position, since.log_index):
-        block = _checked(data, previous_hash, block_count)
+    for _, data in journal.raw_blocks_after(since.next_position, since.log_index):
+        block = _verify_and_decode(data, previous_hash, block_count)
         replay_block(book, block)
         previous_hash = block.header.hash
         block_count, journal_bytes = block_count + 1, journal_bytes + len(data)
     if (previous_hash, book.next_position) != (head.hash, head.next_position):
-        raise damaged(f"the journal ends at position {book.next_position}, the store says {head.next_position}")
+        raise build_damaged_error(
+            f"the journal ends at position {book.next_position}, the store says {head.next_position}"
+        )
     return block_count, journal_bytes
 
 
-def _checked(data: memoryview, previous: bytes, number: int) -> Block:
+def _verify_and_decode(data: memoryview, previous_hash: bytes, number: int) -> Block:
     try:
-        check_block(data, previous)
+        check_block(data, previous_hash)
         block = decode_block(data)
-        kind_of(block.preamble)  # Raises for a record kind that only a later release knows.
+        read_record_kind(block.preamble)  # Raises for a record kind that only a later release knows.
     except (BlockDamaged, LogRecordDamaged) as error:
-        raise damaged(f"journal block {number + 1} after the checkpoint is damaged ({error})") from error
+        raise build_damaged_error(f"journal block {number + 1} after the checkpoint is damaged ({error})") from error
     return block

@@ -15,11 +15,11 @@ import numpy.typing as npt
 
 LOG: Final = logging.getLogger(__name__)
 
-FILE: Final = "asked-again"
+RETRY_LOG_FILE: Final = "asked-again"
 """Name of the retry log in the data folder. The previous file has the suffix `.old`."""
-BYTES_MAX: Final = 16 << 20
+RETRY_LOG_BYTES_MAX: Final = 16 << 20
 """The size at which the retry log is rotated."""
-NOTE: Final = np.dtype([("position", "<u8"), ("log_index", "<u8"), ("time_ns", "<u8")])
+RETRY_ENTRY: Final = np.dtype([("position", "<u8"), ("log_index", "<u8"), ("time_ns", "<u8")])
 """One entry of the retry log.
 
 `position` is the stored row that answered the retry. `log_index` is the log record that carried the retry, or 0 if it
@@ -27,30 +27,30 @@ was answered without one.
 """
 
 
-class Repeats:
+class RetryLog:
     """Appends to and reads the retry log. Only the state machine's thread may write, and any thread may read."""
 
     def __init__(self, folder: Path) -> None:
         """Use the retry log in `folder`. The file is not created until the first retry."""
-        self._file = folder / FILE
-        self._old = self._file.with_suffix(".old")
+        self._file = folder / RETRY_LOG_FILE
+        self._old_file = self._file.with_suffix(".old")
         self._has_failed = False
 
-    def note(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
+    def append(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
         """Log a retry of each row at `positions`, shape (n,).
 
         This never raises, because payments must not depend on it.
         """
-        entries = np.empty(len(positions), NOTE)
+        entries = np.empty(len(positions), RETRY_ENTRY)
         entries["position"], entries["log_index"], entries["time_ns"] = positions, log_index, time.time_ns()
         try:
             with self._file.open("ab") as file:
-                if file.tell() % NOTE.itemsize:  # A full disk left a partial entry.
-                    file.truncate(file.tell() - file.tell() % NOTE.itemsize)
+                if file.tell() % RETRY_ENTRY.itemsize:  # A full disk left a partial entry.
+                    file.truncate(file.tell() - file.tell() % RETRY_ENTRY.itemsize)
                 file.write(entries.tobytes())
-                is_full = file.tell() >= BYTES_MAX
+                is_full = file.tell() >= RETRY_LOG_BYTES_MAX
             if is_full:
-                self._file.replace(self._old)
+                self._file.replace(self._old_file)
         except OSError as error:
             if not self._has_failed:
                 LOG.warning(
@@ -58,15 +58,15 @@ class Repeats:
                 )
             self._has_failed = True
 
-    def of(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[Any]:
+    def read(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[Any]:
         """Return the logged retries of the rows at `positions`, dtype `RETRY_ENTRY`, oldest first and without
         duplicates.
         """
-        matches = [np.empty(0, NOTE)]
-        for path in (self._old, self._file):
+        matches = [np.empty(0, RETRY_ENTRY)]
+        for path in (self._old_file, self._file):
             with suppress(FileNotFoundError):
                 data = path.read_bytes()
-                entries = np.frombuffer(data, NOTE, len(data) // NOTE.itemsize)
+                entries = np.frombuffer(data, RETRY_ENTRY, len(data) // RETRY_ENTRY.itemsize)
                 matches.append(entries[np.isin(entries["position"], positions)])
         entries = np.concatenate(matches)
         _, first = np.unique(entries[["position", "log_index"]], return_index=True)

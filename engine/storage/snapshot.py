@@ -17,18 +17,18 @@ from blake3 import blake3
 
 from engine import threads
 from engine.exit_codes import ExitCode, require
-from engine.storage.environment import DATA_FILE, DATABASES_MAX, explained
+from engine.storage.environment import DATA_FILE, DATABASES_MAX, translate_storage_errors
 from engine.storage.files import sync_descriptor, sync_folder
-from engine.storage.folder import DataFolder, Identity
-from engine.storage.journal.journal import Head, read_head
-from engine.storage.store import STATE, Store
+from engine.storage.folder import DataFolder, FolderIdentity
+from engine.storage.journal.journal import JournalHead, read_head
+from engine.storage.store import STATE_DATABASE, Store
 
 MAGIC: Final = b"pe-snap\n"
 FORMAT_VERSION: Final = 1
 TRAILER: Final = struct.Struct("<8sHHIQQQQ32s32s32s80x32s")
 TRAILER_BYTES: Final = 256
 _DIGEST_BYTES: Final = 32
-_PIECE_BYTES: Final = 1 << 20
+_READ_CHUNK_BYTES: Final = 1 << 20
 
 if TRAILER.size != TRAILER_BYTES:
     raise AssertionError("a snapshot's trailer is 256 bytes")
@@ -39,7 +39,7 @@ class SnapshotInfo(NamedTuple):
 
     cluster_id: str
     group: int
-    head: Head
+    head: JournalHead
     data_bytes: int
     """The length of the LMDB data that precedes the trailer."""
     data_digest: bytes
@@ -53,7 +53,7 @@ class SnapshotInfo(NamedTuple):
 
 
 def write_snapshot(
-    store: Store, identity: Identity, path: Path, is_wanted: Callable[[], bool] = lambda: True
+    store: Store, identity: FolderIdentity, path: Path, is_wanted: Callable[[], bool] = lambda: True
 ) -> SnapshotInfo:
     """Write a durable, consistent copy of the store to `path` while writes continue.
 
@@ -62,22 +62,24 @@ def write_snapshot(
     """
     temporary_path = path.with_name(path.name + ".new")
     try:
-        return _write(store, identity, path, temporary_path, is_wanted)
+        return _write_file(store, identity, path, temporary_path, is_wanted)
     except BaseException:
         temporary_path.unlink(missing_ok=True)
         raise
 
 
-def _write(store: Store, identity: Identity, path: Path, beside: Path, is_wanted: Callable[[], bool]) -> SnapshotInfo:
-    with explained(path), beside.open("wb") as file:
-        digest, data_bytes = _copy(store, file, is_wanted)
+def _write_file(
+    store: Store, identity: FolderIdentity, path: Path, temporary_path: Path, is_wanted: Callable[[], bool]
+) -> SnapshotInfo:
+    with translate_storage_errors(path), temporary_path.open("wb") as file:
+        digest, data_bytes = _copy_and_hash(store, file, is_wanted)
         file.flush()
-        head = _head_of(beside)
+        head = _read_copied_head(temporary_path)
         trailer = _pack_trailer(identity, head, data_bytes, digest.digest())
         file.write(trailer)
         file.flush()
-        sync_descriptor(file.fileno(), beside)
-    beside.replace(path)
+        sync_descriptor(file.fileno(), temporary_path)
+    temporary_path.replace(path)
     sync_folder(path.parent)
     data_digest = digest.digest()
     return SnapshotInfo(
@@ -89,7 +91,7 @@ def read_snapshot(path: Path) -> SnapshotInfo:
     """Read and verify a snapshot's trailer without reading its data. Raises `EngineStopped(DATA_DAMAGED)`."""
     with path.open("rb") as file:
         size = file.seek(0, os.SEEK_END)
-        require(size > TRAILER_BYTES, ExitCode.DATA_DAMAGED, _DAMAGED.format(path))
+        require(size > TRAILER_BYTES, ExitCode.DATA_DAMAGED, _DAMAGED_MESSAGE.format(path))
         file.seek(size - TRAILER_BYTES)
         trailer = file.read(TRAILER_BYTES)
     magic, version, _, group, data_bytes, log_index, term, position, state_hash, cluster, digest, trailer_digest = (
@@ -98,9 +100,9 @@ def read_snapshot(path: Path) -> SnapshotInfo:
     is_intact = (
         magic == MAGIC and trailer_digest == _digest(trailer[:-_DIGEST_BYTES]) and data_bytes + TRAILER_BYTES == size
     )
-    require(is_intact, ExitCode.DATA_DAMAGED, _DAMAGED.format(path))
+    require(is_intact, ExitCode.DATA_DAMAGED, _DAMAGED_MESSAGE.format(path))
     require(version == FORMAT_VERSION, ExitCode.DATA_DAMAGED, f"snapshot {path} has format {version}: upgrade first")
-    head = Head(log_index, term, position, state_hash)
+    head = JournalHead(log_index, term, position, state_hash)
     return SnapshotInfo(cluster.decode(), group, head, data_bytes, digest, b"")
 
 
@@ -111,16 +113,16 @@ def check_snapshot(path: Path) -> SnapshotInfo:
     with path.open("rb") as file:
         bytes_left = info.data_bytes
         while bytes_left:
-            piece = file.read(min(bytes_left, _PIECE_BYTES))
+            piece = file.read(min(bytes_left, _READ_CHUNK_BYTES))
             digest.update(piece)
             bytes_left -= len(piece)
         data_digest = digest.digest()
         digest.update(file.read(TRAILER_BYTES))
-    require(data_digest == info.data_digest, ExitCode.DATA_DAMAGED, _DAMAGED.format(path))
+    require(data_digest == info.data_digest, ExitCode.DATA_DAMAGED, _DAMAGED_MESSAGE.format(path))
     return info._replace(file_digest=digest.digest())
 
 
-def install_snapshot(path: Path, folder: DataFolder, identity: Identity) -> SnapshotInfo:
+def install_snapshot(path: Path, folder: DataFolder, identity: FolderIdentity) -> SnapshotInfo:
     """Replace a data folder's store with a snapshot, consuming the file. The store must be closed.
 
     The snapshot is verified first and installed by one rename, so a crash leaves either the old store or the new one.
@@ -144,10 +146,10 @@ def install_snapshot(path: Path, folder: DataFolder, identity: Identity) -> Snap
     return info
 
 
-_DAMAGED: Final = "snapshot {} is damaged: discard it and fetch another"
+_DAMAGED_MESSAGE: Final = "snapshot {} is damaged: discard it and fetch another"
 
 
-def _copy(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tuple[blake3, int]":
+def _copy_and_hash(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tuple[blake3, int]":
     """Copy the data file through a pipe, so that it can be hashed on the way and the copy can be cancelled."""
     reader, writer = os.pipe()
     failures: list[Exception] = []
@@ -159,11 +161,11 @@ def _copy(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tupl
         except Exception as error:  # Re-raised on the caller's thread.
             failures.append(error)
 
-    thread = threads.thread("snapshot", feed)
+    thread = threads.create_thread("snapshot", feed)
     thread.start()
     digest, size = blake3(), 0
     with os.fdopen(reader, "rb", buffering=0) as pipe:
-        while piece := pipe.read(_PIECE_BYTES):
+        while piece := pipe.read(_READ_CHUNK_BYTES):
             require(is_wanted(), ExitCode.FAILED, "the snapshot was cancelled because it is no longer needed")
             digest.update(piece)
             size += file.write(piece)
@@ -173,16 +175,16 @@ def _copy(store: Store, file: IO[bytes], is_wanted: Callable[[], bool]) -> "tupl
     return digest, size
 
 
-def _head_of(data_file: Path) -> Head:
+def _read_copied_head(data_file: Path) -> JournalHead:
     """Read the journal head from a copied data file, because the live store may have advanced since the copy."""
     with (
         lmdb.open(str(data_file), subdir=False, readonly=True, lock=False, max_dbs=DATABASES_MAX) as environment,
         environment.begin() as transaction,
     ):
-        return read_head(transaction, environment.open_db(STATE, txn=transaction, create=False))
+        return read_head(transaction, environment.open_db(STATE_DATABASE, txn=transaction, create=False))
 
 
-def _pack_trailer(identity: Identity, head: Head, data_bytes: int, digest: bytes) -> bytes:
+def _pack_trailer(identity: FolderIdentity, head: JournalHead, data_bytes: int, digest: bytes) -> bytes:
     fields = (MAGIC, FORMAT_VERSION, 0, identity.group, data_bytes, head.log_index, head.term, head.next_position)
     cluster = identity.cluster_id.encode()
     unsealed = TRAILER.pack(*fields, head.hash, cluster, digest, bytes(_DIGEST_BYTES))[:-_DIGEST_BYTES]

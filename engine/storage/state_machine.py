@@ -19,49 +19,64 @@ import numpy.typing as npt
 
 from engine import threads
 from engine.core.apply_batch import (
-    Ready,
-    advance,
+    StagedBatch,
+    advance_position,
+    advance_time,
     apply_change,
-    apply_ready,
     apply_settings,
-    make_ready,
-    pass_time,
+    apply_staged_batch,
     replay_rows,
+    stage_batch,
 )
-from engine.core.apply_steps import ReadySteps, apply_ready_steps, make_steps_ready, replay_steps
-from engine.core.batch_io import RESULT, Applied, AppliedSteps
+from engine.core.apply_steps import StagedSteps, apply_staged_steps, replay_steps, stage_steps
+from engine.core.batch_io import RESULT_DTYPE, BatchResult, StepBatchResult
 from engine.core.cross_group.states import State, Step
-from engine.core.cross_group.step_record import StepRecord, StepsDamaged, decode_steps
-from engine.core.cross_group.step_responses import ON_RECORD, StepAnswers
-from engine.core.cross_group.step_summary import Outline, outline_of
-from engine.core.ledger_state import Book
-from engine.core.log_record import LogRecord, LogRecordDamaged, RecordKind, decode_log_record, kind_of, version_of
+from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
+from engine.core.cross_group.step_responses import ON_RECORD, StepResponses
+from engine.core.cross_group.step_summary import StepSummary, summarize_steps
+from engine.core.ledger_state import LedgerState
+from engine.core.log_record import (
+    LogRecord,
+    LogRecordDamaged,
+    RecordKind,
+    decode_log_record,
+    read_format_version,
+    read_record_kind,
+)
 from engine.core.outcomes import ResultFlag
 from engine.core.records import Words
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.batch_loader import Loader
-from engine.storage.checkpoint import COPIED_PER_SAVE, Checkpoints
+from engine.storage.batch_loader import BatchLoader
+from engine.storage.checkpoint import CHUNKS_COPIED_PER_SAVE, Checkpoints
 from engine.storage.cross_group.open_transactions import (
-    ChainsOnAccounts,
-    OpenAt,
-    OpenChain,
-    OpenChains,
-    ages_of,
-    opened_at,
-    overdue_on,
-    still_open,
+    AccountTransactionFinder,
+    OpenReferences,
+    OpenTransaction,
+    OpenTransactionLister,
+    check_still_open,
+    describe_oldest_open,
+    find_overdue_on,
+    list_open_transaction_ages,
 )
-from engine.storage.cross_group.stored_responses import Answering, are_complete
-from engine.storage.environment import writing
-from engine.storage.ids.index import IdempotencyIndex, Later, Named, is_whole, later_of
-from engine.storage.ids.stored_runs import DueWrites
-from engine.storage.journal.block import Block, BlockDamaged, Room, check_block, decode_block, encode_block, room_for
-from engine.storage.journal.journal import Begun, Head, write_head
+from engine.storage.cross_group.stored_responses import StoredStateResponder, are_responses_complete
+from engine.storage.environment import write_transaction
+from engine.storage.ids.index import BatchLookup, IdempotencyIndex, LaterSteps, is_entire_batch, select_later_steps
+from engine.storage.ids.stored_runs import PendingRunWrites
+from engine.storage.journal.block import (
+    Block,
+    BlockBuffer,
+    BlockDamaged,
+    allocate_block_buffer,
+    check_block,
+    decode_block,
+    encode_block,
+)
+from engine.storage.journal.journal import JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.step_rows import FIRST_STEPS, LATER_STEPS
-from engine.storage.store import Space, Store
+from engine.storage.store import Store, StoreSpace
 
 # The contents of a save are chosen on the apply thread, between two records.
 #
@@ -69,52 +84,52 @@ from engine.storage.store import Space, Store
 # its contents are immutable, and it has exclusive use of the checkpoint being written until it ends.
 
 
-class Save(NamedTuple):
+class SaveBatch(NamedTuple):
     """The journal blocks, id runs and checkpoint chunks that one LMDB transaction makes durable."""
 
     store: Store
-    head: Head
+    head: JournalHead
     """The journal head after the last block of this save."""
     blocks: list[PackedBlock]
     journal_bytes: int
-    runs: DueWrites
+    runs: PendingRunWrites
     checkpoints: Checkpoints
 
     def write(self) -> None:
         """Write and sync the save, on any thread. Raises `EngineStopped`, after which nothing more may be written."""
         store = self.store
-        with writing(store.environment, store.folder) as transaction:
+        with write_transaction(store.environment, store.folder) as transaction:
             store.append(transaction, self.blocks)
             write_head(transaction, store.state, self.head)
             self.runs.write(transaction)
             self.checkpoints.write(transaction)
         store.runs.map_written()
-        store.resident.bound()  # Merges read all their input through the memory map.
+        store.resident.enforce_limit()  # Merges read all their input through the memory map.
 
 
-class Saver:
+class BackgroundSaver:
     """Writes one save at a time on a background thread."""
 
     def __init__(self) -> None:
         """Create the save thread, with no save in progress."""
-        self._thread = threads.pool("save", gives_way=True)
-        self._save: Save | None = None
-        self._written: Future[None] = Future()
+        self._thread = threads.create_thread_pool("save", gives_way=True)
+        self._save: SaveBatch | None = None
+        self._write_future: Future[None] = Future()
 
-    def begin(self, save: Save, written: Callable[[], None]) -> None:
+    def begin(self, save: SaveBatch, on_done: Callable[[], None]) -> None:
         """Start writing a save. The save thread calls `on_done` when the write ends, whether it succeeded or failed."""
-        self._save, self._written = save, self._thread.submit(save.write)
-        self._written.add_done_callback(lambda _: written())
+        self._save, self._write_future = save, self._thread.submit(save.write)
+        self._write_future.add_done_callback(lambda _: on_done())
 
-    def take(self, *, wait: bool) -> Save | None:
+    def collect(self, *, wait: bool) -> SaveBatch | None:
         """Return the finished save, or None if there is none or if it is still running and `wait` is false.
 
         Raises `EngineStopped` if the write failed.
         """
-        if self._save is None or not (wait or self._written.done()):
+        if self._save is None or not (wait or self._write_future.done()):
             return None
         save, self._save = self._save, None
-        self._written.result()
+        self._write_future.result()
         return save
 
     def close(self) -> None:
@@ -128,68 +143,73 @@ class Saver:
 # is applied first, so no response and no row depends on whether a record was preloaded.
 
 
-class Loaded(NamedTuple):
+class LoadedEvents(NamedTuple):
     """An EVENTS record and the stored rows that it refers to, prepared as input for the kernel."""
 
     record: LogRecord
-    room: Room
+    buffer: BlockBuffer
     """The buffer in which the record's rows are applied and become the journal block."""
-    named: Named
-    ready: Ready
+    lookup: BatchLookup
+    kernel_input: StagedBatch
 
 
 class LoadedSteps(NamedTuple):
     """A STEPS record and the stored rows that it refers to, prepared as input for the kernel."""
 
     record: LogRecord
-    room: Room
-    met: Named | None
+    buffer: BlockBuffer
+    lookup: BatchLookup | None
     """The id index lookup to reuse when indexing the rows, or None if the rows must be indexed from scratch."""
     kinds: frozenset[int]
     """The set of `Step` values that occur in the record."""
-    ready: ReadySteps
+    kernel_input: StagedSteps
 
     @property
-    def has_later(self) -> bool:
+    def has_later_steps(self) -> bool:
         """Whether the record has a COMMIT, HOLD or RELEASE step, which continues a transaction prepared earlier."""
         return not self.kinds.isdisjoint(LATER_STEPS)
 
 
-class Ahead(NamedTuple):
+class PreloadedRecord(NamedTuple):
     """A log record that was loaded before it was committed."""
 
     data: bytes | memoryview
-    head: Head
+    head: JournalHead
     """The journal head at the time of loading."""
-    loaded: Loaded | LoadedSteps
+    loaded: LoadedEvents | LoadedSteps
 
-    def is_of(self, data: bytes | memoryview, head: Head) -> bool:
+    def is_valid_for(self, data: bytes | memoryview, head: JournalHead) -> bool:
         """Return whether this preload is for the same record object and nothing has been applied since."""
         return self.data is data and self.head is head
 
 
-def load_events(loader: Loader, ids: IdempotencyIndex, record: LogRecord, *, ahead: bool = False) -> Loaded:
+def load_events(
+    loader: BatchLoader, ids: IdempotencyIndex, record: LogRecord, *, is_preload: bool = False
+) -> LoadedEvents:
     """Load an EVENTS record for the kernel.
 
     If `is_preload` is true, the record may never be applied, so its ids are not added to the Bloom filter until
     `IdempotencyIndex.register` is called.
     """
-    buffer = room_for(len(record.preamble), len(record.rows))
+    buffer = allocate_block_buffer(len(record.preamble), len(record.rows))
     buffer.rows[:] = record.rows
-    lookup = ids.find(buffer.rows) if ahead else ids.meet(buffer.rows)
-    return Loaded(
-        record, buffer, lookup, make_ready(buffer.rows, loader.known_here(buffer.rows, lookup), record.in_order)
+    lookup = ids.find(buffer.rows) if is_preload else ids.find_and_register(buffer.rows)
+    return LoadedEvents(
+        record,
+        buffer,
+        lookup,
+        stage_batch(buffer.rows, loader.load_for_events(buffer.rows, lookup), record.ordered_ranges),
     )
 
 
-def load_steps(loader: Loader, record: LogRecord) -> LoadedSteps:
+def load_steps(loader: BatchLoader, record: LogRecord) -> LoadedSteps:
     """Load the STEPS record that is applied next. Raises `StepsDecodeError`."""
     buffer, steps, summary = _read_steps(record)
     known, lookup = loader.load_steps(steps, summary.kinds)
-    return LoadedSteps(record, buffer, lookup, summary.kinds, make_steps_ready(steps, known, summary))
+    return LoadedSteps(record, buffer, lookup, summary.kinds, stage_steps(steps, known, summary))
 
 
-def load_first_steps(loader: Loader, ids: IdempotencyIndex, record: LogRecord) -> LoadedSteps | None:
+def preload_first_steps(loader: BatchLoader, ids: IdempotencyIndex, record: LogRecord) -> LoadedSteps | None:
     """Preload a STEPS record that may never be applied, without adding its ids to the Bloom filter.
 
     Returns None unless the record has only batched first steps. Later steps are not worth preloading, because no caller
@@ -199,32 +219,32 @@ def load_first_steps(loader: Loader, ids: IdempotencyIndex, record: LogRecord) -
     if not steps.compact or not summary.kinds <= FIRST_STEPS:
         return None
     lookup = ids.find(buffer.rows)
-    ready = make_steps_ready(steps, loader.known(buffer.rows, lookup), summary)
+    ready = stage_steps(steps, loader.load_from_lookup(buffer.rows, lookup), summary)
     return LoadedSteps(record, buffer, lookup, summary.kinds, ready)
 
 
-def _read_steps(record: LogRecord) -> tuple[Room, StepRecord, Outline]:
+def _read_steps(record: LogRecord) -> tuple[BlockBuffer, StepRecord, StepSummary]:
     """Copy a STEPS record's rows into a new block buffer, and decode and summarize its steps."""
-    buffer = room_for(len(record.preamble), len(record.rows), len(record.extra))
+    buffer = allocate_block_buffer(len(record.preamble), len(record.rows), len(record.extra))
     buffer.rows[:] = record.rows
     steps = decode_steps(buffer.rows, record.extra)
-    return buffer, steps, outline_of(steps, record.extra)
+    return buffer, steps, summarize_steps(steps, record.extra)
 
 
 # Replay repeats the recorded effects of a block on the ledger state, without validating anything.
 
 
-def replay_block(book: Book, block: Block) -> None:
+def replay_block(book: LedgerState, block: Block) -> None:
     """Apply the recorded effects of one journal block to a ledger state. Raises `EngineStopped(DATA_DAMAGED)`."""
-    if kind_of(block.preamble) == RecordKind.CHANGE:
+    if read_record_kind(block.preamble) == RecordKind.CHANGE:
         apply_change(book, decode_change(block.extra), block.header.timestamp_ns)
     elif not len(block.rows):
-        advance(book, block.rows, block.header.timestamp_ns, version_of(block.preamble))
+        advance_position(book, block.rows, block.header.timestamp_ns, read_format_version(block.preamble))
     elif not block.extra:
         replay_rows(book, block.rows, block.header.timestamp_ns, block.origins)
-    elif kind_of(block.preamble) == RecordKind.STEPS:
+    elif read_record_kind(block.preamble) == RecordKind.STEPS:
         replay_steps(
-            book, block.rows, block.extra, block.header.timestamp_ns, version_of(block.preamble), block.origins
+            book, block.rows, block.extra, block.header.timestamp_ns, read_format_version(block.preamble), block.origins
         )
     else:
         apply_settings(book, decode_settings(block.extra), block.header.timestamp_ns)
@@ -232,34 +252,34 @@ def replay_block(book: Book, block: Block) -> None:
 
 UNSAVED_BYTES_MAX: Final = 16 << 20
 """If unsaved blocks exceed this size, applying a record blocks until they are saved."""
-Results: TypeAlias = npt.NDArray[np.void] | StepAnswers
-_NO_RESULTS: Final = np.empty(0, RESULT)
+Results: TypeAlias = npt.NDArray[np.void] | StepResponses
+_NO_RESULTS: Final = np.empty(0, RESULT_DTYPE)
 _REPLAYED: Final = np.uint16(ResultFlag.REPLAYED)
-_BEGINNING: Final = np.array([Step.RESERVE, Step.DECIDE], np.uint8)
+_OPENING_STEPS: Final = np.array([Step.RESERVE, Step.DECIDE], np.uint8)
 
 
 class StoredState(NamedTuple):
     """The recovered state that a state machine starts from. `engine.storage.recovery` builds it."""
 
     store: Store
-    book: Book
+    book: LedgerState
     ids: IdempotencyIndex
     checkpoints: Checkpoints
-    head: Head
+    head: JournalHead
 
 
-class Unpacked(NamedTuple):
+class PendingBlock(NamedTuple):
     """The effects of a log record that has changed the ledger state but has no journal block yet."""
 
     log_index: int
     term: int
     record: LogRecord
-    applied: Applied | AppliedSteps
-    room: Room | None = None
+    applied: BatchResult | StepBatchResult
+    buffer: BlockBuffer | None = None
     """The buffer in which the rows were applied, which becomes the block."""
-    later: Later | None = None
-    met: Named | None = None
-    was_ahead: bool = False
+    later_steps: LaterSteps | None = None
+    lookup: BatchLookup | None = None
+    was_preloaded: bool = False
     """Whether the record was preloaded, in which case its ids are not in the Bloom filter yet."""
 
 
@@ -273,35 +293,35 @@ class StateMachine:
         """Start from a recovered state."""
         self.on_rows: list[Callable[[Words], None]] = []
         """Callbacks that receive the journal rows of each applied record. They must not modify the rows or raise."""
-        self.on_repeats: list[Callable[[npt.NDArray[np.uint64], int], None]] = []
+        self.on_retries: list[Callable[[npt.NDArray[np.uint64], int], None]] = []
         """Callbacks for retries.
 
         They receive the positions of the stored rows that answered, and the log index of the record that carried the
         retry, or 0 if there was none.
         """
-        self.go_on_from(state)
+        self.switch_to_state(state)
 
-    def go_on_from(self, state: StoredState) -> None:
+    def switch_to_state(self, state: StoredState) -> None:
         """Switch to another recovered state, after the current store was closed.
 
         References to this object and registered callbacks stay valid.
         """
         self._store, self.book, self._ids, self._checkpoints, self._head = state
-        self._saved = self._head
+        self._saved_head = self._head
         self._recent = self._store.journal.recent
         self._unsaved_bytes = 0
-        self._saver = Saver()
+        self._saver = BackgroundSaver()
         self._failed = False
         """True after a failure, and also while an operation is half done.
 
         No new operation may start while it is set.
         """
-        self._ahead: Ahead | None = None
-        self._unpacked: Unpacked | None = None
-        self.loader = Loader(self.book, self._ids, self._store.journal)
-        self.answering = Answering(self.loader.chain_states, self._store.journal)
-        self._open_chains = OpenChains(self.book, self.loader.chain_states)
-        self._chains_on = ChainsOnAccounts(self.book, self._store.journal)
+        self._preloaded: PreloadedRecord | None = None
+        self._pending_block: PendingBlock | None = None
+        self.loader = BatchLoader(self.book, self._ids, self._store.journal)
+        self.responder = StoredStateResponder(self.loader.transaction_states, self._store.journal)
+        self._open_transactions = OpenTransactionLister(self.book, self.loader.transaction_states)
+        self._transactions_by_account = AccountTransactionFinder(self.book, self._store.journal)
 
     @property
     def store(self) -> Store:
@@ -309,7 +329,7 @@ class StateMachine:
         return self._store
 
     @property
-    def head(self) -> Head:
+    def head(self) -> JournalHead:
         """The log index, next position and state hash after the last applied record, whether saved or not."""
         return self._head
 
@@ -326,37 +346,37 @@ class StateMachine:
     @property
     def synced_log_index(self) -> int:
         """The log index up to which all records are durable in the store, so that the Raft log may discard them."""
-        return self._saved.log_index
+        return self._saved_head.log_index
 
     def apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
-        """Apply one committed record in memory, and return one `RESULT` per row or the responses to its steps.
+        """Apply one committed record in memory, and return one `RESULT_DTYPE` per row or the responses to its steps.
 
         A record that was already applied, in this process or an earlier one, changes nothing and has no results. Raises
         `EngineStopped`, after which the state machine is unusable.
         """
-        results = self.judge(log_index, term, record)
-        self.pack()
+        results = self.begin_apply(log_index, term, record)
+        self.finish_apply()
         return results
 
-    def begin_as(self, path: tuple[int, ...], *, copies: bool = True) -> None:
+    def set_origin(self, lineage: tuple[int, ...], *, is_live_copy: bool = True) -> None:
         """Declare that this empty journal will start with the journals of other groups.
 
         `lineage` lists those groups in order and ends with this group. See `StoreOrigin` for `is_live_copy`.
         """
-        self._store.begin_as(Begun(path, copies=copies))
-        self.book.become(path[0], path[1:])
+        self._store.set_origin(StoreOrigin(lineage, is_live_copy=is_live_copy))
+        self.book.assume_group(lineage[0], lineage[1:])
 
-    def take(self, blocks: Iterable[bytes], until: Callable[[], bool] = lambda: False) -> None:
+    def replay_blocks(self, blocks: Iterable[bytes], should_stop: Callable[[], bool] = lambda: False) -> None:
         """Append journal blocks that another replica produced, replaying their effects without validating them.
 
         Stops as soon as `should_stop` returns true. Raises `EngineStopped`, with DATA_DAMAGED if a block does not
         continue the journal. The blocks before that one stay applied.
         """
-        self._require_sound()
+        self._require_not_failed()
         replayed = list[Block]()
         try:
             for data in blocks:
-                if until():
+                if should_stop():
                     break
                 replayed.append(self._replay(data))
         finally:
@@ -371,16 +391,16 @@ class StateMachine:
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{message} ({error}): start again from another copy") from error
         self._failed = True
         block = decode_block(data)
-        if kind_of(block.preamble) == RecordKind.TEXTS:
-            self._store.texts.take(block.extra)
-        elif kind_of(block.preamble) == RecordKind.CHANGE:
-            self._store.beside.take(decode_change(block.extra))
+        if read_record_kind(block.preamble) == RecordKind.TEXTS:
+            self._store.texts.add_payload(block.extra)
+        elif read_record_kind(block.preamble) == RecordKind.CHANGE:
+            self._store.account_metadata.add_change(decode_change(block.extra))
         replay_block(self.book, block)
         for callback in self.on_rows:
             callback(block.rows)
-        self._recent.append(PackedBlock(header.first_position, header.log_index, data), header.rows)
+        self._recent.append(PackedBlock(header.first_position, header.log_index, data), header.row_count)
         self._unsaved_bytes += len(data)
-        self._head = Head(header.log_index, header.term, header.end_position, header.hash)
+        self._head = JournalHead(header.log_index, header.term, header.end_position, header.hash)
         self._failed = False
         return block
 
@@ -390,18 +410,18 @@ class StateMachine:
         No state changes. `begin_apply` uses the preloaded data only if it receives the same object and nothing was
         applied in between.
         """
-        self._require_sound()
-        kind, log_index = kind_of(record), self._head.log_index + 1
-        loaded: Loaded | LoadedSteps | None = None
+        self._require_not_failed()
+        kind, log_index = read_record_kind(record), self._head.log_index + 1
+        loaded: LoadedEvents | LoadedSteps | None = None
         if kind == RecordKind.EVENTS:
-            loaded = load_events(self.loader, self._ids, self._decode(log_index, record), ahead=True)
+            loaded = load_events(self.loader, self._ids, self._decode(log_index, record), is_preload=True)
         elif kind == RecordKind.STEPS:
-            with _reading_steps(log_index):
-                loaded = load_first_steps(self.loader, self._ids, self._decode(log_index, record))
+            with _translate_step_errors(log_index):
+                loaded = preload_first_steps(self.loader, self._ids, self._decode(log_index, record))
         if loaded is not None:
-            self._ahead = Ahead(record, self._head, loaded)
+            self._preloaded = PreloadedRecord(record, self._head, loaded)
 
-    def judge(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
+    def begin_apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
         """Run the first half of `apply`, which changes the ledger state and returns the responses.
 
         Call `finish_apply` next, before reading this object or its ledger state. Any other operation raises
@@ -409,114 +429,114 @@ class StateMachine:
         """
         if log_index <= self._head.log_index:
             return _NO_RESULTS
-        self._require_sound()
+        self._require_not_failed()
         self._failed = True
-        results = self._judge(log_index, term, record)
-        self._failed = self._unpacked is not None
+        results = self._apply_record(log_index, term, record)
+        self._failed = self._pending_block is not None
         return results
 
-    def pack(self) -> None:
+    def finish_apply(self) -> None:
         """Run the second half of `apply`: append the journal block if that is still pending, and copy part of a
         checkpoint.
         """
-        pending, self._unpacked = self._unpacked, None
+        pending, self._pending_block = self._pending_block, None
         if pending is not None:
-            self._append(pending)
+            self._append_block(pending)
             self._failed = False
-        self._checkpoints.copy_on(self.book, self._head)
+        self._checkpoints.continue_copy(self.book, self._head)
         if self._unsaved_bytes > UNSAVED_BYTES_MAX:
             self.end_save(wait=True)
             if self._unsaved_bytes > UNSAVED_BYTES_MAX:
                 self.save()
 
-    def asked(self, steps: StepRecord) -> StepAnswers:
+    def read_stored_responses(self, steps: StepRecord) -> StepResponses:
         """Respond to steps of any kind with the stored state of their transactions, without writing to the log."""
-        responses = self.answering.asked(steps.steps)
-        self._note_repeated_steps(steps.steps, responses, 0)
+        responses = self.responder.respond_by_id(steps.steps)
+        self._report_retried_steps(steps.steps, responses, 0)
         return responses
 
-    def open_ages(self) -> Words:
+    def list_open_transaction_ages(self) -> Words:
         """Return the journal position and prepare time of each open cross-group transaction, shape (n, 2)."""
-        return ages_of(self.book)
+        return list_open_transaction_ages(self.book)
 
-    def open_chains(self, after_position: int, count: int) -> list[OpenChain]:
+    def list_open_transactions(self, after_position: int, count: int) -> list[OpenTransaction]:
         """Return up to `count` prepared transactions that await their coordinator's decision, in order of position.
 
         The page starts after `after_position`. Pass -1 for the first page.
         """
-        return self._open_chains.secured(after_position, count)
+        return self._open_transactions.list_prepared(after_position, count)
 
-    def chains_on(self, accounts: npt.NDArray[np.int64]) -> OpenAt:
+    def find_transactions_on(self, accounts: npt.NDArray[np.int64]) -> OpenReferences:
         """Return references to the open cross-group transactions on `accounts`, which are rows of the account table."""
-        return self._chains_on.on(accounts)
+        return self._transactions_by_account.find(accounts)
 
-    def still_open(self, chains: OpenAt) -> npt.NDArray[np.bool_]:
+    def check_still_open(self, references: OpenReferences) -> npt.NDArray[np.bool_]:
         """Return which of the referenced transactions and reservations are still open."""
-        return still_open(self.book, chains)
+        return check_still_open(self.book, references)
 
-    def opened_at(self, found: OpenAt, count: int) -> list[OpenChain]:
+    def describe_oldest_open(self, references: OpenReferences, count: int) -> list[OpenTransaction]:
         """Return the details of up to `count` referenced transactions that are still open, oldest first."""
-        return opened_at(self.book, self.loader.chain_states, found, count)
+        return describe_oldest_open(self.book, self.loader.transaction_states, references, count)
 
-    def overdue_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenAt:
+    def find_overdue_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
         """Return references to the overdue reservations on `accounts` that other groups coordinate.
 
         `accounts` are rows of the account table.
         """
-        return overdue_on(self.book, accounts, now_ns)
+        return find_overdue_on(self.book, accounts, now_ns)
 
-    def under_way(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenAt:
+    def find_unresolved_on(self, accounts: npt.NDArray[np.int64], now_ns: int) -> OpenReferences:
         """Return references to the open transactions and overdue reservations on `accounts` that other groups must
         resolve.
         """
-        return np.concatenate((self.chains_on(accounts), self.overdue_on(accounts, now_ns)))
+        return np.concatenate((self.find_transactions_on(accounts), self.find_overdue_on(accounts, now_ns)))
 
-    def waiting(self, moment_ns: int) -> OpenAt:
+    def find_waiting(self, moment_ns: int) -> OpenReferences:
         """Return references to the transactions prepared at or before `moment_ns` that are still open, in order of
         position.
         """
-        return self._open_chains.waiting(moment_ns)
+        return self._open_transactions.find_waiting(moment_ns)
 
-    def overdue(self, now_ns: int) -> OpenAt:
+    def find_overdue(self, now_ns: int) -> OpenReferences:
         """Return references to the reservations that are past their deadline but that another group must end, in order
         of position.
         """
-        return self._open_chains.overdue(now_ns)
+        return self._open_transactions.find_overdue(now_ns)
 
-    def told(self, found: OpenAt) -> list[OpenChain]:
+    def describe_open(self, references: OpenReferences) -> list[OpenTransaction]:
         """Return the details of the referenced transactions that are still open, in the order given."""
-        return self._open_chains.told(found)
+        return self._open_transactions.describe(references)
 
     def save(self) -> None:
         """Make everything applied so far durable in one synced transaction, with a bounded share of background writes.
 
         Raises `EngineStopped`, after which the state machine is unusable.
         """
-        save = self._next_save()
+        save = self._plan_next_save()
         if save is not None:
             self._failed = True
             save.write()
-            self._note_saved(save)
+            self._complete_save(save)
         self._failed = False
 
-    def begin_save(self, written: Callable[[], None]) -> bool:
+    def begin_save(self, on_done: Callable[[], None]) -> bool:
         """Start a save on the save thread, so that more records can be applied meanwhile.
 
         A save also advances merges and checkpoints. The save thread calls `on_done` at the end, and the owner must then
         call `end_save`. Returns False, and never calls `on_done`, if there is nothing to write.
         """
-        save = self._next_save()
+        save = self._plan_next_save()
         self._failed = False
         if save is not None:
-            self._saver.begin(save, written)
+            self._saver.begin(save, on_done)
         return save is not None
 
     def end_save(self, *, wait: bool = False) -> None:
         """Complete the background save if it has finished, or wait for it if `wait` is true. Raises `EngineStopped`."""
         failed, self._failed = self._failed, True
-        save = self._saver.take(wait=wait)
+        save = self._saver.collect(wait=wait)
         if save is not None:
-            self._note_saved(save)
+            self._complete_save(save)
         self._failed = failed
 
     def checkpoint(self) -> None:
@@ -526,9 +546,9 @@ class StateMachine:
         self.end_save(wait=True)
         while self._checkpoints.in_progress or self._is_unsaved:
             self.save()
-        if self._checkpoints.manifest.log_index != self._head.log_index and not self._store.is_map_short:
+        if self._checkpoints.manifest.log_index != self._head.log_index and not self._store.is_map_nearly_full:
             self._checkpoints.begin(self.book)
-            self._checkpoints.copy_on(self.book, self._head, None)
+            self._checkpoints.continue_copy(self.book, self._head, None)
             while self._checkpoints.in_progress:
                 self.save()
 
@@ -545,17 +565,17 @@ class StateMachine:
         self._ids.close()
         self._store.close()
 
-    def space(self, disk_bytes_spare: int) -> Space:
+    def space(self, disk_bytes_spare: int) -> StoreSpace:
         """Return the store's disk and map usage. Any thread may call this."""
         return self._store.space(disk_bytes_spare)
 
     @property
     def _is_unsaved(self) -> bool:
-        return self._saved.log_index < self._head.log_index
+        return self._saved_head.log_index < self._head.log_index
 
     @property
-    def _at_rest(self) -> bool:
-        return self._ids.stored.idle and not self._checkpoints.in_progress
+    def _is_background_idle(self) -> bool:
+        return self._ids.stored_runs.is_idle and not self._checkpoints.in_progress
 
     def _decode(self, log_index: int, record: bytes | memoryview) -> LogRecord:
         try:
@@ -565,79 +585,81 @@ class StateMachine:
                 ExitCode.DATA_DAMAGED, f"log record {log_index}: {error}; restore or replace this replica"
             ) from error
 
-    def _judge(self, log_index: int, term: int, data: bytes | memoryview) -> Results:
-        preloaded = self._ahead
-        if preloaded is not None and preloaded.is_of(data, self._head):
-            self._ahead, loaded = None, preloaded.loaded
+    def _apply_record(self, log_index: int, term: int, data: bytes | memoryview) -> Results:
+        preloaded = self._preloaded
+        if preloaded is not None and preloaded.is_valid_for(data, self._head):
+            self._preloaded, loaded = None, preloaded.loaded
             if isinstance(loaded, LoadedSteps):
-                return self._judge_steps(log_index, term, loaded, was_ahead=True)
-            return self._judge_events(log_index, term, loaded, was_ahead=True)
+                return self._apply_steps(log_index, term, loaded, was_preloaded=True)
+            return self._apply_events(log_index, term, loaded, was_preloaded=True)
         record = self._decode(log_index, data)
         if record.kind == RecordKind.EVENTS:
-            return self._judge_events(log_index, term, load_events(self.loader, self._ids, record))
+            return self._apply_events(log_index, term, load_events(self.loader, self._ids, record))
         if record.kind == RecordKind.STEPS:
-            with _reading_steps(log_index):
+            with _translate_step_errors(log_index):
                 steps = load_steps(self.loader, record)
-            return self._judge_steps(log_index, term, steps)
-        return self._take_over(log_index, term, record)
+            return self._apply_steps(log_index, term, steps)
+        return self._apply_control_record(log_index, term, record)
 
-    def _take_over(self, log_index: int, term: int, record: LogRecord) -> Results:
+    def _apply_control_record(self, log_index: int, term: int, record: LogRecord) -> Results:
         """Apply a record that has no transfer rows: settings, a change or texts."""
         if record.kind == RecordKind.SETTINGS:
             applied = apply_settings(self.book, decode_settings(record.extra), record.timestamp_ns)
         elif record.kind == RecordKind.CHANGE:
             change = decode_change(record.extra)
-            self._store.beside.take(change)
+            self._store.account_metadata.add_change(change)
             applied = apply_change(self.book, change, record.timestamp_ns)
         else:
-            self._store.texts.take(record.extra)
-            applied = pass_time(self.book, record.timestamp_ns)
-        self._append(Unpacked(log_index, term, record, applied))
+            self._store.texts.add_payload(record.extra)
+            applied = advance_time(self.book, record.timestamp_ns)
+        self._append_block(PendingBlock(log_index, term, record, applied))
         return applied.results
 
-    def _judge_events(self, log_index: int, term: int, loaded: Loaded, *, was_ahead: bool = False) -> Results:
+    def _apply_events(self, log_index: int, term: int, loaded: LoadedEvents, *, was_preloaded: bool = False) -> Results:
         record, buffer, lookup, ready = loaded
-        applied = apply_ready(self.book, ready, record.timestamp_ns, record.version)
-        self._unpacked = Unpacked(log_index, term, record, applied, buffer, None, lookup, was_ahead)
+        applied = apply_staged_batch(self.book, ready, record.timestamp_ns, record.version)
+        self._pending_block = PendingBlock(log_index, term, record, applied, buffer, None, lookup, was_preloaded)
         is_retry = applied.results["flags"] & _REPLAYED
         if is_retry.any():
-            self._note_repeats(applied.results["position"][is_retry != 0], log_index)
+            self._report_retries(applied.results["position"][is_retry != 0], log_index)
         return applied.results
 
-    def _judge_steps(self, log_index: int, term: int, loaded: LoadedSteps, *, was_ahead: bool = False) -> StepAnswers:
+    def _apply_steps(
+        self, log_index: int, term: int, loaded: LoadedSteps, *, was_preloaded: bool = False
+    ) -> StepResponses:
         record, buffer, lookup, kinds, ready = loaded
-        applied, steps = apply_ready_steps(self.book, ready, record.timestamp_ns, record.version), ready.steps.steps
+        applied, steps = apply_staged_steps(self.book, ready, record.timestamp_ns, record.version), ready.steps.steps
         later_steps = None
-        if loaded.has_later and (lookup is None or not is_whole(applied.rows, lookup)):
-            later_steps = later_of(steps[applied.changed], self.book.next_position)
+        if loaded.has_later_steps and (lookup is None or not is_entire_batch(applied.rows, lookup)):
+            later_steps = select_later_steps(steps[applied.changed], self.book.next_position)
         record = record._replace(extra=applied.extra)
-        pending = Unpacked(log_index, term, record, applied, buffer, later_steps, lookup, was_ahead)
-        if are_complete(applied.changed, kinds):
-            self._unpacked = pending
-            return applied.answers
-        self._append(pending)  # Some responses are read from the journal, so it must have this record first.
-        responses = self.answering.complete(steps, applied.answers, applied.changed, kinds)
-        self._note_repeated_steps(steps, responses, log_index)
+        pending = PendingBlock(log_index, term, record, applied, buffer, later_steps, lookup, was_preloaded)
+        if are_responses_complete(applied.changed, kinds):
+            self._pending_block = pending
+            return applied.responses
+        self._append_block(pending)  # Some responses are read from the journal, so it must have this record first.
+        responses = self.responder.complete_responses(steps, applied.responses, applied.changed, kinds)
+        self._report_retried_steps(steps, responses, log_index)
         return responses
 
-    def _note_repeated_steps(self, steps: npt.NDArray[np.void], answers: StepAnswers, log_index: int) -> None:
+    def _report_retried_steps(self, steps: npt.NDArray[np.void], responses: StepResponses, log_index: int) -> None:
         """Report as retries the RESERVE and DECIDE steps that were answered from a stored state."""
-        step_responses = answers.answers
+        step_responses = responses.entries
         is_retry = (
-            np.isin(steps["step"], _BEGINNING)
+            np.isin(steps["step"], _OPENING_STEPS)
             & (step_responses["flags"] & ON_RECORD != 0)
             & (step_responses["state"] != State.NONE)
         )
         if is_retry.any():
-            self._note_repeats(step_responses["position"][is_retry], log_index)
+            self._report_retries(step_responses["position"][is_retry], log_index)
 
-    def _note_repeats(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
-        for callback in self.on_repeats:
+    def _report_retries(self, positions: npt.NDArray[np.uint64], log_index: int) -> None:
+        for callback in self.on_retries:
             callback(positions, log_index)
 
-    def _append(self, done: Unpacked) -> None:
+    def _append_block(self, pending: PendingBlock) -> None:
         """Encode an applied record as the next journal block, index its ids and advance the head."""
-        log_index, term, record, applied, buffer, later_steps, lookup, was_preloaded = done
+        log_index, term, record, applied, buffer, later_steps, lookup, was_preloaded = pending
         rows, end = len(applied.rows), self.book.next_position
         position = end - rows
         data, digest = encode_block(
@@ -647,58 +669,60 @@ class StateMachine:
             log_index=log_index,
             term=term,
             first_position=position,
-            previous=self._head.hash,
-            room=buffer,
+            previous_hash=self._head.hash,
+            buffer=buffer,
         )
         if was_preloaded and lookup is not None:
-            self._ids.met(lookup)
+            self._ids.register(lookup)
         self._ids.add(applied.rows, position, later_steps, lookup)
         for callback in self.on_rows:
             callback(applied.rows)
         self._recent.append(PackedBlock(position, log_index, data), rows)
         self._unsaved_bytes += len(data)
-        self._head = Head(log_index, term, end, digest)
+        self._head = JournalHead(log_index, term, end, digest)
 
-    def _next_save(self) -> Save | None:
+    def _plan_next_save(self) -> SaveBatch | None:
         """Wait for the previous save, and then choose the contents of the next. Return None if there is nothing to
         write.
 
         This leaves the state machine marked as failed, and the caller must clear the mark.
         """
-        self._require_sound()
+        self._require_not_failed()
         self.end_save(wait=True)
         self._failed = True
-        is_map_nearly_full = self._store.is_map_short  # The remaining space is reserved for journal blocks.
-        if self._checkpoints.due(self.book) and not is_map_nearly_full:
+        is_map_nearly_full = self._store.is_map_nearly_full  # The remaining space is reserved for journal blocks.
+        if self._checkpoints.is_due(self.book) and not is_map_nearly_full:
             self._checkpoints.begin(self.book)
-        self._checkpoints.copy_on(self.book, self._head, COPIED_PER_SAVE)
-        self._checkpoints.write_next()
-        if not self._is_unsaved and self._at_rest:
+        self._checkpoints.continue_copy(self.book, self._head, CHUNKS_COPIED_PER_SAVE)
+        self._checkpoints.queue_for_writing()
+        if not self._is_unsaved and self._is_background_idle:
             return None
         self._store.texts.begin_save()
-        self._store.beside.begin_save()
-        runs = self._ids.stored.due_writes(merge=not is_map_nearly_full)
-        return Save(self._store, self._head, self._recent.unsaved(), self._unsaved_bytes, runs, self._checkpoints)
+        self._store.account_metadata.begin_save()
+        runs = self._ids.stored_runs.take_pending_writes(merge=not is_map_nearly_full)
+        return SaveBatch(
+            self._store, self._head, self._recent.unsaved_blocks(), self._unsaved_bytes, runs, self._checkpoints
+        )
 
-    def _note_saved(self, save: Save) -> None:
-        if save.runs.has_changed:
-            self._ids.stored.written()
-        self._checkpoints.note(save.journal_bytes)
-        self._store.texts.saved()
-        self._store.beside.saved()
-        self._saved = save.head
+    def _complete_save(self, save: SaveBatch) -> None:
+        if save.runs.changes_manifest:
+            self._ids.stored_runs.load_live_runs()
+        self._checkpoints.count_journal_bytes(save.journal_bytes)
+        self._store.texts.end_save()
+        self._store.account_metadata.end_save()
+        self._saved_head = save.head
         self._unsaved_bytes -= save.journal_bytes
-        self._recent.saved(save.head.log_index)
+        self._recent.mark_saved(save.head.log_index)
 
-    def _require_sound(self) -> None:
+    def _require_not_failed(self) -> None:
         if self._failed:
             raise EngineStopped(ExitCode.APPLY_FAILED, "an earlier record could not be applied: restart this replica")
 
 
 @contextmanager
-def _reading_steps(log_index: int) -> Iterator[None]:
+def _translate_step_errors(log_index: int) -> Iterator[None]:
     try:
         yield
-    except StepsDamaged as error:
+    except StepsDecodeError as error:
         message = f"log record {log_index}: {error}; restore or replace this replica"
         raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error

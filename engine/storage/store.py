@@ -26,13 +26,13 @@ import numpy.typing as npt
 from engine.core.records import Words
 from engine.core.settings import Settings
 from engine.exit_codes import ExitCode, require
-from engine.storage.account_metadata import StoredBeside
-from engine.storage.environment import disk_bytes_free, explained, open_environment, writing
-from engine.storage.ids.run_store import RunStore
-from engine.storage.journal.journal import Begun, Head, Journal, read_begun, read_head, write_begun
+from engine.storage.account_metadata import AccountMetadataStore
+from engine.storage.environment import disk_bytes_free, open_environment, translate_storage_errors, write_transaction
+from engine.storage.ids.run_store import IdRunStore
+from engine.storage.journal.journal import Journal, JournalHead, StoreOrigin, read_head, read_origin, write_origin
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.journal.texts import StoredTexts
-from engine.storage.read_ahead import advise, mapped_at
+from engine.storage.read_ahead import advise, find_mapped_range
 
 # Limits how much of the data file counts toward the process's resident memory.
 #
@@ -41,37 +41,37 @@ from engine.storage.read_ahead import advise, mapped_at
 # pages stay in the page cache and return on the next access, so other threads may keep reading.
 
 RESIDENT_BYTES_MAX: Final = 256 << 20
-_COUNTS: Final = Path("/proc/self/statm")
-_SHARED: Final = 2
+_PROC_STATM: Final = Path("/proc/self/statm")
+_STATM_SHARED_FIELD: Final = 2
 """Index of the field in /proc/self/statm that counts resident file-backed pages."""
 
 
-class ResidentPages:
+class ResidentMemoryLimiter:
     """Keeps the resident memory of an environment's mapped data file below a limit, on platforms that support it."""
 
     def __init__(self, folder: Path, bytes_max: int = RESIDENT_BYTES_MAX) -> None:
         """Track the data file in `folder`. Pages that are already resident count toward the limit."""
         self._folder, self._bytes_max = folder, bytes_max
-        self._others_bytes = 0
+        self._other_files_bytes = 0
         """The resident size of other mapped files, measured after this file's pages were last released."""
 
-    def bound(self) -> None:
+    def enforce_limit(self) -> None:
         """Release the file's pages if they exceed the limit. This is cheap enough to call after every save."""
-        if _resident_bytes() - self._others_bytes > self._bytes_max:
-            self.give_back()
+        if _resident_bytes() - self._other_files_bytes > self._bytes_max:
+            self.release_pages()
 
-    def give_back(self) -> None:
+    def release_pages(self) -> None:
         """Release all resident pages of the data file. They stay in the operating system's page cache."""
-        start, end = mapped_at(self._folder)
+        start, end = find_mapped_range(self._folder)
         if end:
             advise(start, end - start, mmap.MADV_DONTNEED)
-        self._others_bytes = _resident_bytes()
+        self._other_files_bytes = _resident_bytes()
 
 
 def _resident_bytes() -> int:
     """Return the size of this process's resident file-backed pages in bytes, or 0 if it is unavailable."""
     try:
-        return int(_COUNTS.read_text().split()[_SHARED]) * mmap.PAGESIZE
+        return int(_PROC_STATM.read_text().split()[_STATM_SHARED_FIELD]) * mmap.PAGESIZE
     except OSError:
         return 0
 
@@ -85,11 +85,11 @@ still be saved.
 For a small map, the reserve is a sixteenth of its size.
 """
 DISK_BYTES_SPARE: Final = 256 << 20
-_SPARE_SHARE: Final = 16
-STATE: Final = b"state"
+_SPARE_DIVISOR: Final = 16
+STATE_DATABASE: Final = b"state"
 
 
-class Role(NamedTuple):
+class StoreRole(NamedTuple):
     """Identifies which group's ledger state a store holds at some point in its journal."""
 
     group: int
@@ -100,7 +100,7 @@ class Role(NamedTuple):
     """
 
 
-class Space(NamedTuple):
+class StoreSpace(NamedTuple):
     """A store's use of its LMDB map and the free space on its disk."""
 
     map_bytes_used: int
@@ -126,75 +126,75 @@ class Store:
         self.folder = folder
         self.map_bytes_max = map_bytes_max
         self.environment = open_environment(folder, map_bytes_max=map_bytes_max, readonly=readonly, reads_ahead=False)
-        self.resident = ResidentPages(folder, resident_bytes_max)
-        self._map_bytes_spare = min(MAP_BYTES_SPARE, map_bytes_max // _SPARE_SHARE)
+        self.resident = ResidentMemoryLimiter(folder, resident_bytes_max)
+        self._map_bytes_spare = min(MAP_BYTES_SPARE, map_bytes_max // _SPARE_DIVISOR)
         self._page_bytes = self.environment.stat()["psize"]
-        self._closing, self._is_closed, self._map_bytes_known = threading.Lock(), False, 0
-        with explained(folder):
-            self.state = self.environment.open_db(STATE, create=not readonly)
+        self._close_lock, self._is_closed, self._last_map_bytes_used = threading.Lock(), False, 0
+        with translate_storage_errors(folder):
+            self.state = self.environment.open_db(STATE_DATABASE, create=not readonly)
             self.journal = Journal(self.environment, folder)
             self.texts = StoredTexts(self.environment, folder)
-            self.beside = StoredBeside(self.environment, folder)
-            self.runs = RunStore(self.environment, self.state, folder)
+            self.account_metadata = AccountMetadataStore(self.environment, folder)
+            self.runs = IdRunStore(self.environment, self.state, folder)
 
-    def head(self) -> Head:
+    def head(self) -> JournalHead:
         """Return the journal head as of the last save."""
         with self.environment.begin() as transaction:
             return read_head(transaction, self.state)
 
-    def role_in(self, settings: Settings | None, group: int) -> Role:
+    def resolve_role(self, settings: Settings | None, group: int) -> StoreRole:
         """Return which group's ledger state this store holds under `settings`, or at the journal's start if that is
         None.
         """
-        origin = self.begun()
-        lineage = (group,) if origin is None else origin.path
+        origin = self.read_origin()
+        lineage = (group,) if origin is None else origin.lineage
         cutovers_done = 0 if settings is None else sum(cutover.group in lineage for cutover in settings.cuts)
-        return Role(lineage[cutovers_done], lineage[cutovers_done + 1 :])
+        return StoreRole(lineage[cutovers_done], lineage[cutovers_done + 1 :])
 
-    def begun(self) -> Begun | None:
+    def read_origin(self) -> StoreOrigin | None:
         """Return the origin of a resharded group's store, or None if the store holds only the group's own journal."""
         with self.environment.begin() as transaction:
-            return read_begun(transaction, self.state)
+            return read_origin(transaction, self.state)
 
-    def begin_as(self, begun: Begun) -> None:
+    def set_origin(self, origin: StoreOrigin) -> None:
         """Record that this empty store will start with another group's journal."""
-        with writing(self.environment, self.folder) as transaction:
-            write_begun(transaction, self.state, begun)
+        with write_transaction(self.environment, self.folder) as transaction:
+            write_origin(transaction, self.state, origin)
 
     def rows_at(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the rows at `positions`, shape (m, 16), in the same order, with the callers' own references
         restored.
         """
-        return self.texts.as_found(self.journal.rows_at(positions))
+        return self.texts.restore_references(self.journal.rows_at(positions))
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Append blocks in order, together with their texts and account metadata, in the caller's transaction."""
         self.journal.append(transaction, blocks)
         self.texts.save(transaction, blocks)
-        self.beside.save(transaction, blocks)
+        self.account_metadata.save(transaction, blocks)
 
-    def sweep(self) -> None:
+    def delete_unlisted_runs(self) -> None:
         """Delete the id run parts that a crash left behind and that the manifest does not list."""
-        with writing(self.environment, self.folder) as transaction:
-            self.runs.sweep(transaction, self.runs.manifest())
+        with write_transaction(self.environment, self.folder) as transaction:
+            self.runs.delete_unlisted(transaction, self.runs.read_manifest())
 
-    def space(self, disk_bytes_spare: int = DISK_BYTES_SPARE) -> Space:
+    def space(self, disk_bytes_spare: int = DISK_BYTES_SPARE) -> StoreSpace:
         """Return the store's space usage, so that new writes can be refused while logged records can still be saved.
 
         Pages that LMDB could reuse count as used, which errs on the safe side. A store that was closed for a snapshot
         to replace it reports its last known usage.
         """
         used, free = self._map_bytes_used(), disk_bytes_free(self.folder)
-        return Space(used, self.map_bytes_max, free, self._shortage(used, free, disk_bytes_spare))
+        return StoreSpace(used, self.map_bytes_max, free, self._describe_shortage(used, free, disk_bytes_spare))
 
     @property
-    def is_map_short(self) -> bool:
+    def is_map_nearly_full(self) -> bool:
         """Whether the rest of the map is reserved for journal blocks, so that merges and new checkpoints must wait."""
         return self.map_bytes_max - self._map_bytes_used() < self._map_bytes_spare
 
     def close(self) -> None:
         """Close the LMDB environment. Views of its data must not be used afterward."""
-        with self._closing:
+        with self._close_lock:
             self._is_closed = True
         self.environment.close()  # This waits for a snapshot copy in progress.
 
@@ -207,12 +207,12 @@ class Store:
         self.close()
 
     def _map_bytes_used(self) -> int:
-        with self._closing:
+        with self._close_lock:
             if not self._is_closed:
-                self._map_bytes_known = (self.environment.info()["last_pgno"] + 1) * self._page_bytes
-            return self._map_bytes_known
+                self._last_map_bytes_used = (self.environment.info()["last_pgno"] + 1) * self._page_bytes
+            return self._last_map_bytes_used
 
-    def _shortage(self, used: int, free: int, disk_bytes_spare: int) -> str | None:
+    def _describe_shortage(self, used: int, free: int, disk_bytes_spare: int) -> str | None:
         if self.map_bytes_max - used < self._map_bytes_spare:
             return f"the map of {self.folder} is nearly full: raise `store_map_bytes_max` and restart"
         if free < disk_bytes_spare:

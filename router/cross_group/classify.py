@@ -11,122 +11,128 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.plan import chain_starts
-from engine.core.records import AMOUNT, AMOUNT_ALL, LAST, Flag, Kind, Words, kinds_of
+from engine.core.records import AMOUNT, AMOUNT_ALL, LAST_WORD, Flag, Kind, Words, extract_kinds
 
 _BALANCING_BITS: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) << 24
 _AMOUNT_HIGH_WORD: Final = AMOUNT + 1
-_ALL_HIGH: Final = AMOUNT_ALL >> 64
+_AMOUNT_ALL_HIGH: Final = AMOUNT_ALL >> 64
 """The high word of `AMOUNT_ALL`. No other valid amount has it, because amounts are below 2^127."""
 _INTERNAL_ID: Final = (1 << 64) - 1
 """The first 64-bit word of the id of every system-owned account."""
 _INTERNAL: Final = np.uint64(_INTERNAL_ID)
 _NO_ROWS: Final = np.empty(0, np.int64)
 
-Rows = npt.NDArray[np.int64]
+RowIndexes = npt.NDArray[np.int64]
 """Indexes of rows in a batch, in ascending order."""
 
 
 class BatchedPart(NamedTuple):
     """The single transfers of a batch that have the same participant and the same coordinator."""
 
-    other: int
-    decider: int
-    rows: Rows
+    participant: int
+    coordinator: int
+    rows: RowIndexes
 
 
-class Sorted(NamedTuple):
+class ClassifiedBatch(NamedTuple):
     """The rows of a batch by posting path. Every row appears in exactly one field."""
 
-    local: dict[int, Rows]
+    local: dict[int, RowIndexes]
     """Maps each group to the rows of the transfers and chains that run entirely in that group."""
     batched: list[BatchedPart]
     """The single cross-group transfers, with one entry per ordered pair of groups."""
-    individual: list[Rows]
+    general: list[RowIndexes]
     """The rows of each chain of several legs that spans groups."""
 
 
-def sort_chains(words: Words, sides: npt.NDArray[np.uint16]) -> Sorted:
+def classify_batch(transfers: Words, sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
     """Classify a batch, shape (n, 16), given each row's debit group and credit group in `sides`, shape (n, 2)."""
-    if len(words) == 1:
-        return _sort_one(sides)
-    starts = chain_starts(words)
+    if len(transfers) == 1:
+        return _classify_single(sides)
+    starts = chain_starts(transfers)
     lowest, highest = sides.min(axis=1), sides.max(axis=1)
-    if len(starts) == len(words):
-        return Sorted(_by_group(lowest, lowest == highest), _batched(sides, lowest != highest), [])
-    legs = np.diff(starts, append=len(words))
+    if len(starts) == len(transfers):
+        return ClassifiedBatch(
+            _rows_by_group(lowest, lowest == highest), _rows_by_group_pair(sides, lowest != highest), []
+        )
+    legs = np.diff(starts, append=len(transfers))
     local = np.minimum.reduceat(lowest, starts) == np.maximum.reduceat(highest, starts)
     crosses = np.repeat(~local, legs)
     is_single = np.repeat(legs == 1, legs)
     general = [np.arange(starts[index], starts[index] + legs[index]) for index in np.flatnonzero(~local & (legs > 1))]
-    return Sorted(_by_group(lowest, ~crosses), _batched(sides, crosses & is_single), general)
+    return ClassifiedBatch(_rows_by_group(lowest, ~crosses), _rows_by_group_pair(sides, crosses & is_single), general)
 
 
-def without(found: Sorted, rows: Rows) -> Sorted:
+def exclude_rows(classified: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
     """Return the classification without `rows`, which must consist of complete chains."""
     if not len(rows):
-        return found
-    local = {group: np.setdiff1d(path_rows, rows) for group, path_rows in found.local.items()}
-    batched = [part._replace(rows=np.setdiff1d(part.rows, rows)) for part in found.batched]
+        return classified
+    local = {group: np.setdiff1d(path_rows, rows) for group, path_rows in classified.local.items()}
+    batched = [part._replace(rows=np.setdiff1d(part.rows, rows)) for part in classified.batched]
     excluded = set(rows.tolist())
-    return Sorted(
+    return ClassifiedBatch(
         {group: path_rows for group, path_rows in local.items() if len(path_rows)},
         [part for part in batched if len(part.rows)],
-        [path_rows for path_rows in found.individual if int(path_rows[0]) not in excluded],
+        [path_rows for path_rows in classified.general if int(path_rows[0]) not in excluded],
     )
 
 
-def balancing(words: Words) -> Rows:
+def find_balancing_rows(transfers: Words) -> RowIndexes:
     """Return the indexes of the balancing transfers, whose amount depends on an account's balance."""
-    if len(words) == 1 and not words.item(0, 15) & _BALANCING_BITS:
+    if len(transfers) == 1 and not transfers.item(0, 15) & _BALANCING_BITS:
         return _NO_ROWS
-    return np.flatnonzero(words[:, 15] & np.uint64(_BALANCING_BITS))
+    return np.flatnonzero(transfers[:, 15] & np.uint64(_BALANCING_BITS))
 
 
-def full_reversals(words: Words) -> Rows:
+def find_full_reversals(transfers: Words) -> RowIndexes:
     """Return the rows of a batch, shape (n, 16), that reverse all that is left of their original transfer."""
-    if len(words) == 1 and words.item(0, _AMOUNT_HIGH_WORD) != _ALL_HIGH:
+    if len(transfers) == 1 and transfers.item(0, _AMOUNT_HIGH_WORD) != _AMOUNT_ALL_HIGH:
         return _NO_ROWS
-    rows = np.flatnonzero(words[:, _AMOUNT_HIGH_WORD] == np.uint64(_ALL_HIGH))
-    reversals: Rows = rows[kinds_of(words[rows, LAST]) == np.uint64(Kind.REVERSE)]
+    rows = np.flatnonzero(transfers[:, _AMOUNT_HIGH_WORD] == np.uint64(_AMOUNT_ALL_HIGH))
+    reversals: RowIndexes = rows[extract_kinds(transfers[rows, LAST_WORD]) == np.uint64(Kind.REVERSE)]
     return reversals
 
 
-def whole_chains(words: Words, rows: Rows) -> Rows:
+def expand_to_chains(transfers: Words, rows: RowIndexes) -> RowIndexes:
     """Return the indexes of all rows of the chains that contain any of `rows`."""
-    chains = np.cumsum(np.isin(np.arange(len(words)), chain_starts(words)))
+    chains = np.cumsum(np.isin(np.arange(len(transfers)), chain_starts(transfers)))
     return np.flatnonzero(np.isin(chains, chains[rows]))
 
 
-def internal_alone(words: Words, sides: npt.NDArray[np.uint16]) -> npt.NDArray[np.uint16]:
+def confine_internal_accounts(transfers: Words, sides: npt.NDArray[np.uint16]) -> npt.NDArray[np.uint16]:
     """Return `sides` with every chain that names a system-owned account assigned to one group, which then refuses it.
 
     Such an id has no home group by hash. In a cross-group step, a group could not distinguish the caller's transfer
     from one of the engine's own.
     """
-    if len(words) == 1 and _INTERNAL_ID not in (words.item(0, 2), words.item(0, 4)):
+    if len(transfers) == 1 and _INTERNAL_ID not in (transfers.item(0, 2), transfers.item(0, 4)):
         return sides
-    is_internal = (words[:, 2] == _INTERNAL) | (words[:, 4] == _INTERNAL)
+    is_internal = (transfers[:, 2] == _INTERNAL) | (transfers[:, 4] == _INTERNAL)
     if not is_internal.any():
         return sides
-    starts = chain_starts(words)
-    legs = np.diff(starts, append=len(words))
+    starts = chain_starts(transfers)
+    legs = np.diff(starts, append=len(transfers))
     needs_one_group = np.repeat(np.logical_or.reduceat(is_internal, starts), legs)
     last_credit_group = np.repeat(sides[starts + legs - 1, 1], legs)
     return np.where(needs_one_group[:, None], last_credit_group[:, None], sides).astype(np.uint16)
 
 
-def _sort_one(sides: npt.NDArray[np.uint16]) -> Sorted:
+def _classify_single(sides: npt.NDArray[np.uint16]) -> ClassifiedBatch:
     """Classify a batch of one transfer, which is the most common batch in live traffic."""
     (debit, credit), row = sides[0].tolist(), np.zeros(1, np.int64)
-    return Sorted({debit: row}, [], []) if debit == credit else Sorted({}, [BatchedPart(debit, credit, row)], [])
+    return (
+        ClassifiedBatch({debit: row}, [], [])
+        if debit == credit
+        else ClassifiedBatch({}, [BatchedPart(debit, credit, row)], [])
+    )
 
 
-def _by_group(groups: npt.NDArray[np.uint16], chosen: npt.NDArray[np.bool_]) -> dict[int, Rows]:
+def _rows_by_group(groups: npt.NDArray[np.uint16], chosen: npt.NDArray[np.bool_]) -> dict[int, RowIndexes]:
     rows = np.flatnonzero(chosen)
     return {int(group): rows[groups[rows] == group] for group in np.unique(groups[rows])}
 
 
-def _batched(sides: npt.NDArray[np.uint16], chosen: npt.NDArray[np.bool_]) -> list[BatchedPart]:
+def _rows_by_group_pair(sides: npt.NDArray[np.uint16], chosen: npt.NDArray[np.bool_]) -> list[BatchedPart]:
     rows = np.flatnonzero(chosen)
     pairs = sides[rows, 0].astype(np.int64) << 16 | sides[rows, 1]
     return [BatchedPart(int(pair) >> 16, int(pair) & 0xFFFF, rows[pairs == pair]) for pair in np.unique(pairs)]

@@ -13,40 +13,49 @@ from typing import Any, Final, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.driver import outcomes
-from engine.core.cross_group.plan import Chain, ChainFault, Plan, Side, chain_of
-from engine.core.cross_group.states import ChainState
+from engine.core.cross_group.driver import leg_outcomes
+from engine.core.cross_group.plan import LegGroups, PlanFault, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import TransactionState
 from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
 from engine.core.records import LINKED_BIT, Words
 from engine.rpc.faults import CallFailed, Reason, stale_placement, unavailable
-from engine.rpc.steps import SentAs
-from router.cross_group.background_work import GOES_ON_S, ROWS_MAX, Left, Part, Unfinished, Work, begin, outlasting
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.claims import Claim, Claims, Sides, find_taken
+from engine.rpc.steps import StepRequestOptions
+from router.cross_group.background_work import (
+    BACKGROUND_ROWS_MAX,
+    FUNDING_EXTENSION_S,
+    BackgroundRow,
+    BackgroundWork,
+    PostingWork,
+    RunningPart,
+    run_past_deadline,
+    start_parts,
+)
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.claims import IdClaim, IdClaimRegistry, Sides, find_id_conflicts
 from router.cross_group.classify import (
     BatchedPart,
-    Rows,
-    Sorted,
-    balancing,
-    full_reversals,
-    sort_chains,
-    whole_chains,
-    without,
+    ClassifiedBatch,
+    RowIndexes,
+    classify_batch,
+    exclude_rows,
+    expand_to_chains,
+    find_balancing_rows,
+    find_full_reversals,
 )
 from router.cross_group.general_driver import (
-    IndividualChain,
-    Layout,
+    BucketUnderfunded,
+    GeneralDriver,
     OriginalElsewhere,
-    ShortAt,
-    ask_earlier,
-    ask_originals,
-    chain_fault,
+    TransactionPlanner,
+    find_earlier_attempt,
+    look_up_originals,
+    plan_fault_to_error,
 )
-from router.cross_group.local_driver import CHANGING, LocalPosts
-from router.cross_group.network import SOON_S, TOGETHER_S, Network, errand
-from router.cross_group.single_transfer import TABLE, LoneRun
-from router.cross_group.vectorized_driver import BatchedRun, Ways
+from router.cross_group.local_driver import ORIGINAL_CHANGING, LocalDriver
+from router.cross_group.network import COMMIT_INTERVAL_S, RESERVATION_INTERVAL_S, GroupNetwork, build_batch_context
+from router.cross_group.single_transfer import TABLE, SingleTransferDriver
+from router.cross_group.vectorized_driver import SenderPair, VectorizedDriver
 from router.split.funds import Verdict, contended
 from router.split.map import SplitMap
 from router.split.shortfall_retry import IN_ANOTHER_BUCKET, OUT_OF_REACH, PULLS_MAX, ChainRelief, Unit, owing_units
@@ -57,43 +66,43 @@ BATCHED_RUN_ROWS_MAX: Final = 5000
 A larger part is divided equally, so that its first rows are decided while the last rows are still being prepared. The
 limit exceeds half of a full batch, because every extra log record has a high fixed cost.
 """
-LAYOUTS_MAX: Final = 8
+PLAN_ATTEMPTS_MAX: Final = 8
 """The maximum number of times that a transaction is planned, as groups reveal where its original transfers ran."""
 NS_PER_S: Final = 1_000_000_000
-RIVAL_PAUSE_S_MIN: Final = 0.005
-RIVAL_PAUSE_S_MAX: Final = 0.1
+CONFLICT_POLL_S_MIN: Final = 0.005
+CONFLICT_POLL_S_MAX: Final = 0.1
 """The longest pause between checks of whether a conflicting transfer with the same id has ended."""
 _NO_ROWS: Final = np.empty(0, np.int64)
-_UNDER_WAY: Final = unavailable(
+_ID_IN_PROGRESS: Final = unavailable(
     Reason.DEADLINE_PASSED,
     "another transfer with this id is in progress and its outcome is not known yet; this transfer was "
     "not posted; retry shortly",
 )
 
-TellRows: TypeAlias = Callable[[BatchAnswers, Rows], None]
-ABORTS_AFTER_S: Final = 30.0
+PartialResultsCallback: TypeAlias = Callable[[BatchResults, RowIndexes], None]
+ABORT_DELAY_S_MIN: Final = 30.0
 """The minimum time before recovery workers may abort a transaction, even if the request's deadline is shorter.
 
 A patient caller retries with requests of a few seconds each. An earlier abort would refuse a payment that has the
 funds.
 """
 
-Asked: TypeAlias = dict[int, set[int]]
+GroupsToCheck: TypeAlias = dict[int, set[int]]
 """Maps a row index to the groups that may have the row's id on record for a different transfer."""
 
 
-class BatchRun:
+class BatchDispatcher:
     """Posts one batch of valid rows, shape (n, 16), that contains only complete chains."""
 
     def __init__(
         self,
-        words: Words,
-        network: Network,
-        sent_as: SentAs,
+        transfers: Words,
+        network: GroupNetwork,
+        sent_as: StepRequestOptions,
         deadline_s: float,
         recent: RecentIds | None = None,
-        claims: Claims | None = None,
-        unfinished: Unfinished | None = None,
+        claims: IdClaimRegistry | None = None,
+        unfinished: BackgroundWork | None = None,
     ) -> None:
         """Place the rows in their groups without sending anything.
 
@@ -102,103 +111,115 @@ class BatchRun:
         """
         remaining_s = deadline_s - asyncio.get_running_loop().time()
         self._deadline_s = deadline_s
-        self._deadline_ns = time.time_ns() + int(max(remaining_s, ABORTS_AFTER_S) * NS_PER_S)
-        self._words, self._network, self._sent_as = words, network, sent_as
-        self._recent, self._claims = recent, claims or Claims()
-        self._unfinished, self._is_apart = unfinished or Unfinished(lambda _: False), False
+        self._deadline_ns = time.time_ns() + int(max(remaining_s, ABORT_DELAY_S_MIN) * NS_PER_S)
+        self._transfers, self._network, self._sent_as = transfers, network, sent_as
+        self._recent, self._claims = recent, claims or IdClaimRegistry()
+        self._unfinished, self._is_detached = unfinished or BackgroundWork(lambda _: False), False
         self._is_shared = False
-        self._errand = context = errand(words, network, sent_as, deadline_s, self._deadline_ns)
-        self._sides, self._answers = context.sides, BatchAnswers(len(words))
-        self._balancing, self._full_reversals = balancing(words), full_reversals(words)
-        self._local = LocalPosts(context, self._answers, self._redirect, self._relieve_local, self._balance_at_homes)
+        self._context = context = build_batch_context(transfers, network, sent_as, deadline_s, self._deadline_ns)
+        self._sides, self._results = context.sides, BatchResults(len(transfers))
+        self._balancing, self._full_reversals = find_balancing_rows(transfers), find_full_reversals(transfers)
+        self._local = LocalDriver(context, self._results, self._redirect, self._fund_local_rows, self._balance_at_homes)
 
     @property
     def sides(self) -> Sides:
         """The debit group and credit group of each row, shape (n, 2)."""
         return self._sides
 
-    def go_on_from(self, sides: Sides) -> None:
+    def note_earlier_placement(self, sides: Sides) -> None:
         """Record that an earlier attempt sent these rows to the groups in `sides` under a stale placement.
 
         An id that another transfer has used since then stays assigned to that transfer.
         """
         if self._recent:
-            own = np.delete(np.arange(len(sides)), list(self._recent.note(self._words, sides)))
-            self._recent.move(self._words[own], self._sides[own])
+            own = np.delete(np.arange(len(sides)), list(self._recent.check_and_record(self._transfers, sides)))
+            self._recent.overwrite(self._transfers[own], self._sides[own])
 
-    async def run(self) -> BatchAnswers:
+    async def run(self) -> BatchResults:
         """Post the batch of a single caller. Every row ends with an outcome or a fault, or is marked as stale."""
-        if earlier := self._unfinished.again(self._words, self._sent_as.attempt):
+        if earlier := self._unfinished.find_running(self._transfers, self._sent_as.attempt):
             return await self._run_parts(earlier, None, self._deadline_s)
-        classified = sort_chains(self._words, self._sides)
-        claim, groups_to_check, contested_rows = self._begin(_NO_ROWS)
+        classified = classify_batch(self._transfers, self._sides)
+        claim, groups_to_check, contested_rows = self._claim_ids(_NO_ROWS)
         try:
-            await self._post(without(classified, contested_rows))
+            await self._post(exclude_rows(classified, contested_rows))
         finally:
-            claim.end(None, self._doubts())
+            claim.release(None, self._rows_in_doubt())
         if len(contested_rows):  # These rows go last, because the conflicting transfer may be in this same batch.
-            await self._post_late(classified, contested_rows, groups_to_check)
-        return self._answers
+            await self._post_contested(classified, contested_rows, groups_to_check)
+        return self._results
 
-    async def run_shared(self, unfinished: Unfinished, tell: TellRows | None = None) -> BatchAnswers:
+    async def run_shared(
+        self, unfinished: BackgroundWork, on_partial: PartialResultsCallback | None = None
+    ) -> BatchResults:
         """Post a batch that several callers share, and give slow rows a retryable fault instead of waiting for them.
 
         If some rows finish well before the others, `on_partial` is called with the results so far and those rows.
         """
         self._unfinished, self._is_shared = unfinished, True
-        return await self._run_parts(unfinished.again(self._words, self._sent_as.attempt), tell, None)
+        return await self._run_parts(unfinished.find_running(self._transfers, self._sent_as.attempt), on_partial, None)
 
-    async def _run_parts(self, earlier: dict[int, Left], tell: TellRows | None, until_s: float | None) -> BatchAnswers:
+    async def _run_parts(
+        self, earlier: dict[int, BackgroundRow], on_partial: PartialResultsCallback | None, until_s: float | None
+    ) -> BatchResults:
         """Post the new rows and also wait for the rows that earlier requests started.
 
         See `BackgroundWork.wait_for_parts` for the arguments.
         """
         already_running = np.array(list(earlier), np.int64)
-        classified = without(sort_chains(self._words, self._sides), already_running)
-        claim, groups_to_check, contested_rows = self._begin(already_running)
-        parts = begin(self._works(without(classified, contested_rows)))
+        classified = exclude_rows(classify_batch(self._transfers, self._sides), already_running)
+        claim, groups_to_check, contested_rows = self._claim_ids(already_running)
+        parts = start_parts(self._plan_work(exclude_rows(classified, contested_rows)))
         for part in parts:
             part.task.add_done_callback(partial(self._end_part, claim, part.rows))
         if len(contested_rows):
             groups = {*self._sides[contested_rows].flat}.union(*groups_to_check.values())
-            parts += begin([Work(contested_rows, groups, self._post_late(classified, contested_rows, groups_to_check))])
-        report_partial = None if tell is None else partial(tell, self._answers)
-        return await self._unfinished.settle(
-            self._words, self._answers, parts, earlier, report_partial, until_s=until_s
+            parts += start_parts(
+                [PostingWork(contested_rows, groups, self._post_contested(classified, contested_rows, groups_to_check))]
+            )
+        report_partial = None if on_partial is None else partial(on_partial, self._results)
+        return await self._unfinished.wait_for_parts(
+            self._transfers, self._results, parts, earlier, report_partial, until_s=until_s
         )
 
     # ---- Rows that need money from other buckets ----
 
-    async def _relieve_local(self, group: int, units: list[Unit]) -> None:
+    async def _fund_local_rows(self, group: int, units: list[Unit]) -> None:
         rows = np.sort(np.concatenate([unit.rows for unit in units]))
         for unit in units:
             unit.rows = np.searchsorted(rows, unit.rows)
-        await self._outlast(rows, lambda detached: detached._local.settle(group, units, self._deadline_s))
+        await self._run_detached(rows, lambda detached: detached._local.fund_and_post(group, units, self._deadline_s))
 
-    async def _outlast(self, rows: Rows, begin: "Callable[[BatchRun], Awaitable[asyncio.Task[None] | None]]") -> None:
+    async def _run_detached(
+        self, rows: RowIndexes, start: "Callable[[BatchDispatcher], Awaitable[asyncio.Task[None] | None]]"
+    ) -> None:
         """Post some rows in a detached run that can continue after this request's deadline.
 
         Funding a bucket takes several round trips, and a retry may have no more time than this request had. The
         detached run holds only these rows, because thousands of such runs can exist at once. `start` returns the task
         that is still running at the deadline, or None.
         """
-        extended_deadline_s, unfinished, transfers = self._deadline_s + GOES_ON_S, self._unfinished, self._words[rows]
-        detached = BatchRun(
+        extended_deadline_s, unfinished, transfers = (
+            self._deadline_s + FUNDING_EXTENSION_S,
+            self._unfinished,
+            self._transfers[rows],
+        )
+        detached = BatchDispatcher(
             transfers, self._network, self._sent_as, extended_deadline_s, None, self._claims, unfinished
         )
-        detached._is_apart, continuing = True, None
+        detached._is_detached, continuing = True, None
         claim, _ = self._claims.claim(transfers, self._sides[rows])
         try:
-            continuing = await begin(detached)
+            continuing = await start(detached)
         finally:
             if continuing is None:
-                claim.end(None, detached._doubts())
+                claim.release(None, detached._rows_in_doubt())
             else:
-                continuing.add_done_callback(lambda _: claim.end(None, detached._doubts()))
-        unfinished_rows = self._answers.take_apart(rows, detached._answers)
+                continuing.add_done_callback(lambda _: claim.release(None, detached._rows_in_doubt()))
+        unfinished_rows = self._results.merge_subset(rows, detached._results)
         if continuing is None:
             return
-        is_full = unfinished.rows >= ROWS_MAX
+        is_full = unfinished.rows >= BACKGROUND_ROWS_MAX
         if is_full:
             continuing.cancel()
         by_accounts = defaultdict[bytes, list[int]](list)
@@ -207,162 +228,170 @@ class BatchRun:
         for accounts, indexes in by_accounts.items():
             pending_fault = partial(self._network.splits.funds.hindrance, accounts[:16], accounts[16:])
             if not is_full:
-                unfinished.leave(
+                unfinished.continue_in_background(
                     transfers,
-                    detached._answers,
-                    Part(np.array(indexes), {*detached._sides[indexes].flat}, continuing, pending_fault),
+                    detached._results,
+                    RunningPart(np.array(indexes), {*detached._sides[indexes].flat}, continuing, pending_fault),
                 )
-            self._answers.fail(rows[indexes], pending_fault())
+            self._results.fail(rows[indexes], pending_fault())
 
-    async def _post(self, found: Sorted) -> None:
-        await _all([work.run for work in self._works(found)])
+    async def _post(self, classified: ClassifiedBatch) -> None:
+        await _run_concurrently([work.run for work in self._plan_work(classified)])
 
-    def _only(self, found: Sorted, rows: Rows) -> Sorted:
-        return without(found, np.setdiff1d(np.arange(len(self._words)), rows))
+    def _restrict_to_rows(self, classified: ClassifiedBatch, rows: RowIndexes) -> ClassifiedBatch:
+        return exclude_rows(classified, np.setdiff1d(np.arange(len(self._transfers)), rows))
 
     # ---- Ids that other groups may have on record ----
 
-    def _begin(self, known: Rows) -> tuple[Claim, Asked, Rows]:
+    def _claim_ids(self, already_running: RowIndexes) -> tuple[IdClaim, GroupsToCheck, RowIndexes]:
         """Claim the ids of all rows except `already_running`.
 
         Returns the claim, the groups that may have some of the ids for different transfers, and the rows of the chains
         with such ids. Those rows are left unclaimed.
         """
-        earlier_groups = self._recent.note(self._words, self._sides) if self._recent else {}
-        claim, conflicts = self._claims.claim(self._words, self._sides)
-        if len(known):
-            claim.end(known)
+        earlier_groups = self._recent.check_and_record(self._transfers, self._sides) if self._recent else {}
+        claim, conflicts = self._claims.claim(self._transfers, self._sides)
+        if len(already_running):
+            claim.release(already_running)
         if not earlier_groups and not conflicts:
             return claim, {}, _NO_ROWS
         groups_to_check = {
             row: {*conflicts.get(row, ()), *earlier_groups.get(row, ())}
-            for row in {*earlier_groups, *conflicts}.difference(known.tolist())
+            for row in {*earlier_groups, *conflicts}.difference(already_running.tolist())
         }
-        contested_rows = whole_chains(self._words, np.array(sorted(groups_to_check), np.int64))
-        claim.end(contested_rows)
+        contested_rows = expand_to_chains(self._transfers, np.array(sorted(groups_to_check), np.int64))
+        claim.release(contested_rows)
         return claim, groups_to_check, contested_rows
 
-    async def _post_late(self, found: Sorted, late: Rows, asked: Asked) -> None:
+    async def _post_contested(
+        self, classified: ClassifiedBatch, contested_rows: RowIndexes, groups_to_check: GroupsToCheck
+    ) -> None:
         """Post the chains whose ids other groups may have on record.
 
         Those groups are queried first, and again for as long as a conflicting transfer is in progress.
         """
-        loop, pause_s = asyncio.get_running_loop(), RIVAL_PAUSE_S_MIN
+        loop, pause_s = asyncio.get_running_loop(), CONFLICT_POLL_S_MIN
         while True:
-            transfers, sides = self._words[late], self._sides[late]
+            transfers, sides = self._transfers[contested_rows], self._sides[contested_rows]
             claim, conflicts = self._claims.claim(transfers, sides)
-            earlier_groups = self._recent.note(transfers, sides) if self._recent else {}
+            earlier_groups = self._recent.check_and_record(transfers, sides) if self._recent else {}
             for index in {*earlier_groups, *conflicts}:
-                asked.setdefault(int(late[index]), set()).update(
+                groups_to_check.setdefault(int(contested_rows[index]), set()).update(
                     conflicts.get(index, ()), earlier_groups.get(index, ())
                 )
-            waiting = whole_chains(transfers, np.array(sorted(conflicts), np.int64)) if conflicts else _NO_ROWS
-            claim.end(waiting)
+            waiting = expand_to_chains(transfers, np.array(sorted(conflicts), np.int64)) if conflicts else _NO_ROWS
+            claim.release(waiting)
             try:
-                done, known_rows = await self._refuse_taken(
-                    {row: asked[row] for row in late.tolist() if asked.get(row)}
+                done, known_rows = await self._refuse_id_conflicts(
+                    {row: groups_to_check[row] for row in contested_rows.tolist() if groups_to_check.get(row)}
                 )
-                claim.end(np.flatnonzero(np.isin(late, done)))
-                postable_rows = np.setdiff1d(np.delete(late, waiting), done)
+                claim.release(np.flatnonzero(np.isin(contested_rows, done)))
+                postable_rows = np.setdiff1d(np.delete(contested_rows, waiting), done)
                 if self._recent and len(new_rows := np.setdiff1d(postable_rows, known_rows)):
-                    self._recent.move(self._words[new_rows], self._sides[new_rows])
+                    self._recent.overwrite(self._transfers[new_rows], self._sides[new_rows])
                 if len(postable_rows):
-                    await self._post(self._only(found, postable_rows))
+                    await self._post(self._restrict_to_rows(classified, postable_rows))
             finally:
-                claim.end(None, self._doubts(late))
-            late = np.setdiff1d(late[waiting], done)
-            if not len(late):
+                claim.release(None, self._rows_in_doubt(contested_rows))
+            contested_rows = np.setdiff1d(contested_rows[waiting], done)
+            if not len(contested_rows):
                 return
             if loop.time() + pause_s >= self._deadline_s:
-                self._answers.fail(late, _UNDER_WAY)
+                self._results.fail(contested_rows, _ID_IN_PROGRESS)
                 return
             await asyncio.sleep(pause_s)
-            pause_s = min(2 * pause_s, RIVAL_PAUSE_S_MAX)
+            pause_s = min(2 * pause_s, CONFLICT_POLL_S_MAX)
 
-    def _doubts(self, rows: Rows | None = None) -> Rows:
+    def _rows_in_doubt(self, rows: RowIndexes | None = None) -> RowIndexes:
         """Return the rows that have no outcome but may still be logged, as indexes into `rows` or into the
         whole batch.
         """
-        outcomes = self._answers.results["outcome"]
+        outcomes = self._results.results["outcome"]
         without_outcome = np.flatnonzero((outcomes if rows is None else outcomes[rows]) == 0)
         if not len(without_outcome):
             return _NO_ROWS
         numbers = (without_outcome if rows is None else rows[without_outcome]).tolist()
-        return without_outcome[[self._answers.is_in_doubt(row) for row in numbers]]
+        return without_outcome[[self._results.is_in_doubt(row) for row in numbers]]
 
-    def _end_part(self, claim: Claim, rows: Rows, _: "asyncio.Task[None]") -> None:
-        claim.end(rows, rows[self._doubts(rows)])
+    def _end_part(self, claim: IdClaim, rows: RowIndexes, _: "asyncio.Task[None]") -> None:
+        claim.release(rows, rows[self._rows_in_doubt(rows)])
 
-    def _works(self, found: Sorted) -> list[Work]:
+    def _plan_work(self, classified: ClassifiedBatch) -> list[PostingWork]:
         """Return one unit of work for each part of a classified batch."""
         post = self._post_balancing if len(self._balancing) else self._local.post
-        works = [Work(rows, {group}, post(group, rows)) for group, rows in found.local.items()]
-        for pair_part in found.batched:
-            groups = {pair_part.other, pair_part.decider}
-            works += [Work(part.rows, groups, self._post_batched(part)) for part in _cut(pair_part)]
-        works += [Work(rows, {*self._sides[rows].flat}, self._post_individual(rows)) for rows in found.individual]
+        works = [PostingWork(rows, {group}, post(group, rows)) for group, rows in classified.local.items()]
+        for pair_part in classified.batched:
+            groups = {pair_part.participant, pair_part.coordinator}
+            works += [PostingWork(part.rows, groups, self._post_batched(part)) for part in _divide_part(pair_part)]
+        works += [PostingWork(rows, {*self._sides[rows].flat}, self._post_general(rows)) for rows in classified.general]
         return works
 
-    async def _refuse_taken(self, asked: Asked) -> tuple[Rows, Rows]:
+    async def _refuse_id_conflicts(self, groups_to_check: GroupsToCheck) -> tuple[RowIndexes, RowIndexes]:
         """Refuse the chains whose ids other groups have on record for different transfers.
 
         Returns the rows that are finished, and all rows whose ids those groups know.
         """
-        if not asked:
+        if not groups_to_check:
             return _NO_ROWS, _NO_ROWS
         try:
-            id_conflicts, known_rows = await find_taken(self._errand, asked)
+            id_conflicts, known_rows = await find_id_conflicts(self._context, groups_to_check)
             for conflict in id_conflicts:
-                sides = tuple(Side(*side) for side in self._sides[conflict.rows].tolist())
-                own = chain_of(self._words[conflict.rows].tobytes(), Plan(sides, sides[-1].credit))
-                driver = IndividualChain(own, self._network.sender_of, self._sent_as, self._deadline_ns)
-                self._answers.take_individual(conflict.rows, driver, conflict.logged, replayed=False)
-                await self._burn_rest(conflict.rows, driver, conflict.logged)
+                sides = tuple(LegGroups(*side) for side in self._sides[conflict.rows].tolist())
+                own = build_transaction(
+                    self._transfers[conflict.rows].tobytes(), TransactionPlan(sides, sides[-1].credit)
+                )
+                driver = GeneralDriver(own, self._network.sender_of, self._sent_as, self._deadline_ns)
+                self._results.store_general(conflict.rows, driver, conflict.logged, replayed=False)
+                await self._refuse_unused_ids(conflict.rows, driver, conflict.logged)
         except CallFailed as failed:  # The lookup or the refusal is incomplete, so post none of these.
-            rows = whole_chains(self._words, np.array(sorted(asked)))
-            self._answers.fail(rows, failed.fault)
+            rows = expand_to_chains(self._transfers, np.array(sorted(groups_to_check)))
+            self._results.fail(rows, failed.fault)
             return rows, rows
         return np.concatenate([_NO_ROWS, *(conflict.rows for conflict in id_conflicts)]), np.array(
             sorted(known_rows), np.int64
         )
 
-    async def _post_balancing(self, group: int, rows: Rows) -> None:
+    async def _post_balancing(self, group: int, rows: RowIndexes) -> None:
         """Post the rows of one group, some of which may be balancing transfers.
 
         Balancing transfers that the group cannot validate from its own bucket are posted last.
         """
-        rows = await self._not_split_since(rows, self._balancing, in_order=not self._is_shared)
+        rows = await self._exclude_newly_split(rows, self._balancing, in_order=not self._is_shared)
         splits = self._network.splits
         balancing_rows, units = np.intersect1d(rows, self._balancing), list[Unit]()
         try:
-            units = await owing_units(self._words, balancing_rows, group, splits, self._deadline_s)
+            units = await owing_units(self._transfers, balancing_rows, group, splits, self._deadline_s)
         except CallFailed as failed:
-            self._answers.fail(postponed := self._put_off(rows, balancing_rows, not self._is_shared), failed.fault)
-            rows = _but(rows, postponed)
-        if len(rows := _but(rows, np.concatenate([_NO_ROWS, *(unit.rows for unit in units)]))):
+            self._results.fail(
+                postponed := self._rows_to_postpone(rows, balancing_rows, not self._is_shared), failed.fault
+            )
+            rows = _exclude_rows(rows, postponed)
+        if len(rows := _exclude_rows(rows, np.concatenate([_NO_ROWS, *(unit.rows for unit in units)]))):
             await self._local.post(group, rows)
         if units:
-            await self._relieve_local(group, units)
+            await self._fund_local_rows(group, units)
 
-    async def _balance_at_homes(self, group: int, rows: Rows) -> None:
+    async def _balance_at_homes(self, group: int, rows: RowIndexes) -> None:
         """Post a balancing transfer that draws on an overdraft, which only the account's home group has.
 
         The home group prepares the transfer, so that two transfers cannot use the same overdraft. `group` stays the
         coordinator, as in every other attempt. Raises `CallFailed`.
         """
-        homes = Side(*self._network.homes_of(self._words[rows])[0].tolist())
-        own = chain_of(self._words[rows].tobytes(), Plan((homes,), group))
-        driver = IndividualChain(own, self._network.sender_of, self._sent_as, self._deadline_ns)
+        homes = LegGroups(*self._network.home_groups(self._transfers[rows])[0].tolist())
+        own = build_transaction(self._transfers[rows].tobytes(), TransactionPlan((homes,), group))
+        driver = GeneralDriver(own, self._network.sender_of, self._sent_as, self._deadline_ns)
         try:
-            if not own.crosses:
+            if not own.is_cross_group:
                 raise CallFailed(OUT_OF_REACH)
-            decided = await self._paid(rows, driver, measures=True)
+            decided = await self._drive_with_funding(rows, driver, measures=True)
         finally:
-            self._answers.recorded.update(rows.tolist() if driver.may_be_on_record else ())
-        self._network.background.send(len(rows), driver.to_the_end)
-        self._answers.take_individual(rows, driver, decided, replayed=False)
+            self._results.recorded.update(rows.tolist() if driver.may_be_on_record else ())
+        self._network.background.schedule(len(rows), driver.finish)
+        self._results.store_general(rows, driver, decided, replayed=False)
 
-    async def _not_split_since(self, rows: Rows, checked: Rows, *, in_order: bool = False) -> Rows:
+    async def _exclude_newly_split(
+        self, rows: RowIndexes, checked: RowIndexes, *, in_order: bool = False
+    ) -> RowIndexes:
         """Return the rows that may be sent under this batch's map of split accounts.
 
         `checked` are the rows that a group would judge by its own bucket alone, without answering SHORT. Such a row is
@@ -370,143 +399,153 @@ class BatchRun:
         """
         rows_to_check = np.intersect1d(rows, checked)
         try:
-            newest, batch_map = await self._newest_map(self._words[rows_to_check]), self._network.splits.map
+            newest, batch_map = await self._fetch_newest_map(self._transfers[rows_to_check]), self._network.splits.map
         except CallFailed as failed:
-            self._answers.fail(postponed := self._put_off(rows, rows_to_check, in_order), failed.fault)
-            return _but(rows, postponed)
+            self._results.fail(postponed := self._rows_to_postpone(rows, rows_to_check, in_order), failed.fault)
+            return _exclude_rows(rows, postponed)
         newly_split = {split.account for split in newest.splits[len(batch_map) :]}
         stale = [
             row
             for row in rows_to_check.tolist()
-            if any(self._words[row, word : word + 2].tobytes() in newly_split for word in (2, 4))
+            if any(self._transfers[row, word : word + 2].tobytes() in newly_split for word in (2, 4))
         ]
-        postponed = self._put_off(rows, np.array(stale, np.int64), in_order)
-        self._answers.stale += postponed.tolist()
-        return _but(rows, postponed)
+        postponed = self._rows_to_postpone(rows, np.array(stale, np.int64), in_order)
+        self._results.stale += postponed.tolist()
+        return _exclude_rows(rows, postponed)
 
-    def _put_off(self, rows: Rows, some: Rows, in_order: bool) -> Rows:
+    def _rows_to_postpone(self, rows: RowIndexes, blocked: RowIndexes, in_order: bool) -> RowIndexes:
         """Return the rows to postpone together with `blocked`: their whole chains and, if `in_order`, all later
         rows.
         """
-        if not len(some):
-            return some
-        chains = whole_chains(self._words, some)
+        if not len(blocked):
+            return blocked
+        chains = expand_to_chains(self._transfers, blocked)
         return rows[rows >= chains[0]] if in_order else chains
 
-    async def _newest_map(self, words: Words) -> SplitMap:
+    async def _fetch_newest_map(self, transfers: Words) -> SplitMap:
         """Return a split map that includes every account of these rows that is split by now. Raises `CallFailed`."""
-        accounts = {words[row, word : word + 2].tobytes() for row in range(len(words)) for word in (2, 4)}
-        return await self._network.splits.find(sorted(accounts), self._deadline_s)
+        accounts = {transfers[row, word : word + 2].tobytes() for row in range(len(transfers)) for word in (2, 4)}
+        return await self._network.splits.fetch_map(sorted(accounts), self._deadline_s)
 
-    async def _redirect(self, chains: Sequence[Rows]) -> None:
-        await _all([self._post_individual(chain, redirected=True) for chain in chains])
+    async def _redirect(self, chains: Sequence[RowIndexes]) -> None:
+        await _run_concurrently([self._post_general(chain, redirected=True) for chain in chains])
 
     # ---- The single-transfer path and the vectorized path ----
 
     async def _post_batched(self, part: BatchedPart) -> None:
         rows = part.rows
         if len(self._balancing) or len(self._full_reversals):
-            rows = await self._not_split_since(rows, np.union1d(self._balancing, self._full_reversals))
+            rows = await self._exclude_newly_split(rows, np.union1d(self._balancing, self._full_reversals))
         if not len(rows):
             return
         try:
-            senders = Ways(self._network.sender_of(part.other), self._network.sender_of(part.decider))
+            senders = SenderPair(self._network.sender_of(part.participant), self._network.sender_of(part.coordinator))
         except CallFailed as failed:
-            self._answers.fail(rows, failed.fault)
+            self._results.fail(rows, failed.fault)
             return
-        transfers = self._words[rows]
+        transfers = self._transfers[rows]
         if len(rows) == 1:
-            single = LoneRun(transfers, senders, self._sent_as, self._deadline_ns, self._reroutes)
-            if await single.until_answered(self._deadline_s):
-                interval_s = SOON_S if single.has_hold else TOGETHER_S
-                self._network.background.send(single.rows_left, single.to_the_end, interval_s)
-                self._answers.take_lone(int(rows[0]), single, part.decider)
+            single = SingleTransferDriver(
+                transfers, senders, self._sent_as, self._deadline_ns, self._find_rerouted_rows
+            )
+            if await single.drive_to_decision(self._deadline_s):
+                interval_s = RESERVATION_INTERVAL_S if single.opens_reservation else COMMIT_INTERVAL_S
+                self._network.background.schedule(single.rows_left, single.finish, interval_s)
+                self._results.store_single(int(rows[0]), single, part.coordinator)
                 return
-            run = await single.whole_run(self._deadline_s)
+            run = await single.to_vectorized(self._deadline_s)
         else:
-            run = BatchedRun(transfers, senders, TABLE, self._sent_as, self._deadline_ns, self._reroutes)
-        await run.until_answered(self._deadline_s)
-        self._network.background.send(run.rows_left(), run.to_the_end, SOON_S if run.has_holds else TOGETHER_S)
-        self._answers.take_batched(rows, run, part.decider)
-        await _all(
+            run = VectorizedDriver(
+                transfers, senders, TABLE, self._sent_as, self._deadline_ns, self._find_rerouted_rows
+            )
+        await run.drive_to_decision(self._deadline_s)
+        self._network.background.schedule(
+            run.rows_left(), run.finish, RESERVATION_INTERVAL_S if run.opens_reservations else COMMIT_INTERVAL_S
+        )
+        self._results.store_vectorized(rows, run, part.coordinator)
+        await _run_concurrently(
             [
-                self._post_individual(
+                self._post_general(
                     rows[index : index + 1], replayed=bool(run.replayed[index]), begun=run.is_begun(index)
                 )
-                for index in run.individual
+                for index in run.general_rows
             ]
         )
 
-    async def _reroutes(self, words: Words) -> npt.NDArray[np.bool_]:
+    async def _find_rerouted_rows(self, transfers: Words) -> npt.NDArray[np.bool_]:
         """Return a mask of the rows that now run in one group, because an account was split after this batch's map was
         read.
 
         Raises `CallFailed`.
         """
-        newest = await self._newest_map(words)
+        newest = await self._fetch_newest_map(transfers)
         if newest is self._network.splits.map:
-            return np.zeros(len(words), np.bool_)
-        homes = self._network.homes_of(words)
-        by_map = newest.routed(words, homes).by_map
-        return np.zeros(len(words), np.bool_) if by_map is None else by_map
+            return np.zeros(len(transfers), np.bool_)
+        homes = self._network.home_groups(transfers)
+        by_map = newest.route_batch(transfers, homes).routed_by_map
+        return np.zeros(len(transfers), np.bool_) if by_map is None else by_map
 
     # ---- The general path ----
 
-    async def _paid(self, rows: Rows, driven: IndividualChain, *, measures: bool = False) -> ChainState:
+    async def _drive_with_funding(
+        self, rows: RowIndexes, driver: GeneralDriver, *, measures: bool = False
+    ) -> TransactionState:
         """Drive a transaction to its decision, and fund any underfunded buckets on the way.
 
         Raises `CallFailed` or `OriginalElsewhere`. Only a detached run funds buckets; any other run raises
         `BucketUnderfunded`.
         """
-        relief = ChainRelief(driven, self._network.splits.funds, self._network.splits.read_rests)
-        is_known = partial(self._is_known, rows, driven.own.groups)
+        relief = ChainRelief(driver, self._network.splits.funds, self._network.splits.read_remaining)
+        is_known = partial(self._is_known, rows, driver.own.groups)
         try:
             unfunded = await relief.find_reversal_buckets(self._network.splits, self._deadline_s)
-            if unfunded and not self._is_apart:
-                raise ShortAt(driven.own, driven.own.decider, 0, 0)
+            if unfunded and not self._is_detached:
+                raise BucketUnderfunded(driver.own, driver.own.coordinator, 0, 0)
             if measures:
                 await relief.measure(self._network.splits.map, self._deadline_s)
             elif await relief.is_out_of_reach(self._network.splits, is_known, self._deadline_s):
                 raise CallFailed(IN_ANOTHER_BUCKET)
             await relief.fund_reversal(unfunded, self._deadline_s)
-            return await self._relieved(driven, relief)
+            return await self._retry_until_funded(driver, relief)
         except CallFailed as failed:
-            raise driven.doubted(failed) from failed
+            raise driver.mark_in_doubt(failed) from failed
         finally:
             relief.done()
 
-    async def _relieved(self, driven: IndividualChain, relief: ChainRelief) -> ChainState:
-        if not self._is_apart:
-            return await driven.until_answered(self._deadline_s)
+    async def _retry_until_funded(self, driver: GeneralDriver, relief: ChainRelief) -> TransactionState:
+        if not self._is_detached:
+            return await driver.drive_to_decision(self._deadline_s)
         for _ in range(PULLS_MAX):
             try:
-                return await driven.until_answered(self._deadline_s)
-            except ShortAt as caught:
+                return await driver.drive_to_decision(self._deadline_s)
+            except BucketUnderfunded as caught:
                 underfunded = caught
             ruling = await relief.relieve(underfunded, self._deadline_s)
-            is_measured = bool(driven.measured) and underfunded.chain.digest == driven.own.digest
+            is_measured = bool(driver.measured) and underfunded.transaction.digest == driver.own.digest
             if ruling.verdict is Verdict.REFUSE:
-                await driven.refuse(underfunded.chain, Outcome(underfunded.reason), underfunded.leg, self._deadline_s)
+                await driver.refuse(
+                    underfunded.transaction, Outcome(underfunded.reason), underfunded.leg, self._deadline_s
+                )
             elif is_measured and ruling.verdict is not Verdict.OUT_OF_REACH:
-                driven.measured[underfunded.group] = underfunded.reason, ruling
+                driver.measured[underfunded.group] = underfunded.reason, ruling
             elif ruling.verdict is not Verdict.ASK_AGAIN:
-                await self._give_up(driven, underfunded.chain)
+                await self._end_unfundable(driver, underfunded.transaction)
         raise CallFailed(contended())
 
-    async def _give_up(self, driven: IndividualChain, chain: Chain) -> None:
+    async def _end_unfundable(self, driver: GeneralDriver, transaction: PlannedTransaction) -> None:
         """End a transaction that cannot be funded under its plan.
 
         If a group has prepared it, the transaction is aborted. Otherwise this raises `CallFailed`. A balancing transfer
         whose account was split in the meantime gets a stale-placement fault, so that it is planned again with the
         newest map.
         """
-        if driven.states:
-            await driven.refuse(chain, Outcome.CHAIN_ABORTED, 0, self._deadline_s)
+        if driver.states:
+            await driver.refuse(transaction, Outcome.CHAIN_ABORTED, 0, self._deadline_s)
             return
-        if driven.measured or driven.own.legs > 1:
-            raise CallFailed(OUT_OF_REACH if driven.measured else IN_ANOTHER_BUCKET)
-        await self._network.splits.find(
-            [driven.own.rows[offset : offset + 16] for offset in (16, 32)], self._deadline_s
+        if driver.measured or driver.own.leg_count > 1:
+            raise CallFailed(OUT_OF_REACH if driver.measured else IN_ANOTHER_BUCKET)
+        await self._network.splits.fetch_map(
+            [driver.own.rows[offset : offset + 16] for offset in (16, 32)], self._deadline_s
         )
         raise CallFailed(
             stale_placement(
@@ -514,82 +553,84 @@ class BatchRun:
             )
         )
 
-    async def _post_individual(
-        self, rows: Rows, *, redirected: bool = False, replayed: bool = False, begun: bool = False
+    async def _post_general(
+        self, rows: RowIndexes, *, redirected: bool = False, replayed: bool = False, begun: bool = False
     ) -> None:
-        def continue_detached(apart: BatchRun) -> "Awaitable[asyncio.Task[None] | None]":
-            attempt = apart._post_individual(
+        def continue_detached(detached: BatchDispatcher) -> "Awaitable[asyncio.Task[None] | None]":
+            attempt = detached._post_general(
                 np.arange(len(rows)), redirected=redirected, replayed=replayed, begun=begun
             )
-            return outlasting(attempt, self._deadline_s)
+            return run_past_deadline(attempt, self._deadline_s)
 
         try:
             await self._drive(rows, redirected, replayed, begun)
         except CallFailed as failed:
-            self._answers.fail(rows, failed.fault)
-        except ShortAt as underfunded:
+            self._results.fail(rows, failed.fault)
+        except BucketUnderfunded as underfunded:
             begun |= underfunded.is_begun
-            await self._outlast(rows, continue_detached)
+            await self._run_detached(rows, continue_detached)
 
-    async def _drive(self, rows: Rows, redirected: bool, replayed: bool, begun: bool) -> None:
+    async def _drive(self, rows: RowIndexes, redirected: bool, replayed: bool, begun: bool) -> None:
         """Plan a transaction and drive it to its outcome, planning again whenever a group reveals an original's
         plan.
         """
-        planner = Layout(self._words[rows].tobytes(), [Side(*side) for side in self._sides[rows].tolist()])
-        if planner.followed and (redirected or planner.legs > 1):
-            await ask_originals(planner, self._network.sender_of, self._sent_as, self._deadline_s)
-        for _ in range(LAYOUTS_MAX):
-            await self._join_followers(rows, planner)
-            driver = await self._laid_out(planner, redirected)
+        planner = TransactionPlanner(
+            self._transfers[rows].tobytes(), [LegGroups(*side) for side in self._sides[rows].tolist()]
+        )
+        if planner.original_ids and (redirected or planner.leg_count > 1):
+            await look_up_originals(planner, self._network.sender_of, self._sent_as, self._deadline_s)
+        for _ in range(PLAN_ATTEMPTS_MAX):
+            await self._move_legs_to_original_buckets(rows, planner)
+            driver = await self._create_driver(planner, redirected)
             driver.is_begun, driver.replayed = begun, False if begun and driver.replayed is None else driver.replayed
-            if not driver.states and not driver.own.crosses and not redirected:
-                redirected = await self._local.drive(rows, driver.own)
+            if not driver.states and not driver.own.is_cross_group and not redirected:
+                redirected = await self._local.post_chain(rows, driver.own)
                 if not redirected:
                     return
-                await ask_originals(planner, self._network.sender_of, self._sent_as, self._deadline_s)
+                await look_up_originals(planner, self._network.sender_of, self._sent_as, self._deadline_s)
                 continue
             try:
-                if planner.followed and driver.own.crosses:
-                    await self._tell_of_buckets(rows, driver.own)
-                decided = await self._paid(rows, driver)
+                if planner.original_ids and driver.own.is_cross_group:
+                    await self._ensure_participant_buckets(rows, driver.own)
+                decided = await self._drive_with_funding(rows, driver)
             except OriginalElsewhere as elsewhere:
-                planner.learn(elsewhere.chain)
+                planner.record_originals(elsewhere.transaction)
                 continue
-            except ShortAt as underfunded:
+            except BucketUnderfunded as underfunded:
                 underfunded.is_begun = driver.replayed is False
                 raise
             finally:
-                self._answers.recorded.update(rows.tolist() if driver.may_be_on_record else ())
-            self._network.background.send(len(rows), driver.to_the_end)
-            self._answers.take_individual(rows, driver, decided, replayed=replayed)
-            await self._burn_rest(rows, driver, decided)
+                self._results.recorded.update(rows.tolist() if driver.may_be_on_record else ())
+            self._network.background.schedule(len(rows), driver.finish)
+            self._results.store_general(rows, driver, decided, replayed=replayed)
+            await self._refuse_unused_ids(rows, driver, decided)
             return
-        raise CallFailed(CHANGING)
+        raise CallFailed(ORIGINAL_CHANGING)
 
-    async def _join_followers(self, rows: Rows, layout: Layout) -> None:
+    async def _move_legs_to_original_buckets(self, rows: RowIndexes, planner: TransactionPlanner) -> None:
         """Move a chain's legs onto the buckets where its original transfers ran.
 
         The legs stay at home if a home group that the new plan omits already has one of the ids, from another transfer
         or from an earlier attempt. Raises `CallFailed`.
         """
-        accounts_off_home = layout.away()
-        layout.joined = (
-            layout.beside_followers(await self._network.splits.find(accounts_off_home, self._deadline_s))
+        accounts_off_home = planner.accounts_off_home()
+        planner.moved_legs = (
+            planner.place_with_dependents(await self._network.splits.fetch_map(accounts_off_home, self._deadline_s))
             if accounts_off_home
             else {}
         )
-        if not layout.joined or isinstance(own := layout.own(), ChainFault):
+        if not planner.moved_legs or isinstance(own := planner.build_plan(), PlanFault):
             return
         if await self._is_known(rows, set(self._sides[rows].reshape(-1).tolist()).difference(own.groups)):
-            layout.joined = {}
+            planner.moved_legs = {}
         elif self._recent:
-            self._recent.move(self._words[rows], np.array(own.plan.sides, np.uint16))
+            self._recent.overwrite(self._transfers[rows], np.array(own.plan.sides, np.uint16))
 
-    async def _is_known(self, rows: Rows, groups: Collection[int]) -> bool:
+    async def _is_known(self, rows: RowIndexes, groups: Collection[int]) -> bool:
         """Return whether any of `groups` has the id of any of `rows` on record. Raises `CallFailed`."""
-        return bool((await find_taken(self._errand, dict.fromkeys(rows.tolist(), groups))).known)
+        return bool((await find_id_conflicts(self._context, dict.fromkeys(rows.tolist(), groups))).known_rows)
 
-    async def _tell_of_buckets(self, rows: Rows, own: Chain) -> None:
+    async def _ensure_participant_buckets(self, rows: RowIndexes, own: PlannedTransaction) -> None:
         """Create the participants' buckets for split accounts that this transaction uses outside their home groups.
 
         A dependent transfer can run on such a bucket because its original did. A group without its own bucket would
@@ -598,52 +639,58 @@ class BatchRun:
         is_off_home = np.array(own.plan.sides, np.uint16) != self._sides[rows]
         if not is_off_home.any():
             return
-        accounts = {id_words.tobytes() for id_words in self._words[rows, 2:6].reshape(-1, 2)[is_off_home.reshape(-1)]}
+        accounts = {
+            id_words.tobytes() for id_words in self._transfers[rows, 2:6].reshape(-1, 2)[is_off_home.reshape(-1)]
+        }
         splits, until_s = self._network.splits, self._deadline_s
-        newest = await splits.find(sorted(accounts), until_s)
+        newest = await splits.fetch_map(sorted(accounts), until_s)
         split = sorted(account for account in accounts if account in newest)
-        await asyncio.gather(*(splits.complete(group, split, until_s) for group in own.others))
+        await asyncio.gather(*(splits.ensure_buckets(group, split, until_s) for group in own.participants))
 
-    async def _burn_rest(self, rows: Rows, driven: IndividualChain, decided: ChainState) -> None:
+    async def _refuse_unused_ids(self, rows: RowIndexes, driver: GeneralDriver, decided: TransactionState) -> None:
         """Record the unused ids of a chain with an id conflict as refused, in every group that their legs touch."""
-        if len(rows) == 1 or decided.chain.rows == driven.own.rows:
+        if len(rows) == 1 or decided.transaction.rows == driver.own.rows:
             return
         unused_legs = [
-            leg for leg, outcome in enumerate(outcomes(driven.own, decided)) if outcome is Outcome.CHAIN_FAILED
+            leg for leg, outcome in enumerate(leg_outcomes(driver.own, decided)) if outcome is Outcome.CHAIN_FAILED
         ]
         if unused_legs:
-            sides = tuple(driven.own.plan.sides[leg] for leg in unused_legs)
-            transfers = self._words[rows[unused_legs]]
+            sides = tuple(driver.own.plan.sides[leg] for leg in unused_legs)
+            transfers = self._transfers[rows[unused_legs]]
             transfers[-1, 15] &= ~LINKED_BIT
-            unused = chain_of(transfers.tobytes(), Plan(sides, sides[-1].credit))
-            refusal_driver = IndividualChain(unused, self._network.sender_of, self._sent_as, self._deadline_ns)
-            self._answers.take_burned(rows[unused_legs], unused, await refusal_driver.burn(self._deadline_s))
+            unused = build_transaction(transfers.tobytes(), TransactionPlan(sides, sides[-1].credit))
+            refusal_driver = GeneralDriver(unused, self._network.sender_of, self._sent_as, self._deadline_ns)
+            self._results.store_refused_ids(
+                rows[unused_legs], unused, await refusal_driver.refuse_unused_ids(self._deadline_s)
+            )
 
-    async def _laid_out(self, layout: Layout, redirected: bool) -> IndividualChain:
-        own, network = layout.own(), self._network
+    async def _create_driver(self, planner: TransactionPlanner, redirected: bool) -> GeneralDriver:
+        own, network = planner.build_plan(), self._network
         # An earlier attempt may have been planned when less was known, or before accounts moved.
-        if isinstance(own, ChainFault):
-            earlier = await ask_earlier(layout, network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns)
+        if isinstance(own, PlanFault):
+            earlier = await find_earlier_attempt(
+                planner, network.sender_of, self._sent_as, self._deadline_s, self._deadline_ns
+            )
             if earlier is None:
-                raise CallFailed(chain_fault(own))
+                raise CallFailed(plan_fault_to_error(own))
             return earlier
-        driver = IndividualChain(own, network.sender_of, self._sent_as, self._deadline_ns)
-        driver.astray_leg = layout.astray_leg
-        if layout.missing_leg is not None and (own.crosses or redirected):
-            await driver.refuse_missing(layout.missing_leg, self._deadline_s)
+        driver = GeneralDriver(own, network.sender_of, self._sent_as, self._deadline_ns)
+        driver.mismatched_leg = planner.mismatched_leg
+        if planner.missing_leg is not None and (own.is_cross_group or redirected):
+            await driver.refuse_missing_original(planner.missing_leg, self._deadline_s)
         return driver
 
 
-def _but(rows: Rows, others: Rows) -> Rows:
-    return np.setdiff1d(rows, others) if len(rows) and len(others) else rows
+def _exclude_rows(rows: RowIndexes, excluded: RowIndexes) -> RowIndexes:
+    return np.setdiff1d(rows, excluded) if len(rows) and len(excluded) else rows
 
 
-def _cut(part: BatchedPart) -> list[BatchedPart]:
+def _divide_part(part: BatchedPart) -> list[BatchedPart]:
     parts = -(-len(part.rows) // BATCHED_RUN_ROWS_MAX)
     return [part] if parts == 1 else [part._replace(rows=rows) for rows in np.array_split(part.rows, parts)]
 
 
-async def _all(work: Sequence[Coroutine[Any, Any, None]]) -> None:
+async def _run_concurrently(work: Sequence[Coroutine[Any, Any, None]]) -> None:
     """Run coroutines concurrently. A single coroutine is awaited directly, which saves creating a task."""
     if len(work) == 1:
         await work[0]

@@ -11,21 +11,30 @@ from typing import Final, Protocol
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord, join_steps
-from engine.core.cross_group.step_responses import split_answers
+from engine.core.cross_group.step_responses import split_step_responses
 from engine.failpoints import Failpoint, is_armed, reach
-from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Logged, Reason, fate_unknown, overloaded, unavailable
+from engine.rpc.faults import (
+    INVALID_ARGUMENT,
+    CallFailed,
+    Fault,
+    Logged,
+    Reason,
+    outcome_unknown,
+    overloaded,
+    unavailable,
+)
 from engine.rpc.group_client import GroupClient
-from engine.rpc.steps import ANY_PLACEMENT, Replies, SentAs, send_steps
-from router.directory import Directory
+from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions, send_steps
+from router.directory import ClusterDirectory
 
 REQUESTS_IN_FLIGHT_MAX: Final = 8
 """The maximum number of concurrent requests to one group. Further steps wait and are then sent together."""
-FRESH_REQUESTS_MAX: Final = 4
+NEW_TRANSACTION_REQUESTS_MAX: Final = 4
 """The maximum number of concurrent requests that start new transactions.
 
 Under load, new transactions then wait in the router, where they reserve no money, and open transactions finish quickly.
 """
-FRESH_ROWS_MAX: Final = 10_000
+NEW_TRANSACTION_ROWS_MAX: Final = 10_000
 """No further request for new transactions starts while those in flight have at least this many rows."""
 REQUEST_ROWS_TARGET: Final = 3072
 """No more steps are added to a request after it has this many rows.
@@ -37,20 +46,20 @@ WAITING_ROWS_MAX: Final = 1 << 17
 
 Further callers get an overload fault, and nothing of theirs is sent.
 """
-HEARD_S: Final = 0.005
+DEADLINE_MARGIN_S: Final = 0.005
 """A request ends this long before its callers' last deadline, so that they receive the transport's more
 specific error.
 """
 PAUSE_S_MIN: Final = 0.01
 PAUSE_S_MAX: Final = 0.2
 STUCK_PAUSE_S: Final = 0.02
-STUCK_ONE_IN: Final = 4
+STUCK_PAUSE_DIVISOR: Final = 4
 """An undecided step is retried after 1/N of the time waited so far, so that a long wait causes little load or delay."""
 
 logger = logging.getLogger(__name__)
 
 
-Send = Callable[[StepRecord, SentAs, float], Awaitable[Replies]]
+SendSteps = Callable[[StepRecord, StepRequestOptions, float], Awaitable[StepReplies]]
 """A function that sends one request to a group by a deadline on the event loop's clock. It raises `CallFailed`."""
 
 
@@ -59,39 +68,41 @@ class Sender(Protocol):
 
     group: int
 
-    async def ask(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+    async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
         """Send steps once and return the group's responses."""
 
-    async def insist(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+    async def send_with_retries(
+        self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
+    ) -> StepReplies:
         """Send steps, retrying until the group responds or the deadline passes."""
 
 
-async def stuck(since_s: float, asked_s: float, deadline_s: float) -> bool:
+async def wait_before_retry(since_s: float, sent_s: float, deadline_s: float) -> bool:
     """Sleep before retrying steps that made no progress. Return False instead if there is no time for a retry.
 
     `since_s` is the time of the last progress and `sent_s` the time of the last request. All times are on the event
     loop's clock.
     """
     now_s = asyncio.get_running_loop().time()
-    remaining_s = deadline_s - now_s - max(STUCK_PAUSE_S, 2 * (now_s - asked_s))
+    remaining_s = deadline_s - now_s - max(STUCK_PAUSE_S, 2 * (now_s - sent_s))
     if remaining_s <= 0:
         return False
-    await asyncio.sleep(min(remaining_s, max(STUCK_PAUSE_S, (now_s - since_s) / STUCK_ONE_IN)))
+    await asyncio.sleep(min(remaining_s, max(STUCK_PAUSE_S, (now_s - since_s) / STUCK_PAUSE_DIVISOR)))
     return True
 
 
-class _Asked:
+class _PendingSteps:
     """The steps of one call, waiting for the group's responses."""
 
     __slots__ = ("answered", "deadline_s", "is_sent", "record", "sent_as")
 
-    def __init__(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> None:
+    def __init__(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> None:
         self.record, self.sent_as, self.deadline_s = record, sent_as, deadline_s
-        self.answered: asyncio.Future[Replies] = asyncio.get_running_loop().create_future()
+        self.answered: asyncio.Future[StepReplies] = asyncio.get_running_loop().create_future()
         self.is_sent = False
 
     @property
-    def is_later(self) -> bool:
+    def is_continuation(self) -> bool:
         """Whether these steps continue transactions that a group already has on record."""
         return self.sent_as.placement_epoch == ANY_PLACEMENT
 
@@ -99,22 +110,22 @@ class _Asked:
 class StepSender:
     """Queues steps for one group and sends them in combined requests, giving priority to open transactions."""
 
-    def __init__(self, group: int, send: Send) -> None:
+    def __init__(self, group: int, send: SendSteps) -> None:
         """Create an idle sender. `send` is called for up to `REQUESTS_IN_FLIGHT_MAX` requests at a time."""
         self.group = group
         self._send = send
-        self._fresh: deque[_Asked] = deque()
-        self._later: deque[_Asked] = deque()
+        self._new_queue: deque[_PendingSteps] = deque()
+        self._continuation_queue: deque[_PendingSteps] = deque()
         """Queued steps of transactions that are already on record.
 
         They are sent before the steps of new transactions.
         """
         self._waiting_rows = 0
         self._requests: set[asyncio.Task[None]] = set()
-        self._fresh_requests = self._fresh_rows = 0
+        self._new_requests = self._new_rows = 0
         self._flushing = False
 
-    async def ask(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+    async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
         """Send steps once and return the group's responses. `deadline_s` is on the event loop's clock.
 
         Raises `CallFailed`, whose fault says whether anything may have been logged.
@@ -123,8 +134,8 @@ class StepSender:
             raise CallFailed(
                 overloaded(f"{self._waiting_rows} steps are already queued for group {self.group}; slow down and retry")
             )
-        pending = _Asked(record, sent_as, deadline_s)
-        (self._later if pending.is_later else self._fresh).append(pending)
+        pending = _PendingSteps(record, sent_as, deadline_s)
+        (self._continuation_queue if pending.is_continuation else self._new_queue).append(pending)
         self._waiting_rows += len(record.rows)
         self._flush_soon()
         # `asyncio.timeout_at` would cost several times as much.
@@ -134,7 +145,9 @@ class StepSender:
         finally:
             expiry.cancel()
 
-    async def insist(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+    async def send_with_retries(
+        self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
+    ) -> StepReplies:
         """Send steps, retrying until the group responds.
 
         Raises `CallFailed` at the deadline or if a retry cannot help.
@@ -142,7 +155,7 @@ class StepSender:
         loop, pause_s = asyncio.get_running_loop(), PAUSE_S_MIN
         while True:
             try:
-                return await self.ask(record, sent_as, deadline_s)
+                return await self.send_once(record, sent_as, deadline_s)
             except CallFailed as failed:
                 is_retryable = failed.fault.retry_after_ms is not None and failed.fault.reason != Reason.PLACEMENT_STALE
                 if not is_retryable or loop.time() + pause_s >= deadline_s:
@@ -169,29 +182,29 @@ class StepSender:
         while len(self._requests) < REQUESTS_IN_FLIGHT_MAX and (waiting := self._next_queue()):
             combined = self._next_request(waiting)
             if combined:
-                self._count_fresh(combined, +1)
-                task = asyncio.create_task(self._request(combined))
+                self._count_new_transactions(combined, +1)
+                task = asyncio.create_task(self._run_request(combined))
                 self._requests.add(task)
-                task.add_done_callback(self._ended)
+                task.add_done_callback(self._on_request_done)
 
-    def _ended(self, task: asyncio.Task[None]) -> None:
+    def _on_request_done(self, task: asyncio.Task[None]) -> None:
         self._requests.discard(task)
         self._flush_soon()
 
-    def _next_queue(self) -> deque[_Asked] | None:
-        if self._later:
-            return self._later
-        has_capacity = self._fresh_requests < FRESH_REQUESTS_MAX and self._fresh_rows < FRESH_ROWS_MAX
-        return self._fresh if self._fresh and has_capacity else None
+    def _next_queue(self) -> deque[_PendingSteps] | None:
+        if self._continuation_queue:
+            return self._continuation_queue
+        has_capacity = self._new_requests < NEW_TRANSACTION_REQUESTS_MAX and self._new_rows < NEW_TRANSACTION_ROWS_MAX
+        return self._new_queue if self._new_queue and has_capacity else None
 
-    def _count_fresh(self, together: list[_Asked], sign: int) -> None:
-        if not together[0].is_later:
-            self._fresh_requests += sign
-            self._fresh_rows += sign * sum(len(pending.record.rows) for pending in together)
+    def _count_new_transactions(self, combined: list[_PendingSteps], sign: int) -> None:
+        if not combined[0].is_continuation:
+            self._new_requests += sign
+            self._new_rows += sign * sum(len(pending.record.rows) for pending in combined)
 
-    def _next_request(self, waiting: deque[_Asked]) -> list[_Asked]:
+    def _next_request(self, waiting: deque[_PendingSteps]) -> list[_PendingSteps]:
         """Dequeue the steps for one request. They must have the same caller, placement epoch and attempt number."""
-        combined: list[_Asked] = []
+        combined: list[_PendingSteps] = []
         rows = 0
         while waiting and rows < REQUEST_ROWS_TARGET:
             pending = waiting[0]
@@ -205,56 +218,56 @@ class StepSender:
                 rows += len(pending.record.rows)
         return combined
 
-    async def _request(self, together: list[_Asked]) -> None:
+    async def _run_request(self, combined: list[_PendingSteps]) -> None:
         try:
-            await self._deliver(together)
+            await self._deliver(combined)
         finally:
-            self._count_fresh(together, -1)
+            self._count_new_transactions(combined, -1)
 
-    async def _deliver(self, together: list[_Asked]) -> None:
-        record = together[0].record if len(together) == 1 else join_steps([pending.record for pending in together])
+    async def _deliver(self, combined: list[_PendingSteps]) -> None:
+        record = combined[0].record if len(combined) == 1 else join_steps([pending.record for pending in combined])
         try:
-            deadline_s = max(pending.deadline_s for pending in together) - HEARD_S
-            replies = await self._send(record, together[0].sent_as, deadline_s)
+            deadline_s = max(pending.deadline_s for pending in combined) - DEADLINE_MARGIN_S
+            replies = await self._send(record, combined[0].sent_as, deadline_s)
         except CallFailed as failed:
             is_full = failed.fault.reason == Reason.DISK_NEARLY_FULL and failed.fault.logged is Logged.NO
             may_be_caller_specific = failed.fault.code == INVALID_ARGUMENT or is_full
             if (
-                may_be_caller_specific and len(together) > 1
+                may_be_caller_specific and len(combined) > 1
             ):  # Keep one caller's rejected steps from failing the others.
-                for pending in together:
+                for pending in combined:
                     await self._deliver([pending])
             else:
-                _fail(together, failed)
+                _fail(combined, failed)
         except Exception:
             logger.exception("steps for group %d could not be sent", self.group)
-            _fail(together, CallFailed(fate_unknown(f"steps for group {self.group} could not be sent")))
+            _fail(combined, CallFailed(outcome_unknown(f"steps for group {self.group} could not be sent")))
         else:
-            _answer(together, replies)
+            _distribute_responses(combined, replies)
 
-    def _expire(self, asked: _Asked) -> None:
-        if not asked.answered.done():
-            asked.answered.set_exception(CallFailed(self._out_of_time(asked.is_sent)))
+    def _expire(self, pending: _PendingSteps) -> None:
+        if not pending.answered.done():
+            pending.answered.set_exception(CallFailed(self._deadline_fault(pending.is_sent)))
 
-    def _out_of_time(self, is_sent: bool) -> Fault:
+    def _deadline_fault(self, is_sent: bool) -> Fault:
         if is_sent:
             message = f"group {self.group} did not answer within the deadline; retry with the same ids"
-            return fate_unknown(message)._replace(group=self.group)
+            return outcome_unknown(message)._replace(group=self.group)
         message = f"group {self.group} was not reached within the deadline; try again shortly"
         return unavailable(Reason.GROUP_UNREACHABLE, message, logged=Logged.NO)._replace(group=self.group)
 
 
-def _answer(together: list[_Asked], replies: Replies) -> None:
+def _distribute_responses(combined: list[_PendingSteps], replies: StepReplies) -> None:
     parts = [replies.answers]
-    if len(together) > 1:
-        parts = split_answers(replies.answers, [len(pending.record.steps) for pending in together])
-    for pending, part in zip(together, parts, strict=True):
+    if len(combined) > 1:
+        parts = split_step_responses(replies.answers, [len(pending.record.steps) for pending in combined])
+    for pending, part in zip(combined, parts, strict=True):
         if not pending.answered.done():
-            pending.answered.set_result(Replies(part, replies.log_index))
+            pending.answered.set_result(StepReplies(part, replies.log_index))
 
 
-def _fail(together: list[_Asked], failed: CallFailed) -> None:
-    for pending in together:
+def _fail(combined: list[_PendingSteps], failed: CallFailed) -> None:
+    for pending in combined:
         if not pending.answered.done():
             pending.answered.set_exception(CallFailed(failed.fault))
 
@@ -265,7 +278,7 @@ def _fail(together: list[_Asked], failed: CallFailed) -> None:
 class StepSenders:
     """Holds one `StepSender` per group in the router's cluster.yml, each created on first use."""
 
-    def __init__(self, directory: Directory) -> None:
+    def __init__(self, directory: ClusterDirectory) -> None:
         """Create an empty set of senders that will use the group clients of `directory`."""
         self._directory = directory
         self._senders: dict[int, StepSender] = {}
@@ -274,22 +287,22 @@ class StepSenders:
         """Return a group's sender. Raises `CallFailed` (GROUP_UNKNOWN) if cluster.yml does not list the group."""
         if group not in self._senders:
             client = self._directory.client(group)
-            self._senders[group] = StepSender(group, _sender(client, self._directory.config.cluster_id))
+            self._senders[group] = StepSender(group, _make_send_function(client, self._directory.config.cluster_id))
         return self._senders[group]
 
 
-def _sender(client: GroupClient, cluster_id: str) -> Send:
-    async def send(record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
-        _reach(_BEFORE, record)
-        with client.answers_soon():
+def _make_send_function(client: GroupClient, cluster_id: str) -> SendSteps:
+    async def send(record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
+        _reach_failpoints(_FAILPOINTS_BEFORE_SEND, record)
+        with client.expect_prompt_response():
             replies = await send_steps(client, cluster_id, record, sent_as, deadline_s)
-        _reach(_AFTER, record)
+        _reach_failpoints(_FAILPOINTS_AFTER_SEND, record)
         return replies
 
     return send
 
 
-def _reach(points: tuple[tuple[Step, Failpoint], ...], record: StepRecord) -> None:
+def _reach_failpoints(points: tuple[tuple[Step, Failpoint], ...], record: StepRecord) -> None:
     if not is_armed():
         return
     steps = set(record.steps["step"].tolist())
@@ -298,12 +311,12 @@ def _reach(points: tuple[tuple[Step, Failpoint], ...], record: StepRecord) -> No
             reach(point)
 
 
-_BEFORE: Final = (
+_FAILPOINTS_BEFORE_SEND: Final = (
     (Step.RESERVE, Failpoint.ROUTER_BEFORE_RESERVE_SENT),
     (Step.DECIDE, Failpoint.ROUTER_BEFORE_DECIDE_SENT),
     (Step.COMMIT, Failpoint.ROUTER_BEFORE_COMMIT_SENT),
 )
-_AFTER: Final = (
+_FAILPOINTS_AFTER_SEND: Final = (
     (Step.DECIDE, Failpoint.ROUTER_AFTER_DECIDE_SENT),
     (Step.COMMIT, Failpoint.ROUTER_AFTER_COMMIT_SENT),
 )

@@ -11,15 +11,22 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.batch_io import RESULT
-from engine.core.cross_group.plan import ChainFault, lay_out
-from engine.core.cross_group.plan import Side as Groups
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.cross_group.plan import LegGroups as Groups
+from engine.core.cross_group.plan import PlanFault, plan_transaction
 from engine.core.cross_group.states import took_effect
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import Event, pack
 from engine.core.records import Flag, Kind
-from engine.core.split.buckets import Presence, bucket_row, bucket_states
-from engine.core.split.pools import Bucket, Counters, Pull, Side, limited_side, sum_of
+from engine.core.split.buckets import AccountPresence, build_bucket_row, view_bucket_states
+from engine.core.split.pools import (
+    AccountCounters,
+    AccountSide,
+    BucketBalances,
+    BucketMove,
+    limited_side,
+    total_spendable,
+)
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
     MakeBucketsResponse,
@@ -27,20 +34,20 @@ from engine.peer.v1.peer_service_pb2 import (
     ReadBucketsResponse,
 )
 from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
-from engine.rpc.group_client import by_epoch
-from engine.rpc.steps import ANY_PLACEMENT, SentAs
+from engine.rpc.group_client import epoch_metadata
+from engine.rpc.steps import ANY_PLACEMENT, StepRequestOptions
 from engine.rpc.tcp_transport.frames import Metadata
 from postingengine.amounts import unsigned
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse
 from postingengine.v1.transfer_pb2 import StoredTransfer, TransferKind
-from router.cross_group.general_driver import IndividualChain, OriginalElsewhere, ShortAt
-from router.cross_group.network import BackgroundCommits, Splits
+from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver, OriginalElsewhere
+from router.cross_group.network import BackgroundCommits, SplitAccountServices
 from router.cross_group.step_sender import StepSenders
-from router.directory import Directory
-from router.fan_out import all_of, answers_of
+from router.directory import ClusterDirectory
+from router.fan_out import gather_responses, require_all
 from router.request_context import CALLER_KEY
 from router.split.funds import Funds, Late, SplitState, Whole
-from router.split.map import Split, SplitMap
+from router.split.map import SplitEntry, SplitMap
 from router.split.required_amount import BALANCES, Draw, Rests, Source
 
 GET_TRANSFERS: Final = "/postingengine.v1.PostingService/GetTransfers"
@@ -48,58 +55,60 @@ READ_BUCKETS: Final = "/engine.peer.v1.PeerService/ReadBuckets"
 MAKE_BUCKETS: Final = "/engine.peer.v1.PeerService/MakeBuckets"
 DIRECTORY_GROUP: Final = 0
 """The group whose log holds the directory of split accounts."""
-REFRESH_S: Final = 10.0
+DIRECTORY_REFRESH_S: Final = 10.0
 """The interval between directory reads. It is long because each read costs group 0 an empty log record."""
-REFRESH_S_MAX: Final = 1.0
+REFRESH_WAIT_S_MAX: Final = 1.0
 """How long a caller without a deadline waits for a directory read. The read itself continues."""
 READ_S_MAX: Final = 60.0
-FIRST_S: Final = 0.1
+FIRST_READ_RETRY_S: Final = 0.1
 """The retry interval until the directory has been read for the first time."""
 MOVE_ID_PERSON: Final = b"move"
 NONCE_BYTES: Final = 8
 CALLER: Final[Metadata] = ((CALLER_KEY, "router/buckets"),)
 NS_PER_S: Final = 1_000_000_000
 
-_NOT_READ: Final = f"group {DIRECTORY_GROUP} did not return the list of split accounts in time; try again shortly"
+_DIRECTORY_TIMEOUT_MESSAGE: Final = (
+    f"group {DIRECTORY_GROUP} did not return the list of split accounts in time; try again shortly"
+)
 
 logger = logging.getLogger(__name__)
 
 
-class Held(NamedTuple):
+class BucketReport(NamedTuple):
     """One group's report of an account: whether it exists there, its settings and its bucket's balances."""
 
-    presence: Presence
+    presence: AccountPresence
     ledger: int
     code: int
     version: int
     epoch: int
     share_id: bytes
-    bucket: Bucket
+    bucket: BucketBalances
 
 
-class Buckets:
+class BucketManager:
     """Holds one router's split map, and reads, creates and funds buckets in the groups."""
 
-    def __init__(self, directory: Directory, senders: StepSenders, background: BackgroundCommits) -> None:
+    def __init__(self, directory: ClusterDirectory, senders: StepSenders, background: BackgroundCommits) -> None:
         """Start with an empty split map. No request is sent yet."""
         self.senders, self.background = senders, background
         self.map = SplitMap()
-        self.funds = Funds(self.collect, self.move)
+        self.funds = Funds(self.read_all_buckets, self.post_moves)
         self._directory = directory
         self._is_read = False
         self._seen_ns = 0
         """The latest group time seen in a bucket response. New BUCKET records are stamped no earlier."""
-        self._reading: asyncio.Task[None] | None = None
-        self._there = set[tuple[int, bytes]]()
+        self._refresh_task: asyncio.Task[None] | None = None
+        self._known_buckets = set[tuple[int, bytes]]()
         """The (group, account) pairs that are known to have a bucket. Buckets are never deleted."""
 
-    def splits(self) -> Splits:
+    def posting_services(self) -> SplitAccountServices:
         """Return the current split map together with the operations that posting a batch needs."""
-        return Splits(self.map, self.funds, self.complete, self.find, self.read_rests)
+        return SplitAccountServices(self.map, self.funds, self.ensure_buckets, self.fetch_map, self.read_remaining)
 
     # ---- The directory of split accounts ----
 
-    async def keep_fresh(self) -> None:
+    async def refresh_periodically(self) -> None:
         """Read the directory periodically until cancelled."""
         try:
             while True:
@@ -107,54 +116,56 @@ class Buckets:
                     await self.refresh()
                 except Exception:
                     logger.exception("the directory of split accounts could not be read")
-                await asyncio.sleep(REFRESH_S if self._is_read else FIRST_S)
+                await asyncio.sleep(DIRECTORY_REFRESH_S if self._is_read else FIRST_READ_RETRY_S)
         finally:
-            if self._reading is not None:  # Stop the read before the channels close.
-                self._reading.cancel()
+            if self._refresh_task is not None:  # Stop the read before the channels close.
+                self._refresh_task.cancel()
 
     async def refresh(self, deadline_s: float | None = None) -> None:
         """Add the directory's new entries to the split map. Concurrent callers share one read.
 
         If group 0 does not respond in time, the old map stays in use.
         """
-        if self._directory.placement.single is not None:
+        if self._directory.placement.single_group is not None:
             return
-        if self._reading is None or self._reading.done():
-            self._reading = asyncio.create_task(self._refresh())
+        if self._refresh_task is None or self._refresh_task.done():
+            self._refresh_task = asyncio.create_task(self._refresh())
         now_s = asyncio.get_running_loop().time()
-        left_s = REFRESH_S_MAX if deadline_s is None else max(0.0, deadline_s - now_s)
-        done, _ = await asyncio.wait({self._reading}, timeout=left_s)
+        left_s = REFRESH_WAIT_S_MAX if deadline_s is None else max(0.0, deadline_s - now_s)
+        done, _ = await asyncio.wait({self._refresh_task}, timeout=left_s)
         for reading in done:
             if not reading.cancelled():
                 reading.result()
 
-    async def find(self, accounts: Sequence[bytes], deadline_s: float) -> SplitMap:
+    async def fetch_map(self, accounts: Sequence[bytes], deadline_s: float) -> SplitMap:
         """Ask the accounts' home groups which accounts are split, and return a map that includes those accounts.
 
         An interrupted split is added to the directory on the way. Raises `CallFailed`.
         """
-        reports = await self.at_home([account for account in accounts if account not in self.map], deadline_s)
-        split = [account for account, report in reports.items() if report.presence is Presence.BUCKET]
+        reports = await self.read_at_home([account for account in accounts if account not in self.map], deadline_s)
+        split = [account for account, report in reports.items() if report.presence is AccountPresence.BUCKET]
         if split:
             await self.refresh(deadline_s)
         unfinished = [account for account in split if account not in self.map]
         if unfinished:
-            await self.make(DIRECTORY_GROUP, unfinished, deadline_s)
+            await self.sync_buckets(DIRECTORY_GROUP, unfinished, deadline_s)
             await self.refresh(deadline_s)
             # The refresh may have joined a read that started before the directory was written, so read again.
             if any(account not in self.map for account in unfinished):
                 await self.refresh(deadline_s)
             if any(account not in self.map for account in unfinished):
-                raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, _NOT_READ)._replace(group=DIRECTORY_GROUP))
+                raise CallFailed(
+                    unavailable(Reason.GROUP_UNREACHABLE, _DIRECTORY_TIMEOUT_MESSAGE)._replace(group=DIRECTORY_GROUP)
+                )
         return self.map
 
     async def _refresh(self) -> None:
         deadline_s = time.monotonic() + READ_S_MAX
-        new_splits, from_epoch = list[Split](), self.map.epoch + 1
+        new_splits, from_epoch = list[SplitEntry](), self.map.epoch + 1
         try:
             while from_epoch:
                 response = await self._read(DIRECTORY_GROUP, (), deadline_s, from_epoch)
-                new_splits += map(_split, bucket_states(response.buckets))
+                new_splits += map(_parse_split, view_bucket_states(response.buckets))
                 from_epoch = response.next_epoch
         except CallFailed as failed:
             logger.info("the directory of split accounts was not read: %s", failed)
@@ -163,35 +174,35 @@ class Buckets:
         if new_splits:
             self.map = SplitMap((*self.map.splits, *new_splits))
 
-    async def listed(self, group: int, deadline_s: float) -> list[bytes]:
+    async def list_split_accounts(self, group: int, deadline_s: float) -> list[bytes]:
         """Return the accounts that have a bucket in `group`, in order of creation. Raises `CallFailed`."""
         accounts, from_epoch = list[bytes](), 1
         while from_epoch:
             response = await self._read(group, (), deadline_s, from_epoch)
-            accounts += [entry["id"].tobytes() for entry in bucket_states(response.buckets)]
+            accounts += [entry["id"].tobytes() for entry in view_bucket_states(response.buckets)]
             from_epoch = response.next_epoch
         return accounts
 
     # ---- Reading buckets ----
 
-    async def held(
+    async def read_group(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, *, whole: Whole = None
-    ) -> tuple[list[Held], int]:
+    ) -> tuple[list[BucketReport], int]:
         """Return a group's report of each account, and the log index at which the reports hold.
 
         If `whole` is not None, the group first waits for the open cross-group transactions on these accounts, except
         those whose ids are in `whole`. Raises `CallFailed`.
         """
         response = await self._read(group, accounts, deadline_s, whole=whole)
-        return [_held(entry) for entry in bucket_states(response.buckets)], response.log_index
+        return [_parse_report(entry) for entry in view_bucket_states(response.buckets)], response.log_index
 
-    async def at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Held]:
+    async def read_at_home(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, BucketReport]:
         """Return each account's report from its home group. Raises `CallFailed`."""
         by_home = dict[int, list[bytes]]()
         for account in dict.fromkeys(accounts):
-            by_home.setdefault(self.home_of(account), []).append(account)
+            by_home.setdefault(self.home_group(account), []).append(account)
         responses = await asyncio.gather(
-            *(self.held(home, home_accounts, deadline_s) for home, home_accounts in by_home.items())
+            *(self.read_group(home, home_accounts, deadline_s) for home, home_accounts in by_home.items())
         )
         accounts_and_responses = zip(by_home.values(), responses, strict=True)
         return {
@@ -200,7 +211,7 @@ class Buckets:
             for account, report in zip(home_accounts, reports, strict=True)
         }
 
-    async def collect(
+    async def read_all_buckets(
         self, account: bytes, deadline_s: float, *, whole: Whole = None, late: Late | None = None
     ) -> SplitState:
         """Read an account's bucket from all groups concurrently.
@@ -209,25 +220,27 @@ class Buckets:
         `late` for the next reading. Raises `CallFailed`.
         """
         groups, placement = self._directory.groups, self._directory.placement
-        read = partial(self.held, accounts=[account], deadline_s=deadline_s, whole=whole)
+        read = partial(self.read_group, accounts=[account], deadline_s=deadline_s, whole=whole)
         if late is None:
-            results = await answers_of({group: read(group) for group in groups})
+            results = await gather_responses({group: read(group) for group in groups})
         else:
             results = await late.answers(
-                groups, read, placement.epoch, lambda result: result[0][0].presence is Presence.BUCKET
+                groups, read, placement.epoch, lambda result: result[0][0].presence is AccountPresence.BUCKET
             )
         unresponsive = [group for group, result in results.items() if isinstance(result, Fault)]
         omitted = () if late is None or len(unresponsive) == len(results) else unresponsive
-        responses = all_of({group: result for group, result in results.items() if group not in omitted})
+        responses = require_all({group: result for group, result in results.items() if group not in omitted})
         if self._directory.placement is not placement:  # A new group may have a bucket that was not read.
             raise CallFailed(
                 stale_placement("a group was added while the account's buckets were being read; retry the request")
             )
         report_by_group = {group: reports[0] for group, (reports, _) in responses.items()}
-        buckets = {group: report for group, report in report_by_group.items() if report.presence is Presence.BUCKET}
+        buckets = {
+            group: report for group, report in report_by_group.items() if report.presence is AccountPresence.BUCKET
+        }
         if not buckets:
             raise CallFailed(unavailable(Reason.BUCKET_MISSING, "no group has a bucket of that account; try again"))
-        home = self.home_of(account)
+        home = self.home_group(account)
         reference = buckets.get(home) or next(iter(buckets.values()))
         return SplitState(
             account,
@@ -238,48 +251,50 @@ class Buckets:
             {group: reports.share_id for group, reports in buckets.items()},
             {group: reports.version for group, reports in buckets.items()},
             {group: log_index for group, (_, log_index) in responses.items()},
-            _away(unresponsive[0]) if unresponsive else None,
+            _unresponsive_group_fault(unresponsive[0]) if unresponsive else None,
         )
 
-    def home_of(self, account: bytes) -> int:
+    def home_group(self, account: bytes) -> int:
         """Return the home group of an account."""
         return int(self._directory.placement.groups_of_ids([account])[0])
 
-    async def read_rests(self, group: int, sources: Sequence[Source], deadline_s: float) -> Rests:
+    async def read_remaining(self, group: int, sources: Sequence[Source], deadline_s: float) -> Rests:
         """Read from a group the remaining amounts of reservations, reversible transfers and accounts.
 
         Raises `CallFailed`.
         """
         draws = [source for source in sources if isinstance(source, Draw)]
-        remaining: dict[Source, int] = {source: await self._available(group, source, deadline_s) for source in draws}
+        remaining: dict[Source, int] = {
+            source: await self._read_available(group, source, deadline_s) for source in draws
+        }
         ids = [source for source in sources if isinstance(source, bytes)]
         if ids:
-            remaining.update(await self._rests_of(group, ids, deadline_s))
+            remaining.update(await self._read_transfer_remainders(group, ids, deadline_s))
         return remaining
 
-    async def _available(self, group: int, draw: Draw, deadline_s: float) -> int:
+    async def _read_available(self, group: int, draw: Draw, deadline_s: float) -> int:
         """Return the amount that an account can spend in `group`, or in all buckets together if the account is
         split.
         """
-        (report,), _ = await self.held(group, [draw.account], deadline_s, whole=())
-        buckets: Sequence[Bucket] = [report.bucket]
-        if report.presence is Presence.BUCKET:
-            buckets = (await self.collect(draw.account, deadline_s, whole=())).buckets
-        return max(0, sum_of(buckets, draw.side))
+        (report,), _ = await self.read_group(group, [draw.account], deadline_s, whole=())
+        buckets: Sequence[BucketBalances] = [report.bucket]
+        if report.presence is AccountPresence.BUCKET:
+            buckets = (await self.read_all_buckets(draw.account, deadline_s, whole=())).buckets
+        return max(0, total_spendable(buckets, draw.side))
 
-    async def _rests_of(self, group: int, ids: Sequence[bytes], deadline_s: float) -> Rests:
+    async def _read_transfer_remainders(self, group: int, ids: Sequence[bytes], deadline_s: float) -> Rests:
         request = GetTransfersRequest(ids=ids).SerializeToString()
         client = self._directory.client(group)
         response = GetTransfersResponse.FromString(await client.call(GET_TRANSFERS, request, deadline_s, CALLER))
         stored = (transfer.stored for transfer in response.transfers if transfer.WhichOneof("answer") == "stored")
-        return {transfer.transfer.id: _rest_of(transfer) for transfer in stored}
+        return {transfer.transfer.id: _remaining_amount(transfer) for transfer in stored}
 
     async def _read(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, from_epoch: int = 0, *, whole: Whole = None
     ) -> ReadBucketsResponse:
         client, caller = self._directory.client(group), CALLER
         if accounts:
-            caller = (*CALLER, *by_epoch(self._directory.placement.epoch))
+            caller = (*CALLER, *epoch_metadata(self._directory.placement.epoch))
         request = ReadBucketsRequest(
             cluster_id=self._directory.config.cluster_id,
             group=group,
@@ -296,33 +311,33 @@ class Buckets:
 
     # ---- Creating buckets ----
 
-    async def make(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
+    async def sync_buckets(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
         """Create or update a group's buckets from the accounts' current settings in their home groups.
 
         Raises `CallFailed`, also if a new group has copied the buckets in the meantime, because that copy would miss
         the update.
         """
-        epoch, reports = self._directory.placement.epoch, await self.at_home(accounts, deadline_s)
-        rows = [row_of(account, report) for account, report in reports.items() if report.ledger]
+        epoch, reports = self._directory.placement.epoch, await self.read_at_home(accounts, deadline_s)
+        rows = [bucket_row_from_report(account, report) for account, report in reports.items() if report.ledger]
         if rows:
             await self.send_rows(group, rows, deadline_s, epoch)
 
-    async def complete(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
+    async def ensure_buckets(self, group: int, accounts: Sequence[bytes], deadline_s: float) -> None:
         """Create any of these accounts' buckets that `group` is missing. Raises `CallFailed`.
 
         The result is cached, so the group is queried only once per account.
         """
-        unchecked = [account for account in accounts if (group, account) not in self._there]
+        unchecked = [account for account in accounts if (group, account) not in self._known_buckets]
         if not unchecked:
             return
-        reports, _ = await self.held(group, unchecked, deadline_s)
+        reports, _ = await self.read_group(group, unchecked, deadline_s)
         missing = [
             account
             for account, report in zip(unchecked, reports, strict=True)
-            if report.presence is not Presence.BUCKET
+            if report.presence is not AccountPresence.BUCKET
         ]
-        await self.make(group, missing, deadline_s)
-        self._there.update((group, account) for account in unchecked)
+        await self.sync_buckets(group, missing, deadline_s)
+        self._known_buckets.update((group, account) for account in unchecked)
 
     async def send_rows(
         self, group: int, rows: Sequence[bytes], deadline_s: float, epoch: int | None = None
@@ -339,17 +354,19 @@ class Buckets:
             attempt=1,
             not_before=self._seen_ns,
         )
-        client, caller = self._directory.client(group), CALLER if epoch is None else (*CALLER, *by_epoch(epoch))
+        client, caller = self._directory.client(group), CALLER if epoch is None else (*CALLER, *epoch_metadata(epoch))
         response = MakeBucketsResponse.FromString(
             await client.call(MAKE_BUCKETS, request.SerializeToString(), deadline_s, caller)
         )
-        results = np.frombuffer(response.results, RESULT)
+        results = np.frombuffer(response.results, RESULT_DTYPE)
         self._seen_ns = max(self._seen_ns, int(results["timestamp"].max(initial=0)))
         return [(Outcome(int(result["outcome"])), int(result["position"])) for result in results]
 
     # ---- Moving money between buckets ----
 
-    async def move(self, state: SplitState, side: Side, pulls: Sequence[Pull], deadline_s: float) -> int:
+    async def post_moves(
+        self, state: SplitState, side: AccountSide, moves: Sequence[BucketMove], deadline_s: float
+    ) -> int:
         """Post moves between buckets, and return how many took effect. A failed move is not an error, because callers
         retry.
 
@@ -357,19 +374,27 @@ class Buckets:
         same money from a bucket.
         """
         nonce, flags = secrets.token_bytes(NONCE_BYTES), Flag.NONE if state.is_limited(side) else BALANCES[side]
-        return sum(await asyncio.gather(*(self.moved(state, side, move, nonce, deadline_s, flags) for move in pulls)))
+        return sum(
+            await asyncio.gather(*(self.post_move(state, side, move, nonce, deadline_s, flags) for move in moves))
+        )
 
-    async def moved(
-        self, state: SplitState, side: Side, pull: Pull, nonce: bytes, deadline_s: float, flags: Flag = Flag.NONE
+    async def post_move(
+        self,
+        state: SplitState,
+        side: AccountSide,
+        move: BucketMove,
+        nonce: bytes,
+        deadline_s: float,
+        flags: Flag = Flag.NONE,
     ) -> bool:
         """Post one move and return whether it took effect.
 
         The id is derived from the account, both groups and `nonce`, so repeating a move with the same nonce posts it
         once.
         """
-        row, groups = move_row(state, side, pull, nonce, flags)
+        row, groups = build_move_row(state, side, move, nonce, flags)
         # On the credit side, the receiving bucket gets its capacity from the debit, which is posted last.
-        waits = side is Side.CREDIT
+        waits = side is AccountSide.CREDIT
         try:
             return await self.post_internal(row, groups, deadline_s, ends_open=state.ends_open, waits_for_debit=waits)
         except CallFailed as failed:
@@ -384,25 +409,25 @@ class Buckets:
         ends_open: see `SplitState.ends_open`. waits_for_debit: return only after the debit side is posted too. Raises
         `CallFailed` if the outcome is unknown.
         """
-        transaction = lay_out(row, [groups])
-        if isinstance(transaction, ChainFault):
+        transaction = plan_transaction(row, [groups])
+        if isinstance(transaction, PlanFault):
             return False
         remaining_ns = int(max(0.0, deadline_s - time.monotonic()) * NS_PER_S)
-        sent_as = SentAs(CALLER, ANY_PLACEMENT if ends_open else self._directory.placement.epoch)
-        driver = IndividualChain(transaction, self.senders.sender, sent_as, time.time_ns() + remaining_ns)
+        sent_as = StepRequestOptions(CALLER, ANY_PLACEMENT if ends_open else self._directory.placement.epoch)
+        driver = GeneralDriver(transaction, self.senders.sender, sent_as, time.time_ns() + remaining_ns)
         try:
-            decided = await driver.until_answered(deadline_s)
-        except (OriginalElsewhere, ShortAt) as failed:
+            decided = await driver.drive_to_decision(deadline_s)
+        except (OriginalElsewhere, BucketUnderfunded) as failed:
             logger.info("a move between buckets has no outcome here: %s", failed)
             return False
         if waits_for_debit:
-            await driver.to_the_end(deadline_s)
+            await driver.finish(deadline_s)
         else:
-            self.background.send(1, driver.to_the_end)
+            self.background.schedule(1, driver.finish)
         return took_effect(decided)
 
 
-def _away(group: int) -> Fault:
+def _unresponsive_group_fault(group: int) -> Fault:
     message = (
         f"group {group} does not answer, and the account's other buckets have too little to cover the "
         "transfer; try again shortly"
@@ -410,22 +435,26 @@ def _away(group: int) -> Fault:
     return unavailable(Reason.GROUP_UNREACHABLE, message)._replace(group=group)
 
 
-def row_of(account: bytes, held: Held) -> bytes:
+def bucket_row_from_report(account: bytes, report: BucketReport) -> bytes:
     """Build the BUCKET record that copies an account's settings from its home group's report."""
-    return bucket_row(account, ledger=held.ledger, code=held.code, flags=held.bucket.flags, version=held.version)
+    return build_bucket_row(
+        account, ledger=report.ledger, code=report.code, flags=report.bucket.flags, version=report.version
+    )
 
 
-def move_row(state: SplitState, side: Side, pull: Pull, nonce: bytes, flags: Flag = Flag.NONE) -> tuple[bytes, Groups]:
+def build_move_row(
+    state: SplitState, side: AccountSide, move: BucketMove, nonce: bytes, flags: Flag = Flag.NONE
+) -> tuple[bytes, Groups]:
     """Return the 128-byte row of a move, and the groups of its debit side and credit side."""
-    id_input = state.account + pull.giver.to_bytes(2, "little") + pull.taker.to_bytes(2, "little") + nonce
+    id_input = state.account + move.source.to_bytes(2, "little") + move.destination.to_bytes(2, "little") + nonce
     move_id = hashlib.blake2b(id_input, digest_size=16, person=MOVE_ID_PERSON).digest()
-    debit, credit = (pull.giver, pull.taker) if side is Side.DEBIT else (pull.taker, pull.giver)
+    debit, credit = (move.source, move.destination) if side is AccountSide.DEBIT else (move.destination, move.source)
     event = Event(
         id=move_id,
         kind=Kind.POST,
         debit=state.shares[debit],
         credit=state.shares[credit],
-        amount=pull.amount,
+        amount=move.amount,
         ledger=state.ledger,
         code=state.code,
         flags=flags,
@@ -433,31 +462,33 @@ def move_row(state: SplitState, side: Side, pull: Pull, nonce: bytes, flags: Fla
     return pack(event), Groups(debit, credit)
 
 
-def _rest_of(one: StoredTransfer) -> int:
-    if one.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE:
-        return unsigned(one.remaining)
-    return unsigned(one.moved) - unsigned(one.reversed)
+def _remaining_amount(stored: StoredTransfer) -> int:
+    if stored.transfer.kind == TransferKind.TRANSFER_KIND_RESERVE:
+        return unsigned(stored.remaining)
+    return unsigned(stored.moved) - unsigned(stored.reversed)
 
 
-def _split(one: np.void) -> Split:
-    return Split(one["id"].tobytes(), int(one["epoch"]), limited_side(int(one["flags"])))
+def _parse_split(entry: np.void) -> SplitEntry:
+    return SplitEntry(entry["id"].tobytes(), int(entry["epoch"]), limited_side(int(entry["flags"])))
 
 
-def _held(one: np.void) -> Held:
-    bucket = Bucket(
-        int(one["group"]),
-        int(one["flags"]),
-        Counters(*(_number(one, name) for name in _COUNTERS)),
-        Counters(*(_number(one, f"share_{name}") for name in _COUNTERS)),
-        _number(one, "overdraft"),
-        _number(one, "given_back"),
+def _parse_report(entry: np.void) -> BucketReport:
+    bucket = BucketBalances(
+        int(entry["group"]),
+        int(entry["flags"]),
+        AccountCounters(*(_read_uint128(entry, name) for name in _COUNTERS)),
+        AccountCounters(*(_read_uint128(entry, f"share_{name}") for name in _COUNTERS)),
+        _read_uint128(entry, "overdraft"),
+        _read_uint128(entry, "given_back"),
     )
-    ledger, code, version, epoch = (int(one[name]) for name in ("ledger", "code", "version", "epoch"))
-    return Held(Presence(int(one["presence"])), ledger, code, version, epoch, one["share_id"].tobytes(), bucket)
+    ledger, code, version, epoch = (int(entry[name]) for name in ("ledger", "code", "version", "epoch"))
+    return BucketReport(
+        AccountPresence(int(entry["presence"])), ledger, code, version, epoch, entry["share_id"].tobytes(), bucket
+    )
 
 
-def _number(one: np.void, name: str) -> int:
-    return int(one[f"{name}_low"]) | int(one[f"{name}_high"]) << 64
+def _read_uint128(entry: np.void, name: str) -> int:
+    return int(entry[f"{name}_low"]) | int(entry[f"{name}_high"]) << 64
 
 
 _COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")

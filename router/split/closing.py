@@ -24,13 +24,13 @@ import math
 import secrets
 from typing import Final, NamedTuple
 
-from engine.core.cross_group.plan import Side as Groups
+from engine.core.cross_group.plan import LegGroups as Groups
 from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind
-from engine.core.split.pools import Side, balance_of, drains_to, held_of, limited_side
+from engine.core.split.pools import AccountSide, bucket_balance, limited_side, plan_moves_to_home, reserved_in_bucket
 from engine.rpc.faults import NOT_FROZEN, CallFailed, Reason, unavailable
 from engine.rpc.message_codec import ID_BYTES
-from router.split.buckets import NONCE_BYTES, Buckets
+from router.split.buckets import NONCE_BYTES, BucketManager
 from router.split.funds import SplitState
 
 GUARD_MARGIN_S: Final = 30
@@ -44,27 +44,27 @@ _BUCKETS_UNSETTLED: Final = unavailable(
 logger = logging.getLogger(__name__)
 
 
-class Guard(NamedTuple):
+class ClosingGuard(NamedTuple):
     """An open reservation that keeps the home from closing an account."""
 
     reservation: Event
     groups: Groups
 
 
-class Closing:
+class SplitAccountCloser:
     """Prepares split accounts for the closing updates of one request, and releases the guards afterwards."""
 
-    def __init__(self, buckets: Buckets) -> None:
+    def __init__(self, buckets: BucketManager) -> None:
         """Create one instance per request."""
         self._buckets = buckets
-        self._guards: list[Guard] = []
+        self._guards: list[ClosingGuard] = []
 
     async def prepare(self, account: bytes, deadline_s: float) -> None:
         """Return after the home group can validate the closing of `account` from its own bucket.
 
         `deadline_s` is on the event loop's clock. Raises `CallFailed` if the update must not be sent.
         """
-        state = await self._buckets.collect(account, deadline_s, whole=())
+        state = await self._buckets.read_all_buckets(account, deadline_s, whole=())
         if any(bucket.flags & AccountFlag.CLOSED for bucket in state.buckets if bucket.group == state.home):
             return  # This is a retry, and the home has the outcome on record.
         is_frozen = all(bucket.flags & AccountFlag.FROZEN for bucket in state.buckets)
@@ -80,13 +80,13 @@ class Closing:
         await asyncio.gather(*(self._release(guard, deadline_s) for guard in self._guards))
 
     async def _settle_buckets(self, state: SplitState, deadline_s: float) -> None:
-        side, nonce = limited_side(state.buckets[0].flags) or Side.DEBIT, secrets.token_bytes(NONCE_BYTES)
-        moves = drains_to(state.home, state.buckets)
-        await asyncio.gather(*(self._buckets.moved(state, side, move, nonce, deadline_s) for move in moves))
-        await self._buckets.background.sent(deadline_s)
-        settled = await self._buckets.collect(state.account, deadline_s)
+        side, nonce = limited_side(state.buckets[0].flags) or AccountSide.DEBIT, secrets.token_bytes(NONCE_BYTES)
+        moves = plan_moves_to_home(state.home, state.buckets)
+        await asyncio.gather(*(self._buckets.post_move(state, side, move, nonce, deadline_s) for move in moves))
+        await self._buckets.background.wait_for_pending(deadline_s)
+        settled = await self._buckets.read_all_buckets(state.account, deadline_s)
         if any(
-            balance_of(bucket) or any(held_of(bucket, reserved_side) for reserved_side in Side)
+            bucket_balance(bucket) or any(reserved_in_bucket(bucket, reserved_side) for reserved_side in AccountSide)
             for bucket in settled.buckets
         ):
             raise CallFailed(_BUCKETS_UNSETTLED)
@@ -111,9 +111,9 @@ class Closing:
         )
         if not await self._buckets.post_internal(pack(reservation), groups, deadline_s):
             raise CallFailed(_BUCKETS_UNSETTLED)
-        self._guards.append(Guard(reservation, groups))
+        self._guards.append(ClosingGuard(reservation, groups))
 
-    async def _release(self, guard: Guard, deadline_s: float) -> None:
+    async def _release(self, guard: ClosingGuard, deadline_s: float) -> None:
         release = guard.reservation._replace(
             id=secrets.token_bytes(ID_BYTES),
             kind=Kind.RELEASE,

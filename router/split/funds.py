@@ -22,21 +22,21 @@ from itertools import count
 from typing import Any, Final, NamedTuple, Protocol, TypeVar
 
 from engine.core.split.pools import (
-    Bucket,
-    Pull,
-    Side,
-    agree,
-    bound_of,
+    AccountSide,
+    BucketBalances,
+    BucketMove,
     can_gather,
-    debts_paid,
+    had_only_inflow,
     limited_side,
-    next_pulls,
-    only_got,
-    pool_of,
-    sum_of,
+    plan_debt_moves,
+    plan_funding_moves,
+    readings_agree,
+    spendable_amount,
+    spendable_upper_bound,
+    total_spendable,
 )
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, unavailable
-from router.fan_out import answers_of
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, unavailable
+from router.fan_out import gather_responses
 
 STUCK_S: Final = 1.0
 """So long the next round waits for the moves of the last one, and at least so long their callers do. And a proof, which
@@ -62,7 +62,7 @@ class SplitState(NamedTuple):
     ledger: int
     code: int
     home: int
-    buckets: tuple[Bucket, ...]
+    buckets: tuple[BucketBalances, ...]
     """Of the groups that have one, by group."""
     shares: Mapping[int, bytes]
     """By group: the id of its share account."""
@@ -76,13 +76,13 @@ class SplitState(NamedTuple):
     """An open transaction waits for the moves that are made by it. A group that is being added waits for that in turn,
     so they begin while nothing else does: share accounts stay where they are."""
 
-    def is_limited(self, side: Side) -> bool:
+    def is_limited(self, side: AccountSide) -> bool:
         """Whether that side of the account has a limit."""
         return any(limited_side(one.flags) is side for one in self.buckets)
 
-    def owes(self, side: Side) -> bool:
+    def owes(self, side: AccountSide) -> bool:
         """Whether a bucket is below zero on a side without a limit."""
-        return not self.is_limited(side) and any(pool_of(one, side) < 0 for one in self.buckets)
+        return not self.is_limited(side) and any(spendable_amount(one, side) < 0 for one in self.buckets)
 
 
 class Late:
@@ -104,8 +104,8 @@ class Late:
     async def answers(
         self, groups: Sequence[int], ask: Callable[[int], Awaitable[A]], epoch: int, is_of_use: Callable[[A], bool]
     ) -> dict[int, A | Fault]:
-        """Return what groups have said of late, as `answers_of` does once an answer is of use; of all of them, whenever
-        each has been heard again. epoch: of the placement that they are asked by."""
+        """Return what groups have said of late, as `gather_responses` does once an answer is of use; of all of them,
+        whenever each has been heard again. epoch: of the placement that they are asked by."""
         if epoch != self._epoch:
             self.drop()
         self._epoch, asked = epoch, {group: one for group, one in self.asked.items() if not _has_failed(one)}
@@ -113,7 +113,7 @@ class Late:
         self._asked_s |= {group: now_s for group in groups if group not in asked}
         self.asked = asked = {group: asked.get(group) or asyncio.ensure_future(ask(group)) for group in groups}
         waited_for = {group: _going_on(one) for group, one in asked.items()}
-        found = await answers_of(waited_for, lambda told: any(map(is_of_use, _said(told).values())))
+        found = await gather_responses(waited_for, lambda told: any(map(is_of_use, _said(told).values())))
         self._heard |= (said := _said(found))
         self._heard_s |= {group: self._asked_s[group] for group in said}
         self.asked = {group: one for group, one in asked.items() if group not in said and not _has_failed(one)}
@@ -158,7 +158,7 @@ class Collect(Protocol):
         ...
 
 
-Move = Callable[[SplitState, Side, Sequence[Pull], float], Awaitable[int]]
+Move = Callable[[SplitState, AccountSide, Sequence[BucketMove], float], Awaitable[int]]
 """Moves what that side can spend between buckets; returns how many of the moves were posted. Raises no `CallFailed`."""
 
 
@@ -200,7 +200,7 @@ class Need(NamedTuple):
     """One caller's request to fund one bucket for one or more transfers or chains."""
 
     account: bytes
-    side: Side
+    side: AccountSide
     group: int
     wants: tuple[Want, ...]
     ticket: int
@@ -404,8 +404,8 @@ class Funds:
         self,
         one: _Account,
         state: SplitState,
-        side: Side,
-        pulls: Sequence[Pull],
+        side: AccountSide,
+        pulls: Sequence[BucketMove],
         served: "list[tuple[_Waiting, list[Ruling | None]]]",
         deadline_s: float,
     ) -> None:
@@ -468,7 +468,7 @@ class Funds:
                     if any(each.need.chain_id for each in one.lacking):
                         break
                 else:
-                    proofs = {side: _Short(first, second.result(), side) for side in Side}
+                    proofs = {side: _Short(first, second.result(), side) for side in AccountSide}
                     alone = min((each.need.ticket for each in waiting if each.need.has_part), default=None)
                     for each in waiting:
                         rulings = self._rulings(proofs[each.need.side], each.need)
@@ -492,11 +492,11 @@ class Funds:
 class _Plan:
     """Allocates the money seen in one reading to the waiting requests."""
 
-    def __init__(self, state: SplitState, side: Side, granted: dict[int, tuple[int, int]]) -> None:
+    def __init__(self, state: SplitState, side: AccountSide, granted: dict[int, tuple[int, int]]) -> None:
         self._state, self._side, self._is_limited, self._owes = state, side, state.is_limited(side), state.owes(side)
         self._pays_debts = False
-        self._pools = {one.group: pool_of(one, side) for one in state.buckets}
-        self._sum, self._granted = sum_of(state.buckets, side), granted
+        self._pools = {one.group: spendable_amount(one, side) for one in state.buckets}
+        self._sum, self._granted = total_spendable(state.buckets, side), granted
         self._wanted: dict[int, int] = {}
         for group, amount in granted.values():
             if group in self._pools:  # what went to one that is left out is not in the sum, and keeps nobody waiting
@@ -536,26 +536,26 @@ class _Plan:
         self._wanted[group] = max(0, self._sum)  # all there is
         return None if want.is_balancing else _ASK_AGAIN
 
-    def pulls(self) -> list[Pull]:
+    def pulls(self) -> list[BucketMove]:
         """Return the moves of this round."""
         if not self._pays_debts:
-            return next_pulls(self._pools, self._wanted)
-        if any(map(self._state.is_limited, Side)):  # its limit lets a bucket take no more than it owes
-            return debts_paid(self._pools)
-        return next_pulls(self._pools, dict.fromkeys(self._pools, 0) | self._wanted)
+            return plan_funding_moves(self._pools, self._wanted)
+        if any(map(self._state.is_limited, AccountSide)):  # its limit lets a bucket take no more than it owes
+            return plan_debt_moves(self._pools)
+        return plan_funding_moves(self._pools, dict.fromkeys(self._pools, 0) | self._wanted)
 
 
 class _Short:
     """Decides from two consecutive readings whether an account provably had too little for a transfer."""
 
-    def __init__(self, first: SplitState, second: SplitState, side: Side) -> None:
-        self._bound = bound_of(first.buckets, second.buckets, side)
+    def __init__(self, first: SplitState, second: SplitState, side: AccountSide) -> None:
+        self._bound = spendable_upper_bound(first.buckets, second.buckets, side)
         """At least what the account could spend at one moment between them."""
-        self._agree, self._second, self._side = agree(first.buckets, second.buckets), second, side
-        is_kept = only_got(first.buckets, second.buckets, side)
-        self._was_there = bound_of(first.buckets, first.buckets, side) if is_kept else 0
+        self._agree, self._second, self._side = readings_agree(first.buckets, second.buckets), second, side
+        is_kept = had_only_inflow(first.buckets, second.buckets, side)
+        self._was_there = spendable_upper_bound(first.buckets, first.buckets, side) if is_kept else 0
         """What the first one found, if nobody has spent any of it: what was paid in since may stay."""
-        self._there = max(0, sum_of(first.buckets, side), sum_of(second.buckets, side))
+        self._there = max(0, total_spendable(first.buckets, side), total_spendable(second.buckets, side))
         """Less than that while money is on its way between buckets: nothing could take it yet."""
 
     def verdict(self, group: int, want: Want, *, is_first_whole: bool) -> Ruling:
@@ -566,7 +566,7 @@ class _Short:
         amount = min(want.amount, self._bound)
         if amount <= 0:
             return Ruling(Verdict.MOVE, 0)
-        here = sum(pool_of(one, self._side) for one in self._second.buckets if one.group == group)
+        here = sum(spendable_amount(one, self._side) for one in self._second.buckets if one.group == group)
         if not self._agree or amount > self._there:
             amount = min(amount, self._was_there) if is_first_whole and not self._agree else 0
             return Ruling(Verdict.MOVE, amount) if 0 < amount <= here and not self._second.owes(self._side) else LATER
@@ -579,7 +579,7 @@ class _Short:
 
 _ASK_AGAIN: Final = Ruling(Verdict.ASK_AGAIN)
 _REFUSE: Final = Ruling(Verdict.REFUSE)
-_UNREAD: Final = CallFailed(fate_unknown("the buckets of the account could not be read; try again"))
+_UNREAD: Final = CallFailed(outcome_unknown("the buckets of the account could not be read; try again"))
 
 
 def contended() -> Fault:

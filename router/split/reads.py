@@ -18,10 +18,10 @@ from typing import Final, NamedTuple, TypeVar
 
 from google.protobuf.message import Message
 
-from engine.core.split.buckets import CARRIED_FLAGS
-from engine.core.split.pools import Counters
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS
+from engine.core.split.pools import AccountCounters
 from engine.rpc.faults import CallFailed, Fault, Reason, stale_placement, unavailable
-from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
+from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size
 from postingengine.amounts import int128, signed, uint128, unsigned
 from postingengine.v1.account_pb2 import ACCOUNT_FLAG_BUCKET, AccountAnswer, AccountState, Balances, BucketState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
@@ -35,73 +35,81 @@ from postingengine.v1.posting_service_pb2 import (
 )
 from postingengine.v1.statement_pb2 import Entry, EntrySide, PostedBalance
 from postingengine.v1.types_pb2 import Basis, ReadPoint
-from router.fan_out import Ask, all_of, answers_of, has_passed
-from router.split.buckets import Buckets
+from router.fan_out import CallGroup, gather_responses, has_passed, require_all
+from router.split.buckets import BucketManager
 from router.split.funds import contended
 
-COLLECTIONS_MAX: Final = 10
+SNAPSHOT_ATTEMPTS_MAX: Final = 10
 """The maximum number of attempts to read a consistent snapshot from all groups."""
-CLOCK_S: Final = 0.1
+CLOCK_WAIT_THRESHOLD_S: Final = 0.1
 """If a snapshot read takes longer than this, a group may be waiting for its clock to reach the snapshot time."""
-_NOW: Final = GetAccountsRequest()
+_LINEARIZABLE_READ: Final = GetAccountsRequest()
 
 K = TypeVar("K")
 M = TypeVar("M", bound=Message)
 T = TypeVar("T")
-_Answer = AccountAnswer | GetBalanceAtResponse
-_Told = dict[bytes, dict[int, AccountAnswer]]
+_BalanceResponse = AccountAnswer | GetBalanceAtResponse
+_ResponsesByAccount = dict[bytes, dict[int, AccountAnswer]]
 """Account responses, keyed by account id and then by group."""
 
 
-class SplitReading:
+class SplitAccountReader:
     """Reads split accounts from all groups and combines their buckets."""
 
-    def __init__(self, buckets: Buckets, groups: Callable[[], Sequence[int]]) -> None:
+    def __init__(self, buckets: BucketManager, groups: Callable[[], Sequence[int]]) -> None:
         """Create a reader. `groups` returns the cluster's current groups in ascending order."""
         self._buckets, self._groups = buckets, groups
 
     # ---- Current balances ----
 
-    async def accounts(
-        self, request: GetAccountsRequest, told: Sequence[AccountAnswer], ask: Ask, deadline_s: float
+    async def read_accounts(
+        self,
+        request: GetAccountsRequest,
+        home_responses: Sequence[AccountAnswer],
+        call_group: CallGroup,
+        deadline_s: float,
     ) -> list[AccountAnswer]:
         """Return the accounts as of one point in time, with each split account's buckets combined.
 
         `home_responses` holds the responses that the accounts' home groups have just given. Raises `CallFailed`.
         """
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        split = [account for account, response in zip(request.ids, told, strict=True) if is_bucket(response)]
-        shares = await self._shares(split, deadline_s) if request.with_buckets and not is_stale else {}
+        split = [account for account, response in zip(request.ids, home_responses, strict=True) if is_bucket(response)]
+        shares = await self._read_share_ids(split, deadline_s) if request.with_buckets and not is_stale else {}
         split_ids_by_group = {
             group: [*split, *(group_ids[group] for group_ids in shares.values() if group in group_ids)]
             for group in self._groups()
         }
         ids_by_group = {group: [*group_ids] for group, group_ids in split_ids_by_group.items()}
-        for account, response in zip(request.ids, told, strict=True):
+        for account, response in zip(request.ids, home_responses, strict=True):
             if not is_bucket(response):
                 ids_by_group[response.read_at.group].append(account)
         responses = {
-            account: {response.read_at.group: response} for account, response in zip(request.ids, told, strict=True)
+            account: {response.read_at.group: response}
+            for account, response in zip(request.ids, home_responses, strict=True)
         }
-        responses |= await _in_groups(split_ids_by_group, request, ask)
+        responses |= await _read_from_groups(split_ids_by_group, request, call_group)
         if not is_stale:
-            snapshot_ns, read = max(_times(_flat(responses).values())), partial(_in_groups, ids_by_group, request, ask)
-            responses = await _of_one_moment(snapshot_ns, responses, read, _flat, has_split=bool(split))
-            await self._level(responses, deadline_s)
+            snapshot_ns, read = (
+                max(_read_times(_flatten(responses).values())),
+                partial(_read_from_groups, ids_by_group, request, call_group),
+            )
+            responses = await _read_snapshot(snapshot_ns, responses, read, _flatten, has_split=bool(split))
+            await self._sync_outdated_buckets(responses, deadline_s)
         combined = [
-            self._joined(account, responses, shares.get(account, {}))
+            self._combine_buckets(account, responses, shares.get(account, {}))
             if is_bucket(response)
             else responses[account][response.read_at.group]
-            for account, response in zip(request.ids, told, strict=True)
+            for account, response in zip(request.ids, home_responses, strict=True)
         ]
         is_split_since = sum(map(is_bucket, combined)) > len(split)
-        return await self.accounts(request, combined, ask, deadline_s) if is_split_since else combined
+        return await self.read_accounts(request, combined, call_group, deadline_s) if is_split_since else combined
 
-    async def listed(
+    async def list_accounts(
         self,
         first: ListAccountsResponse,
-        again: Callable[[int], Awaitable[ListAccountsResponse]],
-        ask: Ask,
+        list_at: Callable[[int], Awaitable[ListAccountsResponse]],
+        call_group: CallGroup,
         deadline_s: float,
     ) -> ListAccountsResponse:
         """Return a page of accounts as of one point in time, with each split account's buckets combined.
@@ -110,79 +118,89 @@ class SplitReading:
         just listed, and `list_at` lists it again as of a given time. Raises `CallFailed`.
         """
 
-        async def read(moment_ns: int, page: ListAccountsResponse | None = None) -> tuple[ListAccountsResponse, _Told]:
-            page = await again(moment_ns) if page is None else page
+        async def read(
+            snapshot_ns: int, page: ListAccountsResponse | None = None
+        ) -> tuple[ListAccountsResponse, _ResponsesByAccount]:
+            page = await list_at(snapshot_ns) if page is None else page
             split = [response.state.account.id for response in page.accounts if is_bucket(response)]
             homes = {response.state.account.id: {response.read_at.group: response} for response in page.accounts}
-            return page, homes | await _in_groups(dict.fromkeys(self._groups(), split), _NOW, ask, moment_ns)
+            return page, homes | await _read_from_groups(
+                dict.fromkeys(self._groups(), split), _LINEARIZABLE_READ, call_group, snapshot_ns
+            )
 
         before = await read(0, first)
-        snapshot_ns, has_split = max(_times(_flat(before[1]).values())), any(map(is_bucket, first.accounts))
-        page, responses = await _of_one_moment(
-            snapshot_ns, before, read, lambda result: _flat(result[1]), has_split=has_split
+        snapshot_ns, has_split = max(_read_times(_flatten(before[1]).values())), any(map(is_bucket, first.accounts))
+        page, responses = await _read_snapshot(
+            snapshot_ns, before, read, lambda result: _flatten(result[1]), has_split=has_split
         )
-        await self._level(responses, deadline_s)
+        await self._sync_outdated_buckets(responses, deadline_s)
         for response in filter(is_bucket, page.accounts):
-            response.CopyFrom(self._joined(response.state.account.id, responses, {}))
+            response.CopyFrom(self._combine_buckets(response.state.account.id, responses, {}))
         return page
 
-    async def _level(self, found: _Told, deadline_s: float) -> None:
+    async def _sync_outdated_buckets(self, responses: _ResponsesByAccount, deadline_s: float) -> None:
         """Copy an account's newest flags to any bucket that has missed them, before the account is reported.
 
         A caller who reads that an account is unfrozen may pay from any bucket immediately. Raises `CallFailed`.
         """
         outdated = defaultdict[int, list[bytes]](list)
-        for account, heads in found.items():
+        for account, heads in responses.items():
             buckets = {group: response.state for group, response in heads.items() if is_bucket(response)}
             newest = max(buckets.values(), key=lambda state: state.version, default=AccountState())
             for group, state in buckets.items():
                 if (
                     state.version < newest.version
-                    and (sum(state.account.flags) ^ sum(newest.account.flags)) & CARRIED_FLAGS
+                    and (sum(state.account.flags) ^ sum(newest.account.flags)) & BUCKET_COPIED_FLAGS
                 ):
                     outdated[group].append(account)
-        await asyncio.gather(*(self._buckets.make(group, accounts, deadline_s) for group, accounts in outdated.items()))
+        await asyncio.gather(
+            *(self._buckets.sync_buckets(group, accounts, deadline_s) for group, accounts in outdated.items())
+        )
 
-    async def _shares(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Mapping[int, bytes]]:
+    async def _read_share_ids(self, accounts: Sequence[bytes], deadline_s: float) -> dict[bytes, Mapping[int, bytes]]:
         """Return the ids of each account's share accounts by group, so that they can be read like ordinary accounts."""
         readings = await asyncio.gather(
-            *(self._buckets.collect(account, deadline_s) for account in dict.fromkeys(accounts))
+            *(self._buckets.read_all_buckets(account, deadline_s) for account in dict.fromkeys(accounts))
         )
         return {reading.account: reading.shares for reading in readings}
 
-    def _joined(self, account: bytes, found: _Told, shares: Mapping[int, bytes]) -> AccountAnswer:
+    def _combine_buckets(
+        self, account: bytes, responses: _ResponsesByAccount, shares: Mapping[int, bytes]
+    ) -> AccountAnswer:
         """Return the home group's response with the balances of all heads added up.
 
         Moves are omitted because they cancel out.
         """
-        combined, heads = AccountAnswer(), found[account]
-        combined.CopyFrom(self._at_home(account, heads))
+        combined, heads = AccountAnswer(), responses[account]
+        combined.CopyFrom(self._home_response(account, heads))
         if combined.WhichOneof("answer") == "state":
-            combined.state.balances.CopyFrom(_sum_of([response.state.balances for response in heads.values()]))
-            combined.buckets.extend(_bucket(heads[group], found[share][group]) for group, share in shares.items())
-            _be_as_old_as(combined.read_at, (response.read_at for response in heads.values()))
+            combined.state.balances.CopyFrom(_sum_balances([response.state.balances for response in heads.values()]))
+            combined.buckets.extend(
+                _build_bucket_state(heads[group], responses[share][group]) for group, share in shares.items()
+            )
+            _set_staleness_to_oldest(combined.read_at, (response.read_at for response in heads.values()))
         return combined
 
-    def _at_home(self, account: bytes, found: Mapping[int, M]) -> M:
+    def _home_response(self, account: bytes, responses: Mapping[int, M]) -> M:
         """Return the response of the account's home group.
 
         Raises `CallFailed` if the account has moved since the read.
         """
-        home = self._buckets.home_of(account)
-        if home not in found:
+        home = self._buckets.home_group(account)
+        if home not in responses:
             raise CallFailed(stale_placement("the account has moved to another group; retry the request"))
-        return found[home]
+        return responses[home]
 
     # ---- Balances at a past time ----
 
-    async def balance_at(self, request: GetBalanceAtRequest, ask: Ask) -> GetBalanceAtResponse:
+    async def balance_at(self, request: GetBalanceAtRequest, call_group: CallGroup) -> GetBalanceAtResponse:
         """Return the sum of the buckets' balances at the requested time. Raises `CallFailed`.
 
         All groups are read at one snapshot time, because "now" would be a different moment in each group.
         """
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        responses = await self._balances_at(
-            request, 0 if is_stale else await self._moment(request, request.time, ask), ask
+        responses = await self._read_group_balances(
+            request, 0 if is_stale else await self._choose_snapshot_time(request, request.time, call_group), call_group
         )
         balances = [response.balance for _, response in responses]
         debits = sum(unsigned(group_balance.debits_posted) for group_balance in balances)
@@ -190,105 +208,119 @@ class SplitReading:
         balance = PostedBalance(
             debits_posted=uint128(debits), credits_posted=uint128(credits), balance=int128(credits - debits)
         )
-        read_at = self._at_home(request.account, dict(responses)).read_at
-        _be_as_old_as(read_at, (response.read_at for _, response in responses))
+        read_at = self._home_response(request.account, dict(responses)).read_at
+        _set_staleness_to_oldest(read_at, (response.read_at for _, response in responses))
         return GetBalanceAtResponse(balance=balance, read_at=read_at)
 
-    async def _balances_at(
-        self, request: GetBalanceAtRequest, moment_ns: int, ask: Ask
+    async def _read_group_balances(
+        self, request: GetBalanceAtRequest, snapshot_ns: int, call_group: CallGroup
     ) -> list[tuple[int, GetBalanceAtResponse]]:
         """Read each group's balance at the requested time, counting only entries booked up to `snapshot_ns` unless it
         is 0.
 
         A group that has no bucket yet is left out.
         """
-        part, home = GetBalanceAtRequest(), self._home(request)
+        part, home = GetBalanceAtRequest(), self._home_group(request)
         part.CopyFrom(request)
 
-        async def read(moment_ns: int) -> list[tuple[int, GetBalanceAtResponse]]:
+        async def read(snapshot_ns: int) -> list[tuple[int, GetBalanceAtResponse]]:
             response_type = GetBalanceAtResponse
-            responses = await answers_of(
-                {group: ask("GetBalanceAt", group, part, response_type, moment_ns) for group in self._groups()}
+            responses = await gather_responses(
+                {group: call_group("GetBalanceAt", group, part, response_type, snapshot_ns) for group in self._groups()}
             )
             return list(
-                all_of(
+                require_all(
                     {
                         group: response
                         for group, response in responses.items()
-                        if group == home or not _has_none(response)
+                        if group == home or not _is_no_bucket_fault(response)
                     }
                 ).items()
             )
 
         if request.basis != Basis.BASIS_VALUE:
-            part.time = min(request.time, moment_ns or request.time)
+            part.time = min(request.time, snapshot_ns or request.time)
         elif request.consistency.WhichOneof("level") != "stale":
-            return await _of_one_moment(moment_ns, None, read, dict)
+            return await _read_snapshot(snapshot_ns, None, read, dict)
         return await read(0)
 
-    def _home(self, request: ListEntriesRequest | GetBalanceAtRequest) -> int:
-        return self._buckets.home_of(request.account)
+    def _home_group(self, request: ListEntriesRequest | GetBalanceAtRequest) -> int:
+        return self._buckets.home_group(request.account)
 
     # ---- Statements ----
 
-    async def entries(self, request: ListEntriesRequest, ask: Ask) -> ListEntriesResponse:
+    async def list_entries(self, request: ListEntriesRequest, call_group: CallGroup) -> ListEntriesResponse:
         """Merge the groups' statements into one page. Raises `CallFailed`.
 
         All pages use the first page's snapshot time, because a group may book more entries between pages.
         """
-        size = page_size_of(request.page_size)
+        size = resolve_page_size(request.page_size)
         arguments = (bytes(request.account), int(request.basis), request.from_time, request.to_time)
-        cursors = _cursors_of(request, arguments)
+        cursors = _decode_cursors(request, arguments)
         if cursors is None:
-            cursors = {_UNTIL: _END._replace(skipped=await self._moment(request, request.to_time - 1, ask))}
+            cursors = {
+                _SNAPSHOT_KEY: _END_CURSOR._replace(
+                    skipped=await self._choose_snapshot_time(request, request.to_time - 1, call_group)
+                )
+            }
             if request.page_token:
-                cursors |= await self._begun_at_home(request, cursors[_UNTIL].skipped, ask)
+                cursors |= await self._resume_unsplit_statement(request, cursors[_SNAPSHOT_KEY].skipped, call_group)
         # The snapshot time is 0 if an older router issued the page token.
-        until_ns = cursors.get(_UNTIL, _END).skipped
+        until_ns = cursors.get(_SNAPSHOT_KEY, _END_CURSOR).skipped
         if new_groups := [group for group in self._groups() if group not in cursors]:  # A group may have been added.
-            cursors |= await self._openings(new_groups, request, until_ns, ask)
-        read_at, pending, home = None, dict[int, _Lines](), self._home(request)
+            cursors |= await self._opening_cursors(new_groups, request, until_ns, call_group)
+        read_at, pending, home = None, dict[int, _PendingEntries](), self._home_group(request)
         wanted = [(group, cursor) for group, cursor in sorted(cursors.items()) if not cursor.is_at_end]
-        bounded = _bounded(request, until_ns)
+        bounded = _limit_to_snapshot(request, until_ns)
         requests = {
-            group: ask("ListEntries", group, _part(bounded, cursor, size), ListEntriesResponse)
+            group: call_group("ListEntries", group, _build_group_request(bounded, cursor, size), ListEntriesResponse)
             for group, cursor in wanted
         }
-        responses = await answers_of(requests)
-        pages = all_of(
-            {group: response for group, response in responses.items() if group == home or not _has_none(response)}
+        responses = await gather_responses(requests)
+        pages = require_all(
+            {
+                group: response
+                for group, response in responses.items()
+                if group == home or not _is_no_bucket_fault(response)
+            }
         )
         for group, page in pages.items():
-            pending[group] = _Lines(cursors[group], page, until_ns)
+            pending[group] = _PendingEntries(cursors[group], page, until_ns)
             read_at = page.read_at if read_at is None or group == home else read_at
         if read_at is not None:
-            _be_as_old_as(read_at, (page.read_at for page in pages.values()))
-        entries = list(_merged(pending, cursors, request.basis, size))
+            _set_staleness_to_oldest(read_at, (page.read_at for page in pages.values()))
+        entries = list(_merge_entries(pending, cursors, request.basis, size))
         after = {
-            group: pending[group].cursor() if group in pending else cursor if cursor.is_at_end else _END
+            group: pending[group].cursor() if group in pending else cursor if cursor.is_at_end else _END_CURSOR
             for group, cursor in cursors.items()
         }
         after = {group: cursor._replace(balance=cursors[group].balance) for group, cursor in after.items()}
         is_last_page = all(cursor.is_at_end for cursor in after.values())
-        state = tuple(part for group, cursor in sorted(after.items()) for part in _packed(group, cursor))
+        state = tuple(part for group, cursor in sorted(after.items()) for part in _pack_cursor(group, cursor))
         token = "" if is_last_page else make_token(arguments, state)
         return ListEntriesResponse(entries=entries, next_page_token=token, read_at=read_at)
 
-    async def _begun_at_home(self, request: ListEntriesRequest, until_ns: int, ask: Ask) -> "dict[int, _Cursor]":
+    async def _resume_unsplit_statement(
+        self, request: ListEntriesRequest, until_ns: int, call_group: CallGroup
+    ) -> "dict[int, _StatementCursor]":
         """Return the cursors that continue a statement whose first page was read before the account was split.
 
         The other groups' entries were all booked later. A statement by value date omits them, as it omits every entry
         booked after its first page.
         """
-        state = read_token(request.page_token, _as_at_home(request))
-        part = _part(request, _Cursor(request.page_token, 0, 0, False), 1)
-        page: ListEntriesResponse = await ask("ListEntries", self._home(request), part, ListEntriesResponse)
-        balance = sum(signed(entry.running_balance) - _amount_of(entry) for entry in page.entries)
-        token = make_token(_as_at_home(_bounded(request, until_ns)), tuple(state))
-        others = dict.fromkeys(self._groups(), _END) if request.basis == Basis.BASIS_VALUE else {}
-        return others | {self._home(request): _Cursor(token, 0, balance, False)}
+        state = read_token(request.page_token, _group_token_arguments(request))
+        part = _build_group_request(request, _StatementCursor(request.page_token, 0, 0, False), 1)
+        page: ListEntriesResponse = await call_group(
+            "ListEntries", self._home_group(request), part, ListEntriesResponse
+        )
+        balance = sum(signed(entry.running_balance) - _signed_amount(entry) for entry in page.entries)
+        token = make_token(_group_token_arguments(_limit_to_snapshot(request, until_ns)), tuple(state))
+        others = dict.fromkeys(self._groups(), _END_CURSOR) if request.basis == Basis.BASIS_VALUE else {}
+        return others | {self._home_group(request): _StatementCursor(token, 0, balance, False)}
 
-    async def _moment(self, request: ListEntriesRequest | GetBalanceAtRequest, until_ns: int, ask: Ask) -> int:
+    async def _choose_snapshot_time(
+        self, request: ListEntriesRequest | GetBalanceAtRequest, until_ns: int, call_group: CallGroup
+    ) -> int:
         """Return the snapshot time: `until_ns` if that is a past booking time, or else the latest group's
         current time.
         """
@@ -296,30 +328,36 @@ class SplitReading:
         if request.basis != Basis.BASIS_VALUE and not is_stale and has_passed(until_ns):
             return until_ns
         time_request = GetAccountsRequest(consistency=request.consistency)
-        responses = await _in_groups({group: [request.account] for group in self._groups()}, time_request, ask)
-        return max(_times(responses[request.account].values()))
+        responses = await _read_from_groups(
+            {group: [request.account] for group in self._groups()}, time_request, call_group
+        )
+        return max(_read_times(responses[request.account].values()))
 
-    async def _openings(
-        self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, ask: Ask
-    ) -> "dict[int, _Cursor]":
+    async def _opening_cursors(
+        self, groups: Iterable[int], request: ListEntriesRequest, until_ns: int, call_group: CallGroup
+    ) -> "dict[int, _StatementCursor]":
         """Return the first cursor of each group's statement, with opening balances from one snapshot."""
         is_by_value = request.basis == Basis.BASIS_VALUE
         if is_by_value and until_ns and request.page_token:  # A new group has only later entries.
-            return dict.fromkeys(groups, _END)
+            return dict.fromkeys(groups, _END_CURSOR)
         # In the other cases, reading the opening balances also advances each group's time to the snapshot time.
         if not request.from_time and not is_by_value:
-            return dict.fromkeys(groups, _Cursor("", 0, 0, False))
+            return dict.fromkeys(groups, _StatementCursor("", 0, 0, False))
         before_ns = max(0, request.from_time - 1)
         part = GetBalanceAtRequest(
             account=request.account, basis=request.basis, time=before_ns, consistency=request.consistency
         )
         balances = {
-            group: signed(response.balance.balance) for group, response in await self._balances_at(part, until_ns, ask)
+            group: signed(response.balance.balance)
+            for group, response in await self._read_group_balances(part, until_ns, call_group)
         }
-        return {group: _Cursor("", 0, balances[group], False) if group in balances else _END for group in groups}
+        return {
+            group: _StatementCursor("", 0, balances[group], False) if group in balances else _END_CURSOR
+            for group in groups
+        }
 
 
-class _Cursor(NamedTuple):
+class _StatementCursor(NamedTuple):
     """The position reached in one group's statement."""
 
     token: str
@@ -331,18 +369,18 @@ class _Cursor(NamedTuple):
     is_at_end: bool
 
 
-_END: Final = _Cursor("", 0, 0, True)
-_UNTIL: Final = -1
+_END_CURSOR: Final = _StatementCursor("", 0, 0, True)
+_SNAPSHOT_KEY: Final = -1
 """A pseudo group number whose cursor stores the statement's snapshot time in its `skipped` field."""
-_NO_BUCKET: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
+_NO_BUCKET_REASONS: Final = frozenset({Reason.PLACED_ELSEWHERE, Reason.ACCOUNT_NOT_FOUND})
 
 
-def _has_none(answer: object) -> bool:
+def _is_no_bucket_fault(answer: object) -> bool:
     """Return whether a group's response is a fault that means the group has no bucket of the account."""
-    return isinstance(answer, Fault) and answer.reason in _NO_BUCKET
+    return isinstance(answer, Fault) and answer.reason in _NO_BUCKET_REASONS
 
 
-def _bounded(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
+def _limit_to_snapshot(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
     """Return a copy of the request that is limited to entries booked up to `until_ns`, unless that is 0."""
     bounded = ListEntriesRequest()
     bounded.CopyFrom(request)
@@ -351,53 +389,55 @@ def _bounded(request: ListEntriesRequest, until_ns: int) -> ListEntriesRequest:
     return bounded
 
 
-def _as_at_home(request: ListEntriesRequest) -> tuple[object, ...]:
+def _group_token_arguments(request: ListEntriesRequest) -> tuple[object, ...]:
     """Return the request arguments to which a group binds its own page tokens."""
     return bytes(request.account), int(request.basis or Basis.BASIS_BOOKED), request.from_time, request.to_time
 
 
-def _part(whole: ListEntriesRequest, cursor: _Cursor, size: int) -> ListEntriesRequest:
+def _build_group_request(request: ListEntriesRequest, cursor: _StatementCursor, size: int) -> ListEntriesRequest:
     """Return the request for the page of one group's statement at `cursor`."""
     part = ListEntriesRequest()
-    part.CopyFrom(whole)
+    part.CopyFrom(request)
     part.page_token, part.page_size = cursor.token, max(size, cursor.skipped + 1)
     part.packed = False  # The entries are merged one by one.
     return part
 
 
-class _Lines:
+class _PendingEntries:
     """The entries of one group's page that have not been returned to the caller yet."""
 
-    def __init__(self, cursor: _Cursor, page: ListEntriesResponse, until_ns: int) -> None:
+    def __init__(self, cursor: _StatementCursor, page: ListEntriesResponse, until_ns: int) -> None:
         self._cursor, self._next_token = cursor, page.next_page_token
         self._entries = [entry for entry in page.entries if entry.timestamp <= until_ns or not until_ns]
-        self._at = min(cursor.skipped, len(self._entries))
+        self._index = min(cursor.skipped, len(self._entries))
 
     @property
     def next(self) -> Entry | None:
         """The next entry, or None if this page is exhausted."""
-        return self._entries[self._at] if self._at < len(self._entries) else None
+        return self._entries[self._index] if self._index < len(self._entries) else None
 
     @property
-    def goes_on(self) -> bool:
+    def has_more_pages(self) -> bool:
         """Whether the group has another page, whose timestamps are not known yet."""
         return bool(self._next_token)
 
     def take(self) -> Entry:
         """Return the next entry and advance past it."""
-        self._at += 1
-        return self._entries[self._at - 1]
+        self._index += 1
+        return self._entries[self._index - 1]
 
-    def cursor(self) -> _Cursor:
+    def cursor(self) -> _StatementCursor:
         """Return the cursor at which the next request must continue."""
-        if self._at < len(self._entries):
-            return self._cursor._replace(skipped=self._at)
+        if self._index < len(self._entries):
+            return self._cursor._replace(skipped=self._index)
         if not self._next_token:
-            return _END
-        return _Cursor(self._next_token, max(0, self._cursor.skipped - len(self._entries)), 0, False)
+            return _END_CURSOR
+        return _StatementCursor(self._next_token, max(0, self._cursor.skipped - len(self._entries)), 0, False)
 
 
-def _merged(lines: dict[int, _Lines], cursors: dict[int, _Cursor], basis: int, size: int) -> Iterable[Entry]:
+def _merge_entries(
+    pending: dict[int, _PendingEntries], cursors: dict[int, _StatementCursor], basis: int, size: int
+) -> Iterable[Entry]:
     """Yield entries ordered by the basis time and then by group, with the running balance of the whole account.
 
     The merge stops after `size` entries, or when a group with more pages has exhausted its current page. Each group's
@@ -405,31 +445,31 @@ def _merged(lines: dict[int, _Lines], cursors: dict[int, _Cursor], basis: int, s
     """
     total_balance = sum(cursor.balance for cursor in cursors.values())
     for _ in range(size):
-        heads = [(entry, group) for group, page in lines.items() if (entry := page.next) is not None]
-        if not heads or any(page.next is None and page.goes_on for page in lines.values()):
+        heads = [(entry, group) for group, page in pending.items() if (entry := page.next) is not None]
+        if not heads or any(page.next is None and page.has_more_pages for page in pending.values()):
             return
-        _, group = min(heads, key=lambda head: (_time(head[0], basis), head[1], head[0].position))
-        entry = lines[group].take()
-        amount = _amount_of(entry)
+        _, group = min(heads, key=lambda head: (_entry_time(head[0], basis), head[1], head[0].position))
+        entry = pending[group].take()
+        amount = _signed_amount(entry)
         total_balance += amount
         cursors[group] = cursors[group]._replace(balance=cursors[group].balance + amount)
         entry.running_balance.CopyFrom(int128(total_balance))
         yield entry
 
 
-def _amount_of(line: Entry) -> int:
-    return unsigned(line.amount) * (1 if line.side == EntrySide.ENTRY_SIDE_CREDIT else -1)
+def _signed_amount(entry: Entry) -> int:
+    return unsigned(entry.amount) * (1 if entry.side == EntrySide.ENTRY_SIDE_CREDIT else -1)
 
 
-def _time(line: Entry, basis: int) -> int:
-    return line.effective_at if basis == Basis.BASIS_VALUE else line.timestamp
+def _entry_time(entry: Entry, basis: int) -> int:
+    return entry.effective_at if basis == Basis.BASIS_VALUE else entry.timestamp
 
 
-def _packed(group: int, cursor: _Cursor) -> tuple[object, ...]:
+def _pack_cursor(group: int, cursor: _StatementCursor) -> tuple[object, ...]:
     return group, cursor.token, cursor.skipped, str(cursor.balance), cursor.is_at_end
 
 
-def _cursors_of(request: ListEntriesRequest, arguments: tuple[object, ...]) -> dict[int, _Cursor] | None:
+def _decode_cursors(request: ListEntriesRequest, arguments: tuple[object, ...]) -> dict[int, _StatementCursor] | None:
     """Decode a page token into cursors.
 
     Return None if there is no token or the home group issued it before the split.
@@ -437,24 +477,26 @@ def _cursors_of(request: ListEntriesRequest, arguments: tuple[object, ...]) -> d
     if not request.page_token:
         return None
     with suppress(CallFailed):
-        if len(read_token(request.page_token, _as_at_home(request))) == 1:
+        if len(read_token(request.page_token, _group_token_arguments(request))) == 1:
             return None
     state = read_token(request.page_token, arguments)
-    width = 1 + len(_Cursor._fields)
+    width = 1 + len(_StatementCursor._fields)
     if len(state) % width:
-        raise not_ours()
-    cursors = dict[int, _Cursor]()
+        raise invalid_token_error()
+    cursors = dict[int, _StatementCursor]()
     for offset in range(0, len(state), width):
         group, page, skipped, balance, is_at_end = state[offset : offset + width]
         if not (isinstance(group, int) and isinstance(page, str) and isinstance(skipped, int)):
-            raise not_ours()
-        cursors[group] = _Cursor(page, skipped, int(str(balance)), bool(is_at_end))
+            raise invalid_token_error()
+        cursors[group] = _StatementCursor(page, skipped, int(str(balance)), bool(is_at_end))
     return cursors
 
 
-def _sum_of(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
+def _sum_balances(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balances:
     """Add up the balances of `heads`. The share accounts in `moves` count only toward `balance` and `available`."""
-    sums = Counters(*(sum(unsigned(getattr(balances, name)) for balances in heads) for name in Counters._fields))
+    sums = AccountCounters(
+        *(sum(unsigned(getattr(balances, name)) for balances in heads) for name in AccountCounters._fields)
+    )
     moved = sum(signed(balances.balance) for balances in moves)
     return Balances(
         debits_posted=uint128(sums.debits_posted),
@@ -466,7 +508,7 @@ def _sum_of(heads: Sequence[Balances], moves: Sequence[Balances] = ()) -> Balanc
     )
 
 
-def _bucket(head: AccountAnswer, share: AccountAnswer) -> BucketState:
+def _build_bucket_state(head: AccountAnswer, share: AccountAnswer) -> BucketState:
     """Combine a head and its share account into one bucket's state. Raises `CallFailed`.
 
     No move is in transit in a snapshot, because both sides of a move are booked with the same time.
@@ -477,14 +519,14 @@ def _bucket(head: AccountAnswer, share: AccountAnswer) -> BucketState:
     moves = share.state.balances
     return BucketState(
         group=head.read_at.group,
-        balances=_sum_of([head.state.balances], [moves]),
+        balances=_sum_balances([head.state.balances], [moves]),
         moved_in=moves.balance,
         moving_out=uint128(0),
         log_index=head.read_at.log_index,
     )
 
 
-def _be_as_old_as(point: ReadPoint, others: Iterable[ReadPoint]) -> None:
+def _set_staleness_to_oldest(point: ReadPoint, others: Iterable[ReadPoint]) -> None:
     """Set the staleness of a combined response to that of its oldest part."""
     ages = [other.stale_ms for other in others if other.HasField("stale_ms")]
     if ages:
@@ -496,39 +538,44 @@ def is_bucket(answer: AccountAnswer) -> bool:
     return ACCOUNT_FLAG_BUCKET in answer.state.account.flags
 
 
-def of_other_moments(told: Sequence[AccountAnswer]) -> list[int]:
+def items_needing_snapshot(responses: Sequence[AccountAnswer]) -> list[int]:
     """Return the indexes of the responses that must be read again to form one snapshot.
 
     The result is empty if no account is split and the responses come from one group.
     """
     items = [
-        item for item, response in enumerate(told) if response.HasField("read_at")
+        item for item, response in enumerate(responses) if response.HasField("read_at")
     ]  # Includes "account not found".
-    is_spread = len({told[item].read_at.group for item in items}) > 1 and any(
-        response.HasField("state") for response in told
+    is_spread = len({responses[item].read_at.group for item in items}) > 1 and any(
+        response.HasField("state") for response in responses
     )
-    return items if is_spread or any(map(is_bucket, told)) else []
+    return items if is_spread or any(map(is_bucket, responses)) else []
 
 
-async def _in_groups(
-    wanted: Mapping[int, Sequence[bytes]], how: GetAccountsRequest, ask: Ask, moment_ns: int = 0
-) -> _Told:
+async def _read_from_groups(
+    ids_by_group: Mapping[int, Sequence[bytes]],
+    template: GetAccountsRequest,
+    call_group: CallGroup,
+    snapshot_ns: int = 0,
+) -> _ResponsesByAccount:
     """Read the given accounts from each group concurrently. Raises `CallFailed`."""
-    part = partial(GetAccountsRequest, consistency=how.consistency, with_buckets=how.with_buckets)
-    parts = {group: part(ids=ids) for group, ids in wanted.items() if ids}
-    requests = {group: ask("GetAccounts", group, part, GetAccountsResponse, moment_ns) for group, part in parts.items()}
-    responses = _Told()
-    for group, group_response in all_of(await answers_of(requests)).items():
-        for account, response in zip(wanted[group], group_response.accounts, strict=True):
+    part = partial(GetAccountsRequest, consistency=template.consistency, with_buckets=template.with_buckets)
+    parts = {group: part(ids=ids) for group, ids in ids_by_group.items() if ids}
+    requests = {
+        group: call_group("GetAccounts", group, part, GetAccountsResponse, snapshot_ns) for group, part in parts.items()
+    }
+    responses = _ResponsesByAccount()
+    for group, group_response in require_all(await gather_responses(requests)).items():
+        for account, response in zip(ids_by_group[group], group_response.accounts, strict=True):
             responses.setdefault(account, {})[group] = response
     return responses
 
 
-async def _of_one_moment(
-    moment_ns: int,
+async def _read_snapshot(
+    snapshot_ns: int,
     before: T | None,
     read: Callable[[int], Awaitable[T]],
-    answers: Callable[[T], Mapping[K, _Answer]],
+    extract_responses: Callable[[T], Mapping[K, _BalanceResponse]],
     *,
     has_split: bool = True,
 ) -> T:
@@ -539,36 +586,36 @@ async def _of_one_moment(
     account is split. Raises `CallFailed`.
     """
     fault = contended()
-    for _ in range(COLLECTIONS_MAX):
-        snapshot_read, is_same = asyncio.ensure_future(read(moment_ns)), _says_the_same
+    for _ in range(SNAPSHOT_ATTEMPTS_MAX):
+        snapshot_read, is_same = asyncio.ensure_future(read(snapshot_ns)), _has_equal_values
         try:
-            await asyncio.wait({snapshot_read}, timeout=CLOCK_S)
+            await asyncio.wait({snapshot_read}, timeout=CLOCK_WAIT_THRESHOLD_S)
             if before is not None and not snapshot_read.done():
                 current = await read(0)
-                if _has_rested(answers(before), answers(current)) and not snapshot_read.done():
+                if _is_unchanged(extract_responses(before), extract_responses(current)) and not snapshot_read.done():
                     return current
             after = await snapshot_read
-            if not has_split or _times(answers(after).values()) <= {moment_ns}:
+            if not has_split or _read_times(extract_responses(after).values()) <= {snapshot_ns}:
                 return after
         except CallFailed as failed:
             if failed.fault.reason != Reason.MOMENT_UNKNOWN:
                 raise
-            fault, after, is_same = failed.fault, await read(0), _has_rested
+            fault, after, is_same = failed.fault, await read(0), _is_unchanged
         finally:
             snapshot_read.cancel()
-        if before is not None and is_same(answers(before), answers(after)):
+        if before is not None and is_same(extract_responses(before), extract_responses(after)):
             return after
-        before, moment_ns = after, max(_times(answers(after).values()))
+        before, snapshot_ns = after, max(_read_times(extract_responses(after).values()))
     raise CallFailed(fault)
 
 
-def _has_rested(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool:
+def _is_unchanged(before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
     """Return whether two reads are equal because nothing changed between them.
 
     Posted totals only grow, but a reservation can open and end between two reads. That takes two log records, so one
     new record per group is allowed, because it may only have advanced the group's time.
     """
-    if not _says_the_same(before, after):
+    if not _has_equal_values(before, after):
         return False
     all_balances = (response.state.balances for response in after.values() if isinstance(response, AccountAnswer))
     has_reservations = any(
@@ -579,11 +626,13 @@ def _has_rested(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool
     )
 
 
-def _flat(found: _Told) -> dict[tuple[bytes, int], AccountAnswer]:
-    return {(account, group): response for account, by_group in found.items() for group, response in by_group.items()}
+def _flatten(responses: _ResponsesByAccount) -> dict[tuple[bytes, int], AccountAnswer]:
+    return {
+        (account, group): response for account, by_group in responses.items() for group, response in by_group.items()
+    }
 
 
-def _says_the_same(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> bool:
+def _has_equal_values(before: Mapping[K, _BalanceResponse], after: Mapping[K, _BalanceResponse]) -> bool:
     first, second = (
         {
             key: response.state if isinstance(response, AccountAnswer) else response.balance
@@ -594,5 +643,5 @@ def _says_the_same(before: Mapping[K, _Answer], after: Mapping[K, _Answer]) -> b
     return first == second
 
 
-def _times(answers: Iterable[_Answer]) -> set[int]:
+def _read_times(answers: Iterable[_BalanceResponse]) -> set[int]:
     return {response.read_at.as_of for response in answers}

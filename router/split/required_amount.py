@@ -8,16 +8,16 @@ from collections.abc import Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Final, NamedTuple
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.plan import Side as GroupsOfLeg
+from engine.core.cross_group.plan import LegGroups as GroupsOfLeg
+from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, flags_of, kinds_of
-from engine.core.split.pools import Side
+from engine.core.records import AMOUNT_ALL, RECORD_BYTES, Flag, Kind, Words, extract_flags, extract_kinds
+from engine.core.split.pools import AccountSide
 from router.split.funds import Want
 
 BALANCES: Final = {
-    Side.DEBIT: Flag.BALANCING_DEBIT,
-    Side.CREDIT: Flag.BALANCING_CREDIT,
+    AccountSide.DEBIT: Flag.BALANCING_DEBIT,
+    AccountSide.CREDIT: Flag.BALANCING_CREDIT,
 }
 _ANY_BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
 _SPENDS: Final = frozenset({Kind.POST, Kind.RESERVE, Kind.REVERSE})
@@ -48,7 +48,7 @@ class Draw(NamedTuple):
     """An account together with the side of it that a leg draws on."""
 
     account: bytes
-    side: Side
+    side: AccountSide
 
 
 Source = bytes | Draw
@@ -74,8 +74,8 @@ def _here(leg: Leg, side: GroupsOfLeg, group: int) -> Leg:
 def draw_of(leg: Leg, reason: int) -> Draw:
     """Return what a leg was short of, by the reason that it would be refused with."""
     if reason == Outcome.CREDIT_LIMIT_EXCEEDED:
-        return Draw(leg.credit, Side.CREDIT)
-    return Draw(leg.debit, Side.DEBIT)
+        return Draw(leg.credit, AccountSide.CREDIT)
+    return Draw(leg.debit, AccountSide.DEBIT)
 
 
 def sources_for(legs: Sequence[Leg], draw: Draw) -> list[Source]:
@@ -96,7 +96,7 @@ def as_secured(legs: Sequence[Leg], draw: Draw, amount: int) -> Sequence[Leg]:
     return [leg._replace(amount=min(leg.amount, amount), flags=leg.flags & ~other)]
 
 
-def spread(chain: Chain) -> list[bytes]:
+def spread(chain: PlannedTransaction) -> list[bytes]:
     """Return the accounts that a chain has in several groups."""
     groups = dict[bytes, set[int]]()
     for at, side in zip(range(0, len(chain.rows), RECORD_BYTES), chain.plan.sides, strict=True):
@@ -105,9 +105,9 @@ def spread(chain: Chain) -> list[bytes]:
     return [account for account, own in groups.items() if len(own) > 1]
 
 
-def secured_beside(chain: Chain, group: int, draw: Draw, rests: Rests) -> int:
+def secured_beside(chain: PlannedTransaction, group: int, draw: Draw, rests: Rests) -> int:
     """Return how much of an account a chain may have secured in other groups than this one."""
-    parts = (legs_of(chain.rows, chain.plan.sides, other) for other in chain.others if other != group)
+    parts = (legs_of(chain.rows, chain.plan.sides, other) for other in chain.participants if other != group)
     return sum(max(0, *(net for net, _ in _needed(legs, draw, rests))) for legs in parts)
 
 
@@ -132,7 +132,7 @@ def single_wants(words: Words, reasons: Sequence[int]) -> list[tuple[Draw, Want]
     reasons: what each would be refused with. None where `want_of` has to look closer: what balances, what follows a
     reservation, and what takes all that is left. No leg is taken apart: a full batch may be short.
     """
-    kinds, flags = kinds_of(words[:, 15]).tolist(), flags_of(words[:, 15]).tolist()
+    kinds, flags = extract_kinds(words[:, 15]).tolist(), extract_flags(words[:, 15]).tolist()
     accounts, amounts = words[:, 2:6].tobytes(), zip(words[:, 6].tolist(), words[:, 7].tolist(), strict=True)
     draws: dict[tuple[bytes, bool], Draw] = {}
     found: list[tuple[Draw, Want] | None] = []
@@ -145,7 +145,7 @@ def single_wants(words: Words, reasons: Sequence[int]) -> list[tuple[Draw, Want]
         key = (accounts[first : first + 16], draws_on_credit)
         draw = draws.get(key)
         if draw is None:
-            draw = draws[key] = Draw(key[0], Side.CREDIT if draws_on_credit else Side.DEBIT)
+            draw = draws[key] = Draw(key[0], AccountSide.CREDIT if draws_on_credit else AccountSide.DEBIT)
         found.append((draw, Want(max(low | high << 64, 1))))
     return found
 
@@ -155,7 +155,7 @@ def _needed(legs: Sequence[Leg], draw: Draw, rests: Rests) -> Iterator[tuple[int
     net, is_known, left = 0, True, dict(rests)
     for leg in legs:
         moved, back = _moved(leg, draw, left)
-        spender, payee = (leg.debit, leg.credit) if draw.side is Side.DEBIT else (leg.credit, leg.debit)
+        spender, payee = (leg.debit, leg.credit) if draw.side is AccountSide.DEBIT else (leg.credit, leg.debit)
         if draw.account in (spender, payee):
             is_known &= moved is not None
         if spender == draw.account:
@@ -166,7 +166,7 @@ def _needed(legs: Sequence[Leg], draw: Draw, rests: Rests) -> Iterator[tuple[int
 
 
 def _meets_limit(leg: Leg, draw: Draw) -> bool:
-    spender = leg.debit if draw.side is Side.DEBIT else leg.credit
+    spender = leg.debit if draw.side is AccountSide.DEBIT else leg.credit
     return spender == draw.account and leg.kind in _SPENDS and not leg.flags & Flag.FORCE
 
 
@@ -199,9 +199,9 @@ def _depends_on_rest(leg: Leg) -> bool:
 def balanced(leg: Leg) -> Iterator[Draw]:
     """Yield the sides of which a leg moves no more than they have."""
     if leg.flags & Flag.BALANCING_DEBIT:
-        yield Draw(leg.debit, Side.DEBIT)
+        yield Draw(leg.debit, AccountSide.DEBIT)
     if leg.flags & Flag.BALANCING_CREDIT:
-        yield Draw(leg.credit, Side.CREDIT)
+        yield Draw(leg.credit, AccountSide.CREDIT)
 
 
 def _leg(row: bytes) -> Leg:

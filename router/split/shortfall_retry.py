@@ -11,21 +11,21 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.batched_transactions import batched_digests
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import REFUSALS, Step
-from engine.core.cross_group.step_record import batched_steps
-from engine.core.cross_group.step_responses import ON_RECORD, OTHER_CHAIN, SHORT
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import REFUSED_STATES, Step
+from engine.core.cross_group.step_record import build_batched_steps
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT_ALL, Kind, Words
-from engine.core.split.pools import Side
+from engine.core.split.pools import AccountSide
 from engine.rpc.faults import CallFailed, Reason, refused
-from engine.rpc.steps import SentAs
-from router.cross_group.background_work import GOES_ON_S, outlasting
-from router.cross_group.classify import Rows
-from router.cross_group.general_driver import IndividualChain, ShortAt
-from router.cross_group.network import ReadRests, Splits
+from engine.rpc.steps import StepRequestOptions
+from router.cross_group.background_work import FUNDING_EXTENSION_S, run_past_deadline
+from router.cross_group.classify import RowIndexes
+from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver
+from router.cross_group.network import ReadRemainingAmounts, SplitAccountServices
 from router.cross_group.step_sender import Sender
 from router.split.funds import LATER, Funds, Need, Ruling, Verdict, Want, contended
 from router.split.map import SplitMap
@@ -50,7 +50,7 @@ PULLS_MAX: Final = 16
 """How often one unit is asked for again after a pull."""
 LATER_PAUSE_S: Final = 0.002
 """Before a unit that waits for others joins the next round."""
-_REASONS: Final = {Side.DEBIT: Outcome.INSUFFICIENT_FUNDS, Side.CREDIT: Outcome.CREDIT_LIMIT_EXCEEDED}
+_REASONS: Final = {AccountSide.DEBIT: Outcome.INSUFFICIENT_FUNDS, AccountSide.CREDIT: Outcome.CREDIT_LIMIT_EXCEEDED}
 OUT_OF_REACH: Final = refused(
     Reason.BALANCING_OUT_OF_REACH,
     "the overdraft of this split account cannot be balanced during an upgrade, nor at once with another split account "
@@ -69,7 +69,7 @@ class Unit:
     __slots__ = ("_legs", "draw", "leg", "reason", "rows", "sources", "tries", "want")
 
     def __init__(
-        self, rows: Rows, leg: int, reason: int, draw: Draw, want: Want, tries: int = 0, legs: Sequence[Leg] = ()
+        self, rows: RowIndexes, leg: int, reason: int, draw: Draw, want: Want, tries: int = 0, legs: Sequence[Leg] = ()
     ) -> None:
         """leg: the number of the failing one; reason: how it would be refused; draw, want: what it was short of. legs:
         where `want` may depend on what is left elsewhere."""
@@ -89,14 +89,14 @@ class Unit:
         return Ruling(Verdict.MOVE, most) if ruling.verdict is Verdict.ASK_AGAIN or not most else ruling
 
 
-def unit_of(words: Words, rows: Rows, leg: int, reason: int, tries: int = 0) -> Unit:
+def unit_of(words: Words, rows: RowIndexes, leg: int, reason: int, tries: int = 0) -> Unit:
     """Return the unit of these rows of a batch, shape (n, 16)."""
     legs = legs_of(words[rows].tobytes())
     draw = draw_of(legs[leg], reason)
     return Unit(rows, leg, reason, draw, want_of(legs, leg, draw), tries, legs)
 
 
-def units_of(words: Words, chains: Sequence[Rows], results: npt.NDArray[np.void]) -> list[Unit]:
+def units_of(words: Words, chains: Sequence[RowIndexes], results: npt.NDArray[np.void]) -> list[Unit]:
     """Return the unit of each chain that a bucket was short for.
 
     results: of all rows of the batch; of a short one, the position is the failing leg, the timestamp the reason.
@@ -110,17 +110,19 @@ def units_of(words: Words, chains: Sequence[Rows], results: npt.NDArray[np.void]
     ]
 
 
-async def owing_units(words: Words, rows: Rows, group: int, splits: Splits, deadline_s: float) -> list[Unit]:
+async def owing_units(
+    words: Words, rows: RowIndexes, group: int, splits: SplitAccountServices, deadline_s: float
+) -> list[Unit]:
     """Return the units of those balancing transfers of a group that it must not judge by its bucket alone, as other
     buckets may owe what that one has. What it has on record is not among them. Raises `CallFailed`."""
     legs = dict(zip(rows.tolist(), legs_of(words[rows].tobytes()), strict=True))
-    draws = {row: [one for one in balanced(leg) if splits.map.may_owe(*one)] for row, leg in legs.items()}
+    draws = {row: [one for one in balanced(leg) if splits.map.can_go_negative(*one)] for row, leg in legs.items()}
     legs = {row: leg for row, leg in legs.items() if draws[row]}
     if not legs:
         return []
     split = {one for leg in legs.values() for one in (leg.debit, leg.credit) if one in splits.map}
-    await splits.complete(group, sorted(split), deadline_s)
-    known = await splits.read_rests(group, [*{leg.id for leg in legs.values()}], deadline_s)
+    await splits.ensure_buckets(group, sorted(split), deadline_s)
+    known = await splits.read_remaining(group, [*{leg.id for leg in legs.values()}], deadline_s)
     units = []
     for row in (row for row, leg in legs.items() if leg.id not in known):
         draw, *others = draws[row]
@@ -151,13 +153,15 @@ PostAgain = Callable[[int, Sequence[Unit], float], Awaitable[list[Unit]]]
 """Asks a group for units again; returns those that are short still. Raises nothing."""
 End = Callable[[Sequence[Unit], Sequence[Ruling]], Awaitable[list[Unit]]]
 """Has units refused, or balancing ones moved, here or at home; returns those that are short still. Raises nothing."""
-Fail = Callable[[Rows, CallFailed], None]
+Fail = Callable[[RowIndexes, CallFailed], None]
 
 
 class ShortUnits:
     """Funds and retries one caller's underfunded transfers and chains in one group."""
 
-    def __init__(self, group: int, funds: Funds, read_rests: ReadRests, post: PostAgain, end: End, fail: Fail) -> None:
+    def __init__(
+        self, group: int, funds: Funds, read_rests: ReadRemainingAmounts, post: PostAgain, end: End, fail: Fail
+    ) -> None:
         self._group, self._funds, self._post, self._end, self._fail = group, funds, post, end, fail
         self._rests = _Rests(group, read_rests)
         self._ticket = funds.ticket()
@@ -165,7 +169,7 @@ class ShortUnits:
     async def settle(self, units: list[Unit], deadline_s: float) -> "asyncio.Task[None] | None":
         """Give every unit an outcome or a fault by the deadline, on the loop's clock. Return what goes on for those
         that have none by then: whoever asks again may have no more time."""
-        return await outlasting(self._settle(units, deadline_s + GOES_ON_S), deadline_s)
+        return await run_past_deadline(self._settle(units, deadline_s + FUNDING_EXTENSION_S), deadline_s)
 
     async def _settle(self, units: list[Unit], deadline_s: float) -> None:
         while units:
@@ -238,19 +242,19 @@ class ChainRelief:
     Call `done` after the transaction was retried.
     """
 
-    def __init__(self, driven: IndividualChain, funds: Funds, read_rests: ReadRests) -> None:
+    def __init__(self, driven: GeneralDriver, funds: Funds, read_rests: ReadRemainingAmounts) -> None:
         self._driven, self._funds, self._ticket = driven, funds, funds.ticket()
-        self._rests = _Rests(driven.own.decider, read_rests)
+        self._rests = _Rests(driven.own.coordinator, read_rests)
         self._pulled_to: dict[bytes, int] = {}
         """By account, the group that it needs money in."""
         driven.on_logged = self._spent
 
-    async def relieve(self, short: ShortAt, deadline_s: float) -> Ruling:
+    async def relieve(self, short: BucketUnderfunded, deadline_s: float) -> Ruling:
         """Return what becomes of it, never LATER; raises `CallFailed`."""
-        chain = short.chain
+        chain = short.transaction
         whole, legs = legs_of(chain.rows), legs_of(chain.rows, chain.plan.sides, short.group)
         draw = draw_of(legs[short.leg], short.reason)
-        on_record = (logged for logged in self._driven.states.values() if logged.chain.digest == chain.digest)
+        on_record = (logged for logged in self._driven.states.values() if logged.transaction.digest == chain.digest)
         secured = [logged.amounts[0] for logged in on_record if logged.amounts]
         here = as_secured(legs, draw, min(secured, default=legs[0].amount))
         is_spread = draw.account in spread(chain)
@@ -260,7 +264,7 @@ class ChainRelief:
             want = want_of(here, short.leg, draw, rests)
             ruling = await self._ruling(chain, draw, short.group, want, deadline_s)
             if ruling.verdict is Verdict.REFUSE and is_spread:  # one bucket's legs prove nothing of the chain
-                needed = want_of(whole, chain.legs - 1, draw, rests)
+                needed = want_of(whole, chain.leg_count - 1, draw, rests)
                 needed = needed._replace(amount=needed.amount - secured_beside(chain, short.group, draw, rests))
                 if not needed.is_exact or needed.amount < want.amount:
                     ruling = await self._ruling(chain, draw, short.group, needed, deadline_s)
@@ -271,25 +275,27 @@ class ChainRelief:
                 return ruling
             await asyncio.sleep(LATER_PAUSE_S)
 
-    async def _ruling(self, chain: Chain, draw: Draw, group: int, want: Want, deadline_s: float) -> Ruling:
+    async def _ruling(self, chain: PlannedTransaction, draw: Draw, group: int, want: Want, deadline_s: float) -> Ruling:
         self._pulled_to[draw.account] = group
         is_open = bool(self._driven.states)
         has_part = is_open and draw.account in spread(chain)
-        need = Need(*draw, group, (want,), self._ticket, chain.chain_id, has_part, is_open)
+        need = Need(*draw, group, (want,), self._ticket, chain.transaction_id, has_part, is_open)
         return (await self._funds.relieve(need, deadline_s))[0]
 
-    async def is_out_of_reach(self, splits: Splits, is_known: Callable[[], Awaitable[bool]], deadline_s: float) -> bool:
+    async def is_out_of_reach(
+        self, splits: SplitAccountServices, is_known: Callable[[], Awaitable[bool]], deadline_s: float
+    ) -> bool:
         """Whether a split account has enough for it, but not for what it needs of each bucket by itself: that must be
         found before any group has its ids, which `is_known` tells. Raises `CallFailed`."""
         own = self._driven.own
-        if not (accounts := spread(own) if own.legs > 1 else []):
+        if not (accounts := spread(own) if own.leg_count > 1 else []):
             return False
-        newest, legs = await splits.find(accounts, deadline_s), legs_of(own.rows)
-        for draw in (Draw(account, side) for account in accounts if (side := newest.limited(account))):
+        newest, legs = await splits.fetch_map(accounts, deadline_s), legs_of(own.rows)
+        for draw in (Draw(account, side) for account in accounts if (side := newest.limited_side(account))):
             rests = await self._rests.read(sources_for(legs, draw), deadline_s)
             parts = (legs_of(own.rows, own.plan.sides, group) for group in own.groups)
-            needed = want_of(legs, own.legs - 1, draw, rests)
-            apart = sum(max(0, want_of(part, own.legs - 1, draw, rests).amount) for part in parts)
+            needed = want_of(legs, own.leg_count - 1, draw, rests)
+            apart = sum(max(0, want_of(part, own.leg_count - 1, draw, rests).amount) for part in parts)
             if needed.is_exact and max(0, needed.amount) < apart and not await is_known():
                 there = (await self._rests.read([draw], deadline_s))[draw]
                 if needed.amount <= there < apart:
@@ -301,8 +307,10 @@ class ChainRelief:
         is to balance. Raises `CallFailed`."""
         own = self._driven.own
         (leg,), (homes,) = legs_of(own.rows), own.plan.sides
-        draws = {homes.debit if one.side is Side.DEBIT else homes.credit: one for one in balanced(leg)}
-        for group in (one for one in (*own.others, own.decider) if one in draws and splits.may_owe(*draws[one])):
+        draws = {homes.debit if one.side is AccountSide.DEBIT else homes.credit: one for one in balanced(leg)}
+        for group in (
+            one for one in (*own.participants, own.coordinator) if one in draws and splits.can_go_negative(*draws[one])
+        ):
             draw, want = draws[group], Want(leg.amount, is_exact=False, is_balancing=True)
             self._pulled_to[draw.account] = group
             ruling = await _ruling(self._funds, Need(*draw, group, (want,), self._ticket), deadline_s)
@@ -310,7 +318,7 @@ class ChainRelief:
                 raise CallFailed(OUT_OF_REACH)
             self._driven.measured[group] = _REASONS[draw.side], ruling
 
-    async def find_reversal_buckets(self, splits: Splits, deadline_s: float) -> list[tuple[Draw, int]]:
+    async def find_reversal_buckets(self, splits: SplitAccountServices, deadline_s: float) -> list[tuple[Draw, int]]:
         """Return the account sides, each with its group, that must be funded before a full reversal is reserved.
 
         A group other than the coordinator never answers SHORT to a full reversal. It reserves what its bucket has, and
@@ -318,14 +326,17 @@ class ChainRelief:
         whether the accounts are split, because this router's map may be old. Raises `CallFailed`.
         """
         own = self._driven.own
-        if self._driven.states or own.legs > 1 or not own.crosses:
+        if self._driven.states or own.leg_count > 1 or not own.is_cross_group:
             return []
         (leg,), (groups,) = legs_of(own.rows), own.plan.sides
         if leg.kind is not Kind.REVERSE or leg.amount != AMOUNT_ALL:
             return []
-        draws = (Draw(leg.debit, Side.DEBIT), groups.credit), (Draw(leg.credit, Side.CREDIT), groups.debit)
-        reserving = [(draw, group) for draw, group in draws if group != own.decider]
-        newest = await splits.find([draw.account for draw, _ in reserving], deadline_s)
+        draws = (
+            (Draw(leg.debit, AccountSide.DEBIT), groups.credit),
+            (Draw(leg.credit, AccountSide.CREDIT), groups.debit),
+        )
+        reserving = [(draw, group) for draw, group in draws if group != own.coordinator]
+        newest = await splits.fetch_map([draw.account for draw, _ in reserving], deadline_s)
         return [(draw, group) for draw, group in reserving if draw.account in newest]
 
     async def fund_reversal(self, buckets: Sequence[tuple[Draw, int]], deadline_s: float) -> None:
@@ -355,7 +366,7 @@ class ChainRelief:
 class _Rests:
     """Reads from the coordinator the remaining amounts that determine how much an underfunded unit moves."""
 
-    def __init__(self, group: int, read_rests: ReadRests) -> None:
+    def __init__(self, group: int, read_rests: ReadRemainingAmounts) -> None:
         self._group, self._read_rests = group, read_rests
 
     async def read(self, sources: Iterable[Source], deadline_s: float) -> Rests:
@@ -376,19 +387,19 @@ class _Rests:
 
 # Refusing many transfers at once that are proven to find no money: one request, no object for each.
 #
-# Each is refused by an ABORT to the one group that it lies in, as `IndividualChain.refuse` sends it. Whatever is
+# Each is refused by an ABORT to the one group that it lies in, as `GeneralDriver.refuse` sends it. Whatever is
 # answered otherwise than "refused, as this very transfer" is for the driver, one by one.
 
 REQUEST_ROWS_MAX: Final = 2048
 """A larger number goes in several requests, so that the first are answered while the last are being sent."""
-_REFUSED: Final = np.array(sorted(REFUSALS), np.uint8)
+_REFUSED: Final = np.array(sorted(REFUSED_STATES), np.uint8)
 
 
 class Refused(NamedTuple):
     """A group's response to a request to log refusals for several single transfers."""
 
     results: npt.NDArray[np.void]
-    """Shape (n,), dtype `RESULT`; without meaning where not `told`."""
+    """Shape (n,), dtype `RESULT_DTYPE`; without meaning where not `told`."""
     answered: npt.NDArray[np.bool_]
     """Shape (n,): refused, by this or an earlier step for the very same transfer."""
     log_index: int
@@ -396,23 +407,23 @@ class Refused(NamedTuple):
 
 
 async def refuse_alone(
-    words: Words, reasons: npt.NDArray[np.uint16], sender: Sender, sent_as: SentAs, deadline_s: float
+    words: Words, reasons: npt.NDArray[np.uint16], sender: Sender, sent_as: StepRequestOptions, deadline_s: float
 ) -> Refused:
     """Have single transfers, shape (n, 16), refused for these reasons, shape (n,), by the one group that each lies in;
     at most `REQUEST_ROWS_MAX`, as what is told of one request is no word about another.
 
-    They are laid out as `engine.core.cross_group.plan.lay_out_alone` does. Raises `CallFailed`.
+    They are laid out as `engine.core.cross_group.plan.plan_in_one_group` does. Raises `CallFailed`.
     """
     sides = np.full((len(words), 2), sender.group, np.uint16)
-    record = batched_steps(words, sides, batched_digests(words, sides), Step.ABORT, reasons=reasons)
-    replies = await sender.ask(record, sent_as, deadline_s)
-    answers = replies.answers.answers
-    results = np.zeros(len(words), RESULT)
+    record = build_batched_steps(words, sides, batched_digests(words, sides), Step.ABORT, reasons=reasons)
+    replies = await sender.send_once(record, sent_as, deadline_s)
+    answers = replies.answers.entries
+    results = np.zeros(len(words), RESULT_DTYPE)
     for field, answered in _FIELDS:
         results[field] = answers[answered]
     results["group"] = sender.group
     results["flags"][(answers["flags"] & ON_RECORD) != 0] = ResultFlag.REPLAYED
-    answered = np.isin(answers["state"], _REFUSED) & ((answers["flags"] & (OTHER_CHAIN | SHORT)) == 0)
+    answered = np.isin(answers["state"], _REFUSED) & ((answers["flags"] & (OTHER_TRANSACTION | SHORT)) == 0)
     return Refused(results, answered, replies.log_index)
 
 

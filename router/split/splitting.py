@@ -15,10 +15,10 @@ from typing import Final
 from engine.config import LimitsConfig
 from engine.core.outcomes import Outcome
 from engine.core.records import AccountFlag
-from engine.core.split.buckets import Presence, is_internal_id
-from engine.core.split.pools import Side, drains_to, held_of, limited_side, pool_of
+from engine.core.split.buckets import AccountPresence, is_internal_id
+from engine.core.split.pools import AccountSide, limited_side, plan_moves_to_home, reserved_in_bucket, spendable_amount
 from engine.rpc import faults
-from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown
+from engine.rpc.faults import CallFailed, Fault, Reason, outcome_unknown
 from engine.rpc.message_codec import ID_BYTES
 from postingengine.amounts import uint128, unsigned
 from postingengine.v1.account_pb2 import AccountResult, AccountUpdate
@@ -28,10 +28,10 @@ from postingengine.v1.admin_service_pb2 import (
     SplitAccountRequest,
     SplitAccountResponse,
 )
-from router.directory import Directory
-from router.request_context import Handler, ServerContext, deadline_of, parsed
-from router.split.buckets import DIRECTORY_GROUP, NONCE_BYTES, Buckets, Held, row_of
-from router.split.closing import Closing
+from router.directory import ClusterDirectory
+from router.request_context import Handler, ServerContext, parse_request, request_deadline_s
+from router.split.buckets import DIRECTORY_GROUP, NONCE_BYTES, BucketManager, BucketReport, bucket_row_from_report
+from router.split.closing import SplitAccountCloser
 from router.split.funds import Need, SplitState, Verdict, Want
 
 SPLITS_MAX: Final = 4096
@@ -40,10 +40,10 @@ MERGE_S_MAX: Final = 60.0
 MERGE_PAUSE_S: Final = 0.1
 
 
-class Splitting:
+class AccountSplitter:
     """Splits accounts into buckets, and merges their money back into the home bucket."""
 
-    def __init__(self, directory: Directory, limits: LimitsConfig, buckets: Buckets) -> None:
+    def __init__(self, directory: ClusterDirectory, limits: LimitsConfig, buckets: BucketManager) -> None:
         """Create the handlers for the groups in `directory`."""
         self._directory, self._limits, self._buckets = directory, limits, buckets
 
@@ -53,19 +53,19 @@ class Splitting:
 
     async def split_account(self, request: bytes, context: ServerContext) -> bytes:
         """Validate a SplitAccount request and split the account."""
-        parsed_request = parsed(SplitAccountRequest, request)
-        deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
+        parsed_request = parse_request(SplitAccountRequest, request)
+        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
         self._check_id(parsed_request.account)
         if parsed_request.buckets != len(self._directory.groups):
             await self._directory.refresh()  # A group may have just been added.
-        self._check_number(parsed_request.buckets)
+        self._check_bucket_count(parsed_request.buckets)
         split = partial(self.split, bytes(parsed_request.account), deadline_s)
-        return (await self._directory.placed(split, deadline_s)).SerializeToString()
+        return (await self._directory.run_with_placement(split, deadline_s)).SerializeToString()
 
     async def merge_account(self, request: bytes, context: ServerContext) -> bytes:
         """Validate a MergeAccount request and move the account's money to its home group."""
-        parsed_request = parsed(MergeAccountRequest, request)
-        deadline_s = deadline_of(context, self._limits.read_deadline_ms_default)
+        parsed_request = parse_request(MergeAccountRequest, request)
+        deadline_s = request_deadline_s(context, self._limits.read_deadline_ms_default)
         self._check_id(parsed_request.account)
         until_s = min(deadline_s, asyncio.get_running_loop().time() + MERGE_S_MAX)
         return (await self.merge(bytes(parsed_request.account), until_s)).SerializeToString()
@@ -77,26 +77,28 @@ class Splitting:
 
         `deadline_s` is on the event loop's clock. Raises `CallFailed`.
         """
-        home, placement_epoch = self._buckets.home_of(account), self._directory.placement.epoch
+        home, placement_epoch = self._buckets.home_group(account), self._directory.placement.epoch
         home_response, in_directory = await asyncio.gather(
-            self._buckets.held(home, [account], deadline_s),
-            self._buckets.held(DIRECTORY_GROUP, [account], deadline_s),
+            self._buckets.read_group(home, [account], deadline_s),
+            self._buckets.read_group(DIRECTORY_GROUP, [account], deadline_s),
         )
         at_home, directory_report = home_response[0][0], in_directory[0][0]
-        self._check_home(at_home, directory_report)
+        self._check_splittable(at_home, directory_report)
         # After this record is logged, the account can no longer move to another group.
-        epoch = await self._made(home, row_of(account, at_home), deadline_s, placement_epoch)
+        epoch = await self._create_bucket(home, bucket_row_from_report(account, at_home), deadline_s, placement_epoch)
         # Read again, to include any update made meanwhile.
-        read_home = partial(self._buckets.at_home, [account], deadline_s)
+        read_home = partial(self._buckets.read_at_home, [account], deadline_s)
         try:
-            row = row_of(account, (await self._directory.placed(read_home, deadline_s))[account])
+            row = bucket_row_from_report(
+                account, (await self._directory.run_with_placement(read_home, deadline_s))[account]
+            )
             if home != DIRECTORY_GROUP:
-                epoch = await self._made(DIRECTORY_GROUP, row, deadline_s)
+                epoch = await self._create_bucket(DIRECTORY_GROUP, row, deadline_s)
         except CallFailed as failed:  # A background round will finish the split.
             raise CallFailed(faults.after_unknown(failed.fault)) from failed
         others = sorted(set(self._directory.groups) - {home, DIRECTORY_GROUP})
         results = await asyncio.gather(
-            *(self._made(group, row, deadline_s) for group in others), return_exceptions=True
+            *(self._create_bucket(group, row, deadline_s) for group in others), return_exceptions=True
         )
         await self._buckets.refresh(deadline_s)
         created = [
@@ -104,15 +106,15 @@ class Splitting:
         ]
         return SplitAccountResponse(epoch=epoch, home=home, groups=sorted({home, DIRECTORY_GROUP, *created}))
 
-    def _check_home(self, home: Held, known: Held) -> None:
-        if home.presence is Presence.ABSENT:
+    def _check_splittable(self, home: BucketReport, directory_report: BucketReport) -> None:
+        if home.presence is AccountPresence.ABSENT:
             message = "the account does not exist; create it before splitting it"
             raise CallFailed(faults.Fault(faults.NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, message))
-        if home.presence is Presence.INTERNAL:
-            raise CallFailed(_internal())
+        if home.presence is AccountPresence.INTERNAL:
+            raise CallFailed(_internal_account_fault())
         if home.bucket.flags & AccountFlag.CLOSED:
             raise CallFailed(faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed and cannot be split"))
-        if known.presence is Presence.BUCKET and home.presence is Presence.BUCKET:
+        if directory_report.presence is AccountPresence.BUCKET and home.presence is AccountPresence.BUCKET:
             message = (
                 "the account is split already; a split is permanent, because a merge moves the money to "
                 "the home group but keeps the buckets"
@@ -124,10 +126,10 @@ class Splitting:
             )
             raise CallFailed(faults.refused(Reason.BUCKETS_INVALID, message))
 
-    async def _made(self, group: int, row: bytes, deadline_s: float, epoch: int | None = None) -> int:
+    async def _create_bucket(self, group: int, row: bytes, deadline_s: float, epoch: int | None = None) -> int:
         ((outcome, position),) = await self._buckets.send_rows(group, [row], deadline_s, epoch)
         if outcome is not Outcome.BUCKET_MADE:
-            raise CallFailed(_refused_by(outcome, group))
+            raise CallFailed(_bucket_refusal_fault(outcome, group))
         return position
 
     def _check_id(self, account: bytes) -> None:
@@ -135,9 +137,9 @@ class Splitting:
             message = f"account must be {ID_BYTES} bytes and not all zeros; got {len(account)} bytes"
             raise CallFailed(faults.invalid(Reason.ID_LENGTH_INVALID, message, field="account"))
         if is_internal_id(account):
-            raise CallFailed(_internal())
+            raise CallFailed(_internal_account_fault())
 
-    def _check_number(self, buckets: int) -> None:
+    def _check_bucket_count(self, buckets: int) -> None:
         groups = len(self._directory.groups)
         if groups == 1:
             message = "the cluster has one group, in which a hot account costs nothing extra: there is nothing to split"
@@ -150,73 +152,75 @@ class Splitting:
 
     async def merge(self, account: bytes, deadline_s: float) -> MergeAccountResponse:
         """Move the money of all other buckets to the account's home bucket. Raises `CallFailed`."""
-        reports, _ = await self._buckets.held(DIRECTORY_GROUP, [account], deadline_s)
-        if reports[0].presence is not Presence.BUCKET:
+        reports, _ = await self._buckets.read_group(DIRECTORY_GROUP, [account], deadline_s)
+        if reports[0].presence is not AccountPresence.BUCKET:
             message = "the account was never split: there is nothing to merge"
             raise CallFailed(faults.refused(Reason.ACCOUNT_NOT_SPLIT, message))
-        progress = _Merging(self._buckets)
-        while not await self._directory.placed(partial(progress.round, account, deadline_s), deadline_s):
+        progress = _MergeProgress(self._buckets)
+        while not await self._directory.run_with_placement(
+            partial(progress.run_round, account, deadline_s), deadline_s
+        ):
             if asyncio.get_running_loop().time() + MERGE_PAUSE_S >= deadline_s:
-                raise CallFailed(faults.unavailable(Reason.MERGE_UNFINISHED, progress.unfinished()))
+                raise CallFailed(faults.unavailable(Reason.MERGE_UNFINISHED, progress.timeout_message()))
             await asyncio.sleep(MERGE_PAUSE_S)
-        home = self._buckets.home_of(account)
+        home = self._buckets.home_group(account)
         return MergeAccountResponse(home=home, moved=uint128(progress.moved), moves=progress.moves)
 
 
-class _Merging:
+class _MergeProgress:
     """The progress of one merge. A bucket is done after it was emptied at a time when it had no open reservations."""
 
-    def __init__(self, buckets: Buckets) -> None:
+    def __init__(self, buckets: BucketManager) -> None:
         self._buckets = buckets
         self._done: set[int] = set()
-        self._holding: list[int] = []
+        self._groups_with_reservations: list[int] = []
         self.moved = self.moves = 0
 
-    async def round(self, account: bytes, deadline_s: float) -> bool:
+    async def run_round(self, account: bytes, deadline_s: float) -> bool:
         """Move the buckets' spendable money to the home bucket, and return whether every bucket is done."""
-        state = await self._buckets.collect(account, deadline_s)
+        state = await self._buckets.read_all_buckets(account, deadline_s)
         flags = next((bucket.flags for bucket in state.buckets), 0)
         side = limited_side(flags)
-        moves, nonce = drains_to(state.home, state.buckets), secrets.token_bytes(NONCE_BYTES)
+        moves, nonce = plan_moves_to_home(state.home, state.buckets), secrets.token_bytes(NONCE_BYTES)
         posted = await asyncio.gather(
-            *(self._buckets.moved(state, side or Side.DEBIT, move, nonce, deadline_s) for move in moves)
+            *(self._buckets.post_move(state, side or AccountSide.DEBIT, move, nonce, deadline_s) for move in moves)
         )
         failed = set[int]()
         for move, is_posted in zip(moves, posted, strict=True):
             if is_posted:
                 self.moved, self.moves = self.moved + move.amount, self.moves + 1
             else:
-                failed.add(move.giver if move.taker == state.home else move.taker)
-        self._holding = _holding(state, side)
+                failed.add(move.source if move.destination == state.home else move.destination)
+        self._groups_with_reservations = _groups_with_reservations(state, side)
         others = {bucket.group for bucket in state.buckets} - {state.home}
-        self._done |= others - failed - set(self._holding)
+        self._done |= others - failed - set(self._groups_with_reservations)
         return others <= self._done
 
-    def unfinished(self) -> str:
+    def timeout_message(self) -> str:
         """Return the error message for a merge that ran out of time."""
         cause = (
-            f"reservations are open in group {self._holding[0]}"
-            if self._holding
+            f"reservations are open in group {self._groups_with_reservations[0]}"
+            if self._groups_with_reservations
             else ("concurrent transfers changed the buckets")
         )
         return f"the merge did not finish in time because {cause}; retry later"
 
 
-def _holding(state: SplitState, side: Side | None) -> list[int]:
+def _groups_with_reservations(state: SplitState, side: AccountSide | None) -> list[int]:
     """Return the groups, other than the home group, whose buckets have reserved amounts."""
-    sides = (Side.DEBIT, Side.CREDIT) if side is None else (side,)
+    sides = (AccountSide.DEBIT, AccountSide.CREDIT) if side is None else (side,)
     return [
         bucket.group
         for bucket in state.buckets
-        if bucket.group != state.home and any(held_of(bucket, side) for side in sides)
+        if bucket.group != state.home and any(reserved_in_bucket(bucket, side) for side in sides)
     ]
 
 
-def _refused_by(outcome: Outcome, group: int) -> faults.Fault:
+def _bucket_refusal_fault(outcome: Outcome, group: int) -> faults.Fault:
     if outcome is Outcome.ACCOUNT_CLOSED:
         return faults.refused(Reason.ACCOUNT_CLOSED, "the account is closed and cannot be split")
     if outcome is Outcome.ACCOUNT_IS_INTERNAL:
-        return _internal()
+        return _internal_account_fault()
     if outcome is Outcome.ACCOUNT_HAS_LIMITS:
         message = "the account has velocity limits, which a single group must enforce; remove them before splitting it"
         return faults.refused(Reason.BUCKETS_INVALID, message)
@@ -224,7 +228,7 @@ def _refused_by(outcome: Outcome, group: int) -> faults.Fault:
     return faults.refused(Reason.BUCKETS_INVALID, message)
 
 
-def _internal() -> faults.Fault:
+def _internal_account_fault() -> faults.Fault:
     message = "this account is system-owned; only accounts that callers created can be split"
     return faults.invalid(Reason.ACCOUNT_IS_INTERNAL, message, field="account")
 
@@ -234,28 +238,29 @@ def _internal() -> faults.Fault:
 # `router.split.closing` describes closing.
 
 
-Send = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResult]]]
+SendUpdates = Callable[[Sequence[AccountUpdate]], Awaitable[Sequence[AccountResult]]]
 """A function that sends account updates to their home group and returns the results. It raises `CallFailed`."""
 
 
-class SplitUpdates:
+class SplitAccountUpdater:
     """Wraps account updates with the steps that split accounts need before and after the home group applies them."""
 
-    def __init__(self, directory: Directory, buckets: Buckets) -> None:
+    def __init__(self, directory: ClusterDirectory, buckets: BucketManager) -> None:
         """Create the updater for the groups in `directory`."""
         self._directory, self._buckets = directory, buckets
 
     async def update(
-        self, updates: Sequence[AccountUpdate], send: Send, deadline_s: float
+        self, updates: Sequence[AccountUpdate], send: SendUpdates, deadline_s: float
     ) -> list[AccountResult | Fault]:
         """Apply updates to accounts that share a home group, including their buckets. Raises `CallFailed`."""
-        if self._directory.placement.single is not None or not updates:
+        if self._directory.placement.single_group is not None or not updates:
             return list(await send(updates))
-        split, ticket = await self._split(updates, deadline_s), self._buckets.funds.ticket()
-        closing = Closing(self._buckets)
+        split, ticket = await self._read_split_accounts(updates, deadline_s), self._buckets.funds.ticket()
+        closing = SplitAccountCloser(self._buckets)
         try:
             prepared = (
-                self._prepared(update, split.get(update.account), ticket, closing, deadline_s) for update in updates
+                self._prepare_update(update, split.get(update.account), ticket, closing, deadline_s)
+                for update in updates
             )
             preparation_faults = await asyncio.gather(*prepared)
             sent = [update for update, fault in zip(updates, preparation_faults, strict=True) if fault is None]
@@ -264,49 +269,58 @@ class SplitUpdates:
             for account in split:
                 self._buckets.funds.done(account, ticket)
         final_results, _ = await asyncio.gather(
-            self._spread(sent, results, deadline_s), closing.release_guards(deadline_s)
+            self._propagate_updates(sent, results, deadline_s), closing.release_guards(deadline_s)
         )
         remaining_results = iter(final_results)
         return [fault or next(remaining_results) for fault in preparation_faults]
 
-    async def _split(self, updates: Sequence[AccountUpdate], deadline_s: float) -> dict[bytes, Held]:
+    async def _read_split_accounts(
+        self, updates: Sequence[AccountUpdate], deadline_s: float
+    ) -> dict[bytes, BucketReport]:
         """Return the home group's report for each updated account that is split. Raises `CallFailed`."""
-        reports = await self._buckets.at_home(
+        reports = await self._buckets.read_at_home(
             [update.account for update in updates if len(update.account) == ID_BYTES], deadline_s
         )
-        return {account: report for account, report in reports.items() if report.presence is Presence.BUCKET}
+        return {account: report for account, report in reports.items() if report.presence is AccountPresence.BUCKET}
 
-    async def _prepared(
-        self, update: AccountUpdate, held: Held | None, ticket: int, closing: Closing, deadline_s: float
+    async def _prepare_update(
+        self,
+        update: AccountUpdate,
+        report: BucketReport | None,
+        ticket: int,
+        closing: SplitAccountCloser,
+        deadline_s: float,
     ) -> Fault | None:
         """Prepare the home group to validate an update on behalf of all buckets. Return the fault if that fails."""
         # For an outdated version, the home group returns the stored outcome or refuses the update.
-        if held is None or update.expected_version < held.version:
+        if report is None or update.expected_version < report.version:
             return None
         if update.closed:
             work = partial(closing.prepare, update.account, deadline_s)
         else:
-            work = partial(self._covered, update, held, ticket, deadline_s)
+            work = partial(self._fund_lower_overdraft, update, report, ticket, deadline_s)
         try:
-            await self._directory.placed(work, deadline_s)
+            await self._directory.run_with_placement(work, deadline_s)
         except CallFailed as failed:
             return failed.fault
         return None
 
-    async def _covered(self, update: AccountUpdate, held: Held, ticket: int, deadline_s: float) -> None:
+    async def _fund_lower_overdraft(
+        self, update: AccountUpdate, report: BucketReport, ticket: int, deadline_s: float
+    ) -> None:
         """Fund the home bucket with the amount by which an overdraft is lowered, unless the whole account has less."""
-        side, home = limited_side(held.bucket.flags), held.bucket.group
-        while side is not None and held.version <= update.expected_version:
-            lowered = held.bucket.overdraft - unsigned(update.overdraft_limit)
-            if lowered <= max(0, pool_of(held.bucket, side)):
+        side, home = limited_side(report.bucket.flags), report.bucket.group
+        while side is not None and report.version <= update.expected_version:
+            lowered = report.bucket.overdraft - unsigned(update.overdraft_limit)
+            if lowered <= max(0, spendable_amount(report.bucket, side)):
                 break
             need = Need(update.account, side, home, (Want(lowered),), ticket)
             self._buckets.funds.done(update.account, ticket)
             if (await self._buckets.funds.relieve(need, deadline_s))[0].verdict is Verdict.REFUSE:
                 break
-            (held,), _ = await self._buckets.held(home, [update.account], deadline_s)
+            (report,), _ = await self._buckets.read_group(home, [update.account], deadline_s)
 
-    async def _spread(
+    async def _propagate_updates(
         self, updates: Sequence[AccountUpdate], results: Sequence[AccountResult], deadline_s: float
     ) -> list[AccountResult | Fault]:
         """Copy successful updates to the other buckets, and return the results.
@@ -316,27 +330,29 @@ class SplitUpdates:
         is_done = [int(result.outcome) == Outcome.ACCOUNT_UPDATED for result in results]
         updated = list(compress(updates, is_done))
         try:
-            split = await self._directory.placed(partial(self._split, updated, deadline_s), deadline_s)
+            split = await self._directory.run_with_placement(
+                partial(self._read_split_accounts, updated, deadline_s), deadline_s
+            )
         except CallFailed as failed:
-            unknown = dict.fromkeys((update.account for update in updated), _not_everywhere(failed))
+            unknown = dict.fromkeys((update.account for update in updated), _partial_update_fault(failed))
         else:
-            sync_faults = await asyncio.gather(*(self._levelled(account, deadline_s) for account in split))
+            sync_faults = await asyncio.gather(*(self._sync_other_buckets(account, deadline_s) for account in split))
             unknown = {account: fault for account, fault in zip(split, sync_faults, strict=True) if fault is not None}
         outcomes = zip(updates, results, is_done, strict=True)
         return [unknown.get(update.account, result) if done else result for update, result, done in outcomes]
 
-    async def _levelled(self, account: bytes, deadline_s: float) -> Fault | None:
+    async def _sync_other_buckets(self, account: bytes, deadline_s: float) -> Fault | None:
         async def make() -> None:
-            others = sorted(set(self._directory.groups) - {self._buckets.home_of(account)})
-            await asyncio.gather(*(self._buckets.make(group, [account], deadline_s) for group in others))
+            others = sorted(set(self._directory.groups) - {self._buckets.home_group(account)})
+            await asyncio.gather(*(self._buckets.sync_buckets(group, [account], deadline_s) for group in others))
 
         try:
-            await self._directory.placed(make, deadline_s)
+            await self._directory.run_with_placement(make, deadline_s)
         except CallFailed as failed:
-            return _not_everywhere(failed)
+            return _partial_update_fault(failed)
         return None
 
 
-def _not_everywhere(failed: CallFailed) -> Fault:
+def _partial_update_fault(failed: CallFailed) -> Fault:
     advice = "the account's home group has the update; retry with the same id until all of its buckets have it"
-    return fate_unknown(f"{failed.fault.message} ({advice})")
+    return outcome_unknown(f"{failed.fault.message} ({advice})")

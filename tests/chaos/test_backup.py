@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from apps.common.values import time_text
+from apps.common.values import format_timestamp
 from engine.exit_codes import ExitCode
 from engine.storage.archive.manifest import is_archive, newest_archive, read_manifest
 from postingengine import Account, Client
@@ -41,11 +41,11 @@ def test_a_cluster_is_backed_up_under_load_and_restored_as_it_was(cluster: Clust
             paying.until(len(paying.paid) + PAYMENTS)
             second = back_up(cluster, archive)
             paying.until(len(paying.paid) + 1)
-        assert [one.whole_at(one.last_ns) for one in (first, second)] == [first.last_ns, second.last_ns]
+        assert [one.last_consistent_time(one.last_ns) for one in (first, second)] == [first.last_ns, second.last_ns]
         moments = [first.last_ns // MICROSECOND_NS * MICROSECOND_NS, second.last_ns]
         was = [balances_at(client, moment_ns) for moment_ns in moments]
         assert was[0] != was[1] != [client.balance(account).posted for account in ACCOUNTS]
-    for number, options in enumerate((["--at", time_text(moments[0])], [])):
+    for number, options in enumerate((["--at", format_timestamp(moments[0])], [])):
         with restored(archive, tmp_path / f"restored{number}", *options) as new, Client(new.router) as client:
             until_nothing_is_open(new)
             assert balances_at(client, moments[number]) == was[number]

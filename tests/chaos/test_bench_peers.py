@@ -13,16 +13,16 @@ import numpy as np
 import psycopg
 import pytest
 
-from bench.batches import account_ids, committing, reserving, uniform_batch
+from bench.batches import account_ids, build_commits, build_reserves, uniform_batch
 from bench.peers.peer import NotPosted
 from bench.peers.postgres import Postgres, PostgresPeer, PostgresServers
-from bench.postgres_server import NOT_INSTALLED, programs
+from bench.postgres_server import NOT_INSTALLED, find_postgres_bin
 from engine.core.records import Words
 
 ACCOUNTS = account_ids(20, 1)
 STRANGER = np.array([7, 7], np.uint64)
 
-pytestmark = [pytest.mark.skipif(programs() is None, reason=NOT_INSTALLED), pytest.mark.long]
+pytestmark = [pytest.mark.skipif(find_postgres_bin() is None, reason=NOT_INSTALLED), pytest.mark.long]
 
 
 @pytest.fixture(scope="module")
@@ -42,7 +42,7 @@ def batch(count: int, first: int) -> Words:
 def post(peer: PostgresPeer, words: Words) -> None:
     async def go() -> None:
         async with peer.callers(1) as posters:
-            await posters[0](peer.prepared(words))
+            await posters[0](peer.prepare_call(words))
 
     asyncio.run(go())
 
@@ -87,15 +87,15 @@ def test_in_postgres_a_transfer_with_a_stranger_is_refused_and_stays_so(servers:
 
 def test_in_postgres_money_of_a_hold_moves_once_with_its_commit(servers: PostgresServers) -> None:
     words, before = batch(50, 9000), money(servers)
-    post(servers.peer, reserving(words))
+    post(servers.peer, build_reserves(words))
     assert money(servers) == before
-    commits = committing(words, batch(50, 9100)[:, 0:2])
+    commits = build_commits(words, batch(50, 9100)[:, 0:2])
     post(servers.peer, commits)
     moved = money(servers)
     assert moved != before
     post(servers.peer, commits)
     with pytest.raises(NotPosted, match="20"):
-        post(servers.peer, committing(words, batch(50, 9200)[:, 0:2]))
+        post(servers.peer, build_commits(words, batch(50, 9200)[:, 0:2]))
     assert money(servers) == moved
 
 

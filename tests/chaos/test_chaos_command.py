@@ -29,7 +29,7 @@ def until_answered(history: Path, posts: int) -> int:
 def answered(history: Path) -> int:
     if not history.exists() or not history.read_bytes():
         return 0
-    return sum(call.do == POST and call.told is not None for call in read_history(history).calls)
+    return sum(call.operation == POST and call.result is not None for call in read_history(history).calls)
 
 
 def test_a_run_in_which_the_leader_dies_is_judged_and_passes(cluster: Cluster, tmp_path: Path) -> None:

@@ -5,7 +5,7 @@ import shutil
 import pytest
 
 from engine.exit_codes import ExitCode
-from engine.service.data_marker import has_data, note_of
+from engine.service.data_marker import has_data, marker_path
 from tests.support.processes.cluster import Cluster, run
 
 pytestmark = pytest.mark.long
@@ -25,7 +25,7 @@ def lose_and_replace(cluster: Cluster, lost: str, number: int, *, by_itself: boo
     cluster.kill(lost)
     shutil.rmtree(cluster.data_folder(lost))
     if by_itself:
-        note_of(cluster.data_folder(lost)).unlink()
+        marker_path(cluster.data_folder(lost)).unlink()
     cluster.start(lost)
     assert cluster.running.pop(lost).wait(WAIT_S_MAX) == ExitCode.DATA_MISSING, cluster.outputs()
     post(cluster, number + 1)

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.log_record import version_of
+from engine.core.log_record import read_format_version
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
 from engine.storage.journal.block import decode_block
@@ -72,7 +72,7 @@ def test_the_third_release_folder_holds_the_formats_of_that_release(tmp_path: Pa
     shutil.unpack_archive(STORED / "third.tar.xz", tmp_path)
     archive = tmp_path / "folder" / "archive"
     blocks = [decode_block(data) for group in read_manifest(archive).groups for _, data in read_blocks(archive, group)]
-    assert {version_of(block.preamble) for block in blocks} >= {4, 5, 6}
+    assert {read_format_version(block.preamble) for block in blocks} >= {4, 5, 6}
     assert any(len(block.origins) for block in blocks), "only journal blocks of version 2 have origins"
 
 

@@ -12,11 +12,11 @@ import pytest
 
 from engine.core.bounds import SLOTS
 from engine.core.business_days import CloseDay, ClosedDay
-from engine.core.placement import slot_of
-from engine.core.settings import NEWEST_HASH
+from engine.core.placement import compute_account_slot
+from engine.core.settings import NEWEST_HASH_VERSION
 from engine.core.settings_change import encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
-from engine.rpc.process.new_groups import READ_AGAIN
+from engine.rpc.process.new_groups import RELOAD_SIGNAL
 from engine.settings.ledgers import CHANGE_LEDGERS
 from postingengine import AsyncClient, Outcome, new_id
 from tests.support.processes.cluster import Cluster, run
@@ -33,7 +33,7 @@ def account(cluster: Cluster, *, moves: bool) -> bytes:
     """One that the new group will have, or one that stays."""
     while True:
         found = new_id().bytes
-        if (slot_of(found, cluster.config["hash_seed"], NEWEST_HASH) >= SLOTS // 2) is moves:
+        if (compute_account_slot(found, cluster.config["hash_seed"], NEWEST_HASH_VERSION) >= SLOTS // 2) is moves:
             return found
 
 
@@ -48,7 +48,7 @@ def add_group(cluster: Cluster, *, restarts: bool) -> None:
             cluster.start(name)
             cluster.until_serving(name)
         else:
-            cluster.running[name].send_signal(READ_AGAIN)
+            cluster.running[name].send_signal(RELOAD_SIGNAL)
     cluster.start("1a")
     cluster.until_serving("1a")
     cluster.kill("1a")

@@ -21,10 +21,10 @@ from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind, as_records
 from engine.exit_codes import EngineStopped
-from engine.replication.single_replica_log import SingleLog, SingleLogLimits
-from engine.replication.wal.segment_format import Identity as LogIdentity
-from engine.storage.batch_loader import Loader
-from engine.storage.folder import Identity, open_folder
+from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
+from engine.replication.wal.segment_format import LogOwner as LogIdentity
+from engine.storage.batch_loader import BatchLoader
+from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
@@ -105,9 +105,9 @@ async def start_and_check(
     Returns how many those are.
     """
     cluster_id, failures = str(config["cluster_id"]), list[EngineStopped]()
-    with open_folder(image, Identity(cluster_id, 0, replica)) as folder:
+    with open_folder(image, FolderIdentity(cluster_id, 0, replica)) as folder:
         machine, _ = open_state_machine(folder, 0)
-        log = SingleLog(
+        log = SingleReplicaLog(
             folder.path / "log",
             LogIdentity(cluster_id, 0, replica),
             stopped=failures.append,
@@ -133,7 +133,7 @@ def apply_with(machine: StateMachine, log_index: int, term: int, record: bytes |
     machine.apply(log_index, term, record)
 
 
-def not_posted(loader: Loader, ids: list[bytes]) -> list[bytes]:
+def not_posted(loader: BatchLoader, ids: list[bytes]) -> list[bytes]:
     """Look ids up, many at a time: one by one took ten times as long as all the rest of an image."""
     missing: list[bytes] = []
     for first in range(0, len(ids), BATCH_TRANSFERS_MAX):

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from engine.config import split_address
-from engine.service.replica import HAND_OVER_S_MAX
+from engine.service.replica import LEADERSHIP_TRANSFER_TIMEOUT_S
 from postingengine import AsyncClient, Outcome
 from tests.support.processes.cluster import Cluster
 from tests.support.processes.load import Load
@@ -114,7 +114,7 @@ async def hands_over(cluster: Cluster, replica: str) -> bool:
     if roles_in(before)[-1:] != ["leader"]:
         return False
     followed = "follower" in roles_in(ending)
-    assert followed or took_s >= HAND_OVER_S_MAX, life
+    assert followed or took_s >= LEADERSHIP_TRANSFER_TIMEOUT_S, life
     return followed
 
 

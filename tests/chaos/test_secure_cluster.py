@@ -11,9 +11,9 @@ import pytest
 
 from apps.common.cluster_file import FILE_NAME
 from cli.cluster.up import LOGS_FOLDER
-from cli.security.certificates import AUTHORITY_KEY, callers, make
+from cli.security.certificates import AUTHORITY_KEY, build_client_specs, issue_certificates
 from engine.config import load_config
-from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_of
+from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name
 from postingengine import Account, Client, Fault, new_id
 from postingengine.testing import Engine, executable
 from tests.support.secure_cluster import Shown
@@ -52,8 +52,8 @@ def test_the_log_says_once_why_callers_are_refused(engine: Engine, tmp_path: Pat
     made = engine.certificates["ca"].parent
     for name in (AUTHORITY_FILE, AUTHORITY_KEY):
         (tmp_path / name).write_bytes((made / name).read_bytes())
-    make(tmp_path, load_config(made.parent / FILE_NAME).cluster_id, callers(["shop"]), 0)
-    expired = Shown(tmp_path / AUTHORITY_FILE, *files_of(tmp_path, client_name("shop"))).credentials
+    issue_certificates(tmp_path, load_config(made.parent / FILE_NAME).cluster_id, build_client_specs(["shop"]), 0)
+    expired = Shown(tmp_path / AUTHORITY_FILE, *certificate_paths(tmp_path, client_name("shop"))).credentials
     for _ in range(3):
         with Client(engine.address, credentials=expired, timeout_s=0.5) as late, pytest.raises(Fault, match="hung up"):
             late.ledgers()
@@ -63,9 +63,11 @@ def test_the_log_says_once_why_callers_are_refused(engine: Engine, tmp_path: Pat
 
 
 def test_a_command_says_in_one_line_why_it_trusts_no_server(engine: Engine, tmp_path: Path) -> None:
-    make(tmp_path, "a" * 32, callers(["shop"]), 1)
+    issue_certificates(tmp_path, "a" * 32, build_client_specs(["shop"]), 1)
     shown = zip(
-        ("--ca", "--cert", "--key"), (tmp_path / AUTHORITY_FILE, *files_of(tmp_path, "client/shop")), strict=True
+        ("--ca", "--cert", "--key"),
+        (tmp_path / AUTHORITY_FILE, *certificate_paths(tmp_path, "client/shop")),
+        strict=True,
     )
     asked = [executable(), "ledgers", "--server", engine.address, "--deadline", "1", *chain.from_iterable(shown)]
     done = subprocess.run(asked, capture_output=True, text=True, timeout=60, check=False)

@@ -7,7 +7,7 @@ import grpc
 import numpy as np
 import pytest
 
-from bench.contention.accounts import BANK, PURSE
+from bench.contention.accounts import BANK, DRAINED_ACCOUNT
 from engine.core.outcomes import Outcome
 from postingengine.v1.admin_service_pb2 import MergeAccountRequest, SplitAccountRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
@@ -47,8 +47,8 @@ def test_a_leader_that_is_killed_meanwhile_changes_nothing(tmp_path: Path) -> No
 def test_a_split_account_is_read_as_one_merged_frozen_and_closed(tmp_path: Path) -> None:
     async def act(stage: Stage) -> None:
         shops = [next(n for n in stage.cast.ordinary if stage.cast.groups[n] == group) for group in range(2)]
-        assert [await stage.pay(shop, PURSE, 50 + shop % 7) for shop in shops * 3] == [Outcome.POSTED] * 6
-        assert await stage.pay(PURSE, shops[0], 280) == Outcome.POSTED
+        assert [await stage.pay(shop, DRAINED_ACCOUNT, 50 + shop % 7) for shop in shops * 3] == [Outcome.POSTED] * 6
+        assert await stage.pay(DRAINED_ACCOUNT, shops[0], 280) == Outcome.POSTED
         await statement_is_whole(stage)
         money = (await stage.read()).state.balances.balance.low
         merged = await stage.admin.MergeAccount(MergeAccountRequest(account=stage.purse), timeout=CALL_S)
@@ -56,12 +56,12 @@ def test_a_split_account_is_read_as_one_merged_frozen_and_closed(tmp_path: Path)
         assert answer.state.balances.balance.low == money
         assert [one.balances.available.low for one in answer.buckets if one.group != merged.home] == [0]
 
-        assert await stage.pay(PURSE, shops[1], money) == Outcome.POSTED
+        assert await stage.pay(DRAINED_ACCOUNT, shops[1], money) == Outcome.POSTED
         assert "freeze it first" in await stage.update(closed=True)
         assert await stage.update(frozen=True) == "ACCOUNT_UPDATED"
-        assert [await stage.pay(shop, PURSE, 1) for shop in shops] == [Outcome.CREDIT_ACCOUNT_FROZEN] * 2
+        assert [await stage.pay(shop, DRAINED_ACCOUNT, 1) for shop in shops] == [Outcome.CREDIT_ACCOUNT_FROZEN] * 2
         assert await stage.update(frozen=True, closed=True) == "ACCOUNT_UPDATED"
-        assert [await stage.pay(shop, PURSE, 1) for shop in shops] == [Outcome.CREDIT_ACCOUNT_CLOSED] * 2
+        assert [await stage.pay(shop, DRAINED_ACCOUNT, 1) for shop in shops] == [Outcome.CREDIT_ACCOUNT_CLOSED] * 2
         await stage.check()
 
     on_stage(tmp_path, act, groups=2)

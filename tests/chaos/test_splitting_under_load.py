@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 
 from bench.contention.accounts import BANK
-from bench.contention.sending import AGAIN
+from bench.contention.sending import RETRYABLE_CODES
 from engine.core.outcomes import Outcome
 from postingengine.v1.admin_service_pb2 import MergeAccountRequest, SplitAccountRequest
 from tests.support.processes.split_account_cluster import CALL_S, Stage, on_stage
@@ -116,7 +116,7 @@ async def _served(call: Callable[..., Awaitable[Any]], request: object) -> bool:
                 return True
             if "the merge did not finish in time" in (error.details() or ""):
                 return False
-            if error.code() not in AGAIN:
+            if error.code() not in RETRYABLE_CODES:
                 raise
             await asyncio.sleep(PAUSE_S)
         else:

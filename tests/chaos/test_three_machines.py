@@ -16,7 +16,7 @@ from typing import Any, Final
 import msgspec
 import pytest
 
-from chaos.fault_injection.machines import Machines
+from chaos.fault_injection.machines import VirtualNetwork
 from tests.support.processes.cluster import COMMAND, START_S_MAX, STOP_S_MAX, Cluster, started
 from tests.support.processes.forked_servers import Forked
 
@@ -27,14 +27,14 @@ SEED = os.environ.get("SEED", "1")
 CALLERS: Final = "d"
 """The machine of the router and the caller."""
 ROUTER_PORT: Final = 7000
-Cut = Callable[[Machines, str], None]
-WAYS: Final[tuple[Cut, ...]] = (Machines.cut, Machines.mute, Machines.deafen)
+Cut = Callable[[VirtualNetwork, str], None]
+WAYS: Final[tuple[Cut, ...]] = (VirtualNetwork.isolate, VirtualNetwork.mute, VirtualNetwork.deafen)
 
 
 class GroupOnMachines(Cluster):
     """Replicas a, b and c on machines of these names, the router on another one."""
 
-    def __init__(self, folder: Path, machines: Machines) -> None:
+    def __init__(self, folder: Path, machines: VirtualNetwork) -> None:
         super().__init__(folder)
         self._machines = machines
         for replica in self.config["groups"][0]["replicas"]:
@@ -46,19 +46,26 @@ class GroupOnMachines(Cluster):
     def start_process(
         self, name: str, arguments: list[str], environment: Mapping[str, str]
     ) -> "subprocess.Popen[bytes] | Forked":
-        place = self._machines.on(CALLERS if name in self.routers else name)
+        place = self._machines.command_prefix(CALLERS if name in self.routers else name)
         return started(arguments, self.folder / f"{name}.txt", environment, before=place)
 
     def ask(self, *arguments: str) -> "subprocess.CompletedProcess[str]":
-        command = [*self._machines.on(CALLERS), *COMMAND, *arguments]
+        command = [*self._machines.command_prefix(CALLERS), *COMMAND, *arguments]
         return subprocess.run(command, capture_output=True, text=True, timeout=STOP_S_MAX, check=False)
 
 
 class RemoteCaller:
     """`tests.support.processes.caller_process` on the callers' machine."""
 
-    def __init__(self, machines: Machines, address: str) -> None:
-        command = [*machines.on(CALLERS), sys.executable, "-m", "tests.support.processes.caller_process", address, SEED]
+    def __init__(self, machines: VirtualNetwork, address: str) -> None:
+        command = [
+            *machines.command_prefix(CALLERS),
+            sys.executable,
+            "-m",
+            "tests.support.processes.caller_process",
+            address,
+            SEED,
+        ]
         self._process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 
     def __call__(self, command: str) -> Any:
@@ -74,9 +81,9 @@ class RemoteCaller:
 
 
 @pytest.fixture
-def machines() -> Iterator[Machines]:
+def machines() -> Iterator[VirtualNetwork]:
     try:
-        made = Machines(["a", "b", "c", CALLERS])
+        made = VirtualNetwork(["a", "b", "c", CALLERS])
     except RuntimeError as error:
         pytest.skip(str(error))
     yield made
@@ -84,14 +91,14 @@ def machines() -> Iterator[Machines]:
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, machines: Machines) -> Iterator[GroupOnMachines]:
+def cluster(tmp_path: Path, machines: VirtualNetwork) -> Iterator[GroupOnMachines]:
     made = GroupOnMachines(tmp_path / "cluster", machines)
     yield made
     made.close()
 
 
 @pytest.fixture
-def caller(machines: Machines, cluster: GroupOnMachines) -> Iterator[RemoteCaller]:
+def caller(machines: VirtualNetwork, cluster: GroupOnMachines) -> Iterator[RemoteCaller]:
     made = RemoteCaller(machines, cluster.router)
     yield made
     made.close()
@@ -105,7 +112,7 @@ def until_out_of_reach(cluster: GroupOnMachines, leader: str) -> None:
 
 
 def test_a_leader_whose_cable_is_cut_is_followed_by_another_and_nothing_is_lost(
-    machines: Machines, cluster: GroupOnMachines, caller: RemoteCaller
+    machines: VirtualNetwork, cluster: GroupOnMachines, caller: RemoteCaller
 ) -> None:
     cluster.start(*cluster.replicas, "router")
     caller("create")
@@ -116,7 +123,7 @@ def test_a_leader_whose_cable_is_cut_is_followed_by_another_and_nothing_is_lost(
         cut(machines, leader)
         print(f"{cut.__name__} {leader}: acknowledged again after {caller('again'):.3f} s")
         until_out_of_reach(cluster, leader)
-        machines.mend(leader)
+        machines.reconnect(leader)
     assert caller("rest") > 0
     assert caller("differences") == []
     cluster.until_level()

@@ -3,7 +3,7 @@
 import re
 from typing import Final, NamedTuple
 
-from cli.cluster.children import STAYS_DOWN
+from cli.cluster.children import FATAL_EXIT_CODES
 from engine.exit_codes import ExitCode
 from tests.support.paths import ROOT
 
@@ -29,4 +29,4 @@ def test_every_code_has_its_row_and_no_other_has_one() -> None:
 def test_the_page_says_which_processes_stay_down() -> None:
     found = DOWN.search(PAGE.read_text())
     assert found
-    assert set(map(int, re.findall(r"\d+", found[1]))) == set(map(int, STAYS_DOWN))
+    assert set(map(int, re.findall(r"\d+", found[1]))) == set(map(int, FATAL_EXIT_CODES))

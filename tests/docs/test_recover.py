@@ -172,7 +172,7 @@ def test_a_standby_gains_a_group_and_is_promoted(site: Site) -> None:
 
     def archive_has_two_groups() -> bool:
         manifest = read_manifest(site.folder / "archive")
-        return len(manifest.serving_at(manifest.whole_at(manifest.last_ns)).groups) == 2
+        return len(manifest.with_groups_serving_at(manifest.last_consistent_time(manifest.last_ns)).groups) == 2
 
     site.run("posting-engine groups add --folder data")
     site.run("posting-engine up --reload --folder data")

@@ -13,13 +13,13 @@ from typing import Any, NamedTuple
 
 from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfig
 from engine.core.bounds import SLOTS
-from engine.core.placement import slot_of
-from engine.core.settings import NEWEST_HASH, Ledger
+from engine.core.placement import compute_account_slot
+from engine.core.settings import NEWEST_HASH_VERSION, Ledger
 from engine.exit_codes import EngineStopped
-from engine.service.reading.statements import Statements
-from engine.service.recovery.worker import SCAN_EVERY_S
-from engine.service.resharding.cutover_participant import AGAIN_S
-from engine.storage.verify.outcomes import Outcomes
+from engine.service.reading.statements import StatementReader
+from engine.service.recovery.worker import SCAN_INTERVAL_S
+from engine.service.resharding.cutover_participant import POLL_INTERVAL_S
+from engine.storage.verify.outcomes import OutcomeChecker
 from engine.storage.views.views import Views
 from tests.simulation.groups.node import Node, RouterNode
 from tests.simulation.groups.process import own_tasks
@@ -57,7 +57,7 @@ class DozingLoop(VirtualLoop):
     Nodes normally poll for work 40 times per second, which accounts for most of the cost of a long wait.
     """
 
-    LOOKS_S = frozenset({LimitsConfig().tick_ms / 1000, SCAN_EVERY_S, AGAIN_S})
+    LOOKS_S = frozenset({LimitsConfig().tick_ms / 1000, SCAN_INTERVAL_S, POLL_INTERVAL_S})
     dozes_until_s = 0.0
 
     def is_idle(self) -> bool:
@@ -76,7 +76,7 @@ class StepwiseViews(Views):
         """Do nothing, because these views have no background thread."""
 
     def wait(self, log_index: int, deadline_s: float) -> bool:
-        while self._step():
+        while self._index_next_blocks():
             pass
         return self._covered.log_index >= log_index
 
@@ -84,11 +84,11 @@ class StepwiseViews(Views):
 class Replica(Node):
     """A group's only replica, together with its views."""
 
-    _models: Statements | None = None
+    _models: StatementReader | None = None
 
-    def statements(self, replica: Any, folder: Path) -> Statements:  # type: ignore[override]
+    def statements(self, replica: Any, folder: Path) -> StatementReader:  # type: ignore[override]
         """Open the views in the store's folder."""
-        self._models = Statements(replica, folder)
+        self._models = StatementReader(replica, folder)
         self._models.resume()
         return self._models
 
@@ -116,7 +116,7 @@ class Cluster:
         for node, source in zip(self.new, layout.grows, strict=True):
             node.journals, node.takes = self.nodes[source : source + 1], False
         self.routers = [RouterNode(name, config, self.wire) for name in (ROUTER, OTHER_ROUTER)]
-        self.places = dict(enumerate((*self.nodes, *self.routers)))
+        self.cursors = dict(enumerate((*self.nodes, *self.routers)))
         self.raised: list[BaseException] = []
         """Uncaught exceptions from nodes and routers."""
         for node in self.nodes:
@@ -136,7 +136,7 @@ class Cluster:
 
     def _is_idle(self) -> bool:
         books = [node.replica.machine.book for node in self.begun if node.replica]
-        return not any(len(book.open_chains()) or book.next_deadline_ns() is not None for book in books)
+        return not any(len(book.open_transactions()) or book.next_deadline_ns() is not None for book in books)
 
     def be_late(self, group: int, by_s: float) -> None:
         """Delay all of a group's responses by `by_s` seconds. An infinite delay makes the group unresponsive."""
@@ -189,10 +189,10 @@ class Cluster:
             assert node.replica is not None
             machine = node.replica.machine
             machine.save()
-            rules = Outcomes(*machine.store.role_in(None, node.group))
+            rules = OutcomeChecker(*machine.store.resolve_role(None, node.group))
             for block in machine.store.journal.blocks_from(0):
-                rules.judge(block)
-            rules.compare(machine.book)
+                rules.check_block(block)
+            rules.compare_final_state(machine.book)
 
     def now_ns(self) -> int:
         """Return the time in nanoseconds that all clocks in the cluster show."""
@@ -223,7 +223,10 @@ class Cluster:
 
 def config_of(layout: Layout) -> ClusterConfig:
     """Build a cluster configuration that assigns each named account's slot to the group that the layout specifies."""
-    homes = {slot_of(name.encode().ljust(16, b"\0"), HASH_SEED, NEWEST_HASH): home for name, home in layout.homes}
+    homes = {
+        compute_account_slot(name.encode().ljust(16, b"\0"), HASH_SEED, NEWEST_HASH_VERSION): home
+        for name, home in layout.homes
+    }
     if len(homes) != len(layout.homes):
         raise ValueError("two accounts have one slot: name one of them otherwise")
     owners = [homes.get(slot, slot % layout.groups if slot < 8 else 0) for slot in range(SLOTS)]

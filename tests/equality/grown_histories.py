@@ -4,8 +4,8 @@ import re
 from collections.abc import Sequence
 
 from engine.core.bounds import SLOTS
-from engine.core.placement import slot_of
-from engine.core.settings import NEWEST_HASH
+from engine.core.placement import compute_account_slot
+from engine.core.settings import NEWEST_HASH_VERSION
 from tests.equality.acts import Grow, Line, Opening
 from tests.equality.cluster import HASH_SEED, Layout
 from tests.equality.comparing import WORDS, Difference, is_alike, linked_ids
@@ -68,4 +68,7 @@ def _homes(names: Sequence[str], sources: Sequence[int]) -> tuple[tuple[str, int
         owned = [slot for slot in range(SLOTS) if owners[slot] == source]
         for slot in owned[(len(owned) + 1) // 2 :]:
             owners[slot] = group
-    return tuple((name, owners[slot_of(name.encode().ljust(16, b"\0"), HASH_SEED, NEWEST_HASH)]) for name in names)
+    return tuple(
+        (name, owners[compute_account_slot(name.encode().ljust(16, b"\0"), HASH_SEED, NEWEST_HASH_VERSION)])
+        for name in names
+    )

@@ -12,7 +12,10 @@ class Open(NamedTuple):
     script: str
     """The file name of the script that reproduces the difference."""
     kinds: tuple[str, ...] = ()
-    """Regular expressions for `Difference.kind`. A random history is compared only up to a matching difference."""
+    """Regular expressions for `AccountDifference.kind`.
+
+    A random history is compared only up to a matching difference.
+    """
     words: str = ""
     """A regular expression for text that the difference adds to otherwise correct responses.
 

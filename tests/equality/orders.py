@@ -8,11 +8,11 @@ import copy
 from collections.abc import Iterator, Sequence
 
 from engine.config import initial_settings
-from engine.core.cross_group.plan import ChainFault, Plan, Side, chain_of
-from engine.core.cross_group.states import Order
+from engine.core.cross_group.plan import LegGroups, PlanFault, TransactionPlan, build_transaction
 from engine.core.cross_group.states import Step as ChainStep
+from engine.core.cross_group.states import StepCommand
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.cross_group.step_record import steps_of as steps_of_orders
+from engine.core.cross_group.step_record import build_steps as steps_of_orders
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event, pack
@@ -39,7 +39,7 @@ class Books:
         model = StepModel(0)
         model.apply_settings(initial_settings(config_of(Layout(1))), BEGIN_NS)
         self._states = [model]
-        self._fixed = {id(one): one for one in (model.settings, model.owners, model.ledgers)}
+        self._fixed = {id(one): one for one in (model.settings, model.slot_owners, model.ledgers)}
         self._time_ns = BEGIN_NS
 
     def explain(self, together: Sequence[tuple[Line, str]]) -> bool:
@@ -48,7 +48,7 @@ class Books:
             if isinstance(line.act, Wait):
                 self._time_ns += int(line.act.seconds * NS)
                 for state in self._states:
-                    state.apply_units([], self._time_ns)  # expires the reservations that are due
+                    state.apply_chains([], self._time_ns)  # expires the reservations that are due
         # breaking a deadlock is expected to be slow
         if len(together) > 1 and any(map(was_aborted, dict(together).values())):
             together = [(line, answer.removesuffix(LATE)) for line, answer in together]
@@ -75,7 +75,7 @@ class Books:
         if was_aborted(told):
             state.apply_steps(burned(asked), self._time_ns)
             return True
-        results = state.apply_units([asked], self._time_ns).results
+        results = state.apply_chains([asked], self._time_ns).results
         replayed = ResultFlag.REPLAYED
         right = [Outcome(one.outcome).name + (" replayed" if one.flags & replayed else "") for one in results]
         return one_fault_of_many(tuple(told.split(", "))) == one_fault_of_many(tuple(right))
@@ -128,13 +128,13 @@ def was_aborted(answer: str) -> bool:
 
 def burned(asked: list[Event]) -> StepRecord:
     """Build the step record that marks a chain's ids as refused with CHAIN_ABORTED."""
-    chain = chain_of(b"".join(map(pack, asked)), Plan((Side(0, 0),) * len(asked), 0))
-    return steps_of_orders([Order(ChainStep.ABORT, 0, chain, reason=Outcome.CHAIN_ABORTED)])
+    chain = build_transaction(b"".join(map(pack, asked)), TransactionPlan((LegGroups(0, 0),) * len(asked), 0))
+    return steps_of_orders([StepCommand(ChainStep.ABORT, 0, chain, reason=Outcome.CHAIN_ABORTED)])
 
 
 def is_invalid(answer: str) -> bool:
     """Return whether a request was rejected as invalid, so that nothing was logged."""
-    return answer.startswith("no answer: ") and answer.removeprefix("no answer: ") in {*Fault.__members__, *ChainFault}
+    return answer.startswith("no answer: ") and answer.removeprefix("no answer: ") in {*Fault.__members__, *PlanFault}
 
 
 def events_of(chain: Chain) -> Iterator[Event]:

@@ -12,7 +12,7 @@ import grpc
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.records import AccountFlag, Flag
 from engine.core.velocity_limits import NO_LIMIT
-from engine.rpc.faults import Fault, fault_of, fault_of_error
+from engine.rpc.faults import Fault, fault_from_rpc_error, fault_from_status
 from engine.rpc.message_codec import LIMIT_FIELDS
 from postingengine import wire
 from postingengine.amounts import uint128
@@ -142,7 +142,7 @@ class Player:
         try:
             answer = await self._answer(act)
         except grpc.aio.AioRpcError as error:
-            fault = fault_of_error(error)
+            fault = fault_from_rpc_error(error)
             answer = f"no answer: {self._why(fault) if fault else error.code().name}"
         began_s += self._changing_s
         if isinstance(act, Grow | Close) or self.cluster.wire.late:
@@ -288,7 +288,7 @@ class Player:
         """Return the text of an item's fault, or an empty string if the item has no fault."""
         if answer.WhichOneof("answer") != "fault":
             return ""
-        fault = fault_of(answer.fault)
+        fault = fault_from_status(answer.fault)
         return f"no answer: {self._why(fault) if fault else answer.fault.code}"
 
     async def _statement(self, act: Statement) -> str:
@@ -496,7 +496,7 @@ def outcome_of(result: Any) -> str:
     """Return the name of a result's outcome, or its fault if there is no outcome."""
     if result.WhichOneof("answer") == "outcome":
         return Outcome(result.outcome).name
-    fault = fault_of(result.fault)
+    fault = fault_from_status(result.fault)
     return f"no answer: {fault.reason if fault else result.fault.code}"
 
 

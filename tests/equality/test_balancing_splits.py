@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from engine.core.log_record import version_of
-from engine.rpc.faults import CallFailed, Reason, fate_unknown
-from router.cross_group.general_driver import IndividualChain
+from engine.core.log_record import read_format_version
+from engine.rpc.faults import CallFailed, Reason, outcome_unknown
+from router.cross_group.general_driver import GeneralDriver
 from tests.equality.acts import read_lines
 from tests.equality.cluster import Cluster, Layout, cluster
 from tests.equality.play import LATE, Player
@@ -110,7 +110,7 @@ def after_overdraft(story: Callable[[Cluster, Player], Awaitable[list[str]]], se
 def versions(one: Cluster, group: int) -> set[int]:
     machine = one.nodes[group].replica.machine
     machine.save()
-    return {version_of(block.preamble) for block in machine.store.journal.blocks_from(0)}
+    return {read_format_version(block.preamble) for block in machine.store.journal.blocks_from(0)}
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -131,13 +131,13 @@ def test_nor_do_they_pay_what_another_bucket_holds_for_it(first: str, second: st
 
 
 def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further(monkeypatch) -> None:
-    async def no_further(driven: IndividualChain, deadline_s: float) -> None:
-        await driven._round(deadline_s)
-        raise CallFailed(fate_unknown("it died"))
+    async def no_further(driven: GeneralDriver, deadline_s: float) -> None:
+        await driven._run_round(deadline_s)
+        raise CallFailed(outcome_unknown("it died"))
 
     async def story(one: Cluster, player: Player) -> list[str]:
         with monkeypatch.context() as patch:
-            patch.setattr(IndividualChain, "until_answered", no_further)
+            patch.setattr(GeneralDriver, "drive_to_decision", no_further)
             await player.play_on(read_lines(PAID_BACK))
         told = await player.play_on(read_lines(f"wait 10\nread c\n{PAID_BACK}\nread b"))
         assert (versions(one, 0), versions(one, 1)) == ({3, 5}, {3})
@@ -148,7 +148,7 @@ def test_what_was_measured_is_posted_by_the_groups_if_its_router_gets_no_further
 
 @pytest.mark.parametrize("payer", ["a", "b"])
 def test_nothing_is_measured_while_a_replica_would_stop_at_it_and_the_id_stays_free(payer: str, monkeypatch) -> None:
-    monkeypatch.setattr("engine.service.api.transaction_steps.earlier_replicas", lambda _: ["b"])
+    monkeypatch.setattr("engine.service.api.transaction_steps.outdated_replicas", lambda _: ["b"])
 
     async def story(one: Cluster, player: Player) -> list[str]:
         history = f"reserve d c 2 id=h\npost {payer} c 9 id=t2 flags=BALANCING_CREDIT\npost {payer} c 6 id=t2"

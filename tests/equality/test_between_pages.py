@@ -10,10 +10,10 @@ import grpc
 import msgspec
 import pytest
 
-from engine.rpc.faults import Reason, fault_of, fault_of_error
-from engine.rpc.group_client import MOMENT_KEY
+from engine.rpc.faults import Reason, fault_from_rpc_error, fault_from_status
+from engine.rpc.group_client import SNAPSHOT_TIME_KEY
 from engine.service.reading import history, transfers
-from engine.service.reading.statements import Statements
+from engine.service.reading.statements import StatementReader
 from postingengine.amounts import uint128
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import (
@@ -77,7 +77,7 @@ def test_a_router_learns_of_a_new_group_though_all_groups_are_slow() -> None:
 def test_who_used_up_the_time_is_named() -> None:
     request = GetAccountsRequest(ids=[id_of("h"), id_of("b")])
     told = lived(TWO, "split h\nslow 0 by=0.3\naway 1", lambda caller: caller.ask(request, GetAccountsResponse))
-    assert [getattr(fault_of(one.fault), "group", None) for one in told.accounts] == [1, 1]
+    assert [getattr(fault_from_status(one.fault), "group", None) for one in told.accounts] == [1, 1]
 
 
 def test_who_takes_a_part_of_the_accounts_does_not_wait_for_a_bucket_that_is_away() -> None:
@@ -270,7 +270,7 @@ def names_in(*pages: ListTransfersResponse) -> list[str]:
 
 def test_a_list_is_not_empty_because_its_account_moves_while_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
     async def live(caller: Caller) -> list[str]:
-        caller.interrupt(monkeypatch, Statements, "_final", "grow 0")
+        caller.interrupt(monkeypatch, StatementReader, "_wait_until_final", "grow 0")
         return names_in(await caller.ask(ListTransfersRequest(account=id_of("h")), ListTransfersResponse))
 
     assert lived(ALONE, "post a h 5 id=t", live) == ["t"]
@@ -308,7 +308,7 @@ def test_accounts_are_not_listed_without_those_of_a_new_group_that_the_routers_f
         del directory.clients[2]
         with pytest.raises(grpc.aio.AioRpcError) as failed:
             await caller.pages(ListAccountsRequest(), ListAccountsResponse, "grow 0")
-        assert getattr(fault_of_error(failed.value), "reason", None) == Reason.GROUP_UNKNOWN
+        assert getattr(fault_from_rpc_error(failed.value), "reason", None) == Reason.GROUP_UNKNOWN
 
     lived(TWO, "", live)
 
@@ -356,7 +356,7 @@ def test_a_bucket_has_not_available_what_its_holds_gave_back_twice() -> None:
         call, moving = caller.cluster.wire.call, list[asyncio.Task[list[str]]]()
 
         async def behind_a_move(sender: str, address: str, method: str, *rest: Any) -> bytes:
-            if MOMENT_KEY in dict(rest[-1]):
+            if SNAPSHOT_TIME_KEY in dict(rest[-1]):
                 moving[:] = moving or [asyncio.create_task(caller.say("post poor a 900 id=out"))]
                 await asyncio.shield(moving[0])
             return await call(sender, address, method, *rest)
@@ -412,7 +412,7 @@ def test_a_statement_that_waited_has_nothing_behind_the_time_that_was_asked_for(
 
 def test_a_history_has_no_event_that_its_transfer_knows_nothing_of(monkeypatch: pytest.MonkeyPatch) -> None:
     async def live(caller: Caller) -> list[str]:
-        caller.interrupt(monkeypatch, Statements, "read_views", "commit a h 5 id=paid of=t")
+        caller.interrupt(monkeypatch, StatementReader, "read_views", "commit a h 5 id=paid of=t")
         return await caller.say("history t")
 
     assert lived(TWO, "reserve a h 5 id=t", live) == ["POSTED, moved 5, open; t 5"]
@@ -507,7 +507,9 @@ def test_a_hold_is_not_open_beside_its_commit_that_another_group_tells_later() -
 
 def test_transfers_of_one_group_are_of_one_moment_however_many(monkeypatch: pytest.MonkeyPatch) -> None:
     async def live(caller: Caller) -> list[str]:
-        caller.interrupt(monkeypatch, transfers, "_tell_released", "commit a h 5 id=paid of=t\nreverse a h 1 id=v of=p")
+        caller.interrupt(
+            monkeypatch, transfers, "_fill_in_released_amounts", "commit a h 5 id=paid of=t\nreverse a h 1 id=v of=p"
+        )
         request = GetTransfersRequest(ids=map(id_of, ("t", "p", "v", "r", "paid")))
         return [caller._stored(one.stored) for one in (await caller.ask(request, GetTransfersResponse)).transfers]
 
@@ -555,7 +557,7 @@ def test_holds_that_come_and_go_do_not_pass_for_a_quiet_account(skew_s: float) -
 
         async def held_meanwhile(sender: str, address: str, method: str, *rest: Any) -> bytes:
             is_asked = (sender, address) == (OTHER_ROUTER, late.address) and method.endswith("/GetAccounts")
-            if not is_asked or MOMENT_KEY in dict(rest[-1]):
+            if not is_asked or SNAPSHOT_TIME_KEY in dict(rest[-1]):
                 return await call(sender, address, method, *rest)
             await asyncio.sleep(0.02)
             await asyncio.create_task(caller.say(f"reserve b a 5 id=h{(at := next(holds))}\nread b"))

@@ -5,7 +5,7 @@ from typing import Any
 
 import pytest
 
-from engine.rpc.page_tokens import arguments_of, make_token, read_token
+from engine.rpc.page_tokens import make_token, read_token, token_arguments
 from postingengine.v1.account_pb2 import Account, AccountUpdate
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse
 from postingengine.v1.finding_pb2 import (
@@ -98,7 +98,7 @@ def test_a_search_by_name_omits_an_account_that_no_longer_matches() -> None:
 
 def test_a_search_by_name_continues_from_the_token_of_an_earlier_release() -> None:
     async def scenario(clerk: Clerk) -> None:
-        arguments = arguments_of(ListAccountsRequest(name="customer *"))
+        arguments = token_arguments(ListAccountsRequest(name="customer *"))
         _, token = await clerk.search(pages=1)
         group, _, later_groups = read_token(token, arguments)
         old_node_token = make_token(arguments, (b"ncustomer a\0" + id_of("a"),))

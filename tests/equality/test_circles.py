@@ -85,7 +85,7 @@ def open_beside_an_absent_group(asked: str, monkeypatch: pytest.MonkeyPatch) -> 
         one.wire.late = {node.address: 0.03 for node in one.nodes[:2]}  # what is asked at once is reserved at once
         one.loop.run_until_complete(player.play_on(read_lines(f"post r far 10 id=stays\n{asked}")))
         one.loop.run_until_complete(asyncio.sleep(4))
-        return [node.replica.machine.book.open_chain_count for node in one.nodes[:2]]
+        return [node.replica.machine.book.open_transaction_count for node in one.nodes[:2]]
 
 
 def test_who_only_shares_an_account_with_what_it_waits_for_is_in_no_circle(monkeypatch):
@@ -96,7 +96,7 @@ def test_who_only_shares_an_account_with_what_it_waits_for_is_in_no_circle(monke
 
 
 def test_a_circle_is_found_behind_many_that_wait_for_a_group(monkeypatch):
-    monkeypatch.setattr(transaction_steps, "DOUBTS_MAX", 1)
+    monkeypatch.setattr(transaction_steps, "ACCOUNT_PAIRS_PER_JOB_MAX", 1)
     asked = """
     post bank x 1 id=w1 + post r x 1 id=w2 ; post p x 10 id=a1 + post q x 10 id=a2
     & post q y 10 id=b1 + post p y 10 id=b2

@@ -30,7 +30,7 @@ def has(one: Cluster, group: int, name: str) -> bool:
     """Whether a group has an account, or a bucket of it."""
     replica = one.nodes[group].replica
     assert replica is not None
-    return bool(replica.machine.book.place_accounts(np.frombuffer(id_of(name), "<u8").reshape(1, 2))[0] >= 0)
+    return bool(replica.machine.book.locate_accounts(np.frombuffer(id_of(name), "<u8").reshape(1, 2))[0] >= 0)
 
 
 def test_a_hold_on_a_bucket_is_paid_though_a_third_group_missed_the_split():

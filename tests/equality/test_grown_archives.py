@@ -16,15 +16,15 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.config import ClusterConfig, load_config
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process.process import Lifetime
+from engine.rpc.process.process import ProcessLifetime
 from engine.service.node import serve_node
-from engine.service.replica_identity import Place
+from engine.service.replica_identity import ReplicaIdentity
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
-from engine.storage.archive.rebuild import rebuild
+from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.archive.verify import verify_archive
 from engine.storage.archive.writer import open_archive
-from engine.storage.folder import Identity, open_folder
+from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.verify.verify import verify
 from tests.equality.acts import read_lines
@@ -67,12 +67,12 @@ def test_each_group_of_an_archive_is_rebuilt_as_it_was(tmp_path: Path) -> None:
         hashes = {group: machine.head.hash for group, machine in machines.items()}
         cut_ns = manifest.groups[1].own_ns
     assert [archived.path for archived in manifest.groups] == [(), (0, 1)]
-    assert [archived.group for archived in manifest.serving_at(cut_ns - 1).groups] == [0]
+    assert [archived.group for archived in manifest.with_groups_serving_at(cut_ns - 1).groups] == [0]
     for archived in manifest.groups:
-        identity = Identity(CLUSTER, archived.group, "a")
+        identity = FolderIdentity(CLUSTER, archived.group, "a")
         with open_folder(tmp_path / str(archived.group), identity) as folder:
             blocks = read_blocks(archive, archived)
-            settings = rebuild(folder, archived.group, blocks, path=archived.path)
+            settings = rebuild_store(folder, archived.group, blocks, lineage=archived.path)
             assert len(settings.cuts) == 1
             machine, _ = open_state_machine(folder, archived.group)
             assert machine.head.hash == hashes[archived.group]
@@ -119,7 +119,7 @@ async def test_a_standby_stays_before_a_group_that_was_added_until_it_has_that_t
         (stays,) = await _described(config, lambda one: bool(one["standby"]["stays"]))
         assert "group 1 was added to the cluster" in stays["standby"]["stays"]
     place = config.groups[0].replicas[0]
-    with open_folder(Path(place.folder), Identity(config.cluster_id, 0, "a")) as opened:
+    with open_folder(Path(place.folder), FolderIdentity(config.cluster_id, 0, "a")) as opened:
         machine, _ = open_state_machine(opened, 0)
         assert machine.book.settings is not None and not machine.book.settings.cuts
         assert machine.book.last_timestamp_ns < manifest.groups[1].own_ns
@@ -146,8 +146,8 @@ async def test_a_standby_stays_before_a_group_that_was_added_until_it_has_that_t
 @asynccontextmanager
 async def _serving(config: ClusterConfig) -> AsyncIterator[None]:
     """Run the first replica of each group."""
-    lifetimes = [Lifetime() for _ in config.groups]
-    places = [Place(config, one.group, one.replicas[0]) for one in config.groups]
+    lifetimes = [ProcessLifetime() for _ in config.groups]
+    places = [ReplicaIdentity(config, one.group, one.replicas[0]) for one in config.groups]
     nodes = [asyncio.create_task(serve_node(*one)) for one in zip(places, lifetimes, strict=True)]
     try:
         yield
@@ -185,6 +185,6 @@ def _archive_and_follow(archive: Path, folder: Path) -> None:
         one.loop.run_until_complete(one.grow())
         with open_archive(archive, CLUSTER) as opened:
             add_all(opened, {0: machines[0]})
-            assert opened.groups == {0, 1} and not opened.has(1)
+            assert opened.groups == {0, 1} and not opened.has_group(1)
             add_all(opened, machines)
-            assert opened.has(1)
+            assert opened.has_group(1)

@@ -2,8 +2,8 @@
 
 from typing import TypeAlias
 
-from engine.core.business_days import NEVER, ClosedDay
-from engine.storage.sums.day_totals import Window, accounts_of, day_books
+from engine.core.business_days import NO_CLOSED_DAY, ClosedDay
+from engine.storage.sums.day_totals import ReportWindow, compute_day_totals, copy_account_totals
 from postingengine import wire
 from postingengine.v1 import posting_service_pb2
 from postingengine.v1.day_report_pb2 import DayLine, ReportDayRequest, ReportDayResponse
@@ -43,8 +43,10 @@ def test_what_came_again_before_a_cut_is_counted_by_one_group():
             machine = node.replica.machine
             machine.save()
             journal, book = machine.store.journal, machine.book
-            window, first = Window(NEVER, day, day), book.first_own_position
-            counted.append(day_books(journal, book, accounts_of(book), window, [1], first).duplicates.transfers)
+            window, first = ReportWindow(NO_CLOSED_DAY, day, day), book.first_own_position
+            counted.append(
+                compute_day_totals(journal, book, copy_account_totals(book), window, [1], first).duplicates.transfers
+            )
     assert sum(one or 0 for one in counted) == 1
 
 

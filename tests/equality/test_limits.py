@@ -9,7 +9,7 @@ from random import Random
 import grpc
 import pytest
 
-from engine.core.log_record import version_of
+from engine.core.log_record import read_format_version
 from engine.core.outcomes import Outcome
 from engine.rpc.faults import Reason
 from engine.rpc.faults import refused as refusal
@@ -144,7 +144,7 @@ def test_accounts_take_what_they_spent_to_a_new_group() -> None:
             opened = f"account {name} most=-/100/-\npost {name} shop 60 id=t{name}\nreserve {name} shop 30 id=h{name}"
             await right(player, opened)
         await one.grow()
-        assert 0 < one.nodes[1].replica.machine.book.accounts_here - 1 < len(names)
+        assert 0 < one.nodes[1].replica.machine.book.local_account_count - 1 < len(names)
         for name in names:
             await right(
                 player,
@@ -182,7 +182,7 @@ def test_only_what_names_limits_is_logged_so_that_earlier_engines_stop() -> None
         machine = one.nodes[0].replica.machine
         machine.save()
         blocks = [block for block in machine.store.journal.blocks_from(1) if len(block.rows)]
-        assert [version_of(block.preamble) for block in blocks] == [3, 4, 3]
+        assert [read_format_version(block.preamble) for block in blocks] == [3, 4, 3]
 
     live(TOGETHER, story)
 
@@ -204,7 +204,7 @@ async def post_fee(running: Cluster) -> TransferResult:
 def logged_versions(running: Cluster, group: int) -> set[int]:
     machine = running.nodes[group].replica.machine
     machine.save()
-    return {version_of(block.preamble) for block in machine.store.journal.blocks_from(1)}
+    return {read_format_version(block.preamble) for block in machine.store.journal.blocks_from(1)}
 
 
 @pytest.mark.parametrize("layout", [TOGETHER, APART], ids=str)
@@ -226,7 +226,7 @@ def test_an_exempt_transfer_waits_for_its_coordinators_upgrade_and_is_then_poste
     too_new = refusal(Reason.CALL_UNKNOWN, "a replica is older")
     monkeypatch.setattr(
         "engine.service.api.transaction_steps.upgrade_fault",
-        lambda replica, _: too_new if replica.place.group == 1 else None,
+        lambda replica, _: too_new if replica.identity.group == 1 else None,
     )
 
     async def story(running: Cluster, player: Player) -> None:

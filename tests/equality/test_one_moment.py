@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from engine.rpc.group_client import MOMENT_KEY
+from engine.rpc.group_client import SNAPSHOT_TIME_KEY
 from engine.service.api import callers
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
@@ -169,7 +169,12 @@ def test_any_moment_of_the_past_is_told_as_the_read_models_have_it() -> None:
             assert all(told.startswith("POSTED") for told in await say(player, line) if told)
         request = GetAccountsRequest(ids=[id_of(name) for name in NAMES]).SerializeToString()
         for moment_ns in moments:
-            said = "/postingengine.v1.PostingService/GetAccounts", request, CALL_S, ((MOMENT_KEY, str(moment_ns)),)
+            said = (
+                "/postingengine.v1.PostingService/GetAccounts",
+                request,
+                CALL_S,
+                ((SNAPSHOT_TIME_KEY, str(moment_ns)),),
+            )
             told = [GetAccountsResponse.FromString(await call("", one.address, *said)) for one in nodes]
             for name, own in zip(NAMES, zip(*(one.accounts for one in told), strict=True), strict=True):
                 sums = [sum(column) for column in zip(*(sums_of(one.state.balances) for one in own), strict=True)]
@@ -189,7 +194,7 @@ def test_a_quiet_split_account_waits_for_no_clock() -> None:
 def test_where_groups_are_too_old_to_know_of_moments_a_quiet_split_account_is_told(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(callers, "MOMENT_KEY", "unknown")
+    monkeypatch.setattr(callers, "SNAPSHOT_TIME_KEY", "unknown")
     with cluster(1, LAYOUT) as one:
         told = one.loop.run_until_complete(Player(one).play(read_lines(f"{BEGINNING}post b hot 7 id=t\nread hot")))
     assert told[-1] == "posted 0/7, reserved 1000/0"

@@ -11,16 +11,16 @@ from unittest.mock import patch
 import grpc
 import pytest
 
-from engine.core.log_record import FORMAT_VERSION, version_of
+from engine.core.log_record import FORMAT_VERSION, read_format_version
 from engine.replication.interface import NEVER_HEARD_S, ReplicaStatus, Role
-from engine.rpc.faults import CallFailed, Logged, Reason, fault_of_error, unavailable
+from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_rpc_error, unavailable
 from postingengine.v1.admin_service_pb2 import SplitAccountRequest, SplitAccountResponse
 from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
     PostTransfersResponse,
 )
-from router.split.rebalancing import Rebalancing
-from router.split.splitting import Splitting
+from router.split.rebalancing import Rebalancer
+from router.split.splitting import AccountSplitter
 from tests.equality import cluster as clusters
 from tests.equality import play
 from tests.equality.acts import read_lines
@@ -165,7 +165,9 @@ def test_a_group_that_fails_at_once_is_not_asked_without_a_pause() -> None:
 def rebalances(one: Cluster) -> None:
     router = one.routers[0]
     directory, buckets = router.posting._directory, router.posting._buckets
-    router.process.spawn(Rebalancing(directory, buckets, Splitting(directory, router.config.limits, buckets)).keep_on())
+    router.process.spawn(
+        Rebalancer(directory, buckets, AccountSplitter(directory, router.config.limits, buckets)).run()
+    )
 
 
 @pytest.mark.long
@@ -252,8 +254,8 @@ def test_a_hold_with_a_description_expires_though_the_group_that_decides_it_is_n
         request = PostTransfersRequest(transfers=[hold])
         answer = one.loop.run_until_complete(one.call("PostTransfers", request, PostTransfersResponse, 5))
         assert answer.results[0].outcome == 1
-        one.nodes[1].replica.shortage = "the disk is nearly full"
-        one.nodes[1].replica._refuse_without_room()
+        one.nodes[1].replica.space_warning = "the disk is nearly full"
+        one.nodes[1].replica._update_write_refusal()
 
     played("account a\naccount b", "wait 3\nread a => posted 0/0", holds_and_fills)
 
@@ -306,7 +308,9 @@ def test_no_record_is_logged_that_a_replica_may_not_read(
     status, versions = ReplicaLog.status, set[int]()
     propose, other = ReplicaLog.propose, ReplicaStatus("b", Role.FOLLOWER, 0, 0.0)._replace(**known)
     monkeypatch.setattr(ReplicaLog, "status", lambda log: status(log)._replace(peers=(*status(log).peers, other)))
-    monkeypatch.setattr(ReplicaLog, "propose", lambda *told: versions.add(version_of(told[1])) or propose(*told))
+    monkeypatch.setattr(
+        ReplicaLog, "propose", lambda *told: versions.add(read_format_version(told[1])) or propose(*told)
+    )
     assert beside_a_doubt("post hot h 10 id=first ; post a h 1 id=last") == ["POSTED"] * 2
     assert versions == {FORMAT_VERSION}
 
@@ -318,8 +322,8 @@ def test_a_nearly_full_group_keeps_no_description_of_what_it_does_not_take(
     async def pays(one: Cluster) -> None:
         await Player(one).play(read_lines("account a\naccount b"))
         full, (payment,) = one.nodes[1].replica, transfers_of(read_lines(line)[0].act.chains[0])
-        full.shortage = "the disk is nearly full"
-        full._refuse_without_room()
+        full.space_warning = "the disk is nearly full"
+        full._update_write_refusal()
         before, payment.description = full.machine.applied_index, "hotel"
         request = PostTransfersRequest(transfers=[payment], shared=True)
         answer = await one.call("PostTransfers", request, PostTransfersResponse, 5)
@@ -367,17 +371,20 @@ def test_an_id_stays_taken_that_is_reserved_while_its_coordinator_is_away() -> N
 def test_a_split_that_is_half_done_does_not_say_that_nothing_was_logged() -> None:
     with cluster(1, LAYOUT) as one:
         one.loop.run_until_complete(Player(one).play(read_lines("account b")))
-        made = Splitting._made
+        made = AccountSplitter._create_bucket
 
-        async def at_home_only(splitting: Splitting, group: int, *more: Any) -> int:
+        async def at_home_only(splitting: AccountSplitter, group: int, *more: Any) -> int:
             if group != 1:
                 raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "it is down", logged=Logged.NO))
             return await made(splitting, group, *more)
 
         request = SplitAccountRequest(account=id_of("b"), buckets=3)
-        with patch.object(Splitting, "_made", at_home_only), pytest.raises(grpc.aio.AioRpcError) as raised:
+        with (
+            patch.object(AccountSplitter, "_create_bucket", at_home_only),
+            pytest.raises(grpc.aio.AioRpcError) as raised,
+        ):
             one.loop.run_until_complete(Caller(one).ask(request, SplitAccountResponse))
-    assert fault_of_error(raised.value).logged is Logged.UNKNOWN
+    assert fault_from_rpc_error(raised.value).logged is Logged.UNKNOWN
 
 
 def test_closing_a_split_account_that_force_overdrew_is_refused_like_an_unsplit_one() -> None:

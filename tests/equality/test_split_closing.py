@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from engine.core.split.pools import Pull, Side, balance_of, held_of
+from engine.core.split.pools import AccountSide, BucketMove, bucket_balance, reserved_in_bucket
 from router.split.closing import GUARD_MARGIN_S
-from router.split.rebalancing import ROUND_S
+from router.split.rebalancing import ROUND_INTERVAL_S
 from tests.equality.cluster import OTHER_ROUTER, ROUTER
 from tests.support.split_cluster import CALL_TIMEOUT_S, NO_ANSWER, Call, SplitCluster, run_scenario
 
@@ -24,17 +24,17 @@ def is_update(call: Call) -> bool:
 async def empty_the_home(cluster: SplitCluster, taker: int) -> None:
     """Move the home's whole balance to another bucket, as a delayed move of another router would."""
     state = await cluster.read_buckets("shop")
-    balance = next(balance_of(bucket) for bucket in state.buckets if bucket.group == state.home)
+    balance = next(bucket_balance(bucket) for bucket in state.buckets if bucket.group == state.home)
     if balance:
-        side = Side.DEBIT if balance > 0 else Side.CREDIT
-        pull = Pull(state.home, taker, abs(balance))
-        await cluster.buckets().moved(state, side, pull, b"delayed", cluster.deadline_s())
+        side = AccountSide.DEBIT if balance > 0 else AccountSide.CREDIT
+        pull = BucketMove(state.home, taker, abs(balance))
+        await cluster.buckets().post_move(state, side, pull, b"delayed", cluster.deadline_s())
         await cluster.buckets().background.drain()
 
 
 async def reserved_in_buckets(cluster: SplitCluster) -> int:
     state = await cluster.read_buckets("shop")
-    return sum(held_of(bucket, side) for bucket in state.buckets for side in Side)
+    return sum(reserved_in_bucket(bucket, side) for bucket in state.buckets for side in AccountSide)
 
 
 @pytest.mark.parametrize(
@@ -130,13 +130,13 @@ def test_the_rebalancer_does_not_make_the_closing_of_an_empty_account_fail() -> 
     {ACCOUNTS}account shop limit=debits overdraft=100
     split shop
     post near shop 40 id=in
-    wait {ROUND_S + 1}
+    wait {ROUND_INTERVAL_S + 1}
     post shop near 40 id=out
     {FREEZE} overdraft=100
     """
 
     async def scenario(cluster: SplitCluster) -> str:
-        await asyncio.sleep(2 * ROUND_S - 0.5 - cluster.simulated.loop.time())
+        await asyncio.sleep(2 * ROUND_INTERVAL_S - 0.5 - cluster.simulated.loop.time())
         cluster.before(is_update, lambda: asyncio.sleep(1.5))  # The second round of rebalancing falls in this pause.
         return await cluster.send(f"{CLOSE} overdraft=100")
 

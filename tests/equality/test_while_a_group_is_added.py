@@ -8,14 +8,14 @@ from unittest.mock import AsyncMock
 
 import pytest
 
-from engine.core.settings import Cut
-from engine.core.settings_change import CutSlots, decode_change
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots, decode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import CallFailed
-from engine.service.resharding.cutover_participant import make_cut
-from engine.service.writing.cross_group_pause import ChainPause
-from router.split.rebalancing import Rebalancing
-from router.split.splitting import Splitting
+from engine.service.resharding.cutover_participant import log_cutover
+from engine.service.writing.cross_group_pause import CrossGroupPause
+from router.split.rebalancing import Rebalancer
+from router.split.splitting import AccountSplitter
 from tests.equality import cluster as clusters
 from tests.equality import play
 from tests.equality.acts import read_lines
@@ -79,10 +79,10 @@ def test_who_awaits_a_cut_reserves_nothing_that_the_source_would_refuse(forgets:
 
         async def ordered(caller: str, address: str, method: str, request: bytes, *more: Any) -> bytes:
             change = method.endswith("ChangeLedgers") and ChangeLedgersRequest.FromString(request).change
-            if change and isinstance(decode_change(change), CutSlots) and not paying:
+            if change and isinstance(decode_change(change), MoveSlots) and not paying:
                 if forgets:
-                    payer.machine.book.awaited = None
-                    payer.chain_pause.resume()
+                    payer.machine.book.pending_cutover = None
+                    payer.cross_group_pause.resume()
                 paying.append(outside.run(asyncio.ensure_future, Player(one).play_on(read_lines("post b h 5 id=t"))))
                 await asyncio.sleep(0.05)
                 answer = await call(caller, address, method, request, *more)
@@ -118,7 +118,7 @@ def test_payments_do_not_pause_for_long_because_a_group_was_away_before() -> Non
         growing = asyncio.ensure_future(one.grow())
         await asyncio.sleep(8)
         await one.nodes[1].start()
-        while not one.nodes[2].replica.machine.book.awaited:
+        while not one.nodes[2].replica.machine.book.pending_cutover:
             await asyncio.sleep(0.001)
         one.nodes[3].crash()
         growing.cancel()
@@ -135,8 +135,8 @@ def test_a_home_that_an_earlier_release_left_without_its_bucket_gets_it() -> Non
         buckets.send_rows = lambda *asked: send_rows(*asked[:3])  # by no placement
         grows_before(one, "MakeBuckets", 0)
         await Player(one).play_on(read_lines("split h\npost b h 100 id=in\nwait 6"))
-        splitting = Splitting(directory, router.config.limits, buckets)
-        await router.process.spawn(Rebalancing(directory, buckets, splitting).finish_splits())
+        splitting = AccountSplitter(directory, router.config.limits, buckets)
+        await router.process.spawn(Rebalancer(directory, buckets, splitting).finish_splits())
 
     told = answers("", is_split_in_vain, "post h c 60 id=out + post c b 1 id=on\nread h")
     assert told == ["POSTED, POSTED", "posted 60/100, available 40"]
@@ -158,7 +158,7 @@ def test_a_group_that_hears_late_of_a_cut_ends_what_waits_for_it_to_have_heard()
 
         async def held_up(caller: str, address: str, method: str, request: bytes, *more: Any) -> bytes:
             change = method.endswith("ChangeLedgers") and ChangeLedgersRequest.FromString(request).change
-            if change and isinstance(decode_change(change), CutSlots) and address == late:
+            if change and isinstance(decode_change(change), MoveSlots) and address == late:
                 is_cut.set()
                 await goes_on.wait()
             return await call(caller, address, method, request, *more)
@@ -171,7 +171,7 @@ def test_a_group_that_hears_late_of_a_cut_ends_what_waits_for_it_to_have_heard()
         await Player(one).play_on(read_lines(first))
         one.wire.cut.remove((ROUTER, other))
         await Player(one).play_on(read_lines(second))
-        assert [node.replica.machine.book.open_chain_count for node in one.nodes] == [0, 1, 1, 1]
+        assert [node.replica.machine.book.open_transaction_count for node in one.nodes] == [0, 1, 1, 1]
         one.wire.heal()
         goes_on.set()
 
@@ -182,13 +182,13 @@ def test_a_group_that_hears_late_of_a_cut_ends_what_waits_for_it_to_have_heard()
     assert told[1:] == ["CHAIN_ABORTED replayed, CHAIN_FAILED replayed", "POSTED replayed, POSTED replayed"]
 
 
-def before_cuts(one: Cluster, act: Callable[[str, CutSlots], Awaitable[object]]) -> None:
+def before_cuts(one: Cluster, act: Callable[[str, MoveSlots], Awaitable[object]]) -> None:
     """Let something happen whenever a cut is on its way to a replica's address."""
     call = one.wire.call
 
     async def held_up(caller: str, address: str, method: str, request: bytes, *more: Any) -> bytes:
         change = method.endswith("ChangeLedgers") and ChangeLedgersRequest.FromString(request).change
-        if change and isinstance(cut := decode_change(change), CutSlots):
+        if change and isinstance(cut := decode_change(change), MoveSlots):
             await act(address, cut)
         return await call(caller, address, method, request, *more)
 
@@ -232,7 +232,7 @@ def test_a_new_leader_finds_out_how_long_a_slow_group_keeps_it_from_a_cut(monkey
                     payments.create_task(Player(one).play_on(read_lines(f"post b c 1 id=t{number}")))
                     await asyncio.sleep(0.5)
 
-        async def not_yet(address: str, _: CutSlots) -> None:
+        async def not_yet(address: str, _: MoveSlots) -> None:
             if address == one.nodes[1].address:
                 is_cut.set()
                 await goes_on.wait()
@@ -258,24 +258,24 @@ def test_who_asks_for_another_cut_than_was_made_does_not_hear_that_it_was() -> N
         one.loop.run_until_complete(Player(one).play(read_lines("account h\ngrow 0")))
         source = one.nodes[0].replica
         (cut,) = source.settings().cuts
-        one.loop.run_until_complete(make_cut(source, CutSlots(cut), "its leader"))
-        other = CutSlots(Cut(cut.source, cut.group, ((cut.slots[0][0], cut.slots[0][0]),)))
+        one.loop.run_until_complete(log_cutover(source, MoveSlots(cut), "its leader"))
+        other = MoveSlots(SlotCutover(cut.source, cut.group, ((cut.slots[0][0], cut.slots[0][0]),)))
         with pytest.raises(CallFailed, match="a different set of accounts"):
-            one.loop.run_until_complete(make_cut(source, other, "an earlier leader"))
+            one.loop.run_until_complete(log_cutover(source, other, "an earlier leader"))
 
 
 def test_money_is_still_brought_for_a_chain_whose_end_the_new_group_waits_for(monkeypatch: pytest.MonkeyPatch) -> None:
     in_vain = AsyncMock()
-    monkeypatch.setattr(ChainPause, "_learn_patience", in_vain)
+    monkeypatch.setattr(CrossGroupPause, "_adapt_drain_timeout", in_vain)
 
     async def live(one: Cluster) -> list[str]:
         await Player(one).play(read_lines(f"{ACCOUNTS}account d\nsplit hot\npost c hot 30 id=in"))
-        call, is_short, pause = one.wire.call, asyncio.Event(), one.nodes[2].replica.chain_pause
+        call, is_short, pause = one.wire.call, asyncio.Event(), one.nodes[2].replica.cross_group_pause
 
         async def once_paused(caller: str, address: str, method: str, *more: Any) -> bytes:
-            if method.endswith("/ReadBuckets") and one.nodes[2].replica.machine.book.open_chain_count:
+            if method.endswith("/ReadBuckets") and one.nodes[2].replica.machine.book.open_transaction_count:
                 is_short.set()
-                while not pause.is_on:
+                while not pause.is_active:
                     await asyncio.sleep(0.01)
             return await call(caller, address, method, *more)
 

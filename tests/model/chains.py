@@ -3,7 +3,7 @@
 import struct
 from typing import NamedTuple
 
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from tests.model.rules import Rules
 
@@ -27,13 +27,13 @@ class Leg(NamedTuple):
 class Layout(NamedTuple):
     """One variant of a request: its transfers and the plan that assigns them to groups."""
 
-    legs: tuple[Leg, ...]
-    plan: Plan
+    leg_count: tuple[Leg, ...]
+    plan: TransactionPlan
     after: str = ""
     """The request that must be recorded somewhere first, because this layout copies its original transfer's plan."""
     epoch: int = 0
     """The version of the split map that produced this layout, counted in split accounts."""
-    first: int | None = None
+    first_participants: int | None = None
     """For a dependent transfer that copies its original's plan, the home group of its last credit account."""
 
 
@@ -60,23 +60,24 @@ def request(
     return Request(name, (Layout(legs, plan(sides, decider)),), leg_ids, after)
 
 
-def plan(sides: tuple[tuple[int, int], ...], decider: int | None = None) -> Plan:
-    return Plan(tuple(Side(*side) for side in sides), sides[-1][1] if decider is None else decider)
+def plan(sides: tuple[tuple[int, int], ...], decider: int | None = None) -> TransactionPlan:
+    return TransactionPlan(tuple(LegGroups(*side) for side in sides), sides[-1][1] if decider is None else decider)
 
 
 def ids_of(one: Request) -> tuple[str, ...]:
     """Return the leg ids of a request, enough for its longest layout."""
     if one.leg_ids:
         return one.leg_ids
-    legs = max(len(layout.legs) for layout in one.layouts)
+    legs = max(len(layout.leg_count) for layout in one.layouts)
     return (one.name, *(f"{one.name}.{leg}" for leg in range(1, legs)))
 
 
-def chains_of(one: Request, rules: Rules) -> tuple[Chain, ...]:
+def chains_of(one: Request, rules: Rules) -> tuple[PlannedTransaction, ...]:
     """Return the engine's transaction object for each layout of a request."""
     home_first, ids = rules.followers_start_at_home, ids_of(one)
     return tuple(
-        chain_of(_rows(ids, layout.legs), layout.plan, layout.first if home_first else None) for layout in one.layouts
+        build_transaction(_rows(ids, layout.leg_count), layout.plan, layout.first_participants if home_first else None)
+        for layout in one.layouts
     )
 
 

@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from engine.core.cross_group.driver import ROUTER
+from engine.core.cross_group.driver import ROUTER_CONTEXT
 from tests.model import scenarios
 from tests.model.chains import Leg, request
 from tests.model.driving import drive
@@ -46,5 +46,5 @@ def cost(title: str, scenario: Scenario) -> Cost:
     state, logged = world.start, list[Event]()
     for number, chains in enumerate(world.setup.chains):
         logged.clear()
-        state, _ = drive(world, state, number, chains[0], {}, ROUTER, logged.append)
+        state, _ = drive(world, state, number, chains[0], {}, ROUTER_CONTEXT, logged.append)
     return Cost(title, tuple(sum(event.at == at for event in logged) for at in range(scenario.groups)))

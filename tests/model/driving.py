@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from engine.core.cross_group.driver import ROUTER, Facts
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import ChainState
+from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import TransactionState
 from tests.model.drivers import told
 from tests.model.world import Event, State, World, is_for_worker
 
@@ -23,19 +23,27 @@ def recovery_worker(world: World, state: State, at: int, *, overdue: bool, watch
     for request in range(len(world.setup.requests)):
         logged = state.groups[at].states[request]
         if logged and is_for_worker(logged, at):
-            state, _ = drive(world, state, request, logged.chain, {at: logged}, Facts(at, overdue), watch)
+            state, _ = drive(world, state, request, logged.transaction, {at: logged}, DriverContext(at, overdue), watch)
     return state
 
 
-def router(world: World, state: State, request: int, own: Chain, watch: Watch = ignore) -> tuple[State, bool]:
+def router(
+    world: World, state: State, request: int, own: PlannedTransaction, watch: Watch = ignore
+) -> tuple[State, bool]:
     """Drive a transaction from scratch, and return the new state and whether the caller gets a response."""
-    state, states = drive(world, state, request, own, {}, ROUTER, watch)
+    state, states = drive(world, state, request, own, {}, ROUTER_CONTEXT, watch)
     return state, told(world.rules, own, states) is not None
 
 
 def drive(
-    world: World, state: State, request: int, own: Chain, states: dict[int, ChainState], facts: Facts, watch: Watch
-) -> tuple[State, dict[int, ChainState]]:
+    world: World,
+    state: State,
+    request: int,
+    own: PlannedTransaction,
+    states: dict[int, TransactionState],
+    facts: DriverContext,
+    watch: Watch,
+) -> tuple[State, dict[int, TransactionState]]:
     """Send commands and record the responses until no new state is learned."""
     for _ in range(SCANS_MAX):
         before = dict(states)

@@ -1,15 +1,15 @@
 """Applies log records to a model group's accounts and states, using the engine's own state transitions."""
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.required_funds import Taken, needs
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.required_funds import LegAmounts, required_reservations
 from engine.core.cross_group.states import (
-    JUDGED,
-    REFUSALS,
-    ChainState,
-    Judged,
-    Order,
+    REFUSED_STATES,
+    VALIDATED_STEPS,
+    LegValidation,
     State,
     Step,
+    StepCommand,
+    TransactionState,
     is_accepted,
     next_state,
 )
@@ -20,27 +20,29 @@ from tests.model.ledger import FROZEN, hold, reserve
 from tests.model.setup import Group, Setup, transit
 
 
-def apply(setup: Setup, at: int, group: Group, request: int, order: Order) -> Group:
+def apply(setup: Setup, at: int, group: Group, request: int, order: StepCommand) -> Group:
     """Apply one command in group `at`. Return the same group object if nothing is logged."""
     logged = setup.says(group, request)
-    if logged and setup.request_of[logged.chain] != request:
+    if logged and setup.request_of[logged.transaction] != request:
         return group  # In this group, the id belongs to a leg of another chain.
     order = _misread(setup, logged, order)
     if _commits_again(setup, logged, order):
         draft = Draft(list(group.accounts), list(group.states), group.epoch)
-        _run_legs(setup, at, draft, order.chain, order.amounts, order.given_back)
+        _run_legs(setup, at, draft, order.transaction, order.amounts, order.given_back)
         return group._replace(accounts=tuple(draft.accounts))
     before = None if _forgets(setup, logged, order) else logged
     if not is_accepted(before, order) or not _serves_its_map(setup, group, order):
         return group
-    if order.step in JUDGED and not _knows_its_plan(setup, group, order.chain):
+    if order.step in VALIDATED_STEPS and not _knows_its_plan(setup, group, order.transaction):
         return group
     return _log(setup, at, group, request, order, before)
 
 
-def _log(setup: Setup, at: int, group: Group, request: int, order: Order, before: ChainState | None) -> Group:
-    draft, judged = Draft(list(group.accounts), list(group.states), group.epoch), Judged()
-    if order.step in JUDGED:
+def _log(
+    setup: Setup, at: int, group: Group, request: int, order: StepCommand, before: TransactionState | None
+) -> Group:
+    draft, judged = Draft(list(group.accounts), list(group.states), group.epoch), LegValidation()
+    if order.step in VALIDATED_STEPS:
         judged = judge(setup, at, draft, request, order)
         if judged.reason == SHORT:
             return group
@@ -53,14 +55,14 @@ def _log(setup: Setup, at: int, group: Group, request: int, order: Order, before
     return group._replace(accounts=tuple(draft.accounts), states=tuple(draft.states))
 
 
-def _misread(setup: Setup, logged: ChainState | None, order: Order) -> Order:
+def _misread(setup: Setup, logged: TransactionState | None, order: StepCommand) -> StepCommand:
     """Inject the bug in which a command's plan is not compared with the recorded plan."""
-    if setup.rules.plan_checked or logged is None or order.step in JUDGED or order.step is Step.ABORT:
+    if setup.rules.plan_checked or logged is None or order.step in VALIDATED_STEPS or order.step is Step.ABORT:
         return order
-    return order._replace(chain=logged.chain)
+    return order._replace(transaction=logged.transaction)
 
 
-def _forgets(setup: Setup, logged: ChainState | None, order: Order) -> bool:
+def _forgets(setup: Setup, logged: TransactionState | None, order: StepCommand) -> bool:
     """Return whether an injected bug makes the group ignore its recorded state and run the step again."""
     if logged is None:
         return False
@@ -68,57 +70,64 @@ def _forgets(setup: Setup, logged: ChainState | None, order: Order) -> bool:
     return late or (order.step is Step.DECIDE and logged.state is State.POSTED and not setup.rules.first_state_final)
 
 
-def _commits_again(setup: Setup, logged: ChainState | None, order: Order) -> bool:
+def _commits_again(setup: Setup, logged: TransactionState | None, order: StepCommand) -> bool:
     """Return whether an injected bug makes the group apply a repeated COMMIT again."""
     if setup.rules.committed_once or logged is None or order.step is not Step.COMMIT:
         return False
     return logged.state is State.COMMITTED
 
 
-def _serves_its_map(setup: Setup, group: Group, order: Order) -> bool:
+def _serves_its_map(setup: Setup, group: Group, order: StepCommand) -> bool:
     """Return whether the group accepts the command's split map. A first step needs its bucket; no map is too old."""
-    epoch = setup.epoch_of[order.chain]
-    if order.step in JUDGED:
+    epoch = setup.epoch_of[order.transaction]
+    if order.step in VALIDATED_STEPS:
         return epoch <= group.epoch or not setup.rules.bucket_must_exist
     return epoch >= group.epoch or setup.rules.old_maps_finish
 
 
-def _knows_its_plan(setup: Setup, group: Group, chain: Chain) -> bool:
+def _knows_its_plan(setup: Setup, group: Group, chain: PlannedTransaction) -> bool:
     """Return False if the group recorded a leg's original transfer under a different plan.
 
     The group then responds with that plan and logs nothing.
     """
-    for leg in range(chain.legs if setup.rules.originals_plan_asked else 0):
+    for leg in range(chain.leg_count if setup.rules.originals_plan_asked else 0):
         original = setup.original(chain, leg)
         logged = group.states[original.request] if original else None
-        if original and logged and logged.state not in REFUSALS and logged.state is not State.RELEASED:
-            laid_out = (logged.chain.plan.sides[original.leg], logged.chain.decider)
-            if laid_out != (chain.plan.sides[leg], chain.decider):
+        if original and logged and logged.state not in REFUSED_STATES and logged.state is not State.RELEASED:
+            laid_out = (logged.transaction.plan.sides[original.leg], logged.transaction.coordinator)
+            if laid_out != (chain.plan.sides[leg], chain.coordinator):
                 return False
     return True
 
 
-def _book(setup: Setup, at: int, draft: Draft, before: ChainState | None, after: ChainState, order: Order) -> None:
+def _book(
+    setup: Setup, at: int, draft: Draft, before: TransactionState | None, after: TransactionState, order: StepCommand
+) -> None:
     """Update the accounts for a state change. The legs of a decision were already booked during validation."""
     if order.step is Step.EXPIRE:
-        if at in order.chain.plan.sides[order.leg]:
-            hold(draft.accounts, *setup.slots_of(at, order.chain, order.leg), -order.given_back[0])
+        if at in order.transaction.plan.sides[order.leg]:
+            hold(draft.accounts, *setup.slots_of(at, order.transaction, order.leg), -order.given_back[0])
     elif after.state is State.RESERVED:
-        secure(setup, at, draft, after.chain, after.amounts, +1)
+        secure(setup, at, draft, after.transaction, after.amounts, +1)
     elif before is not None:
-        secure(setup, at, draft, before.chain, before.amounts, -1)
+        secure(setup, at, draft, before.transaction, before.amounts, -1)
         if order.step is not Step.RELEASE:
-            _run_legs(setup, at, draft, after.chain, after.amounts, after.given_back)
+            _run_legs(setup, at, draft, after.transaction, after.amounts, after.given_back)
 
 
 def _run_legs(
-    setup: Setup, at: int, draft: Draft, chain: Chain, amounts: tuple[int, ...], given_back: tuple[int, ...]
+    setup: Setup,
+    at: int,
+    draft: Draft,
+    chain: PlannedTransaction,
+    amounts: tuple[int, ...],
+    given_back: tuple[int, ...],
 ) -> None:
     for leg in setup.own_legs(at, chain):
         run_leg(setup, at, draft, chain, leg, amounts[leg], given_back[leg] if given_back else 0)
 
 
-def secure(setup: Setup, at: int, draft: Draft, chain: Chain, amounts: tuple[int, ...], sign: int) -> None:
+def secure(setup: Setup, at: int, draft: Draft, chain: PlannedTransaction, amounts: tuple[int, ...], sign: int) -> None:
     """Reserve (+1) or release (-1) the amounts that a transaction needs on this group's accounts."""
     if not setup.rules.legs_in_order:
         for leg in setup.own_legs(at, chain):
@@ -129,17 +138,17 @@ def secure(setup: Setup, at: int, draft: Draft, chain: Chain, amounts: tuple[int
         reserve(draft.accounts, slot, sign * debits, sign * credits)
         unbalanced += debits - credits
     if unbalanced:  # A reservation spends an earlier leg's credit. The transit account keeps the ledger balanced.
-        slot = setup.slots[at][transit(chain.decider)]
+        slot = setup.slots[at][transit(chain.coordinator)]
         reserve(draft.accounts, slot, sign * max(-unbalanced, 0), sign * max(unbalanced, 0))
 
 
-def net(setup: Setup, at: int, chain: Chain, amounts: tuple[int, ...]) -> dict[int, tuple[int, int]]:
+def net(setup: Setup, at: int, chain: PlannedTransaction, amounts: tuple[int, ...]) -> dict[int, tuple[int, int]]:
     """Return the debits and credits to reserve for each account slot."""
     legs = [
-        (Taken(setup.legs[chain][leg].kind, AMOUNT_ALL if amounts[leg] == ALL else amounts[leg], 0), *slots)
+        (LegAmounts(setup.legs[chain][leg].kind, AMOUNT_ALL if amounts[leg] == ALL else amounts[leg], 0), *slots)
         for leg, slots in ((leg, setup.slots_of(at, chain, leg)) for leg in setup.own_legs(at, chain))
     ]
-    return needs(legs, each=True)
+    return required_reservations(legs, each=True)
 
 
 def freeze(group: Group, slot: int) -> Group:
@@ -153,12 +162,12 @@ def split(group: Group, epoch: int) -> Group:
     return group._replace(epoch=epoch) if epoch == group.epoch + 1 else group
 
 
-def due(setup: Setup, at: int, group: Group) -> list[tuple[int, Order]]:
+def due(setup: Setup, at: int, group: Group) -> list[tuple[int, StepCommand]]:
     """Return (request, command) for each reservation that this group coordinates and may expire next."""
     return [
-        (request, Order(Step.EXPIRE, at, logged.chain, given_back=(one.rest,), leg=leg))
+        (request, StepCommand(Step.EXPIRE, at, logged.transaction, given_back=(one.remaining,), leg=leg))
         for request, logged in enumerate(group.states)
-        if logged and logged.state is State.HELD and logged.chain.decider == at
-        for leg, one in zip(logged.chain.holds, logged.holds, strict=True)
-        if one.state is State.HELD and setup.legs[logged.chain][leg].timeout_s
+        if logged and logged.state is State.HELD and logged.transaction.coordinator == at
+        for leg, one in zip(logged.transaction.reservation_legs, logged.reservations, strict=True)
+        if one.state is State.HELD and setup.legs[logged.transaction][leg].timeout_s
     ]

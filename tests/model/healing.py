@@ -1,6 +1,6 @@
 """Checks that recovery workers alone, without routers or in-flight messages, resolve every transaction."""
 
-from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.plan import PlannedTransaction
 from tests.model.driving import recovery_worker, router
 from tests.model.group import due
 from tests.model.invariants import check_rest, require
@@ -68,6 +68,6 @@ class Healing:
                 answered |= one.name in self.world.scenario.may_wait
                 require(answered, f"I3 a retry of {one.name} is never answered")
 
-    def _retry(self, state: State, request: int, own: Chain) -> bool:
+    def _retry(self, state: State, request: int, own: PlannedTransaction) -> bool:
         _, answered = router(self.world, state, request, own, self.events.append)
         return answered

@@ -1,7 +1,7 @@
 """The parts of invariants I1 to I9 (ARCHITECTURE.md) that concern the cross-group protocol."""
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import ChainState, State, took_effect
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, TransactionState, took_effect
 from engine.core.outcomes import Outcome, is_conflict
 from engine.core.records import Kind
 from tests.model.group import net
@@ -64,7 +64,7 @@ def _check_limits(setup: Setup, at: int, group: Group) -> None:
 def _check_ids(setup: Setup, at: int, group: Group) -> None:
     """Check I4: within a group, an id belongs to at most one transaction that took effect or still may."""
     live = [logged for logged in group.states if logged and logged.state in (State.RESERVED, *EFFECTIVE)]
-    ids = [name for logged in live for name in setup.ids[logged.chain]]
+    ids = [name for logged in live for name in setup.ids[logged.transaction]]
     twice = next((name for name in ids if ids.count(name) > 1), "")
     require(not twice, f"I4 {twice} is of two chains in group {LETTERS[at]}")
 
@@ -82,26 +82,26 @@ def _check_balances(setup: Setup, at: int, group: Group) -> None:
         require(expected == found, f"I7 {name} in group {LETTERS[at]} has {found}, its entries say {expected}")
 
 
-def _count_secured(setup: Setup, at: int, logged: ChainState, counters: list[list[int]]) -> None:
+def _count_secured(setup: Setup, at: int, logged: TransactionState, counters: list[list[int]]) -> None:
     unbalanced = 0
-    for slot, (debits, credits) in net(setup, at, logged.chain, logged.amounts).items():
+    for slot, (debits, credits) in net(setup, at, logged.transaction, logged.amounts).items():
         counters[slot][2] += debits
         counters[slot][3] += credits
         unbalanced += debits - credits
-    slot = setup.slots[at][transit(logged.chain.decider)]
+    slot = setup.slots[at][transit(logged.transaction.coordinator)]
     counters[slot][2] += max(-unbalanced, 0)
     counters[slot][3] += max(unbalanced, 0)
 
 
-def _count_effective(setup: Setup, at: int, logged: ChainState, counters: list[list[int]]) -> None:
-    for leg in setup.own_legs(at, logged.chain):
-        debit, credit = setup.slots_of(at, logged.chain, leg)
-        kind = setup.legs[logged.chain][leg].kind
+def _count_effective(setup: Setup, at: int, logged: TransactionState, counters: list[list[int]]) -> None:
+    for leg in setup.own_legs(at, logged.transaction):
+        debit, credit = setup.slots_of(at, logged.transaction, leg)
+        kind = setup.legs[logged.transaction][leg].kind
         if kind in (Kind.POST, Kind.REVERSE, Kind.COMMIT):
             counters[debit][0] += logged.amounts[leg]
             counters[credit][1] += logged.amounts[leg]
         elif kind is Kind.RESERVE:
-            rest = logged.holds[logged.chain.holds.index(leg)].rest
+            rest = logged.reservations[logged.transaction.reservation_legs.index(leg)].remaining
             counters[debit][2] += rest
             counters[credit][3] += rest
 
@@ -109,18 +109,18 @@ def _count_effective(setup: Setup, at: int, logged: ChainState, counters: list[l
 # ---- the coordinator's decision ----
 
 
-def _states(groups: Groups, request: int) -> list[tuple[int, ChainState]]:
+def _states(groups: Groups, request: int) -> list[tuple[int, TransactionState]]:
     return [(at, logged) for at, group in enumerate(groups) if (logged := group.states[request]) is not None]
 
 
 def _check_decision(setup: Setup, groups: Groups, request: int) -> None:
     name, states = setup.requests[request].name, _states(groups, request)
-    decided = [logged for at, logged in states if at == logged.chain.decider and took_effect(logged)]
+    decided = [logged for at, logged in states if at == logged.transaction.coordinator and took_effect(logged)]
     require(len(decided) <= 1, f"I2 {name} took effect twice")
     for at, logged in states:
-        if at == logged.chain.decider:
+        if at == logged.transaction.coordinator:
             continue
-        ours = decided[0] if decided and decided[0].chain is logged.chain else None
+        ours = decided[0] if decided and decided[0].transaction is logged.transaction else None
         if logged.state in (State.COMMITTED, State.HELD):
             require(
                 ours is not None and ours.amounts == logged.amounts, f"I9 {name} in group {LETTERS[at]}: not so decided"
@@ -143,7 +143,11 @@ def _check_answers(world: World, state: WorldState, request: int) -> None:
     conflicting = all(any(is_conflict(outcome) for outcome in outcomes) for outcomes in others)
     require(not posted or conflicting, f"I4 {name} was posted, and another body of it refused without a conflict")
     if posted:
-        present = [w for at, w in _states(state.groups, request) if at == w.chain.decider and w.chain.rows == posted[0]]
+        present = [
+            w
+            for at, w in _states(state.groups, request)
+            if at == w.transaction.coordinator and w.transaction.rows == posted[0]
+        ]
         require(any(took_effect(logged) for logged in present), f"I2 {name} was acknowledged, and is not there")
 
 
@@ -176,13 +180,13 @@ def _on_its_way(setup: Setup, groups: Groups, request: int, one: int, other: int
     for posted_at, open_at in ((one, other), (other, one)):
         posted, waiting = groups[posted_at].states[request], groups[open_at].states[request]
         if posted and waiting and posted.state in EFFECTIVE and waiting.state is State.RESERVED:
-            moved = (_moved(setup, posted, leg, posted_at, open_at) for leg in range(posted.chain.legs))
+            moved = (_moved(setup, posted, leg, posted_at, open_at) for leg in range(posted.transaction.leg_count))
             total += sum(moved)
     return total
 
 
-def _moved(setup: Setup, logged: ChainState, leg: int, posted_at: int, open_at: int) -> int:
-    kind, side = setup.legs[logged.chain][leg].kind, logged.chain.plan.sides[leg]
+def _moved(setup: Setup, logged: TransactionState, leg: int, posted_at: int, open_at: int) -> int:
+    kind, side = setup.legs[logged.transaction][leg].kind, logged.transaction.plan.sides[leg]
     if set(side) != {posted_at, open_at} or kind not in (Kind.POST, Kind.REVERSE, Kind.COMMIT):
         return 0
     debited_here = (side.debit == posted_at) != (kind is Kind.REVERSE)
@@ -192,20 +196,22 @@ def _moved(setup: Setup, logged: ChainState, leg: int, posted_at: int, open_at: 
 def _check_reversals(setup: Setup, groups: Groups) -> None:
     """Check I2: the reversals of a transfer do not exceed its amount."""
     for chain in setup.legs:
-        decided = groups[chain.decider].states[setup.request_of[chain]]
-        if decided is None or decided.chain is not chain or not took_effect(decided):
+        decided = groups[chain.coordinator].states[setup.request_of[chain]]
+        if decided is None or decided.transaction is not chain or not took_effect(decided):
             continue
-        for leg in range(chain.legs):
-            parts = sum(_reversed_by(setup, logged, chain, leg) for logged in groups[chain.decider].states if logged)
+        for leg in range(chain.leg_count):
+            parts = sum(
+                _reversed_by(setup, logged, chain, leg) for logged in groups[chain.coordinator].states if logged
+            )
             require(parts <= decided.amounts[leg], f"I2 {setup.ids[chain][leg]} was reversed by more than it moved")
 
 
-def _reversed_by(setup: Setup, logged: ChainState, chain: Chain, leg: int) -> int:
+def _reversed_by(setup: Setup, logged: TransactionState, chain: PlannedTransaction, leg: int) -> int:
     if not took_effect(logged):
         return 0
     return sum(
         logged.amounts[at]
-        for at, one in enumerate(setup.legs[logged.chain])
+        for at, one in enumerate(setup.legs[logged.transaction])
         if one.kind is Kind.REVERSE and one.follows == setup.ids[chain][leg]
     )
 
@@ -219,7 +225,7 @@ def check_rest(setup: Setup, groups: Groups) -> None:
         name = setup.requests[request].name
         for at, logged in _states(groups, request):
             require(logged.state is not State.RESERVED, f"I8 {name} is stuck in group {LETTERS[at]}")
-            heard = logged.state is not State.REFUSED or groups[logged.chain.decider].states[request]
+            heard = logged.state is not State.REFUSED or groups[logged.transaction.coordinator].states[request]
             require(bool(heard), f"I3 the coordinator of {name} never hears that group {LETTERS[at]} refused it")
             if logged.state is State.HELD:
                 _check_holds(setup, groups, request, at, logged)
@@ -228,13 +234,18 @@ def check_rest(setup: Setup, groups: Groups) -> None:
             require(transit_gap(setup, groups, one, other) == 0, "I9 transit accounts differ at rest")
 
 
-def _check_holds(setup: Setup, groups: Groups, request: int, at: int, logged: ChainState) -> None:
-    decided = groups[logged.chain.decider].states[request]
-    for leg, here, there in zip(logged.chain.holds, logged.holds, decided.holds if decided else (), strict=True):
-        name = setup.ids[logged.chain][leg]
+def _check_holds(setup: Setup, groups: Groups, request: int, at: int, logged: TransactionState) -> None:
+    decided = groups[logged.transaction.coordinator].states[request]
+    for leg, here, there in zip(
+        logged.transaction.reservation_legs, logged.reservations, decided.reservations if decided else (), strict=True
+    ):
+        name = setup.ids[logged.transaction][leg]
         if here.state is State.NONE:
             continue
         require(here.state == there.state, f"I9 the hold {name} is {here.state.name} in {LETTERS[at]}, not as decided")
-        require(here.rest == (there.rest if there.state is State.HELD else 0), f"I7 {name} still holds {here.rest}")
-        forever = not setup.legs[logged.chain][leg].timeout_s
+        require(
+            here.remaining == (there.remaining if there.state is State.HELD else 0),
+            f"I7 {name} still holds {here.remaining}",
+        )
+        forever = not setup.legs[logged.transaction][leg].timeout_s
         require(forever or here.state is not State.HELD, f"I8 the hold {name} never ends in {LETTERS[at]}")

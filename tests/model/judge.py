@@ -2,18 +2,18 @@
 
 from dataclasses import dataclass
 
-from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import (
-    REFUSALS,
-    WHY_ENDED,
-    ChainState,
-    Hold,
-    Judged,
-    Order,
+    ENDED_RESERVATION_OUTCOMES,
+    REFUSED_STATES,
+    LegValidation,
+    ReservationState,
     State,
     Step,
-    end_hold,
-    hold_of,
+    StepCommand,
+    TransactionState,
+    get_reservation,
+    reduce_reservation,
     took_effect,
 )
 from engine.core.outcomes import Outcome
@@ -26,7 +26,7 @@ ACCEPTED = 0
 SHORT = -1
 """Marks an underfunded bucket. It is not an outcome and is not logged, because other buckets may have funds."""
 STEPS = {Kind.COMMIT: Step.COMMIT, Kind.RELEASE: Step.RELEASE}
-NO_HOLD = Hold(State.NONE, 0)
+NO_HOLD = ReservationState(State.NONE, 0)
 
 
 @dataclass
@@ -34,33 +34,33 @@ class Draft:
     """A mutable copy of a group's state, used while one record is applied."""
 
     accounts: list[Account]
-    states: list[ChainState | None]
+    states: list[TransactionState | None]
     epoch: int
 
 
-def judge(setup: Setup, at: int, draft: Draft, request: int, order: Order) -> Judged:
+def judge(setup: Setup, at: int, draft: Draft, request: int, order: StepCommand) -> LegValidation:
     """Validate a transaction's legs, applying each accepted leg to the draft.
 
     The coordinator keeps the draft. A participant uses the draft only to try its own legs, and then discards it.
     """
-    chain, decides = order.chain, order.step is Step.DECIDE
+    chain, decides = order.transaction, order.step is Step.DECIDE
     asked = tuple(leg.amount for leg in setup.legs[chain])
     secured = order.amounts if order.amounts and setup.rules.secured_amount_decided else asked
-    amounts, given_back = list(secured if decides else asked), [0] * chain.legs
-    for leg in range(chain.legs):
+    amounts, given_back = list(secured if decides else asked), [0] * chain.leg_count
+    for leg in range(chain.leg_count):
         reason, amount, back = _judge_leg(setup, at, draft, request, chain, leg, amounts[leg])
         if reason:
-            return Judged(reason, leg)
+            return LegValidation(reason, leg)
         amounts[leg], given_back[leg] = amount, back
         if decides:
             run_leg(setup, at, draft, chain, leg, amount, back)
         elif at in chain.plan.sides[leg]:
             _try_leg(setup, at, draft, chain, leg, amount)
-    return Judged(0, 0, tuple(amounts), tuple(given_back) if any(given_back) else ())
+    return LegValidation(0, 0, tuple(amounts), tuple(given_back) if any(given_back) else ())
 
 
 def _judge_leg(
-    setup: Setup, at: int, draft: Draft, request: int, chain: Chain, leg: int, amount: int
+    setup: Setup, at: int, draft: Draft, request: int, chain: PlannedTransaction, leg: int, amount: int
 ) -> tuple[int, int, int]:
     """Validate one leg, and return (refusal reason, amount, amount released from the reservation that it ends)."""
     one = setup.legs[chain][leg]
@@ -77,10 +77,12 @@ def _judge_leg(
 def _taken(setup: Setup, draft: Draft, request: int, name: str) -> bool:
     """Return whether this group has recorded the leg's id in another transaction."""
     others = (draft.states[each.request] for each in setup.by_id.get(name, ()) if each.request != request)
-    return any(logged is not None and name in setup.ids[logged.chain] for logged in others)
+    return any(logged is not None and name in setup.ids[logged.transaction] for logged in others)
 
 
-def _judge_accounts(setup: Setup, at: int, draft: Draft, chain: Chain, leg: int, amount: int) -> tuple[int, int]:
+def _judge_accounts(
+    setup: Setup, at: int, draft: Draft, chain: PlannedTransaction, leg: int, amount: int
+) -> tuple[int, int]:
     one, counted = setup.legs[chain][leg], setup.rules.reservations_counted
     debit, credit = (draft.accounts[slot] for slot in setup.slots_of(at, chain, leg))
     if (debit.flags | credit.flags) & FROZEN and (one.kind is not Kind.COMMIT or setup.rules.frozen_checked):
@@ -109,39 +111,39 @@ def _is_bucket(setup: Setup, draft: Draft, name: str) -> bool:
 
 
 def _judge_follower(
-    setup: Setup, at: int, draft: Draft, request: int, chain: Chain, leg: int, amount: int
+    setup: Setup, at: int, draft: Draft, request: int, chain: PlannedTransaction, leg: int, amount: int
 ) -> tuple[int, int, int]:
     """Validate a dependent transfer. The coordinator checks amounts; participants only check the original exists."""
     original = setup.original(chain, leg)
     logged = draft.states[original.request] if original else None
-    one, decides = setup.legs[chain][leg], at == chain.decider
+    one, decides = setup.legs[chain][leg], at == chain.coordinator
     if not decides and at not in chain.plan.sides[leg]:
         # This group may never have seen the original transfer, so other groups check it.
         return ACCEPTED, amount, 0
-    if original is None or logged is None or logged.state in REFUSALS or logged.state is State.RELEASED:
+    if original is None or logged is None or logged.state in REFUSED_STATES or logged.state is State.RELEASED:
         return Outcome.FOLLOWED_MISSING, 0, 0
     if one.kind is Kind.REVERSE:
         return (_judge_reversal(setup, draft, request, original, logged, amount) if decides else ACCEPTED), amount, 0
-    followed = hold_of(logged, original.leg)
+    followed = get_reservation(logged, original.leg)
     if followed.state is State.NONE:
         return Outcome.FOLLOWED_MISSING, 0, 0
     return _judge_hold(followed, one.kind, one.flags, amount) if decides else (ACCEPTED, amount, 0)
 
 
-def _judge_hold(followed: Hold, kind: Kind, flags: Flag, amount: int) -> tuple[int, int, int]:
+def _judge_hold(followed: ReservationState, kind: Kind, flags: Flag, amount: int) -> tuple[int, int, int]:
     if followed.state is not State.HELD:
-        return WHY_ENDED[followed.state], 0, 0
+        return ENDED_RESERVATION_OUTCOMES[followed.state], 0, 0
     if kind is Kind.RELEASE:
-        return ACCEPTED, 0, followed.rest
+        return ACCEPTED, 0, followed.remaining
     if amount == ALL:
-        amount = followed.rest
-    if amount > followed.rest:
+        amount = followed.remaining
+    if amount > followed.remaining:
         return Outcome.AMOUNT_EXCEEDS_RESERVATION, 0, 0
-    return ACCEPTED, amount, 0 if flags & Flag.KEEP_REST else followed.rest - amount
+    return ACCEPTED, amount, 0 if flags & Flag.KEEP_REST else followed.remaining - amount
 
 
 def _judge_reversal(
-    setup: Setup, draft: Draft, request: int, original: Following, logged: ChainState, amount: int
+    setup: Setup, draft: Draft, request: int, original: Following, logged: TransactionState, amount: int
 ) -> int:
     if not took_effect(logged):
         return Outcome.FOLLOWED_MISSING
@@ -155,19 +157,19 @@ def _reversed(setup: Setup, draft: Draft, request: int, original: Following) -> 
         logged.amounts[leg]
         for number, logged in enumerate(draft.states)
         if logged and number != request and took_effect(logged)
-        for leg, one in enumerate(setup.legs[logged.chain])
-        if one.kind is Kind.REVERSE and setup.original(logged.chain, leg) == original
+        for leg, one in enumerate(setup.legs[logged.transaction])
+        if one.kind is Kind.REVERSE and setup.original(logged.transaction, leg) == original
     )
 
 
 # ---- effects ----
 
 
-def run_leg(setup: Setup, at: int, draft: Draft, chain: Chain, leg: int, amount: int, back: int) -> None:
+def run_leg(setup: Setup, at: int, draft: Draft, chain: PlannedTransaction, leg: int, amount: int, back: int) -> None:
     """Apply a decided leg to this group's accounts and to the reservation that it commits or releases."""
     one, here = setup.legs[chain][leg], at in chain.plan.sides[leg]
     slots = setup.slots_of(at, chain, leg) if here else None
-    if one.kind in STEPS and (here or at == chain.decider):
+    if one.kind in STEPS and (here or at == chain.coordinator):
         back = _end_followed(setup, at, draft, chain, leg, amount, back)
         if slots:
             hold(draft.accounts, *slots, -(amount + back))
@@ -177,21 +179,23 @@ def run_leg(setup: Setup, at: int, draft: Draft, chain: Chain, leg: int, amount:
         post(draft.accounts, *slots, amount)
 
 
-def _end_followed(setup: Setup, at: int, draft: Draft, chain: Chain, leg: int, amount: int, back: int) -> int:
+def _end_followed(
+    setup: Setup, at: int, draft: Draft, chain: PlannedTransaction, leg: int, amount: int, back: int
+) -> int:
     one, original = setup.legs[chain][leg], setup.original(chain, leg)
     logged = draft.states[original.request] if original else None
     if original is None or logged is None:
         return back
     keeps = bool(one.flags & Flag.KEEP_REST)
-    if not setup.rules.rest_by_decider and at != chain.decider and not keeps:
-        back = max(hold_of(logged, original.leg).rest - amount, 0)
-    draft.states[original.request] = end_hold(
+    if not setup.rules.rest_by_decider and at != chain.coordinator and not keeps:
+        back = max(get_reservation(logged, original.leg).remaining - amount, 0)
+    draft.states[original.request] = reduce_reservation(
         logged, original.leg, STEPS[one.kind], moved=amount, given_back=back, keeps_rest=keeps
     )
     return back
 
 
-def _try_leg(setup: Setup, at: int, draft: Draft, chain: Chain, leg: int, amount: int) -> None:
+def _try_leg(setup: Setup, at: int, draft: Draft, chain: PlannedTransaction, leg: int, amount: int) -> None:
     """Apply a leg to the draft so that later legs see its effect. A COMMIT's reservation is not validated here."""
     one, slots = setup.legs[chain][leg], setup.slots_of(at, chain, leg)
     if one.kind is Kind.RESERVE or (one.kind is not Kind.RELEASE and not setup.rules.legs_in_order):

@@ -24,9 +24,9 @@ After every step the invariants of the model are checked.
 import re
 from pathlib import Path
 
-from engine.core.cross_group.driver import outcomes
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import ChainState, Order, Step, hold_of
+from engine.core.cross_group.driver import leg_outcomes
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import Step, StepCommand, TransactionState, get_reservation
 from engine.core.records import Flag, Kind
 from tests.model.chains import ALL, Layout, Leg, Request, plan
 from tests.model.drivers import told
@@ -56,7 +56,7 @@ class Script:
         lines = ((number, line.split("#")[0].strip()) for number, line in enumerate(path.read_text().splitlines(), 1))
         self.lines = [(number, line) for number, line in lines if line]
         self.homes: dict[str, int] = {}
-        self.sent: list[tuple[int, Order]] = []
+        self.sent: list[tuple[int, StepCommand]] = []
         self.world = World(self._scenario(path.stem))
         self.state = self.world.start
 
@@ -88,7 +88,7 @@ class Script:
         sides = tuple((self.homes[leg.debit], self.homes[leg.credit]) for leg in legs)
         deciders = [_decider(leg.follows, known) for leg in legs if leg.follows]
         if deciders:
-            return Layout(legs, plan(sides, deciders[0]), first=sides[-1][1])
+            return Layout(legs, plan(sides, deciders[0]), first_participants=sides[-1][1])
         return Layout(legs, plan(sides))
 
     # ---- playing ----
@@ -116,7 +116,7 @@ class Script:
         else:
             self._deliver(Step[words[0].upper()], words[1], LETTERS.index(words[2]), ignored="ignored" in words)
 
-    def _chain(self, name: str) -> tuple[int, Chain]:
+    def _chain(self, name: str) -> tuple[int, PlannedTransaction]:
         number = self.world.setup.index[name.split("/", maxsplit=1)[0]]
         return number, self.world.setup.chains[number][int(name.split("/")[1]) if "/" in name else 0]
 
@@ -124,7 +124,7 @@ class Script:
         number, chain = self._chain(name)
         due_now = tuple(order for _, order in due(self.world.setup, at, self.state.groups[at]))
         sendable = (*self.world.sendable(self.state, number), *due_now, *(order for _, order in self.sent))
-        found = [each for each in sendable if (each.step, each.group, each.chain) == (step, at, chain)]
+        found = [each for each in sendable if (each.step, each.group, each.transaction) == (step, at, chain)]
         if not found:
             raise ScriptError("no driver would send this")
         self.sent.append((number, found[0]))
@@ -154,13 +154,13 @@ class Script:
         answer = told(self.world.rules, own, known)
         if answer is None:
             return "not yet"
-        return ", ".join(outcome.name for outcome in outcomes(own, answer))
+        return ", ".join(outcome.name for outcome in leg_outcomes(own, answer))
 
     def _hold(self, name: str, at: int) -> str:
         number, leg = next((each.request, each.leg) for each in self.world.setup.by_id[name])
         logged = self.state.groups[at].states[number]
-        hold = hold_of(logged, leg) if logged else None
-        return f"{hold.state.name} {hold.rest}" if hold else "nothing"
+        hold = get_reservation(logged, leg) if logged else None
+        return f"{hold.state.name} {hold.remaining}" if hold else "nothing"
 
     def _balance(self, name: str) -> str:
         at = self.homes[name]
@@ -170,7 +170,7 @@ class Script:
 
     def _states(self, name: str, places: list[str]) -> str:
         number, _ = self._chain(name)
-        states: list[tuple[str, ChainState | None]] = [
+        states: list[tuple[str, TransactionState | None]] = [
             (place, self.state.groups[LETTERS.index(place)].states[number]) for place in places
         ]
         return " ".join(f"{place} {logged.state.name if logged else 'nothing'}" for place, logged in states)
@@ -190,4 +190,4 @@ def _leg(text: str) -> Leg:
 
 
 def _decider(name: str, known: dict[str, list[Layout]]) -> int:
-    return known[name.split(".", maxsplit=1)[0]][0].plan.decider
+    return known[name.split(".", maxsplit=1)[0]][0].plan.coordinator

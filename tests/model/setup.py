@@ -2,8 +2,8 @@
 
 from typing import NamedTuple
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import ChainState
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import TransactionState
 from engine.core.records import Kind
 from tests.model.chains import Following, Leg, Request, chains_of, ids_of, index_of_ids
 from tests.model.ledger import Account, Accounts
@@ -34,7 +34,7 @@ class Group(NamedTuple):
     """The state that a group's log produces: its accounts and its recorded state for each request."""
 
     accounts: Accounts
-    states: tuple[ChainState | None, ...]
+    states: tuple[TransactionState | None, ...]
     epoch: int = 0
     """The number of account splits that the group has logged."""
 
@@ -48,14 +48,14 @@ class Setup:
         self.groups = scenario.groups
         self.requests = scenario.requests
         self.chains = tuple(chains_of(one, self.rules) for one in self.requests)
-        self.legs: dict[Chain, tuple[Leg, ...]] = {}
-        self.ids: dict[Chain, tuple[str, ...]] = {}
-        self.request_of: dict[Chain, int] = {}
-        self.epoch_of: dict[Chain, int] = {}
+        self.legs: dict[PlannedTransaction, tuple[Leg, ...]] = {}
+        self.ids: dict[PlannedTransaction, tuple[str, ...]] = {}
+        self.request_of: dict[PlannedTransaction, int] = {}
+        self.epoch_of: dict[PlannedTransaction, int] = {}
         self.buckets = dict(scenario.buckets)
         for number, (one, chains) in enumerate(zip(self.requests, self.chains, strict=True)):
             for layout, chain in zip(one.layouts, chains, strict=True):
-                self.legs[chain], self.ids[chain], self.request_of[chain] = layout.legs, ids_of(one), number
+                self.legs[chain], self.ids[chain], self.request_of[chain] = layout.leg_count, ids_of(one), number
                 self.epoch_of[chain] = layout.epoch
         self.index = {one.name: number for number, one in enumerate(self.requests)}
         self.by_id = index_of_ids(self.requests, self.rules)
@@ -72,28 +72,28 @@ class Setup:
         opened = (*accounts, *(Account() for _ in transits), Account(debits=credits, credits=debits))
         return Group(opened, (None,) * len(self.requests))
 
-    def slots_of(self, group: int, chain: Chain, leg: int) -> tuple[int, int]:
+    def slots_of(self, group: int, chain: PlannedTransaction, leg: int) -> tuple[int, int]:
         """Return the (debited, credited) slots of a leg in this group, using the transit account for a remote side."""
         one, side, slots = self.legs[chain][leg], chain.plan.sides[leg], self.slots[group]
         debit = slots[one.debit] if side.debit == group else slots[transit(side.debit)]
         credit = slots[one.credit] if side.credit == group else slots[transit(side.credit)]
         return (credit, debit) if one.kind is Kind.REVERSE else (debit, credit)
 
-    def own_legs(self, group: int, chain: Chain) -> list[int]:
+    def own_legs(self, group: int, chain: PlannedTransaction) -> list[int]:
         return [leg for leg, side in enumerate(chain.plan.sides) if group in side]
 
-    def original(self, chain: Chain, leg: int) -> Following | None:
+    def original(self, chain: PlannedTransaction, leg: int) -> Following | None:
         """Return the location of a leg's original transfer, in the first request that has its id."""
         found = self.by_id.get(self.legs[chain][leg].follows)
         return found[0] if found else None
 
-    def says(self, group: Group, request: int) -> ChainState | None:
+    def says(self, group: Group, request: int) -> TransactionState | None:
         """Return a group's state for a request's id, which may belong to a leg of another chain in that group."""
         if group.states[request]:
             return group.states[request]
         name = self.requests[request].name
         states = (group.states[other.request] for other in self.by_id[name] if other.request != request)
-        return next((logged for logged in states if logged and name in self.ids[logged.chain]), None)
+        return next((logged for logged in states if logged and name in self.ids[logged.transaction]), None)
 
 
 def transit(other: int) -> str:

@@ -1,7 +1,7 @@
 """Scenarios with split accounts, covering stale maps, underfunded buckets and a competing rebalancer."""
 
 from engine.core.records import AccountFlag, Flag
-from engine.core.split.buckets import Placed, side_of
+from engine.core.split.buckets import AccountPlacement, route_transfer
 from tests.model.chains import Layout, Leg, Request, plan, request
 from tests.model.ledger import FROZEN, Account
 from tests.model.scenarios import COMMIT, FREE, INSUFFICIENT, MISSING, POSTED, RESERVE, REVERSE, A, B, C, funded
@@ -15,7 +15,7 @@ def maps(splits: tuple[int, ...]) -> tuple[tuple[int, int], ...]:
     found = []
     for epoch in range(len(splits) + 1):
         known = {home: number for number, home in reversed(list(enumerate(splits[:epoch], 1)))}
-        found.append(side_of(Placed(A, known.get(A)), Placed(B, known.get(B))))
+        found.append(route_transfer(AccountPlacement(A, known.get(A)), AccountPlacement(B, known.get(B))))
     return tuple((side.debit, side.credit) for side in found)
 
 

@@ -4,9 +4,9 @@ from collections.abc import Iterator
 from itertools import product
 from typing import NamedTuple
 
-from engine.core.cross_group.driver import ROUTER, Facts, outcomes
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import ChainState, Judged, Order, Step, is_open, next_state
+from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext, leg_outcomes
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import LegValidation, Step, StepCommand, TransactionState, is_open, next_state
 from engine.core.cross_group.states import State as Logged
 from engine.core.outcomes import Outcome
 from tests.model.drivers import orders, told
@@ -15,7 +15,7 @@ from tests.model.ledger import FROZEN
 from tests.model.setup import Group, Scenario, Setup
 
 Groups = tuple[Group, ...]
-Said = frozenset[tuple[int, ChainState]]
+Said = frozenset[tuple[int, TransactionState]]
 """Every (group, state) pair that was ever reported for one request."""
 
 
@@ -31,7 +31,7 @@ class Event(NamedTuple):
 
     at: int
     request: int
-    order: Order | None
+    order: StepCommand | None
     account: str = ""
     epoch: int = 0
 
@@ -50,11 +50,13 @@ class World:
         self.start = State(self.setup.start, tuple(frozenset() for _ in scenario.requests))
         self.checked: set[tuple[int, Group]] = set()
         """Group states that have already passed the single-group invariants."""
-        self._ordered: dict[tuple[Chain, frozenset[tuple[int, ChainState]], Facts], tuple[Order, ...]] = {}
-        self._sent: dict[tuple[int, Said, tuple[Chain, ...]], tuple[Order, ...]] = {}
+        self._ordered: dict[
+            tuple[PlannedTransaction, frozenset[tuple[int, TransactionState]], DriverContext], tuple[StepCommand, ...]
+        ] = {}
+        self._sent: dict[tuple[int, Said, tuple[PlannedTransaction, ...]], tuple[StepCommand, ...]] = {}
         self._told: dict[tuple[int, Said], Answers] = {}
-        self._says: dict[Group, tuple[ChainState | None, ...]] = {}
-        self._applied: dict[tuple[int, Group, int, Order], Group] = {}
+        self._says: dict[Group, tuple[TransactionState | None, ...]] = {}
+        self._applied: dict[tuple[int, Group, int, StepCommand], Group] = {}
 
     # ---- commands that may be sent, given all responses so far ----
 
@@ -77,7 +79,7 @@ class World:
                 if at == home or begun:
                     yield Event(at, 0, None, epoch=epoch)
 
-    def sendable(self, state: State, request: int) -> tuple[Order, ...]:
+    def sendable(self, state: State, request: int) -> tuple[StepCommand, ...]:
         """Return every command that a router or recovery worker may send for a request, given any knowledge."""
         said, owns = state.said[request], self.startable(state, request)
         key = (request, said, owns)
@@ -86,7 +88,7 @@ class World:
             self._sent[key] = tuple(sorted(sent, key=self._place))
         return self._sent[key]
 
-    def startable(self, state: State, request: int) -> tuple[Chain, ...]:
+    def startable(self, state: State, request: int) -> tuple[PlannedTransaction, ...]:
         """Return the layouts of a request that a router may start in this state."""
         one, newest = self.setup.requests[request], max(group.epoch for group in state.groups)
         if not all(self._was_told(state, name, outcome) for name, outcome in one.after):
@@ -104,24 +106,28 @@ class World:
         answers = self.answers(state, self.setup.index[name])
         return any(each[0].name == outcome for _, each in answers)
 
-    def _drive(self, request: int, owns: tuple[Chain, ...], states: dict[int, ChainState]) -> Iterator[Order]:
+    def _drive(
+        self, request: int, owns: tuple[PlannedTransaction, ...], states: dict[int, TransactionState]
+    ) -> Iterator[StepCommand]:
         for own in owns:
-            yield from self.orders(own, states, ROUTER)
+            yield from self.orders(own, states, ROUTER_CONTEXT)
         for holder, logged in states.items():
-            if is_for_worker(logged, holder) and self.setup.request_of[logged.chain] == request:
+            if is_for_worker(logged, holder) and self.setup.request_of[logged.transaction] == request:
                 for overdue in (False, True):
-                    yield from self.orders(logged.chain, states, Facts(holder, overdue))
+                    yield from self.orders(logged.transaction, states, DriverContext(holder, overdue))
 
-    def orders(self, own: Chain, states: dict[int, ChainState], facts: Facts) -> tuple[Order, ...]:
+    def orders(
+        self, own: PlannedTransaction, states: dict[int, TransactionState], facts: DriverContext
+    ) -> tuple[StepCommand, ...]:
         """Return the commands that a driver sends if it knows the given states."""
         key = (own, frozenset(states.items()), facts)
         if key not in self._ordered:
             self._ordered[key] = orders(self.rules, own, states, facts)
         return self._ordered[key]
 
-    def _place(self, order: Order) -> tuple[object, ...]:
-        request = self.setup.request_of[order.chain]
-        return (order[:2], request, self.setup.chains[request].index(order.chain), order[3:])
+    def _place(self, order: StepCommand) -> tuple[object, ...]:
+        request = self.setup.request_of[order.transaction]
+        return (order[:2], request, self.setup.chains[request].index(order.transaction), order[3:])
 
     def answers(self, state: State, request: int) -> Answers:
         """Return every response that a router may have sent to a caller of this request."""
@@ -131,7 +137,7 @@ class World:
             found: set[tuple[int, tuple[Outcome, ...]]] = set()
             for layout, own in enumerate(self.setup.chains[request]):
                 answers = (told(self.rules, own, states) for states in knowable(said))
-                found.update((layout, outcomes(own, answer)) for answer in answers if answer)
+                found.update((layout, leg_outcomes(own, answer)) for answer in answers if answer)
             self._told[key] = frozenset(found)
         return self._told[key]
 
@@ -151,7 +157,7 @@ class World:
         groups = (*state.groups[: event.at], group, *state.groups[event.at + 1 :])
         return State(groups, self._heard(state, event.at, group))
 
-    def applied(self, at: int, group: Group, request: int, order: Order) -> Group:
+    def applied(self, at: int, group: Group, request: int, order: StepCommand) -> Group:
         key = (at, group, request, order)
         if key not in self._applied:
             self._applied[key] = apply(self.setup, at, group, request, order)
@@ -164,20 +170,20 @@ class World:
             for said, logged in zip(state.said, self.says(group), strict=True)
         )
 
-    def says(self, group: Group) -> tuple[ChainState | None, ...]:
+    def says(self, group: Group) -> tuple[TransactionState | None, ...]:
         """Return the state that a group reports for each request's id."""
         if group not in self._says:
             self._says[group] = tuple(self.setup.says(group, request) for request in range(len(self.setup.requests)))
         return self._says[group]
 
-    def _forgets(self, order: Order) -> bool:
+    def _forgets(self, order: StepCommand) -> bool:
         """Return whether an injected bug makes the group respond to this command without logging it."""
         if order.step is Step.DECIDE:
             return not self.rules.decision_logged
         return order.step is Step.ABORT and not self.rules.tombstone_logged
 
-    def _answered_only(self, state: State, event: Event, order: Order) -> State:
-        logged = next_state(None, order, Judged(amounts=order.amounts))
+    def _answered_only(self, state: State, event: Event, order: StepCommand) -> State:
+        logged = next_state(None, order, LegValidation(amounts=order.amounts))
         said = state.said[event.request] | {(order.group, logged)}
         return state._replace(said=(*state.said[: event.request], said, *state.said[event.request + 1 :]))
 
@@ -197,23 +203,23 @@ class World:
         if event.order is None:
             return f"freeze {event.account}@{place}"
         order, name = event.order, self.setup.requests[event.request].name
-        layout = self.setup.chains[event.request].index(order.chain)
+        layout = self.setup.chains[event.request].index(order.transaction)
         which = f"/layout {layout}" if layout else ""
         why = f" ({Outcome(order.reason).name})" if order.step is Step.ABORT else ""
         return f"{order.step.name} {name}{which}@{place}{why}"
 
 
-def is_for_worker(logged: ChainState, at: int) -> bool:
+def is_for_worker(logged: TransactionState, at: int) -> bool:
     """Return whether a group's recovery worker must drive a transaction.
 
     It must if the transaction is open in the group, or if the group refused it and the coordinator may not know.
     """
-    return is_open(logged) or (logged.state is Logged.REFUSED and logged.chain.decider != at)
+    return is_open(logged) or (logged.state is Logged.REFUSED and logged.transaction.coordinator != at)
 
 
-def knowable(said: Said) -> Iterator[dict[int, ChainState]]:
+def knowable(said: Said) -> Iterator[dict[int, TransactionState]]:
     """Yield every view that a driver may have: for each group, one state that it ever reported, or none."""
-    by_group: dict[int, list[ChainState]] = {}
+    by_group: dict[int, list[TransactionState]] = {}
     for at, logged in said:
         by_group.setdefault(at, []).append(logged)
     places = sorted(by_group)

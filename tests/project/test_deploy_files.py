@@ -14,7 +14,7 @@ import kubernetes_validate
 import pytest
 import yaml
 
-from cli.cluster.children import STAYS_DOWN
+from cli.cluster.children import FATAL_EXIT_CODES
 from cli.main import posting_engine
 from engine.config import ClusterConfig, parse_config, replica_config, split_address
 from engine.exit_codes import ExitCode
@@ -139,7 +139,7 @@ def test_systemd_takes_the_units_and_starts_nothing_again_that_needs_somebody(pa
     text = path.read_text()
     (codes,) = re.findall(r"^RestartPreventExitStatus=(.+)$", text, re.MULTILINE)
     goes_on = ARCHIVE_GOES_ON if "--follow" in text else frozenset()
-    assert set(map(int, codes.split())) == set(map(int, STAYS_DOWN - goes_on))
+    assert set(map(int, codes.split())) == set(map(int, FATAL_EXIT_CODES - goes_on))
     if shutil.which("systemd-analyze") is None:
         pytest.skip("systemd-analyze is not there: `make debian` installs it")
     (tmp_path / path.name).write_text(text.replace(PROGRAM, "/bin/true"))

@@ -11,9 +11,9 @@ from typing import Any, NamedTuple
 import pytest
 import pytest_asyncio
 
-from cli.security.certificates import callers, make
+from cli.security.certificates import build_client_specs, issue_certificates
 from engine.core.roles import Role
-from engine.rpc.security.certificates import client_name, uri_of
+from engine.rpc.security.certificates import client_name, spiffe_uri
 from postingengine import Account, AccountFlag, AsyncClient, Client, Fault, Flag, Kind, Result, Transfer, new_id
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from tests.support.running_cluster import running, two_groups
@@ -56,7 +56,7 @@ class Call(NamedTuple):
 async def bank(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bank]:
     folder = tmp_path_factory.mktemp("cluster")
     config = secured(two_groups(folder), folder)
-    make(folder / "certificates", config.cluster_id, callers(["admin"]), DAYS)
+    issue_certificates(folder / "certificates", config.cluster_id, build_client_specs(["admin"]), DAYS)
     operator = shown_by(config, client_name("admin"))
     async with (
         running(config, operator.credentials) as cluster,
@@ -67,7 +67,7 @@ async def bank(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Bank]:
         await admin.create_accounts([limited, *(Account(account, ALLOWED_LEDGER) for account in accounts)])
         roles = [("admin", Role.ADMIN, 0), ("admin", Role.READ, 0), ("shop", Role.POST, ALLOWED_LEDGER)]
         grants = [
-            RoleGrant(name=uri_of(config.cluster_id, client_name(name)), role=role, ledger=ledger)
+            RoleGrant(name=spiffe_uri(config.cluster_id, client_name(name)), role=role, ledger=ledger)
             for name, role, ledger in roles
         ]
         await cluster.node.admin.ChangeRoles(ChangeRolesRequest(grant=grants, policy="enforced"), timeout=TIMEOUT_S)

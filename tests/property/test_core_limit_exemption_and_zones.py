@@ -10,7 +10,7 @@ from engine.core.limit_zones import SELECT_BUSINESS_DAYS, ZONES_MAX, LimitZone, 
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import Event
 from engine.core.records import AccountFlag, Flag, Kind
-from engine.core.velocity_limits import NO_LIMIT, limits_in, with_limits, zone_in
+from engine.core.velocity_limits import NO_LIMIT, decode_limits, decode_zone_number, with_limits
 from engine.settings.days import day_ends
 from tests.support.core_histories import HERE, SECOND, name, settings
 from tests.support.core_step_histories import HistoryOfLives, check_balanced
@@ -146,7 +146,7 @@ def test_a_command_holds_any_zone_number_with_the_largest_limits() -> None:
     limits = [10**14 - 1, NO_LIMIT, None, 0, 17 * 10**37, 10**14 - 1]
     for number in range(SELECT_BUSINESS_DAYS + 1):
         command = with_limits(Event(CARD, Kind.CREATE_ACCOUNT), limits, number)
-        assert (limits_in(command), zone_in(command)) == (limits, number)
+        assert (decode_limits(command), decode_zone_number(command)) == (limits, number)
 
 
 class ZonedHistory(Limited):
@@ -157,7 +157,7 @@ class ZonedHistory(Limited):
 
     def limited(self, command: Event) -> Event:
         zone_number = self.random.choice((0, 0, 1, 2, SELECT_BUSINESS_DAYS))
-        limits = limits_in(super().limited(command))
+        limits = decode_limits(super().limited(command))
         return with_limits(command, limits, zone_number) if command.credit == bytes(16) else command
 
 

@@ -14,7 +14,7 @@ from engine.core.business_days import Calendar, CloseDay, ClosedDay, DayEnds, Se
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import Event
-from engine.core.records import TURN, Kind
+from engine.core.records import COUNTER_MODULUS, Kind
 from engine.core.velocity_limits import with_limits
 from tests.support.core_cutover_histories import run_cut_history
 from tests.support.core_histories import HERE, OF_LIMITS, SECOND, settings
@@ -24,7 +24,7 @@ from tests.support.seeds import play, require_all, seeds
 from tests.support.velocity_limit_histories import Limited
 
 SEEDS = (191, 479, 536, 577, 607, 684)
-"""Few whose histories together come upon `EVERYTHING`; in 536 a hold of yesterday ends in the record that begins
+"""Few whose histories together come upon `CLUSTER_SCOPE`; in 536 a hold of yesterday ends in the record that begins
 the new day."""
 RECORDS = 24
 EVERYTHING = (
@@ -49,10 +49,13 @@ def check_counted(model: StepModel) -> None:
             net[name if one.event.kind == Kind.POST else one.event.followed] += one.moved - one.reversed
         net[name] += one.remaining
     for name, account in model.accounts.items():
-        for side, allowance in enumerate(account.allowances):
+        for side, allowance in enumerate(account.velocity_limits):
             own = [one for one in effective.values() if (one.event.debit, one.event.credit)[side] == name]
             for period in () if allowance is None else (allowance.day, allowance.month):
-                assert period.spent == sum(net[one.event.id] for one in own if one.timestamp >= period.since_ns) % TURN
+                assert (
+                    period.spent
+                    == sum(net[one.event.id] for one in own if one.timestamp >= period.since_ns) % COUNTER_MODULUS
+                )
 
 
 def history(random: Random) -> set[str]:
@@ -73,8 +76,12 @@ def history(random: Random) -> set[str]:
             twins.change(DayEnds(((0, random.randrange(-12, 36) * 3600),)), drawn.next_time())
         if drawn.chance(8):
             twins.restore()
-    far = [one for one in twins.model.history.values() if one.held and one.held.position != one.position]
-    late = ["held since the day before" for one in far if one.held.timestamp == one.timestamp]
+    far = [
+        one
+        for one in twins.model.history.values()
+        if one.reservation_start and one.reservation_start.position != one.position
+    ]
+    late = ["held since the day before" for one in far if one.reservation_start.timestamp == one.timestamp]
     return {*twins.events, *(Outcome(one).name for one in twins.outcomes), *late}
 
 

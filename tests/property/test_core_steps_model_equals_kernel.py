@@ -16,7 +16,7 @@ SEEDS = (33, 49, 68, 123, 130, 287, 294, 376, 404, 421, 449, 499, 537)
 """Few whose histories together come upon all `HAPPENINGS`."""
 RECORDS = 24
 SEEDS_OF_LIVES = (0, 72, 170)
-"""Likewise of `WORDS`."""
+"""Likewise of `ENTRY_WORDS`."""
 RECORDS_OF_LIVES = 8
 WORDS = (
     *("RESERVE {} RESERVED", "RESERVE {} REFUSED", "DECIDE {} POSTED", "DECIDE {} HELD", "DECIDE {} REFUSED"),

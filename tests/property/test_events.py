@@ -10,7 +10,7 @@ import pytest
 from engine.core.outcomes import took_effect
 from engine.core.record_objects import Event, unpack
 from engine.core.records import Kind
-from engine.storage.events import Filter, Place, Reader
+from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.state_machine import StateMachine
 from tests.support.seeds import seeds
 from tests.support.step_histories import World, world
@@ -19,16 +19,16 @@ from tests.support.storage_histories import scratch_folder
 RECORDS = 60
 ENDINGS_MAX = 20
 MOVES = (Kind.POST, Kind.COMMIT, Kind.REVERSE)
-EVERYTHING = Filter(with_refusals=True)
+EVERYTHING = JournalEventFilter(with_refusals=True)
 
 
 def finish(lived: World) -> None:
     """Bring every transaction that is under way to its end."""
     for _ in range(ENDINGS_MAX):
         opened = [
-            (group, one.logged)
+            (group, one.stored_state)
             for group, machine in enumerate(lived.machines)
-            for one in machine.open_chains(-1, machine.book.open_chain_count)
+            for one in machine.list_open_transactions(-1, machine.book.open_transaction_count)
         ]
         if not opened:
             return
@@ -37,10 +37,10 @@ def finish(lived: World) -> None:
     raise AssertionError(f"{len(opened)} transactions do not end")
 
 
-def told_by(machine: StateMachine, group: int, wanted: Filter = EVERYTHING) -> list[tuple[int, Event]]:
+def told_by(machine: StateMachine, group: int, wanted: JournalEventFilter = EVERYTHING) -> list[tuple[int, Event]]:
     """All events of a group with their positions."""
     machine.save()
-    found = Reader(group, wanted).read(machine.store.journal, Place(0))
+    found = EventReader(group, wanted).read(machine.store.journal, JournalEventCursor(0))
     assert found.is_end
     return list(zip(found.positions.tolist(), unpack(found.packed), strict=True))
 
@@ -88,7 +88,7 @@ def test_a_transaction_refused_or_not_is_told_by_its_coordinator_alone(seed: int
         deciders: dict[bytes, set[int]] = {}
         for chain in lived.chains:
             for leg in unpack(chain.rows):
-                deciders.setdefault(leg.id, set()).add(chain.decider)
+                deciders.setdefault(leg.id, set()).add(chain.coordinator)
         refused = 0
         for group, machine in enumerate(lived.machines):
             told = [event for _, event in told_by(machine, group) if event.kind < Kind.CREATE_ACCOUNT]

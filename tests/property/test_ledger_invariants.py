@@ -146,8 +146,10 @@ def played(random: Random) -> tuple[Twins, Auditor, list[Event]]:
     for record in [history.opening(), *(None for _ in range(RECORDS))]:
         answer = twins.apply(history.batch() if record is None else record, history.next_time())
         rows = [next(unpack(row)) for row in answer.rows]
-        auditor.add(rows, answer.asked)
-        journal += [row._replace(amount=answer.asked.get(number, row.amount)) for number, row in enumerate(rows)]
+        auditor.add(rows, answer.requested_amounts)
+        journal += [
+            row._replace(amount=answer.requested_amounts.get(number, row.amount)) for number, row in enumerate(rows)
+        ]
         assert twins.book.next_position == auditor.rows  # I14: gapless, and never shorter
     return twins, auditor, journal
 

@@ -11,18 +11,17 @@ import pytest
 
 from engine.exit_codes import EngineStopped
 from engine.replication.wal import recovery, segment_format, segments
-from engine.replication.wal.recovery import Dropped, RecoveredLog
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.recovery import DiscardedTail, RecoveredLog
+from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
-from engine.replication.wal.segments import SegmentFiles
-from engine.replication.wal.segments import Write as SegmentWrite
+from engine.replication.wal.segments import SegmentFiles, SegmentWrite
 from tests.support.crash_images import Operation
 from tests.support.memory_disk import MemoryDisk
 from tests.support.seeds import seeds
 from tests.support.step_worker import StepWorker
 
 FOLDER: Final = Path("/log")
-OWNER: Final = Identity("ab" * 16, 3, "node-a")
+OWNER: Final = LogOwner("ab" * 16, 3, "node-a")
 SEGMENT_BYTES: Final = 8 << 10
 RECORD_BYTES_MAX: Final = 3000
 HISTORIES_MAX: Final = 40
@@ -123,11 +122,11 @@ class History:
 
     def forget(self) -> None:
         if self.log.last_index > self.log.base_index:
-            self.log.forget_to(self.source.randint(self.log.first_index, self.log.last_index))
+            self.log.discard_through(self.source.randint(self.log.first_index, self.log.last_index))
             self._note()
 
     def rest(self) -> None:
-        self.log.rest()
+        self.log.maintain()
 
     def reopen(self) -> None:
         if self.source.random() < 0.2:
@@ -186,14 +185,14 @@ def test_every_image_of_a_crash_recovers_to_a_state_with_all_that_was_confirmed(
 
 def without_sync(files: SegmentFiles, writes: Sequence[SegmentWrite]) -> None:
     for number, offset, buffers in writes:
-        files.ensure(number)
+        files.ensure_segment(number)
         files.disk.pwrite(files.descriptors[number], buffers, offset)
 
 
 def recycle_before_base_is_durable(log: SegmentedLog, index: int) -> None:
     forget_to(log, index)
-    groups = [group for group in (log._in_flight, log._tail.group) if group is not None]
-    log._drop(max(group.drop_below for group in groups))
+    groups = [group for group in (log._in_flight, log._tail.batch) if group is not None]
+    log._recycle_segments(max(group.recycle_below for group in groups))
 
 
 def forget_what_is_in_flight(log: SegmentedLog, index: int) -> None:
@@ -202,18 +201,18 @@ def forget_what_is_in_flight(log: SegmentedLog, index: int) -> None:
     log._in_flight = group
 
 
-forget_to, truncate_from = SegmentedLog.forget_to, SegmentedLog.truncate_from
+forget_to, truncate_from = SegmentedLog.discard_through, SegmentedLog.truncate_from
 FAULTS: Final[dict[str, list[tuple[object, str, object]]]] = {
     "a group is confirmed before its sync": [(SegmentFiles, "write", without_sync)],
     "names are never synced": [(MemoryDisk, "sync_folder", lambda *_: None)],
-    "segments go too early": [(SegmentedLog, "forget_to", recycle_before_base_is_durable)],
+    "segments go too early": [(SegmentedLog, "discard_through", recycle_before_base_is_durable)],
     "every segment has the same seed": [
         (module, "seed_of", lambda salt, _: salt) for module in (segments, segment_format)
     ],
     "a truncated entry counts as durable": [(SegmentedLog, "truncate_from", forget_what_is_in_flight)],
     "a torn log goes on in place": [(RecoveredLog, "torn", False)],
-    "a recovered tail counts as durable unsynced": [(recovery, "_store_again", lambda *_: None)],
-    "what follows a bad record is not judged": [(recovery, "_judge_tail", lambda *_: Dropped(0, 0))],
+    "a recovered tail counts as durable unsynced": [(recovery, "_rewrite_last_batch", lambda *_: None)],
+    "what follows a bad record is not judged": [(recovery, "_check_tail", lambda *_: DiscardedTail(0, 0))],
 }
 
 

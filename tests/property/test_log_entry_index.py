@@ -52,8 +52,8 @@ def test_index_and_cache_agree_with_a_plain_list(steps: list[tuple[str, int, int
         elif step == "forget":
             at = min(plain.last, plain.base[0] + number)
             plain.forget_to(at)
-            index.forget_to(at)
-            cache.forget_to(at)
+            index.discard_through(at)
+            cache.discard_through(at)
         else:
             evicted_to = max(evicted_to, plain.base[0] + number)
             cache.evict(plain.base[0] + number)
@@ -70,9 +70,13 @@ def compare(plain: PlainLog, index: EntryIndex, cache: RecordCache) -> None:
     assert index.payload_bytes == sum(length for *_, length in plain.entries)
     assert index.term_at(plain.base[0]) == plain.base[1]
     for at, term, length in plain.entries:
-        assert index.bytes_to(at) == sum(length for one, _, length in plain.entries if one <= at)
-        assert index.fits_in(index.bytes_to(at)) >= at > index.fits_in(index.bytes_to(at) - length - 1)
+        assert index.bytes_through(at) == sum(length for one, _, length in plain.entries if one <= at)
+        assert (
+            index.last_index_within(index.bytes_through(at))
+            >= at
+            > index.last_index_within(index.bytes_through(at) - length - 1)
+        )
         assert index.term_at(at) == term
-        assert index.place(at) == (1000 + at - 1, length)
+        assert index.locate(at) == (1000 + at - 1, length)
         assert cache.get(at) in (None, (bytes(length), length))
     assert cache.bytes == sum(length for at, _, length in plain.entries if cache.get(at) is not None)

@@ -6,12 +6,12 @@ from hypothesis import strategies as st
 
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import StepsDamaged, batched_steps, decode_steps, encode_steps
+from engine.core.cross_group.step_record import StepsDecodeError, build_batched_steps, decode_steps, encode_steps
 from engine.core.records import Flag, Kind, as_words
 from engine.rpc.faults import CallFailed
-from engine.service.api.transaction_steps import require_sound
-from engine.service.writing.step_queue import read_lone_step
-from engine.storage.journal.step_rows import times_brought
+from engine.service.api.transaction_steps import validate_steps
+from engine.service.writing.step_queue import parse_single_step
+from engine.storage.journal.step_rows import read_remote_times
 from tests.support.protocol_rows import row
 
 GROUP = 1
@@ -30,16 +30,16 @@ def test_a_step_by_itself_is_logged_as_one_among_thousands(
     step: Step, sides: tuple[int, int], amount: int, flags: Flag, time_ns: int, altered: list[tuple[int, int]]
 ) -> None:
     words, groups = as_words(row(amount=amount, flags=flags)), np.array([sides], np.uint16)
-    record = batched_steps(words, groups, batched_digests(words, groups), step, time_ns=time_ns)
+    record = build_batched_steps(words, groups, batched_digests(words, groups), step, time_ns=time_ns)
     sent = bytearray(words.tobytes() + encode_steps(record))
     for at, by in altered:
         sent[at] ^= by
     rows, payload = bytes(sent[:128]), bytes(sent[128:])
-    lone = read_lone_step(rows, payload, GROUP)
+    lone = parse_single_step(rows, payload, GROUP)
     try:
         found = decode_steps(rows, payload)
-        is_batched = require_sound(found, GROUP)
-    except (StepsDamaged, CallFailed):
+        is_batched = validate_steps(found, GROUP)
+    except (StepsDecodeError, CallFailed):
         assert lone is None
         return
     if lone is None:
@@ -47,12 +47,12 @@ def test_a_step_by_itself_is_logged_as_one_among_thousands(
         return
     assert is_batched and (lone.row, lone.step) == (rows, found.steps["step"][0])
     assert lone.payload == encode_steps(found._replace(compact=True))
-    assert lone.brings_ns == times_brought(found).max(initial=0)
+    assert lone.remote_time_ns == read_remote_times(found).max(initial=0)
     again = lone.record()
     assert [field.tobytes() for field in again[:4]] == [field.tobytes() for field in found[:4]] and again.compact
 
 
 def test_what_is_no_single_transfer_is_for_others() -> None:
     words, sides = as_words(row() + row("t2", kind=Kind.RESERVE)), np.array([[0, 1], [0, 1]], np.uint16)
-    record = batched_steps(words, sides, batched_digests(words, sides), Step.DECIDE)
-    assert read_lone_step(words.tobytes(), encode_steps(record), GROUP) is None
+    record = build_batched_steps(words, sides, batched_digests(words, sides), Step.DECIDE)
+    assert parse_single_step(words.tobytes(), encode_steps(record), GROUP) is None

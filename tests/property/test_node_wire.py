@@ -10,12 +10,12 @@ from google.protobuf.message import DecodeError
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.batch_io import NO_POSITION, RESULT
-from engine.rpc.batch import ATTEMPT_MAX, batch_of, read_batch, words_of_packed
+from engine.core.batch_io import NO_POSITION, RESULT_DTYPE
+from engine.rpc.batch import ATTEMPT_MAX, batch_from_request, read_batch, rows_from_packed
 from engine.rpc.faults import CallFailed, invalid
 from engine.rpc.page_tokens import make_token, read_token
 from engine.rpc.process.logs import JsonFormatter
-from engine.rpc.responses import Answered, post_response
+from engine.rpc.responses import BatchResponse, serialize_post_response
 from engine.rpc.streams import TIMEOUT_MS_MAX, read_numbered_batch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse, StreamTransfersRequest
 from postingengine.v1.transfer_pb2 import Transfer
@@ -32,7 +32,7 @@ REQUESTS = st.builds(
 def by_the_generated_class(data: bytes) -> object:
     """What the batch is, or None where it is invalid."""
     try:
-        batch = batch_of(PostTransfersRequest.FromString(data))
+        batch = batch_from_request(PostTransfersRequest.FromString(data))
     except (DecodeError, CallFailed):
         return None
     return batch.words.tolist(), batch.is_packed, batch.attempt, batch.faults
@@ -83,22 +83,24 @@ def test_a_message_of_a_stream_keeps_its_number_its_batch_and_its_time(
 
 @given(st.integers(1, 20), st.sets(st.integers(0, 19)), st.integers(0, 1 << 40), st.integers(0, 1023))
 def test_a_packed_answer_reads_back_as_it_was_given(items: int, faulty: set[int], index: int, group: int) -> None:
-    results = np.zeros(items, RESULT)
+    results = np.zeros(items, RESULT_DTYPE)
     results["position"] = np.arange(items)
     results["group"] = group
     faults = [invalid("AMOUNT_ZERO", "The amount is zero.", item=item) for item in sorted(faulty) if item < items]
-    data = post_response(Answered(results, faults, ((group, index),)), is_packed=True)
+    data = serialize_post_response(BatchResponse(results, faults, ((group, index),)), is_packed=True)
     response = PostTransfersResponse.FromString(data)
-    assert np.frombuffer(response.packed_results, RESULT).tolist() == results.tolist()
+    assert np.frombuffer(response.packed_results, RESULT_DTYPE).tolist() == results.tolist()
     assert [fault.index for fault in response.faults] == [fault.item for fault in faults]
     assert [(at.group, at.log_index) for at in response.log_indexes] == ([(group, index)] if index else [])
 
 
 def test_a_typed_answer_leaves_out_the_position_of_what_was_not_stored() -> None:
-    results = np.zeros(2, RESULT)
+    results = np.zeros(2, RESULT_DTYPE)
     results["outcome"] = [1, 14]
     results["position"] = [0, NO_POSITION]
-    response = PostTransfersResponse.FromString(post_response(Answered(results, [], ()), is_packed=False))
+    response = PostTransfersResponse.FromString(
+        serialize_post_response(BatchResponse(results, [], ()), is_packed=False)
+    )
     assert [one.HasField("position") for one in response.results] == [True, False]
 
 
@@ -123,7 +125,7 @@ def test_a_token_that_is_not_ours_is_refused(token: str) -> None:
 
 def test_records_are_copied_so_that_they_are_aligned_and_writable() -> None:
     data = memoryview(b"x" + bytes(256))[1:]
-    words = words_of_packed(data)
+    words = rows_from_packed(data)
     assert words.flags.aligned
     assert words.flags.writeable
     assert words.shape == (2, 16)

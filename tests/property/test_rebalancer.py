@@ -10,29 +10,31 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from engine.core.split.rebalancer import (
-    AMOUNT_ONE_IN_MAX,
-    MOVE_EVERY_NS,
-    SHORT_ONE_IN,
-    Bucket,
-    Move,
-    next_moves,
-    smoothed,
+    MOVE_INTERVAL_NS_MIN,
+    SMALLEST_MOVE_DIVISOR,
+    UNDERFUNDED_DIVISOR,
+    BucketDemand,
+    RebalanceMove,
+    plan_rebalance_moves,
+    smooth_demand,
 )
 
 ROUND_NS = 5 * 10**9
 AMOUNTS = st.integers(0, 10**9)
-buckets = st.lists(st.tuples(AMOUNTS, AMOUNTS, st.none() | st.integers(0, 2 * MOVE_EVERY_NS)), min_size=1, max_size=20)
+buckets = st.lists(
+    st.tuples(AMOUNTS, AMOUNTS, st.none() | st.integers(0, 2 * MOVE_INTERVAL_NS_MIN)), min_size=1, max_size=20
+)
 Rates = list[int]
 
 
-def listed(rows: list[tuple[int, int, int | None]]) -> list[Bucket]:
-    return [Bucket(group, *row) for group, row in enumerate(rows)]
+def listed(rows: list[tuple[int, int, int | None]]) -> list[BucketDemand]:
+    return [BucketDemand(group, *row) for group, row in enumerate(rows)]
 
 
-def after(found: tuple[Move, ...], before: list[Bucket]) -> dict[int, int]:
+def after(found: tuple[RebalanceMove, ...], before: list[BucketDemand]) -> dict[int, int]:
     funds = {one.group: one.funds for one in before}
     for move in found:
-        for share in move.shares:
+        for share in move.allocations:
             funds[move.source] -= share.amount
             funds[share.group] += share.amount
     return funds
@@ -41,25 +43,25 @@ def after(found: tuple[Move, ...], before: list[Bucket]) -> dict[int, int]:
 @given(buckets)
 def test_a_move_ends_at_the_part_of_either_side_and_never_past_it(rows: list[tuple[int, int, int | None]]) -> None:
     before = listed(rows)
-    found = next_moves(before, 2 * MOVE_EVERY_NS)
+    found = plan_rebalance_moves(before, 2 * MOVE_INTERVAL_NS_MIN)
     funds, demand = sum(one.funds for one in before), sum(one.demand for one in before)
     then = after(found, before)
     for one in before:
         part = funds * one.demand // demand if demand else 0
         assert min(one.funds, part) <= then[one.group] <= max(one.funds, part)
     assert sum(then.values()) == funds
-    assert all(share.amount > 0 for move in found for share in move.shares)
+    assert all(share.amount > 0 for move in found for share in move.allocations)
 
 
 @given(buckets)
 def test_each_bucket_takes_part_in_one_move_and_only_after_its_minute(rows: list[tuple[int, int, int | None]]) -> None:
-    before, now_ns = listed(rows), 2 * MOVE_EVERY_NS
-    found = next_moves(before, now_ns)
-    named = [group for move in found for group in (move.source, *(share.group for share in move.shares))]
+    before, now_ns = listed(rows), 2 * MOVE_INTERVAL_NS_MIN
+    found = plan_rebalance_moves(before, now_ns)
+    named = [group for move in found for group in (move.source, *(share.group for share in move.allocations))]
     assert len(named) == len(set(named))
     for group in named:
         moved_at_ns = before[group].moved_at_ns
-        assert moved_at_ns is None or now_ns - moved_at_ns >= MOVE_EVERY_NS
+        assert moved_at_ns is None or now_ns - moved_at_ns >= MOVE_INTERVAL_NS_MIN
 
 
 @given(buckets, st.randoms(use_true_random=False))
@@ -68,7 +70,7 @@ def test_the_order_in_which_buckets_are_listed_does_not_matter(
 ) -> None:
     before = listed(rows)
     mixed = random.sample(before, len(before))
-    assert next_moves(before, MOVE_EVERY_NS) == next_moves(mixed, MOVE_EVERY_NS)
+    assert plan_rebalance_moves(before, MOVE_INTERVAL_NS_MIN) == plan_rebalance_moves(mixed, MOVE_INTERVAL_NS_MIN)
 
 
 @dataclass
@@ -86,7 +88,7 @@ class Load:
         for _ in range(rounds):
             asked = [jitter(rate) for rate in debits]
             self.demand = (
-                [smoothed(old, new) for old, new in zip(self.demand, asked, strict=True)] if self.demand else asked
+                [smooth_demand(old, new) for old, new in zip(self.demand, asked, strict=True)] if self.demand else asked
             )
             for group, rate in enumerate(credits):
                 self.funds[group] += jitter(rate)
@@ -96,13 +98,13 @@ class Load:
 
     def move(self) -> None:
         known = [
-            Bucket(group, funds, self.demand[group], self.moved_at_ns.get(group))
+            BucketDemand(group, funds, self.demand[group], self.moved_at_ns.get(group))
             for group, funds in enumerate(self.funds)
         ]
-        found = next_moves(known, self.now_ns)
+        found = plan_rebalance_moves(known, self.now_ns)
         self.funds = [funds for _, funds in sorted(after(found, known).items())]
         for move in found:
-            for share in move.shares:
+            for share in move.allocations:
                 self.moves.append((self.now_ns, move.source, share.group))
                 self.moved_at_ns[move.source] = self.moved_at_ns[share.group] = self.now_ns
 
@@ -113,7 +115,7 @@ class Load:
             took_part[receiver].add(now_ns)
         for times in took_part.values():
             ordered = sorted(times)
-            assert all(later - earlier >= MOVE_EVERY_NS for earlier, later in itertools.pairwise(ordered))
+            assert all(later - earlier >= MOVE_INTERVAL_NS_MIN for earlier, later in itertools.pairwise(ordered))
 
 
 rates = st.integers(0, 10**6)
@@ -187,4 +189,4 @@ def test_when_the_load_moves_to_other_groups_the_money_follows(debits: list[int]
     parts = [funds * known // demand for known in load.demand]
     most_to_spare = max(held - part for held, part in zip(load.funds, parts, strict=True))
     for held, part in zip(load.funds, parts, strict=True):
-        assert SHORT_ONE_IN * held + 1 >= part or AMOUNT_ONE_IN_MAX * most_to_spare < part
+        assert UNDERFUNDED_DIVISOR * held + 1 >= part or SMALLEST_MOVE_DIVISOR * most_to_spare < part

@@ -10,9 +10,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words
-from engine.rpc.steps import SentAs
-from router.cross_group.dispatch import BatchRun
-from router.cross_group.single_transfer import LoneRun
+from engine.rpc.steps import StepRequestOptions
+from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.single_transfer import SingleTransferDriver
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_groups import FakeGroups
@@ -51,7 +51,7 @@ async def told(transfers: list[bytes], weather: Weather, seed: int, patience_s: 
     net = FakeNetwork(FakeGroups(2, dict(ACCOUNTS)), seed, weather)
     router, answers, time = net.router(), [], asyncio.get_running_loop().time
     for transfer in transfers:
-        run = BatchRun(as_words(bytearray(transfer)), router, SentAs((), 1), time() + patience_s)
+        run = BatchDispatcher(as_words(bytearray(transfer)), router, StepRequestOptions((), 1), time() + patience_s)
         answered = await run.run()
         answers.append((answered.results.tolist(), answered.faults, answered.stale, answered.log_indexes))
     await router.background.drain()
@@ -70,7 +70,7 @@ def test_a_transfer_by_itself_ends_as_one_of_thousands_does(
 ) -> None:
     alone = virtually(told(transfers, weather, seed, patience_s), to_the_end=True)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(LoneRun, "until_answered", not_taken)
+        patch.setattr(SingleTransferDriver, "drive_to_decision", not_taken)
         assert virtually(told(transfers, weather, seed, patience_s), to_the_end=True) == alone
 
 

@@ -8,18 +8,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import steps_of
-from engine.core.model.rules import Rules
-from engine.core.model.state import Account
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
+from engine.core.model.rules import LedgerRules
+from engine.core.model.state import ModelAccount
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import ResultFlag, took_effect
 from engine.core.record_objects import Event, pack, unpack
 from engine.core.records import AccountFlag, Flag, Kind
-from engine.core.split.buckets import bucket_row
-from engine.core.split.pools import Bucket, Counters, bound_of
-from engine.core.split.pools import Side as Drawn
+from engine.core.split.buckets import build_bucket_row
+from engine.core.split.pools import AccountCounters, BucketBalances, spendable_upper_bound
+from engine.core.split.pools import AccountSide as Drawn
 from tests.support.core_histories import SECOND, name
 from tests.support.step_histories import GROUPS, SETTINGS, group_of
 
@@ -51,7 +51,7 @@ class Splitting:
         self.home = group_of(self.account)
         self.customers = [next(one for one in names[1:] if group_of(one) == group) for group in range(GROUPS)]
         self.holds: list[Hold] = []
-        self.moves: list[Chain] = []
+        self.moves: list[PlannedTransaction] = []
         self.sums: list[int] = []
         """What the account could spend, after each step."""
         for group, model in enumerate(self.groups):
@@ -61,7 +61,7 @@ class Splitting:
         created = Event(id=self.account, kind=Kind.CREATE_ACCOUNT, ledger=1, flags=flags, amount=OVERDRAFT)
         self.tell(self.home, created)
         for group in sorted(range(GROUPS), key=lambda one: one != self.home):
-            self.tell(group, *unpack(bucket_row(self.account, ledger=1, code=0, flags=flags, version=1)))
+            self.tell(group, *unpack(build_bucket_row(self.account, ledger=1, code=0, flags=flags, version=1)))
 
     # ---- what happens ----
 
@@ -69,9 +69,9 @@ class Splitting:
         self.now += self.random.choice((1, 1_000, SECOND // 3))
         return self.groups[group].apply(b"".join(map(pack, events)), self.now).results
 
-    def send(self, group: int, *orders: Order) -> list[State | None]:
+    def send(self, group: int, *orders: StepCommand) -> list[State | None]:
         self.now += 1_000
-        answers = self.groups[group].apply_steps(steps_of(orders, [0] * len(orders)), self.now).answers
+        answers = self.groups[group].apply_steps(build_steps(orders, [0] * len(orders)), self.now).responses
         return [one.logged and one.logged.state for one in answers]
 
     def event(self, kind: Kind, group: int, *, draws: bool, **fields: Any) -> Event:
@@ -122,11 +122,11 @@ class Splitting:
         shares = [model.accounts[self.account].partner for model in self.groups]
         self.used += 1
         both = (shares[group], shares[taker]) if self.side is Drawn.DEBIT else (shares[taker], shares[group])
-        sides = Side(group, taker) if self.side is Drawn.DEBIT else Side(taker, group)
+        sides = LegGroups(group, taker) if self.side is Drawn.DEBIT else LegGroups(taker, group)
         event = Event(id=name(10_000 + self.used), kind=Kind.POST, amount=self.random.randint(1, AMOUNT_MAX), ledger=1)
         row = pack(event._replace(debit=both[0], credit=both[1]))
-        chain = chain_of(row, Plan((sides,), sides.credit))
-        if self.send(sides.debit, Order(Step.RESERVE, sides.debit, chain)) == [State.RESERVED]:
+        chain = build_transaction(row, TransactionPlan((sides,), sides.credit))
+        if self.send(sides.debit, StepCommand(Step.RESERVE, sides.debit, chain)) == [State.RESERVED]:
             self.moves.append(chain)
 
     def drive(self, group: int) -> None:
@@ -135,33 +135,33 @@ class Splitting:
             return
         chain = self.random.choice(self.moves)
         (sides,) = chain.plan.sides
-        logged = self.groups[sides.credit].states.get(chain.chain_id)
+        logged = self.groups[sides.credit].states.get(chain.transaction_id)
         amount = next(unpack(chain.rows)).amount
         if logged is None:
-            self.send(sides.credit, Order(Step.DECIDE, sides.credit, chain, (amount,)))
+            self.send(sides.credit, StepCommand(Step.DECIDE, sides.credit, chain, (amount,)))
             return
         ended = Step.COMMIT if logged.state is State.POSTED else Step.RELEASE
-        self.send(sides.debit, Order(ended, sides.debit, chain, (amount,) if ended is Step.COMMIT else ()))
+        self.send(sides.debit, StepCommand(ended, sides.debit, chain, (amount,) if ended is Step.COMMIT else ()))
         self.moves.remove(chain)
 
     # ---- what is read ----
 
-    def spendable(self, head: Account) -> int:
+    def spendable(self, head: ModelAccount) -> int:
         overdraft = head.overdraft
         if self.side is Drawn.DEBIT:
             return head.credits.posted - head.debits.used + overdraft
         return head.debits.posted - head.credits.used + overdraft
 
-    def bucket(self, group: int) -> Bucket:
+    def bucket(self, group: int) -> BucketBalances:
         head = self.groups[group].accounts[self.account]
         share = self.groups[group].accounts[head.partner]
         rows = [
-            Counters(one.debits.posted, one.credits.posted, one.debits.reserved, one.credits.reserved)
+            AccountCounters(one.debits.posted, one.credits.posted, one.debits.reserved, one.credits.reserved)
             for one in (head, share)
         ]
-        return Bucket(group, int(head.flags), rows[0], rows[1], head.overdraft, share.given_back)
+        return BucketBalances(group, int(head.flags), rows[0], rows[1], head.overdraft, share.returned_total)
 
-    def collect(self) -> Iterator[Bucket]:
+    def collect(self) -> Iterator[BucketBalances]:
         """Read the groups one by one, in any order, while things happen."""
         for group in self.random.sample(range(GROUPS), GROUPS):
             for _ in range(self.random.randint(0, 3)):
@@ -180,7 +180,7 @@ def check_proofs(seed: int, side: Drawn) -> int:
             splitting.step()
         between = splitting.sums[begun:]
         second = list(splitting.collect())
-        bound = bound_of(first, second, side)
+        bound = spendable_upper_bound(first, second, side)
         assert bound >= max(between), f"seed {seed}: a sum of {max(between)} was proven to be at most {bound}"
         exact += bound == max(between)
         for model in splitting.groups:
@@ -198,7 +198,7 @@ def test_proofs_are_often_exact() -> None:
 
 
 def test_proofs_that_forget_what_is_given_back_are_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Rules, "give_back", lambda *_: None)
+    monkeypatch.setattr(LedgerRules, "add_returned_amount", lambda *_: None)
     with pytest.raises(AssertionError, match="was proven to be at most"):
         for seed in range(SEEDS):
             check_proofs(seed, Drawn.DEBIT)

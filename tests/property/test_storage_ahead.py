@@ -31,10 +31,10 @@ def apply_with_care(machine: StateMachine, records: list[bytes], rng: np.random.
             prepare_something(machine, records, at, rng)
             if rng.random() < 0.2:
                 machine.save()
-        found = machine.judge(at + 1, 1, record)
+        found = machine.begin_apply(at + 1, 1, record)
         assert isinstance(found, np.ndarray)
         results.append(found.tolist())
-        machine.pack()
+        machine.finish_apply()
         if rng.random() < 0.1:
             machine.apply(at + 1, 1, record)  # delivered again
     return results
@@ -60,7 +60,10 @@ def test_loading_ahead_leaves_the_filter_of_ids_as_it_is_and_applying_brings_it_
             assert np.array_equal(segment, before)
             ids = decode_log_record(record).rows[:, :2]
             machine.apply(log_index, 1, record)
-            assert len(machine._ids._filter.maybe(machine._ids._keys_of(np.array(ids)))) == len(ids) or log_index < 3
+            assert (
+                len(machine._ids._filter.find_candidates(machine._ids._fingerprint_ids(np.array(ids)))) == len(ids)
+                or log_index < 3
+            )
 
 
 def test_what_was_loaded_ahead_is_used_for_the_very_next_record_alone() -> None:
@@ -68,9 +71,9 @@ def test_what_was_loaded_ahead_is_used_for_the_very_next_record_alone() -> None:
     with scratch_folder() as scratch, opened(scratch / "a", TINY) as machine:
         apply_all(machine, records[:-2])
         machine.prepare(records[-1])
-        ahead = machine._ahead
+        ahead = machine._preloaded
         assert ahead is not None
-        assert ahead.is_of(records[-1], machine.head)
-        assert not ahead.is_of(bytes(bytearray(records[-1])), machine.head)
+        assert ahead.is_valid_for(records[-1], machine.head)
+        assert not ahead.is_valid_for(bytes(bytearray(records[-1])), machine.head)
         apply_all(machine, records[-2:-1])
-        assert not ahead.is_of(records[-1], machine.head)
+        assert not ahead.is_valid_for(records[-1], machine.head)

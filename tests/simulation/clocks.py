@@ -22,10 +22,10 @@ from engine.core.records import Kind, as_words
 from engine.exit_codes import EngineStopped
 from engine.replication.raft.log import RaftLog
 from engine.rpc.faults import CallFailed
-from engine.service.replica_identity import Place
-from engine.service.writing.clock import AHEAD, BEHIND, DIFFERENCE_NS_MAX, STEADY, GroupClock
+from engine.service.replica_identity import ReplicaIdentity
+from engine.service.writing.clock import CATCH_UP_RATE, CLOCK_SKEW_NS_MAX, NORMAL_RATE, SLOW_DOWN_RATE, GroupClock
 from engine.service.writing.submission import Caller
-from engine.storage.folder import Identity, open_folder
+from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from tests.simulation.groups.applying import SimulatedApplier
 from tests.simulation.groups.layout import CLUSTER_ID, configs
@@ -39,7 +39,7 @@ from tests.simulation.virtual_loop import VirtualLoop
 from tests.support.protocol_rows import row
 
 NS = 10**9
-DIFFERENCE_S = DIFFERENCE_NS_MAX / NS
+DIFFERENCE_S = CLOCK_SKEW_NS_MAX / NS
 HOUR_S = 3600.0
 MONTH_S = 30 * 24 * HOUR_S
 ACTIONS = {
@@ -101,8 +101,11 @@ class Machine:
         await process.spawn(self._run())
 
     async def _run(self) -> None:
-        world, place = self.world, Place(self.world.config, 0, replica_config(self.world.config, 0, self.name))
-        folder = open_folder(world.folder / self.name, Identity(CLUSTER_ID, 0, self.name))
+        world, place = (
+            self.world,
+            ReplicaIdentity(self.world.config, 0, replica_config(self.world.config, 0, self.name)),
+        )
+        folder = open_folder(world.folder / self.name, FolderIdentity(CLUSTER_ID, 0, self.name))
         machine, _ = open_state_machine(folder, 0, STORE)
         self._close = lambda: (machine.abandon(), folder.close())  # type: ignore[func-returns-value]
         clock = GroupClock(self.wall_ns, steady_ns=self.steady_ns, replicas=len(world.machines))
@@ -222,7 +225,7 @@ class World:
         """Check that no reservation expired too early, or more than `slowest_s` after its timeout."""
         for identity, hold in self.holds.items():
             ended_s, name = self.ended_s.get(identity), identity.rstrip(b"\0").decode()
-            least_s = hold.timeout_s * (STEADY / BEHIND if self.most_are_wrong else 1.0) - DIFFERENCE_S
+            least_s = hold.timeout_s * (NORMAL_RATE / CATCH_UP_RATE if self.most_are_wrong else 1.0) - DIFFERENCE_S
             if ended_s is not None and ended_s - hold.answered_s < least_s - LATE_S:
                 lasted_s = ended_s - hold.answered_s
                 raise Violation(f"EARLY: {name}, a reservation of {hold.timeout_s} s, ended after {lasted_s:.1f} s")
@@ -301,7 +304,7 @@ class Misfortunes:
     async def _leader_hands_over(self) -> None:
         leader = self.world.leader()
         if leader is not None and leader.replica is not None:
-            await leader.replica.hand_over()
+            await leader.replica.transfer_leadership()
 
     async def _group_rests(self) -> None:
         """Inject no faults for a while."""
@@ -356,7 +359,7 @@ async def story(world: World, seconds: float) -> None:
     client.cancel()
     await misfortunes._all_are_set_right()
     # Time runs at half speed while the clocks are behind, and may have drifted as much before.
-    slow = STEADY / AHEAD - 1
+    slow = NORMAL_RATE / SLOW_DOWN_RATE - 1
     await asyncio.sleep(HOLD_S[1] * (1 + slow) + DIFFERENCE_S)
     world.check()
     world.judge(slowest_s=DIFFERENCE_S if minority else HOLD_S[1] * slow + seconds)

@@ -6,13 +6,13 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import Any
 
 from engine.replication.raft.identity import Membership
-from engine.replication.raft.log import Pending, RaftLog
-from engine.replication.raft.message_filter import Answer, Guard, Verdict, _library_append
-from engine.replication.raft.pysyncobj_log import LibraryLog
-from engine.replication.raft.read_index import Confirmed, Confirming
-from engine.replication.raft.sender import Sender
-from engine.replication.raft.snapshot import Incoming, SnapshotReceiver
-from engine.replication.raft.voters import Electorate
+from engine.replication.raft.log import PendingProposals, RaftLog
+from engine.replication.raft.message_filter import AppendResponse, FilteredAppend, MessageFilter, _build_library_append
+from engine.replication.raft.pysyncobj_log import PySyncObjLog
+from engine.replication.raft.read_index import ConfirmedReads, ReadIndex
+from engine.replication.raft.sender import AppendSender
+from engine.replication.raft.snapshot import IncomingSnapshot, SnapshotReceiver
+from engine.replication.raft.voters import VoterRegistry
 from tests.simulation.replica import Replica
 from tests.simulation.store import SimulatedStore
 
@@ -30,32 +30,32 @@ def patched(owner: type, name: str, value: Any) -> Iterator[None]:
 
 def no_flush() -> AbstractContextManager[None]:
     """Treat written log records as durable before they are synced."""
-    return patched(LibraryLog, "durable_index", property(lambda self: self.last_index))
+    return patched(PySyncObjLog, "durable_index", property(lambda self: self.last_index))
 
 
 def no_vote_sync() -> AbstractContextManager[None]:
     """Never persist the term and the vote (flaws 5 and 6, as they apply to votes)."""
 
-    def save(self: LibraryLog, term: int, voted_for: str | None) -> None:
+    def save(self: PySyncObjLog, term: int, voted_for: str | None) -> None:
         self._log.term, self._log.voted_for = term, voted_for
 
-    return patched(LibraryLog, "setCurrentTerm", save)
+    return patched(PySyncObjLog, "setCurrentTerm", save)
 
 
 def no_guard() -> AbstractContextManager[None]:
     """Pass Append messages to the Raft library without the guard's checks."""
 
-    def judge(self: Guard, peer: str, append: Any, records: Any) -> Verdict:
+    def judge(self: MessageFilter, peer: str, append: Any, records: Any) -> FilteredAppend:
         if append.previous_index < self._log.base_index:
-            return self._heartbeat(append, 0, Answer(self._log.base_index + 1, False, True))
-        return Verdict(_library_append(append, append.previous_index, append.previous_term, records), None)
+            return self._reduce_to_heartbeat(append, 0, AppendResponse(self._log.base_index + 1, False, True))
+        return FilteredAppend(_build_library_append(append, append.previous_index, append.previous_term, records), None)
 
-    return patched(Guard, "judge", judge)
+    return patched(MessageFilter, "filter_append", judge)
 
 
 def no_term_in_acks() -> AbstractContextManager[None]:
     """Count acknowledgments from any term."""
-    return patched(Guard, "counts_ack", staticmethod(lambda ack, current_term: True))
+    return patched(MessageFilter, "counts_ack", staticmethod(lambda ack, current_term: True))
 
 
 def no_index_check() -> AbstractContextManager[None]:
@@ -65,9 +65,9 @@ def no_index_check() -> AbstractContextManager[None]:
 
 def early_own_copy() -> AbstractContextManager[None]:
     """Make the leader count its own copy of a record before that copy is durable."""
-    original = Sender.count_copies
+    original = AppendSender.update_quorum_index
 
-    def count_copies(self: Sender) -> None:
+    def count_copies(self: AppendSender) -> None:
         journal = self._wal
 
         class Eager:
@@ -79,7 +79,7 @@ def early_own_copy() -> AbstractContextManager[None]:
         finally:
             self._wal = journal
 
-    return patched(Sender, "count_copies", count_copies)
+    return patched(AppendSender, "update_quorum_index", count_copies)
 
 
 def stale_reads() -> AbstractContextManager[None]:
@@ -95,22 +95,22 @@ def stale_reads() -> AbstractContextManager[None]:
 def lonely_reads() -> AbstractContextManager[None]:
     """Make the leader confirm reads without waiting for followers to confirm its leadership."""
 
-    def take_confirmed(self: Confirming, applied_index: int) -> Confirmed | None:
+    def take_confirmed(self: ReadIndex, applied_index: int) -> ConfirmedReads | None:
         one, self._round = self._round, None
-        return None if one is None else Confirmed(one.log_index, one.callbacks)
+        return None if one is None else ConfirmedReads(one.log_index, one.callbacks)
 
-    return patched(Confirming, "take_confirmed", take_confirmed)
+    return patched(ReadIndex, "take_confirmed", take_confirmed)
 
 
 def lost_callbacks() -> AbstractContextManager[None]:
     """Make a deposed leader drop its waiting callbacks without calling them."""
 
-    def give_up(self: Pending) -> None:
+    def give_up(self: PendingProposals) -> None:
         self._waiting.clear()
         self._barriers.clear()
         self._bytes = 0
 
-    return patched(Pending, "give_up", give_up)
+    return patched(PendingProposals, "abandon_all", give_up)
 
 
 def early_compaction() -> AbstractContextManager[None]:
@@ -132,7 +132,7 @@ def wiped_may_vote() -> AbstractContextManager[None]:
         if not self.voter:
             self._become_voter()
 
-    return patched(Membership, "judge", judge)
+    return patched(Membership, "validate_hello", judge)
 
 
 @contextmanager
@@ -140,17 +140,17 @@ def unchecked_snapshot() -> Iterator[None]:
     """Accept snapshot pieces in any order, and install the snapshot without checking its digest."""
 
     def collect(self: SnapshotReceiver, piece: Any, payload: memoryview) -> None:
-        incoming = Incoming(piece.index, piece.index_term, piece.size, piece.digest)
+        incoming = IncomingSnapshot(piece.index, piece.index_term, piece.size, piece.digest)
         if incoming != self._incoming:
-            self._incoming, self._wanted = incoming, 0
-        self._files.write(self._store.incoming(), self._wanted, payload)
-        self._wanted += len(payload)
-        if self._wanted >= piece.size:
-            self._finishing = asyncio.get_running_loop().create_task(self._finish(incoming))
+            self._incoming, self._next_offset = incoming, 0
+        self._files.write(self._store.incoming_path(), self._next_offset, payload)
+        self._next_offset += len(payload)
+        if self._next_offset >= piece.size:
+            self._install_task = asyncio.get_running_loop().create_task(self._finish(incoming))
 
-    async def check_and_install(self: SnapshotReceiver, incoming: Incoming) -> None:
+    async def check_and_install(self: SnapshotReceiver, incoming: IncomingSnapshot) -> None:
         if self._begin_install(incoming.log_index, incoming.index_term):
-            await self._store.install(self._store.incoming(), incoming.log_index, incoming.index_term)
+            await self._store.install(self._store.incoming_path(), incoming.log_index, incoming.index_term)
             self._installed(incoming.log_index, incoming.index_term)
 
     with (
@@ -162,7 +162,7 @@ def unchecked_snapshot() -> Iterator[None]:
 
 def unsettled_voters() -> AbstractContextManager[None]:
     """Allow a voter change before a majority has stored the previous change."""
-    return patched(Electorate, "is_settled", property(lambda self: self.voters.term == self._term()))
+    return patched(VoterRegistry, "is_settled", property(lambda self: self.voters.term == self._term()))
 
 
 FAULTS: dict[str, Callable[[], AbstractContextManager[None]]] = {

@@ -197,7 +197,7 @@ class Network:
         end, other = self.ends.get(greeter), self.ends.get(judge)
         if end is None or other is None or end.handshake is None or other.handshake is None:
             return False
-        refusal = other.handshake.judge(end.handshake.hello())
+        refusal = other.handshake.validate_hello(end.handshake.hello())
         if refusal is not None:
             end.handshake.refused(judge, refusal)
         return refusal is None

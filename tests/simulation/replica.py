@@ -7,7 +7,7 @@ from pathlib import Path
 
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ClockReading, NotProposed, Role
-from engine.replication.raft.boot import Machine, Placement
+from engine.replication.raft.boot import HostEnvironment, ReplicaPlacement
 from engine.replication.raft.identity import DiskFiles, make_replacement
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
@@ -45,7 +45,7 @@ class SteadyClock:
     def reading(self) -> ClockReading:
         return ClockReading(self.steady_ns(), 0)
 
-    def heard(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
+    def record_peer_reading(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
         """Ignore a peer's clock reading."""
 
 
@@ -94,7 +94,7 @@ class Replica:
         self.store.start()
         self.stopped_by = None
         self.worker = SimulatedWorker(self.loop, self.disk, self.rng)
-        machine = Machine(
+        machine = HostEnvironment(
             self.disk,
             self._own_worker,
             _at_once,
@@ -105,7 +105,7 @@ class Replica:
             clock=SteadyClock(self.loop),
         )
         log = RaftLog(
-            Placement(CLUSTER, GROUP, self.name, self.members),
+            ReplicaPlacement(CLUSTER, GROUP, self.name, self.members),
             FOLDER,
             SimulatedTransport(self.network, self.name),
             self.store,

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.interface import ChangeRefused, NotProposed
+from engine.replication.interface import MembershipChangeRefused, NotProposed
 from engine.replication.raft.log import RaftLog
 from tests.simulation.disk import Crash
 from tests.simulation.history import History, Violation
@@ -362,7 +362,7 @@ class Scenario:
         before = leader.voters
         try:
             leader.change_voters(wanted)
-        except (ChangeRefused, NotProposed):
+        except (MembershipChangeRefused, NotProposed):
             return
         except Crash as crash:
             self.failed(leader.name, crash)

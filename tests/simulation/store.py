@@ -113,11 +113,11 @@ class SimulatedStore:
     def discard(self, snapshot: Snapshot) -> None:
         self.disk.lose(snapshot.path)
 
-    def lacks_room(self, size: int) -> str:
+    def explain_missing_space(self, size: int) -> str:
         return ""
 
-    def must_go(self) -> str:
+    def explain_required_cleanup(self) -> str:
         return ""
 
-    def incoming(self) -> Path:
+    def incoming_path(self) -> Path:
         return SNAPSHOT_FOLDER / "incoming"

@@ -43,7 +43,7 @@ class VirtualLoop(asyncio.SelectorEventLoop):
 
 
 def virtually(work: Coroutine[Any, Any, T], *, to_the_end: bool = False) -> T:
-    """Run a coroutine in virtual time. If `to_the_end` is set, also wait for the tasks that it leaves running."""
+    """Run a coroutine in virtual time. If `finish` is set, also wait for the tasks that it leaves running."""
     loop = VirtualLoop()
     try:
         done = loop.run_until_complete(work)

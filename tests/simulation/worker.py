@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 
 from engine.exit_codes import EngineStopped
-from engine.replication.worker import Done, Job
+from engine.replication.worker import DiskJob, JobCallback
 from tests.simulation.disk import Crash, SimulatedDisk
 
 BRIEF_DELAY_S_MAX = 0.002
@@ -19,12 +19,12 @@ class SimulatedWorker:
 
     def __init__(self, loop: asyncio.AbstractEventLoop, disk: SimulatedDisk, rng: random.Random) -> None:
         self._loop, self._disk, self._rng = loop, disk, rng
-        self._jobs: deque[tuple[Job, Done]] = deque()
+        self._jobs: deque[tuple[DiskJob, JobCallback]] = deque()
         self._timer: asyncio.TimerHandle | None = None
         self.delay_s = 0.002
         self.dead = False
 
-    def submit(self, job: Job, done: Done, *, brief: bool = False) -> None:
+    def submit(self, job: DiskJob, done: JobCallback, *, brief: bool = False) -> None:
         self._require_life()
         self._jobs.append((job, done))
         if brief and len(self._jobs) == 1 and self.delay_s <= BRIEF_DELAY_S_MAX and self._rng.random() < AT_ONCE:

@@ -4,9 +4,9 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
-from engine.storage.archive.manifest import Manifest
+from engine.storage.archive.manifest import ArchiveManifest
 from engine.storage.archive.writer import ArchiveWriter, open_archive
-from engine.storage.journal.pages import Place, open_page
+from engine.storage.journal.pages import JournalCopyCursor, open_page
 from engine.storage.state_machine import StateMachine
 
 CLUSTER: Final = "0" * 32
@@ -15,23 +15,23 @@ PAGE_BYTES: Final = 3000
 PART_BYTES: Final = 20_000
 
 
-def page_of(machine: StateMachine, place: Place, bytes_max: int) -> bytes:
+def page_of(machine: StateMachine, place: JournalCopyCursor, bytes_max: int) -> bytes:
     """Return the journal page that a replica would send for this cursor."""
     with open_page(machine.store.journal, place, bytes_max) as page:
         return b"".join(page.blocks)
 
 
-def add_all(archive: ArchiveWriter, machines: Mapping[int, StateMachine]) -> Manifest:
+def add_all(archive: ArchiveWriter, machines: Mapping[int, StateMachine]) -> ArchiveManifest:
     """Copy the new part of each group's journal into the archive, and commit the archive."""
     for group, machine in machines.items():
         machine.save()
-        writer = archive.group(group)
-        while data := page_of(machine, writer.place, PAGE_BYTES):
+        writer = archive.group_writer(group)
+        while data := page_of(machine, writer.cursor, PAGE_BYTES):
             writer.add(data)
     return archive.commit()
 
 
-def back_up(folder: Path, machines: Mapping[int, StateMachine]) -> Manifest:
+def back_up(folder: Path, machines: Mapping[int, StateMachine]) -> ArchiveManifest:
     """Back up the groups' journals to the archive in `folder`, creating the archive if necessary."""
     with open_archive(folder, CLUSTER, PART_BYTES) as archive:
         return add_all(archive, machines)

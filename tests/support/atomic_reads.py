@@ -2,19 +2,19 @@
 
 from typing import Any
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import steps_of
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
 from tests.support.peer_groups import Groups
 
 
-async def decide(groups: Groups, chain: Chain, state: State = State.POSTED) -> int:
+async def decide(groups: Groups, chain: PlannedTransaction, state: State = State.POSTED) -> int:
     """Make group 1 decide a transaction that group 0 has prepared, and return the decision's timestamp."""
-    (logged,) = await groups.send(1, Order(Step.DECIDE, 1, chain, (5,)))
+    (logged,) = await groups.send(1, StepCommand(Step.DECIDE, 1, chain, (5,)))
     assert logged is not None
     assert logged.state is state
     return logged.timestamp_ns
 
 
-def told(chain: Chain, decided: int) -> Any:
-    return steps_of([Order(Step.COMMIT, 0, chain, (5,))], [decided])
+def told(chain: PlannedTransaction, decided: int) -> Any:
+    return build_steps([StepCommand(Step.COMMIT, 0, chain, (5,))], [decided])

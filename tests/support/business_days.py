@@ -19,7 +19,7 @@ async def closed_at(cluster: Running, group: int, cut_ns: int, day: date = SOME_
     until_s = asyncio.get_running_loop().time() + CALL_S
     client = cluster.router._directory.client(group)
     answer = await client.call(CHANGE_LEDGERS, request.SerializeToString(), until_s, metadata=())
-    return decode_days(ChangeLedgersResponse.FromString(answer).days).last.cut_ns
+    return decode_days(ChangeLedgersResponse.FromString(answer).days).last_closed.cut_ns
 
 
 async def close_now(cluster: Running, cut_ns: int, day: date = SOME_DAY, pause_s: float = 0.0) -> None:

@@ -10,7 +10,7 @@ import grpc
 from engine.core.batch_io import NO_POSITION
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Fault
-from engine.rpc.server import Calls, Service, method_handlers
+from engine.rpc.server import CallLimiter, Service, method_handlers
 from engine.rpc.streams import NumberedBatch, Streams
 from postingengine.results import PACKED_RESULT
 from postingengine.transfers import RECORD_BYTES
@@ -103,7 +103,7 @@ class FakePosting(posting_service_pb2_grpc.PostingServiceServicer):
             waiting = self.item_faults.get(record[:16])
             if waiting:
                 fault = waiting.popleft()._replace(item=index)
-                missing.append(ItemFault(index=index, status=faults.status_of(fault)))
+                missing.append(ItemFault(index=index, status=faults.fault_to_status(fault)))
                 results.append(PACKED_RESULT.pack(NO_POSITION, 0, 0, 0, 0))
             else:
                 results.append(self._post(record[:16]))
@@ -136,7 +136,7 @@ class _InStream:
     """Stands in for the gRPC context of a streamed batch, which has no call of its own."""
 
     async def abort(self, *_: Any) -> None:
-        raise CallFailed(faults.fate_unknown("connection lost"))
+        raise CallFailed(faults.outcome_unknown("connection lost"))
 
 
 class ServingStreams:
@@ -149,7 +149,7 @@ class ServingStreams:
         tells: tuple[tuple[str, str], ...] = (),
     ) -> None:
         """Create the server. `by_stream` replaces the stream handler, and `tells` adds initial stream metadata."""
-        calls = Calls(100)
+        calls = CallLimiter(100)
         self.streams = Streams(calls, 16, lambda: tells)
         self.PostTransfers, self.ListLedgers = fake.PostTransfers, fake.ListLedgers
         self.StreamTransfers = by_stream or (lambda context: fake.by_stream(self.streams, context))

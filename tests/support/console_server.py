@@ -8,9 +8,9 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from apps.common.target import Target
-from apps.console.server import Place, serve
-from engine.rpc.process.process import Lifetime
+from apps.common.target import ClusterTarget
+from apps.console.server import ConsoleEndpoint, serve
+from engine.rpc.process.process import ProcessLifetime
 from tests.support.ports import LOOPBACK, free_port
 
 ANSWER_S_MAX = 30
@@ -61,9 +61,9 @@ class Served:
 @asynccontextmanager
 async def console(folder: Path, *, only_health: bool = False) -> AsyncIterator[Served]:
     """Serve the console for the cluster in `folder` until the block exits."""
-    lifetime, is_up, port = Lifetime(), asyncio.Event(), free_port()
-    place = Place(LOOPBACK, port, {LOOPBACK, "localhost"})
-    target = Target(None, folder, 1.0, None, None, None, None)
+    lifetime, is_up, port = ProcessLifetime(), asyncio.Event(), free_port()
+    place = ConsoleEndpoint(LOOPBACK, port, {LOOPBACK, "localhost"})
+    target = ClusterTarget(None, folder, 1.0, None, None, None, None)
     serving = asyncio.create_task(serve(target, place, lifetime, is_up.set, only_health=only_health))
     waiting = asyncio.create_task(is_up.wait())
     await asyncio.wait({serving, waiting}, return_when=asyncio.FIRST_COMPLETED)

@@ -1,7 +1,7 @@
 """Fixtures for visiting the console of a secure cluster."""
 
 from apps.common.credentials import OPERATOR
-from engine.rpc.security.certificates import client_name, uri_of
+from engine.rpc.security.certificates import client_name, spiffe_uri
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from tests.support.running_cluster import Running
 from tests.support.running_node import CLUSTER_ID
@@ -18,7 +18,7 @@ GRANTED = {
 
 async def grant_roles(cluster: Running) -> None:
     granted = [
-        RoleGrant(name=uri_of(CLUSTER_ID, client_name(name)), role=role, ledger=ledger)
+        RoleGrant(name=spiffe_uri(CLUSTER_ID, client_name(name)), role=role, ledger=ledger)
         for name, roles in GRANTED.items()
         for role, ledger in roles.items()
     ]

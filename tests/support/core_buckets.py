@@ -1,12 +1,12 @@
 """Builds split accounts and their buckets in one group's ledger."""
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.model.state import Account
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.model.state import ModelAccount
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event, unpack
 from engine.core.records import AccountFlag, Kind
-from engine.core.split.buckets import bucket_row, share_id
+from engine.core.split.buckets import build_bucket_row, share_id
 from tests.support.core_histories import ELSEWHERE
 from tests.support.core_scenario import ALICE, BOB, CAROL, Story
 from tests.support.core_steps import FAR, OURS, FarStory
@@ -30,12 +30,12 @@ class Buckets(FarStory):
         assert self.split(ALICE, flags) == self.split(SHOP, flags) == (Outcome.BUCKET_MADE, ResultFlag.NONE)
 
     def split(self, account: bytes, flags: int = 0, version: int = 1, ledger: int = 1) -> tuple[int, int]:
-        (event,) = unpack(bucket_row(account, ledger=ledger, code=0, flags=flags, version=version))
+        (event,) = unpack(build_bucket_row(account, ledger=ledger, code=0, flags=flags, version=version))
         (result,) = self.twins.apply([event], self.now).results
         return result.outcome, result.flags
 
-    def share(self, account: bytes) -> Account:
-        found: Account = self.model.accounts[self.model.accounts[account].partner]
+    def share(self, account: bytes) -> ModelAccount:
+        found: ModelAccount = self.model.accounts[self.model.accounts[account].partner]
         return found
 
     def short(self, *events: Event) -> tuple[int, Outcome] | None:
@@ -46,7 +46,7 @@ class Buckets(FarStory):
         ((outcome, flags, leg, reason),) = found
         return (leg, Outcome(reason)) if (outcome, flags) == (0, ResultFlag.SHORT) else None
 
-    def move(self, amount: int, *, to: bytes | None = None, out_of: bytes | None = None) -> Chain:
+    def move(self, amount: int, *, to: bytes | None = None, out_of: bytes | None = None) -> PlannedTransaction:
         """Build a funding transaction between a share account of this group and one of another group."""
         if to is not None:
             event = self.event(Kind.POST, FAR_SHARE, self.model.accounts[to].partner, amount)
@@ -57,4 +57,4 @@ class Buckets(FarStory):
     def bring(self, account: bytes, amount: int) -> None:
         """Fund the account's bucket from another group's share account."""
         chain = self.move(amount, to=account)
-        assert self.states(Order(Step.DECIDE, OURS, chain, (amount,))) == [State.POSTED]
+        assert self.states(StepCommand(Step.DECIDE, OURS, chain, (amount,))) == [State.POSTED]

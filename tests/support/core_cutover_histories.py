@@ -12,20 +12,20 @@ import msgspec
 import numpy as np
 
 from engine.core.apply_batch import apply_change, apply_events
-from engine.core.batch_io import nothing_known
+from engine.core.batch_io import build_empty_preload
 from engine.core.bounds import SLOTS
-from engine.core.cross_group.plan import Plan, Side, chain_of
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import steps_of
-from engine.core.ledger_state import Book
-from engine.core.model.apply_cutover import CutModel
-from engine.core.model.legs import transit_id
-from engine.core.model.rules import is_own_account
-from engine.core.placement import slot_of
+from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
+from engine.core.ledger_state import LedgerState
+from engine.core.model.apply_cutover import CutoverModel
+from engine.core.model.legs import build_transit_id
+from engine.core.model.rules import is_internal_account
+from engine.core.placement import compute_account_slot
 from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind, Words
-from engine.core.settings import Cut, Settings, SlotRange
-from engine.core.settings_change import CutSlots
+from engine.core.settings import Settings, SlotCutover, SlotRange
+from engine.core.settings_change import MoveSlots
 from tests.support.core_histories import HERE, SECOND, SEED, name, settings
 from tests.support.core_step_histories import FAR_ACCOUNTS, OURS, StepHistory, check_balanced
 from tests.support.model_and_kernel import Twins, account_rows, by_position, reservation_rows
@@ -43,7 +43,7 @@ _DECIDED_BY: Final = np.uint64((1 << 48) - 1)
 def far_slots() -> set[int]:
     """Return the slots of the accounts that belong to other groups in these histories."""
     both = [one for far in FAR_ACCOUNTS for one in (far, far[:-1] + b"c")]
-    return {slot_of(one, SEED) for one in both} - {slot_of(one, SEED) for one in HERE}
+    return {compute_account_slot(one, SEED) for one in both} - {compute_account_slot(one, SEED) for one in HERE}
 
 
 def placed() -> Settings:
@@ -62,19 +62,19 @@ class CutTwins(Twins):
 
     def __init__(self, **bounds: int) -> None:
         super().__init__(**bounds)
-        self.model = CutModel(OURS, **bounds)
-        self.replayed = Book(OURS, accounts=1, reservations=1, chains=1, becomes=(NEW, NEWER))
-        self.copied: CutModel | None = None
+        self.model = CutoverModel(OURS, **bounds)
+        self.replayed = LedgerState(OURS, accounts=1, reservations=1, transactions=1, future_groups=(NEW, NEWER))
+        self.copied: CutoverModel | None = None
 
-    def cut(self, cut: Cut, time_ns: int) -> bool:
+    def cut(self, cut: SlotCutover, time_ns: int) -> bool:
         """Apply a cutover to the source group and to its copy, and return whether it took effect."""
         if self.copied is None:
             self.copied = pickle.loads(pickle.dumps(self.model))
-            self.copied.becomes = (NEW, NEWER)
+            self.copied.future_groups = (NEW, NEWER)
         position, before = self.model.next_position, {name: one.counters for name, one in self.model.accounts.items()}
         for model, book in ((self.model, self.book), (self.copied, self.replayed)):
-            answer = model.apply_change(CutSlots(cut), time_ns)
-            applied = apply_change(book, CutSlots(cut), time_ns)
+            answer = model.apply_change(MoveSlots(cut), time_ns)
+            applied = apply_change(book, MoveSlots(cut), time_ns)
             assert applied.rows.tobytes() == b"".join(answer.rows)
             self.compare(model, book)
         is_made = self.model.next_position > position
@@ -87,35 +87,40 @@ class CutTwins(Twins):
         assert self.copied is not None
         for model, book in ((self.model, self.book), (self.copied, self.replayed)):
             answer = model.apply(b"", time_ns)
-            applied = apply_events(book, np.empty((0, 16), np.uint64), nothing_known(0), time_ns)
+            applied = apply_events(book, np.empty((0, 16), np.uint64), build_empty_preload(0), time_ns)
             assert applied.rows.tobytes() == b"".join(answer.rows)
             self.compare(model, book)
 
-    def compare(self, model: CutModel, book: Book) -> None:
+    def compare(self, model: CutoverModel, book: LedgerState) -> None:
         """Compare the model with the kernel's state, both as it is and after a save and restore."""
         check_balanced(model)
         scalars, chunks = book.scalars(), [book.account_rows().copy()]
-        restored = Book.restore(
-            model.group, book.settings, scalars, chunks, book.open_reservations(), allowances=book.allowance_rows()
+        restored = LedgerState.restore(
+            model.group, book.settings, scalars, chunks, book.open_reservations(), velocity_rows=book.velocity_rows()
         )
         for one in (book, restored):
             assert one.account_rows().tobytes() == account_rows(model)
-            assert one.allowance_rows().tolist() == model.allowance_rows()
+            assert one.velocity_rows().tolist() == model.velocity_rows()
             assert holds(one.open_reservations()) == holds(reservation_rows(model))
             assert (one.group, one.last_timestamp_ns) == (model.group, model.last_timestamp)
             assert not one.tables.in_doubt.any()
 
 
-def check_shared(before: dict[bytes, tuple[int, ...]], source: CutModel, new: CutModel) -> None:
+def check_shared(before: dict[bytes, tuple[int, ...]], source: CutoverModel, new: CutoverModel) -> None:
     """Check that a cutover left each account's counters in exactly one group, and that the transit accounts agree."""
     for account, counters in before.items():
-        if not is_own_account(account):
-            here, there = (new, source) if source.is_away(account) and not new.is_away(account) else (source, new)
+        if not is_internal_account(account):
+            here, there = (
+                (new, source) if source.has_remote_home(account) and not new.has_remote_home(account) else (source, new)
+            )
             assert here.accounts[account].counters == counters
             assert not any(there.accounts[account].counters)
     for ledger in source.ledgers:
         nothing = (0, 0, 0, 0)
-        ours, theirs = source.accounts.get(transit_id(new.group, ledger)), new.accounts.get(transit_id(OURS, ledger))
+        ours, theirs = (
+            source.accounts.get(build_transit_id(new.group, ledger)),
+            new.accounts.get(build_transit_id(OURS, ledger)),
+        )
         debits, credits, *held = ours.counters if ours else nothing
         assert (credits, debits, *reversed(held)) == (theirs.counters if theirs else nothing)
 
@@ -146,7 +151,7 @@ def run_cut_history(random: Random, records: int, drawn: type[StepHistory] = Ste
     made, held = 0, twins.book.open_reservation_count
     for source, group in ((random.choice((OURS, OURS, FAR)), NEW), (random.choice((OURS, FAR, NEW)), NEWER)):
         _end_chains(twins, history)
-        made += twins.cut(Cut(source, group, _slots(random, twins.model, source)), history.next_time())
+        made += twins.cut(SlotCutover(source, group, _slots(random, twins.model, source)), history.next_time())
         history.time += random.choice((0, 1, 3, 100)) * SECOND
         twins.pass_time(history.time)
     return made, held
@@ -155,7 +160,7 @@ def run_cut_history(random: Random, records: int, drawn: type[StepHistory] = Ste
 def _hold(twins: CutTwins, history: StepHistory) -> None:
     """Create random local and cross-group reservations, with various coordinators."""
     random, accounts = history.random, twins.model.accounts
-    names = [account for account, one in accounts.items() if one.ledger == 1 and not is_own_account(account)]
+    names = [account for account, one in accounts.items() if one.ledger == 1 and not is_internal_account(account)]
     for _ in range(random.randint(0, HOLDS_MAX)):
         debit, credit = random.sample(names, 2)
         fields = {"amount": random.randint(1, 9), "ledger": 1, "flags": Flag.FORCE}
@@ -171,21 +176,27 @@ def _hold(twins: CutTwins, history: StepHistory) -> None:
         far = random.choice(FAR_ACCOUNTS)
         event = event._replace(debit=event.debit if groups[0] == OURS else far)
         event = event._replace(credit=event.credit if groups[1] == OURS else far[:-1] + b"c")
-        chain = chain_of(pack(event), Plan((Side(*groups),), random.choice((OURS, *set(groups)))))
-        steps = (Step.DECIDE,) if chain.decider == OURS else (Step.RESERVE, Step.HOLD)
+        chain = build_transaction(
+            pack(event), TransactionPlan((LegGroups(*groups),), random.choice((OURS, *set(groups))))
+        )
+        steps = (Step.DECIDE,) if chain.coordinator == OURS else (Step.RESERVE, Step.HOLD)
         for step in steps if OURS in chain.groups else ():
-            twins.apply_steps(steps_of([Order(step, OURS, chain, (event.amount,))], [history.time]), history.time)
+            twins.apply_steps(
+                build_steps([StepCommand(step, OURS, chain, (event.amount,))], [history.time]), history.time
+            )
 
 
 def _end_chains(twins: CutTwins, history: StepHistory) -> None:
     """Release all prepared transactions, because a cutover requires that none is waiting for another group."""
     for logged in [one for one in twins.model.states.values() if one.state is State.RESERVED]:
-        twins.apply_steps(steps_of([Order(Step.RELEASE, OURS, logged.chain)]), history.next_time())
+        twins.apply_steps(build_steps([StepCommand(Step.RELEASE, OURS, logged.transaction)]), history.next_time())
 
 
-def _slots(random: Random, model: CutModel, source: int) -> tuple[tuple[int, int], ...]:
+def _slots(random: Random, model: CutoverModel, source: int) -> tuple[tuple[int, int], ...]:
     """Return a random subset of a group's slots, usually excluding the slots of split accounts."""
-    heads = {slot_of(account, SEED) for account, one in model.accounts.items() if one.flags & AccountFlag.BUCKET}
+    heads = {
+        compute_account_slot(account, SEED) for account, one in model.accounts.items() if one.flags & AccountFlag.BUCKET
+    }
     heads = set() if random.random() < 0.05 else heads
-    owned = [slot for slot, group in enumerate(model.owners) if group == source and slot not in heads]
+    owned = [slot for slot, group in enumerate(model.slot_owners) if group == source and slot not in heads]
     return tuple((slot, slot) for slot in owned if random.random() < 0.5)

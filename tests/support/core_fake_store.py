@@ -1,4 +1,4 @@
-"""An in-memory fake store for core tests, which keeps every journal row and builds `Known` from the rows."""
+"""An in-memory fake store for core tests, which keeps every journal row and builds `PreloadedRows` from the rows."""
 
 from dataclasses import dataclass
 from typing import NamedTuple
@@ -6,11 +6,11 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import Applied, AppliedSteps, Ended, Known
+from engine.core.batch_io import BatchResult, PreloadedRows, ReservationEnd, StepBatchResult
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import decode_steps, dense_amounts
 from engine.core.outcomes import took_effect
-from engine.core.records import FOLLOWERS, Flag, Kind, Words
+from engine.core.records import DEPENDENT_KINDS, Flag, Kind, Words
 
 UNINDEXED = (Kind.CREATE_ACCOUNT, Kind.BUCKET, Kind.EXPIRE, Kind.SETTINGS)
 AMOUNT = slice(6, 8)
@@ -29,8 +29,8 @@ class Chain:
     """The recorded state of one cross-group transaction."""
 
     digest: bytes
-    decider: int
-    logged: int
+    coordinator: int
+    transaction_state: int
 
 
 class Row(NamedTuple):
@@ -38,10 +38,10 @@ class Row(NamedTuple):
 
     words: Words
     requested: Words
-    chain_last: bool
+    is_last_leg: bool
     chain: "Chain | None"
     sides: tuple[int, int]
-    given_back: Words
+    expected_return: Words
 
 
 def meta(words: Words) -> tuple[int, int, int, int]:
@@ -70,7 +70,7 @@ class KnownIds:
         self.left: dict[int, int] = {}
         self.by_digest: dict[bytes, Chain] = {}
 
-    def add(self, applied: Applied | AppliedSteps) -> None:
+    def add(self, applied: BatchResult | StepBatchResult) -> None:
         """Record the rows that one log record stored."""
         requested = applied.rows[:, AMOUNT].copy()
         requested[applied.requested_index] = applied.requested_amount
@@ -80,11 +80,13 @@ class KnownIds:
             last = legs[at + 1] != legs[at] + 1
             self._add(Row(words.copy(), requested[at], last, chains[at], sides[at], back[at]))
 
-    def _chains(self, applied: Applied | AppliedSteps) -> tuple[list[Chain | None], list[tuple[int, int]], Words]:
+    def _chains(
+        self, applied: BatchResult | StepBatchResult
+    ) -> tuple[list[Chain | None], list[tuple[int, int]], Words]:
         """Return each row's cross-group transaction, its debit and credit groups, and its released amount."""
         count = len(applied.rows)
         back = np.zeros((count, 2), np.uint64)
-        if not isinstance(applied, AppliedSteps) or not applied.extra:
+        if not isinstance(applied, StepBatchResult) or not applied.extra:
             return [None] * count, [(0, 0)] * count, back
         expired = count - int.from_bytes(applied.extra[8:12], "little")
         record = decode_steps(applied.rows[expired:], applied.extra)
@@ -102,7 +104,7 @@ class KnownIds:
             state = State.REFUSED if refused else FIRST_WORDS[step]
             self.by_digest[digest] = Chain(digest, int(entry["decider"]), state)
         chain = self.by_digest[digest]
-        chain.logged = LATER_WORDS.get(step, chain.logged)
+        chain.transaction_state = LATER_WORDS.get(step, chain.transaction_state)
         return chain
 
     def _add(self, row: Row) -> None:
@@ -112,15 +114,15 @@ class KnownIds:
             self.creations[id_at(row.words, 0)] = position
         if kind not in UNINDEXED and step not in LATER_WORDS:
             self.by_id.setdefault(id_at(row.words, 0), position)
-        if row.chain is not None and kind == Kind.RESERVE and row.chain.logged == State.POSTED:
-            row.chain.logged = State.HELD
+        if row.chain is not None and kind == Kind.RESERVE and row.chain.transaction_state == State.POSTED:
+            row.chain.transaction_state = State.HELD
         if took_effect(outcome) and step != Step.RESERVE:
             self._follow(kind, flags, step, row.words)
 
     def _follow(self, kind: int, flags: int, step: int, words: Words) -> None:
         if kind == Kind.RESERVE:
             self.left[self.by_id[id_at(words, 0)]] = number(words[AMOUNT])
-        original = self.by_id.get(id_at(words, 8)) if kind in FOLLOWERS or kind == Kind.EXPIRE else None
+        original = self.by_id.get(id_at(words, 8)) if kind in DEPENDENT_KINDS or kind == Kind.EXPIRE else None
         if original is None:
             return
         if kind == Kind.REVERSE:
@@ -129,12 +131,12 @@ class KnownIds:
         elif kind == Kind.COMMIT:
             self.left[original] -= number(words[AMOUNT])
             if not (flags & Flag.KEEP_REST and self.left[original]):
-                self.ended.setdefault(original, Ended.COMMITTED)
+                self.ended.setdefault(original, ReservationEnd.COMMITTED)
         else:
-            self.ended.setdefault(original, Ended.RELEASED if kind == Kind.RELEASE else Ended.EXPIRED)
+            self.ended.setdefault(original, ReservationEnd.RELEASED if kind == Kind.RELEASE else ReservationEnd.EXPIRED)
 
-    def known(self, batch: Words) -> Known:
-        """Build the `Known` lookup results that the kernel needs for a batch, listing each stored row once."""
+    def known(self, batch: Words) -> PreloadedRows:
+        """Build the `PreloadedRows` lookup results that the kernel needs for a batch, listing each stored row once."""
         used: dict[int, int] = {}
 
         def row_of(position: int | None) -> int:
@@ -145,29 +147,29 @@ class KnownIds:
             kind = meta(words)[0]
             ids = self.creations if kind == Kind.CREATE_ACCOUNT else self.by_id
             id_row[at] = row_of(ids.get(id_at(words, 0)) if kind != Kind.BUCKET else None)
-            if kind in FOLLOWERS:
+            if kind in DEPENDENT_KINDS:
                 followed_row[at] = row_of(self.by_id.get(id_at(words, 8)))
         return self._known(id_row, followed_row, list(used))
 
-    def _known(self, id_row: Indexes, followed_row: Indexes, positions: list[int]) -> Known:
+    def _known(self, id_row: Indexes, followed_row: Indexes, positions: list[int]) -> PreloadedRows:
         rows = [self.rows[position] for position in positions]
         sums = [self.reversed.get(position, 0) for position in positions]
-        return Known(
+        return PreloadedRows(
             id_row,
             followed_row,
             np.array([row.words for row in rows], np.uint64).reshape(-1, 16),
             np.array(positions, np.uint64),
             np.array([row.requested for row in rows], np.uint64).reshape(-1, 2),
-            np.array([row.chain_last for row in rows], np.bool_),
+            np.array([row.is_last_leg for row in rows], np.bool_),
             np.array([self.ended.get(position, 0) for position in positions], np.uint8),
             np.array([(part & (1 << 64) - 1, part >> 64) for part in sums], np.uint64).reshape(-1, 2),
-            np.array([row.chain.logged if row.chain else 0 for row in rows], np.uint8),
+            np.array([row.chain.transaction_state if row.chain else 0 for row in rows], np.uint8),
             np.array([np.frombuffer(row.chain.digest if row.chain else bytes(16), np.uint64) for row in rows])
             .reshape(-1, 2)
             .astype(np.uint64),
             np.array([row.sides for row in rows], np.uint16).reshape(-1, 2),
-            np.array([row.chain.decider if row.chain else 0 for row in rows], np.uint16),
-            np.array([row.given_back for row in rows], np.uint64).reshape(-1, 2),
+            np.array([row.chain.coordinator if row.chain else 0 for row in rows], np.uint16),
+            np.array([row.expected_return for row in rows], np.uint64).reshape(-1, 2),
             np.array([self._reserved_ns(row.words) for row in rows], np.uint64),
         )
 

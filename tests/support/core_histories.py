@@ -7,10 +7,10 @@ from typing import Any, Final
 
 import msgspec
 
-from engine.core.business_days import DAY_NS, ClosedDay, Days
+from engine.core.business_days import DAY_NS, CalendarState, ClosedDay
 from engine.core.model.model import Model
 from engine.core.outcomes import Outcome, took_effect
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.record_objects import NO_ID, Event
 from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange
@@ -58,13 +58,13 @@ def names_here(count: int, *, elsewhere: bool = False) -> list[bytes]:
     found: list[bytes] = []
     number = 1
     while len(found) < count:
-        if (slot_of(name(number), SEED) >= 4096 - 600) == elsewhere:
+        if (compute_account_slot(name(number), SEED) >= 4096 - 600) == elsewhere:
             found.append(name(number))
         number += 1
     return found
 
 
-YESTERDAY: Final = Days(closed=(ClosedDay(date(1970, 1, 2).toordinal(), 1),))
+YESTERDAY: Final = CalendarState(closed=(ClosedDay(date(1970, 1, 2).toordinal(), 1),))
 """A business day closed so early that about half of the transfers are dated in it or near its cutoff."""
 DATES: Final = (1, 1, DAY_NS, 2 * DAY_NS)
 BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT

@@ -1,7 +1,7 @@
 """Builds ledgers whose balances depend on open cross-group transactions."""
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event
 from tests.support.core_scenario import ALICE, BOB
@@ -13,8 +13,8 @@ NOTHING = Outcome.UNSPECIFIED
 class Doubts(FarStory):
     """Scenario in which Alice has a balance of 10 and cannot overdraw."""
 
-    def reserve(self, chain: Chain) -> None:
-        assert self.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+    def reserve(self, chain: PlannedTransaction) -> None:
+        assert self.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
 
     def post_of(self, amount: int) -> Outcome:
         return self.post(ALICE, BOB, amount)

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from typing import Any, Final
 
 from engine.core.outcomes import Outcome
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.record_objects import Event
 from engine.core.records import Flag, Kind
 from engine.core.velocity_limits import with_limits
@@ -36,7 +36,7 @@ class Story:
         """Return an unused account id that belongs to this group, or to the other group if `elsewhere` is set."""
         while True:
             account_id = prefix + self.new_id()[len(prefix) :]
-            if (slot_of(account_id, SEED) >= 4096 - 600) == elsewhere:
+            if (compute_account_slot(account_id, SEED) >= 4096 - 600) == elsewhere:
                 return account_id
 
     def wait(self, seconds: float) -> None:

@@ -9,14 +9,20 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of, inner_originals
-from engine.core.cross_group.states import WHOLE, ChainState, Order, State, Step
-from engine.core.cross_group.step_record import StepRecord, join_steps, legs_carried, steps_of
-from engine.core.cross_group.step_responses import asked_amount
+from engine.core.cross_group.plan import (
+    LegGroups,
+    PlannedTransaction,
+    TransactionPlan,
+    build_transaction,
+    originals_within_chain,
+)
+from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, State, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import StepRecord, build_steps, join_steps, legs_carried
+from engine.core.cross_group.step_responses import requested_leg_amount
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import Event, pack, unpack
-from engine.core.records import AMOUNT_ALL, FOLLOWERS, AccountFlag, Flag, Kind, as_words
+from engine.core.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, as_words
 from engine.core.split.buckets import group_of_share, share_id
 from engine.core.validation import faults_of
 from tests.support.core_histories import BALANCING, HERE, SECOND, History, name, settings
@@ -42,13 +48,13 @@ class StepHistory(History):
     def __init__(self, random: Random, model: StepModel) -> None:
         super().__init__(random, model)
         self.steps_model = model
-        self.chains: list[Chain] = []
-        self.sent: list[Order] = []
+        self.chains: list[PlannedTransaction] = []
+        self.sent: list[StepCommand] = []
         self.far: tuple[int, ...] = FAR
 
     # ---- cross-group transactions ----
 
-    def chain(self) -> Chain:
+    def chain(self) -> PlannedTransaction:
         """Return a well-formed cross-group transaction, which is usually new."""
         if self.chains and self.chance(4):
             return self.random.choice(self.chains)
@@ -67,40 +73,40 @@ class StepHistory(History):
         decider = deciders[0] if deciders and not self.chance(12) else sides[-1].credit
         if self.chance(8):
             decider = self.random.choice((OURS, *self.far))
-        chain = chain_of(rows, Plan(sides, decider))
+        chain = build_transaction(rows, TransactionPlan(sides, decider))
         if OURS not in chain.groups:
             return self.chain()
         self.chains.append(chain)
         self.units.append(linked)
         return chain
 
-    def again_laid_out(self, chain: Chain) -> Chain:
+    def again_laid_out(self, chain: PlannedTransaction) -> PlannedTransaction:
         """Return a transaction with the same transfers but a newly drawn plan."""
         sides, decider = chain.plan.sides, self.random.choice((OURS, *self.far))
         if self.chance(2):
             sides = tuple(self.side() for _ in chain.plan.sides)
-            inner = inner_originals(chain.rows)
+            inner = originals_within_chain(chain.rows)
             sides = tuple(sides[inner.get(leg, leg)] for leg in range(len(sides)))  # Peers reject any other plan.
-            decider = self.random.choice((chain.decider, sides[-1].credit))
-        other = chain_of(chain.rows, Plan(sides, decider))
+            decider = self.random.choice((chain.coordinator, sides[-1].credit))
+        other = build_transaction(chain.rows, TransactionPlan(sides, decider))
         return other if OURS in other.groups else chain
 
-    def side(self) -> Side:
+    def side(self) -> LegGroups:
         debit, credit = self.random.choice(SIDES)
         groups = (OURS, *self.far)
-        return Side(groups[debit], groups[credit])
+        return LegGroups(groups[debit], groups[credit])
 
-    def move(self) -> tuple[Event, Side, int | None]:
+    def move(self) -> tuple[Event, LegGroups, int | None]:
         """Return a leg between two share accounts, usually planned in the groups that their ids encode."""
         own = [name for name, account in self.model.accounts.items() if account.flags & AccountFlag.SHARE]
         here, far = self.random.choice(own or [share_id(OURS, 1)]), share_id(self.random.choice(self.far), 7)
-        side = Side(OURS, group_of_share(far)) if self.chance(2) else Side(group_of_share(far), OURS)
+        side = LegGroups(OURS, group_of_share(far)) if self.chance(2) else LegGroups(group_of_share(far), OURS)
         both = (here, far) if side.debit == OURS else (far, here)
         event = Event(id=self.transfer_id(), kind=Kind.POST, debit=both[0], credit=both[1], amount=self.amount())
         event = event._replace(ledger=1, amount=max(1, event.amount))
         return event, self.side() if self.chance(6) else side, None
 
-    def leg(self, alone: bool) -> tuple[Event, Side, int | None]:
+    def leg(self, alone: bool) -> tuple[Event, LegGroups, int | None]:
         """Return a leg, its debit and credit groups, and the coordinator of its original transfer, if any."""
         if self.splits and self.chance(5):
             return self.move()
@@ -111,16 +117,16 @@ class StepHistory(History):
         if self.chance(4) and event.kind == Kind.POST:
             event = event._replace(flags=Flag.NONE)
         original = self.steps_model.history.get(event.followed)
-        if event.kind in FOLLOWERS and original is not None:
-            place = original.place
+        if event.kind in DEPENDENT_KINDS and original is not None:
+            place = original.placement
             if not self.chance(12):
-                side, decider = (place.side, place.decider) if place else (Side(OURS, OURS), OURS)
+                side, decider = (place.side, place.coordinator) if place else (LegGroups(OURS, OURS), OURS)
             return event, side, decider
         far = self.random.choice(FAR_ACCOUNTS)
         event = event._replace(debit=event.debit if side.debit == OURS else far)
         return event._replace(credit=event.credit if side.credit == OURS else far[:-1] + b"c"), side, decider
 
-    def follower_of(self, leg: tuple[Event, Side, int | None]) -> tuple[Event, Side, int | None]:
+    def follower_of(self, leg: tuple[Event, LegGroups, int | None]) -> tuple[Event, LegGroups, int | None]:
         """Return a leg that depends on an earlier leg of the same chain, usually with a kind that is allowed for it."""
         event, side, decider = leg
         kinds = (Kind.COMMIT, Kind.RELEASE) if event.kind == Kind.RESERVE else (Kind.REVERSE,)
@@ -147,10 +153,10 @@ class StepHistory(History):
                 chain = self.again_laid_out(chain)
             order = self.order(chain)
         self.sent.append(order)
-        logged = self.steps_model.states.get(order.chain.chain_id)
+        logged = self.steps_model.states.get(order.transaction.transaction_id)
         times = self.time + self.random.randint(0, 5) * SECOND if logged or self.chance(2) else 0
-        record = steps_of([order], [times])
-        return self.spoiled_step(record) if order.step not in WHOLE and self.chance(20) else record
+        record = build_steps([order], [times])
+        return self.spoiled_step(record) if order.step not in STEPS_WITH_ALL_LEGS and self.chance(20) else record
 
     def spoiled_step(self, record: StepRecord) -> StepRecord:
         """Corrupt a row of the step, so that its transfer fields, groups or leg number differ from the recorded
@@ -168,55 +174,57 @@ class StepHistory(History):
             sides[-1] = sides[-1][::-1]
         return record._replace(rows=rows, sides=sides)
 
-    def open_chain(self) -> Chain:
+    def open_chain(self) -> PlannedTransaction:
         """Return an open cross-group transaction, or a random one if none is open."""
         under_way = (State.RESERVED, State.HELD)
-        found = [logged.chain for logged in self.steps_model.states.values() if logged.state in under_way]
+        found = [logged.transaction for logged in self.steps_model.states.values() if logged.state in under_way]
         return self.random.choice(found) if found else self.chain()
 
-    def order(self, chain: Chain) -> Order:
-        logged = self.steps_model.logged(chain.chain_id)
+    def order(self, chain: PlannedTransaction) -> StepCommand:
+        logged = self.steps_model.find_transaction_state(chain.transaction_id)
         step = self.fitting_step(chain, logged)
         if self.chance(10):
             step = self.random.choice(tuple(Step)[1:])
-        order = Order(step, OURS, chain)
+        order = StepCommand(step, OURS, chain)
         if step in (*ENDS, Step.EXPIRE) and not legs_carried(order):
             step = Step.ASK
-        asked = tuple(asked_amount(chain, leg) for leg in range(chain.legs))
+        asked = tuple(requested_leg_amount(chain, leg) for leg in range(chain.leg_count))
         if step is Step.DECIDE:
-            return Order(step, OURS, chain, self.decided(chain, asked))
+            return StepCommand(step, OURS, chain, self.decided(chain, asked))
         if step in (Step.COMMIT, Step.HOLD):
-            amounts = self.decided(chain, logged.amounts if logged and len(logged.amounts) == chain.legs else asked)
+            amounts = self.decided(
+                chain, logged.amounts if logged and len(logged.amounts) == chain.leg_count else asked
+            )
             amounts = tuple(self.of_hold(chain, leg, amount) for leg, amount in enumerate(amounts))
             if self.chance(30):
                 amounts = tuple(min(amount + 1, AMOUNT_ALL) for amount in amounts)
-            return Order(step, OURS, chain, amounts, self.given_back(chain, amounts))
+            return StepCommand(step, OURS, chain, amounts, self.given_back(chain, amounts))
         if step is Step.ABORT:
             reason = self.random.choice((Outcome.CHAIN_ABORTED, Outcome.INSUFFICIENT_FUNDS))
-            return Order(step, OURS, chain, reason=reason, leg=self.random.randrange(chain.legs))
+            return StepCommand(step, OURS, chain, reason=reason, leg=self.random.randrange(chain.leg_count))
         if step is Step.EXPIRE:
             return self.expiry(chain)
-        return Order(step, OURS, chain)
+        return StepCommand(step, OURS, chain)
 
-    def fitting_step(self, chain: Chain, logged: ChainState | None) -> Step:
+    def fitting_step(self, chain: PlannedTransaction, logged: TransactionState | None) -> Step:
         """Return a step that could plausibly come next in the transaction's current state."""
         if logged is None:
-            first = Step.DECIDE if chain.decider == OURS else Step.RESERVE
-            return Step.ABORT if chain.decider == OURS and self.chance(6) else first
+            first = Step.DECIDE if chain.coordinator == OURS else Step.RESERVE
+            return Step.ABORT if chain.coordinator == OURS and self.chance(6) else first
         if logged.state is State.RESERVED:
-            return Step.RELEASE if self.chance(4) else Step.HOLD if chain.holds else Step.COMMIT
-        if logged.state is State.HELD and chain.decider != OURS:
+            return Step.RELEASE if self.chance(4) else Step.HOLD if chain.reservation_legs else Step.COMMIT
+        if logged.state is State.HELD and chain.coordinator != OURS:
             return Step.EXPIRE
         return self.random.choice(tuple(Step)[1:])
 
-    def decided(self, chain: Chain, amounts: tuple[int, ...]) -> tuple[int, ...]:
+    def decided(self, chain: PlannedTransaction, amounts: tuple[int, ...]) -> tuple[int, ...]:
         """Return the amounts for a decision. A single balancing leg is sometimes given a smaller amount."""
-        balancing = chain.legs == 1 and self.event_of(chain, 0).flags & BALANCING
+        balancing = chain.leg_count == 1 and self.event_of(chain, 0).flags & BALANCING
         if balancing and self.chance(4) and amounts[0]:
             return (self.random.randint(0, min(amounts[0], 12)),)
         return amounts
 
-    def of_hold(self, chain: Chain, leg: int, amount: int) -> int:
+    def of_hold(self, chain: PlannedTransaction, leg: int, amount: int) -> int:
         """Return a leg's amount, usually capped for a COMMIT at the reservation's remaining amount."""
         event = self.event_of(chain, leg)
         original = self.steps_model.history.get(event.followed)
@@ -224,7 +232,7 @@ class StepHistory(History):
             return amount
         return min(amount, original.remaining)
 
-    def given_back(self, chain: Chain, amounts: tuple[int, ...]) -> tuple[int, ...]:
+    def given_back(self, chain: PlannedTransaction, amounts: tuple[int, ...]) -> tuple[int, ...]:
         backs = []
         for leg, amount in enumerate(amounts):
             event = self.event_of(chain, leg)
@@ -235,14 +243,16 @@ class StepHistory(History):
             backs.append(back + (1 if self.chance(40) else 0))
         return tuple(backs)
 
-    def expiry(self, chain: Chain) -> Order:
-        legs = chain.holds or (0,)
+    def expiry(self, chain: PlannedTransaction) -> StepCommand:
+        legs = chain.reservation_legs or (0,)
         leg = self.random.choice(legs)
         stored = self.steps_model.history.get(self.event_of(chain, leg).id)
         rest = stored.remaining if stored else 1
-        return Order(Step.EXPIRE, OURS, chain, given_back=(self.random.choice((rest, rest // 2, rest + 1)),), leg=leg)
+        return StepCommand(
+            Step.EXPIRE, OURS, chain, given_back=(self.random.choice((rest, rest // 2, rest + 1)),), leg=leg
+        )
 
-    def event_of(self, chain: Chain, leg: int) -> Event:
+    def event_of(self, chain: PlannedTransaction, leg: int) -> Event:
         return next(unpack(chain.rows[leg * 128 : leg * 128 + 128]))
 
 
@@ -268,7 +278,7 @@ class HistoryOfLives(StepHistory):
         """Return a transfer that is likely to succeed, because a chain takes effect only if all of its legs do."""
         for _ in range(TRIES):
             event = super().transfer()
-            follows = event.kind not in FOLLOWERS or event.followed in self.model.history
+            follows = event.kind not in DEPENDENT_KINDS or event.followed in self.model.history
             if follows and event.debit in HERE and event.credit in HERE:
                 break
         return event
@@ -323,7 +333,7 @@ def moved_and_posted(model: StepModel) -> set[bytes]:
     """
     booked: dict[bytes, set[bytes]] = {}
     for old in model.history.values():
-        if old.place is not None:
-            booked.setdefault(old.place.chain_id, set()).update(old.accounts or ())
+        if old.placement is not None:
+            booked.setdefault(old.placement.transaction_id, set()).update(old.accounts or ())
     made = model.accounts.keys()
     return {name for names in booked.values() for name in names & made if model.accounts[name].partner in names}

@@ -12,7 +12,7 @@ from typing import Final
 
 import pytest
 
-from chaos.fault_injection.bad_machine import BadMachine, Troubles, compiled
+from chaos.fault_injection.bad_machine import FaultyMachine, MachineFaults, compile_fault_library
 from postingengine.testing import executable
 from tests.support.ports import free_port
 
@@ -73,7 +73,7 @@ class ExampleCluster:
         if not (shutil.which("cc") or shutil.which("gcc")):
             pytest.skip("setting the cluster's clock needs a C compiler")
         self.stop()
-        machine = BadMachine(compiled(self.working_directory), self.working_directory / "clock")
-        machine.have(Troubles(clock_ahead_ns=int((now.timestamp() - time.time()) * 1e9)))
+        machine = FaultyMachine(compile_fault_library(self.working_directory), self.working_directory / "clock")
+        machine.set_faults(MachineFaults(clock_ahead_ns=int((now.timestamp() - time.time()) * 1e9)))
         self.environment |= machine.environment
         self.start()

@@ -7,8 +7,8 @@ and ids are names of up to 16 letters, padded with zeros.
 import struct
 from collections.abc import Iterable
 
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import REFUSALS, ChainState, Order, State, Step, is_open
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, is_open
 from engine.core.records import RECORD_BYTES, Flag, Kind
 from tests.model.chains import Following, Layout, Leg, Request
 from tests.model.group import apply, due
@@ -33,49 +33,49 @@ class FakeGroups:
         """Create the groups. `accounts` is keyed by (group, name)."""
         self.setup = Setup(Scenario("router", accounts, (), groups))
         self.groups: list[Group] = list(self.setup.start)
-        self.chains: dict[bytes, Chain] = {}
+        self.chains: dict[bytes, PlannedTransaction] = {}
         """Every transaction seen so far, keyed by digest."""
         self.steps = 0
         """The number of steps that changed a group's recorded state."""
 
     # ---- incoming commands ----
 
-    def run(self, at: int, order: Order) -> tuple[ChainState | None, bool]:
+    def run(self, at: int, order: StepCommand) -> tuple[TransactionState | None, bool]:
         """Apply one step in group `at`, and return the transaction's state and whether it was already recorded.
 
         The transaction must be in `self.chains`. If the group knows a leg's original transfer under a different plan,
         it logs nothing and returns the state of that original.
         """
         if order.step is Step.ASK:
-            return self.state_of_id(at, name_of(order.chain.chain_id)), True
-        request = self.setup.request_of[order.chain]
+            return self.state_of_id(at, name_of(order.transaction.transaction_id)), True
+        request = self.setup.request_of[order.transaction]
         before = self.setup.says(self.groups[at], request)
         self.groups[at] = apply(self.setup, at, self.groups[at], request, order)
         logged = self.setup.says(self.groups[at], request)
         self.steps += logged is not before
         return logged or self._original_elsewhere(at, order), logged is before
 
-    def state_of_id(self, at: int, name: str) -> ChainState | None:
+    def state_of_id(self, at: int, name: str) -> TransactionState | None:
         """Return the group's state for the id of a transaction or of one of its legs."""
         for found in self.setup.by_id.get(name, ()):
             logged = self.groups[at].states[found.request]
-            if logged is not None and name in self.setup.ids[logged.chain]:
+            if logged is not None and name in self.setup.ids[logged.transaction]:
                 return logged
         return None
 
-    def chain(self, rows: bytes, plan: Plan) -> Chain:
+    def chain(self, rows: bytes, plan: TransactionPlan) -> PlannedTransaction:
         """Return the canonical transaction for these rows and this plan, and register it with the model if it
         is new.
         """
-        chain = chain_of(rows, plan)
+        chain = build_transaction(rows, plan)
         if chain.digest not in self.chains:
             self.chains[chain.digest] = chain
             self._learn(chain)
         return self.chains[chain.digest]
 
-    def local(self, rows: bytes, at: int) -> Chain:
+    def local(self, rows: bytes, at: int) -> PlannedTransaction:
         """Return a transaction whose legs all lie in one group."""
-        return self.chain(rows, Plan((Side(at, at),) * (len(rows) // RECORD_BYTES), at))
+        return self.chain(rows, TransactionPlan((LegGroups(at, at),) * (len(rows) // RECORD_BYTES), at))
 
     # ---- timers ----
 
@@ -87,7 +87,7 @@ class FakeGroups:
 
     # ---- inspection by tests ----
 
-    def open_states(self) -> Iterable[tuple[int, ChainState]]:
+    def open_states(self) -> Iterable[tuple[int, TransactionState]]:
         """Return the (group, state) pairs that await a coordinator's decision or hold an open reservation."""
         return [
             (at, logged)
@@ -111,7 +111,7 @@ class FakeGroups:
 
     # ---- registering transactions with the model ----
 
-    def _learn(self, chain: Chain) -> None:
+    def _learn(self, chain: PlannedTransaction) -> None:
         setup, legs = self.setup, tuple(_leg(chain.rows[at:][:RECORD_BYTES]) for at in _offsets(chain))
         names = tuple(name_of(chain.rows[at : at + 16]) for at in _offsets(chain))
         request = self._request(names[0])
@@ -126,24 +126,24 @@ class FakeGroups:
         setup = self.setup
         if name not in setup.index:
             setup.index[name] = len(setup.requests)
-            setup.requests += (Request(name, (Layout((), Plan((), 0)),)),)
+            setup.requests += (Request(name, (Layout((), TransactionPlan((), 0)),)),)
             setup.by_id.setdefault(name, [])
             self.groups = [group._replace(states=(*group.states, None)) for group in self.groups]
         return setup.index[name]
 
-    def _original_elsewhere(self, at: int, order: Order) -> ChainState | None:
+    def _original_elsewhere(self, at: int, order: StepCommand) -> TransactionState | None:
         """Return the state of a leg's original transfer if the group recorded it under a different plan."""
-        for leg, side in enumerate(order.chain.plan.sides):
-            original = self.setup.original(order.chain, leg)
+        for leg, side in enumerate(order.transaction.plan.sides):
+            original = self.setup.original(order.transaction, leg)
             logged = self.groups[at].states[original.request] if original else None
-            if original and logged and logged.state not in REFUSALS and logged.state is not State.RELEASED:
-                plan = logged.chain.plan
-                if (plan.sides[original.leg], plan.decider) != (side, order.chain.decider):
+            if original and logged and logged.state not in REFUSED_STATES and logged.state is not State.RELEASED:
+                plan = logged.transaction.plan
+                if (plan.sides[original.leg], plan.coordinator) != (side, order.transaction.coordinator):
                     return logged
         return None
 
 
-def _offsets(chain: Chain) -> range:
+def _offsets(chain: PlannedTransaction) -> range:
     return range(0, len(chain.rows), RECORD_BYTES)
 
 

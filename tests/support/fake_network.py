@@ -8,29 +8,29 @@ from typing import Any
 
 import numpy as np
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.bounds import SLOTS
-from engine.core.cross_group.driver import Facts, next_steps, outcomes
-from engine.core.cross_group.plan import Plan, Side, is_followed
-from engine.core.cross_group.states import WHOLE, ChainState, Order, Step
+from engine.core.cross_group.driver import DriverContext, leg_outcomes, next_steps
+from engine.core.cross_group.plan import LegGroups, TransactionPlan, contains_original
+from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import StepRecord, decode_steps, dense_amounts, encode_steps
 from engine.core.cross_group.step_responses import (
     ON_RECORD,
-    AnsweredState,
-    answers_of,
-    decode_answers,
-    encode_answers,
+    ReportedState,
+    build_step_responses,
+    decode_step_responses,
+    encode_step_responses,
 )
 from engine.core.outcomes import ResultFlag
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.records import RECORD_BYTES, Flag, Words
-from engine.rpc.faults import CallFailed, Reason, fate_unknown, unavailable
-from engine.rpc.responses import no_results
-from engine.rpc.steps import Replies, SentAs
-from router.cross_group.network import BackgroundCommits, LocalAnswers, Network, Splits
+from engine.rpc.faults import CallFailed, Reason, outcome_unknown, unavailable
+from engine.rpc.responses import empty_results
+from engine.rpc.steps import StepReplies, StepRequestOptions
+from router.cross_group.network import BackgroundCommits, GroupNetwork, LocalPostResponse, SplitAccountServices
 from router.cross_group.step_sender import StepSender
 from router.split.funds import Funds
-from router.split.map import Split, SplitMap
+from router.split.map import SplitEntry, SplitMap
 from tests.support.fake_groups import FakeGroups, id_of
 
 RETRY_S = 0.1
@@ -46,7 +46,7 @@ def names_in(group: int, groups: int, count: int, prefix: str) -> list[str]:
     """Return account names whose home is the given group."""
     homes = group_of_slot(groups)
     named = (f"{prefix}{number}" for number in range(10_000))
-    found = (name for name in named if homes[slot_of(id_of(name), HASH_SEED)] == group)
+    found = (name for name in named if homes[compute_account_slot(id_of(name), HASH_SEED)] == group)
     return [next(found) for _ in range(count)]
 
 
@@ -74,16 +74,16 @@ class FakeNetwork:
         self._random = random.Random(seed)
         self._late: set[asyncio.Task[None]] = set()
 
-    def router(self, split: Sequence[str] = ()) -> Network:
+    def router(self, split: Sequence[str] = ()) -> GroupNetwork:
         """Return a new router's view of the network, with its own senders and a map of the given split accounts."""
         count = len(self.groups.groups)
         senders = {at: StepSender(at, self._sender(at)) for at in range(count)}
         splits = self._splits(split)
-        return Network(
+        return GroupNetwork(
             senders.__getitem__, self.post_local, group_of_slot(count), HASH_SEED, BackgroundCommits(), splits
         )
 
-    def _splits(self, split: Sequence[str]) -> Splits:
+    def _splits(self, split: Sequence[str]) -> SplitAccountServices:
         async def never(*_: object) -> Any:
             raise AssertionError("every bucket is there, and none is ever short")
 
@@ -94,7 +94,7 @@ class FakeNetwork:
             return known if list(split) == self.split else _map(self.split)
 
         known = _map(split)
-        return Splits(known, Funds(never, never), there, find, never)
+        return SplitAccountServices(known, Funds(never, never), there, find, never)
 
     async def settle(self) -> None:
         """Wait until all delayed duplicate messages have been delivered."""
@@ -114,18 +114,18 @@ class FakeNetwork:
     # ---- message delivery ----
 
     def _sender(self, at: int):  # type: ignore[no-untyped-def]
-        async def send(record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+        async def send(record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
             self.requests.append((at, len(record.steps)))
             rows, payload = record.rows.tobytes(), encode_steps(record)
             answers = await self._deliver(at, lambda: self._stepped(at, rows, payload), deadline_s)
-            return Replies(decode_answers(answers), 1)
+            return StepReplies(decode_step_responses(answers), 1)
 
         return send
 
-    async def post_local(self, at: int, words: Words, deadline_s: float, _: int = 0) -> LocalAnswers:
+    async def post_local(self, at: int, words: Words, deadline_s: float, _: int = 0) -> LocalPostResponse:
         """Post rows whose accounts all belong to one group."""
         results = await self._deliver(at, lambda: self._posted(at, words), deadline_s)
-        return LocalAnswers(results, [], 1)
+        return LocalPostResponse(results, [], 1)
 
     async def _deliver(self, at: int, act, deadline_s: float):  # type: ignore[no-untyped-def]
         loop, weather, is_sent = asyncio.get_running_loop(), self.weather, False
@@ -140,7 +140,7 @@ class FakeNetwork:
                     return answer
             if loop.time() + RETRY_S >= deadline_s:
                 raise CallFailed(
-                    fate_unknown("no answer") if is_sent else unavailable(Reason.GROUP_UNREACHABLE, "out of reach")
+                    outcome_unknown("no answer") if is_sent else unavailable(Reason.GROUP_UNREACHABLE, "out of reach")
                 )
             await asyncio.sleep(RETRY_S)
 
@@ -159,39 +159,39 @@ class FakeNetwork:
         record, said = decode_steps(rows, payload), []
         for order in self._orders(at, record):
             logged, on_record = self.groups.run(at, order)
-            said.append(AnsweredState(logged, ON_RECORD if on_record else 0, order.chain.digest))
-        return encode_answers(answers_of(said))
+            said.append(ReportedState(logged, ON_RECORD if on_record else 0, order.transaction.digest))
+        return encode_step_responses(build_step_responses(said))
 
-    def _orders(self, at: int, record: StepRecord) -> Iterator[Order]:
+    def _orders(self, at: int, record: StepRecord) -> Iterator[StepCommand]:
         moved, back = dense_amounts(record.rows[:, 6:8], record.amounts)
         for step in record.steps:
             rows = slice(int(step["first_row"]), int(step["first_row"]) + int(step["rows"]))
             kind, data = Step(step["step"]), record.rows[rows].tobytes()
-            if kind in WHOLE:
-                sides = tuple(Side(*pair) for pair in record.sides[rows].tolist())
-                chain = self.groups.chain(data, Plan(sides, int(step["decider"])))
-                legs = list(range(chain.legs))
+            if kind in STEPS_WITH_ALL_LEGS:
+                sides = tuple(LegGroups(*pair) for pair in record.sides[rows].tolist())
+                chain = self.groups.chain(data, TransactionPlan(sides, int(step["decider"])))
+                legs = list(range(chain.leg_count))
             else:
                 chain = self.groups.chains[bytes(step["digest"])]
                 legs = (record.rows[rows, 15] >> np.uint64(48)).tolist()
             assert bytes(step["digest"]) == chain.digest
-            amounts, given_back = [0] * chain.legs, [0] * chain.legs
+            amounts, given_back = [0] * chain.leg_count, [0] * chain.leg_count
             for leg, amount, returned in zip(legs, moved[rows].tolist(), back[rows].tolist(), strict=True):
                 amounts[leg], given_back[leg] = amount[0] | amount[1] << 64, returned[0] | returned[1] << 64
             carries = kind in (Step.DECIDE, Step.COMMIT, Step.HOLD)
             returned = (given_back[int(step["leg"])],) if kind is Step.EXPIRE else tuple(given_back)
-            yield Order(
+            yield StepCommand(
                 kind,
                 at,
                 chain,
-                tuple(amounts) if carries and chain.others else (),
+                tuple(amounts) if carries and chain.participants else (),
                 returned if any(returned) else (),
                 int(step["reason"]),
                 int(step["leg"]),
             )
 
     def _posted(self, at: int, words: Words) -> np.ndarray:  # type: ignore[type-arg]
-        results, row = no_results(len(words)), 0
+        results, row = empty_results(len(words)), 0
         while row < len(words):
             last = row
             while int(words[last, 15]) >> 24 & Flag.LINKED:
@@ -202,36 +202,36 @@ class FakeNetwork:
 
     def _posted_chain(self, at: int, rows: bytes) -> np.ndarray:  # type: ignore[type-arg]
         own = self.groups.local(rows, at)
-        logged, on_record = self.groups.run(at, Order(Step.DECIDE, at, own))
-        results = np.zeros(len(rows) // RECORD_BYTES, RESULT)
+        logged, on_record = self.groups.run(at, StepCommand(Step.DECIDE, at, own))
+        results = np.zeros(len(rows) // RECORD_BYTES, RESULT_DTYPE)
         assert logged is not None
-        if logged.chain.decider != at or not _has_an_id_of(logged, rows):
-            results["flags"], results["group"] = ResultFlag.DECIDED_ELSEWHERE, logged.chain.decider
+        if logged.transaction.coordinator != at or not _has_an_id_of(logged, rows):
+            results["flags"], results["group"] = ResultFlag.DECIDED_ELSEWHERE, logged.transaction.coordinator
             return results
-        results["outcome"], results["group"] = outcomes(own, logged), at
-        if logged.chain.rows == rows and on_record:
+        results["outcome"], results["group"] = leg_outcomes(own, logged), at
+        if logged.transaction.rows == rows and on_record:
             results["flags"] = ResultFlag.REPLAYED
         return results
 
-    def _recover(self, at: int, logged: ChainState, overdue: bool) -> None:
+    def _recover(self, at: int, logged: TransactionState, overdue: bool) -> None:
         states = {at: logged}
         for _ in range(16):
             before = dict(states)
-            for order in next_steps(logged.chain, states, Facts(at, overdue)):
-                said, _ = self.groups.run(order.group, order._replace(chain=self._known(order)))
-                if said is not None and not is_followed(said.chain, logged.chain):
+            for order in next_steps(logged.transaction, states, DriverContext(at, overdue)):
+                said, _ = self.groups.run(order.group, order._replace(transaction=self._known(order)))
+                if said is not None and not contains_original(said.transaction, logged.transaction):
                     states[order.group] = said
             if states == before:
                 return
 
-    def _known(self, order: Order):  # type: ignore[no-untyped-def]
-        return self.groups.chain(order.chain.rows, order.chain.plan)
+    def _known(self, order: StepCommand):  # type: ignore[no-untyped-def]
+        return self.groups.chain(order.transaction.rows, order.transaction.plan)
 
 
 def _map(split: Sequence[str]) -> SplitMap:
-    return SplitMap(Split(id_of(name), number + 1) for number, name in enumerate(split))
+    return SplitMap(SplitEntry(id_of(name), number + 1) for number, name in enumerate(split))
 
 
-def _has_an_id_of(logged: ChainState, rows: bytes) -> bool:
-    theirs = {logged.chain.rows[at : at + 16] for at in range(0, len(logged.chain.rows), RECORD_BYTES)}
+def _has_an_id_of(logged: TransactionState, rows: bytes) -> bool:
+    theirs = {logged.transaction.rows[at : at + 16] for at in range(0, len(logged.transaction.rows), RECORD_BYTES)}
     return any(rows[at : at + 16] in theirs for at in range(0, len(rows), RECORD_BYTES))

@@ -5,10 +5,10 @@ from collections.abc import Coroutine
 from typing import Any, TypeVar
 
 from engine.core.records import as_words
-from engine.rpc.steps import SentAs
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.dispatch import BatchRun
-from router.cross_group.network import Network
+from engine.rpc.steps import StepRequestOptions
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.network import GroupNetwork
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_groups import FakeGroups
@@ -35,6 +35,8 @@ def run(work: Coroutine[Any, Any, T]) -> T:
     return virtually(work, to_the_end=True)
 
 
-async def post(router: Network, *rows: bytes, deadline_s: float = 30.0) -> BatchAnswers:
+async def post(router: GroupNetwork, *rows: bytes, deadline_s: float = 30.0) -> BatchResults:
     loop = asyncio.get_running_loop()
-    return await BatchRun(as_words(bytearray(b"".join(rows))), router, SentAs((), 1), loop.time() + deadline_s).run()
+    return await BatchDispatcher(
+        as_words(bytearray(b"".join(rows))), router, StepRequestOptions((), 1), loop.time() + deadline_s
+    ).run()

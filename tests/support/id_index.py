@@ -7,12 +7,12 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.records import Kind, Words
-from engine.storage.environment import DATA_FILE, open_environment, writing
-from engine.storage.ids.index import IdempotencyIndex, IdLimits
-from engine.storage.ids.run_store import RunStore
-from engine.storage.read_ahead import mapped_at
+from engine.storage.environment import DATA_FILE, open_environment, write_transaction
+from engine.storage.ids.index import IdempotencyIndex, IdIndexLimits
+from engine.storage.ids.run_store import IdRunStore
+from engine.storage.read_ahead import find_mapped_range
 
-TINY = IdLimits(newest_entries=64, part_bytes=256, filter_keys=128)
+TINY = IdIndexLimits(newest_entries=64, part_bytes=256, filter_keys=128)
 """Limits so small that a few hundred rows produce runs, repeated merges and filter segments.
 
 Runs have 64 entries, in parts of 16.
@@ -22,7 +22,7 @@ Runs have 64 entries, in parts of 16.
 class Ids:
     """An `IdempotencyIndex` in its own LMDB environment, with a copy of the rows that were added."""
 
-    def __init__(self, folder: Path, limits: IdLimits = TINY) -> None:
+    def __init__(self, folder: Path, limits: IdIndexLimits = TINY) -> None:
         self.folder, self.limits = folder, limits
         self.environment: lmdb.Environment = open_environment(folder, map_bytes_max=1 << 28)
         self.blocks: list[tuple[int, Words]] = []
@@ -30,9 +30,9 @@ class Ids:
         self.open()
 
     def open(self) -> None:
-        self.store = RunStore(self.environment, self.environment.open_db(b"state"), self.folder)
-        with writing(self.environment, self.folder) as transaction:
-            self.store.sweep(transaction, self.store.manifest())
+        self.store = IdRunStore(self.environment, self.environment.open_db(b"state"), self.folder)
+        with write_transaction(self.environment, self.folder) as transaction:
+            self.store.delete_unlisted(transaction, self.store.read_manifest())
         self.known = IdempotencyIndex(self.store, self.limits)
         for first, rows in self.blocks:
             if first + len(rows) > self.known.covered_position:
@@ -52,21 +52,21 @@ class Ids:
         self.end += len(rows)
 
     def save(self) -> None:
-        due = self.known.stored.due_writes()
-        with writing(self.environment, self.folder) as transaction:
+        due = self.known.stored_runs.take_pending_writes()
+        with write_transaction(self.environment, self.folder) as transaction:
             due.write(transaction)
         self.store.map_written()
-        if due.has_changed:
-            self.known.stored.written()
+        if due.changes_manifest:
+            self.known.stored_runs.load_live_runs()
 
     def settle(self) -> None:
-        while not self.known.stored.idle:
+        while not self.known.stored_runs.is_idle:
             self.save()
 
     def positions(self, ids: Words) -> list[set[int]]:
         found = self.known.find_ids(ids)
         answers: list[set[int]] = [set() for _ in ids]
-        for number, entry in zip(found.numbers.tolist(), found.entries.tolist(), strict=True):
+        for number, entry in zip(found.key_indexes.tolist(), found.entries.tolist(), strict=True):
             answers[number].add(entry[1])
         return answers
 
@@ -91,7 +91,7 @@ def rows_of(
 def flip_bit(folder: Path, address: int) -> None:
     """Flip one bit of the data file at a mapped memory address, to simulate disk corruption."""
     with (folder / DATA_FILE).open("r+b") as data:
-        at = address - mapped_at(folder)[0]
+        at = address - find_mapped_range(folder)[0]
         data.seek(at)
         byte = data.read(1)[0]
         data.seek(at)

@@ -5,9 +5,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from engine.config import ClusterConfig
-from engine.rpc.process.process import Lifetime
+from engine.rpc.process.process import ProcessLifetime
 from engine.service.node import serve_node
-from engine.service.replica_identity import Place
+from engine.service.replica_identity import ReplicaIdentity
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from tests.support.running_cluster import Running
 from tests.support.running_node import WAIT_S_MAX
@@ -16,8 +16,8 @@ from tests.support.running_node import WAIT_S_MAX
 @asynccontextmanager
 async def joining(config: ClusterConfig) -> AsyncIterator[None]:
     """Run the second group, which starts taking over its slots, until the block exits."""
-    lifetime = Lifetime()
-    serving = asyncio.create_task(serve_node(Place(config, 1, config.groups[1].replicas[0]), lifetime))
+    lifetime = ProcessLifetime()
+    serving = asyncio.create_task(serve_node(ReplicaIdentity(config, 1, config.groups[1].replicas[0]), lifetime))
     try:
         yield
     finally:

@@ -82,7 +82,7 @@ def _run(arguments: list[str], writes: int, *, sends: bool) -> None:
         if left[0] < 0:
             os.kill(os.getpid(), signal.SIGKILL)
 
-    post_batch, ask = AsyncClient.post_batch, Server.ask
+    post_batch, ask = AsyncClient.post_batch, Server.call
 
     async def post_or_die(*args: Any, **given: Any) -> Any:
         die_before()
@@ -99,7 +99,7 @@ def _run(arguments: list[str], writes: int, *, sends: bool) -> None:
         return answer
 
     changed: Any = AsyncClient, Server
-    changed[0].post_batch, changed[1].ask = post_or_die, ask_or_die
+    changed[0].post_batch, changed[1].call = post_or_die, ask_or_die
     sys.argv[1:] = arguments
     try:
         main()

@@ -3,14 +3,14 @@
 from pathlib import Path
 from typing import Final
 
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.worker import Worker
 from tests.support.crash_images import Image
 from tests.support.memory_disk import MemoryDisk
 
 FOLDER: Final = Path("/log")
-OWNER: Final = Identity("ab" * 16, 3, "node-a")
+OWNER: Final = LogOwner("ab" * 16, 3, "node-a")
 SEGMENT_BYTES: Final = 4096
 CACHE_BYTES: Final = 1000
 
@@ -45,7 +45,7 @@ def segment_path(number: int) -> Path:
 
 def segment_numbers(disk: MemoryDisk) -> list[int]:
     """Return the numbers of the segment files on the disk."""
-    return [int(name.removeprefix("segment-")) for name in disk.names(FOLDER) if name.startswith("segment-")]
+    return [int(name.removeprefix("segment-")) for name in disk.list_names(FOLDER) if name.startswith("segment-")]
 
 
 def closed_log(records: int, salt: int = 1) -> Image:

@@ -3,9 +3,9 @@
 from datetime import date
 from itertools import count
 
-from apps.matching.deduplicate import new_lines
+from apps.matching.deduplicate import find_new_lines
 from apps.matching.entries import NS_PER_DAY
-from apps.matching.lines import Line, Statement, Stored
+from apps.matching.lines import ParsedLine, ParsedStatement, StoredLine
 from postingengine import Entry, Side
 from postingengine import Kind as TransferKind
 from postingengine.ids import NO_ID, IdBytes
@@ -16,10 +16,10 @@ OURS, BANK = b"o" * 16, b"b" * 16
 ids = count(1)
 
 
-def lines(*told: tuple[int, int, str], text: str = "") -> list[Stored]:
+def lines(*told: tuple[int, int, str], text: str = "") -> list[StoredLine]:
     """Build statement lines from (day, amount, reference) tuples."""
-    found = [Line(date(2027, 1, day), amount, (ref,) if ref else (), text) for day, amount, ref in told]
-    return new_lines(BANK, [Statement("S", "", None, None, found)], [], EURO)
+    found = [ParsedLine(date(2027, 1, day), amount, (ref,) if ref else (), text) for day, amount, ref in told]
+    return find_new_lines(BANK, [ParsedStatement("S", "", None, None, found)], [], EURO)
 
 
 def entry(day: int, amount: int, reference: str | bytes = "", *, id: bytes = b"", followed: bytes = NO_ID) -> Entry:

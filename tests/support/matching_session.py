@@ -9,7 +9,7 @@ import pytest
 
 from apps.common.connection import Server
 from cli.matching import session as match_session
-from cli.matching.session import Chosen, Session
+from cli.matching.session import MatchingSession, MatchOptions
 from postingengine import Client, Side, Transfer, id_of_name
 from tests.support.statement_client import DAY_NS, ListedClient
 from tests.support.statement_files import camt, entry, payment
@@ -24,12 +24,12 @@ def client() -> ListedClient:
 
 
 @pytest.fixture
-def session(client: ListedClient, monkeypatch: pytest.MonkeyPatch) -> Session:
-    monkeypatch.setattr(match_session, "ledger_of", lambda *_: 1)
+def session(client: ListedClient, monkeypatch: pytest.MonkeyPatch) -> MatchingSession:
+    monkeypatch.setattr(match_session, "fetch_account_ledger", lambda *_: 1)
     ledgers = {2: SimpleNamespace(number=2, code="EUR-STATEMENTS")}
     server = SimpleNamespace(code=lambda _: "EUR", scale=lambda _: 2, ledgers=ledgers)
-    server.posting, server.ask = SimpleNamespace(ListEntries=client.list_entries), lambda method, asked: method(asked)
-    return Session(cast(Server, server), cast(Client, client), Chosen(OURS, Side.DEBIT, 3))
+    server.posting, server.call = SimpleNamespace(ListEntries=client.list_entries), lambda method, asked: method(asked)
+    return MatchingSession(cast(Server, server), cast(Client, client), MatchOptions(OURS, Side.DEBIT, 3))
 
 
 def pay(client: ListedClient, amount: int, reference: str) -> bytes:
@@ -55,6 +55,6 @@ def statement(number: int, day: int, opening: int, *amounts: int, text: str = ""
     return f":20:S\n:25:NL1\n:28C:{number}\n:60F:C2701{day:02}EUR{opening},\n{told}"
 
 
-def again_of(session: Session) -> Session:
+def again_of(session: MatchingSession) -> MatchingSession:
     """Return a fresh session for the same account, as a later command would create."""
-    return Session(session._server, session._client, session._chosen)
+    return MatchingSession(session._server, session._client, session._options)

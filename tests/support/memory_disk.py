@@ -8,7 +8,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.wal.disk import Bytes, Disk
+from engine.replication.wal.disk import BytesLike, Disk
 from tests.support.crash_images import Image, Name, Operation, Remove, Resize, Sync, SyncFolder, Trace, Write
 
 
@@ -70,7 +70,7 @@ class MemoryDisk(Disk):
     def make_folder(self, folder: Path) -> None:
         """Do nothing, because this disk does not model folders."""
 
-    def names(self, folder: Path) -> list[str]:
+    def list_names(self, folder: Path) -> list[str]:
         """Return the sorted file names in a folder."""
         return sorted(path.name for path in self._names if path.parent == folder)
 
@@ -118,7 +118,7 @@ class MemoryDisk(Disk):
         """Read up to `length` bytes at an offset."""
         return bytes(memoryview(self._bytes[self._open[descriptor]])[offset : offset + length])
 
-    def pwrite(self, descriptor: int, buffers: Sequence[Bytes], offset: int) -> None:
+    def pwrite(self, descriptor: int, buffers: Sequence[BytesLike], offset: int) -> None:
         """Write the buffers at an offset, extending the file if necessary."""
         file, data = self._open[descriptor], b"".join(buffers)
         self._trace(Write(file, offset, data))

@@ -8,26 +8,33 @@ from struct import Struct
 
 import numpy as np
 
-from engine.core.apply_batch import advance, apply_change, apply_ready, apply_settings, make_ready, replay_rows
+from engine.core.apply_batch import (
+    advance_position,
+    apply_change,
+    apply_settings,
+    apply_staged_batch,
+    replay_rows,
+    stage_batch,
+)
 from engine.core.apply_steps import apply_steps, replay_steps
-from engine.core.batch_io import Applied, AppliedSteps, Ended
-from engine.core.cross_group.plan import Chain
+from engine.core.batch_io import BatchResult, ReservationEnd, StepBatchResult
+from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord, encode_steps
-from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, answers_of
-from engine.core.cross_group.step_summary import outline_of
-from engine.core.ledger_state import Book
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, build_step_responses
+from engine.core.cross_group.step_summary import summarize_steps
+from engine.core.ledger_state import LedgerState
 from engine.core.log_record import FORMAT_VERSION, RULES_3
-from engine.core.model.model import Answer, Model
+from engine.core.model.model import Model, ModelBatchResult
 from engine.core.model.rules import BALANCE_BOUND
-from engine.core.model.state import Stored
-from engine.core.model.steps import HOLDS_NOTED, StepAnswer, StepModel
+from engine.core.model.state import StoredRecord
+from engine.core.model.steps import TRACKED_RESERVATIONS_MAX, ModelStepResult, StepModel
 from engine.core.outcomes import Outcome, ResultFlag, took_effect
-from engine.core.placement import first_hash, hash_id
+from engine.core.placement import hash_id, legacy_hash
 from engine.core.record_objects import Event, pack, unpack
-from engine.core.records import RECORD, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_words
+from engine.core.records import RECORD_DTYPE, RECORD_WORDS, AccountFlag, Flag, Kind, Words, as_words
 from engine.core.settings import Settings
-from engine.core.settings_change import Change
+from engine.core.settings_change import SettingsChange
 from engine.core.validation import Fault, faults_of
 from tests.support.core_fake_store import KnownIds
 from tests.support.core_histories import BALANCING, History, settings
@@ -42,8 +49,10 @@ class Twins:
 
     def __init__(self, *, expiries_per_record_max: int = 1 << 16) -> None:
         self.model = StepModel(0, expiries_per_record_max=expiries_per_record_max)
-        self.book = Book(0, accounts=1, reservations=1, chains=1, expiries_per_record_max=expiries_per_record_max)
-        self.replayed = Book(0, accounts=1, reservations=1, chains=1)
+        self.book = LedgerState(
+            0, accounts=1, reservations=1, transactions=1, expiries_per_record_max=expiries_per_record_max
+        )
+        self.replayed = LedgerState(0, accounts=1, reservations=1, transactions=1)
         self.known = KnownIds()
         self.outcomes: Counter[int] = Counter()
         self.faults: Counter[int] = Counter()
@@ -56,21 +65,21 @@ class Twins:
         apply_settings(self.replayed, changed, applied.timestamp_ns)
         self._compare(answer, applied)
 
-    def change(self, change: Change, timestamp_ns: int) -> None:
+    def change(self, change: SettingsChange, timestamp_ns: int) -> None:
         answer = self.model.apply_change(change, timestamp_ns)
         applied = apply_change(self.book, change, timestamp_ns)
         apply_change(self.replayed, change, applied.timestamp_ns)
         self._compare(answer, applied)
 
-    def apply(self, events: list[Event], timestamp_ns: int) -> Answer:
+    def apply(self, events: list[Event], timestamp_ns: int) -> ModelBatchResult:
         """Apply the valid events to model and kernel, and compare results and state."""
         batch = as_words(b"".join(map(pack, events)))
         faults = faults_of(batch)
         self.faults.update(faults.tolist())
-        sent_by_routers = batch.view(RECORD).reshape(-1)["kind"] == Kind.BUCKET
+        sent_by_routers = batch.view(RECORD_DTYPE).reshape(-1)["kind"] == Kind.BUCKET
         return self._apply(batch[(faults == Fault.NONE) | sent_by_routers].copy(), timestamp_ns)
 
-    def apply_in_order(self, events: list[Event], timestamp_ns: int, runs: Sequence[range]) -> Answer:
+    def apply_in_order(self, events: list[Event], timestamp_ns: int, runs: Sequence[range]) -> ModelBatchResult:
         """Apply valid events, keeping the events within each of `runs` in order."""
         return self._apply(as_words(b"".join(map(pack, events))).copy(), timestamp_ns, runs)
 
@@ -79,31 +88,31 @@ class Twins:
         answer = self._apply(as_words(b"".join(map(pack, events))).copy(), timestamp_ns)
         return [result.outcome for result in answer.results]
 
-    def _apply(self, batch: Words, timestamp_ns: int, runs: Sequence[range] = ()) -> Answer:
+    def _apply(self, batch: Words, timestamp_ns: int, runs: Sequence[range] = ()) -> ModelBatchResult:
         answer = self.model.apply(batch.tobytes(), timestamp_ns, runs)
         in_order = np.array([(run.start, len(run)) for run in runs], np.uint64).reshape(-1, 2)
-        applied = apply_ready(self.book, make_ready(batch, self.known.known(batch), in_order), timestamp_ns)
+        applied = apply_staged_batch(self.book, stage_batch(batch, self.known.known(batch), in_order), timestamp_ns)
         if len(applied.rows):
             replay_rows(self.replayed, applied.rows, applied.timestamp_ns, applied.origins)
         else:
-            advance(self.replayed, applied.rows, applied.timestamp_ns, FORMAT_VERSION)
+            advance_position(self.replayed, applied.rows, applied.timestamp_ns, FORMAT_VERSION)
         self.outcomes.update(result.outcome for result in answer.results)
         self.events.update(told(answer))
         self._compare(answer, applied)
         return answer
 
-    def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int = FORMAT_VERSION) -> StepAnswer:
+    def apply_steps(self, record: StepRecord, timestamp_ns: int, rules: int = FORMAT_VERSION) -> ModelStepResult:
         """Apply one STEPS record to both, and compare everything."""
         self.model.rules = rules
         answer = self.model.apply_steps(record, timestamp_ns)
         mine, known = record._replace(rows=record.rows.copy()), self.known.known(record.rows)
         # Covers both paths: with an outline, as on a replica, and without.
-        outline = outline_of(mine, encode_steps(mine)) if record.compact else None
+        outline = summarize_steps(mine, encode_steps(mine)) if record.compact else None
         applied = apply_steps(self.book, mine, known, timestamp_ns, outline, rules)
         if len(applied.rows):
             replay_steps(self.replayed, applied.rows, applied.extra, applied.timestamp_ns, rules, applied.origins)
         else:
-            advance(self.replayed, applied.rows, applied.timestamp_ns, rules)
+            advance_position(self.replayed, applied.rows, applied.timestamp_ns, rules)
         self.known.add(applied)
         self.events.update(told_of_steps(record, answer))
         compare_answers(record, answer, applied)
@@ -115,62 +124,66 @@ class Twins:
         """Save the kernel's ledger state and restore it, as a restart would."""
         chunks = [self.book.account_chunk(0)[:3].copy(), self.book.account_chunk(0)[3:].copy()]
         bound = self.book.expiries_per_record_max
-        scalars, reservations, open_chains = self.book.scalars(), self.book.open_reservations(), self.book.open_chains()
-        allowances, day_ends = self.book.allowance_rows(), self.book.day_ends
+        scalars, reservations, open_chains = (
+            self.book.scalars(),
+            self.book.open_reservations(),
+            self.book.open_transactions(),
+        )
+        allowances, day_ends = self.book.velocity_rows(), self.book.day_ends
         zones = self.book.zones
-        self.book = Book.restore(
-            0, self.book.settings, scalars, chunks, reservations, open_chains, allowances=allowances
+        self.book = LedgerState.restore(
+            0, self.book.settings, scalars, chunks, reservations, open_chains, velocity_rows=allowances
         )
         self.book.expiries_per_record_max, self.book.day_ends, self.book.zones = bound, day_ends, zones
 
-    def _compare(self, answer: Answer, applied: Applied) -> None:
+    def _compare(self, answer: ModelBatchResult, applied: BatchResult) -> None:
         self.known.add(applied)
         assert [tuple(result) for result in applied.results.tolist()] == [
             (r.position, r.timestamp, int(r.outcome), int(r.flags), r.group) for r in answer.results
         ]
         self._compare_rows(answer, applied)
 
-    def _compare_rows(self, answer: Answer | StepAnswer, applied: Applied | AppliedSteps) -> None:
+    def _compare_rows(self, answer: ModelBatchResult | ModelStepResult, applied: BatchResult | StepBatchResult) -> None:
         assert applied.timestamp_ns == answer.timestamp_ns
         assert applied.rows.tobytes() == b"".join(answer.rows)
         amounts = [int(low) | int(high) << 64 for low, high in applied.requested_amount]
-        assert dict(zip(applied.requested_index.tolist(), amounts, strict=True)) == answer.asked
+        assert dict(zip(applied.requested_index.tolist(), amounts, strict=True)) == answer.requested_amounts
         accounts, chains = account_rows(self.model), sorted(chain_rows(self.model))
         reservations = by_position(reservation_rows(self.model))
         for book in (self.book, self.replayed):
             assert book.account_rows().tobytes() == accounts
-            assert book.allowance_rows().tolist() == self.model.allowance_rows()
+            assert book.velocity_rows().tolist() == self.model.velocity_rows()
             assert by_position(book.open_reservations()) == reservations
-            assert sorted(book.open_chains().tolist()) == chains
+            assert sorted(book.open_transactions().tolist()) == chains
             assert (book.last_timestamp_ns, book.next_position) == (self.model.last_timestamp, self.model.next_position)
 
 
-def compare_answers(record: StepRecord, answer: StepAnswer, applied: AppliedSteps) -> None:
+def compare_answers(record: StepRecord, answer: ModelStepResult, applied: StepBatchResult) -> None:
     """Compare the model's and the kernel's step results. Results of ignored steps are completed later by storage."""
-    assert applied.changed.tolist() == [one.logged is not None for one in answer.answers]
+    assert applied.changed.tolist() == [one.logged is not None for one in answer.responses]
     steps = record.steps["step"].tolist()
     words = [  # Storage, not the kernel, reports the amounts that remain after an EXPIRE.
         one._replace(logged=one.logged._replace(amounts=(), given_back=()))
         if one.logged and step == Step.EXPIRE
         else one
-        for one, step in zip(answer.answers, steps, strict=True)
+        for one, step in zip(answer.responses, steps, strict=True)
     ]
-    expected = answers_of(words)
-    expected.answers["position"][~applied.changed] = np.array(answer.positions, np.uint64)[~applied.changed]
-    found = applied.answers
-    assert found.answers.tolist() == expected.answers.tolist()
+    expected = build_step_responses(words)
+    expected.entries["position"][~applied.changed] = np.array(answer.positions, np.uint64)[~applied.changed]
+    found = applied.responses
+    assert found.entries.tolist() == expected.entries.tolist()
     assert found.amounts.tolist() == expected.amounts.tolist()
-    assert (found.holds.tolist(), found.chains) == ([], b"")
+    assert (found.reservations.tolist(), found.transactions) == ([], b"")
 
 
-def told_of_steps(record: StepRecord, answer: StepAnswer) -> Iterator[str]:
+def told_of_steps(record: StepRecord, answer: ModelStepResult) -> Iterator[str]:
     """Yield coverage labels for a STEPS record: the state that each step reached, or why it had no effect."""
-    for entry, one in zip(record.steps, answer.answers, strict=True):
+    for entry, one in zip(record.steps, answer.responses, strict=True):
         step = Step(int(entry["step"])).name
         if one.logged is None:
             yield f"{step} {'short' if one.flags & SHORT else 'in doubt' if one.flags & IN_DOUBT else 'ignored'}"
         else:
-            size = "plain" if one.logged.chain.legs == 1 else "chain"
+            size = "plain" if one.logged.transaction.leg_count == 1 else "chain"
             yield f"{step} {size} {one.logged.state.name}"
             yield from (f"{step} said {Outcome(one.logged.reason).name}" for _ in range(bool(one.logged.reason)))
     for row in map(next, map(unpack, answer.rows)):
@@ -178,7 +191,7 @@ def told_of_steps(record: StepRecord, answer: StepAnswer) -> Iterator[str]:
             yield f"{Kind(row.kind).name} by {Step(row.leg >> 13).name}"
 
 
-def told(answer: Answer) -> Iterator[str]:
+def told(answer: ModelBatchResult) -> Iterator[str]:
     """Yield coverage labels for a record, such as the kinds that took effect or were rolled back in a chain."""
     rows = [next(unpack(row)) for row in answer.rows]
     for row in rows:
@@ -216,9 +229,12 @@ def account_rows(model: Model) -> bytes:
     """Return the model's accounts in the layout of the kernel's account table."""
     numbers, rows = row_numbers(model), []
     for account_id, account in model.accounts.items():
-        amounts = (*account.counters, account.given_back if account.flags & AccountFlag.SHARE else account.overdraft)
+        amounts = (
+            *account.counters,
+            account.returned_total if account.flags & AccountFlag.SHARE else account.overdraft,
+        )
         created = account.created
-        partner = numbers[account.partner] + 1 if account.partner else account.pair
+        partner = numbers[account.partner] + 1 if account.partner else account.velocity_pair_number
         words = [part for amount in amounts for part in (amount & LOW, amount >> 64)]
         words += [created.timestamp, account.ledger | account.version << 32]
         words += [account.code | account.flags << 16 | partner << 32, created.position]
@@ -238,30 +254,30 @@ def reservation_rows(model: Model) -> Words:
     )
 
 
-def reservation_row(model: Model, old: Stored) -> list[int]:
+def reservation_row(model: Model, old: StoredRecord) -> list[int]:
     """Return the table row of one open reservation, either local or cross-group."""
     event, numbers = old.event, row_numbers(model)
     words = [int(word) for word in np.frombuffer(event.id + event.debit + event.credit, "<u8")]
-    amount = old.held.amount if old.held else event.amount
+    amount = old.reservation_start.amount if old.reservation_start else event.amount
     words += [old.remaining & LOW, old.remaining >> 64, amount & LOW, amount >> 64]
-    if old.held is None or old.place is None:
+    if old.reservation_start is None or old.placement is None:
         words += [old.deadline or 0, old.timestamp, old.position]
         return [*words, numbers[event.debit] | numbers[event.credit] << 32, event.ledger, 1]
-    words += [old.held.deadline or 0, old.held.timestamp, old.held.position]
+    words += [old.reservation_start.deadline or 0, old.reservation_start.timestamp, old.reservation_start.position]
     rows = LOW if old.accounts is None else numbers[old.accounts[0]] | numbers[old.accounts[1]] << 32
-    other = old.place.side.credit if old.place.side.debit == model.group else old.place.side.debit
-    groups = old.place.decider + 1 << 32 | other + 1 << 48
+    other = old.placement.side.credit if old.placement.side.debit == model.group else old.placement.side.debit
+    groups = old.placement.coordinator + 1 << 32 | other + 1 << 48
     return [*words, rows, event.ledger | groups, 1 if old.ended is None else 1 + ENDED[old.ended]]
 
 
 ENDED = {
-    Outcome.RESERVATION_ALREADY_COMMITTED: Ended.COMMITTED,
-    Outcome.RESERVATION_ALREADY_RELEASED: Ended.RELEASED,
-    Outcome.RESERVATION_EXPIRED: Ended.EXPIRED,
+    Outcome.RESERVATION_ALREADY_COMMITTED: ReservationEnd.COMMITTED,
+    Outcome.RESERVATION_ALREADY_RELEASED: ReservationEnd.RELEASED,
+    Outcome.RESERVATION_EXPIRED: ReservationEnd.EXPIRED,
 }
 
 
-def stored_by(model: Model) -> list[Stored]:
+def stored_by(model: Model) -> list[StoredRecord]:
     return list(model.history.values())
 
 
@@ -270,37 +286,41 @@ def chain_rows(model: StepModel) -> list[list[int]]:
     numbers, rows = row_numbers(model), []
     for logged in model.states.values():
         if logged.state is State.RESERVED:
-            chain, accounts = logged.chain, model.history[logged.chain.chain_id].accounts
-            words = [int(part) for part in np.frombuffer(chain.chain_id + chain.digest, "<u8")]
-            amount = logged.amounts[0] if chain.legs == 1 else 0
-            words += [amount & LOW, amount >> 64, logged.position, chain.legs | chain.decider << 16]
-            one = accounts is not None and chain.legs == 1
+            chain, accounts = logged.transaction, model.history[logged.transaction.transaction_id].accounts
+            words = [int(part) for part in np.frombuffer(chain.transaction_id + chain.digest, "<u8")]
+            amount = logged.amounts[0] if chain.leg_count == 1 else 0
+            words += [amount & LOW, amount >> 64, logged.position, chain.leg_count | chain.coordinator << 16]
+            one = accounts is not None and chain.leg_count == 1
             both = numbers[accounts[0]] | numbers[accounts[1]] << 32 if one and accounts else 0
             body = body_kept(model, chain)
-            rules = model.secured_by[chain.chain_id]
+            rules = model.prepare_versions[chain.transaction_id]
             holds = holds_noted(model, chain) if rules >= RULES_3 else [0, 0, 0]
-            words += [model.worker_may_abort[chain.chain_id], logged.timestamp_ns, both, body, *holds]
+            words += [model.abort_deadlines_ns[chain.transaction_id], logged.timestamp_ns, both, body, *holds]
             rows.append([*words, rules if rules >= RULES_3 else 1])
     return rows
 
 
-def holds_noted(model: StepModel, chain: Chain) -> list[int]:
+def holds_noted(model: StepModel, chain: PlannedTransaction) -> list[int]:
     """Hash the ids of the reservations that a transaction commits or releases, as the kernel records them."""
-    words = [np.frombuffer(name, "<u8") for name in model.holds_taken(chain)]
+    words = [np.frombuffer(name, "<u8") for name in model.list_settled_reservations(chain)]
     hashes = [int(hash_id(low, high, np.uint64(model.settings.hash_seed))) or 1 for low, high in words]
-    return [*hashes[:2], (1 << 64) - 1] if len(hashes) > HOLDS_NOTED else (hashes + [0] * HOLDS_NOTED)[:HOLDS_NOTED]
+    return (
+        [*hashes[:2], (1 << 64) - 1]
+        if len(hashes) > TRACKED_RESERVATIONS_MAX
+        else (hashes + [0] * TRACKED_RESERVATIONS_MAX)[:TRACKED_RESERVATIONS_MAX]
+    )
 
 
-def body_kept(model: StepModel, chain: Chain) -> int:
+def body_kept(model: StepModel, chain: PlannedTransaction) -> int:
     """Hash the fields and groups of a single fixed-amount POST as the kernel does. Return 0 for other transactions."""
     words = np.frombuffer(chain.rows, "<u8").tolist()
     meta, (debit, credit) = words[15] & 0xFFFF_FFFF, chain.plan.sides[0]
-    if chain.legs > 1 or meta >> 16 & 0xFF != Kind.POST or meta >> 24 & BALANCING:
+    if chain.leg_count > 1 or meta >> 16 & 0xFF != Kind.POST or meta >> 24 & BALANCING:
         return 0
     parts = [*zip(words[0:12:2], words[1:12:2], strict=True), (words[12], words[14]), (meta, debit | credit << 16)]
     hashed = model.settings.hash_seed
     for low, high in parts:
-        hashed = int(first_hash(np.uint64(low), np.uint64(high), np.uint64(hashed)))
+        hashed = int(legacy_hash(np.uint64(low), np.uint64(high), np.uint64(hashed)))
     return hashed or 1
 
 
@@ -353,7 +373,7 @@ class Given:
     def check(self, model: Model) -> None:
         for name, account in model.accounts.items():
             if account.flags & AccountFlag.BUCKET:
-                back = model.accounts[account.partner].given_back
+                back = model.accounts[account.partner].returned_total
                 now = back, account.debits.used + back, account.credits.used + back
                 grown = [
                     (new - old) % (1 << 128) for new, old in zip(now, self.before.get(name, (0, 0, 0)), strict=True)

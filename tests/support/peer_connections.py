@@ -3,14 +3,14 @@
 import asyncio
 
 from engine.replication.transport.frames import split_records
-from engine.replication.transport.messages import Append, Refusal
-from engine.replication.transport.transport import Address, AsyncioTransport, PeerSecurity
+from engine.replication.transport.messages import Append, HelloRefusal
+from engine.replication.transport.transport import AsyncioTransport, PeerAddress, PeerSecurity
 from tests.support.ports import LOOPBACK, free_port
 from tests.support.raft_harness import hello
 
 
-def free_peer() -> Address:
-    return Address(LOOPBACK, free_port())
+def free_peer() -> PeerAddress:
+    return PeerAddress(LOOPBACK, free_port())
 
 
 class Side:
@@ -39,8 +39,8 @@ class Side:
     def hello(self):
         return hello(self.name)
 
-    def judge(self, greeting):
-        return None if self.reason is None else Refusal(self.reason, greeting.incarnation, False)
+    def validate_hello(self, greeting):
+        return None if self.reason is None else HelloRefusal(self.reason, greeting.incarnation, False)
 
     def refused(self, peer, refusal):
         self.refusals.append(refusal.reason)

@@ -10,16 +10,16 @@ from typing import Any
 import msgspec
 
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, initial_settings
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import ChainState, Order, State, Step
-from engine.core.cross_group.step_record import steps_of
-from engine.core.cross_group.step_responses import answered_states
-from engine.core.placement import slot_of
-from engine.core.record_objects import LAYOUT, NO_ID
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import build_steps
+from engine.core.cross_group.step_responses import read_states
+from engine.core.placement import compute_account_slot
+from engine.core.record_objects import NO_ID, RECORD_STRUCT
 from engine.core.records import Kind
-from engine.core.settings import group_of_slots
+from engine.core.settings import list_slot_owners
 from engine.rpc.group_client import GroupClient
-from engine.rpc.steps import SentAs, send_steps
+from engine.rpc.steps import StepRequestOptions, send_steps
 from postingengine.v1.admin_service_pb2 import AuditRequest, ListOpenRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.types_pb2 import Consistency
@@ -41,9 +41,9 @@ def two_groups(folder: Path, **limits: int) -> ClusterConfig:
 def accounts_of(config: ClusterConfig, group: int, count: int) -> list[bytes]:
     """Return account ids whose home is the given group."""
     settings = initial_settings(config)
-    owners, hashed = group_of_slots(settings), (settings.hash_seed, settings.placement_hash)
+    owners, hashed = list_slot_owners(settings), (settings.hash_seed, settings.placement_hash)
     found = (identity(number) for number in range(1, 10_000))
-    here = (one for one in found if owners[slot_of(one, *hashed)] == group)
+    here = (one for one in found if owners[compute_account_slot(one, *hashed)] == group)
     return [next(here) for _ in range(count)]
 
 
@@ -66,30 +66,30 @@ class Groups:
         timeout_s: int = 0,
         credit: bytes = b"",
         followed: bytes = NO_ID,
-    ) -> Chain:
+    ) -> PlannedTransaction:
         name = (1_000_000 + number).to_bytes(16, "big")
         accounts = self.debit, credit or self.credit
-        row = LAYOUT.pack(name, *accounts, 5, 0, followed, NO_ID, 0, 0, 1, timeout_s, 0, int(kind), 0, 0, 0)
-        return chain_of(row, Plan((Side(0, 1),), 1))
+        row = RECORD_STRUCT.pack(name, *accounts, 5, 0, followed, NO_ID, 0, 0, 1, timeout_s, 0, int(kind), 0, 0, 0)
+        return build_transaction(row, TransactionPlan((LegGroups(0, 1),), 1))
 
-    async def send(self, group: int, *orders: Order, **options: Any) -> list[ChainState | None]:
-        record = options.pop("record", None) or steps_of(orders)
+    async def send(self, group: int, *orders: StepCommand, **options: Any) -> list[TransactionState | None]:
+        record = options.pop("record", None) or build_steps(orders)
         cluster_id, epoch = options.pop("cluster_id", self.config.cluster_id), options.pop("epoch", EPOCH)
         client = self.clients[options.pop("to", group)]
-        sent_as = SentAs(options.pop("metadata", ()), epoch, **options)
+        sent_as = StepRequestOptions(options.pop("metadata", ()), epoch, **options)
         replies = await send_steps(client, cluster_id, record, sent_as, time.monotonic() + 10)
-        return answered_states(replies.answers, [order.chain for order in orders], group)
+        return read_states(replies.answers, [order.transaction for order in orders], group)
 
-    async def reserve(self, chain: Chain) -> None:
-        (logged,) = await self.send(0, Order(Step.RESERVE, 0, chain))
+    async def reserve(self, chain: PlannedTransaction) -> None:
+        (logged,) = await self.send(0, StepCommand(Step.RESERVE, 0, chain))
         assert logged is not None
         assert logged.state is State.RESERVED
 
-    async def states(self, chain: Chain) -> list[State]:
-        states = [(await self.send(group, Order(Step.ASK, group, chain)))[0] for group in range(GROUPS)]
+    async def states(self, chain: PlannedTransaction) -> list[State]:
+        states = [(await self.send(group, StepCommand(Step.ASK, group, chain)))[0] for group in range(GROUPS)]
         return [State.NONE if logged is None else logged.state for logged in states]
 
-    async def are(self, chain: Chain, *states: State) -> bool:
+    async def are(self, chain: PlannedTransaction, *states: State) -> bool:
         return await self.states(chain) == list(states)
 
     async def audits(self) -> list[Any]:

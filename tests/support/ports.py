@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from functools import cache
 from typing import Final
 
-from apps.common.cluster_file import LOOPBACK, is_free
+from apps.common.cluster_file import LOOPBACK, is_port_free
 
 PORT_FIRST: Final = 10_000
 PORT_LAST: Final = 20_000
@@ -23,7 +23,7 @@ BLOCK_PORTS: Final = 250
 def free_port() -> int:
     """Return a free port from this process's block. A port is reused only after all others in the block."""
     for port in itertools.islice(_ports(), BLOCK_PORTS):
-        if is_free(port):
+        if is_port_free(port):
             return port
     raise RuntimeError("every port of this process's block is listened on")
 

@@ -12,7 +12,7 @@ from typing import Any
 import psycopg
 import pytest
 
-from bench.postgres_server import NOT_INSTALLED, as_owner, programs
+from bench.postgres_server import NOT_INSTALLED, find_postgres_bin, non_root_prefix
 from tests.support.ports import free_address
 
 START_S_MAX = 60.0
@@ -28,7 +28,7 @@ class PostgresServer:
         self.port = int(free_address().rpartition(":")[2])
         self.url = f"postgresql://books:{ENCODED}@127.0.0.1:{self.port}/postgres"
         self._process: subprocess.Popen[bytes] | None = None
-        self._as_owner = as_owner(folder)
+        self._as_owner = non_root_prefix(folder)
         secret = folder / "password"
         secret.write_text(PASSWORD)
         secret.chmod(0o644)
@@ -77,7 +77,7 @@ class PostgresServer:
 @contextmanager
 def postgres_server() -> Iterator[PostgresServer]:
     """Run a server until the block exits. Skips the test if PostgreSQL is not installed."""
-    found = programs()
+    found = find_postgres_bin()
     if found is None:
         pytest.skip(NOT_INSTALLED)
     with tempfile.TemporaryDirectory(prefix="posting-engine-pg-") as folder:

@@ -2,7 +2,7 @@
 
 import struct
 
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
 from engine.core.records import Flag, Kind
 
 
@@ -34,8 +34,9 @@ def linked(*rows: bytes) -> bytes:
     return b"".join((*first, rows[-1]))
 
 
-def laid_out(*rows: bytes, sides: tuple[tuple[int, int], ...], decider: int | None = None) -> Chain:
+def laid_out(*rows: bytes, sides: tuple[tuple[int, int], ...], decider: int | None = None) -> PlannedTransaction:
     """Build a cross-group transaction. The coordinator defaults to the group of the last credit account."""
-    return chain_of(
-        linked(*rows), Plan(tuple(Side(*side) for side in sides), sides[-1][1] if decider is None else decider)
+    return build_transaction(
+        linked(*rows),
+        TransactionPlan(tuple(LegGroups(*side) for side in sides), sides[-1][1] if decider is None else decider),
     )

@@ -10,15 +10,15 @@ from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import KnownAddresses
-from engine.replication.raft.boot import Machine, Placement
+from engine.replication.raft.boot import HostEnvironment, ReplicaPlacement
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.frames import Buffer
 from engine.replication.transport.messages import (
-    CHANGES_VOTERS,
-    COMPARES_CLOCKS,
-    TELLS_ADDRESSES,
-    TELLS_APPLIED,
+    ADDRESSES_FEATURE_TAG,
+    CLOCKS_FEATURE_TAG,
+    PROGRESS_FEATURE_TAG,
+    VOTERS_FEATURE_TAG,
     Ack,
     AnyMessage,
     Append,
@@ -80,7 +80,7 @@ async def _at_once(work):
 
 OLD: Final = bytes(16)
 """The feature field of a handshake from the earliest engine versions, which announces no features."""
-NEW: Final = TELLS_APPLIED + TELLS_ADDRESSES + CHANGES_VOTERS + COMPARES_CLOCKS
+NEW: Final = PROGRESS_FEATURE_TAG + ADDRESSES_FEATURE_TAG + VOTERS_FEATURE_TAG + CLOCKS_FEATURE_TAG
 
 
 def hello(
@@ -138,11 +138,11 @@ class Bench:
         """Start the replica, or restart it after `power_cut`."""
         self.transport = RecordingTransport()
         self.worker = SimulatedWorker(self.loop, self.disk, self.rng)
-        machine = Machine(
+        machine = HostEnvironment(
             self.disk, lambda: self.worker, _at_once, self.loop.time, lambda: 5, self.rng, self.segment_bytes
         )._replace(addresses=self.addresses)
         self.log = RaftLog(
-            Placement(CLUSTER, GROUP, "a", self.members),
+            ReplicaPlacement(CLUSTER, GROUP, "a", self.members),
             FOLDER,
             self.transport,
             self.store,
@@ -154,9 +154,9 @@ class Bench:
         peers = [member for member in self.members if member != "a"]
         for peer in peers:
             if self.voter:
-                self.transport.handshake.judge(hello(peer))
+                self.transport.handshake.validate_hello(hello(peer))
             self.transport.connected.append(peer)
-            self.log._reception.connected(peer)
+            self.log._transport_listener.connected(peer)
 
     def _apply(self, log_index: int, term: int, record) -> None:
         if self.apply_raises is not None:
@@ -183,7 +183,7 @@ class Bench:
 
     def receive(self, peer: str, message: AnyMessage, payload: bytes = b"") -> None:
         """Deliver a peer's message to the replica."""
-        self.loop.call_soon(self.log._reception.received, peer, message, memoryview(payload))
+        self.loop.call_soon(self.log._transport_listener.received, peer, message, memoryview(payload))
         self.run(0.0)
 
     def append(self, term: int, previous: tuple[int, int], records: list[tuple[int, bytes]], commit: int = 0, peer="b"):

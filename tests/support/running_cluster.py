@@ -13,8 +13,8 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfig, initial_settings
-from engine.core.placement import slot_of
-from engine.core.settings import group_of_slots
+from engine.core.placement import compute_account_slot
+from engine.core.settings import list_slot_owners
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, MergeAccountRequest, SplitAccountRequest
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest
 from postingengine.v1.transfer_pb2 import Transfer
@@ -39,8 +39,8 @@ class Running:
     def accounts(self, group: int, count: int = 1) -> list[bytes]:
         """Return account ids whose home is the given group."""
         settings = initial_settings(self.config)
-        owners, hashed = group_of_slots(settings), (settings.hash_seed, settings.placement_hash)
-        here = (one for one in map(identity, range(1, 10_000)) if owners[slot_of(one, *hashed)] == group)
+        owners, hashed = list_slot_owners(settings), (settings.hash_seed, settings.placement_hash)
+        here = (one for one in map(identity, range(1, 10_000)) if owners[compute_account_slot(one, *hashed)] == group)
         return [next(here) for _ in range(count)]
 
     def pay(self, debit: bytes, credit: bytes, amount: int = 1, **fields: Any) -> Transfer:
@@ -58,7 +58,7 @@ class Running:
         await self.node.admin.MergeAccount(MergeAccountRequest(account=account), timeout=timeout_s)
 
     async def collect(self, account: bytes) -> SplitState:
-        return await self.buckets.collect(account, time.monotonic() + CALL_S)
+        return await self.buckets.read_all_buckets(account, time.monotonic() + CALL_S)
 
     async def balance(self, account: bytes) -> int:
         answer = await self.node.posting.GetAccounts(GetAccountsRequest(ids=[account]), timeout=CALL_S)
@@ -115,7 +115,7 @@ async def routing(config: ClusterConfig, credentials: grpc.ChannelCredentials | 
     router = Router(config, config.routers[0])
     await router.start()
     try:
-        await asyncio.wait_for(router._directory.answered.wait(), CALL_S)
+        await asyncio.wait_for(router._directory.loaded.wait(), CALL_S)
         async with channel_to(config.routers[0].grpc, credentials) as channel:
             yield Running(config, router, Node(config.routers[0].grpc, channel))
     finally:

@@ -12,9 +12,9 @@ import msgspec
 
 from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfig
 from engine.core.settings import Ledger
-from engine.rpc.process.process import Lifetime
+from engine.rpc.process.process import ProcessLifetime
 from engine.service.node import serve_node
-from engine.service.replica_identity import CallerFigures, NotCounted, Place
+from engine.service.replica_identity import DirectPostRecorder, NullPostRecorder, ReplicaIdentity
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.admin_service_pb2_grpc import AdminServiceStub
 from postingengine.v1.posting_service_pb2 import CreateAccountsRequest, PostTransfersRequest
@@ -114,13 +114,13 @@ async def running_node(
     *,
     group: int = 0,
     credentials: grpc.ChannelCredentials | None = None,
-    caller_figures: CallerFigures | None = None,
+    caller_figures: DirectPostRecorder | None = None,
     **options: Any,
 ) -> AsyncIterator[Node]:
     """Run a group's node until the block exits, then shut it down cleanly."""
-    figures = caller_figures or NotCounted()
-    place = Place(config, group, config.groups[group].replicas[0], caller_figures=figures)
-    lifetime = Lifetime()
+    figures = caller_figures or NullPostRecorder()
+    place = ReplicaIdentity(config, group, config.groups[group].replicas[0], direct_post_metrics=figures)
+    lifetime = ProcessLifetime()
     serving = asyncio.create_task(serve_node(place, lifetime, **options))
     async with channel_to(place.replica.grpc, credentials) as channel:
         try:

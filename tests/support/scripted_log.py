@@ -2,7 +2,7 @@
 
 from engine.core.bounds import LOG_RECORD_BYTES_MAX
 from engine.core.log_record import LogRecord, decode_log_record
-from engine.replication.interface import ApplyRecord, LogStatus, NotProposed, Proposed, Role, Trouble
+from engine.replication.interface import ApplyRecord, LogStatus, NotProposed, ProposalCallback, ReplicaHealth, Role
 
 TERM = 1
 
@@ -11,12 +11,12 @@ class ScriptedLog:
     """Queues proposals, so that the test can commit, lose or refuse each one."""
 
     def __init__(self) -> None:
-        self.proposed: list[tuple[int, bytes, Proposed]] = []
+        self.proposed: list[tuple[int, bytes, ProposalCallback]] = []
         """Pending proposals, as (log index, record, callback)."""
         self.refuse: NotProposed | None = None
         self.last_index = self.proposed_index = 0
 
-    def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
         if self.refuse is not None:
             raise self.refuse
         assert len(record) <= LOG_RECORD_BYTES_MAX  # A real log would raise here and end the process.
@@ -45,7 +45,7 @@ class ScriptedLog:
     async def stop(self) -> None:
         """Do nothing, because the batcher never stops the log."""
 
-    def barrier(self, done: Proposed) -> None:
+    def barrier(self, done: ProposalCallback) -> None:
         """Ignore the barrier request, which the batcher never makes."""
 
     def truncate_below(self, log_index: int) -> None:
@@ -67,7 +67,7 @@ class ScriptedLog:
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """Ignore the state hash, because this log has no peers to compare it with."""
 
-    def note_trouble(self, trouble: Trouble) -> None:
+    def report_health(self, trouble: ReplicaHealth) -> None:
         """Ignore the health problem, because this log has no peers to report it to."""
 
     def staleness_s(self) -> float | None:

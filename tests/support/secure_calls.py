@@ -4,7 +4,7 @@ import socket
 import ssl
 
 from engine.config import ClusterConfig, metrics_address, split_address
-from engine.rpc.tcp_transport.frames import greeting
+from engine.rpc.tcp_transport.frames import encode_greeting
 
 WAIT_S = 10.0
 FIND_IDS = "/engine.peer.v1.PeerService/FindIds"
@@ -35,7 +35,7 @@ def ports_of(config: ClusterConfig) -> dict[str, tuple[str, bytes, str]]:
     return {
         "node": (node.grpc, HTTP2, "client/shop"),
         "router": (router.grpc, HTTP2, "client/shop"),
-        "link": (str(node.link), greeting(config.cluster_id, 0), "router/0"),
+        "link": (str(node.link), encode_greeting(config.cluster_id, 0), "router/0"),
         "router's link": (str(router.link), b"", "client/shop"),
         "node's metrics": (scraped[0], SCRAPE, "client/shop"),
         "router's metrics": (scraped[1], SCRAPE, "client/shop"),

@@ -7,9 +7,15 @@ from typing import NamedTuple
 import grpc
 import msgspec
 
-from cli.security.certificates import AUTHORITY_KEY, Wanted, callers, make, processes_of
+from cli.security.certificates import (
+    AUTHORITY_KEY,
+    CertificateSpec,
+    build_client_specs,
+    build_process_specs,
+    issue_certificates,
+)
 from engine.config import ClusterConfig, SecurityConfig
-from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_of, node_name
+from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, node_name
 from postingengine.certificates import credentials_of
 
 DAYS = 2
@@ -43,8 +49,13 @@ class Shown(NamedTuple):
 def secured(config: ClusterConfig, folder: Path) -> ClusterConfig:
     """Create certificates for the cluster's processes and the caller `shop`, and return the TLS configuration."""
     certificates = folder / "certificates"
-    other_replica = Wanted(node_name(0, "b"), ("127.0.0.1",))
-    make(certificates, config.cluster_id, [*processes_of(config), other_replica, *callers(["shop"])], DAYS)
+    other_replica = CertificateSpec(node_name(0, "b"), ("127.0.0.1",))
+    issue_certificates(
+        certificates,
+        config.cluster_id,
+        [*build_process_specs(config), other_replica, *build_client_specs(["shop"])],
+        DAYS,
+    )
     return msgspec.structs.replace(config, security=SecurityConfig(folder=str(certificates)))
 
 
@@ -52,7 +63,7 @@ def shown_by(config: ClusterConfig, name: str) -> Shown:
     """Return the credentials that the cluster's certificate authority issued to a name."""
     assert isinstance(config.security, SecurityConfig)
     folder = Path(config.security.folder)
-    return Shown(folder / AUTHORITY_FILE, *files_of(folder, name))
+    return Shown(folder / AUTHORITY_FILE, *certificate_paths(folder, name))
 
 
 def shop(config: ClusterConfig) -> Shown:
@@ -60,29 +71,29 @@ def shop(config: ClusterConfig) -> Shown:
     return shown_by(config, client_name("shop"))
 
 
-def of_another_cluster(config: ClusterConfig, folder: Path, wanted: Wanted) -> Shown:
+def of_another_cluster(config: ClusterConfig, folder: Path, wanted: CertificateSpec) -> Shown:
     """Return credentials for another cluster signed by the same authority, which may serve several clusters."""
     elsewhere = folder / "elsewhere"
     elsewhere.mkdir()
     for file in (AUTHORITY_FILE, AUTHORITY_KEY):
         (elsewhere / file).write_bytes((shop(config).ca.parent / file).read_bytes())
-    make(elsewhere, OTHER_CLUSTER, [wanted], DAYS)
-    return Shown(elsewhere / AUTHORITY_FILE, *files_of(elsewhere, wanted.name))
+    issue_certificates(elsewhere, OTHER_CLUSTER, [wanted], DAYS)
+    return Shown(elsewhere / AUTHORITY_FILE, *certificate_paths(elsewhere, wanted.name))
 
 
 def strangers(config: ClusterConfig, folder: Path) -> dict[str, Shown]:
     """Return credentials that the cluster must reject, keyed by description. All trust the cluster's authority."""
     ca = shop(config).ca
     other, own, expired = folder / "other", folder / "own", folder / "expired"
-    make(other, config.cluster_id, callers(["shop"]), DAYS)
-    make(own, config.cluster_id, [], DAYS)
+    issue_certificates(other, config.cluster_id, build_client_specs(["shop"]), DAYS)
+    issue_certificates(own, config.cluster_id, [], DAYS)
     for name in (AUTHORITY_FILE, "ca.key"):
         expired.mkdir(exist_ok=True)
         (expired / name).write_bytes((ca.parent / name).read_bytes())
-    make(expired, config.cluster_id, callers(["shop"]), 0)
+    issue_certificates(expired, config.cluster_id, build_client_specs(["shop"]), 0)
     return {
         "no certificate": Shown(ca),
-        "another authority's": Shown(ca, *files_of(other, client_name("shop"))),
+        "another authority's": Shown(ca, *certificate_paths(other, client_name("shop"))),
         "self-signed": Shown(ca, other / AUTHORITY_FILE, other / "ca.key"),
-        "expired": Shown(ca, *files_of(expired, client_name("shop"))),
+        "expired": Shown(ca, *certificate_paths(expired, client_name("shop"))),
     }

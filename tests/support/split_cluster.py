@@ -13,10 +13,10 @@ from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import decode_steps
 from engine.peer.v1.peer_service_pb2 import StepRequest
 from engine.rpc.tcp_transport.frames import Metadata
-from router.split.buckets import Buckets
+from router.split.buckets import BucketManager
 from router.split.funds import SplitState
-from router.split.rebalancing import Rebalancing
-from router.split.splitting import Splitting
+from router.split.rebalancing import Rebalancer
+from router.split.splitting import AccountSplitter
 from tests.equality.acts import read_lines
 from tests.equality.cluster import OTHER_ROUTER, ROUTER, Cluster, Layout, cluster
 from tests.equality.play import LATE, Player, id_of
@@ -113,7 +113,7 @@ class SplitCluster:
 
         self.before(lambda call: call.caller == ROUTER and matches(call), crash)
 
-    def buckets(self, router: str = OTHER_ROUTER) -> Buckets:
+    def buckets(self, router: str = OTHER_ROUTER) -> BucketManager:
         """Return a router's access to the buckets."""
         return _buckets_of(self._routers[router])
 
@@ -123,7 +123,7 @@ class SplitCluster:
 
     async def read_buckets(self, account: str) -> SplitState:
         """Read every bucket of a split account."""
-        return await self.buckets().collect(id_of(account), self.deadline_s(), whole=())
+        return await self.buckets().read_all_buckets(id_of(account), self.deadline_s(), whole=())
 
 
 def run_scenario(
@@ -145,7 +145,7 @@ def run_scenario(
     return result
 
 
-def _buckets_of(router: RouterNode) -> Buckets:
+def _buckets_of(router: RouterNode) -> BucketManager:
     assert router.posting is not None
     return router.posting._buckets
 
@@ -154,6 +154,6 @@ def _start_background_work(router: RouterNode) -> None:
     assert router.process is not None
     buckets = _buckets_of(router)
     directory = buckets._directory
-    rebalancing = Rebalancing(directory, buckets, Splitting(directory, router.config.limits, buckets))
-    router.process.spawn(buckets.keep_fresh())
-    router.process.spawn(rebalancing.keep_on())
+    rebalancing = Rebalancer(directory, buckets, AccountSplitter(directory, router.config.limits, buckets))
+    router.process.spawn(buckets.refresh_periodically())
+    router.process.spawn(rebalancing.run())

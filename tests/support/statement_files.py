@@ -3,10 +3,10 @@
 from pathlib import Path
 from typing import Final
 
-from apps.matching.lines import Statement, Wanted
-from apps.matching.reader import Told, read_file
+from apps.matching.lines import AccountCurrency, ParsedStatement
+from apps.matching.reader import ReadOptions, read_file
 
-EURO: Final = Wanted("EUR", 2)
+EURO: Final = AccountCurrency("EUR", 2)
 
 MT940: Final = """\
 :20:STARTSUMS
@@ -80,8 +80,10 @@ def payment(reference: str, amount: str = "", text: str = "") -> str:
 CAMT: Final = camt(entry("12.500", payment("INVOICE-17", text="rent for January")) + entry("-4.5"))
 
 
-def read(folder: Path, content: str | bytes, name: str = "file.txt", told: Told | None = None) -> list[Statement]:
+def read(
+    folder: Path, content: str | bytes, name: str = "file.txt", told: ReadOptions | None = None
+) -> list[ParsedStatement]:
     """Write the content to a file, as UTF-8 if it is text, and parse the file as statements."""
     path = folder / name
     path.write_bytes(content.encode() if isinstance(content, str) else content)
-    return read_file(path, EURO, told or Told())
+    return read_file(path, EURO, told or ReadOptions())

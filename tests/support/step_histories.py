@@ -12,21 +12,29 @@ from typing import Any, Final, NamedTuple, TypeAlias
 
 import numpy as np
 
-from engine.core.cross_group.driver import Facts, next_steps
-from engine.core.cross_group.plan import Chain, Original, Plan, Side, chain_of, lay_out, lay_out_alone
-from engine.core.cross_group.states import ChainState, Order, Step
-from engine.core.cross_group.step_record import encode_steps, join_steps, steps_of, time_carried
-from engine.core.cross_group.step_responses import StepAnswers, answered_states
+from engine.core.cross_group.driver import DriverContext, next_steps
+from engine.core.cross_group.plan import (
+    LegGroups,
+    OriginalPlacement,
+    PlannedTransaction,
+    TransactionPlan,
+    build_transaction,
+    plan_in_one_group,
+    plan_transaction,
+)
+from engine.core.cross_group.states import Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import build_steps, encode_steps, join_steps, step_time_ns
+from engine.core.cross_group.step_responses import StepResponses, read_states
 from engine.core.log_record import Caller, RecordKind, encode_log_record
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.record_objects import Event, pack
-from engine.core.records import AMOUNT_ALL, RECORD, AccountFlag, Flag, Kind
+from engine.core.records import AMOUNT_ALL, RECORD_DTYPE, AccountFlag, Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange
-from engine.core.split.buckets import bucket_row
+from engine.core.split.buckets import build_bucket_row
 from engine.core.velocity_limits import with_limits
-from engine.service.api.buckets import states_of
-from engine.storage.folder import Identity, open_folder
-from engine.storage.journal.step_rows import times_brought
+from engine.service.api.buckets import read_bucket_states
+from engine.storage.folder import FolderIdentity, open_folder
+from engine.storage.journal.step_rows import read_remote_times
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
 from tests.support.storage_histories import GENESIS_NS, ROOMY, kill, number_id, record_of, settings_record
@@ -53,14 +61,14 @@ class Logged(NamedTuple):
 
 def plain_answer(answer: Any) -> Any:
     """Convert a record's results to plain values that can be compared with `==`."""
-    if isinstance(answer, StepAnswers):
-        return (answer.answers.tobytes(), answer.amounts.tobytes(), answer.holds.tobytes(), answer.chains)
+    if isinstance(answer, StepResponses):
+        return (answer.entries.tobytes(), answer.amounts.tobytes(), answer.reservations.tobytes(), answer.transactions)
     return answer.tolist()
 
 
 def group_of(account: bytes) -> int:
     """Return the group that owns an account before any resharding."""
-    slot = slot_of(account, SETTINGS.hash_seed)
+    slot = compute_account_slot(account, SETTINGS.hash_seed)
     return next(one.group for one in SETTINGS.slots if one.first <= slot <= one.last)
 
 
@@ -74,7 +82,7 @@ class Sent(NamedTuple):
     """A leg that was sent, and that later transfers may name as their original."""
 
     row: Row
-    original: Original
+    original: OriginalPlacement
 
 
 class World:
@@ -87,10 +95,10 @@ class World:
         self.logs: list[list[Logged]] = [[] for _ in machines]
         self.time_ns = GENESIS_NS
         self.next_id = 1
-        self.chains: list[Chain] = []
-        self.states: dict[bytes, dict[int, ChainState]] = {}
+        self.chains: list[PlannedTransaction] = []
+        self.states: dict[bytes, dict[int, TransactionState]] = {}
         self.legs: list[Sent] = []
-        self.late: list[Order] = []
+        self.late: list[StepCommand] = []
         self.accounts: dict[int, list[bytes]] = {group: [] for group in range(len(machines))}
         self.split: list[bytes] = []
         self.shares: list[list[bytes]] = []
@@ -111,7 +119,7 @@ class World:
         """Give every account velocity limits. Split accounts refuse the update."""
         for group, accounts in self.accounts.items():
             rows = b"".join(map(pack, map(limiting, accounts)))
-            self.log(group, record_of(np.frombuffer(rows, RECORD), self._tick()))
+            self.log(group, record_of(np.frombuffer(rows, RECORD_DTYPE), self._tick()))
 
     def group_of(self, account: bytes) -> int:
         """Return the group that currently owns an account."""
@@ -132,7 +140,7 @@ class World:
             self.accounts[self.group_of(account)].append(account)
             number += 1
         for group, accounts in self.accounts.items():
-            rows = np.zeros(len(accounts), RECORD)
+            rows = np.zeros(len(accounts), RECORD_DTYPE)
             rows["kind"], rows["ledger"], rows["code"] = Kind.CREATE_ACCOUNT, 1, 7
             for at, (row, account) in enumerate(zip(rows, accounts, strict=True)):
                 row["id"] = account
@@ -145,29 +153,29 @@ class World:
         """Create the accounts' buckets in every group, home group first, and then repeat the request at home."""
         self.split = accounts
         for account in accounts:
-            (state,) = states_of(
+            (state,) = read_bucket_states(
                 self.machines[self.group_of(account)].book, np.frombuffer(account, "<u8").reshape(1, 2)
             )
-            row = bucket_row(account, ledger=1, code=7, flags=int(state["flags"]), version=int(state["version"]))
+            row = build_bucket_row(account, ledger=1, code=7, flags=int(state["flags"]), version=int(state["version"]))
             home = self.group_of(account)
             for group in (home, *(other for other in range(len(self.machines)) if other != home), home):
-                self.log(group, record_of(np.frombuffer(row, RECORD), self._tick()))
+                self.log(group, record_of(np.frombuffer(row, RECORD_DTYPE), self._tick()))
         self._look_up_shares()
 
     def _look_up_shares(self) -> None:
         ids = np.frombuffer(b"".join(self.split), "<u8").reshape(-1, 2)
-        found = [states_of(machine.book, ids)["share_id"] for machine in self.machines]
+        found = [read_bucket_states(machine.book, ids)["share_id"] for machine in self.machines]
         self.shares = [[by_group[number].tobytes() for by_group in found] for number in range(len(self.split))]
 
-    def _move(self) -> Chain:
+    def _move(self) -> PlannedTransaction:
         """Build a transaction that moves a split account's money from one group's bucket to another's."""
         shares = self._some(self.shares)
         giver, taker = (int(one) for one in self.rng.choice(len(shares), 2, replace=False))
-        row = np.zeros(1, RECORD)
+        row = np.zeros(1, RECORD_DTYPE)
         row["id"], row["kind"], row["ledger"] = self._id(), Kind.POST, 1
         row["debit"], row["credit"] = shares[giver], shares[taker]
         row["amount_low"] = int(self.rng.integers(1, AMOUNT_MAX))
-        return chain_of(row.tobytes(), Plan((Side(giver, taker),), taker))
+        return build_transaction(row.tobytes(), TransactionPlan((LegGroups(giver, taker),), taker))
 
     def _tick(self) -> int:
         self.time_ns += int(self.rng.integers(-200_000_000, 1_500_000_000))
@@ -181,7 +189,7 @@ class World:
 
     def _local(self) -> None:
         group = int(self.rng.integers(len(self.machines)))
-        rows = np.zeros(int(self.rng.integers(0, 4)), RECORD)
+        rows = np.zeros(int(self.rng.integers(0, 4)), RECORD_DTYPE)
         for row in rows:
             self._fill(row, self.accounts[group])
             if self.split and self.rng.random() < 0.5:
@@ -189,16 +197,16 @@ class World:
                 if row["debit"] == row["credit"]:
                     row["debit"] = self.accounts[group][1]
             if self.chains and self.rng.random() < 0.2:
-                again = np.frombuffer(self._some(self.chains).rows, RECORD)
+                again = np.frombuffer(self._some(self.chains).rows, RECORD_DTYPE)
                 row["id"] = again[int(self.rng.integers(len(again)))]["id"]
                 if self.rng.random() < 0.5:
-                    for name in RECORD.names or ():
+                    for name in RECORD_DTYPE.names or ():
                         row[name] = again[0][name]
                     row["flags"] &= 255 - Flag.LINKED
         for row in rows:
             sides = tuple(self.group_of(row[name].tobytes()) for name in ("debit", "credit"))
             if sides == (group, group):
-                self.legs.append(Sent(row.copy(), Original(Side(group, group), group)))
+                self.legs.append(Sent(row.copy(), OriginalPlacement(LegGroups(group, group), group)))
         self.log(group, record_of(rows, self._tick()))
 
     def _fill(self, row: Row, accounts: Sequence[bytes]) -> None:
@@ -218,12 +226,12 @@ class World:
 
     # -- cross-group transactions
 
-    def _new_chain(self) -> Chain | None:
+    def _new_chain(self) -> PlannedTransaction | None:
         if self.shares and self.rng.random() < 0.3:
             return self._move()
         legs = int(self.rng.choice([1, 1, 1, 1, 2, 3]))
         everywhere = [account for accounts in self.accounts.values() for account in accounts]
-        rows, originals = np.zeros(legs, RECORD), dict[int, Original]()
+        rows, originals = np.zeros(legs, RECORD_DTYPE), dict[int, OriginalPlacement]()
         for leg, row in enumerate(rows):
             self._fill(row, everywhere)
             if self.legs and self.rng.random() < 0.45:
@@ -236,16 +244,19 @@ class World:
             if leg + 1 < legs:
                 row["flags"] |= Flag.LINKED
         if self.chains and self.rng.random() < 0.1:
-            rows[-1]["id"] = np.frombuffer(self._some(self.chains).rows, RECORD)[-1]["id"]
+            rows[-1]["id"] = np.frombuffer(self._some(self.chains).rows, RECORD_DTYPE)[-1]["id"]
         if len({row["id"].tobytes() for row in rows}) < legs:
             return None
-        sides = [Side(*(self.group_of(row[name].tobytes()) for name in ("debit", "credit"))) for row in rows]
+        sides = [LegGroups(*(self.group_of(row[name].tobytes()) for name in ("debit", "credit"))) for row in rows]
         packed = rows.tobytes()
-        chain = lay_out_alone(packed, sides) if self.rng.random() < 0.03 else lay_out(packed, sides, originals)
-        if not isinstance(chain, Chain) or not chain.crosses:
+        chain = (
+            plan_in_one_group(packed, sides) if self.rng.random() < 0.03 else plan_transaction(packed, sides, originals)
+        )
+        if not isinstance(chain, PlannedTransaction) or not chain.is_cross_group:
             return None
         self.legs += [
-            Sent(row.copy(), Original(side, chain.decider)) for row, side in zip(rows, chain.plan.sides, strict=True)
+            Sent(row.copy(), OriginalPlacement(side, chain.coordinator))
+            for row, side in zip(rows, chain.plan.sides, strict=True)
         ]
         return chain
 
@@ -266,7 +277,7 @@ class World:
 
     def _drive(self) -> None:
         """Advance a few transactions by one step, batching the steps for each group into one record."""
-        orders: dict[int, list[Order]] = {}
+        orders: dict[int, list[StepCommand]] = {}
         for _ in range(int(self.rng.integers(1, 5))):
             chain = self._some(self.chains) if self.chains and self.rng.random() < 0.6 else self._new_chain()
             if chain is None:
@@ -282,42 +293,44 @@ class World:
         for group, of_group in orders.items():
             self._send(group, of_group)
 
-    def _known(self, chain: Chain) -> dict[int, ChainState]:
+    def _known(self, chain: PlannedTransaction) -> dict[int, TransactionState]:
         """Return the transaction's known states with some randomly omitted, as a driver with stale knowledge
         sees them.
         """
-        states = self.states.get(chain.chain_id, {})
+        states = self.states.get(chain.transaction_id, {})
         return {group: logged for group, logged in states.items() if self.rng.random() < 0.9}
 
-    def _facts(self, chain: Chain, known: dict[int, ChainState]) -> Facts:
+    def _facts(self, chain: PlannedTransaction, known: dict[int, TransactionState]) -> DriverContext:
         holder = int(self.rng.choice(chain.groups))
         if self.rng.random() < 0.3 and holder in known:
-            return Facts(holder, self.rng.random() < 0.5)
-        return Facts()
+            return DriverContext(holder, self.rng.random() < 0.5)
+        return DriverContext()
 
-    def recover(self, group: int, logged: ChainState) -> None:
+    def recover(self, group: int, logged: TransactionState) -> None:
         """Drive a transaction as a group's recovery worker would, starting only from that group's recorded state."""
         states, short = {group: logged}, False
         for _ in range(20):
-            for order in next_steps(logged.chain, states, Facts(group, overdue=True, short=short)):
+            for order in next_steps(
+                logged.transaction, states, DriverContext(group, is_overdue=True, is_underfunded=short)
+            ):
                 answered = self._send(order.group, [order])[0]
                 short |= answered is None  # A bucket is underfunded, and nothing funds it here.
                 if answered is not None:
                     states[order.group] = answered
 
-    def _send(self, group: int, orders: list[Order]) -> list[ChainState | None]:
+    def _send(self, group: int, orders: list[StepCommand]) -> list[TransactionState | None]:
         self.rng.shuffle(orders)
-        told: list[ChainState | None] = []
+        told: list[TransactionState | None] = []
         asks = [order for order in orders if order.step is Step.ASK]
         logged = [order for order in orders if order.step is not Step.ASK]
         if asks:
-            told = self._learn(group, asks, self.machines[group].asked(steps_of(asks)))
+            told = self._learn(group, asks, self.machines[group].read_stored_responses(build_steps(asks)))
         if not logged:
             return told
         self.late += logged
         time_ns = self._tick()
-        steps = join_steps([steps_of(logged, [self._time_of(order, time_ns + 5_000_000_000) for order in logged])])
-        time_ns = max(time_ns, int(times_brought(steps).max(initial=0)))
+        steps = join_steps([build_steps(logged, [self._time_of(order, time_ns + 5_000_000_000) for order in logged])])
+        time_ns = max(time_ns, int(read_remote_times(steps).max(initial=0)))
         record = encode_log_record(
             RecordKind.STEPS,
             steps.rows.tobytes(),
@@ -327,20 +340,22 @@ class World:
         )
         return self._learn(group, logged, self.log(group, record))
 
-    def _time_of(self, order: Order, deadline_ns: int) -> int:
-        return time_carried(order, self.states.get(order.chain.chain_id, {}), deadline_ns)
+    def _time_of(self, order: StepCommand, deadline_ns: int) -> int:
+        return step_time_ns(order, self.states.get(order.transaction.transaction_id, {}), deadline_ns)
 
-    def _learn(self, group: int, orders: Sequence[Order], answers: StepAnswers) -> list[ChainState | None]:
-        states = answered_states(answers, [order.chain for order in orders], group)
+    def _learn(
+        self, group: int, orders: Sequence[StepCommand], answers: StepResponses
+    ) -> list[TransactionState | None]:
+        states = read_states(answers, [order.transaction for order in orders], group)
         for order, logged in zip(orders, states, strict=True):
-            if logged is not None and (logged.chain.chain_id == order.chain.chain_id):
-                self.states.setdefault(order.chain.chain_id, {})[group] = logged
+            if logged is not None and (logged.transaction.transaction_id == order.transaction.transaction_id):
+                self.states.setdefault(order.transaction.transaction_id, {})[group] = logged
         return states
 
 
-def identity_of(group: int) -> Identity:
+def identity_of(group: int) -> FolderIdentity:
     """Return the identity recorded in a group's data folder."""
-    return Identity("0" * 32, group, f"g{group}r0")
+    return FolderIdentity("0" * 32, group, f"g{group}r0")
 
 
 @contextmanager

@@ -1,7 +1,7 @@
 """Sample steps of cross-group transactions."""
 
-from engine.core.cross_group.states import Order, Step
-from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.step_record import StepRecord, build_steps
 from tests.support.protocol_rows import laid_out, row
 
 A, B, C = 0, 1, 2
@@ -11,14 +11,14 @@ def runs_of_batched_steps() -> StepRecord:
     """Return steps that encode as three runs, which differ in their groups or in their step, time and amounts."""
     chains = [laid_out(row(f"run{number}", amount=7), sides=((A, B if number < 2 else C),)) for number in range(5)]
     orders = [
-        *(Order(Step.RESERVE, A, chain) for chain in chains[:4]),
-        Order(Step.COMMIT, A, chains[4], (3,), (2,)),
+        *(StepCommand(Step.RESERVE, A, chain) for chain in chains[:4]),
+        StepCommand(Step.COMMIT, A, chains[4], (3,), (2,)),
     ]
-    return steps_of(orders, [50, 50, 50, 50, 0])._replace(compact=True)
+    return build_steps(orders, [50, 50, 50, 50, 0])._replace(compact=True)
 
 
 def decided_one_after_another() -> StepRecord:
     """Return COMMIT steps with consecutive, separate and equal decision times, followed by one RELEASE."""
     chains = [laid_out(row(f"run{number}", amount=7), sides=((A, B),)) for number in range(8)]
-    orders = [*(Order(Step.COMMIT, A, chain) for chain in chains[:7]), Order(Step.RELEASE, A, chains[7])]
-    return steps_of(orders, [50, 51, 52, 53, 60, 70, 70, 0])._replace(compact=True)
+    orders = [*(StepCommand(Step.COMMIT, A, chain) for chain in chains[:7]), StepCommand(Step.RELEASE, A, chains[7])]
+    return build_steps(orders, [50, 51, 52, 53, 60, 70, 70, 0])._replace(compact=True)

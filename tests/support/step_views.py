@@ -29,9 +29,12 @@ def finish(lived: World) -> None:
     """Run recovery on the transactions that the groups list as open, until none is left."""
     for _ in range(60):
         for group, machine in enumerate(lived.machines):
-            for one in machine.open_chains(-1, 1000):
-                lived.recover(group, one.logged)
-        if not any(machine.book.open_chain_count for machine in lived.machines):
+            for one in machine.list_open_transactions(-1, 1000):
+                lived.recover(group, one.stored_state)
+        if not any(machine.book.open_transaction_count for machine in lived.machines):
             return
-    waiting = [[one.logged.chain.chain_id.hex() for one in machine.open_chains(-1, 9)] for machine in lived.machines]
+    waiting = [
+        [one.stored_state.transaction.transaction_id.hex() for one in machine.list_open_transactions(-1, 9)]
+        for machine in lived.machines
+    ]
     raise AssertionError(f"chains stay open: {waiting}")

@@ -2,7 +2,7 @@
 
 from collections import deque
 
-from engine.replication.worker import Done, ImmediateWorker, Job
+from engine.replication.worker import DiskJob, ImmediateWorker, JobCallback
 
 
 class StepWorker(ImmediateWorker):
@@ -11,9 +11,9 @@ class StepWorker(ImmediateWorker):
     def __init__(self) -> None:
         """Start with an empty job queue."""
         super().__init__()
-        self.jobs: deque[tuple[Job, Done]] = deque()
+        self.jobs: deque[tuple[DiskJob, JobCallback]] = deque()
 
-    def submit(self, job: Job, done: Done, *, brief: bool = False) -> None:
+    def submit(self, job: DiskJob, done: JobCallback, *, brief: bool = False) -> None:
         """Queue a job without running it."""
         self.jobs.append((job, done))
 
@@ -24,7 +24,7 @@ class StepWorker(ImmediateWorker):
 
     def run_all(self) -> None:
         """Run jobs and callbacks until none is left."""
-        while self.jobs or self._soon:
+        while self.jobs or self._deferred:
             self.step()
             self.run_soon()
 

@@ -12,12 +12,12 @@ from typing import Any, Final, NamedTuple, TypeAlias, TypeVar
 import numpy as np
 
 from engine.core.log_record import Caller, RecordKind, encode_log_record
-from engine.core.records import AMOUNT_ALL, RECORD, AccountFlag, Flag, Kind
+from engine.core.records import AMOUNT_ALL, RECORD_DTYPE, AccountFlag, Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange, encode_settings
-from engine.core.settings_change import Change, encode_change
+from engine.core.settings_change import SettingsChange, encode_change
 from engine.core.texts import encode_texts
-from engine.storage.folder import Identity, open_folder
-from engine.storage.ids.index import IdLimits
+from engine.storage.folder import FolderIdentity, open_folder
+from engine.storage.ids.index import IdIndexLimits
 from engine.storage.recovery import StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 Rows: TypeAlias = Any
 """An array of structured records, typed as Any because NumPy's field types are too loose to help."""
 
-IDENTITY: Final = Identity("0" * 32, 0, "g0r0")
+IDENTITY: Final = FolderIdentity("0" * 32, 0, "g0r0")
 SETTINGS: Final = Settings(
     cluster_id="0" * 32,
     hash_seed=0x1234_5678_9ABC_DEF0,
@@ -36,7 +36,7 @@ TINY: Final = StoreLimits(
     map_bytes_max=1 << 28,
     checkpoint_journal_bytes=8 << 10,
     recent_rows=256,
-    ids=IdLimits(newest_entries=32, part_bytes=1024, filter_keys=64, unmerged_runs_max=3),
+    ids=IdIndexLimits(newest_entries=32, part_bytes=1024, filter_keys=64, unmerged_runs_max=3),
 )
 """Limits so small that index runs, merges, checkpoints and evictions from memory happen every few records."""
 ROOMY: Final = StoreLimits(map_bytes_max=1 << 28)
@@ -71,7 +71,7 @@ def settings_record(settings: Settings = SETTINGS, timestamp_ns: int = GENESIS_N
     return encode_log_record(RecordKind.SETTINGS, b"", timestamp_ns=timestamp_ns, callers=[], extra=extra)
 
 
-def change_record(change: Change, timestamp_ns: int = GENESIS_NS) -> bytes:
+def change_record(change: SettingsChange, timestamp_ns: int = GENESIS_NS) -> bytes:
     """Encode a CHANGE record requested by the caller "alice"."""
     callers, extra = [Caller(0, 0, "alice", timestamp_ns)], encode_change(change)
     return encode_log_record(RecordKind.CHANGE, b"", timestamp_ns=timestamp_ns, callers=callers, extra=extra)
@@ -102,7 +102,7 @@ class History:
 
         Every third account is limited.
         """
-        rows = np.zeros(len(self.accounts), RECORD)
+        rows = np.zeros(len(self.accounts), RECORD_DTYPE)
         for number, (row, account) in enumerate(zip(rows, self.accounts, strict=True)):
             row["id"], row["ledger"], row["kind"], row["code"] = (
                 account,
@@ -117,7 +117,7 @@ class History:
 
     def record(self, rows_max: int = 20) -> bytes:
         """Return the next record, which is sometimes empty or has a timestamp that goes backward."""
-        rows = np.zeros(int(self.rng.integers(0, rows_max + 1)), RECORD)
+        rows = np.zeros(int(self.rng.integers(0, rows_max + 1)), RECORD_DTYPE)
         if self.chains and self.rng.random() < 0.3:
             return self._chain_again()
         chain_left = 0
@@ -146,7 +146,7 @@ class History:
         elif draw < 0.4 + 0.2 * bool(self.sent):
             chain = self._chain_that_meets(chain)
         elif draw < 0.8:
-            chain = np.concatenate((chain, np.zeros(1, RECORD)))
+            chain = np.concatenate((chain, np.zeros(1, RECORD_DTYPE)))
             chain[-2]["flags"] |= np.uint8(Flag.LINKED)
             self._fill_move(chain[-1], in_chain=True)
         return record_of(chain, self._tick())
@@ -175,7 +175,7 @@ class History:
         draw = self.rng.random()
         if draw < 0.12 and self.sent and not in_chain:
             again = self._again()
-            for field in RECORD.names or ():
+            for field in RECORD_DTYPE.names or ():
                 row[field] = again[field]
         elif draw < 0.16 and not in_chain:
             self._fill_update(row)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import lmdb
 
-from engine.storage.journal.block import HASH_AT, HASH_BYTES, decode_header, hash_of
+from engine.storage.journal.block import HASH_BYTES, HASH_OFFSET, compute_block_hash, decode_header
 
 
 @contextmanager
@@ -30,13 +30,13 @@ def rewrite(folder: Path, change: Callable[[bytearray], None], blocks_from_end: 
         data = bytearray(cursor.value())
         change(data)
         while True:
-            digest = hash_of(bytes(data))
-            data[HASH_AT : HASH_AT + HASH_BYTES] = digest
+            digest = compute_block_hash(bytes(data))
+            data[HASH_OFFSET : HASH_OFFSET + HASH_BYTES] = digest
             cursor.put(cursor.key(), bytes(data))
             if not cursor.next():
                 break
             data = bytearray(cursor.value())
-            data[HASH_AT - HASH_BYTES : HASH_AT] = digest
+            data[HASH_OFFSET - HASH_BYTES : HASH_OFFSET] = digest
     with database(folder, b"state") as cursor:
         assert cursor.set_key(b"head")
         raw = bytearray(cursor.value())

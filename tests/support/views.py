@@ -10,7 +10,7 @@ import numpy as np
 
 from engine.core.records import Kind, as_records
 from engine.storage.state_machine import StateMachine
-from engine.storage.views.statements import Basis, Posted
+from engine.storage.views.statements import SideTotals, StatementBasis
 from engine.storage.views.views import Views
 
 RUN_ROWS = 100
@@ -41,7 +41,7 @@ def covering(views: Views, machine: StateMachine) -> Views:
     return views
 
 
-def lines_of(machine: StateMachine, account: bytes, basis: Basis) -> list[Line]:
+def lines_of(machine: StateMachine, account: bytes, basis: StatementBasis) -> list[Line]:
     """Return all statement lines of an account, computed by scanning the whole journal."""
     lines = []
     rows = as_records(machine.store.journal.rows_at(np.arange(machine.head.next_position, dtype=np.uint64)))
@@ -50,14 +50,14 @@ def lines_of(machine: StateMachine, account: bytes, basis: Basis) -> list[Line]:
             continue
         sides = (row["debit"].tobytes(), row["credit"].tobytes())
         if account in sides:
-            dated = basis is Basis.VALUE and row["effective_at"] != 0
+            dated = basis is StatementBasis.VALUE and row["effective_at"] != 0
             time_ns = int(row["effective_at"] if dated else row["timestamp"])
             debited = (account == sides[0]) != (row["kind"] == Kind.REVERSE)
             lines.append(Line(time_ns, position, debited, int(row["amount_low"]) + (int(row["amount_high"]) << 64)))
     return sorted(lines, key=lambda line: (line.time_ns, line.position))
 
 
-def posted(lines: list[Line]) -> Posted:
-    return Posted(
+def posted(lines: list[Line]) -> SideTotals:
+    return SideTotals(
         sum(line.amount for line in lines if line.debited), sum(line.amount for line in lines if not line.debited)
     )

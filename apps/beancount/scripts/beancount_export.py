@@ -22,7 +22,7 @@ try:
 except ImportError:
     sys.exit(3)
 
-Line = dict[str, Any]
+JsonRecord = dict[str, Any]
 
 
 def main(arguments: list[str]) -> int:
@@ -34,41 +34,41 @@ def main(arguments: list[str]) -> int:
     with os.fdopen(os.dup(sys.stdout.fileno()), "wb") as output:
         os.dup2(sys.stderr.fileno(), sys.stdout.fileno())
         entries, errors, options = loader.load_file(arguments[0])
-        lines = Lines(options)
-        for line in chain(lines.of_errors(errors), lines.of_entries(entries), balance_lines(entries)):
+        lines = RecordBuilder(options)
+        for line in chain(lines.convert_errors(errors), lines.convert_entries(entries), build_balance_records(entries)):
             # Write bytes, because the locale's encoding may not cover the file's characters.
             output.write(json.dumps(line, ensure_ascii=False).encode(errors="replace") + b"\n")
     return 0
 
 
-class Lines:
+class RecordBuilder:
     """Converts Beancount's errors and directives to JSON records."""
 
     def __init__(self, options: Any) -> None:
         """Store the file's Beancount options, which name the main file and set the tolerances."""
         self._options = options
-        self._main = options.get("filename")
+        self._main_file = options.get("filename")
 
-    def of_errors(self, errors: Any) -> Iterator[Line]:
+    def convert_errors(self, errors: Any) -> Iterator[JsonRecord]:
         """Yield a record for each error that Beancount reported."""
         for error in errors:
-            yield {"type": "error", **self._place(error.source), "message": str(error.message)}
+            yield {"type": "error", **self._get_location(error.source), "message": str(error.message)}
 
-    def of_entries(self, entries: Any) -> Iterator[Line]:
+    def convert_entries(self, entries: Any) -> Iterator[JsonRecord]:
         """Yield a record for each opened account, transaction and balance assertion."""
         for entry in entries:
             if isinstance(entry, data.Open):
                 yield {"type": "open", "account": entry.account}
             elif isinstance(entry, data.Transaction):
-                yield self._transaction(entry)
+                yield self._convert_transaction(entry)
             elif isinstance(entry, data.Balance):
-                yield self._assertion(entry)
+                yield self._convert_assertion(entry)
 
-    def _transaction(self, entry: Any) -> Line:
+    def _convert_transaction(self, entry: Any) -> JsonRecord:
         """Convert a transaction to a record. Prices and costs are omitted, because they move no money."""
         return {
             "type": "transaction",
-            **self._place(entry.meta),
+            **self._get_location(entry.meta),
             "date": str(entry.date),
             "payee": entry.payee or "",
             "narration": entry.narration or "",
@@ -78,11 +78,11 @@ class Lines:
             ],
         }
 
-    def _assertion(self, entry: Any) -> Line:
+    def _convert_assertion(self, entry: Any) -> JsonRecord:
         """Convert a balance assertion to a record, including the tolerance that Beancount applies to it."""
         return {
             "type": "assertion",
-            **self._place(entry.meta),
+            **self._get_location(entry.meta),
             "date": str(entry.date),
             "account": entry.account,
             "number": str(entry.amount.number),
@@ -90,14 +90,14 @@ class Lines:
             "tolerance": str(assertions.get_balance_tolerance(entry, self._options)),
         }
 
-    def _place(self, meta: Any) -> Line:
+    def _get_location(self, meta: Any) -> JsonRecord:
         """Return a directive's line number (0 if a plug-in generated it), and its file unless that is the main file."""
         metadata = meta or {}
         file = str(metadata.get("filename") or "")
-        return {"line": int(metadata.get("lineno") or 0), "file": "" if file == self._main else file}
+        return {"line": int(metadata.get("lineno") or 0), "file": "" if file == self._main_file else file}
 
 
-def balance_lines(entries: Any) -> Iterator[Line]:
+def build_balance_records(entries: Any) -> Iterator[JsonRecord]:
     """Yield a record for each non-zero final balance, by account and commodity."""
     for account in realization.iter_children(realization.realize(entries)):
         for position in account.balance.reduce(convert.get_units):

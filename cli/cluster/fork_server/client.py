@@ -15,7 +15,7 @@ from typing import Final
 
 import msgspec
 
-from cli.cluster.children import SERVER_ENVIRONMENT, Launch
+from cli.cluster.children import SERVER_ENVIRONMENT, ProcessLauncher
 from engine.exit_codes import ExitCode, require
 from engine.rpc.process.logs import rename_if_full
 
@@ -24,7 +24,7 @@ from engine.rpc.process.logs import rename_if_full
 REQUEST_BYTES_MAX: Final = 65_536
 
 
-class Request(msgspec.Struct, frozen=True):
+class ForkRequest(msgspec.Struct, frozen=True):
     """A request to fork a process that runs `posting-engine` with `arguments` and appends its output to `output`.
 
     `errors` is a separate file for standard error, if any. `environment` is applied on top of the fork server's own,
@@ -37,29 +37,29 @@ class Request(msgspec.Struct, frozen=True):
     environment: dict[str, str] = {}
 
 
-ONE_THREAD: Final = {"OPENBLAS_NUM_THREADS": "1"}
+SINGLE_THREAD_ENVIRONMENT: Final = {"OPENBLAS_NUM_THREADS": "1"}
 """Stops NumPy's linear algebra library, which the engine does not use, from starting threads at import time."""
-ASK_S_MAX: Final = 10.0
+SEND_TIMEOUT_S: Final = 10.0
 """Timeout for sending a request. It expires only if the fork server is suspended."""
-END_S_MAX: Final = 10.0
+STOP_TIMEOUT_S: Final = 10.0
 
 
 class ForkServer:
     """A handle to a fork server process, which is started on the first request and again if it has exited."""
 
     def __init__(
-        self, output: Path, before: Sequence[str] = (), environment: Mapping[str, str] = MappingProxyType({})
+        self, output: Path, command_prefix: Sequence[str] = (), environment: Mapping[str, str] = MappingProxyType({})
     ) -> None:
         """Configure the fork server without starting it.
 
         `output` receives the fork server's own output. `command_prefix` goes before its command line, and `environment`
         is added to this process's variables.
         """
-        self._output, self._before, self._environment = output, before, environment
+        self._output, self._command_prefix, self._environment = output, command_prefix, environment
         self._process: subprocess.Popen[bytes] | None = None
         self._control: socket.socket | None = None
 
-    def ask(self, request: Request) -> socket.socket:
+    def request_fork(self, request: ForkRequest) -> socket.socket:
         """Request a process. Return a socket that delivers one line with its pid and later one with its exit status.
 
         If the fork server exits, the socket closes without these lines and the process receives SIGTERM.
@@ -75,62 +75,62 @@ class ForkServer:
                 raise
         return local_end
 
-    def _send(self, message: bytes, theirs: socket.socket) -> None:
+    def _send(self, message: bytes, remote_end: socket.socket) -> None:
         """Send a request, starting a new fork server if the current one has exited or stopped reading.
 
         Other errors, such as a lack of memory, do not restart the fork server, because that would end all of its
         processes.
         """
         try:
-            socket.send_fds(self._running(), [message], [theirs.fileno()])
+            socket.send_fds(self._ensure_started(), [message], [remote_end.fileno()])
         except (ConnectionError, TimeoutError):
             self.close()
-            socket.send_fds(self._running(), [message], [theirs.fileno()])
+            socket.send_fds(self._ensure_started(), [message], [remote_end.fileno()])
 
     def close(self) -> None:
         """Stop the fork server. Any of its processes that are still running receive SIGTERM."""
         if self._control is not None:
             self._control.close()
         if self._process is not None:
-            _end(self._process)
+            _terminate(self._process)
         self._control = self._process = None
 
-    def _running(self) -> socket.socket:
+    def _ensure_started(self) -> socket.socket:
         if self._control is None:
             rename_if_full(self._output)
             self._control, remote_end = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-            self._control.settimeout(ASK_S_MAX)
+            self._control.settimeout(SEND_TIMEOUT_S)
             with remote_end, self._output.open("ab") as output:
                 self._process = subprocess.Popen(
-                    [*self._before, sys.executable, "-m", "cli.cluster.fork_server", str(os.getpid())],
+                    [*self._command_prefix, sys.executable, "-m", "cli.cluster.fork_server", str(os.getpid())],
                     stdin=remote_end.fileno(),
                     stdout=output,
                     stderr=output,
-                    env={**SERVER_ENVIRONMENT, **ONE_THREAD, **os.environ, **self._environment},
+                    env={**SERVER_ENVIRONMENT, **SINGLE_THREAD_ENVIRONMENT, **os.environ, **self._environment},
                     # Ctrl-C signals every process in the terminal's session, but only the supervisor should act on it.
                     start_new_session=True,
                 )
         return self._control
 
 
-def _end(process: "subprocess.Popen[bytes]") -> None:
+def _terminate(process: "subprocess.Popen[bytes]") -> None:
     """Terminate a fork server, and kill it if it does not exit in time."""
     process.terminate()
     try:
-        process.wait(END_S_MAX)
+        process.wait(STOP_TIMEOUT_S)
     except subprocess.TimeoutExpired:
         process.kill()
         process.wait()
 
 
-LOOK_S: Final = 0.02
-GONE_S_MAX: Final = 60.0
-FORKED_S_MAX: Final = 300.0
+POLL_INTERVAL_S: Final = 0.02
+EXIT_TIMEOUT_S: Final = 60.0
+FORK_TIMEOUT_S: Final = 300.0
 """Timeout for a fork. It is long because the first fork waits until the server has imported everything."""
-_NOT_STARTED: Final = "the fork server started no process: see fork-server.log"
+_NOT_STARTED_MESSAGE: Final = "the fork server started no process: see fork-server.log"
 
 
-class Forked:
+class ForkedProcess:
     """A process created by the fork server, with the part of `asyncio.subprocess.Process` that the supervisor needs.
 
     `returncode` is None until `wait` has returned.
@@ -146,7 +146,7 @@ class Forked:
         """Wait for the process to exit, and return its exit status or the negated number of the fatal signal."""
         line = await self._reader.readline()
         if not line:
-            await _until_gone(self.pid)
+            await _wait_for_exit(self.pid)
         self.returncode = int(line) if line else -signal.SIGTERM
         self._connection.close()
         return self.returncode
@@ -158,38 +158,38 @@ class Forked:
                 os.kill(self.pid, number)
 
 
-async def fork(server: ForkServer, arguments: list[str], output: Path) -> Forked:
+async def fork(server: ForkServer, arguments: list[str], output: Path) -> ForkedProcess:
     """Fork a process that runs `posting-engine` with these arguments and appends its output to a file.
 
     Raises `ConnectionError` if the fork server exits or times out before forking. Its log then has the reason.
     """
-    request = Request(arguments, str(output.absolute()))
+    request = ForkRequest(arguments, str(output.absolute()))
     try:
-        channel = server.ask(request)
+        channel = server.request_fork(request)
     except OSError as error:
-        raise ConnectionError(_NOT_STARTED) from error
+        raise ConnectionError(_NOT_STARTED_MESSAGE) from error
     reader, connection = await asyncio.open_connection(sock=channel)
     line = b""
     try:
         with contextlib.suppress(TimeoutError):
-            line = await asyncio.wait_for(reader.readline(), FORKED_S_MAX)
+            line = await asyncio.wait_for(reader.readline(), FORK_TIMEOUT_S)
     except asyncio.CancelledError:
         connection.close()  # Tells the fork server that the process is no longer wanted.
         raise
     if not line:
         connection.close()
-        raise ConnectionError(_NOT_STARTED)
-    return Forked(int(line), reader, connection)
+        raise ConnectionError(_NOT_STARTED_MESSAGE)
+    return ForkedProcess(int(line), reader, connection)
 
 
-async def _until_gone(pid: int) -> None:
+async def _wait_for_exit(pid: int) -> None:
     """Wait for a process that is not our child to exit, and kill it on timeout, so that its data folder is released."""
-    for _ in range(round(GONE_S_MAX / LOOK_S)):
+    for _ in range(round(EXIT_TIMEOUT_S / POLL_INTERVAL_S)):
         try:
             os.kill(pid, 0)
         except ProcessLookupError:
             return
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
 
@@ -207,34 +207,34 @@ class ForkServers:
     def __init__(self, logs: Path, hosts: Mapping[str, Host]) -> None:
         """Set up the fork servers. `logs` is the folder for their output, and `hosts` is keyed by process name."""
         self._logs, self._hosts = logs, hosts
-        self._earlier: list[ForkServer] = []
-        self._begin()
+        self._retired: list[ForkServer] = []
+        self._create_servers()
 
-    def _begin(self) -> None:
-        self._common = ForkServer(self._logs / "fork-server.log")
-        self._others = {
+    def _create_servers(self) -> None:
+        self._shared = ForkServer(self._logs / "fork-server.log")
+        self._dedicated = {
             name: ForkServer(self._logs / f"fork-server-{name}.log", host.before, host.environment)
             for name, host in self._hosts.items()
         }
 
     def renew(self) -> None:
         """Use new fork servers for all later launches, so that those run the currently installed code."""
-        self._earlier += (self._common, *self._others.values())
-        self._begin()
+        self._retired += (self._shared, *self._dedicated.values())
+        self._create_servers()
 
-    def leave_earlier(self) -> None:
+    def close_retired(self) -> None:
         """Stop the fork servers that `renew` retired. Any of their processes that are still running also stop."""
-        for server in self._earlier:
+        for server in self._retired:
             server.close()
-        self._earlier.clear()
+        self._retired.clear()
 
-    def launch(self, name: str) -> Launch:
+    def get_launcher(self, name: str) -> ProcessLauncher:
         """Return the function that launches the process with this name."""
-        return partial(fork, self._others.get(name, self._common))
+        return partial(fork, self._dedicated.get(name, self._shared))
 
     def close(self) -> None:
         """Stop all fork servers."""
-        for server in (*self._earlier, self._common, *self._others.values()):
+        for server in (*self._retired, self._shared, *self._dedicated.values()):
             server.close()
 
 

@@ -17,12 +17,12 @@ from typing import Final
 import msgspec
 from setproctitle import setproctitle
 
-from apps.common.child_process import end_with_parent
-from cli.cluster.fork_server.client import REQUEST_BYTES_MAX, Request
+from apps.common.child_process import exit_with_parent
+from cli.cluster.fork_server.client import REQUEST_BYTES_MAX, ForkRequest
 from engine.exit_codes import ExitCode, require
 from engine.rpc.process import logs as log_file
 
-THREADS: Final = Path("/proc/self/task")
+THREADS_FOLDER: Final = Path("/proc/self/task")
 
 
 def serve(parent: int) -> bool:
@@ -30,14 +30,14 @@ def serve(parent: int) -> bool:
 
     In a forked child, return True with the request's arguments in `sys.argv`.
     """
-    end_with_parent(parent)
+    exit_with_parent(parent)
     setproctitle("posting-engine fork-server")
-    _load()
-    server = _Server(socket.socket(fileno=0))
+    _preload_modules()
+    server = _ForkLoop(socket.socket(fileno=0))
     return server.run()
 
 
-def _load() -> None:
+def _preload_modules() -> None:
     """Import everything that nodes and routers need, and freeze the garbage collector so that forks share those pages.
 
     Importing up front also prevents a process from mixing modules from before and after an upgrade.
@@ -45,12 +45,12 @@ def _load() -> None:
     import engine.service.node  # noqa: F401
     import router.direct_post_metrics
     import router.server  # noqa: F401
-    from cli.cluster.kernels import keep_loaded
+    from cli.cluster.kernels import pin_loaded_kernels
 
-    keep_loaded()
+    pin_loaded_kernels()
     gc.collect()
     gc.freeze()
-    is_single_threaded = not THREADS.exists() or len(list(THREADS.iterdir())) == 1
+    is_single_threaded = not THREADS_FOLDER.exists() or len(list(THREADS_FOLDER.iterdir())) == 1
     require(
         is_single_threaded,
         ExitCode.FAILED,
@@ -58,7 +58,7 @@ def _load() -> None:
     )
 
 
-class _Server:
+class _ForkLoop:
     """The fork server's event loop, which handles fork requests and reaps exited children."""
 
     def __init__(self, control: socket.socket) -> None:
@@ -68,14 +68,14 @@ class _Server:
         """
         self._control, self._pid = control, os.getpid()
         self._channels: dict[int, socket.socket] = {}
-        self._awake, self._waker = socket.socketpair()
-        self._awake.setblocking(False)
-        self._waker.setblocking(False)
+        self._wakeup_reader, self._wakeup_writer = socket.socketpair()
+        self._wakeup_reader.setblocking(False)
+        self._wakeup_writer.setblocking(False)
         self._selector = selectors.DefaultSelector()
         self._selector.register(control, selectors.EVENT_READ, self._fork)
-        self._selector.register(self._awake, selectors.EVENT_READ, self._reap)
+        self._selector.register(self._wakeup_reader, selectors.EVENT_READ, self._reap)
         signal.signal(signal.SIGCHLD, lambda *_: None)
-        signal.set_wakeup_fd(self._waker.fileno(), warn_on_full_buffer=False)
+        signal.set_wakeup_fd(self._wakeup_writer.fileno(), warn_on_full_buffer=False)
 
     def run(self) -> bool:
         """Handle events. Return True in a forked child, and False when the parent is gone."""
@@ -92,7 +92,7 @@ class _Server:
             return False
         if not sockets:  # No file descriptor was free, so the requester sees its socket close.
             return None
-        request, channel = msgspec.json.decode(message, type=Request), socket.socket(fileno=sockets[0])
+        request, channel = msgspec.json.decode(message, type=ForkRequest), socket.socket(fileno=sockets[0])
         try:
             pid = os.fork()
         # For example, out of memory. Keep serving, because exiting would end every child.
@@ -104,29 +104,29 @@ class _Server:
             return None
         if pid == 0:
             channel.close()
-            self._become(request)
+            self._init_child(request)
             return True
         self._channels[pid] = channel
-        if not _tell(channel, pid):
+        if not _send_number(channel, pid):
             os.kill(pid, signal.SIGTERM)
         return None
 
     def _reap(self) -> None:
         """Collect the children that have exited, and report each exit status."""
-        self._awake.recv(4096)
+        self._wakeup_reader.recv(4096)
         while self._channels:
             pid, status = os.waitpid(-1, os.WNOHANG)
             if pid == 0:
                 return
             with self._channels.pop(pid) as channel:
-                _tell(channel, os.waitstatus_to_exitcode(status))
+                _send_number(channel, os.waitstatus_to_exitcode(status))
 
-    def _become(self, request: Request) -> None:
+    def _init_child(self, request: ForkRequest) -> None:
         """Detach a new child from the fork server's sockets, signals, session and output, and apply the request."""
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         self._selector.close()
-        for inherited in (self._awake, self._waker, *self._channels.values()):
+        for inherited in (self._wakeup_reader, self._wakeup_writer, *self._channels.values()):
             inherited.close()
         os.setsid()
         # Descriptor 0 is about to be replaced, so the control socket's object must not close it.
@@ -137,14 +137,14 @@ class _Server:
             os.dup2(descriptor, number)
             os.close(descriptor)
         if request.errors is None:
-            log_file.OWN.keep(Path(request.output))
+            log_file.PROCESS_LOG_FILE.enable_rotation(Path(request.output))
         os.environ.update(request.environment)
         sys.argv = ["posting-engine", *request.arguments]
         setproctitle(" ".join(sys.argv))
-        end_with_parent(self._pid)
+        exit_with_parent(self._pid)
 
 
-def _tell(channel: socket.socket, number: int) -> bool:
+def _send_number(channel: socket.socket, number: int) -> bool:
     """Send a number as one line. Return False if the requester has disconnected."""
     try:
         channel.sendall(b"%d\n" % number)

@@ -13,7 +13,7 @@ from postingengine.transfers import RECORD_BYTES, REFERENCE_AT, chain_of
 if TYPE_CHECKING:
     from opentelemetry.trace import SpanContext
 
-FOREVER_S: Final = float("inf")
+NO_DEADLINE_S: Final = float("inf")
 
 
 class Waiter(Protocol):
@@ -43,7 +43,7 @@ class Batch:
         """Serialized texts, keyed by the reference field of the records that use them."""
         self.waiters: list[Waiter] = []
         self.deadlines_s: list[float] = []
-        self.first_deadline_s = FOREVER_S
+        self.first_deadline_s = NO_DEADLINE_S
         self.attempts = 0
         self.may_be_logged = False
         """Whether any attempt so far may have been logged."""
@@ -60,7 +60,7 @@ class Batch:
         """Append one row."""
         self.packed += record
         if isinstance(record, Record):
-            self.texts[_reference_in(record)] = record.texts
+            self.texts[_reference_field(record)] = record.texts
         self.waiters.append(waiter)
         self.deadlines_s.append(deadline_s)
         self.first_deadline_s = min(self.first_deadline_s, deadline_s)
@@ -70,7 +70,7 @@ class Batch:
         for row in rows:
             record = other.packed[row * RECORD_BYTES : (row + 1) * RECORD_BYTES]
             self.add(record, other.waiters[row], other.deadlines_s[row])
-            if other.texts and (reference := _reference_in(record)) in other.texts:
+            if other.texts and (reference := _reference_field(record)) in other.texts:
                 self.texts[reference] = other.texts[reference]
         # Deduplicate, because the same spans arrive with every chain.
         if other.above and len(self.above) < LINKS_MAX:
@@ -79,7 +79,7 @@ class Batch:
         self.may_be_logged |= other.may_be_logged
         self.told = other.told
 
-    def open_rows(self) -> "Batch":
+    def without_finished_chains(self) -> "Batch":
         """Return this batch without the chains whose futures are all done."""
         for waiter in self.waiters:
             if waiter.done():
@@ -90,7 +90,7 @@ class Batch:
         remaining.extend(self, self.waiting_rows())
         return remaining
 
-    def halves(self) -> "list[Batch]":
+    def split_in_half(self) -> "list[Batch]":
         """Split the batch into two at a chain boundary, or return an empty list if it is a single chain."""
         chains = list(self.chains(range(len(self))))
         if len(chains) == 1:
@@ -114,23 +114,23 @@ class Batch:
                 yield chain
                 end = chain.stop
 
-    def expire(self, now_s: float, told: Told, *, outcome_unknown: bool) -> None:
+    def expire(self, now_s: float, status: Told, *, outcome_unknown: bool) -> None:
         """Fail every row whose deadline has passed with the given status."""
-        earliest_s = FOREVER_S
+        earliest_s = NO_DEADLINE_S
         for row, deadline_s in enumerate(self.deadlines_s):
             if deadline_s <= now_s:
-                self.fail(row, told, outcome_unknown=outcome_unknown)
+                self.fail(row, status, outcome_unknown=outcome_unknown)
             elif deadline_s < earliest_s:
                 earliest_s = deadline_s
         self.first_deadline_s = earliest_s
 
-    def fail(self, row: int, told: Told, *, outcome_unknown: bool) -> None:
+    def fail(self, row: int, status: Told, *, outcome_unknown: bool) -> None:
         """Fail one row with the given status, unless its future is already done."""
         waiter = self.waiters[row]
         if not waiter.done():
             id = bytes(self.packed[row * RECORD_BYTES : row * RECORD_BYTES + ID_BYTES])
-            waiter.set_exception(fault_of(told, outcome_unknown=outcome_unknown, attempts=self.attempts, ids=[id]))
+            waiter.set_exception(fault_of(status, outcome_unknown=outcome_unknown, attempts=self.attempts, ids=[id]))
 
 
-def _reference_in(record: bytes | bytearray) -> bytes:
+def _reference_field(record: bytes | bytearray) -> bytes:
     return bytes(record[REFERENCE_AT : REFERENCE_AT + ID_BYTES])

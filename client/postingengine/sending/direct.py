@@ -23,13 +23,25 @@ from postingengine.ids import ID_BYTES
 from postingengine.results import PACKED_RESULT, Result, result_of
 from postingengine.sending import forking
 from postingengine.sending.batch import Waiter
-from postingengine.sending.endpoints import CONNECT_MS_MAX, GRPC_PROXY, SILENT_S_MAX, STREAM_PAUSE_S_MAX, host_and_port
+from postingengine.sending.endpoints import (
+    CONNECT_MS_MAX,
+    GRPC_PROXY,
+    STREAM_PAUSE_S_MAX,
+    UNRESPONSIVE_S_MAX,
+    host_and_port,
+)
 from postingengine.sending.http2 import MESSAGE_BYTES_MAX, CallEnded, StreamCall
-from postingengine.sending.link import LEADER_SILENT_S_MAX, LinkCall, Linking, close_late, connecting
+from postingengine.sending.link import (
+    LEADER_RESPONSE_S_MAX,
+    BinaryConnection,
+    TransportUpgrader,
+    close_abandoned,
+    connect_in_thread,
+)
 from postingengine.sending.retry import ATTEMPT_S_MAX, pause_s
-from postingengine.sending.stream import LATE
+from postingengine.sending.stream import BATCH_TIMED_OUT
 from postingengine.texts import texts_of
-from postingengine.tracing import Traces
+from postingengine.tracing import ClientTracing
 from postingengine.transfers import RECORD_BYTES
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import (
@@ -37,8 +49,8 @@ from postingengine.wire import (
     ACCEPTS_KEY,
     POST_TRANSFERS,
     STREAM_TRANSFERS,
-    LoneResult,
-    lone_result,
+    SingleResult,
+    decode_single_result,
     numbered_request,
     packed_request,
 )
@@ -47,28 +59,28 @@ RECORDS_MAX: Final = MESSAGE_BYTES_MAX // RECORD_BYTES - 1
 """Most records in one direct post. Longer chains use the coalescer."""
 IDLE_S_MAX: Final = 10.0
 """A connection that was idle for this long is replaced, because no keepalive pings were exchanged on it."""
-LOOK_S_MIN: Final = 0.01
+POLL_AFTER_IDLE_S: Final = 0.01
 """After this much idle time, check that the server has not ended the call before posting."""
 HEADERS_WAIT_S_MAX: Final = 0.25
 """How long a post waits for the response headers of a new stream. A buffering proxy never forwards them."""
 
 
-class Place(NamedTuple):
+class DirectTarget(NamedTuple):
     """A server's address, and the credentials for connecting to it directly."""
 
     address: str
     """The address as the application gave it."""
     host: str
     port: int
-    shown: Shown | None = None
+    credentials: Shown | None = None
     """TLS credentials, or None for plaintext."""
 
 
-class Tried(NamedTuple):
+class IncompleteAttempt(NamedTuple):
     """A direct attempt that left at least one record without an outcome."""
 
     address: str
-    answer: PostTransfersResponse | Told
+    response: PostTransfersResponse | Told
     """The server's response, or the status of the failure."""
 
 
@@ -76,43 +88,43 @@ class _NoStream(Exception):
     """The peer is alive but offers no usable stream at present, so the coalescer must send the post."""
 
 
-class Direct:
+class DirectSender:
     """Sends posts from the calling thread. One thread at a time may post, between `try_acquire` and `release`."""
 
-    def __init__(self, places: Sequence[Place], traces: Traces | None = None) -> None:
+    def __init__(self, places: Sequence[DirectTarget], traces: ClientTracing | None = None) -> None:
         """Create the sender without connecting. If there are no servers, `try_acquire` always fails."""
-        self._places, self._at, self._traces = places, 0, traces
-        self._one_at_a_time, self._thread = threading.Lock(), 0
+        self._targets, self._target_index, self._traces = places, 0, traces
+        self._lock, self._thread = threading.Lock(), 0
         """`_thread` is the id of the thread that holds the lock, or 0."""
-        self._call: StreamCall | LinkCall | None = None
+        self._call: StreamCall | BinaryConnection | None = None
         self._pending: StreamCall | None = None
         """A stream without response headers so far. Posts use the coalescer until the headers arrive."""
         self._headers_were_late = False
         """If set, no post waits for the headers of the next stream."""
-        self._linking = Linking(takes_leaders=traces is None)  # Traced posts must pass a router.
-        self._number = self._failures = 0
-        self._heard_s = self._resume_s = 0.0
+        self._upgrader = TransportUpgrader(takes_leaders=traces is None)  # Traced posts must pass a router.
+        self._batch_number = self._failures = 0
+        self._last_response_s = self._resume_s = 0.0
         """Monotonic times of the last response, and until which posts must use the coalescer."""
         self.log_indexes: dict[int, int] = {}
         """For each group, the highest log index of an outcome received on this path."""
 
     def __del__(self) -> None:
         """Disconnect if the client was never closed."""
-        self.leave()
+        self.disconnect()
 
-    def take(self) -> bool:
+    def try_acquire(self) -> bool:
         """Acquire the direct path for the calling thread without blocking, and return whether that succeeded."""
-        if not self._places or self._resume_s > time.monotonic():
+        if not self._targets or self._resume_s > time.monotonic():
             return False
-        if not self._one_at_a_time.acquire(blocking=False):
+        if not self._lock.acquire(blocking=False):
             return False
         self._thread = threading.get_ident()
         return True
 
-    def let_next(self) -> None:
+    def release(self) -> None:
         """Release the direct path for the next thread."""
         self._thread = 0
-        self._one_at_a_time.release()
+        self._lock.release()
 
     def close(self, timeout_s: float) -> None:
         """Wait for a post in progress, disconnect, and refuse further posts. Idempotent."""
@@ -120,21 +132,21 @@ class Direct:
             return  # A signal handler interrupted this thread's own post, which finishes afterwards.
         until_s = time.monotonic() + timeout_s
         # Poll, because a lock created before monkey patching would block the greenlet that holds it.
-        while not self._one_at_a_time.acquire(blocking=False):
+        while not self._lock.acquire(blocking=False):
             if time.monotonic() >= until_s:
                 return
-            time.sleep(forking.LOOK_S)
-        self.leave()
+            time.sleep(forking.POLL_INTERVAL_S)
+        self.disconnect()
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         """Close this process's connections. In a forked child, the parent's copies stay open."""
         calls, self._call, self._pending = (self._call, self._pending), None, None
-        self._linking.end()
+        self._upgrader.end()
         for call in calls:
             if call is not None:
                 call.close()
 
-    def post(self, records: Sequence[bytes], timeout_s: float) -> list[Result] | Tried | None:
+    def post(self, records: Sequence[bytes], timeout_s: float) -> list[Result] | IncompleteAttempt | None:
         """Make one attempt to post a transfer or chain of at most `RECORDS_MAX` records.
 
         Returns the results, an `IncompleteAttempt` for the coalescer to continue, or None if nothing could be sent.
@@ -144,48 +156,50 @@ class Direct:
         span = self._traces.begin(POST_TRANSFERS, [parent_span])
         try:
             attempt = self._post(records, timeout_s, span.traceparent)
-            if isinstance(attempt, Tried) and isinstance(attempt.answer, Told):
-                span.failed(attempt.answer)
+            if isinstance(attempt, IncompleteAttempt) and isinstance(attempt.response, Told):
+                span.failed(attempt.response)
             return attempt
         finally:
             span.end()
 
-    def _post(self, records: Sequence[bytes], timeout_s: float, traceparent: str = "") -> list[Result] | Tried | None:
+    def _post(
+        self, records: Sequence[bytes], timeout_s: float, traceparent: str = ""
+    ) -> list[Result] | IncompleteAttempt | None:
         texts = texts_of(records)
         if texts and len(records) * RECORD_BYTES + sum(map(len, texts)) > RECORDS_MAX * RECORD_BYTES:
             return None
-        address, started_s = self._places[self._at].address, time.monotonic()
-        until_s = started_s + min(timeout_s, ATTEMPT_S_MAX if len(self._places) == 1 else SILENT_S_MAX)
+        address, started_s = self._targets[self._target_index].address, time.monotonic()
+        until_s = started_s + min(timeout_s, ATTEMPT_S_MAX if len(self._targets) == 1 else UNRESPONSIVE_S_MAX)
         call = None
         try:
-            call = self._ready(started_s, until_s)
+            call = self._get_connection(started_s, until_s)
             if call.is_leaders:
-                until_s = min(until_s, started_s + LEADER_SILENT_S_MAX)
-            response = self._ask(call, b"".join(records), texts, until_s, traceparent)
+                until_s = min(until_s, started_s + LEADER_RESPONSE_S_MAX)
+            response = self._send_and_receive(call, b"".join(records), texts, until_s, traceparent)
         except _NoStream:
             return None
         except (OSError, CallEnded, DecodeError) as error:
-            return Tried(address, self._failed(error, started_s, is_sent=call is not None))
+            return IncompleteAttempt(address, self._handle_failure(error, started_s, is_sent=call is not None))
         except BaseException:  # For example KeyboardInterrupt, possibly in the middle of a message.
-            self.leave()
+            self.disconnect()
             raise
-        self._heard_s, self._failures = time.monotonic(), 0
+        self._last_response_s, self._failures = time.monotonic(), 0
         if call.is_leaving:
-            self.leave()
+            self.disconnect()
         elif not call.is_leaders:
-            self._go_by_link(call)
+            self._upgrade_transport(call)
         if isinstance(response, tuple):
             fields, group, log_index = response
-            self._saw(group, log_index)
+            self._record_log_index(group, log_index)
             return [result_of(records[0][:ID_BYTES], *fields)]
         if response.WhichOneof("answer") != "results":
             status = told_by(response.fault)
-            self._resume_s = self._heard_s + pause_s(status, 1, 1) if status.is_transient else 0.0
-            if isinstance(call, LinkCall) and call.is_leaders and status.is_transient:
-                self._linking.lost(call)
-                self.leave()
-            return Tried(address, status)
-        return self._results(records, response.results) or Tried(address, response.results)
+            self._resume_s = self._last_response_s + pause_s(status, 1, 1) if status.is_transient else 0.0
+            if isinstance(call, BinaryConnection) and call.is_leaders and status.is_transient:
+                self._upgrader.record_loss(call)
+                self.disconnect()
+            return IncompleteAttempt(address, status)
+        return self._results(records, response.results) or IncompleteAttempt(address, response.results)
 
     def _results(self, records: Sequence[bytes], response: PostTransfersResponse) -> list[Result] | None:
         """Return the results, or None unless every record has an outcome."""
@@ -196,44 +210,46 @@ class Direct:
         if not all(outcome for _, _, outcome, _, _ in results):
             return None
         for entry in response.log_indexes:
-            self._saw(entry.group, entry.log_index)
+            self._record_log_index(entry.group, entry.log_index)
         return [result_of(record[:ID_BYTES], *fields) for record, fields in zip(records, results, strict=True)]
 
-    def _go_by_link(self, call: StreamCall | LinkCall) -> None:
+    def _upgrade_transport(self, call: StreamCall | BinaryConnection) -> None:
         """Switch to a binary transport connection once a faster one is ready."""
-        target = self._places[self._at]
+        target = self._targets[self._target_index]
 
         def dial(host: str, port: int, timeout_s: float) -> socket.socket:
-            return _dialled(target._replace(host=host or target.host, port=port), timeout_s)
+            return _open_socket(target._replace(host=host or target.host, port=port), timeout_s)
 
-        link = self._linking.posted(dial, is_linked=isinstance(call, LinkCall))
+        link = self._upgrader.record_post(dial, is_linked=isinstance(call, BinaryConnection))
         if link is not None:
             self._call = link
             call.close()
 
-    def _ready(self, now_s: float, until_s: float) -> StreamCall | LinkCall:
+    def _get_connection(self, now_s: float, until_s: float) -> StreamCall | BinaryConnection:
         """Return the connection to post on, opening one if necessary. Raise `_NoStream`, `CallEnded` or OSError."""
         if self._pending is not None:
             self._poll_pending(self._pending, now_s)
-        call, pause_s = self._call, now_s - self._heard_s
-        if call is not None and pause_s > LOOK_S_MIN:
+        call, pause_s = self._call, now_s - self._last_response_s
+        if call is not None and pause_s > POLL_AFTER_IDLE_S:
             try:
                 call.look()
             except (OSError, CallEnded):
                 call = None
         if call is None or pause_s > IDLE_S_MAX:
-            self.leave()
+            self.disconnect()
             call = self._open(min(until_s, now_s + CONNECT_MS_MAX / 1000))
         return call
 
     def _open(self, until_s: float) -> StreamCall:
         forking.require_grpc()
-        target = self._places[self._at]
-        is_secure = target.shown is not None
-        call = StreamCall(_connected(target, until_s), target.address, STREAM_TRANSFERS, is_secure=is_secure)
+        target = self._targets[self._target_index]
+        is_secure = target.credentials is not None
+        call = StreamCall(
+            _connect_with_deadline(target, until_s), target.address, STREAM_TRANSFERS, is_secure=is_secure
+        )
         self._pending = call
         call.wait_for_settings(until_s)
-        self._heard_s = now_s = time.monotonic()
+        self._last_response_s = now_s = time.monotonic()
         if not self._headers_were_late:
             with suppress(TimeoutError):  # Half of the remaining time is left for the coalescer.
                 call.wait_for_headers(now_s + min(HEADERS_WAIT_S_MAX, (until_s - now_s) / 2))
@@ -246,7 +262,7 @@ class Direct:
             call.look()
         except (OSError, CallEnded):
             self._abandon_stream()
-        if not call.has_headers and now_s - self._heard_s > IDLE_S_MAX:
+        if not call.has_headers and now_s - self._last_response_s > IDLE_S_MAX:
             self._abandon_stream()
         self._activate(call)
 
@@ -259,85 +275,96 @@ class Direct:
         if ACCEPTS_KEY.encode() not in call.headers or ACCEPTS.encode() not in call.headers:
             self._abandon_stream()
         self._call, self._pending = call, None
-        self._linking.begin(bytes(call.headers))
+        self._upgrader.begin(bytes(call.headers))
 
     def _abandon_stream(self) -> NoReturn:
         """Disconnect, leave posts to the coalescer for a while, and raise `_NoStream`."""
-        self.leave()
+        self.disconnect()
         self._resume_s = time.monotonic() + STREAM_PAUSE_S_MAX
         raise _NoStream
 
-    def _saw(self, group: int, log_index: int) -> None:
+    def _record_log_index(self, group: int, log_index: int) -> None:
         if log_index > self.log_indexes.get(group, 0):
             self.log_indexes[group] = log_index
 
-    def _ask(
-        self, call: StreamCall | LinkCall, packed: bytes, texts: Iterable[bytes], until_s: float, traceparent: str
-    ) -> StreamTransfersResponse | LoneResult:
-        self._number = number = self._number + 1
+    def _send_and_receive(
+        self,
+        call: StreamCall | BinaryConnection,
+        packed: bytes,
+        texts: Iterable[bytes],
+        until_s: float,
+        traceparent: str,
+    ) -> StreamTransfersResponse | SingleResult:
+        self._batch_number = number = self._batch_number + 1
         timeout_ms = max(int((until_s - time.monotonic()) * 1000), 1)
         request = numbered_request(number, packed_request(packed, 1, texts=texts), timeout_ms, traceparent)
         call.send(request, until_s)
         while True:
             message = call.receive(until_s)
-            single_result = lone_result(message, number) if len(packed) == RECORD_BYTES else None
+            single_result = decode_single_result(message, number) if len(packed) == RECORD_BYTES else None
             if single_result is not None:
                 return single_result
             response = StreamTransfersResponse.FromString(message)
             if response.batch_number == number:  # Other responses are late, and their callers have moved on.
                 return response
 
-    def _failed(self, error: Exception, asked_s: float, *, is_sent: bool) -> Told:
+    def _handle_failure(self, error: Exception, started_s: float, *, is_sent: bool) -> Told:
         """Return the status of a failed attempt, and move on to the next server unless this one is merely slow."""
         now_s = time.monotonic()
         call = self._call
-        if isinstance(call, LinkCall) and call.is_leaders:
-            self._linking.lost(call)
-            self.leave()
+        if isinstance(call, BinaryConnection) and call.is_leaders:
+            self._upgrader.record_loss(call)
+            self.disconnect()
             return Told(grpc.StatusCode.UNAVAILABLE, f"the leader did not answer: {error or 'timed out'}")
-        if is_sent and isinstance(error, TimeoutError) and now_s - max(asked_s, self._heard_s) < SILENT_S_MAX:
-            return LATE
+        if (
+            is_sent
+            and isinstance(error, TimeoutError)
+            and now_s - max(started_s, self._last_response_s) < UNRESPONSIVE_S_MAX
+        ):
+            return BATCH_TIMED_OUT
         reason = str(error) or "the server did not respond in time"
         if is_sent:
             status = Told(grpc.StatusCode.UNAVAILABLE, f"the connection for posts was lost before the answer: {reason}")
         else:
             status = Told(grpc.StatusCode.UNAVAILABLE, f"no connection for posts could be made: {reason}", logged="no")
-        if isinstance(call, LinkCall):
-            self._linking.lost(call)
-        self.leave()
-        self._at = (self._at + 1) % len(self._places)
+        if isinstance(call, BinaryConnection):
+            self._upgrader.record_loss(call)
+        self.disconnect()
+        self._target_index = (self._target_index + 1) % len(self._targets)
         self._failures += 1
-        self._resume_s = now_s + pause_s(status, self._failures, len(self._places))
+        self._resume_s = now_s + pause_s(status, self._failures, len(self._targets))
         return status
 
 
-def places_of(addresses: Sequence[str], shown: Shown | None = None) -> tuple[Place, ...]:
+def parse_direct_targets(addresses: Sequence[str], shown: Shown | None = None) -> tuple[DirectTarget, ...]:
     """Parse the addresses for direct connections. Return none if a proxy or any address requires gRPC's resolver."""
-    targets = [Place(address, *parts, shown) for address in addresses if (parts := host_and_port(address)) is not None]
+    targets = [
+        DirectTarget(address, *parts, shown) for address in addresses if (parts := host_and_port(address)) is not None
+    ]
     return () if len(targets) < len(addresses) or GRPC_PROXY in os.environ else tuple(targets)
 
 
-def _connected(place: Place, until_s: float) -> socket.socket:
+def _connect_with_deadline(target: DirectTarget, until_s: float) -> socket.socket:
     """Connect to a server. Raise OSError, or TimeoutError at the monotonic time `until_s`."""
     timeout_s = max(until_s - time.monotonic(), 0.0)
-    future = connecting(lambda: _dialled(place, timeout_s))
+    future = connect_in_thread(lambda: _open_socket(target, timeout_s))
     try:
         return future.result(timeout_s)
     except TimeoutError:
-        future.add_done_callback(close_late)
+        future.add_done_callback(close_abandoned)
         raise
 
 
-def _dialled(place: Place, timeout_s: float) -> socket.socket:
-    connection = socket.create_connection((place.host, place.port), timeout_s)
+def _open_socket(target: DirectTarget, timeout_s: float) -> socket.socket:
+    connection = socket.create_connection((target.host, target.port), timeout_s)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-    if place.shown is None:
+    if target.credentials is None:
         return connection
     try:
-        place.shown.look()
-        if place.shown.tls is None:
+        target.credentials.look()
+        if target.credentials.tls is None:
             raise OSError("these credentials can be used only with a gRPC channel")
-        return place.shown.tls.wrap_socket(connection, server_hostname=place.host)
+        return target.credentials.tls.wrap_socket(connection, server_hostname=target.host)
     except BaseException:
         connection.close()
         raise
@@ -352,9 +379,9 @@ class Submission(NamedTuple):
     """The records of one transfer or chain, queued for the background thread."""
 
     records: Sequence[bytes]
-    answers: list[Future[Result]]
+    futures: list[Future[Result]]
     timeout_s: float
-    tried: Tried | None
+    first_attempt: IncompleteAttempt | None
     """The result of a direct first attempt, if there was one."""
     context: Context | None = None
     """The caller's context variables, if tracing is enabled."""
@@ -362,10 +389,10 @@ class Submission(NamedTuple):
     def submit_to(self, submit: Submit) -> bool:
         """Call `submit` with these records in the caller's context, and return its result."""
         if self.context is None:
-            return submit(self.records, self.answers, self.timeout_s)
-        return self.context.run(submit, self.records, self.answers, self.timeout_s)
+            return submit(self.records, self.futures, self.timeout_s)
+        return self.context.run(submit, self.records, self.futures, self.timeout_s)
 
     def fail(self, error: Exception) -> None:
         """Fail all of the caller's futures with the error."""
-        for future in self.answers:
+        for future in self.futures:
             future.set_exception(error)

@@ -15,9 +15,9 @@ import grpc.aio
 from postingengine.certificates import HUNG_UP, Shown
 from postingengine.faults import Told, told_by_error
 from postingengine.sending.greenlets import dispatch_tokens_to_greenlets, native_threads
-from postingengine.sending.link_connection import Host
-from postingengine.sending.stream import REQUEST_BYTES_MAX, NotAnswered, Stream, TakePart
-from postingengine.tracing import TRACEPARENT, Sent, Traces
+from postingengine.sending.link_connection import TransportHost
+from postingengine.sending.stream import REQUEST_BYTES_MAX, AttemptFailed, PartialResultsCallback, PostingStream
+from postingengine.tracing import TRACEPARENT, ClientTracing, RequestSpan
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from postingengine.wire import HEALTH_CHECK, POST_TRANSFERS, STREAM_TRANSFERS, SUBSCRIBE
 
@@ -30,32 +30,32 @@ if TYPE_CHECKING:
 
 QUIET_S_MAX: Final = 0.3
 """Time without any response to pending calls after which the client sends a health check."""
-LIVES_S_MAX: Final = 0.4
+HEALTH_CHECK_S_MAX: Final = 0.4
 """Timeout for that health check."""
 
 
-class Watch:
+class LivenessMonitor:
     """Detects that a server has stalled while calls are pending. Use it only on the event loop."""
 
-    def __init__(self, lives: Callable[[float], Awaitable[bool]], left: Callable[[], None]) -> None:
+    def __init__(self, check_health: Callable[[float], Awaitable[bool]], on_stalled: Callable[[], None]) -> None:
         """`check_health` probes the server with a timeout in seconds. `on_stalled` is called if the probe fails."""
-        self._lives, self._left = lives, left
+        self._check_health, self._on_stalled = check_health, on_stalled
         self._loop = asyncio.get_running_loop()
-        self._calls, self._heard_s = 0, 0.0
+        self._calls, self._last_response_s = 0, 0.0
         self._timer: asyncio.TimerHandle | None = None
-        self._asking: asyncio.Task[None] | None = None
+        self._probe_task: asyncio.Task[None] | None = None
 
     @contextmanager
     def call(self) -> Iterator[None]:
         """Monitor the server during one call. A call that ends without an error counts as a response."""
         if not self._calls:
-            self._heard_s = self._loop.time()
+            self._last_response_s = self._loop.time()
         self._calls += 1
-        if self._timer is None and self._asking is None:
-            self._look_in(QUIET_S_MAX)
+        if self._timer is None and self._probe_task is None:
+            self._schedule_check(QUIET_S_MAX)
         try:
             yield
-            self._heard_s = self._loop.time()
+            self._last_response_s = self._loop.time()
         finally:
             self._calls -= 1
 
@@ -64,32 +64,32 @@ class Watch:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._asking is not None:
-            self._asking.cancel()
+        if self._probe_task is not None:
+            self._probe_task.cancel()
 
-    def _look_in(self, seconds: float) -> None:
-        self._timer = self._loop.call_later(seconds, self._look)
+    def _schedule_check(self, seconds: float) -> None:
+        self._timer = self._loop.call_later(seconds, self._check_quiet_time)
 
-    def _look(self) -> None:
+    def _check_quiet_time(self) -> None:
         self._timer = None
         if not self._calls:
             return
-        left_s = self._heard_s + QUIET_S_MAX - self._loop.time()
+        left_s = self._last_response_s + QUIET_S_MAX - self._loop.time()
         if left_s > 0.0:
-            self._look_in(left_s)
+            self._schedule_check(left_s)
         else:
-            self._asking = self._loop.create_task(self._ask())
+            self._probe_task = self._loop.create_task(self._probe())
 
-    async def _ask(self) -> None:
+    async def _probe(self) -> None:
         try:
-            if await self._lives(LIVES_S_MAX):
-                self._heard_s = self._loop.time()
+            if await self._check_health(HEALTH_CHECK_S_MAX):
+                self._last_response_s = self._loop.time()
             elif self._calls:
-                self._left()
+                self._on_stalled()
         finally:
-            self._asking = None
+            self._probe_task = None
         if self._calls and self._timer is None:
-            self._look_in(QUIET_S_MAX)
+            self._schedule_check(QUIET_S_MAX)
 
 
 MESSAGE_BYTES_MAX: Final = 16 << 20
@@ -102,11 +102,11 @@ CONNECT_MS_MAX: Final = 2000
 KEEPALIVE_MS: Final = 10_000
 """Keepalive ping interval. Servers allow one ping every 5 s."""
 PING_MS_MAX: Final = 3000
-SILENT_S_MAX: Final = 1.0
+UNRESPONSIVE_S_MAX: Final = 1.0
 """If a call times out and the connection has had no response for this long, the connection is replaced."""
 RETIRE_S_MAX: Final = 3.0
 """Grace period for the calls in flight on a replaced connection."""
-LOOK_S: Final = 10.0
+CERTIFICATE_POLL_INTERVAL_S: Final = 10.0
 """Interval between checks for changed certificate files.
 
 Without these checks, an idle channel would keep reconnecting with a CA that the servers no longer use.
@@ -117,7 +117,7 @@ STREAM_PAUSE_FIRST_S: Final = 0.1
 STREAM_PAUSE_S_MAX: Final = 30.0
 STREAM_DOUBLINGS_MAX: Final = 9
 """Most doublings of the pause before reopening a stream. It doubles each time a stream ends without a response."""
-_UNCONNECTED: Final = ("failed to connect to all addresses", "DNS resolution failed")
+_CONNECT_FAILURE_PREFIXES: Final = ("failed to connect to all addresses", "DNS resolution failed")
 """Prefixes of gRPC's error text when it had no connection on which to send a call."""
 _CLOSED: Final = Told(grpc.StatusCode.UNAVAILABLE, "the connection was closed before the answer")
 OPTIONS: Final = (
@@ -144,12 +144,12 @@ OPTIONS: Final = (
 class Endpoint:
     """The gRPC channel and posting stream for one server."""
 
-    def __init__(self, address: str, shown: Shown | None, traces: Traces | None = None) -> None:
+    def __init__(self, address: str, credentials: Shown | None, traces: ClientTracing | None = None) -> None:
         self.address, self._traces = address, traces
-        self._shown, self.version = shown, 0
+        self._credentials, self.version = credentials, 0
         """The TLS credentials, and the version of them that the current channel uses."""
         self._loop = asyncio.get_running_loop()
-        self._heard_s = 0.0
+        self._last_response_s = 0.0
         """Event loop time of the server's last response."""
         self.may_connect = asyncio.Event()
         self.may_connect.set()
@@ -158,32 +158,32 @@ class Endpoint:
         """Tasks that are closing replaced connections."""
         self._channel: grpc.aio.Channel | None = None
         self._methods: dict[str, grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]] = {}
-        self._stream: Stream | None = None
+        self._stream: PostingStream | None = None
         self._streams_failed, self._reopen_s = 0, 0.0
-        self._watch: Watch | None = None
-        self._looks: asyncio.TimerHandle | None = None
+        self._monitor: LivenessMonitor | None = None
+        self._certificate_timer: asyncio.TimerHandle | None = None
 
-    def be_watched(self) -> None:
+    def enable_liveness_checks(self) -> None:
         """Enable liveness checks, so that the client fails over quickly if this server stalls."""
-        self._watch = Watch(self._lives, self._cut_off)
+        self._monitor = LivenessMonitor(self._is_responsive, self._abort_connection)
 
     async def call(self, path: str, request: bytes, timeout_s: float) -> bytes:
-        """Call a unary method with serialized messages. Raise `NotAnswered` if the call fails."""
+        """Call a unary method with serialized messages. Raise `AttemptFailed` if the call fails."""
         if self._traces is None or (parent_span := self._traces.current()) is None:
             return await self._call(path, request, timeout_s)
         with self._traced(self._traces, path, [parent_span]) as span:
             return await self._call(path, request, timeout_s, span.traceparent)
 
-    def _watched(self) -> AbstractContextManager[None]:
-        return nullcontext() if self._watch is None else self._watch.call()
+    def _monitored(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._monitor is None else self._monitor.call()
 
     @contextmanager
-    def _traced(self, traces: Traces, path: str, above: "Sequence[SpanContext]") -> Iterator[Sent]:
-        span = traces.begin(path, above)
+    def _traced(self, traces: ClientTracing, path: str, caller_spans: "Sequence[SpanContext]") -> Iterator[RequestSpan]:
+        span = traces.begin(path, caller_spans)
         try:
             yield span
-        except NotAnswered as failed:
-            span.failed(failed.told)
+        except AttemptFailed as failed:
+            span.failed(failed.status)
             raise
         finally:
             span.end()
@@ -195,17 +195,17 @@ class Endpoint:
         metadata = ((TRACEPARENT, traceparent),) if traceparent else None
         channel = self._open()
         try:
-            with self._watched():
+            with self._monitored():
                 response: bytes = await method(request, timeout=timeout_s, metadata=metadata)
         except grpc.aio.AioRpcError as error:
-            status = self._unsent(error, channel) or told_by_error(error)
-            raise self._not_answered(self.refused(status, credentials_version), started_s) from None
+            status = self._unsent_status(error, channel) or told_by_error(error)
+            raise self._handle_failure(self.reclassify_auth_failure(status, credentials_version), started_s) from None
         except asyncio.CancelledError:
             task = asyncio.current_task()
             if task is not None and task.cancelling():
                 raise
-            raise NotAnswered(_CLOSED) from None  # gRPC raises this if the client closed the channel.
-        self._heard_s = self._loop.time()
+            raise AttemptFailed(_CLOSED) from None  # gRPC raises this if the client closed the channel.
+        self._last_response_s = self._loop.time()
         return response
 
     async def subscribe(self, request: bytes) -> "grpc.aio.UnaryStreamCall[bytes, bytes]":
@@ -218,24 +218,24 @@ class Endpoint:
         self,
         request: bytes,
         timeout_s: float,
-        above: "Sequence[SpanContext] | None" = None,
-        take_part: TakePart | None = None,
+        caller_spans: "Sequence[SpanContext] | None" = None,
+        take_part: PartialResultsCallback | None = None,
     ) -> PostTransfersResponse:
-        """Send a serialized `PostTransfersRequest`, on the stream if one is ready. Raise `NotAnswered` if it fails.
+        """Send a serialized `PostTransfersRequest`, on the stream if one is ready. Raise `AttemptFailed` if it fails.
 
         `caller_spans` holds the spans of the traced callers, or None to use the current span. For `take_part`, see
-        `Stream.post`.
+        `PostingStream.post`.
         """
-        if above is None:
+        if caller_spans is None:
             current = None if self._traces is None else self._traces.current()
-            above = () if current is None else (current,)
-        if self._traces is None or not above:
+            caller_spans = () if current is None else (current,)
+        if self._traces is None or not caller_spans:
             return await self._post(request, timeout_s, take_part=take_part)
-        with self._traced(self._traces, POST_TRANSFERS, above) as span:
+        with self._traced(self._traces, POST_TRANSFERS, caller_spans) as span:
             return await self._post(request, timeout_s, span.traceparent, take_part)
 
     async def _post(
-        self, request: bytes, timeout_s: float, traceparent: str = "", take_part: TakePart | None = None
+        self, request: bytes, timeout_s: float, traceparent: str = "", take_part: PartialResultsCallback | None = None
     ) -> PostTransfersResponse:
         stream, started_s = self.stream, self._loop.time()
         is_large = len(request) > REQUEST_BYTES_MAX
@@ -245,15 +245,15 @@ class Endpoint:
                 self._open_stream()
             return PostTransfersResponse.FromString(serialized)
         try:
-            with self._watched():
+            with self._monitored():
                 response = await stream.post(request, timeout_s, traceparent, take_part)
-        except NotAnswered as failed:
-            raise self._not_answered(failed.told, started_s) from None
-        self._heard_s = self._loop.time()
+        except AttemptFailed as failed:
+            raise self._handle_failure(failed.status, started_s) from None
+        self._last_response_s = self._loop.time()
         return response
 
     @property
-    def stream(self) -> Stream | None:
+    def stream(self) -> PostingStream | None:
         """The posting stream, or None if none is ready."""
         return self._stream if self._stream is not None and self._stream.is_ready else None
 
@@ -266,20 +266,22 @@ class Endpoint:
             return
         if previous is not None and previous.ended_s is not None:
             self._stream = None
-            self._streams_failed = 0 if previous.has_answered else self._streams_failed + 1
+            self._streams_failed = 0 if previous.has_responded else self._streams_failed + 1
             doublings = min(self._streams_failed, STREAM_DOUBLINGS_MAX)
             pause_s = min(STREAM_PAUSE_FIRST_S * 2.0**doublings, STREAM_PAUSE_S_MAX) * random.uniform(0.5, 1.0)
             self._reopen_s = previous.ended_s + pause_s
         if now_s >= self._reopen_s:
-            self._stream = Stream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host())
+            self._stream = PostingStream(self._channel.stream_stream(STREAM_TRANSFERS)(), self._host())
 
-    def _host(self) -> Host | None:
+    def _host(self) -> TransportHost | None:
         """Return the host for binary transport connections, or None if only gRPC can reach the server."""
         parts = None if GRPC_PROXY in os.environ else host_and_port(self.address)
-        if parts is None or (self._shown is not None and self._shown.tls is None):
+        if parts is None or (self._credentials is not None and self._credentials.tls is None):
             return None
         # Traced posts must pass a router.
-        return Host(parts[0], None if self._shown is None else self._shown.tls, takes_leaders=self._traces is None)
+        return TransportHost(
+            parts[0], None if self._credentials is None else self._credentials.tls, allows_leaders=self._traces is None
+        )
 
     def _method(self, path: str) -> "grpc.aio.UnaryUnaryMultiCallable[bytes, bytes]":
         method = self._methods.get(path)
@@ -290,47 +292,49 @@ class Endpoint:
 
     def _open(self) -> grpc.aio.Channel:
         if self._channel is None:
-            if self._shown is not None and self._shown.tls is None:  # Only such credentials can carry a token.
+            if (
+                self._credentials is not None and self._credentials.tls is None
+            ):  # Only such credentials can carry a token.
                 dispatch_tokens_to_greenlets()
             with native_threads():
-                if self._shown is None:
+                if self._credentials is None:
                     self._channel = grpc.aio.insecure_channel(self.address, options=OPTIONS)
                 else:
-                    self.version = self._shown.version
-                    self._channel = grpc.aio.secure_channel(self.address, self._shown.channel, options=OPTIONS)
-                    self._look_later()
+                    self.version = self._credentials.version
+                    self._channel = grpc.aio.secure_channel(self.address, self._credentials.channel, options=OPTIONS)
+                    self._schedule_certificate_check()
         return self._channel
 
-    def _look_later(self) -> None:
-        if self._shown is not None and self._shown.may_change:
-            self._looks = self._loop.call_later(LOOK_S, self._look)
+    def _schedule_certificate_check(self) -> None:
+        if self._credentials is not None and self._credentials.may_change:
+            self._certificate_timer = self._loop.call_later(CERTIFICATE_POLL_INTERVAL_S, self._check_certificates)
 
-    def _look(self) -> None:
+    def _check_certificates(self) -> None:
         if not self.renew():
-            self._look_later()
+            self._schedule_certificate_check()
 
-    def _look_no_more(self) -> None:
-        if self._looks is not None:
-            self._looks.cancel()
-            self._looks = None
+    def _cancel_certificate_check(self) -> None:
+        if self._certificate_timer is not None:
+            self._certificate_timer.cancel()
+            self._certificate_timer = None
 
-    def _not_answered(self, told: Told, asked_s: float) -> NotAnswered:
+    def _handle_failure(self, status: Told, started_s: float) -> AttemptFailed:
         """Build the error for a failed call, and replace the connection if it is unresponsive or its credentials
         changed.
         """
         now_s = self._loop.time()
-        if told.reason or told.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
-            self._heard_s = now_s
-            if not told.reason:
+        if status.reason or status.code is not grpc.StatusCode.DEADLINE_EXCEEDED:
+            self._last_response_s = now_s
+            if not status.reason:
                 is_renewed = self.renew()
-                if not is_renewed and self._shown is not None and HUNG_UP in told.message:
-                    problem = self._shown.why_hung_up()
-                    told = told._replace(message=f"the server {HUNG_UP}{problem}") if problem else told
-        elif now_s - max(asked_s, self._heard_s) >= SILENT_S_MAX:
-            self._leave_channel()
-        return NotAnswered(told)
+                if not is_renewed and self._credentials is not None and HUNG_UP in status.message:
+                    problem = self._credentials.why_hung_up()
+                    status = status._replace(message=f"the server {HUNG_UP}{problem}") if problem else status
+        elif now_s - max(started_s, self._last_response_s) >= UNRESPONSIVE_S_MAX:
+            self._replace_channel()
+        return AttemptFailed(status)
 
-    def _unsent(self, error: grpc.aio.AioRpcError, channel: grpc.aio.Channel) -> Told | None:
+    def _unsent_status(self, error: grpc.aio.AioRpcError, channel: grpc.aio.Channel) -> Told | None:
         """Return a "not logged" status if gRPC failed to connect, or None if the call may have been sent.
 
         A proxy can return the same text about its own upstream connections. That case is recognized because the channel
@@ -339,7 +343,7 @@ class Endpoint:
         error_text = error.details() or ""
         is_open = channel is self._channel
         if (
-            not (error_text.startswith(_UNCONNECTED) and is_open)
+            not (error_text.startswith(_CONNECT_FAILURE_PREFIXES) and is_open)
             or channel.get_state() is grpc.ChannelConnectivity.READY
         ):
             return None
@@ -348,26 +352,30 @@ class Endpoint:
             return status  # The message already explains a certificate problem.
         return status._replace(message=f"{self.address} cannot be reached: {error_text.split(': ')[-1]}")
 
-    def refused(self, told: Told, shown: int) -> Told:
+    def reclassify_auth_failure(self, status: Told, credentials_version: int) -> Told:
         """Make an UNAUTHENTICATED status retryable if the credentials have changed since the call was made."""
-        if told.code is not grpc.StatusCode.UNAUTHENTICATED or self._shown is None:
-            return told
+        if status.code is not grpc.StatusCode.UNAUTHENTICATED or self._credentials is None:
+            return status
         self.renew()
-        return told if self._shown.version == shown else told._replace(code=grpc.StatusCode.UNAVAILABLE)
+        return (
+            status
+            if self._credentials.version == credentials_version
+            else status._replace(code=grpc.StatusCode.UNAVAILABLE)
+        )
 
     def renew(self) -> bool:
         """Reconnect if the TLS credentials have changed, and return whether they had."""
-        if self._shown is None:
+        if self._credentials is None:
             return False
-        self._shown.look()
-        if self._shown.version == self.version:
+        self._credentials.look()
+        if self._credentials.version == self.version:
             return False
-        self._leave_channel()
+        self._replace_channel()
         return True
 
-    def _leave_channel(self, grace_s: float = RETIRE_S_MAX) -> None:
+    def _replace_channel(self, grace_s: float = RETIRE_S_MAX) -> None:
         """Replace the channel, giving its calls in flight `grace_s` seconds to finish."""
-        self._look_no_more()
+        self._cancel_certificate_check()
         if self._channel is not None:
             retired = self._loop.create_task(_retire(self._channel, self._stream, grace_s))
             self._retiring.add(retired)
@@ -375,25 +383,25 @@ class Endpoint:
             self._channel = self._stream = None
             self._methods.clear()
 
-    async def _lives(self, within_s: float) -> bool:
+    async def _is_responsive(self, timeout_s: float) -> bool:
         """Send a health check, and return whether the server responded at all."""
         try:
-            await self._method(HEALTH_CHECK)(b"", timeout=within_s)
+            await self._method(HEALTH_CHECK)(b"", timeout=timeout_s)
         except grpc.aio.AioRpcError as error:
             return error.code() not in (grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE)
         return True
 
-    def _cut_off(self) -> None:
+    def _abort_connection(self) -> None:
         """Abort all calls in flight and replace the connection, because the server has stalled."""
         if self._stream is not None:
             self._stream.end("the server is unresponsive")
-        self._leave_channel(0.0)
+        self._replace_channel(0.0)
 
     async def close(self) -> None:
         """Close the stream, then the channel; calls in flight are cancelled."""
-        if self._watch is not None:
-            self._watch.stop()
-        self._look_no_more()
+        if self._monitor is not None:
+            self._monitor.stop()
+        self._cancel_certificate_check()
         channel, self._channel = self._channel, None
         stream, self._stream = self._stream, None
         self._methods.clear()
@@ -407,7 +415,7 @@ class Endpoint:
             await asyncio.wait(self._retiring)
 
 
-async def _retire(channel: grpc.aio.Channel, stream: Stream | None, grace_s: float) -> None:
+async def _retire(channel: grpc.aio.Channel, stream: PostingStream | None, grace_s: float) -> None:
     """Close a replaced connection after its calls finish or the grace period ends."""
     with contextlib.suppress(asyncio.CancelledError):
         if stream is not None:
@@ -418,13 +426,15 @@ async def _retire(channel: grpc.aio.Channel, stream: Stream | None, grace_s: flo
 class Endpoints:
     """The client's servers, and the one currently in use. Use it only on the event loop."""
 
-    def __init__(self, addresses: Sequence[str], shown: Shown | None, traces: Traces | None = None) -> None:
+    def __init__(
+        self, addresses: Sequence[str], credentials: Shown | None, traces: ClientTracing | None = None
+    ) -> None:
         if not addresses:
             raise ValueError("no address given: name at least one router or node as host:port")
-        self._all = [Endpoint(address, shown, traces) for address in addresses]
+        self._all = [Endpoint(address, credentials, traces) for address in addresses]
         for endpoint in self._all if len(addresses) > 1 else ():
-            endpoint.be_watched()
-        self._at = 0
+            endpoint.enable_liveness_checks()
+        self._current_index = 0
 
     def __len__(self) -> int:
         """Return the number of servers."""
@@ -433,35 +443,35 @@ class Endpoints:
     @property
     def current(self) -> Endpoint:
         """The server to use for the next call."""
-        return self._all[self._at]
+        return self._all[self._current_index]
 
-    def at(self, address: str) -> Endpoint:
+    def find(self, address: str) -> Endpoint:
         """Return the endpoint with this address."""
         return next(endpoint for endpoint in self._all if endpoint.address == address)
 
-    def leave(self, failed: Endpoint) -> None:
+    def fail_over(self, failed: Endpoint) -> None:
         """Switch to the next server, unless another failed call has already done so."""
         if failed is self.current:
-            self._at = (self._at + 1) % len(self._all)
+            self._current_index = (self._current_index + 1) % len(self._all)
 
     async def close(self) -> None:
         """Close all channels."""
         for endpoint in self._all:
             await endpoint.close()
 
-    async def let_go(self) -> None:
+    async def pause(self) -> None:
         """Close all channels and open none before `resume`. Calls in flight fail and are retried afterwards."""
         for endpoint in self._all:
             endpoint.may_connect.clear()
         await self.close()
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Allow channels to be opened again."""
         for endpoint in self._all:
             endpoint.may_connect.set()
 
 
-def addresses_of(addresses: str | Sequence[str]) -> tuple[str, ...]:
+def parse_addresses(addresses: str | Sequence[str]) -> tuple[str, ...]:
     """Parse "host:port" addresses from a comma-separated string or a sequence. Raise ValueError if one is malformed."""
     if isinstance(addresses, str):
         addresses = addresses.split(",")

@@ -20,13 +20,13 @@ import grpc
 from postingengine.faults import Told, Unavailable
 from postingengine.sending import greenlets
 
-LET_GO_S_MAX: Final = 2.0
+DISCONNECT_S_MAX: Final = 2.0
 """Longest time that a fork waits for the clients to disconnect."""
-LOOK_S: Final = 0.001
-NOWHERE: Final = "127.0.0.1:1"
+POLL_INTERVAL_S: Final = 0.001
+UNUSED_ADDRESS: Final = "127.0.0.1:1"
 _POLLER: Final = "_poll_wrapper"
 """Name of the function that polls all asyncio gRPC channels. It appears in the poller thread's name."""
-_LEFT_WITHOUT: Final = Told(
+_GRPC_UNUSABLE_AFTER_FORK: Final = Told(
     grpc.StatusCode.UNAVAILABLE,
     "this process was forked while its parent had an AsyncClient open, or another asyncio gRPC channel, which gRPC"
     " does not survive: close it before the fork, or start the process with multiprocessing's `spawn`",
@@ -37,7 +37,7 @@ _LEFT_WITHOUT: Final = Told(
 
 _CALL: Final = "_AioCall."
 """Name of grpcio's call class. It appears in the name of the coroutine that awaits a call's status."""
-_left_behind: Final[list[object]] = []
+_inherited_loops: Final[list[object]] = []
 
 
 class Forkable(Protocol):
@@ -60,72 +60,72 @@ class Forkable(Protocol):
         """Reset the client in the child, which has no background thread and must not use the parent's connections."""
 
 
-class _Forks:
+class _ForkHooks:
     """The fork hooks of this process, and the clients that they pause."""
 
     def __init__(self) -> None:
         self.clients: WeakSet[Forkable] = WeakSet()
-        self.is_left_without_grpc = False
+        self.is_grpc_unusable = False
         self._is_polling = False
-        self._idle: grpc.Channel | None = None
+        self._idle_channel: grpc.Channel | None = None
         """A channel that never connects.
 
         It keeps gRPC initialized, because its fork handlers do nothing during shutdown.
         """
-        self._one_at_a_time = threading.RLock()
-        self._held: list[Forkable] = []
+        self._fork_lock = threading.RLock()
+        self._paused_clients: list[Forkable] = []
 
-    def let_go(self) -> None:
+    def disconnect_clients(self) -> None:
         """Disconnect all clients. This also runs at exit, because asyncio would warn about unclosed clients' calls."""
-        until_s = time.monotonic() + LET_GO_S_MAX
-        self._held = list(self.clients)
-        for client in self._held:
+        until_s = time.monotonic() + DISCONNECT_S_MAX
+        self._paused_clients = list(self.clients)
+        for client in self._paused_clients:
             client.let_go(until_s)
-        for client in self._held:
+        for client in self._paused_clients:
             client.leave_grpc(until_s)
 
     def before(self) -> None:
-        self._one_at_a_time.acquire()
-        if self.clients and self._idle is None:
-            self._idle = grpc.insecure_channel(NOWHERE)
-        self.let_go()
+        self._fork_lock.acquire()
+        if self.clients and self._idle_channel is None:
+            self._idle_channel = grpc.insecure_channel(UNUSED_ADDRESS)
+        self.disconnect_clients()
         self._is_polling = _is_polling()
-        if self._held and self._is_polling:
+        if self._paused_clients and self._is_polling:
             gc.collect()  # The last reference to a channel may be in a reference cycle.
             self._is_polling = _is_polling()
 
     def after_in_parent(self) -> None:
-        held, self._held = self._held, []
+        held, self._paused_clients = self._paused_clients, []
         for client in held:
             client.go_on()
-        self._one_at_a_time.release()
+        self._fork_lock.release()
 
     def after_in_child(self) -> None:
-        held, self._held = self._held, []
+        held, self._paused_clients = self._paused_clients, []
         for client in held:
             client.begin_anew()
-        self.is_left_without_grpc |= self._is_polling
-        self._one_at_a_time = threading.RLock()
+        self.is_grpc_unusable |= self._is_polling
+        self._fork_lock = threading.RLock()
 
 
 def _is_polling() -> bool:
     return greenlets.is_polling() or any(_POLLER in thread.name for thread in threading.enumerate())
 
 
-_forks: Final = _Forks()
+_forks: Final = _ForkHooks()
 os.register_at_fork(before=_forks.before, after_in_parent=_forks.after_in_parent, after_in_child=_forks.after_in_child)
 
 
-async def calls_ended() -> None:
+async def wait_for_calls_to_end() -> None:
     """Wait until no gRPC call on this event loop references its channel. Cancelled calls do so briefly."""
-    until_s = time.monotonic() + LET_GO_S_MAX
+    until_s = time.monotonic() + DISCONNECT_S_MAX
     while time.monotonic() < until_s and any(
         _CALL in getattr(task.get_coro(), "__qualname__", "") for task in asyncio.all_tasks()
     ):
-        await asyncio.sleep(LOOK_S)
+        await asyncio.sleep(POLL_INTERVAL_S)
 
 
-def leave_behind(loop: asyncio.AbstractEventLoop) -> None:
+def retain_inherited_loop(loop: asyncio.AbstractEventLoop) -> None:
     """Keep a parent's event loop and tasks referenced in the child, so that they are never finalized.
 
     Closing the loop would remove its file descriptors from a selector that both processes share.
@@ -133,16 +133,16 @@ def leave_behind(loop: asyncio.AbstractEventLoop) -> None:
     tasks = asyncio.all_tasks(loop)
     for task in tasks:
         task._log_destroy_pending = False  # type: ignore[attr-defined]
-    _left_behind.append((loop, tasks))
+    _inherited_loops.append((loop, tasks))
 
 
-atexit.register(_forks.let_go)
+atexit.register(_forks.disconnect_clients)
 
-watch = _forks.clients.add
+register_client = _forks.clients.add
 """Register a client with the fork hooks for as long as it exists."""
 
 
 def require_grpc() -> None:
     """Raise `Unavailable` in a process that was forked while gRPC was in use."""
-    if _forks.is_left_without_grpc:
-        raise Unavailable(_LEFT_WITHOUT, outcome_unknown=False, attempts=0)
+    if _forks.is_grpc_unusable:
+        raise Unavailable(_GRPC_UNUSABLE_AFTER_FORK, outcome_unknown=False, attempts=0)

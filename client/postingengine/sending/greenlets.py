@@ -27,9 +27,9 @@ import grpc
 from postingengine.certificates import TokenPlugin
 from postingengine.faults import Told, Unavailable
 
-THREAD: Final = "posting-engine-client"
-_PATCHING: Final = threading.RLock()
-_NOT_SERVED: Final = Told(
+THREAD_NAME: Final = "posting-engine-client"
+_PATCH_LOCK: Final = threading.RLock()
+_GREENLETS_UNSUPPORTED: Final = Told(
     grpc.StatusCode.UNAVAILABLE,
     "this process uses gevent or eventlet greenlets, which this version of grpcio does not support:"
     " use another worker class, such as gunicorn's gthread, or grpcio 1.85 to 1.86",
@@ -38,42 +38,44 @@ _NOT_SERVED: Final = Told(
 )
 
 
-class _Native:
+class _NativeThreading:
     """The original thread and lock primitives, from before monkey patching."""
 
     def __init__(self, start: Callable[..., Any], lock: Callable[[], Any]) -> None:
         self.start, self.lock = start, lock
 
 
-def _native() -> _Native | None:
+def _find_native_threading() -> _NativeThreading | None:
     """Return the original threading primitives, or None if `threading` has not been patched."""
     gevent, eventlet = sys.modules.get("gevent.monkey"), sys.modules.get("eventlet.patcher")
     if gevent is not None and gevent.is_module_patched("threading"):
-        return _Native(*(gevent.get_original("_thread", name) for name in ("start_new_thread", "allocate_lock")))
+        return _NativeThreading(
+            *(gevent.get_original("_thread", name) for name in ("start_new_thread", "allocate_lock"))
+        )
     if eventlet is not None and eventlet.is_monkey_patched("thread"):
         original = eventlet.original("_thread")
-        return _Native(original.start_new_thread, original.allocate_lock)
+        return _NativeThreading(original.start_new_thread, original.allocate_lock)
     return None
 
 
-class _Thread:
+class _NativeThread:
     """A native thread with the part of the `threading.Thread` interface that gRPC uses."""
 
     running = 0
 
-    def __init__(self, native: _Native, target: Callable[[], None]) -> None:
+    def __init__(self, native: _NativeThreading, target: Callable[[], None]) -> None:
         self._start, self._target, self._ended = native.start, target, native.lock()
 
     def start(self) -> None:
         self._ended.acquire()
-        _Thread.running += 1
+        _NativeThread.running += 1
         self._start(self._run, ())
 
     def _run(self) -> None:
         try:
             self._target()
         finally:
-            _Thread.running -= 1
+            _NativeThread.running -= 1
             self._ended.release()
 
     def join(self, timeout: float | None = None) -> None:
@@ -83,44 +85,44 @@ class _Thread:
 
 def shared_loop() -> asyncio.AbstractEventLoop | None:
     """Return the event loop that all clients share under gevent or eventlet, or None if `threading` is not patched."""
-    if _native() is None:
+    if _find_native_threading() is None:
         return None
-    shared = _shared(os.getpid())
+    shared = _shared_loop_by_pid(os.getpid())
     shared.start()
     return shared.loop
 
 
-class _Shared:
+class _SharedLoop:
     """An event loop that runs in a greenlet and is invisible to other greenlets."""
 
     def __init__(self, pid: int) -> None:
         selector: Any = selectors.DefaultSelector()
         self._select, selector.select = selector.select, self._wait
         self.loop, self._pid, self._is_started = asyncio.SelectorEventLoop(selector), pid, False
-        self._others: asyncio.AbstractEventLoop | None = None
+        self._outer_loop: asyncio.AbstractEventLoop | None = None
         """The running loop of the other greenlets, restored whenever this loop waits."""
 
     def start(self) -> None:
         if not self._is_started:
             self._is_started = True  # Set first, because starting the thread yields to other greenlets.
-            threading.Thread(target=self._run, name=THREAD, daemon=True).start()
+            threading.Thread(target=self._run, name=THREAD_NAME, daemon=True).start()
 
     def _run(self) -> None:
-        self._others = asyncio._get_running_loop()
+        self._outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(None)
         self.loop.run_forever()
 
     def _wait(self, timeout: float | None = None) -> Any:
-        asyncio._set_running_loop(self._others)
+        asyncio._set_running_loop(self._outer_loop)
         ready = self._select(timeout)
         if os.getpid() != self._pid:  # Greenlets survive a fork, and this one would steal its parent's wake-ups.
             threading.Event().wait()
-        self._others = asyncio._get_running_loop()
+        self._outer_loop = asyncio._get_running_loop()
         asyncio._set_running_loop(self.loop)
         return ready
 
 
-_shared: Final = cache(_Shared)
+_shared_loop_by_pid: Final = cache(_SharedLoop)
 
 
 class _TokenDispatcher:
@@ -160,23 +162,23 @@ def dispatch_tokens_to_greenlets() -> None:
 
 def is_polling() -> bool:
     """Return whether a native gRPC poller thread is running."""
-    return _Thread.running > 0
+    return _NativeThread.running > 0
 
 
 @contextmanager
 def native_threads() -> Iterator[None]:
     """Make gRPC start native threads during the block. Raise `Unavailable` if this grpcio does not allow that."""
-    native = _native()
+    native = _find_native_threading()
     if native is None:
         yield
         return
-    with _PATCHING:
+    with _PATCH_LOCK:
         cygrpc: Any = importlib.import_module("grpc._cython.cygrpc")
         module = getattr(cygrpc, "threading", None)
         if not isinstance(module, ModuleType):
-            raise Unavailable(_NOT_SERVED, outcome_unknown=False, attempts=0)
+            raise Unavailable(_GREENLETS_UNSUPPORTED, outcome_unknown=False, attempts=0)
         patched_module = ModuleType(module.__name__)
-        vars(patched_module).update(vars(module), Thread=lambda target, **_: _Thread(native, target))
+        vars(patched_module).update(vars(module), Thread=lambda target, **_: _NativeThread(native, target))
         cygrpc.threading = patched_module
         try:
             yield

@@ -18,10 +18,10 @@ from postingengine.wire import varint
 
 MESSAGE_BYTES_MAX: Final = 15 << 10
 """Keeps every DATA frame below the 16 KiB that all receivers accept."""
-ANSWER_BYTES_MAX: Final = 1 << 20
+RESPONSE_BYTES_MAX: Final = 1 << 20
 
 _PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-_HEAD: Final = struct.Struct(">BHBBI")
+_FRAME_HEADER: Final = struct.Struct(">BHBBI")
 """Frame header layout: length (high, low), type, flags, stream id."""
 _DATA: Final = 0x0
 _HEADERS: Final = 0x1
@@ -42,10 +42,10 @@ _HEADER_TABLE_SIZE: Final = 0x1
 _ENABLE_PUSH: Final = 0x2
 _INITIAL_WINDOW_SIZE: Final = 0x4
 _SETTING: Final = struct.Struct(">HI")
-_NUMBER: Final = struct.Struct(">I")
+_UINT32: Final = struct.Struct(">I")
 _WINDOW_BYTES: Final = 65_535
 """HTTP/2's initial flow-control window in each direction."""
-_ALLOW_AT_BYTES: Final = _WINDOW_BYTES // 2
+_WINDOW_UPDATE_THRESHOLD_BYTES: Final = _WINDOW_BYTES // 2
 _FRAME_BYTES_MAX: Final = 1 << 14
 _HEADERS_BYTES_MAX: Final = 1 << 16
 _RECEIVE_BYTES: Final = 1 << 16
@@ -86,19 +86,19 @@ class StreamCall:
         """Whether the response headers arrived, whether the server sent GOAWAY, and whether the peer is a leader."""
         self._has_settings = False
         self._server_initial_window = self._call_window = self._connection_window = _WINDOW_BYTES
-        self._taken = 0
+        self._unacknowledged_bytes = 0
         """DATA bytes received since the last WINDOW_UPDATE was sent."""
-        self._end = ""
+        self._end_reason = ""
         """The reason that the call ended, or "" while it is open."""
         settings = _SETTING.pack(_HEADER_TABLE_SIZE, 0) + _SETTING.pack(_ENABLE_PUSH, 0)
         headers = (
             _METHOD_POST
             + (_SCHEME_HTTPS if is_secure else _SCHEME_HTTP)
-            + _literal(":path", path)
-            + _literal(":authority", authority)
+            + _encode_header(":path", path)
+            + _encode_header(":authority", authority)
         )
-        headers += _literal("te", "trailers") + _literal("content-type", "application/grpc")
-        begin = _frame(_SETTINGS, 0, 0, settings) + _frame(_HEADERS, _END_HEADERS, _STREAM, headers)
+        headers += _encode_header("te", "trailers") + _encode_header("content-type", "application/grpc")
+        begin = _encode_frame(_SETTINGS, 0, 0, settings) + _encode_frame(_HEADERS, _END_HEADERS, _STREAM, headers)
         connection.sendall(_PREFACE + begin)
 
     def wait_for_settings(self, until_s: float) -> None:
@@ -129,7 +129,7 @@ class StreamCall:
                 has_started = True
                 self._call_window -= size
                 self._connection_window -= size
-                self._socket.sendall(_HEAD.pack(0, size, _DATA, 0, _STREAM) + unsent[:size])
+                self._socket.sendall(_FRAME_HEADER.pack(0, size, _DATA, 0, _STREAM) + unsent[:size])
                 unsent = unsent[size:]
         except TimeoutError:
             if has_started:
@@ -138,7 +138,7 @@ class StreamCall:
 
     def receive(self, until_s: float) -> bytes:
         """Wait for the next message and return it. Raises as `wait_for_headers`."""
-        while (message := self._message()) is None:
+        while (message := self._pop_message()) is None:
             self._receive(until_s)
         return message
 
@@ -150,20 +150,20 @@ class StreamCall:
                 received = self._socket.recv(_RECEIVE_BYTES)
             except (BlockingIOError, ssl.SSLWantReadError):
                 break
-            self._take(received)
-        if self._end:
-            raise CallEnded(self._end)
+            self._process_bytes(received)
+        if self._end_reason:
+            raise CallEnded(self._end_reason)
 
     def close(self) -> None:
         """Close this process's copy of the socket. Idempotent."""
         self._socket.close()
 
-    def _message(self) -> bytes | None:
+    def _pop_message(self) -> bytes | None:
         data = self._data
         if len(data) < _MESSAGE_HEAD.size:
             return None
         is_compressed, size = _MESSAGE_HEAD.unpack_from(data)
-        if is_compressed or size > ANSWER_BYTES_MAX:
+        if is_compressed or size > RESPONSE_BYTES_MAX:
             raise CallEnded(f"the server sent a compressed or oversized message of {size} bytes")
         end = _MESSAGE_HEAD.size + size
         if len(data) < end:
@@ -174,27 +174,27 @@ class StreamCall:
 
     def _receive(self, until_s: float) -> None:
         """Wait for more bytes and process the frames that they complete."""
-        if self._end:
-            raise CallEnded(self._end)
+        if self._end_reason:
+            raise CallEnded(self._end_reason)
         self._socket.settimeout(left_s(until_s))
-        self._take(self._socket.recv(_RECEIVE_BYTES))
+        self._process_bytes(self._socket.recv(_RECEIVE_BYTES))
 
-    def _take(self, received: bytes) -> None:
+    def _process_bytes(self, received: bytes) -> None:
         if not received:
             raise CallEnded("the server closed the connection")
         frames = self._received
         frames += received
         offset = 0
-        while len(frames) - offset >= _HEAD.size:
-            high, low, kind, flags, stream = _HEAD.unpack_from(frames, offset)
+        while len(frames) - offset >= _FRAME_HEADER.size:
+            high, low, kind, flags, stream = _FRAME_HEADER.unpack_from(frames, offset)
             size = high << 16 | low
             if size > _FRAME_BYTES_MAX:
                 raise CallEnded("what the server sent is not HTTP/2")
-            end = offset + _HEAD.size + size
+            end = offset + _FRAME_HEADER.size + size
             if len(frames) < end:
                 break
             try:
-                self._frame(kind, flags, stream, bytes(frames[offset + _HEAD.size : end]))
+                self._handle_frame(kind, flags, stream, bytes(frames[offset + _FRAME_HEADER.size : end]))
             except (struct.error, IndexError):
                 raise CallEnded("what the server sent is not HTTP/2") from None
             offset = end
@@ -204,13 +204,15 @@ class StreamCall:
             self._socket.sendall(self._replies)
             self._replies.clear()
 
-    def _frame(self, kind: int, flags: int, stream: int, body: bytes) -> None:
+    def _handle_frame(self, kind: int, flags: int, stream: int, body: bytes) -> None:
         if kind == _DATA:
-            self._taken += len(body)
-            if self._taken >= _ALLOW_AT_BYTES:
-                more = _NUMBER.pack(self._taken)
-                self._replies += _frame(_WINDOW_UPDATE, 0, 0, more) + _frame(_WINDOW_UPDATE, 0, _STREAM, more)
-                self._taken = 0
+            self._unacknowledged_bytes += len(body)
+            if self._unacknowledged_bytes >= _WINDOW_UPDATE_THRESHOLD_BYTES:
+                more = _UINT32.pack(self._unacknowledged_bytes)
+                self._replies += _encode_frame(_WINDOW_UPDATE, 0, 0, more) + _encode_frame(
+                    _WINDOW_UPDATE, 0, _STREAM, more
+                )
+                self._unacknowledged_bytes = 0
             self._data += body[1 : len(body) - body[0]] if flags & _PADDED else body
         elif kind in {_HEADERS, _CONTINUATION}:
             if len(self.headers) > _HEADERS_BYTES_MAX:
@@ -218,45 +220,45 @@ class StreamCall:
             self.headers += body
             self.has_headers = bool(flags & _END_HEADERS)
         elif kind == _WINDOW_UPDATE:
-            self._allowed(stream, _NUMBER.unpack(body)[0])
+            self._grow_window(stream, _UINT32.unpack(body)[0])
         elif kind == _SETTINGS and not flags & _ACK:
-            self._settings(body)
-            self._replies += _frame(_SETTINGS, _ACK, 0, b"")
+            self._apply_settings(body)
+            self._replies += _encode_frame(_SETTINGS, _ACK, 0, b"")
         elif kind == _PING and not flags & _ACK:
-            self._replies += _frame(_PING, _ACK, 0, body)
+            self._replies += _encode_frame(_PING, _ACK, 0, body)
         elif kind == _GOAWAY:
             self.is_leaving = True
-            if _NUMBER.unpack_from(body)[0] < _STREAM:
-                self._end = "the server takes no more calls on this connection"
+            if _UINT32.unpack_from(body)[0] < _STREAM:
+                self._end_reason = "the server takes no more calls on this connection"
         elif kind in {_RST_STREAM, _PUSH_PROMISE}:
-            self._end = "the server reset the call"
+            self._end_reason = "the server reset the call"
         if kind in {_DATA, _HEADERS} and flags & _END_STREAM:
-            self._end = "the server ended the call"
+            self._end_reason = "the server ended the call"
 
-    def _settings(self, body: bytes) -> None:
+    def _apply_settings(self, body: bytes) -> None:
         self._has_settings = True
         for name, value in _SETTING.iter_unpack(body):
             if name == _INITIAL_WINDOW_SIZE:
                 self._call_window += value - self._server_initial_window
                 self._server_initial_window = value
 
-    def _allowed(self, stream: int, more: int) -> None:
+    def _grow_window(self, stream: int, more: int) -> None:
         if stream:
             self._call_window += more
         else:
             self._connection_window += more
 
 
-def _frame(kind: int, flags: int, stream: int, body: bytes | bytearray) -> bytes:
-    return _HEAD.pack(0, len(body), kind, flags, stream) + body
+def _encode_frame(kind: int, flags: int, stream: int, body: bytes | bytearray) -> bytes:
+    return _FRAME_HEADER.pack(0, len(body), kind, flags, stream) + body
 
 
-def _literal(name: str, value: str) -> bytes:
+def _encode_header(name: str, value: str) -> bytes:
     """Encode a header as an HPACK literal, without Huffman coding or indexing."""
-    return _LITERAL + _text(name) + _text(value)
+    return _LITERAL + _encode_string(name) + _encode_string(value)
 
 
-def _text(text: str) -> bytes:
+def _encode_string(text: str) -> bytes:
     octets = text.encode()
     if len(octets) <= _LENGTH_IN_BYTE_MAX:
         return bytes((len(octets),)) + octets

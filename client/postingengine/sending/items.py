@@ -9,16 +9,16 @@ from postingengine import wire
 from postingengine.faults import invalid
 from postingengine.messages import account_answers, post_answers
 from postingengine.results import PackedIds
-from postingengine.sending.bulk import Answers
+from postingengine.sending.bulk import AttemptResults
 from postingengine.sending.endpoints import Endpoint
 from postingengine.transfers import BATCH_TRANSFERS_MAX, RECORD_BYTES, chain_of
 from postingengine.v1 import account_pb2
 from postingengine.v1 import posting_service_pb2 as api
 
-ODD: Final = "BATCH_LENGTH_ODD"
+PARTIAL_RECORD_REASON: Final = "BATCH_LENGTH_ODD"
 
 
-class Method(NamedTuple):
+class AccountRpc(NamedTuple):
     """An account RPC: its path, message types and the request field that holds the items."""
 
     path: str
@@ -27,8 +27,12 @@ class Method(NamedTuple):
     response: type[api.CreateAccountsResponse | api.UpdateAccountsResponse]
 
 
-CREATE: Final = Method(wire.CREATE_ACCOUNTS, "accounts", api.CreateAccountsRequest, api.CreateAccountsResponse)
-UPDATE: Final = Method(wire.UPDATE_ACCOUNTS, "updates", api.UpdateAccountsRequest, api.UpdateAccountsResponse)
+CREATE_ACCOUNTS_RPC: Final = AccountRpc(
+    wire.CREATE_ACCOUNTS, "accounts", api.CreateAccountsRequest, api.CreateAccountsResponse
+)
+UPDATE_ACCOUNTS_RPC: Final = AccountRpc(
+    wire.UPDATE_ACCOUNTS, "updates", api.UpdateAccountsRequest, api.UpdateAccountsResponse
+)
 
 
 class PackedTransfers:
@@ -37,12 +41,15 @@ class PackedTransfers:
     def __init__(self, packed: bytes | bytearray, texts: Collection[bytes] = ()) -> None:
         count, remainder = divmod(len(packed), RECORD_BYTES)
         if remainder:
-            raise invalid(f"a packed batch of {len(packed)} bytes is not a multiple of {RECORD_BYTES}", reason=ODD)
+            raise invalid(
+                f"a packed batch of {len(packed)} bytes is not a multiple of {RECORD_BYTES}",
+                reason=PARTIAL_RECORD_REASON,
+            )
         _require_count(count, "transfers")
         self._packed, self._texts = packed, texts
         self.ids: Sequence[bytes] = PackedIds(packed, RECORD_BYTES)
 
-    async def ask(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> Answers:
+    async def send(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> AttemptResults:
         """Post the records with these indexes, over the fastest available connection if the batch is small."""
         packed = self._packed
         if len(items) != len(self.ids):
@@ -58,12 +65,12 @@ class PackedTransfers:
 class AccountItems:
     """A batch of accounts to create or of account updates."""
 
-    def __init__(self, items: Sequence[account_pb2.Account | account_pb2.AccountUpdate], method: Method) -> None:
+    def __init__(self, items: Sequence[account_pb2.Account | account_pb2.AccountUpdate], method: AccountRpc) -> None:
         _require_count(len(items), method.field)
         self._items, self._method = items, method
         self.ids: Sequence[bytes] = [item.id for item in items]
 
-    async def ask(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> Answers:
+    async def send(self, endpoint: Endpoint, items: Sequence[int], attempt: int, timeout_s: float) -> AttemptResults:
         """Send the accounts or updates with these indexes."""
         path, field, request_type, response_type = self._method
         selected = [self._items[item] for item in items]

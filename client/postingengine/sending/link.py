@@ -17,20 +17,20 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple, TypeVar
 
-from postingengine.sending.http2 import ANSWER_BYTES_MAX, CallEnded, left_s
+from postingengine.sending.http2 import RESPONSE_BYTES_MAX, CallEnded, left_s
 
-KEY: Final = "postingengine-link"
+PORT_KEY: Final = "postingengine-link"
 """Metadata key for the router's binary transport port and the cluster id that both sides send as a greeting."""
 LEADERS_KEY: Final = "postingengine-leaders"
 """Metadata key for the comma-separated host:port addresses at which replicas accept posts while they lead."""
-POSTS_MIN: Final = 16
+POSTS_BEFORE_UPGRADE: Final = 16
 """Number of posts on a stream after which the client tries a faster transport."""
 CONNECT_S_MAX: Final = 2.0
-PAUSE_S: Final = 60.0
+ROUTER_RETRY_PAUSE_S: Final = 60.0
 """How long posts use the gRPC stream after the router's binary transport fails."""
 LEADERS_CONNECT_S_MAX: Final = 0.5
 """Total timeout for connecting to any leader. It is short, because the router is the fallback."""
-LEADER_SILENT_S_MAX: Final = 0.15
+LEADER_RESPONSE_S_MAX: Final = 0.15
 """A leader that does not respond for this long may have been replaced, so the post is retried through a router."""
 LEADERS_PAUSE_FIRST_S: Final = 1.0
 LEADERS_PAUSE_S_MAX: Final = 600.0
@@ -46,7 +46,7 @@ _LENGTH_IN_BYTE_MAX: Final = 126
 """Largest HPACK string length that fits in one byte. The top bit of that byte marks Huffman coding."""
 
 
-class Offer(NamedTuple):
+class TransportOffer(NamedTuple):
     """A server's announcement of its binary transport."""
 
     port: int
@@ -55,7 +55,7 @@ class Offer(NamedTuple):
     """The host:port addresses at which replicas accept posts while they lead."""
 
 
-class LeadersPause:
+class LeaderBackoff:
     """Exponential backoff for attempts to connect directly to a leader. All times use one monotonic clock."""
 
     def __init__(self) -> None:
@@ -66,11 +66,11 @@ class LeadersPause:
         """Return whether the next attempt is due."""
         return now_s >= self._until_s
 
-    def found(self, now_s: float) -> None:
+    def record_success(self, now_s: float) -> None:
         """Record that a leader accepted the connection."""
         self._found_s = now_s
 
-    def begin(self, now_s: float) -> None:
+    def record_failure(self, now_s: float) -> None:
         """Start a pause, because no leader was found or the connection was lost."""
         if self._found_s and now_s - self._found_s >= LEADERS_STEADY_S:
             self._next_s = LEADERS_PAUSE_FIRST_S
@@ -78,7 +78,7 @@ class LeadersPause:
         self._next_s = min(2 * self._next_s, LEADERS_PAUSE_S_MAX)
 
 
-class LinkCall:
+class BinaryConnection:
     """A blocking binary transport connection with the interface of `http2.StreamCall`.
 
     Use it from one thread at a time.
@@ -113,7 +113,7 @@ class LinkCall:
         """Wait for the next message and return it. Raises as the constructor does."""
         data = self._data
         while len(data) < _LENGTH.size or len(data) < (end := _LENGTH.size + _LENGTH.unpack_from(data)[0]):
-            if len(data) > ANSWER_BYTES_MAX:
+            if len(data) > RESPONSE_BYTES_MAX:
                 raise CallEnded("the server sent an oversized message")
             self._receive(until_s)
         message = bytes(data[_LENGTH.size : end])
@@ -142,89 +142,92 @@ class LinkCall:
         self._data += received
 
 
-Made = TypeVar("Made", socket.socket, LinkCall)
+ConnectionType = TypeVar("ConnectionType", socket.socket, BinaryConnection)
 Dial = Callable[[str, int, float], socket.socket]
 """A function that connects to (host, port, timeout in seconds). An empty host means the gRPC stream's host."""
 
 
-class Linking:
+class TransportUpgrader:
     """Upgrades a blocking stream to the router's binary transport, or to a leader's, in the background.
 
     Use it from one thread at a time.
     """
 
     def __init__(self, *, takes_leaders: bool = True) -> None:
-        """Start without an offer. `takes_leaders` says whether connections directly to a leader are allowed."""
+        """Start without an offer. `allows_leaders` says whether connections directly to a leader are allowed."""
         self._takes_leaders = takes_leaders
-        self._offer: Offer | None = None
+        self._offer: TransportOffer | None = None
         self._posts = 0
-        self._asked = Offer(0, b"")
+        self._pending_offer = TransportOffer(0, b"")
         """The offer for which a connection is being made."""
-        self._coming: Future[LinkCall] | None = None
-        self._resume_s, self._leaders_pause = 0.0, LeadersPause()
+        self._pending_connection: Future[BinaryConnection] | None = None
+        self._resume_s, self._leaders_pause = 0.0, LeaderBackoff()
 
     def begin(self, headers: bytes) -> None:
         """Start over for a new stream, reading the offer from its HPACK-encoded initial metadata."""
         self.end()
-        self._offer, self._posts = offer_in(headers), 0
+        self._offer, self._posts = parse_offer_headers(headers), 0
 
-    def posted(self, dial: Dial, *, is_linked: bool) -> LinkCall | None:
+    def record_post(self, dial: Dial, *, is_linked: bool) -> BinaryConnection | None:
         """Count a post that went through a router, and return a faster connection if one has become ready."""
-        if self._coming is not None:
-            return self._come(self._coming) if self._coming.done() else None
-        if self._offer is not None and (upgrade := self._wanted(self._offer, is_linked)) is not None:
+        if self._pending_connection is not None:
+            return self._finish_connecting(self._pending_connection) if self._pending_connection.done() else None
+        if self._offer is not None and (upgrade := self._select_upgrade(self._offer, is_linked)) is not None:
             self._posts += 1
-            if self._posts >= POSTS_MIN:
-                self._asked, self._coming = upgrade, connecting(partial(_best_link, upgrade, dial))
+            if self._posts >= POSTS_BEFORE_UPGRADE:
+                self._pending_offer, self._pending_connection = (
+                    upgrade,
+                    connect_in_thread(partial(_connect_fastest, upgrade, dial)),
+                )
         return None
 
-    def lost(self, call: LinkCall) -> None:
+    def record_loss(self, call: BinaryConnection) -> None:
         """Back off from this kind of connection, either to a leader or to a router."""
         if call.is_leaders:
-            self._leaders_pause.begin(time.monotonic())
+            self._leaders_pause.record_failure(time.monotonic())
         else:
-            self._resume_s = time.monotonic() + PAUSE_S
+            self._resume_s = time.monotonic() + ROUTER_RETRY_PAUSE_S
 
     def end(self) -> None:
         """Forget the offer and discard any pending connection, because the stream has ended."""
-        pending, self._coming, self._offer = self._coming, None, None
+        pending, self._pending_connection, self._offer = self._pending_connection, None, None
         if pending is not None:
-            pending.add_done_callback(close_late)
+            pending.add_done_callback(close_abandoned)
 
-    def _wanted(self, offer: Offer, is_linked: bool) -> Offer | None:
+    def _select_upgrade(self, offer: TransportOffer, is_linked: bool) -> TransportOffer | None:
         """Return the parts of the offer that would improve on the current connection, or None."""
         now_s = time.monotonic()
         port = 0 if is_linked or now_s < self._resume_s else offer.port
         leaders = offer.leaders if self._takes_leaders and self._leaders_pause.is_over(now_s) else ()
         return offer._replace(port=port, leaders=leaders) if port or leaders else None
 
-    def _come(self, coming: "Future[LinkCall]") -> LinkCall | None:
-        self._coming = None
-        call = None if coming.exception() is not None else coming.result()
+    def _finish_connecting(self, pending: "Future[BinaryConnection]") -> BinaryConnection | None:
+        self._pending_connection = None
+        call = None if pending.exception() is not None else pending.result()
         if call is not None and call.is_leaders:
-            self._leaders_pause.found(time.monotonic())
-        elif self._asked.leaders:
-            self._leaders_pause.begin(time.monotonic())
-        if call is None and self._asked.port:
-            self._resume_s = time.monotonic() + PAUSE_S
+            self._leaders_pause.record_success(time.monotonic())
+        elif self._pending_offer.leaders:
+            self._leaders_pause.record_failure(time.monotonic())
+        if call is None and self._pending_offer.port:
+            self._resume_s = time.monotonic() + ROUTER_RETRY_PAUSE_S
         return call
 
 
-def offer_in(headers: bytes) -> Offer | None:
+def parse_offer_headers(headers: bytes) -> TransportOffer | None:
     """Parse the offer from HPACK-encoded initial metadata. Return None if it is absent or a proxy compressed it."""
-    return offer_of(_value_in(headers, KEY), _value_in(headers, LEADERS_KEY))
+    return parse_offer(_find_header(headers, PORT_KEY), _find_header(headers, LEADERS_KEY))
 
 
-def offer_of(told: bytes, leaders: bytes = b"") -> Offer | None:
+def parse_offer(announcement: bytes, leaders: bytes = b"") -> TransportOffer | None:
     """Parse the metadata values of `PORT_KEY` and `LEADERS_KEY`. Return None if no port is offered."""
-    port, _, cluster = told.partition(b" ")
+    port, _, cluster = announcement.partition(b" ")
     if not port.isdigit():
         return None
     leader_addresses = tuple(filter(None, leaders.decode("ascii", "replace").split(",")))
-    return Offer(int(port), _GREETING.pack(_MAGIC, _ROUTER, cluster), leader_addresses)
+    return TransportOffer(int(port), _GREETING.pack(_MAGIC, _ROUTER, cluster), leader_addresses)
 
 
-def _value_in(headers: bytes, key: str) -> bytes:
+def _find_header(headers: bytes, key: str) -> bytes:
     """Return the value of an uncompressed header, or empty bytes if there is none."""
     _, _, rest = headers.partition(key.encode())
     if not rest or rest[0] > _LENGTH_IN_BYTE_MAX + 1:
@@ -239,9 +242,9 @@ def _value_in(headers: bytes, key: str) -> bytes:
     return rest[offset : offset + length]
 
 
-def connecting(connect: Callable[[], Made]) -> "Future[Made]":
+def connect_in_thread(connect: Callable[[], ConnectionType]) -> "Future[ConnectionType]":
     """Run `connect` in a new thread and return its future, because name resolution has no timeout."""
-    future: Future[Made] = Future()
+    future: Future[ConnectionType] = Future()
 
     def run() -> None:
         try:
@@ -253,29 +256,29 @@ def connecting(connect: Callable[[], Made]) -> "Future[Made]":
     return future
 
 
-def close_late(made: "Future[Made]") -> None:
+def close_abandoned(future: "Future[ConnectionType]") -> None:
     """Close a connection that completed after its caller stopped waiting."""
-    if made.exception() is None:
-        made.result().close()
+    if future.exception() is None:
+        future.result().close()
 
 
-def _best_link(offer: Offer, dial: Dial) -> LinkCall:
+def _connect_fastest(offer: TransportOffer, dial: Dial) -> BinaryConnection:
     """Try each replica, of which only a leader sends the greeting, and then fall back to the router."""
     until_s = time.monotonic() + LEADERS_CONNECT_S_MAX
     for address in offer.leaders:
         host, _, port = address.rpartition(":")
         with suppress(OSError, CallEnded, ValueError):
-            return _greeted(offer, dial, host.strip("[]"), int(port), left_s(until_s))
-    return _greeted(offer, dial, "", offer.port, CONNECT_S_MAX)
+            return _connect_and_greet(offer, dial, host.strip("[]"), int(port), left_s(until_s))
+    return _connect_and_greet(offer, dial, "", offer.port, CONNECT_S_MAX)
 
 
-def _greeted(offer: Offer, dial: Dial, host: str, port: int, timeout_s: float) -> LinkCall:
+def _connect_and_greet(offer: TransportOffer, dial: Dial, host: str, port: int, timeout_s: float) -> BinaryConnection:
     """Connect and exchange greetings. Raise `CallEnded` or OSError on failure."""
     if not port:
         raise CallEnded("nothing else is offered")
     connection = dial(host, port, timeout_s)
     try:
-        return LinkCall(connection, offer.greeting, time.monotonic() + timeout_s, is_leaders=bool(host))
+        return BinaryConnection(connection, offer.greeting, time.monotonic() + timeout_s, is_leaders=bool(host))
     except BaseException:
         connection.close()
         raise

@@ -6,41 +6,41 @@ import struct
 from collections import deque
 from typing import Final, NamedTuple, cast
 
-from postingengine.sending.http2 import ANSWER_BYTES_MAX
-from postingengine.sending.link import Offer
+from postingengine.sending.http2 import RESPONSE_BYTES_MAX
+from postingengine.sending.link import TransportOffer
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY
 
-RECEIVED_BYTES: Final = 64 << 10
+RECEIVE_BUFFER_BYTES: Final = 64 << 10
 """Size of the receive buffer."""
-LONE_BYTES_MAX: Final = 4096
+IMMEDIATE_WRITE_BYTES_MAX: Final = 4096
 """Largest message that is written immediately. Larger messages wait for the end of the loop iteration."""
 _LENGTH: Final = struct.Struct("<I")
 _END: Final = _LENGTH.pack(0)
 """An empty frame, which marks the end of the requests."""
 
 
-class Host(NamedTuple):
+class TransportHost(NamedTuple):
     """The host name and TLS context with which the client reached a router."""
 
     name: str
     tls: ssl.SSLContext | None
-    takes_leaders: bool = True
+    allows_leaders: bool = True
     """Whether posts may bypass the router and go directly to a leader."""
 
 
-class LinkConnection(asyncio.BufferedProtocol):
+class AsyncBinaryConnection(asyncio.BufferedProtocol):
     """A binary transport connection, which connects when `initial_metadata` is called.
 
     It supplies its own receive buffer, because with TLS the event loop would otherwise map 256 KiB for each response.
     """
 
-    def __init__(self, host: Host, offer: Offer) -> None:
+    def __init__(self, host: TransportHost, offer: TransportOffer) -> None:
         """Create the protocol without connecting."""
         self._host, self._offer = host, offer
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._greeted: asyncio.Future[None] = self._loop.create_future()
-        self._received = memoryview(bytearray(RECEIVED_BYTES))
+        self._received = memoryview(bytearray(RECEIVE_BUFFER_BYTES))
         """The buffer into which the event loop reads."""
         self._data = bytearray()
         """Received bytes that do not form a complete message yet."""
@@ -49,7 +49,7 @@ class LinkConnection(asyncio.BufferedProtocol):
         self._is_lost = self._is_cancelled = False
         self._has_room = asyncio.Event()
         self._has_room.set()
-        self._unanswered = 0
+        self._pending_requests = 0
         self._unsent: list[bytes] = []
 
     @property
@@ -81,12 +81,12 @@ class LinkConnection(asyncio.BufferedProtocol):
             await self._has_room.wait()
         if self._is_lost or self._transport is None:
             raise asyncio.InvalidStateError("the connection is lost")
-        is_alone, self._unanswered = not self._unanswered, self._unanswered + 1
-        if is_alone and len(message) <= LONE_BYTES_MAX:
+        is_alone, self._pending_requests = not self._pending_requests, self._pending_requests + 1
+        if is_alone and len(message) <= IMMEDIATE_WRITE_BYTES_MAX:
             self._transport.write(_LENGTH.pack(len(message)) + message)
             return
         if not self._unsent:
-            self._loop.call_soon(self._send)
+            self._loop.call_soon(self._flush)
         self._unsent += (_LENGTH.pack(len(message)), message)
 
     async def read(self) -> bytes | None:
@@ -98,7 +98,7 @@ class LinkConnection(asyncio.BufferedProtocol):
 
     async def done_writing(self) -> None:
         """Flush pending messages and send the end marker."""
-        self._send()
+        self._flush()
         if self._transport is not None:
             self._transport.write(_END)
 
@@ -141,30 +141,30 @@ class LinkConnection(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         """Process `nbytes` newly received bytes."""
         self._data += self._received[:nbytes]
-        if self._greeted.done() or self._greet():
-            self._take_messages()
+        if self._greeted.done() or self._consume_greeting():
+            self._split_messages()
             self._wake()
 
-    def _send(self) -> None:
+    def _flush(self) -> None:
         """Write the messages that were queued in this loop iteration."""
         unsent, self._unsent = self._unsent, []
         if unsent and self._transport is not None:
             self._transport.writelines(unsent)
 
-    def _take_messages(self) -> None:
+    def _split_messages(self) -> None:
         offset = 0
         while len(self._data) - offset >= _LENGTH.size:
             end = offset + _LENGTH.size + _LENGTH.unpack_from(self._data, offset)[0]
-            if end - offset > ANSWER_BYTES_MAX:
+            if end - offset > RESPONSE_BYTES_MAX:
                 self.cancel()
             if len(self._data) < end:
                 break
             self._messages.append(bytes(self._data[offset + _LENGTH.size : end]))
-            self._unanswered -= 1
+            self._pending_requests -= 1
             offset = end
         del self._data[:offset]
 
-    def _greet(self) -> bool:
+    def _consume_greeting(self) -> bool:
         """Consume the server's greeting and return whether it is complete and valid. Abort if it is invalid."""
         greeting = self._offer.greeting
         if len(self._data) < len(greeting):

@@ -16,16 +16,16 @@ import grpc.aio
 
 from postingengine.faults import Told, told_by
 from postingengine.sending.link import (
-    KEY,
-    LEADER_SILENT_S_MAX,
+    LEADER_RESPONSE_S_MAX,
     LEADERS_KEY,
-    PAUSE_S,
-    POSTS_MIN,
-    LeadersPause,
-    Offer,
-    offer_of,
+    PORT_KEY,
+    POSTS_BEFORE_UPGRADE,
+    ROUTER_RETRY_PAUSE_S,
+    LeaderBackoff,
+    TransportOffer,
+    parse_offer,
 )
-from postingengine.sending.link_connection import Host, LinkConnection
+from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request
 
@@ -33,47 +33,49 @@ REQUEST_BYTES_MAX: Final = 128 << 10
 """Larger requests use a unary call, because they would delay the messages after them on the stream."""
 OPEN_S_MAX: Final = 5.0
 """Timeout for the server's initial metadata. A server that sends none is an older release."""
-SILENT_S_MAX: Final = 1.0
+UNRESPONSIVE_S_MAX: Final = 1.0
 """If a batch times out and the stream has had no response for this long, the stream is closed."""
 CLOSE_S_MAX: Final = 0.5
 
-LATE: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came in time")
+BATCH_TIMED_OUT: Final = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "no answer came in time")
 
-TakePart: TypeAlias = Callable[[PostTransfersResponse], None]
+PartialResultsCallback: TypeAlias = Callable[[PostTransfersResponse], None]
 """A callback for partial results of a batch. Transfers that are still pending have outcome 0."""
-StreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes] | LinkConnection"
+StreamCall: TypeAlias = "grpc.aio.StreamStreamCall[bytes, bytes] | AsyncBinaryConnection"
 
 
-class NotAnswered(Exception):
+class AttemptFailed(Exception):
     """Raised when an attempt gets no usable response. `status` gives the reason."""
 
-    def __init__(self, told: Told) -> None:
-        super().__init__(told.message)
-        self.told = told
+    def __init__(self, status: Told) -> None:
+        super().__init__(status.message)
+        self.status = status
 
 
-class Stream:
+class PostingStream:
     """One posting stream, over gRPC or the binary transport. Use it only on its event loop."""
 
-    def __init__(self, call: StreamCall, host: Host | None = None, *, patience_s: float | None = None) -> None:
+    def __init__(
+        self, call: StreamCall, host: TransportHost | None = None, *, stall_timeout_s: float | None = None
+    ) -> None:
         """Open the stream in the background.
 
         `host` enables the upgrade to the binary transport. `stall_timeout_s` ends the stream if pending batches get no
         response for that long. With None, only the batches' own timeouts apply.
         """
         self._loop = asyncio.get_running_loop()
-        self._host, self._patience_s = host, patience_s
-        self._ways: Ways | None = None
+        self._host, self._stall_timeout_s = host, stall_timeout_s
+        self._faster_transports: FasterTransports | None = None
         self._call = call
-        self.is_ready = self.has_answered = False
+        self.is_ready = self.has_responded = False
         """Whether the stream accepts posts, and whether it has returned any response."""
         self.ended_s: float | None = None
         """Event loop time at which the stream ended, or None while it is open."""
         self._waiting: dict[int, asyncio.Future[PostTransfersResponse]] = {}
         """Futures of the batches that await a response, by batch number."""
-        self._takes_part: dict[int, TakePart] = {}
+        self._partial_callbacks: dict[int, PartialResultsCallback] = {}
         """Callbacks for partial results, by batch number."""
-        self._until_s: dict[int, float] = {}
+        self._deadlines_s: dict[int, float] = {}
         """Deadlines on the event loop's clock, by batch number."""
         self._timer: asyncio.TimerHandle | None = None
         """One timer for the earliest deadline, because a timer per batch would cost several times as much."""
@@ -81,37 +83,39 @@ class Stream:
         """Messages that are waiting to be written, by batch number."""
         self._writer: asyncio.Task[None] | None = None
         """The task that writes the messages. Callers do not write, because cancelling a write would end the call."""
-        self._number = 0
-        self._silent_since_s: float | None = None
+        self._batch_number = 0
+        self._waiting_since_s: float | None = None
         """Time of the first post since the last response."""
         self._running = self._loop.create_task(self._run())
 
     async def post(
-        self, request: bytes, timeout_s: float, traceparent: str = "", take_part: TakePart | None = None
+        self, request: bytes, timeout_s: float, traceparent: str = "", take_part: PartialResultsCallback | None = None
     ) -> PostTransfersResponse:
-        """Send a serialized `PostTransfersRequest` and return its response. Raise `NotAnswered` if it fails.
+        """Send a serialized `PostTransfersRequest` and return its response. Raise `AttemptFailed` if it fails.
 
         `take_part` is called with partial results that arrive before the full response.
         """
-        faster_stream = None if self._ways is None else self._ways.best(self._number)
+        faster_stream = (
+            None if self._faster_transports is None else self._faster_transports.choose_stream(self._batch_number)
+        )
         if faster_stream is not None:
             return await faster_stream.post(request, timeout_s, traceparent, take_part)
-        self._number = number = self._number + 1
+        self._batch_number = number = self._batch_number + 1
         future = self._waiting[number] = self._loop.create_future()
         if take_part is not None:
-            self._takes_part[number] = take_part
+            self._partial_callbacks[number] = take_part
         now_s = self._loop.time()
-        if self._silent_since_s is None:
-            self._silent_since_s = now_s
-        self._until_s[number] = until_s = now_s + timeout_s
-        check_s = until_s if self._patience_s is None else min(until_s, now_s + self._patience_s)
+        if self._waiting_since_s is None:
+            self._waiting_since_s = now_s
+        self._deadlines_s[number] = until_s = now_s + timeout_s
+        check_s = until_s if self._stall_timeout_s is None else min(until_s, now_s + self._stall_timeout_s)
         if self._timer is None or check_s < self._timer.when():
-            self._look_at(check_s)
+            self._schedule_deadline_check(check_s)
         try:
             timeout_ms = max(int(timeout_s * 1000), 1)
             in_parts = take_part is not None
             message = numbered_request(number, request, timeout_ms, traceparent, in_parts=in_parts)
-            if self._writer is None and isinstance(self._call, LinkConnection) and self._call.has_room:
+            if self._writer is None and isinstance(self._call, AsyncBinaryConnection) and self._call.has_room:
                 await self._write(message)
             else:
                 self._unsent[number] = message
@@ -119,14 +123,14 @@ class Stream:
             response: PostTransfersResponse = await future
             return response
         finally:
-            del self._waiting[number], self._until_s[number]
+            del self._waiting[number], self._deadlines_s[number]
             self._unsent.pop(number, None)
-            self._takes_part.pop(number, None)
+            self._partial_callbacks.pop(number, None)
 
     async def close(self) -> None:
         """Signal the end of the requests, and wait briefly for the server to end the stream. Idempotent."""
-        if self._ways is not None:
-            await self._ways.close()
+        if self._faster_transports is not None:
+            await self._faster_transports.close()
         if self.is_ready:
             self.is_ready = False
             with contextlib.suppress(TimeoutError, grpc.aio.AioRpcError, asyncio.InvalidStateError):
@@ -166,10 +170,10 @@ class Stream:
                 metadata = dict(await self._call.initial_metadata() or ())
             if self.ended_s is None and metadata.get(ACCEPTS_KEY) == ACCEPTS:
                 self.is_ready = True
-                offer = offer_of(*(str(metadata.get(key, "")).encode() for key in (KEY, LEADERS_KEY)))
+                offer = parse_offer(*(str(metadata.get(key, "")).encode() for key in (PORT_KEY, LEADERS_KEY)))
                 if offer is not None and self._host is not None:
-                    self._ways = Ways(self._host, offer)
-                await self._hand_on()
+                    self._faster_transports = FasterTransports(self._host, offer)
+                await self._dispatch_responses()
         except grpc.aio.AioRpcError as error:
             reason = f"{error.code().name}: {error.details()}"
         except Exception as error:
@@ -177,67 +181,67 @@ class Stream:
         finally:
             self.end(reason)
 
-    async def _hand_on(self) -> None:
+    async def _dispatch_responses(self) -> None:
         # Anything but bytes is gRPC's end-of-stream marker.
         while isinstance(response := await self._call.read(), bytes):
-            self._take(StreamTransfersResponse.FromString(response))
+            self._handle_response(StreamTransfersResponse.FromString(response))
 
-    def _take(self, answer: StreamTransfersResponse) -> None:
+    def _handle_response(self, response: StreamTransfersResponse) -> None:
         """Deliver a response to its batch's future, or drop it if the batch has timed out."""
-        self.has_answered, self._silent_since_s = True, None
-        future = self._waiting.get(answer.batch_number)
+        self.has_responded, self._waiting_since_s = True, None
+        future = self._waiting.get(response.batch_number)
         if future is None or future.done():
             return
-        if answer.rest_follows:
-            self._takes_part[answer.batch_number](answer.results)
-        elif answer.WhichOneof("answer") == "results":
-            future.set_result(answer.results)
+        if response.rest_follows:
+            self._partial_callbacks[response.batch_number](response.results)
+        elif response.WhichOneof("answer") == "results":
+            future.set_result(response.results)
         else:
-            future.set_exception(NotAnswered(told_by(answer.fault)))
+            future.set_exception(AttemptFailed(told_by(response.fault)))
 
-    def _look_at(self, when_s: float) -> None:
+    def _schedule_deadline_check(self, when_s: float) -> None:
         """Schedule the next deadline check for `when_s`."""
         if self._timer is not None:
             self._timer.cancel()
-        self._timer = self._loop.call_at(when_s, self._look)
+        self._timer = self._loop.call_at(when_s, self._check_deadlines)
 
-    def _look(self) -> None:
-        self._timer, now_s, since_s = None, self._loop.time(), self._silent_since_s
-        if self._patience_s is not None and since_s is not None and now_s - since_s >= self._patience_s:
+    def _check_deadlines(self) -> None:
+        self._timer, now_s, since_s = None, self._loop.time(), self._waiting_since_s
+        if self._stall_timeout_s is not None and since_s is not None and now_s - since_s >= self._stall_timeout_s:
             return self.end("it did not respond in time")
-        for number in [number for number, until_s in self._until_s.items() if until_s <= now_s]:
-            self._give_up(number)
-        later = [until_s for until_s in self._until_s.values() if until_s > now_s]
-        if later and self._patience_s is not None:
-            later.append((since_s or now_s) + self._patience_s)
+        for number in [number for number, until_s in self._deadlines_s.items() if until_s <= now_s]:
+            self._time_out_batch(number)
+        later = [until_s for until_s in self._deadlines_s.values() if until_s > now_s]
+        if later and self._stall_timeout_s is not None:
+            later.append((since_s or now_s) + self._stall_timeout_s)
         if later:
-            self._look_at(min(later))
+            self._schedule_deadline_check(min(later))
         return None
 
-    def _give_up(self, number: int) -> None:
+    def _time_out_batch(self, number: int) -> None:
         """Fail a batch that has timed out, and end the stream if it is unresponsive."""
-        future, since_s = self._waiting[number], self._silent_since_s
+        future, since_s = self._waiting[number], self._waiting_since_s
         if not future.done():
-            future.set_exception(NotAnswered(LATE))
-        if since_s is not None and self._loop.time() - since_s >= SILENT_S_MAX:
+            future.set_exception(AttemptFailed(BATCH_TIMED_OUT))
+        if since_s is not None and self._loop.time() - since_s >= UNRESPONSIVE_S_MAX:
             self.end("it did not answer")
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         """End the stream and fail all pending batches. Idempotent."""
         if self.ended_s is not None:
             return
         self.is_ready, self.ended_s = False, self._loop.time()
         self._unsent.clear()
         self._call.cancel()
-        if self._ways is not None:
-            self._ways.end(why)
+        if self._faster_transports is not None:
+            self._faster_transports.end(reason)
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        status = Told(grpc.StatusCode.UNAVAILABLE, f"the stream of posts ended before the answer: {why}")
+        status = Told(grpc.StatusCode.UNAVAILABLE, f"the stream of posts ended before the answer: {reason}")
         for future in self._waiting.values():
             if not future.done():
-                future.set_exception(NotAnswered(status))
+                future.set_exception(AttemptFailed(status))
 
 
 # Faster transports for the asyncio client: first the router's binary transport, then a leader's. Each is connected in
@@ -247,85 +251,89 @@ IDLE_S_MAX: Final = 10.0
 """A binary transport connection that was idle for this long is replaced, because it has no keepalive pings."""
 
 
-class Ways:
+class FasterTransports:
     """Manages the binary transport connections that replace one gRPC stream. Use it only on the event loop."""
 
-    def __init__(self, host: Host, offer: Offer) -> None:
+    def __init__(self, host: TransportHost, offer: TransportOffer) -> None:
         self._host, self._offer = host, offer
         self._loop = asyncio.get_running_loop()
-        self._used: Stream | None = None
+        self._active: PostingStream | None = None
         self._is_leaders = False
         """Whether the active connection goes directly to a replica."""
-        self._coming: Stream | None = None
+        self._candidate: PostingStream | None = None
         """A connection that is being opened to a possible leader."""
-        self._tried = 0
+        self._replicas_tried = 0
         """Number of replicas that have been tried in the current search for a leader."""
-        self._used_s = self._no_link_until_s = 0.0
-        self._leaders_pause = LeadersPause()
+        self._last_used_s = self._no_link_until_s = 0.0
+        self._leaders_pause = LeaderBackoff()
         self._closing: set[asyncio.Task[None]] = set()
 
-    def best(self, posts: int) -> Stream | None:
+    def choose_stream(self, posts: int) -> PostingStream | None:
         """Return a faster stream for the next post, or None. `posts` counts the posts on the gRPC stream so far."""
         now_s = self._loop.time()
-        if self._used is None:
-            if posts >= POSTS_MIN and now_s >= self._no_link_until_s:
-                self._used, self._is_leaders, self._used_s = self._open(self._host, self._offer.port), False, now_s
+        if self._active is None:
+            if posts >= POSTS_BEFORE_UPGRADE and now_s >= self._no_link_until_s:
+                self._active, self._is_leaders, self._last_used_s = (
+                    self._open(self._host, self._offer.port),
+                    False,
+                    now_s,
+                )
             return None
-        if self._used.ended_s is not None:
-            self._lost(now_s)
+        if self._active.ended_s is not None:
+            self._handle_loss(now_s)
             return None
-        if now_s - self._used_s > IDLE_S_MAX:
-            self._used.end("it was idle")
-            self._used = None
+        if now_s - self._last_used_s > IDLE_S_MAX:
+            self._active.end("it was idle")
+            self._active = None
             return None
-        self._used_s = now_s
-        if not self._used.is_ready:
+        self._last_used_s = now_s
+        if not self._active.is_ready:
             return None
-        if not self._is_leaders and self._offer.leaders and self._host.takes_leaders:
-            self._look_for_leader(now_s)
-        return self._used
+        if not self._is_leaders and self._offer.leaders and self._host.allows_leaders:
+            self._advance_leader_search(now_s)
+        return self._active
 
     async def close(self) -> None:
-        """Close all connections gracefully, as `Stream.close` does."""
-        for stream in (self._used, self._coming):
+        """Close all connections gracefully, as `PostingStream.close` does."""
+        for stream in (self._active, self._candidate):
             if stream is not None:
                 await stream.close()
         if self._closing:
             await asyncio.wait(self._closing)
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         """End all connections immediately."""
-        for stream in (self._used, self._coming):
+        for stream in (self._active, self._candidate):
             if stream is not None:
-                stream.end(why)
+                stream.end(reason)
 
-    def _open(self, host: Host, port: int, *, is_leaders: bool = False) -> Stream:
-        connection = LinkConnection(host, self._offer._replace(port=port))
-        return Stream(connection, patience_s=LEADER_SILENT_S_MAX if is_leaders else None)
+    def _open(self, host: TransportHost, port: int, *, is_leaders: bool = False) -> PostingStream:
+        connection = AsyncBinaryConnection(host, self._offer._replace(port=port))
+        return PostingStream(connection, stall_timeout_s=LEADER_RESPONSE_S_MAX if is_leaders else None)
 
-    def _lost(self, now_s: float) -> None:
-        self._used = None
+    def _handle_loss(self, now_s: float) -> None:
+        self._active = None
         if self._is_leaders:
-            self._leaders_pause.begin(now_s)
+            self._leaders_pause.record_failure(now_s)
         else:
-            self._no_link_until_s = now_s + PAUSE_S
+            self._no_link_until_s = now_s + ROUTER_RETRY_PAUSE_S
 
-    def _look_for_leader(self, now_s: float) -> None:
+    def _advance_leader_search(self, now_s: float) -> None:
         """Advance the search for a leader, trying one replica at a time. Only a leader sends the greeting."""
-        candidate = self._coming
+        candidate = self._candidate
         if candidate is None:
             if self._leaders_pause.is_over(now_s):
-                name, _, port = self._offer.leaders[self._tried].rpartition(":")
-                self._coming = self._open(self._host._replace(name=name.strip("[]")), int(port), is_leaders=True)
+                name, _, port = self._offer.leaders[self._replicas_tried].rpartition(":")
+                self._candidate = self._open(self._host._replace(name=name.strip("[]")), int(port), is_leaders=True)
         elif candidate.is_ready:
-            if self._used is not None:
-                closing = self._loop.create_task(self._used.close())
+            if self._active is not None:
+                closing = self._loop.create_task(self._active.close())
                 self._closing.add(closing)
                 closing.add_done_callback(self._closing.discard)
-            self._used, self._is_leaders, self._coming, self._tried = candidate, True, None, 0
-            self._leaders_pause.found(now_s)
+            self._active, self._is_leaders, self._candidate, self._replicas_tried = candidate, True, None, 0
+            self._leaders_pause.record_success(now_s)
         elif candidate.ended_s is not None:
-            self._coming, self._tried = None, self._tried + 1
-            if self._tried == len(self._offer.leaders):
-                self._tried = 0
-                self._leaders_pause.begin(now_s)
+            self._candidate, self._replicas_tried = None, self._replicas_tried + 1
+            if self._replicas_tried == len(self._offer.leaders):
+                self._replicas_tried = 0
+                self._leaders_pause.record_failure(now_s)

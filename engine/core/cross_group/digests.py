@@ -13,7 +13,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON
-from engine.core.jit import kept
+from engine.core.jit import cached_jit
 
 HEAD_WORDS: Final = 2
 ROW_WORDS: Final = 16
@@ -52,11 +52,11 @@ _SIGMA: Final = np.array(
 )
 _ROUNDS: Final = 12
 _BLOCK_WORDS: Final = 16
-_BEHIND: Final = _BLOCK_WORDS - HEAD_WORDS
+_SECOND_BLOCK_WORD: Final = _BLOCK_WORDS - HEAD_WORDS
 """The index of the row's word at which the second BLAKE2b block starts."""
 _READ_ONLY: Final = types.Array(types.uint64, 2, "C", readonly=True)
-_FIRST_BYTES: Final = np.uint64(128)
-_ALL_BYTES: Final = np.uint64(144)
+_FIRST_BLOCK_BYTES: Final = np.uint64(128)
+_MESSAGE_BYTES: Final = np.uint64(144)
 _ONES: Final = np.uint64(0xFFFF_FFFF_FFFF_FFFF)
 _ZERO: Final = np.uint64(0)
 _16: Final = np.uint64(16)
@@ -68,7 +68,7 @@ _63: Final = np.uint64(63)
 _1: Final = np.uint64(1)
 
 
-def _begin() -> npt.NDArray[np.uint64]:
+def _build_initial_state() -> npt.NDArray[np.uint64]:
     """Return the initial BLAKE2b state for a 16-byte digest, no key and the transaction personalization."""
     state = _IV.copy()
     state[0] ^= np.uint64(0x0101_0000 | DIGEST_BYTES)
@@ -76,7 +76,7 @@ def _begin() -> npt.NDArray[np.uint64]:
     return state
 
 
-_BEGIN: Final = _begin()
+_INITIAL_STATE: Final = _build_initial_state()
 
 
 @numba.njit(inline="always", error_model="numpy")
@@ -97,7 +97,7 @@ def _mix(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64], a: int, b: int, c
         v[a, lane], v[b, lane], v[c, lane], v[d, lane] = first, second, third, last
 
 
-@kept("void(u8[:, ::1], u8[:, ::1])", error_model="numpy", nogil=True)
+@cached_jit("void(u8[:, ::1], u8[:, ::1])", error_model="numpy", nogil=True)
 def _compress(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64]) -> None:
     for number in range(_ROUNDS):
         s = _SIGMA[number]
@@ -111,7 +111,7 @@ def _compress(v: npt.NDArray[np.uint64], m: npt.NDArray[np.uint64]) -> None:
         _mix(v, m, 3, 4, 9, 14, s[14], s[15])
 
 
-@kept(types.void(_READ_ONLY, _READ_ONLY, types.uint64[:, ::1]), error_model="numpy", nogil=True)
+@cached_jit(types.void(_READ_ONLY, _READ_ONLY, types.uint64[:, ::1]), error_model="numpy", nogil=True)
 def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], digests: npt.NDArray[np.uint64]) -> None:
     """Hash each head and row into `digests`, shape (n, 2).
 
@@ -130,17 +130,17 @@ def digest_all(heads: npt.NDArray[np.uint64], rows: npt.NDArray[np.uint64], dige
             for word in range(HEAD_WORDS, _BLOCK_WORDS):
                 m[word, lane] = rows[row, word - HEAD_WORDS]
             for word in range(8):
-                v[word, lane], v[word + 8, lane] = _BEGIN[word], _IV[word]
-            v[12, lane] ^= _FIRST_BYTES
+                v[word, lane], v[word + 8, lane] = _INITIAL_STATE[word], _IV[word]
+            v[12, lane] ^= _FIRST_BLOCK_BYTES
         _compress(v, m)
         for lane in range(LANES):
             row = min(first + lane, count - 1)
             for word in range(_BLOCK_WORDS):
-                m[word, lane] = rows[row, _BEHIND + word] if word < HEAD_WORDS else _ZERO
+                m[word, lane] = rows[row, _SECOND_BLOCK_WORD + word] if word < HEAD_WORDS else _ZERO
             for word in range(8):
-                h[word, lane] = _BEGIN[word] ^ v[word, lane] ^ v[word + 8, lane]
+                h[word, lane] = _INITIAL_STATE[word] ^ v[word, lane] ^ v[word + 8, lane]
                 v[word, lane], v[word + 8, lane] = h[word, lane], _IV[word]
-            v[12, lane] ^= _ALL_BYTES
+            v[12, lane] ^= _MESSAGE_BYTES
             v[14, lane] ^= _ONES
         _compress(v, m)
         for lane in range(min(LANES, count - first)):

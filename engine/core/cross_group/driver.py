@@ -54,73 +54,89 @@ for two different transfers.
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from engine.core.cross_group.plan import Chain, differences
-from engine.core.cross_group.states import REFUSALS, ChainState, Order, State, Step, took_effect
-from engine.core.outcomes import Outcome, is_conflict, ranks
+from engine.core.cross_group.plan import PlannedTransaction, conflict_outcomes
+from engine.core.cross_group.states import REFUSED_STATES, State, Step, StepCommand, TransactionState, took_effect
+from engine.core.outcomes import Outcome, build_precedence_ranks, is_conflict
 
-_RANKS: Final = ranks().tolist()
-_UNDECIDED: Final = (State.RESERVED, State.REFUSED)
+_OUTCOME_RANKS: Final = build_precedence_ranks().tolist()
+_UNDECIDED_STATES: Final = (State.RESERVED, State.REFUSED)
 """States in which a participant does not know the coordinator's decision."""
 
 
-class Facts(NamedTuple):
+class DriverContext(NamedTuple):
     """Identifies the driver and says which of its timeouts have passed."""
 
-    holder: int | None = None
+    worker_group: int | None = None
     """The recovery worker's own group, whose state must be among the known states; None for a router."""
-    overdue: bool = False
+    is_overdue: bool = False
     """Whether the worker's group has a prepared amount, or a caller's reservation, that is past its deadline."""
-    short: bool = False
+    is_underfunded: bool = False
     """Whether another group has reported an underfunded bucket for so long that no router is still funding it."""
 
 
-ROUTER: Final = Facts()
+ROUTER_CONTEXT: Final = DriverContext()
 
 
-def next_steps(own: Chain, states: Mapping[int, ChainState], facts: Facts = ROUTER) -> tuple[Order, ...]:
+def next_steps(
+    own: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext = ROUTER_CONTEXT
+) -> tuple[StepCommand, ...]:
     """Return the commands to send next, in order. The result is empty if the driver must wait or has finished.
 
     `own` is the transaction as the driver planned it, or as the worker's group has it on record. `states` maps each
     group to its latest known state for the transaction's id, even if that state has another plan or different rows.
     Groups without a known state are left out.
     """
-    return tuple(command for transaction in _to_drive(own, states) for command in _drive(transaction, states, facts))
+    return tuple(
+        command
+        for transaction in _plans_to_drive(own, states)
+        for command in _next_steps_for_plan(transaction, states, context)
+    )
 
 
-def _to_drive(own: Chain, states: Mapping[int, ChainState]) -> list[Chain]:
+def _plans_to_drive(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> list[PlannedTransaction]:
     """Return every plan on record for this id, plus `own` unless a plan with the same rows is on record.
 
     A transaction that has this id only in a later leg is left to its own drivers, because `states` does not describe
     it.
     """
-    transactions = {states[group].chain.digest: states[group].chain for group in sorted(states)}
-    on_record = [transaction for transaction in transactions.values() if transaction.chain_id == own.chain_id]
+    transactions = {states[group].transaction.digest: states[group].transaction for group in sorted(states)}
+    on_record = [
+        transaction for transaction in transactions.values() if transaction.transaction_id == own.transaction_id
+    ]
     return on_record if any(transaction.rows == own.rows for transaction in on_record) else [*on_record, own]
 
 
-def _drive(chain: Chain, states: Mapping[int, ChainState], facts: Facts) -> list[Order]:
-    decided = states.get(chain.decider)
+def _next_steps_for_plan(
+    transaction: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext
+) -> list[StepCommand]:
+    decided = states.get(transaction.coordinator)
     if decided is None:
-        return _before_decision(chain, states, facts)
-    participant_states = [(group, states.get(group)) for group in chain.others]
-    if decided.chain.digest != chain.digest:
+        return _before_decision(transaction, states, context)
+    participant_states = [(group, states.get(group)) for group in transaction.participants]
+    if decided.transaction.digest != transaction.digest:
         return [
-            _after_other_plan(chain, decided, group) for group, logged in participant_states if _reserves(logged, chain)
+            _after_other_plan(transaction, decided, group)
+            for group, logged in participant_states
+            if _is_prepared(logged, transaction)
         ]
-    if decided.state in REFUSALS:
+    if decided.state in REFUSED_STATES:
         return [
-            command for group, logged in participant_states for command in _after_refusal(chain, decided, group, logged)
+            command
+            for group, logged in participant_states
+            for command in _after_refusal(transaction, decided, group, logged)
         ]
     return [
-        command for group, logged in participant_states for command in _after_decision(chain, decided, group, logged)
+        command
+        for group, logged in participant_states
+        for command in _after_decision(transaction, decided, group, logged)
     ]
 
 
-def _reserves(logged: ChainState | None, chain: Chain) -> bool:
-    return logged is not None and logged.state is State.RESERVED and logged.chain.digest == chain.digest
+def _is_prepared(logged: TransactionState | None, transaction: PlannedTransaction) -> bool:
+    return logged is not None and logged.state is State.RESERVED and logged.transaction.digest == transaction.digest
 
 
-def _after_other_plan(chain: Chain, decided: ChainState, group: int) -> Order:
+def _after_other_plan(transaction: PlannedTransaction, decided: TransactionState, group: int) -> StepCommand:
     """Return the command for a participant that has prepared a different plan than the coordinator decided.
 
     The command is normally RELEASE. The exception is a posted plan with the same rows and coordinator that includes
@@ -128,205 +144,253 @@ def _after_other_plan(chain: Chain, decided: ChainState, group: int) -> Order:
     transaction. They differ because accounts moved to a new group, which the coordinator already knows and this
     participant does not (see `engine.core.reshard_history`).
     """
-    has_same_rows = decided.chain.rows == chain.rows and decided.chain.decider == chain.decider
-    if has_same_rows and took_effect(decided) and group in decided.chain.others:
-        step = Step.HOLD if chain.holds else Step.COMMIT
-        return Order(step, group, chain, decided.amounts, decided.given_back)
-    return Order(Step.RELEASE, group, chain)
+    has_same_rows = (
+        decided.transaction.rows == transaction.rows and decided.transaction.coordinator == transaction.coordinator
+    )
+    if has_same_rows and took_effect(decided) and group in decided.transaction.participants:
+        step = Step.HOLD if transaction.reservation_legs else Step.COMMIT
+        return StepCommand(step, group, transaction, decided.amounts, decided.given_back)
+    return StepCommand(Step.RELEASE, group, transaction)
 
 
-def _after_refusal(chain: Chain, decided: ChainState, group: int, logged: ChainState | None) -> list[Order]:
+def _after_refusal(
+    transaction: PlannedTransaction, decided: TransactionState, group: int, logged: TransactionState | None
+) -> list[StepCommand]:
     if logged is None:
-        return [Order(Step.ABORT, group, chain, reason=decided.reason, leg=decided.leg)]
-    return [Order(Step.RELEASE, group, chain)] if _reserves(logged, chain) else []
+        return [StepCommand(Step.ABORT, group, transaction, reason=decided.reason, leg=decided.leg)]
+    return [StepCommand(Step.RELEASE, group, transaction)] if _is_prepared(logged, transaction) else []
 
 
-def _before_decision(chain: Chain, states: Mapping[int, ChainState], facts: Facts) -> list[Order]:
-    participant_states = [states[group] for group in chain.others if group in states]
-    same_plan = [logged for logged in participant_states if logged.chain.digest == chain.digest]
+def _before_decision(
+    transaction: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext
+) -> list[StepCommand]:
+    participant_states = [states[group] for group in transaction.participants if group in states]
+    same_plan = [logged for logged in participant_states if logged.transaction.digest == transaction.digest]
     prepared = [logged for logged in same_plan if logged.state is State.RESERVED]
-    conflicting = next((logged for logged in participant_states if logged.chain.rows != chain.rows), None)
+    conflicting = next((logged for logged in participant_states if logged.transaction.rows != transaction.rows), None)
     if conflicting is not None:
-        return [] if _may_be_decided(chain.chain_id, states) else [_conflict(chain, conflicting)]
+        return (
+            [] if _may_be_decided(transaction.transaction_id, states) else [_conflict_command(transaction, conflicting)]
+        )
     refused = [logged for logged in same_plan if logged.state is State.REFUSED]
     if prepared:  # A group that refused another plan of the same rows will never prepare this plan.
         refused += [
-            logged for logged in participant_states if logged.state in REFUSALS and logged.chain.digest != chain.digest
+            logged
+            for logged in participant_states
+            if logged.state in REFUSED_STATES and logged.transaction.digest != transaction.digest
         ]
     if refused:
         failed_leg, reason = first_refusal((logged.leg, logged.reason) for logged in refused)
-        return [_abort(chain, reason, failed_leg)]
-    can_decide = len(prepared) == len(chain.others)
+        return [_abort_command(transaction, reason, failed_leg)]
+    can_decide = len(prepared) == len(transaction.participants)
     # A bucket that stays underfunded means that the router has crashed or given up.
-    gives_up = facts.short or (facts.overdue and not can_decide)
-    if gives_up and facts.holder in chain.others and _reserves(states.get(facts.holder), chain):
+    gives_up = context.is_underfunded or (context.is_overdue and not can_decide)
+    if (
+        gives_up
+        and context.worker_group in transaction.participants
+        and _is_prepared(states.get(context.worker_group), transaction)
+    ):
         # With two groups the deadline never causes this abort, because the worker's group is the only participant.
-        return [_abort(chain, Outcome.CHAIN_ABORTED, 0)]
+        return [_abort_command(transaction, Outcome.CHAIN_ABORTED, 0)]
     if can_decide:
-        return [_decide(chain, prepared)]
+        return [_decide_command(transaction, prepared)]
     if len(prepared) < len(participant_states):
-        return [_ask(chain)] if _decider_knows_more(chain, states, facts) else []
-    groups_to_prepare = chain.others if same_plan else chain.first
-    return [Order(Step.RESERVE, group, chain) for group in groups_to_prepare if group not in states]
+        return [_query_command(transaction)] if _should_query_coordinator(transaction, states, context) else []
+    groups_to_prepare = transaction.participants if same_plan else transaction.first_participants
+    return [StepCommand(Step.RESERVE, group, transaction) for group in groups_to_prepare if group not in states]
 
 
-def _may_be_decided(chain_id: bytes, states: Mapping[int, ChainState]) -> bool:
+def _may_be_decided(chain_id: bytes, states: Mapping[int, TransactionState]) -> bool:
     """Return whether a transaction on record under this id can still be decided by its coordinator.
 
     That is the case if none of its groups is known to have a different transaction. Conflicting transactions wait for
     it, because their ABORT could otherwise reach its coordinator first.
     """
     waiting = [
-        logged.chain for logged in states.values() if logged.state in _UNDECIDED and logged.chain.chain_id == chain_id
+        logged.transaction
+        for logged in states.values()
+        if logged.state in _UNDECIDED_STATES and logged.transaction.transaction_id == chain_id
     ]
     return any(
-        transaction.decider not in states
-        and all(states[group].chain.digest == transaction.digest for group in transaction.others if group in states)
+        transaction.coordinator not in states
+        and all(
+            states[group].transaction.digest == transaction.digest
+            for group in transaction.participants
+            if group in states
+        )
         for transaction in waiting
     )
 
 
-def _conflict(chain: Chain, taken: ChainState) -> Order:
+def _conflict_command(transaction: PlannedTransaction, conflicting: TransactionState) -> StepCommand:
     """Return the ABORT that refuses a transaction because a different transfer has taken one of its ids."""
-    conflicts = enumerate(differences(chain, taken.chain))
+    conflicts = enumerate(conflict_outcomes(transaction, conflicting.transaction))
     leg, reason = next(pair for pair in conflicts if pair[1] is not Outcome.CHAIN_FAILED)
-    return _abort(chain, reason, leg)
+    return _abort_command(transaction, reason, leg)
 
 
 def first_refusal(refusals: Iterable[tuple[int, int]]) -> tuple[int, int]:
     """Return the refusal that a single group would have found first. Each refusal is a pair (leg, `Outcome`)."""
-    return min(refusals, key=lambda refusal: (refusal[0], _RANKS[refusal[1]]))
+    return min(refusals, key=lambda refusal: (refusal[0], _OUTCOME_RANKS[refusal[1]]))
 
 
-def _decider_knows_more(chain: Chain, states: Mapping[int, ChainState], facts: Facts) -> bool:
+def _should_query_coordinator(
+    transaction: PlannedTransaction, states: Mapping[int, TransactionState], context: DriverContext
+) -> bool:
     """Return whether to query the coordinator after a participant was found to be finished or to have another plan.
 
     A recovery worker whose group only has a caller's reservation that is not yet due has no reason to query.
     """
-    return facts.holder is None or facts.overdue or _reserves(states.get(facts.holder), chain)
+    return (
+        context.worker_group is None
+        or context.is_overdue
+        or _is_prepared(states.get(context.worker_group), transaction)
+    )
 
 
-def _decide(chain: Chain, reserved: list[ChainState]) -> Order:
-    amounts = tuple(map(min, zip(*(logged.amounts for logged in reserved), strict=True)))
-    counted_on = [logged.given_back for logged in reserved if logged.given_back]
-    return Order(Step.DECIDE, chain.decider, chain, amounts, tuple(map(max, zip(*counted_on, strict=True))))
+def _decide_command(transaction: PlannedTransaction, prepared: list[TransactionState]) -> StepCommand:
+    amounts = tuple(map(min, zip(*(logged.amounts for logged in prepared), strict=True)))
+    counted_on = [logged.given_back for logged in prepared if logged.given_back]
+    return StepCommand(
+        Step.DECIDE, transaction.coordinator, transaction, amounts, tuple(map(max, zip(*counted_on, strict=True)))
+    )
 
 
-def _abort(chain: Chain, reason: int, leg: int) -> Order:
-    return Order(Step.ABORT, chain.decider, chain, reason=reason, leg=leg)
+def _abort_command(transaction: PlannedTransaction, reason: int, leg: int) -> StepCommand:
+    return StepCommand(Step.ABORT, transaction.coordinator, transaction, reason=reason, leg=leg)
 
 
-def _ask(chain: Chain) -> Order:
-    return Order(Step.ASK, chain.decider, chain)
+def _query_command(transaction: PlannedTransaction) -> StepCommand:
+    return StepCommand(Step.ASK, transaction.coordinator, transaction)
 
 
-def _after_decision(chain: Chain, decided: ChainState, group: int, logged: ChainState | None) -> list[Order]:
+def _after_decision(
+    transaction: PlannedTransaction, decided: TransactionState, group: int, logged: TransactionState | None
+) -> list[StepCommand]:
     """Return the commands that bring one participant up to date: first the decision, then any expired reservations."""
-    if logged is None or _reserves(logged, chain):
-        step = Step.HOLD if chain.holds else Step.COMMIT
-        return [Order(step, group, chain, decided.amounts, decided.given_back)]
-    if logged.state is not State.HELD or logged.chain.digest != chain.digest:
+    if logged is None or _is_prepared(logged, transaction):
+        step = Step.HOLD if transaction.reservation_legs else Step.COMMIT
+        return [StepCommand(step, group, transaction, decided.amounts, decided.given_back)]
+    if logged.state is not State.HELD or logged.transaction.digest != transaction.digest:
         return []
     return [
-        Order(Step.EXPIRE, group, chain, given_back=(ended.expired,), leg=leg)
-        for leg, ended, reservation in zip(chain.holds, decided.holds, logged.holds, strict=True)
+        StepCommand(Step.EXPIRE, group, transaction, given_back=(ended.expired,), leg=leg)
+        for leg, ended, reservation in zip(
+            transaction.reservation_legs, decided.reservations, logged.reservations, strict=True
+        )
         if ended.state is State.EXPIRED and reservation.state is State.HELD
     ]
 
 
-def answer(own: Chain, states: Mapping[int, ChainState]) -> ChainState | None:
+def reportable_decision(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> TransactionState | None:
     """Return the state to report to the caller, or None if the caller must still wait.
 
     `leg_outcomes` converts the state into one outcome per leg. A plan that took effect wins, even if another attempt
     was refused elsewhere because it did not find the original transfer.
     """
-    transactions = _to_drive(own, states)
+    transactions = _plans_to_drive(own, states)
     posted = [
         transaction for transaction in transactions if transaction.rows == own.rows and _is_posted(transaction, states)
     ]
     for transaction in posted or transactions:
-        decided = states.get(transaction.decider)
+        decided = states.get(transaction.coordinator)
         if decided is not None and transaction.rows == own.rows:
-            result = _answer_to(transaction, decided, states)
+            result = _reportable_decision_for_plan(transaction, decided, states)
             if result is not None:
                 return result
-    return _answer_to_standoff(own, states)
+    return _refusal_for_plan_cycle(own, states)
 
 
-def _is_posted(chain: Chain, states: Mapping[int, ChainState]) -> bool:
-    decided = states.get(chain.decider)
-    return decided is not None and decided.chain.digest == chain.digest and took_effect(decided)
+def _is_posted(transaction: PlannedTransaction, states: Mapping[int, TransactionState]) -> bool:
+    decided = states.get(transaction.coordinator)
+    return decided is not None and decided.transaction.digest == transaction.digest and took_effect(decided)
 
 
-def _answer_to_standoff(own: Chain, states: Mapping[int, ChainState]) -> ChainState | None:
+def _refusal_for_plan_cycle(own: PlannedTransaction, states: Mapping[int, TransactionState]) -> TransactionState | None:
     """Return a refusal if the plans on record block each other permanently, and otherwise None.
 
     Each plan points to the plan that its coordinator has on record. A state never changes its plan, so plans of the
     same rows that form a cycle can never be decided. Every driver reaches the same cycle, whichever plan it starts
     from. The reason is that of a group in the cycle that refused, or else CHAIN_ABORTED.
     """
-    cycle: list[ChainState] = []
-    transaction = next((candidate for candidate in _to_drive(own, states) if candidate.rows == own.rows), own)
-    while (logged := states.get(transaction.decider)) is not None and logged not in cycle:
-        if logged.chain.rows != own.rows or logged.chain.decider == transaction.decider:
+    cycle: list[TransactionState] = []
+    transaction = next((candidate for candidate in _plans_to_drive(own, states) if candidate.rows == own.rows), own)
+    while (logged := states.get(transaction.coordinator)) is not None and logged not in cycle:
+        if logged.transaction.rows != own.rows or logged.transaction.coordinator == transaction.coordinator:
             return None  # The state is another transfer's, or this coordinator can decide its own plan.
         cycle.append(logged)
-        transaction = logged.chain
+        transaction = logged.transaction
     if logged is None:
         return None
-    coordinators = {member.chain.decider for member in cycle[cycle.index(logged) :]}
+    coordinators = {member.transaction.coordinator for member in cycle[cycle.index(logged) :]}
     final = [states[group] for group in sorted(coordinators)]
     aborted = final[0]._replace(state=State.TOMBSTONE, reason=Outcome.CHAIN_ABORTED, leg=0)
     return next((candidate for candidate in final if candidate.state is State.REFUSED), aborted)
 
 
-def _answer_to(chain: Chain, decided: ChainState, states: Mapping[int, ChainState]) -> ChainState | None:
-    if decided.chain.digest != chain.digest:
-        return _owner(chain, decided, states) if decided.chain.rows != chain.rows else None
-    if decided.state in REFUSALS:
-        participant_states = [states.get(group) for group in chain.others]
+def _reportable_decision_for_plan(
+    transaction: PlannedTransaction, decided: TransactionState, states: Mapping[int, TransactionState]
+) -> TransactionState | None:
+    if decided.transaction.digest != transaction.digest:
+        return _find_id_owner(transaction, decided, states) if decided.transaction.rows != transaction.rows else None
+    if decided.state in REFUSED_STATES:
+        participant_states = [states.get(group) for group in transaction.participants]
         if None in participant_states:
             return None
-        taken_by = (logged for logged in participant_states if logged and logged.chain.rows != chain.rows)
+        taken_by = (logged for logged in participant_states if logged and logged.transaction.rows != transaction.rows)
         return next(taken_by, decided)
-    applied_groups = {group for group in chain.others if _obeys(states.get(group), chain)}
-    required_groups = set(chain.others) if chain.holds or any(decided.given_back) else chain.credited
+    applied_groups = {
+        group for group in transaction.participants if _has_applied_decision(states.get(group), transaction)
+    }
+    required_groups = (
+        set(transaction.participants)
+        if transaction.reservation_legs or any(decided.given_back)
+        else transaction.credited_groups
+    )
     return decided if required_groups <= applied_groups else None
 
 
-def _owner(chain: Chain, decided: ChainState, states: Mapping[int, ChainState]) -> ChainState:
+def _find_id_owner(
+    transaction: PlannedTransaction, decided: TransactionState, states: Mapping[int, TransactionState]
+) -> TransactionState:
     """Return the state of the transfer that owns a contested id.
 
     The owner is a decided transfer with different rows that was not itself refused as a conflict. If there is none, the
     others may have been refused because of `transaction`. If a participant refused `transaction` for a reason of its
     own, that refusal is then returned.
     """
-    conflicting = [states[group] for group in sorted(states) if states[group].chain.rows != chain.rows]
-    final = [logged for logged in conflicting if states.get(logged.chain.decider) == logged]
-    owner = next((logged for logged in final if not _is_refused_for_another(logged)), None)
-    if owner is not None or not _is_refused_for_another(decided):
+    conflicting = [states[group] for group in sorted(states) if states[group].transaction.rows != transaction.rows]
+    final = [logged for logged in conflicting if states.get(logged.transaction.coordinator) == logged]
+    owner = next((logged for logged in final if not _is_refused_as_conflict(logged)), None)
+    if owner is not None or not _is_refused_as_conflict(decided):
         return owner or decided
-    participant_states = (states[group] for group in chain.others if group in states)
+    participant_states = (states[group] for group in transaction.participants if group in states)
     refused = (
-        logged for logged in participant_states if logged.chain.rows == chain.rows and logged.state is State.REFUSED
+        logged
+        for logged in participant_states
+        if logged.transaction.rows == transaction.rows and logged.state is State.REFUSED
     )
     return next((logged for logged in refused if not is_conflict(logged.reason)), decided)
 
 
-def _is_refused_for_another(logged: ChainState) -> bool:
-    return logged.state in REFUSALS and is_conflict(logged.reason)
+def _is_refused_as_conflict(logged: TransactionState) -> bool:
+    return logged.state in REFUSED_STATES and is_conflict(logged.reason)
 
 
-def _obeys(logged: ChainState | None, chain: Chain) -> bool:
-    return logged is not None and logged.chain.digest == chain.digest and logged.state in (State.COMMITTED, State.HELD)
+def _has_applied_decision(logged: TransactionState | None, transaction: PlannedTransaction) -> bool:
+    return (
+        logged is not None
+        and logged.transaction.digest == transaction.digest
+        and logged.state in (State.COMMITTED, State.HELD)
+    )
 
 
-def outcomes(own: Chain, logged: ChainState) -> tuple[Outcome, ...]:
+def leg_outcomes(own: PlannedTransaction, logged: TransactionState) -> tuple[Outcome, ...]:
     """Convert the coordinator's decision into one outcome for each leg of the caller's transaction."""
-    if logged.chain.rows != own.rows:
-        return differences(own, logged.chain)
+    if logged.transaction.rows != own.rows:
+        return conflict_outcomes(own, logged.transaction)
     if took_effect(logged):
-        return (Outcome.POSTED,) * own.legs
-    reasons = [Outcome.CHAIN_FAILED] * own.legs
+        return (Outcome.POSTED,) * own.leg_count
+    reasons = [Outcome.CHAIN_FAILED] * own.leg_count
     reasons[logged.leg] = Outcome(logged.reason)
     return tuple(reasons)

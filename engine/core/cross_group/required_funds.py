@@ -7,15 +7,15 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Iterator
 from typing import Final, NamedTuple, TypeVar
 
-from engine.core.cross_group.plan import Chain
+from engine.core.cross_group.plan import PlannedTransaction
 from engine.core.record_objects import unpack
-from engine.core.records import AMOUNT_ALL, Kind, signed
+from engine.core.records import AMOUNT_ALL, Kind, to_signed
 
-Place = TypeVar("Place", bound=Hashable)
-_MOVES: Final = (Kind.POST, Kind.REVERSE)
+AccountKey = TypeVar("AccountKey", bound=Hashable)
+_POSTING_KINDS: Final = (Kind.POST, Kind.REVERSE)
 
 
-class Taken(NamedTuple):
+class LegAmounts(NamedTuple):
     """The kind and amounts of one leg, without its accounts."""
 
     kind: int
@@ -24,19 +24,28 @@ class Taken(NamedTuple):
     """The amount that the leg returns from the reservation that it commits or releases."""
 
 
-def needs(legs: Iterable[tuple[Taken, Place, Place]], *, each: bool) -> dict[Place, tuple[int, int]]:
+def required_reservations(
+    legs: Iterable[tuple[LegAmounts, AccountKey, AccountKey]], *, each: bool
+) -> dict[AccountKey, tuple[int, int]]:
     """Return the debits and credits to reserve on each account. Each leg comes with its debited and credited account.
 
     If `each` is true, the result is the peak requirement after any leg. Otherwise it is the net requirement after the
     last leg. A COMMIT needs nothing new, because its reservation already covers it. Sums on transit accounts may exceed
     2^127, and then wrap as they do in the kernel.
     """
-    net_debits, net_credits, required = dict[Place, int](), dict[Place, int](), dict[Place, tuple[int, int]]()
+    net_debits, net_credits, required = (
+        dict[AccountKey, int](),
+        dict[AccountKey, int](),
+        dict[AccountKey, tuple[int, int]](),
+    )
 
-    def record_peak(places: Iterable[Place]) -> None:
-        for account in places:
+    def record_peak(accounts: Iterable[AccountKey]) -> None:
+        for account in accounts:
             debits, credits = required.get(account, (0, 0))
-            required[account] = max(debits, signed(net_debits[account])), max(credits, signed(net_credits[account]))
+            required[account] = (
+                max(debits, to_signed(net_debits[account])),
+                max(credits, to_signed(net_credits[account])),
+            )
 
     for (kind, amount, given_back), debited, credited in legs:
         if amount == AMOUNT_ALL or (kind == Kind.RELEASE and not each):
@@ -44,10 +53,10 @@ def needs(legs: Iterable[tuple[Taken, Place, Place]], *, each: bool) -> dict[Pla
         for account in (debited, credited):
             net_debits.setdefault(account, 0)
             net_credits.setdefault(account, 0)
-        if kind in (*_MOVES, Kind.RESERVE):
+        if kind in (*_POSTING_KINDS, Kind.RESERVE):
             net_debits[debited] += amount
             net_credits[credited] += amount
-        if kind in (*_MOVES, Kind.COMMIT):
+        if kind in (*_POSTING_KINDS, Kind.COMMIT):
             net_debits[credited] -= amount
             net_credits[debited] -= amount
         if each:
@@ -59,7 +68,7 @@ def needs(legs: Iterable[tuple[Taken, Place, Place]], *, each: bool) -> dict[Pla
     return required
 
 
-class OwnLeg(NamedTuple):
+class GroupLeg(NamedTuple):
     """A leg as one group books it, with a transit account in place of an account in another group."""
 
     kind: int
@@ -72,35 +81,37 @@ class OwnLeg(NamedTuple):
     """The amount that the leg returns from the reservation that it commits or releases."""
 
 
-def own_legs(chain: Chain, amounts: tuple[int, ...], group: int, given_back: tuple[int, ...] = ()) -> Iterator[OwnLeg]:
+def legs_in_group(
+    transaction: PlannedTransaction, amounts: tuple[int, ...], group: int, given_back: tuple[int, ...] = ()
+) -> Iterator[GroupLeg]:
     """Yield the legs of a transaction that run in `group`, as that group books them.
 
     `given_back` holds the amount that each leg returns from a reservation, and is empty if nothing is returned.
     """
-    returned_amounts = given_back or (0,) * chain.legs
+    returned_amounts = given_back or (0,) * transaction.leg_count
     for event, side, amount, returned in zip(
-        unpack(chain.rows), chain.plan.sides, amounts, returned_amounts, strict=True
+        unpack(transaction.rows), transaction.plan.sides, amounts, returned_amounts, strict=True
     ):
         if group in side:
             debited = event.debit if side.debit == group else side.debit
             credited = event.credit if side.credit == group else side.credit
             if event.kind == Kind.REVERSE:
                 debited, credited = credited, debited
-            yield OwnLeg(event.kind, event.ledger, amount, debited, credited, returned)
+            yield GroupLeg(event.kind, event.ledger, amount, debited, credited, returned)
 
 
-def secured_by_ledger(legs: Iterable[OwnLeg], *, each: bool) -> dict[int, int]:
+def prepared_by_ledger(legs: Iterable[GroupLeg], *, each: bool) -> dict[int, int]:
     """Return the total that a group's legs reserve on each side of each ledger.
 
     If the accounts need unequal debit and credit totals, a transit account reserves the difference. See
     `required_reservations` for `each`.
     """
     leg_effects = (
-        (Taken(leg.kind, leg.amount, leg.given_back), (leg.ledger, leg.debited), (leg.ledger, leg.credited))
+        (LegAmounts(leg.kind, leg.amount, leg.given_back), (leg.ledger, leg.debited), (leg.ledger, leg.credited))
         for leg in legs
     )
     debits, credits = defaultdict[int, int](int), defaultdict[int, int](int)
-    for (ledger, _), (required_debits, required_credits) in needs(leg_effects, each=each).items():
+    for (ledger, _), (required_debits, required_credits) in required_reservations(leg_effects, each=each).items():
         debits[ledger] += required_debits
         credits[ledger] += required_credits
-    return {ledger: debits[ledger] + max(signed(credits[ledger] - debits[ledger]), 0) for ledger in debits}
+    return {ledger: debits[ledger] + max(to_signed(credits[ledger] - debits[ledger]), 0) for ledger in debits}

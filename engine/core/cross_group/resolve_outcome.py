@@ -12,23 +12,23 @@ from typing import Final, NamedTuple
 from engine.core.cross_group.states import State
 from engine.core.outcomes import Outcome, is_conflict, took_effect
 
-UNDECIDED: Final = frozenset({Outcome.UNSPECIFIED, Outcome.SECURED})
+UNDECIDED_OUTCOMES: Final = frozenset({Outcome.UNSPECIFIED, Outcome.SECURED})
 
 
-class Word(NamedTuple):
+class GroupRecord(NamedTuple):
     """One group's record of a transfer id."""
 
     group: int
-    decider: int | None
+    coordinator: int | None
     """The coordinator group, or None if a release before version 1 did not report it."""
     outcome: int
-    hold: State | None = None
+    reservation_state: State | None = None
     """The reservation's state in this group: HELD, an end state, or NONE if it never opened.
 
     None for other transfers.
     """
     timestamp: int = 0
-    body: bytes = b""
+    transfer_fields: bytes = b""
     """The transfer's fields as requested, which distinguish two different transfers that used the same id."""
     homes: tuple[int, ...] = ()
     """The home groups of the transfer's accounts. They are needed only for an expired reservation."""
@@ -41,15 +41,15 @@ class Word(NamedTuple):
     @property
     def is_refusal(self) -> bool:
         """Whether the group reports that the transfer did not take effect and never will."""
-        return not self.is_posted and self.outcome not in UNDECIDED
+        return not self.is_posted and self.outcome not in UNDECIDED_OUTCOMES
 
     @property
     def is_final(self) -> bool:
         """Whether this record is the coordinator's, and therefore authoritative."""
-        return self.outcome != Outcome.SECURED if self.decider is None else self.group == self.decider
+        return self.outcome != Outcome.SECURED if self.coordinator is None else self.group == self.coordinator
 
 
-class Ending(Enum):
+class OutcomeCertainty(Enum):
     """How much is known about a transfer's outcome."""
 
     AS_SAID = "its outcome"
@@ -57,58 +57,71 @@ class Ending(Enum):
     OPEN = "nothing yet"
 
 
-class Told(NamedTuple):
+class ResolvedOutcome(NamedTuple):
     """The combined result for a transfer id. Group records are identified by their index in the input."""
 
     best: int
     """The index of the most authoritative record, which supplies the transfer's fields."""
-    ending: Ending
-    holder: int | None
+    certainty: OutcomeCertainty
+    still_reserved_index: int | None
     """For an expired reservation that may still hold money in some group, the index of the record with that amount.
 
     If it equals `best`, the amount is the one that the expiry returned. None if no money can still be held.
     """
-    others: tuple[int, ...]
+    other_posted: tuple[int, ...]
     """The indexes of the records of different transfers that took effect under the same id."""
     waits_for: int | None
     """An unresponsive group whose record is needed to be certain of the result, or None."""
 
 
-def told(words: Sequence[Word], silent: Collection[int] = ()) -> Told:
+def resolve_outcome(records: Sequence[GroupRecord], unresponsive: Collection[int] = ()) -> ResolvedOutcome:
     """Combine the records of all groups that know a transfer id. `records` must not be empty.
 
     `unresponsive` lists the groups that did not respond and may also have a record.
     """
-    best = min(range(len(words)), key=lambda index: _order(words[index]))
-    record = words[best]
-    has_expired, ending = record.hold is State.EXPIRED, Ending.AS_SAID
+    best = min(range(len(records)), key=lambda index: _authority_key(records[index]))
+    record = records[best]
+    has_expired, ending = record.reservation_state is State.EXPIRED, OutcomeCertainty.AS_SAID
     if not record.is_posted and (record.outcome == Outcome.SECURED or not record.is_final):
-        ending = Ending.OPEN if record.outcome in UNDECIDED else Ending.REFUSED
+        ending = OutcomeCertainty.OPEN if record.outcome in UNDECIDED_OUTCOMES else OutcomeCertainty.REFUSED
     # An unresponsive group may have posted the first transfer.
-    may_be_duplicate = is_conflict(record.outcome) and bool(silent)
+    may_be_duplicate = is_conflict(record.outcome) and bool(unresponsive)
     if may_be_duplicate:
-        ending = Ending.OPEN
+        ending = OutcomeCertainty.OPEN
     holder = None
     if has_expired:  # A group that has not applied the expiry, or is unresponsive, may still hold the money.
-        holder = None if set(record.homes).isdisjoint(silent) else best
+        holder = None if set(record.homes).isdisjoint(unresponsive) else best
         home_records = (
-            index for index, other in enumerate(words) if other.body == record.body and other.group in record.homes
+            index
+            for index, other in enumerate(records)
+            if other.transfer_fields == record.transfer_fields and other.group in record.homes
         )
-        holder = next((index for index in home_records if words[index].hold is State.HELD), holder)
-    required_groups = set(record.homes) if has_expired else set(silent if may_be_duplicate else ())
-    if record.decider is not None and (record.hold is not None or not record.is_posted):
-        required_groups.add(record.decider)
+        holder = next((index for index in home_records if records[index].reservation_state is State.HELD), holder)
+    required_groups = set(record.homes) if has_expired else set(unresponsive if may_be_duplicate else ())
+    if record.coordinator is not None and (record.reservation_state is not None or not record.is_posted):
+        required_groups.add(record.coordinator)
     others = (
-        index for index, other in enumerate(words) if other.is_final and other.is_posted and other.body != record.body
+        index
+        for index, other in enumerate(records)
+        if other.is_final and other.is_posted and other.transfer_fields != record.transfer_fields
     )
-    return Told(best, ending, holder, tuple(others), min(required_groups.intersection(silent), default=None))
+    return ResolvedOutcome(
+        best, ending, holder, tuple(others), min(required_groups.intersection(unresponsive), default=None)
+    )
 
 
-def _order(word: Word) -> tuple[bool, bool, bool, int, int, int]:
+def _authority_key(record: GroupRecord) -> tuple[bool, bool, bool, int, int, int]:
     """Return a sort key that puts the most authoritative record first.
 
     The key prefers posted records, then the coordinator's, then a leg's own refusal reason. Id conflicts rank last
     among refusals.
     """
-    vagueness = 2 if is_conflict(word.outcome) else word.outcome == Outcome.CHAIN_FAILED
-    return not word.is_posted, not word.is_final, word.outcome in UNDECIDED, vagueness, word.timestamp, word.group
+    vagueness = 2 if is_conflict(record.outcome) else record.outcome == Outcome.CHAIN_FAILED
+    return (
+        not record.is_posted,
+        not record.is_final,
+        record.outcome in UNDECIDED_OUTCOMES,
+        vagueness,
+        record.timestamp,
+        record.group,
+    )

@@ -50,7 +50,7 @@ import numpy.typing as npt
 from engine.core.outcomes import Outcome
 
 if TYPE_CHECKING:  # Importing the states must not load compiled code.
-    from engine.core.cross_group.plan import Chain
+    from engine.core.cross_group.plan import PlannedTransaction
 
 
 class State(IntEnum):
@@ -121,7 +121,7 @@ NEXT_STATE: Final[Mapping[tuple[State, Step], State]] = MappingProxyType(
 A RESERVE or DECIDE that fails validation leads to REFUSED instead.
 """
 
-NEXT_HOLD: Final[Mapping[tuple[State, Step], State]] = MappingProxyType(
+NEXT_RESERVATION_STATE: Final[Mapping[tuple[State, Step], State]] = MappingProxyType(
     {
         (State.HELD, Step.COMMIT): State.COMMITTED,  # Stays HELD after a partial commit that keeps the rest.
         (State.HELD, Step.RELEASE): State.RELEASED,
@@ -133,7 +133,7 @@ NEXT_HOLD: Final[Mapping[tuple[State, Step], State]] = MappingProxyType(
 COMMIT and RELEASE here stand for the dependent transfer that commits or releases the reservation.
 """
 
-WHY_ENDED: Final[Mapping[State, Outcome]] = MappingProxyType(
+ENDED_RESERVATION_OUTCOMES: Final[Mapping[State, Outcome]] = MappingProxyType(
     {
         State.COMMITTED: Outcome.RESERVATION_ALREADY_COMMITTED,
         State.RELEASED: Outcome.RESERVATION_ALREADY_RELEASED,
@@ -142,18 +142,18 @@ WHY_ENDED: Final[Mapping[State, Outcome]] = MappingProxyType(
 )
 """The outcome that refuses a commit or release of a reservation that has already ended, by the reservation's state."""
 
-REFUSALS: Final = frozenset({State.REFUSED, State.TOMBSTONE})
-JUDGED: Final = frozenset({Step.RESERVE, Step.DECIDE})
-WHOLE: Final = frozenset({Step.RESERVE, Step.DECIDE, Step.ABORT, Step.ASK})
+REFUSED_STATES: Final = frozenset({State.REFUSED, State.TOMBSTONE})
+VALIDATED_STEPS: Final = frozenset({Step.RESERVE, Step.DECIDE})
+STEPS_WITH_ALL_LEGS: Final = frozenset({Step.RESERVE, Step.DECIDE, Step.ABORT, Step.ASK})
 """Steps that carry all legs, because they may be the first message that a group receives about the transaction."""
 
 
-class Hold(NamedTuple):
+class ReservationState(NamedTuple):
     """One group's record of a reservation that a RESERVE leg opened."""
 
     state: State
     """HELD, COMMITTED, RELEASED or EXPIRED; NONE if the leg does not run in this group."""
-    rest: int
+    remaining: int
     """The amount that is still reserved.
 
     At a participant it can stay above zero after the reservation has ended, because a commit that was decided earlier
@@ -163,10 +163,10 @@ class Hold(NamedTuple):
     """The amount that was returned when the reservation expired."""
 
 
-class ChainState(NamedTuple):
+class TransactionState(NamedTuple):
     """The state of one transaction as one group has logged it."""
 
-    chain: "Chain"
+    transaction: "PlannedTransaction"
     state: State
     amounts: tuple[int, ...] = ()
     """The amount of each leg: as prepared before the decision, and as moved after it. Empty for a refusal."""
@@ -180,19 +180,19 @@ class ChainState(NamedTuple):
     """For a refusal, the `Outcome` of the leg that failed."""
     leg: int = 0
     """For a refusal, the index of the leg that failed."""
-    holds: tuple[Hold, ...] = ()
+    reservations: tuple[ReservationState, ...] = ()
     """In the state HELD, one entry for each of `transaction.reservation_legs`."""
     position: int = 0
     """Journal position of the record that made this state final for the caller; 0 if it is not needed."""
     timestamp_ns: int = 0
 
 
-class Order(NamedTuple):
+class StepCommand(NamedTuple):
     """One protocol step addressed to one group, as a router or recovery worker sends it."""
 
     step: Step
     group: int
-    chain: "Chain"
+    transaction: "PlannedTransaction"
     amounts: tuple[int, ...] = ()
     """The amount of each leg.
 
@@ -214,7 +214,7 @@ class Order(NamedTuple):
     """For ABORT, the index of the leg that failed. For EXPIRE, the index of the leg whose reservation expired."""
 
 
-class Judged(NamedTuple):
+class LegValidation(NamedTuple):
     """The result of validating a group's legs: either a refusal (`reason` and `leg`) or the accepted amounts."""
 
     reason: int = 0
@@ -223,92 +223,100 @@ class Judged(NamedTuple):
     given_back: tuple[int, ...] = ()
 
 
-def is_accepted(logged: ChainState | None, order: Order) -> bool:
+def is_accepted(logged: TransactionState | None, command: StepCommand) -> bool:
     """Return whether the command changes the state on record. If it does not, the group logs nothing."""
     if logged is None:
-        return (State.NONE, order.step) in NEXT_STATE
-    if (logged.state, order.step) not in NEXT_STATE or logged.chain.digest != order.chain.digest:
+        return (State.NONE, command.step) in NEXT_STATE
+    if (logged.state, command.step) not in NEXT_STATE or logged.transaction.digest != command.transaction.digest:
         return False
-    return order.step is not Step.EXPIRE or hold_of(logged, order.leg).state is State.HELD
+    return command.step is not Step.EXPIRE or get_reservation(logged, command.leg).state is State.HELD
 
 
-def next_state(logged: ChainState | None, order: Order, judged: Judged) -> ChainState:
+def next_state(logged: TransactionState | None, command: StepCommand, validation: LegValidation) -> TransactionState:
     """Return the state after a command for which `is_accepted` is true.
 
     `validation` is used only for RESERVE and DECIDE.
     """
-    if order.step in JUDGED and judged.reason:
-        return ChainState(order.chain, State.REFUSED, reason=judged.reason, leg=judged.leg)
-    state = NEXT_STATE[State.NONE if logged is None else logged.state, order.step]
+    if command.step in VALIDATED_STEPS and validation.reason:
+        return TransactionState(command.transaction, State.REFUSED, reason=validation.reason, leg=validation.leg)
+    state = NEXT_STATE[State.NONE if logged is None else logged.state, command.step]
     if logged is None:
-        return _first_state(order, state, judged)
-    if order.step is Step.EXPIRE:
-        return end_hold(logged, order.leg, Step.EXPIRE, given_back=order.given_back[0])
-    if order.step is Step.RELEASE:
+        return _first_state(command, state, validation)
+    if command.step is Step.EXPIRE:
+        return reduce_reservation(logged, command.leg, Step.EXPIRE, given_back=command.given_back[0])
+    if command.step is Step.RELEASE:
         return logged._replace(state=state)
-    reservations = fresh_holds(order.chain, order.amounts, order.group) if state is State.HELD else ()
-    return logged._replace(state=state, amounts=order.amounts, given_back=order.given_back, holds=reservations)
+    reservations = (
+        initial_reservations(command.transaction, command.amounts, command.group) if state is State.HELD else ()
+    )
+    return logged._replace(
+        state=state, amounts=command.amounts, given_back=command.given_back, reservations=reservations
+    )
 
 
-def _first_state(order: Order, state: State, judged: Judged) -> ChainState:
-    transaction = order.chain
+def _first_state(command: StepCommand, state: State, validation: LegValidation) -> TransactionState:
+    transaction = command.transaction
     if state is State.TOMBSTONE:
-        return ChainState(transaction, state, reason=order.reason, leg=order.leg)
-    if state is State.POSTED and transaction.holds:
-        reservations = fresh_holds(transaction, judged.amounts, None)
-        return ChainState(transaction, State.HELD, judged.amounts, judged.given_back, holds=reservations)
-    return ChainState(transaction, state, judged.amounts, judged.given_back)
+        return TransactionState(transaction, state, reason=command.reason, leg=command.leg)
+    if state is State.POSTED and transaction.reservation_legs:
+        reservations = initial_reservations(transaction, validation.amounts, None)
+        return TransactionState(
+            transaction, State.HELD, validation.amounts, validation.given_back, reservations=reservations
+        )
+    return TransactionState(transaction, state, validation.amounts, validation.given_back)
 
 
-def fresh_holds(chain: "Chain", amounts: tuple[int, ...], group: int | None) -> tuple[Hold, ...]:
+def initial_reservations(
+    transaction: "PlannedTransaction", amounts: tuple[int, ...], group: int | None
+) -> tuple[ReservationState, ...]:
     """Return a transaction's reservations as they are right after DECIDE or HOLD.
 
     The coordinator (`group` is None) tracks all of them. A participant tracks only those of its own legs.
     """
-    is_tracked = (group is None or group in chain.plan.sides[leg] for leg in chain.holds)
+    is_tracked = (group is None or group in transaction.plan.sides[leg] for leg in transaction.reservation_legs)
     return tuple(
-        Hold(State.HELD, amounts[leg]) if tracked else Hold(State.NONE, 0)
-        for leg, tracked in zip(chain.holds, is_tracked, strict=True)
+        ReservationState(State.HELD, amounts[leg]) if tracked else ReservationState(State.NONE, 0)
+        for leg, tracked in zip(transaction.reservation_legs, is_tracked, strict=True)
     )
 
 
-def hold_of(logged: ChainState, leg: int) -> Hold:
+def get_reservation(logged: TransactionState, leg: int) -> ReservationState:
     """Return the reservation that a leg opened, or a reservation in the state NONE if the leg opened none."""
-    if logged.state is not State.HELD or leg not in logged.chain.holds:
-        return Hold(State.NONE, 0)
-    return logged.holds[logged.chain.holds.index(leg)]
+    if logged.state is not State.HELD or leg not in logged.transaction.reservation_legs:
+        return ReservationState(State.NONE, 0)
+    return logged.reservations[logged.transaction.reservation_legs.index(leg)]
 
 
-def end_hold(
-    logged: ChainState, leg: int, step: Step, *, moved: int = 0, given_back: int = 0, keeps_rest: bool = False
-) -> ChainState:
+def reduce_reservation(
+    logged: TransactionState, leg: int, step: Step, *, moved: int = 0, given_back: int = 0, keeps_rest: bool = False
+) -> TransactionState:
     """Return the state after a COMMIT, RELEASE or EXPIRE took `moved + given_back` from one reservation.
 
     The amounts come from the coordinator, so they may reach a participant in any order. The reservation is empty after
     the last of them has arrived.
     """
-    reservation = hold_of(logged, leg)
-    remaining = reservation.rest - moved - given_back
+    reservation = get_reservation(logged, leg)
+    remaining = reservation.remaining - moved - given_back
     ends = reservation.state is State.HELD and not (keeps_rest and remaining)
-    state = NEXT_HOLD[reservation.state, step] if ends else reservation.state
-    updated = Hold(state, remaining, reservation.expired + (given_back if step is Step.EXPIRE else 0))
-    index = logged.chain.holds.index(leg)
-    return logged._replace(holds=(*logged.holds[:index], updated, *logged.holds[index + 1 :]))
+    state = NEXT_RESERVATION_STATE[reservation.state, step] if ends else reservation.state
+    updated = ReservationState(state, remaining, reservation.expired + (given_back if step is Step.EXPIRE else 0))
+    index = logged.transaction.reservation_legs.index(leg)
+    return logged._replace(reservations=(*logged.reservations[:index], updated, *logged.reservations[index + 1 :]))
 
 
-def is_open(logged: ChainState) -> bool:
+def is_open(logged: TransactionState) -> bool:
     """Return whether the group still waits for the decision, or still holds money for one of the caller's
     reservations.
     """
-    return logged.state is State.RESERVED or any(reservation.rest for reservation in logged.holds)
+    return logged.state is State.RESERVED or any(reservation.remaining for reservation in logged.reservations)
 
 
-def took_effect(logged: ChainState) -> bool:
+def took_effect(logged: TransactionState) -> bool:
     """Return whether the coordinator's state says that the transaction was posted or its reservations were opened."""
     return logged.state in (State.POSTED, State.HELD)
 
 
-def lifecycle() -> npt.NDArray[np.uint8]:
+def build_transition_table() -> npt.NDArray[np.uint8]:
     """Return `NEXT_STATE` as an array for compiled code, shape (states, steps), with 0 where a step is ignored."""
     table = np.zeros((len(State), len(Step)), np.uint8)
     for (state, step), after in NEXT_STATE.items():

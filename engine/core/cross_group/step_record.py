@@ -42,14 +42,14 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import WHOLE, ChainState, Order, Step
-from engine.core.kernel.step_payload import APART_SHIFT, RUN_WORDS, fill_runs, fill_steps
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, Step, StepCommand, TransactionState
+from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT, decode_step_runs, encode_step_runs
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words, as_words
 
 STEPS_VERSION: Final = 1
 COMPACT_VERSION: Final = 2
-COUNTING_VERSION: Final = 3
+TIME_INCREMENT_VERSION: Final = 3
 
 STEP: Final = np.dtype(
     [
@@ -105,14 +105,14 @@ Sides = npt.NDArray[np.uint16]
 """The debit group and credit group of each row, shape (n, 2)."""
 
 PAYLOAD_HEADER: Final = struct.Struct("<HHIII")
-_APART: Final = np.uint64(APART_SHIFT)
-_WITHOUT_APART: Final = np.array([~0, (1 << APART_SHIFT) - 1, ~0], np.int64).view(np.uint64)
-_FIRST_APART_AT: Final = PAYLOAD_HEADER.size + 8 + APART_SHIFT // 8
-_LEG: Final = 126
-_LOW: Final = (1 << 64) - 1
+_INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
+_CLEAR_INCREMENT_MASK: Final = np.array([~0, (1 << TIME_INCREMENT_SHIFT) - 1, ~0], np.int64).view(np.uint64)
+_FIRST_INCREMENT_OFFSET: Final = PAYLOAD_HEADER.size + 8 + TIME_INCREMENT_SHIFT // 8
+_LEG_OFFSET: Final = 126
+_LOW_64_BITS: Final = (1 << 64) - 1
 
 
-class StepsDamaged(ValueError):
+class StepsDecodeError(ValueError):
     """Raised if a steps payload has an unknown format version or does not match its rows."""
 
 
@@ -154,15 +154,15 @@ def _encode_runs(record: StepRecord) -> bytes:
     count = len(record.steps)
     runs, digests = np.empty((count, RUN_WORDS), np.uint64), np.empty((count, 2), np.uint64)
     rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
-    run_count = fill_runs(step_words(record.steps), rows, sides, runs, digests)
+    run_count = encode_step_runs(step_words(record.steps), rows, sides, runs, digests)
     if run_count < 0:
         return b""
-    version = COUNTING_VERSION if (runs[:run_count, 1] >> _APART).any() else COMPACT_VERSION
+    version = TIME_INCREMENT_VERSION if (runs[:run_count, 1] >> _INCREMENT_SHIFT).any() else COMPACT_VERSION
     header = PAYLOAD_HEADER.pack(version, 0, run_count, count, len(record.amounts))
     return b"".join((header, runs[:run_count].data, digests.data, record.amounts.tobytes()))
 
 
-def measured(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
+def measured_step_mask(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
     """Return a mask of the measured RESERVE and DECIDE steps (see `STEP`). `steps` has shape (s,)."""
     mask: npt.NDArray[np.bool_] = (steps["step"] <= Step.DECIDE) & (steps["reason"] != 0)
     return mask
@@ -180,25 +180,27 @@ def decode_steps(rows: Words | bytes | memoryview, payload: bytes | memoryview) 
     Only the layout is checked, because the service validates each step before logging it. Raises `StepsDecodeError` if
     the payload is invalid or does not match the rows.
     """
-    row_array = rows if isinstance(rows, np.ndarray) else as_words(_whole_rows(rows))
+    row_array = rows if isinstance(rows, np.ndarray) else as_words(_require_complete_rows(rows))
     if len(payload) < PAYLOAD_HEADER.size:
-        raise StepsDamaged(f"a payload of {len(payload)} bytes is shorter than its header of {PAYLOAD_HEADER.size}")
+        raise StepsDecodeError(f"a payload of {len(payload)} bytes is shorter than its header of {PAYLOAD_HEADER.size}")
     version, _, steps, count, amounts = PAYLOAD_HEADER.unpack_from(payload)
-    if version in (COMPACT_VERSION, COUNTING_VERSION):
+    if version in (COMPACT_VERSION, TIME_INCREMENT_VERSION):
         return _decode_runs(row_array, payload, steps, amounts)
     if version != STEPS_VERSION:
-        raise StepsDamaged(f"steps of format {version} are unknown to this engine: upgrade it")
+        raise StepsDecodeError(f"steps of format {version} are unknown to this engine: upgrade it")
     sides_offset = PAYLOAD_HEADER.size + steps * STEP.itemsize
     amounts_offset = sides_offset + 4 * count + -4 * count % 8
     if count != len(row_array) or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize:
-        raise StepsDamaged(f"{steps} steps of {count} rows cannot have {len(payload)} bytes and {len(row_array)} rows")
+        raise StepsDecodeError(
+            f"{steps} steps of {count} rows cannot have {len(payload)} bytes and {len(row_array)} rows"
+        )
     record = StepRecord(
         row_array,
         np.frombuffer(payload, STEP, steps, PAYLOAD_HEADER.size),
         np.frombuffer(payload, "<u2", 2 * count, sides_offset).reshape(count, 2),
         np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset),
     )
-    _check_places(record)
+    _check_row_ranges(record)
     return record
 
 
@@ -211,55 +213,55 @@ def _decode_runs(rows: Words, payload: bytes | memoryview, runs: int, amounts: i
         PAYLOAD_HEADER.unpack_from(payload)[3] != count
         or len(payload) != amounts_offset + amounts * STEP_AMOUNT.itemsize
     ):
-        raise StepsDamaged(f"{runs} runs of batched steps cannot have {len(payload)} bytes and {count} rows")
+        raise StepsDecodeError(f"{runs} runs of batched steps cannot have {len(payload)} bytes and {count} rows")
     steps, sides = np.empty((count, STEP.itemsize // 8), np.uint64), np.empty((count, 2), np.uint16)
-    if not fill_steps(
-        runs_of(payload, runs),
+    if not decode_step_runs(
+        read_runs(payload, runs),
         np.ascontiguousarray(rows),
-        _words_at(payload, 2, count, digests_offset),
+        _read_words(payload, 2, count, digests_offset),
         steps,
         sides,
     ):
-        raise StepsDamaged(f"the runs of batched steps do not have one step for each of {count} rows")
+        raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {count} rows")
     amount_entries = np.frombuffer(payload, STEP_AMOUNT, amounts, amounts_offset)
     record = StepRecord(rows, steps.reshape(-1).view(STEP), sides, amount_entries, compact=True)
     _check_amounts(record)
     return record
 
 
-def runs_of(payload: bytes | memoryview, runs: int) -> Words:
+def read_runs(payload: bytes | memoryview, runs: int) -> Words:
     """Return the runs of a version 2 or 3 payload, shape (runs, 3)."""
-    run_words = _words_at(payload, RUN_WORDS, runs, PAYLOAD_HEADER.size)
-    if runs == 1 and payload[_FIRST_APART_AT : _FIRST_APART_AT + 2] == b"\0\0":  # The usual case.
+    run_words = _read_words(payload, RUN_WORDS, runs, PAYLOAD_HEADER.size)
+    if runs == 1 and payload[_FIRST_INCREMENT_OFFSET : _FIRST_INCREMENT_OFFSET + 2] == b"\0\0":  # The usual case.
         return run_words
-    if payload[0] == COMPACT_VERSION and (run_words[:, 1] >> _APART).any():
-        run_words = run_words & _WITHOUT_APART
+    if payload[0] == COMPACT_VERSION and (run_words[:, 1] >> _INCREMENT_SHIFT).any():
+        run_words = run_words & _CLEAR_INCREMENT_MASK
     return run_words
 
 
-def _words_at(payload: bytes | memoryview, width: int, count: int, offset: int) -> Words:
+def _read_words(payload: bytes | memoryview, width: int, count: int, offset: int) -> Words:
     words = np.frombuffer(payload, "<u8", width * count, offset).reshape(count, width)
     return words if words.flags.aligned else np.array(words)
 
 
-def _whole_rows(rows: bytes | memoryview) -> bytes | memoryview:
+def _require_complete_rows(rows: bytes | memoryview) -> bytes | memoryview:
     if len(rows) % RECORD_BYTES:
-        raise StepsDamaged(f"{len(rows)} bytes are no whole number of rows of {RECORD_BYTES} bytes")
+        raise StepsDecodeError(f"{len(rows)} bytes are no whole number of rows of {RECORD_BYTES} bytes")
     return rows
 
 
-def _check_places(record: StepRecord) -> None:
+def _check_row_ranges(record: StepRecord) -> None:
     if len(record.steps) == 1:  # This shortcut for a single step takes a tenth of the time.
         if record.steps["first_row"][0] or record.steps["rows"][0] != len(record.rows) or not len(record.rows):
-            raise StepsDamaged("the rows of the steps do not follow one another")
+            raise StepsDecodeError("the rows of the steps do not follow one another")
         _check_amounts(record)
         return
     counts = record.steps["rows"].astype(np.int64)
     ends = np.cumsum(counts)
     if (ends[-1] if len(ends) else 0) != len(record.rows) or (record.steps["first_row"] != ends - counts).any():
-        raise StepsDamaged("the rows of the steps do not follow one another")
+        raise StepsDecodeError("the rows of the steps do not follow one another")
     if (counts == 0).any():
-        raise StepsDamaged("a step has no row")
+        raise StepsDecodeError("a step has no row")
     _check_amounts(record)
 
 
@@ -268,10 +270,10 @@ def _check_amounts(record: StepRecord) -> None:
         return
     row_indexes = record.amounts["row"].astype(np.int64)
     if row_indexes[-1] >= len(record.rows) or (np.diff(row_indexes) <= 0).any():
-        raise StepsDamaged("an amount is for a row that is not there, or out of order")
+        raise StepsDecodeError("an amount is for a row that is not there, or out of order")
 
 
-def batched_steps(
+def build_batched_steps(
     rows: Words,
     sides: Sides,
     digests: npt.NDArray[np.uint8],
@@ -298,13 +300,13 @@ def batched_steps(
     return StepRecord(rows, steps, sides, sparse_amounts(rows[:, 6:8], amounts, given_back))
 
 
-def sparse_amounts(asked: Words, amounts: Words | None, given_back: Words | None = None) -> npt.NDArray[np.void]:
+def sparse_amounts(requested: Words, amounts: Words | None, given_back: Words | None = None) -> npt.NDArray[np.void]:
     """Return `STEP_AMOUNT` entries for the rows whose amount differs from the request or that return reserved money."""
     if amounts is None and given_back is None:
         return np.empty(0, STEP_AMOUNT)
-    moved = asked if amounts is None else amounts
+    moved = requested if amounts is None else amounts
     returned = np.zeros_like(moved) if given_back is None else given_back
-    row_indexes = np.flatnonzero((moved != asked).any(axis=1) | returned.any(axis=1))
+    row_indexes = np.flatnonzero((moved != requested).any(axis=1) | returned.any(axis=1))
     entries = np.zeros(len(row_indexes), STEP_AMOUNT)
     entries["row"] = row_indexes
     entries["amount_low"], entries["amount_high"] = moved[row_indexes, 0], moved[row_indexes, 1]
@@ -312,9 +314,9 @@ def sparse_amounts(asked: Words, amounts: Words | None, given_back: Words | None
     return entries
 
 
-def dense_amounts(asked: Words, amounts: npt.NDArray[np.void]) -> tuple[Words, Words]:
+def dense_amounts(requested: Words, amounts: npt.NDArray[np.void]) -> tuple[Words, Words]:
     """Expand `STEP_AMOUNT` entries into each row's moved and returned amount, both of shape (n, 2)."""
-    moved, returned = np.array(asked, np.uint64, order="C"), np.zeros((len(asked), 2), np.uint64)
+    moved, returned = np.array(requested, np.uint64, order="C"), np.zeros((len(requested), 2), np.uint64)
     if len(amounts):
         row_indexes = amounts["row"]
         moved[row_indexes, 0], moved[row_indexes, 1] = amounts["amount_low"], amounts["amount_high"]
@@ -322,70 +324,79 @@ def dense_amounts(asked: Words, amounts: npt.NDArray[np.void]) -> tuple[Words, W
     return moved, returned
 
 
-def steps_of(orders: Sequence[Order], times_ns: Sequence[int] = ()) -> StepRecord:
+def build_steps(commands: Sequence[StepCommand], times_ns: Sequence[int] = ()) -> StepRecord:
     """Build a step record from individual commands. `times_ns` holds each step's `time` field, which defaults to 0."""
-    parts = [_step_of(command, time_ns) for command, time_ns in zip(orders, times_ns or [0] * len(orders), strict=True)]
+    parts = [
+        _build_step(command, time_ns)
+        for command, time_ns in zip(commands, times_ns or [0] * len(commands), strict=True)
+    ]
     return join_steps(parts)
 
 
-def time_carried(order: Order, words: Mapping[int, ChainState], deadline_ns: int) -> int:
+def step_time_ns(command: StepCommand, states: Mapping[int, TransactionState], deadline_ns: int) -> int:
     """Return the `time` field for a command's step (see `STEP`).
 
     `states` holds each group's latest known state. `deadline_ns` is the time after which recovery workers may abort the
     prepared transaction.
     """
-    if order.step is Step.RESERVE:
+    if command.step is Step.RESERVE:
         return deadline_ns
-    if order.step is Step.DECIDE:
-        return max((words[group].timestamp_ns for group in order.chain.others if group in words), default=0)
-    if order.step in (Step.COMMIT, Step.HOLD) and order.chain.decider in words:
-        timestamps = (words[group].timestamp_ns for group in (order.chain.decider, order.group) if group in words)
+    if command.step is Step.DECIDE:
+        return max(
+            (states[group].timestamp_ns for group in command.transaction.participants if group in states), default=0
+        )
+    if command.step in (Step.COMMIT, Step.HOLD) and command.transaction.coordinator in states:
+        timestamps = (
+            states[group].timestamp_ns for group in (command.transaction.coordinator, command.group) if group in states
+        )
         return max(timestamps)  # Never before the prepare, even if the groups' clocks differ.
     return 0
 
 
-def _step_of(order: Order, time_ns: int) -> StepRecord:
-    transaction, legs = order.chain, legs_carried(order)
+def _build_step(command: StepCommand, time_ns: int) -> StepRecord:
+    transaction, legs = command.transaction, legs_carried(command)
     step = np.zeros(1, STEP)
-    step["chain_id"], step["digest"] = np.void(transaction.chain_id), np.void(transaction.digest)
-    step["time"], step["rows"], step["legs"] = time_ns, len(legs), transaction.legs
-    step["decider"], step["step"] = transaction.decider, order.step
-    step["reason"], step["leg"] = order.reason, order.leg
+    step["chain_id"], step["digest"] = np.void(transaction.transaction_id), np.void(transaction.digest)
+    step["time"], step["rows"], step["legs"] = time_ns, len(legs), transaction.leg_count
+    step["decider"], step["step"] = transaction.coordinator, command.step
+    step["reason"], step["leg"] = command.reason, command.leg
     sides = np.array([transaction.plan.sides[leg] for leg in legs], np.uint16)
-    rows = as_words(b"".join(_leg_row(transaction, leg, order.step not in WHOLE) for leg in legs))
-    return StepRecord(rows, step, sides, _amounts_of(order, legs, rows))
+    rows = as_words(b"".join(_leg_row(transaction, leg, command.step not in STEPS_WITH_ALL_LEGS) for leg in legs))
+    return StepRecord(rows, step, sides, _build_amount_entries(command, legs, rows))
 
 
-def legs_carried(order: Order) -> list[int]:
+def legs_carried(command: StepCommand) -> list[int]:
     """Return the indexes of the legs whose rows are sent with a command."""
-    if order.step in WHOLE:
-        return list(range(order.chain.legs))
-    if order.step is Step.EXPIRE:
-        return [order.leg]
-    return [leg for leg, side in enumerate(order.chain.plan.sides) if order.group in side]
+    if command.step in STEPS_WITH_ALL_LEGS:
+        return list(range(command.transaction.leg_count))
+    if command.step is Step.EXPIRE:
+        return [command.leg]
+    return [leg for leg, side in enumerate(command.transaction.plan.sides) if command.group in side]
 
 
-def _leg_row(chain: Chain, leg: int, numbered: bool) -> bytes:
-    row = chain.rows[leg * RECORD_BYTES : (leg + 1) * RECORD_BYTES]
-    return row[:_LEG] + leg.to_bytes(2, "little") if numbered else row
+def _leg_row(transaction: PlannedTransaction, leg: int, numbered: bool) -> bytes:
+    row = transaction.rows[leg * RECORD_BYTES : (leg + 1) * RECORD_BYTES]
+    return row[:_LEG_OFFSET] + leg.to_bytes(2, "little") if numbered else row
 
 
-def _amounts_of(order: Order, legs: list[int], rows: Words) -> npt.NDArray[np.void]:
+def _build_amount_entries(command: StepCommand, legs: list[int], rows: Words) -> npt.NDArray[np.void]:
     """Return the amount entries of a command.
 
     EXPIRE has a single returned amount, for its leg. Other commands have amounts for every leg of the transaction or
     for none.
     """
-    returned = order.given_back
-    if order.step is Step.EXPIRE:
-        return sparse_amounts(rows[:, 6:8], None, pairs(returned))
-    amounts = pairs([order.amounts[leg] for leg in legs]) if order.amounts else None
-    return sparse_amounts(rows[:, 6:8], amounts, pairs([returned[leg] for leg in legs]) if returned else None)
+    returned = command.given_back
+    if command.step is Step.EXPIRE:
+        return sparse_amounts(rows[:, 6:8], None, split_into_words(returned))
+    amounts = split_into_words([command.amounts[leg] for leg in legs]) if command.amounts else None
+    return sparse_amounts(
+        rows[:, 6:8], amounts, split_into_words([returned[leg] for leg in legs]) if returned else None
+    )
 
 
-def pairs(numbers: Sequence[int]) -> Words:
+def split_into_words(numbers: Sequence[int]) -> Words:
     """Split 128-bit integers into their low and high 64-bit words, shape (n, 2)."""
-    return np.array([(number & _LOW, number >> 64) for number in numbers], np.uint64).reshape(-1, 2)
+    return np.array([(number & _LOW_64_BITS, number >> 64) for number in numbers], np.uint64).reshape(-1, 2)
 
 
 def join_steps(records: Sequence[StepRecord]) -> StepRecord:
@@ -395,8 +406,8 @@ def join_steps(records: Sequence[StepRecord]) -> StepRecord:
         return StepRecord(empty, np.empty(0, STEP), np.empty((0, 2), np.uint16), np.empty(0, STEP_AMOUNT))
     steps, amounts, first = [], [], 0
     for record in records:
-        steps.append(_shifted(record.steps, "first_row", first))
-        amounts.append(_shifted(record.amounts, "row", first))
+        steps.append(_add_to_field(record.steps, "first_row", first))
+        amounts.append(_add_to_field(record.amounts, "row", first))
         first += len(record.rows)
     return StepRecord(
         np.concatenate([record.rows for record in records]),
@@ -415,7 +426,7 @@ def join_tables(parts: Sequence[npt.NDArray[np.void]]) -> npt.NDArray[np.void]:
     return np.frombuffer(bytearray().join(part.tobytes() for part in parts), parts[0].dtype)
 
 
-def take_steps(record: StepRecord, wanted: npt.NDArray[np.bool_]) -> StepRecord:
+def select_steps(record: StepRecord, wanted: npt.NDArray[np.bool_]) -> StepRecord:
     """Return the steps that the mask `wanted`, shape (s,), selects, with their rows.
 
     Returns `record` if it selects all.
@@ -431,9 +442,9 @@ def take_steps(record: StepRecord, wanted: npt.NDArray[np.bool_]) -> StepRecord:
     return StepRecord(record.rows[row_mask], steps, record.sides[row_mask], amounts, record.compact)
 
 
-def _shifted(table: npt.NDArray[np.void], field: str, by: int) -> npt.NDArray[np.void]:
-    if not by:
+def _add_to_field(table: npt.NDArray[np.void], field: str, offset: int) -> npt.NDArray[np.void]:
+    if not offset:
         return table
     shifted = table.copy()
-    shifted[field] += np.uint32(by)
+    shifted[field] += np.uint32(offset)
     return shifted

@@ -21,14 +21,20 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import Chain, decode_chain, encode_chain
-from engine.core.cross_group.states import REFUSALS, ChainState, Hold, State, fresh_holds
+from engine.core.cross_group.plan import PlannedTransaction, decode_transaction, encode_transaction
+from engine.core.cross_group.states import (
+    REFUSED_STATES,
+    ReservationState,
+    State,
+    TransactionState,
+    initial_reservations,
+)
 from engine.core.cross_group.step_record import STEP_AMOUNT, dense_amounts, join_tables
 from engine.core.records import RECORD_BYTES, Words
 
-ANSWERS_VERSION: Final = 1
+STEP_RESPONSES_VERSION: Final = 1
 
-ANSWER: Final = np.dtype(
+STEP_RESPONSE: Final = np.dtype(
     [
         ("state", "u1"),
         ("flags", "u1"),
@@ -52,7 +58,7 @@ ANSWER: Final = np.dtype(
 - `holds`, `amounts` and `chain_bytes` count this response's entries, or bytes, in the later sections.
 """
 
-STEP_HOLD: Final = np.dtype(
+STEP_RESERVATION: Final = np.dtype(
     [
         ("leg", "<u2"),
         ("state", "u1"),
@@ -68,7 +74,7 @@ STEP_HOLD: Final = np.dtype(
 
 ON_RECORD: Final = 1
 """Response flag: the step changed nothing, and the state was already on record."""
-OTHER_CHAIN: Final = 2
+OTHER_TRANSACTION: Final = 2
 """Response flag: a different transaction is on record, and the response includes its encoding.
 
 That transaction has the same id with other rows or another plan, shares a leg's id, or contains the original transfer
@@ -86,59 +92,64 @@ Nothing was logged and the state is NONE.
 """
 
 _HEADER: Final = struct.Struct("<HHIII")
-_LOW: Final = (1 << 64) - 1
+_LOW_64_BITS: Final = (1 << 64) - 1
 
 
-class AnswersDamaged(ValueError):
+class StepResponsesDecodeError(ValueError):
     """Raised if bytes are not encoded step responses of a known format version."""
 
 
-class StepAnswers(NamedTuple):
+class StepResponses(NamedTuple):
     """A group's responses to a sequence of steps, as arrays."""
 
-    answers: npt.NDArray[np.void]
+    entries: npt.NDArray[np.void]
     """One response per step, shape (s,), dtype `STEP_RESPONSE`."""
     amounts: npt.NDArray[np.void]
     """The amount entries in the order of the responses, shape (a,), dtype `STEP_AMOUNT`."""
-    holds: npt.NDArray[np.void]
+    reservations: npt.NDArray[np.void]
     """The reservation entries in the order of the responses, shape (h,), dtype `STEP_RESERVATION`."""
-    chains: bytes
+    transactions: bytes
     """The encoded transactions of the responses that have `OTHER_TRANSACTION` set, concatenated in order."""
 
 
-def encode_answers(answers: StepAnswers) -> bytes:
+def encode_step_responses(responses: StepResponses) -> bytes:
     """Encode step responses for sending."""
-    entries, amounts, reservations, transactions = answers
-    header = _HEADER.pack(ANSWERS_VERSION, 0, len(entries), len(amounts), len(reservations))
+    entries, amounts, reservations, transactions = responses
+    header = _HEADER.pack(STEP_RESPONSES_VERSION, 0, len(entries), len(amounts), len(reservations))
     return b"".join((header, entries.tobytes(), amounts.tobytes(), reservations.tobytes(), transactions))
 
 
-def decode_answers(data: bytes | memoryview) -> StepAnswers:
+def decode_step_responses(data: bytes | memoryview) -> StepResponses:
     """Decode step responses as read-only views. Raises `StepResponsesDecodeError` if the bytes are invalid."""
     if len(data) < _HEADER.size:
-        raise AnswersDamaged(f"answers of {len(data)} bytes are shorter than their header of {_HEADER.size}")
+        raise StepResponsesDecodeError(f"answers of {len(data)} bytes are shorter than their header of {_HEADER.size}")
     version, _, count, amounts, reservations = _HEADER.unpack_from(data)
-    if version != ANSWERS_VERSION:
-        raise AnswersDamaged(f"answers of format {version} are unknown to this engine, which reads {ANSWERS_VERSION}")
-    amounts_offset = _HEADER.size + count * ANSWER.itemsize
+    if version != STEP_RESPONSES_VERSION:
+        raise StepResponsesDecodeError(
+            f"answers of format {version} are unknown to this engine, which reads {STEP_RESPONSES_VERSION}"
+        )
+    amounts_offset = _HEADER.size + count * STEP_RESPONSE.itemsize
     reservations_offset = amounts_offset + amounts * STEP_AMOUNT.itemsize
-    transactions_offset = reservations_offset + reservations * STEP_HOLD.itemsize
+    transactions_offset = reservations_offset + reservations * STEP_RESERVATION.itemsize
     if transactions_offset > len(data):
-        raise AnswersDamaged(f"{count} answers need {transactions_offset} bytes, and there are {len(data)}")
-    responses = StepAnswers(
-        np.frombuffer(data, ANSWER, count, _HEADER.size),
+        raise StepResponsesDecodeError(f"{count} answers need {transactions_offset} bytes, and there are {len(data)}")
+    responses = StepResponses(
+        np.frombuffer(data, STEP_RESPONSE, count, _HEADER.size),
         np.frombuffer(data, STEP_AMOUNT, amounts, amounts_offset),
-        np.frombuffer(data, STEP_HOLD, reservations, reservations_offset),
+        np.frombuffer(data, STEP_RESERVATION, reservations, reservations_offset),
         bytes(data[transactions_offset:]),
     )
-    if not _add_up(responses):
-        raise AnswersDamaged("the counts in the step responses do not match the sections that follow them")
+    if not _counts_match(responses):
+        raise StepResponsesDecodeError("the counts in the step responses do not match the sections that follow them")
     return responses
 
 
-def _add_up(answers: StepAnswers) -> bool:
+def _counts_match(responses: StepResponses) -> bool:
     """Return whether the later sections have as many entries and bytes as the responses declare."""
-    entries, section_sizes = answers.answers, (len(answers.amounts), len(answers.holds), len(answers.chains))
+    entries, section_sizes = (
+        responses.entries,
+        (len(responses.amounts), len(responses.reservations), len(responses.transactions)),
+    )
     if len(entries) == 1:  # This shortcut for a single transfer takes a third of the time.
         *_, reservations, _, _, _, amounts, chain_bytes = entries[0].item()
         return (amounts, reservations, chain_bytes) == section_sizes
@@ -147,59 +158,59 @@ def _add_up(answers: StepAnswers) -> bool:
     )
 
 
-def blank_answers(count: int) -> StepAnswers:
+def blank_step_responses(count: int) -> StepResponses:
     """Return `count` responses that report no state on record."""
-    responses = np.zeros(count, ANSWER)
-    return StepAnswers(responses, np.empty(0, STEP_AMOUNT), np.empty(0, STEP_HOLD), b"")
+    responses = np.zeros(count, STEP_RESPONSE)
+    return StepResponses(responses, np.empty(0, STEP_AMOUNT), np.empty(0, STEP_RESERVATION), b"")
 
 
-def split_answers(answers: StepAnswers, counts: Sequence[int]) -> list[StepAnswers]:
+def split_step_responses(responses: StepResponses, counts: Sequence[int]) -> list[StepResponses]:
     """Split responses into parts of the given sizes, one part for each caller whose steps shared a log record."""
     edges = np.concatenate(([0], np.cumsum(np.array(counts, np.int64))))
-    ends = {field: _ends(answers, field)[edges] for field in ("amounts", "holds", "chain_bytes")}
+    ends = {field: _section_offsets(responses, field)[edges] for field in ("amounts", "holds", "chain_bytes")}
     return [
-        StepAnswers(
-            answers.answers[edges[index] : edges[index + 1]],
-            answers.amounts[ends["amounts"][index] : ends["amounts"][index + 1]],
-            answers.holds[ends["holds"][index] : ends["holds"][index + 1]],
-            answers.chains[ends["chain_bytes"][index] : ends["chain_bytes"][index + 1]],
+        StepResponses(
+            responses.entries[edges[index] : edges[index + 1]],
+            responses.amounts[ends["amounts"][index] : ends["amounts"][index + 1]],
+            responses.reservations[ends["holds"][index] : ends["holds"][index + 1]],
+            responses.transactions[ends["chain_bytes"][index] : ends["chain_bytes"][index + 1]],
         )
         for index in range(len(counts))
     ]
 
 
-def join_answers(parts: Sequence[StepAnswers]) -> StepAnswers:
+def join_step_responses(parts: Sequence[StepResponses]) -> StepResponses:
     """Concatenate several sets of responses."""
     if not parts:
-        return blank_answers(0)
-    return StepAnswers(
-        join_tables([part.answers for part in parts]),
+        return blank_step_responses(0)
+    return StepResponses(
+        join_tables([part.entries for part in parts]),
         join_tables([part.amounts for part in parts]),
-        join_tables([part.holds for part in parts]),
-        b"".join(part.chains for part in parts),
+        join_tables([part.reservations for part in parts]),
+        b"".join(part.transactions for part in parts),
     )
 
 
-def _ends(answers: StepAnswers, field: str) -> npt.NDArray[np.int64]:
+def _section_offsets(responses: StepResponses, field: str) -> npt.NDArray[np.int64]:
     """Return the offset of each response's entries in a section, followed by the section's length, shape (s + 1,)."""
-    return np.concatenate(([0], np.cumsum(answers.answers[field].astype(np.int64))))
+    return np.concatenate(([0], np.cumsum(responses.entries[field].astype(np.int64))))
 
 
-def batched_amounts(answers: StepAnswers, asked: Words) -> tuple[Words, Words]:
+def batched_amounts(responses: StepResponses, requested: Words) -> tuple[Words, Words]:
     """Return the moved and the returned amounts of one-leg transactions, each of shape (s, 2).
 
     `requested` has shape (s, 2) and holds the amounts in the transactions' rows.
     """
-    response_indexes = np.repeat(np.arange(len(answers.answers)), answers.answers["amounts"])
-    by_row = answers.amounts.copy()
+    response_indexes = np.repeat(np.arange(len(responses.entries)), responses.entries["amounts"])
+    by_row = responses.amounts.copy()
     by_row["row"] = response_indexes
-    return dense_amounts(asked, by_row)
+    return dense_amounts(requested, by_row)
 
 
-class AnsweredState(NamedTuple):
+class ReportedState(NamedTuple):
     """A transaction's state together with the other fields of its response, before encoding."""
 
-    logged: ChainState | None
+    logged: TransactionState | None
     flags: int = ON_RECORD
     """The response flags. `OTHER_TRANSACTION` is added automatically if the state's digest differs from `digest`."""
     digest: bytes = b""
@@ -209,41 +220,41 @@ class AnsweredState(NamedTuple):
     leg: int = 0
 
 
-def answers_of(words: Iterable[AnsweredState]) -> StepAnswers:
+def build_step_responses(states: Iterable[ReportedState]) -> StepResponses:
     """Build the response arrays from individual states."""
-    return join_answers([_answer_of(state) for state in words])
+    return join_step_responses([_build_response(state) for state in states])
 
 
-def _answer_of(one: AnsweredState) -> StepAnswers:
-    blank, logged = blank_answers(1), one.logged
-    response = blank.answers
-    response["flags"], response["reason"], response["leg"] = one.flags, one.reason, one.leg
+def _build_response(reported: ReportedState) -> StepResponses:
+    blank, logged = blank_step_responses(1), reported.logged
+    response = blank.entries
+    response["flags"], response["reason"], response["leg"] = reported.flags, reported.reason, reported.leg
     if logged is None:
         return blank
-    is_other_transaction = one.digest not in (b"", logged.chain.digest)
-    transaction = encode_chain(logged.chain) if is_other_transaction else b""
-    amounts, reservations = _amount_entries(logged), _hold_entries(logged)
+    is_other_transaction = reported.digest not in (b"", logged.transaction.digest)
+    transaction = encode_transaction(logged.transaction) if is_other_transaction else b""
+    amounts, reservations = _amount_entries(logged), _reservation_entries(logged)
     response["state"], response["reason"], response["leg"] = logged.state, logged.reason, logged.leg
-    response["flags"] |= OTHER_CHAIN if is_other_transaction else 0
+    response["flags"] |= OTHER_TRANSACTION if is_other_transaction else 0
     response["position"], response["timestamp"] = logged.position, logged.timestamp_ns
-    response["digest"] = np.void(logged.chain.digest)
+    response["digest"] = np.void(logged.transaction.digest)
     response["holds"], response["amounts"], response["chain_bytes"] = len(reservations), len(amounts), len(transaction)
-    return StepAnswers(response, amounts, reservations, transaction)
+    return StepResponses(response, amounts, reservations, transaction)
 
 
-def _amount_entries(logged: ChainState) -> npt.NDArray[np.void]:
+def _amount_entries(logged: TransactionState) -> npt.NDArray[np.void]:
     if logged.state is State.RELEASED:
         return np.empty(0, STEP_AMOUNT)  # No money moved.
     returned = logged.given_back or (0,) * len(logged.amounts)
     entries = [
-        (leg, 0, amount & _LOW, amount >> 64, returned_amount & _LOW, returned_amount >> 64)
+        (leg, 0, amount & _LOW_64_BITS, amount >> 64, returned_amount & _LOW_64_BITS, returned_amount >> 64)
         for leg, (amount, returned_amount) in enumerate(zip(logged.amounts, returned, strict=True))
-        if returned_amount or amount != asked_amount(logged.chain, leg)
+        if returned_amount or amount != requested_leg_amount(logged.transaction, leg)
     ]
     return np.array(entries, STEP_AMOUNT)
 
 
-def _hold_entries(logged: ChainState) -> npt.NDArray[np.void]:
+def _reservation_entries(logged: TransactionState) -> npt.NDArray[np.void]:
     entries = (
         [
             (
@@ -251,65 +262,92 @@ def _hold_entries(logged: ChainState) -> npt.NDArray[np.void]:
                 reservation.state,
                 0,
                 0,
-                reservation.rest & _LOW,
-                reservation.rest >> 64,
-                reservation.expired & _LOW,
+                reservation.remaining & _LOW_64_BITS,
+                reservation.remaining >> 64,
+                reservation.expired & _LOW_64_BITS,
                 reservation.expired >> 64,
             )
-            for leg, reservation in zip(logged.chain.holds, logged.holds, strict=True)
+            for leg, reservation in zip(logged.transaction.reservation_legs, logged.reservations, strict=True)
         ]
-        if logged.holds
+        if logged.reservations
         else []
     )
-    return np.array(entries, STEP_HOLD)
+    return np.array(entries, STEP_RESERVATION)
 
 
-def asked_amount(chain: Chain, leg: int) -> int:
+def requested_leg_amount(transaction: PlannedTransaction, leg: int) -> int:
     """Return the amount that the caller requested for a leg."""
     offset = leg * RECORD_BYTES + 48
-    return int.from_bytes(chain.rows[offset : offset + 16], "little")
+    return int.from_bytes(transaction.rows[offset : offset + 16], "little")
 
 
-def answered_states(answers: StepAnswers, chains: Sequence[Chain], group: int) -> list[ChainState | None]:
+def read_states(
+    responses: StepResponses, transactions: Sequence[PlannedTransaction], group: int
+) -> list[TransactionState | None]:
     """Return the state that `group` reported for each of `transactions`, or None where the group has no state."""
-    ends = [_ends(answers, field).tolist() for field in ("amounts", "holds", "chain_bytes")]
+    ends = [_section_offsets(responses, field).tolist() for field in ("amounts", "holds", "chain_bytes")]
     return [
-        _answered_state(answers, number, transaction, group, *(slice(end[number], end[number + 1]) for end in ends))
-        for number, transaction in enumerate(chains)
+        _decode_state(responses, number, transaction, group, *(slice(end[number], end[number + 1]) for end in ends))
+        for number, transaction in enumerate(transactions)
     ]
 
 
-def answered_state(answers: StepAnswers, number: int, chain: Chain, group: int) -> ChainState | None:
+def read_state(
+    responses: StepResponses, number: int, transaction: PlannedTransaction, group: int
+) -> TransactionState | None:
     """Return the state in the response at index `number`. `read_states` is faster for many responses."""
-    ends = [_ends(answers, field) for field in ("amounts", "holds", "chain_bytes")]
-    return _answered_state(answers, number, chain, group, *(slice(end[number], end[number + 1]) for end in ends))
+    ends = [_section_offsets(responses, field) for field in ("amounts", "holds", "chain_bytes")]
+    return _decode_state(responses, number, transaction, group, *(slice(end[number], end[number + 1]) for end in ends))
 
 
-def _answered_state(
-    answers: StepAnswers, number: int, asked: Chain, group: int, amounts: slice, holds: slice, chain_bytes: slice
-) -> ChainState | None:
-    response = answers.answers[number]
+def _decode_state(
+    responses: StepResponses,
+    number: int,
+    requested: PlannedTransaction,
+    group: int,
+    amounts: slice,
+    reservations: slice,
+    chain_bytes: slice,
+) -> TransactionState | None:
+    response = responses.entries[number]
     state = State(response["state"])
     if state is State.NONE:
         return None
-    transaction = decode_chain(answers.chains[chain_bytes]) if response["flags"] & OTHER_CHAIN else asked
-    moved, returned = _amounts_of(transaction, answers.amounts[amounts]) if state not in REFUSALS else ((), ())
-    logged = ChainState(transaction, state, moved, returned, int(response["reason"]), int(response["leg"]))
+    transaction = (
+        decode_transaction(responses.transactions[chain_bytes]) if response["flags"] & OTHER_TRANSACTION else requested
+    )
+    moved, returned = (
+        _decode_amounts(transaction, responses.amounts[amounts]) if state not in REFUSED_STATES else ((), ())
+    )
+    logged = TransactionState(transaction, state, moved, returned, int(response["reason"]), int(response["leg"]))
     logged = logged._replace(position=int(response["position"]), timestamp_ns=int(response["timestamp"]))
-    return logged._replace(holds=_holds_of(logged, group, answers.holds[holds])) if state is State.HELD else logged
+    return (
+        logged._replace(reservations=_decode_reservations(logged, group, responses.reservations[reservations]))
+        if state is State.HELD
+        else logged
+    )
 
 
-def _amounts_of(chain: Chain, entries: npt.NDArray[np.void]) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    moved, returned = [asked_amount(chain, leg) for leg in range(chain.legs)], [0] * chain.legs
+def _decode_amounts(
+    transaction: PlannedTransaction, entries: npt.NDArray[np.void]
+) -> tuple[tuple[int, ...], tuple[int, ...]]:
+    moved, returned = (
+        [requested_leg_amount(transaction, leg) for leg in range(transaction.leg_count)],
+        [0] * transaction.leg_count,
+    )
     for leg, _, low, high, back_low, back_high in entries.tolist():
         moved[leg], returned[leg] = low | high << 64, back_low | back_high << 64
     return tuple(moved), tuple(returned) if any(returned) else ()
 
 
-def _holds_of(logged: ChainState, group: int, entries: npt.NDArray[np.void]) -> tuple[Hold, ...]:
+def _decode_reservations(
+    logged: TransactionState, group: int, entries: npt.NDArray[np.void]
+) -> tuple[ReservationState, ...]:
     if not len(entries):
-        return fresh_holds(logged.chain, logged.amounts, None if group == logged.chain.decider else group)
+        return initial_reservations(
+            logged.transaction, logged.amounts, None if group == logged.transaction.coordinator else group
+        )
     return tuple(
-        Hold(State(state), low | high << 64, expired_low | expired_high << 64)
+        ReservationState(State(state), low | high << 64, expired_low | expired_high << 64)
         for _, state, _, _, low, high, expired_low, expired_high in entries.tolist()
     )

@@ -13,34 +13,34 @@ import numpy.typing as npt
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import (
     COMPACT_VERSION,
-    COUNTING_VERSION,
     PAYLOAD_HEADER,
+    TIME_INCREMENT_VERSION,
     Sides,
     StepRecord,
-    StepsDamaged,
+    StepsDecodeError,
     decode_steps,
-    runs_of,
+    read_runs,
 )
-from engine.core.kernel.step_payload import APART_SHIFT, RUN_WORDS
+from engine.core.kernel.step_payload import RUN_WORDS, TIME_INCREMENT_SHIFT
 from engine.core.records import Words
 
 _STEPS_MASK: Final = np.uint64(0xFFFF_FFFF)
 _BYTE: Final = np.uint64(0xFF)
-_ZERO_OF_FIRST: Final = np.uint64(0xFF << 40)
+_RESERVED_BYTE_MASK: Final = np.uint64(0xFF << 40)
 _SHIFT_32: Final = np.uint64(32)
-_APART: Final = np.uint64(APART_SHIFT)
-_BELOW_APART: Final = np.uint64((1 << APART_SHIFT) - 1)
+_INCREMENT_SHIFT: Final = np.uint64(TIME_INCREMENT_SHIFT)
+_BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
 _ONE: Final = np.uint64(1)
 _RUN: Final = struct.Struct("<IBBHHHHHQ")
 """The layout of a run: step count, step, zero, coordinator, both groups, reason, time increment and first time."""
-_ONE_KIND: Final = tuple(frozenset((kind,)) for kind in range(256))
-_COMPACT: Final = (COMPACT_VERSION, COUNTING_VERSION)
-_TELLS: Final = np.zeros(256, np.bool_)
-_TELLS[[Step.COMMIT, Step.HOLD]] = True
+_SINGLE_KIND_SETS: Final = tuple(frozenset((kind,)) for kind in range(256))
+_COMPACT_VERSIONS: Final = (COMPACT_VERSION, TIME_INCREMENT_VERSION)
+_CARRIES_DECISION_TIME: Final = np.zeros(256, np.bool_)
+_CARRIES_DECISION_TIME[[Step.COMMIT, Step.HOLD]] = True
 """Indexed by `Step`: whether the step carries the time of the decision."""
 
 
-class Outline(NamedTuple):
+class StepSummary(NamedTuple):
     """A summary of all steps in one record."""
 
     kinds: frozenset[int]
@@ -53,23 +53,23 @@ class Outline(NamedTuple):
     """
 
 
-def outline_of(record: StepRecord, payload: bytes) -> Outline:
+def summarize_steps(record: StepRecord, payload: bytes) -> StepSummary:
     """Return the summary of a record that was decoded from `payload`."""
     if len(payload) >= PAYLOAD_HEADER.size:
         version, zero, count, _, amounts = PAYLOAD_HEADER.unpack_from(payload)
-        if count == 1 and version in _COMPACT:  # The usual case needs no array.
+        if count == 1 and version in _COMPACT_VERSIONS:  # The usual case needs no array.
             length, kind, unused, *_, time_increment, _ = _RUN.unpack_from(payload, PAYLOAD_HEADER.size)
             is_canonical = (
                 not (zero or unused or amounts)
-                and time_increment == (version == COUNTING_VERSION)
+                and time_increment == (version == TIME_INCREMENT_VERSION)
                 and length > time_increment
             )
-            return Outline(_ONE_KIND[kind], payload if is_canonical else b"")
-    runs = _runs_of(payload)
+            return StepSummary(_SINGLE_KIND_SETS[kind], payload if is_canonical else b"")
+    runs = _read_runs_if_compact(payload)
     if runs is None:
-        return Outline(frozenset(np.unique(record.steps["step"]).tolist()), b"")
+        return StepSummary(frozenset(np.unique(record.steps["step"]).tolist()), b"")
     kinds = frozenset(((runs[:, 0] >> _SHIFT_32) & _BYTE).tolist())
-    return Outline(kinds, payload if not len(record.amounts) and _is_as_encoded(payload, runs) else b"")
+    return StepSummary(kinds, payload if not len(record.amounts) and _is_canonical(payload, runs) else b"")
 
 
 def sides_of_payload(rows: Words, payload: bytes) -> Sides:
@@ -77,68 +77,70 @@ def sides_of_payload(rows: Words, payload: bytes) -> Sides:
 
     `rows` has shape (n, 16). Raises `StepsDecodeError` if the payload does not match the rows.
     """
-    runs = _runs_of(payload)
+    runs = _read_runs_if_compact(payload)
     if runs is None:
         return np.array(decode_steps(rows, payload).sides)
     lengths = (runs[:, 0] & _STEPS_MASK).astype(np.int64)
     if int(lengths.sum()) != len(rows):
-        raise StepsDamaged(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
+        raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
     return np.repeat(runs.view(np.uint16).reshape(-1, 4 * RUN_WORDS)[:, 4:6], lengths, axis=0)
 
 
-def decided_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None:
+def decision_times(rows: Words, payload: bytes) -> npt.NDArray[np.uint64] | None:
     """Return the decision time that a COMMIT or HOLD carries for each row, shape (n,), with 0 for other steps.
 
     `rows` has shape (n, 16). Returns None if the payload has no COMMIT or HOLD. Raises `StepsDecodeError` if the
     payload does not match the rows.
     """
-    runs = _runs_of(payload)
+    runs = _read_runs_if_compact(payload)
     if runs is None:
         steps = decode_steps(rows, payload).steps
-        if not _TELLS[steps["step"]].any():
+        if not _CARRIES_DECISION_TIME[steps["step"]].any():
             return None
-        step_times: npt.NDArray[np.uint64] = np.where(_TELLS[steps["step"]], steps["time"], np.uint64(0))
+        step_times: npt.NDArray[np.uint64] = np.where(
+            _CARRIES_DECISION_TIME[steps["step"]], steps["time"], np.uint64(0)
+        )
         return np.repeat(step_times, steps["rows"])
-    has_decision_time = _TELLS[((runs[:, 0] >> _SHIFT_32) & _BYTE).astype(np.int64)]
+    has_decision_time = _CARRIES_DECISION_TIME[((runs[:, 0] >> _SHIFT_32) & _BYTE).astype(np.int64)]
     if not has_decision_time.any():
         return None
     lengths = (runs[:, 0] & _STEPS_MASK).astype(np.int64)
     if int(lengths.sum()) != len(rows):
-        raise StepsDamaged(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
+        raise StepsDecodeError(f"the runs of batched steps do not have one step for each of {len(rows)} rows")
     index_in_run = np.arange(len(rows)) - np.repeat(np.cumsum(lengths) - lengths, lengths)
     times: npt.NDArray[np.uint64] = np.repeat(np.where(has_decision_time, runs[:, 2], np.uint64(0)), lengths)
     times += index_in_run.astype(np.uint64) * np.repeat(
-        np.where(has_decision_time, runs[:, 1] >> _APART, np.uint64(0)), lengths
+        np.where(has_decision_time, runs[:, 1] >> _INCREMENT_SHIFT, np.uint64(0)), lengths
     )
     return times
 
 
-def _runs_of(payload: bytes) -> Words | None:
+def _read_runs_if_compact(payload: bytes) -> Words | None:
     """Return a payload's runs, shape (r, 3), or None if the payload has format version 1 or is truncated."""
     if len(payload) < PAYLOAD_HEADER.size:
         return None
     version, _, runs, _, _ = PAYLOAD_HEADER.unpack_from(payload)
-    if version not in _COMPACT or len(payload) < PAYLOAD_HEADER.size + 8 * RUN_WORDS * runs:
+    if version not in _COMPACT_VERSIONS or len(payload) < PAYLOAD_HEADER.size + 8 * RUN_WORDS * runs:
         return None
-    return runs_of(payload, runs)
+    return read_runs(payload, runs)
 
 
-def _is_as_encoded(payload: bytes, runs: Words) -> bool:
+def _is_canonical(payload: bytes, runs: Words) -> bool:
     """Return whether the runs are in canonical form: reserved fields are zero, and no adjacent runs could be merged."""
     version, zero, *_ = PAYLOAD_HEADER.unpack_from(payload)
-    time_increment, length = runs[:, 1] >> _APART, runs[:, 0] & _STEPS_MASK
+    time_increment, length = runs[:, 1] >> _INCREMENT_SHIFT, runs[:, 0] & _STEPS_MASK
     has_increments = bool(time_increment.any())
-    if zero or (runs[:, 0] & _ZERO_OF_FIRST).any() or has_increments != (version == COUNTING_VERSION):
+    if zero or (runs[:, 0] & _RESERVED_BYTE_MASK).any() or has_increments != (version == TIME_INCREMENT_VERSION):
         return False
-    if (time_increment > np.where(length > _ONE, _ONE, np.uint64(0))).any() or _says_apart(payload, runs):
+    if (time_increment > np.where(length > _ONE, _ONE, np.uint64(0))).any() or _has_unexpected_increment(payload, runs):
         return False
-    differs = (runs[1:, 0] ^ runs[:-1, 0]) >> _SHIFT_32 | (runs[1:, 1] ^ runs[:-1, 1]) & _BELOW_APART
+    differs = (runs[1:, 0] ^ runs[:-1, 0]) >> _SHIFT_32 | (runs[1:, 1] ^ runs[:-1, 1]) & _BELOW_INCREMENT_MASK
     time_gap = runs[1:, 2] - runs[:-1, 2]
     continues_run = np.where(length[:-1] == _ONE, time_gap <= _ONE, time_gap == time_increment[:-1] * length[:-1])
     return bool((differs.astype(np.bool_) | ~continues_run).all())
 
 
-def _says_apart(payload: bytes, runs: Words) -> bool:
+def _has_unexpected_increment(payload: bytes, runs: Words) -> bool:
     """Return whether a version 2 payload has a nonzero value in the field that version 3 uses for the time
     increment.
     """

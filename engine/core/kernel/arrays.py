@@ -10,7 +10,7 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core import log_record
-from engine.core.jit import ByAddress
+from engine.core.jit import TupleByAddress
 from engine.core.limit_zones import ZONE_NUMBERS
 from engine.core.records import Words
 
@@ -20,35 +20,35 @@ U64Array = npt.NDArray[np.uint64]
 ACCOUNT_COUNT: Final = 0
 RESERVATION_COUNT: Final = 1
 """The index of the counter of open reservations."""
-RESERVATION_HIGH: Final = 2
+RESERVATION_HIGH_WATER: Final = 2
 """The index of the reservation table's high-water mark. Every row below the mark is either open or on the free list."""
-FREE_COUNT: Final = 3
+FREE_RESERVATION_COUNT: Final = 3
 DEADLINE_COUNT: Final = 4
 LAST_TIMESTAMP: Final = 5
 """The index of the group's time, which is at least the timestamp of the last journal row."""
 NEXT_POSITION: Final = 6
 HASH_SEED: Final = 7
 GROUP: Final = 8
-CHAIN_COUNT: Final = 9
+TRANSACTION_COUNT: Final = 9
 """The index of the counter of cross-group transactions that are prepared here and await a decision."""
-CHAIN_HIGH: Final = 10
-CHAIN_FREE_COUNT: Final = 11
-FAR_DEADLINE_COUNT: Final = 12
+TRANSACTION_HIGH_WATER: Final = 10
+FREE_TRANSACTION_COUNT: Final = 11
+REMOTE_DEADLINE_COUNT: Final = 12
 PLACEMENT_HASH: Final = 13
 """The index of the placement hash version. The value is 0 if this group owns all slots, which skips the slot check."""
 CLOSED_THROUGH: Final = 14
 """The index of the last closed business day's cutoff time (ns). The value is 0 if no day is closed."""
 CLOSED_DATE: Final = 15
 """The index of the last closed business day's date, as midnight UTC (ns)."""
-ALLOWANCE_COUNT: Final = 16
+VELOCITY_ROW_COUNT: Final = 16
 NOW: Final = 17
 """The index of the time of the log record that is being applied or replayed."""
-DAY_UNTIL: Final = 18
+DAY_END_NS: Final = 18
 """The index of the last nanosecond of the current business day."""
-MONTH_UNTIL: Final = 19
+MONTH_END_NS: Final = 19
 """The index of the last nanosecond of the current business month. A day and month pair per time zone follows it."""
-DEFAULT_ZONE: Final = DAY_UNTIL + 2 * ZONE_NUMBERS
-COUNTERS: Final = DEFAULT_ZONE + 1
+DEFAULT_ZONE: Final = DAY_END_NS + 2 * ZONE_NUMBERS
+TABLE_COUNTER_WORDS: Final = DEFAULT_ZONE + 1
 
 # Indices into `WorkArrays.counts`.
 RECORD_TIME: Final = 0
@@ -58,22 +58,22 @@ FIRST_TIMESTAMP: Final = 2
 UNDO_COUNT: Final = 3
 INCONSISTENT: Final = 4
 """The index of a flag that is set if the preloaded rows contradict the ledger state. The replica then stops."""
-ASKED_OTHERWISE: Final = 5
+HAS_AMOUNT_DIFFERENCES: Final = 5
 """The index of a flag that is set if any row may have moved a different amount than was requested."""
-RULES: Final = 6
+RULES_VERSION: Final = 6
 """The index of the log record's format version, which selects the rules (`engine.core.log_record`)."""
 HAS_ORIGINS: Final = 7
 """The index of a flag that is set if a REVERSE may have refunded velocity limit usage."""
-LINE_END: Final = 8
+WAIT_RANGE_END: Final = 8
 """The index of the end of the latest ordered range that has a record in doubt. The value is 0 if there is none."""
-COUNTS: Final = 9
+WORK_COUNT_WORDS: Final = 9
 
 RULES_2: Final = np.uint64(log_record.RULES_2)
 RULES_3: Final = np.uint64(log_record.RULES_3)
 RULES_5: Final = np.uint64(log_record.RULES_5)
 
 
-class Tables(NamedTuple):
+class LedgerTables(NamedTuple):
     """The arrays that hold one group's ledger state. `engine.core.ledger_state` describes the row layouts."""
 
     accounts: Words
@@ -87,15 +87,15 @@ class Tables(NamedTuple):
     dirty_accounts: npt.NDArray[np.uint8]
     dirty_reservations: npt.NDArray[np.uint8]
     counters: U64Array
-    chains: Words
-    chain_slots: U64Array
-    free_chains: U64Array
+    transactions: Words
+    transaction_slots: U64Array
+    free_transactions: U64Array
     in_doubt: Words
-    far_deadlines: U64Array
-    allowances: Words
+    remote_deadlines: U64Array
+    velocity_rows: Words
 
 
-class Work(NamedTuple):
+class WorkArrays(NamedTuple):
     """The input, scratch and output arrays for applying one batch of n records, with m preloaded rows.
 
     A *stored index* identifies a stored record with one i64. A value below m is an index into `preloaded_rows`. A
@@ -109,13 +109,13 @@ class Work(NamedTuple):
     results: U64Array
     """Shape (n, 3): the result of each record, as the words of `batch_io.RESULT_DTYPE`."""
     id_row: npt.NDArray[np.int64]
-    followed_row: npt.NDArray[np.int64]
-    known_rows: Words
-    known_positions: U64Array
-    known_requested: U64Array
-    known_last: npt.NDArray[np.bool_]
-    known_ended: npt.NDArray[np.uint8]
-    known_reversed: U64Array
+    original_row: npt.NDArray[np.int64]
+    preloaded_rows: Words
+    preloaded_positions: U64Array
+    preloaded_requested: U64Array
+    preloaded_is_last_leg: npt.NDArray[np.bool_]
+    preloaded_ended: npt.NDArray[np.uint8]
+    preloaded_reversed: U64Array
     hashes: U64Array
     """Shape (n,): the hash of each record's id."""
     debit_rows: npt.NDArray[np.int64]
@@ -124,9 +124,9 @@ class Work(NamedTuple):
     For CREATE_ACCOUNT, it is the row of the account to create.
     """
     credit_rows: npt.NDArray[np.int64]
-    stored: npt.NDArray[np.int64]
+    stored_indices: npt.NDArray[np.int64]
     """Shape (n,): the stored index of the record that already has each id, or -1."""
-    asked: U64Array
+    requested: U64Array
     """Shape (n, 2): the requested amount of each journal row."""
     ended: npt.NDArray[np.uint8]
     """Shape (n,): the `ReservationEnd` of each journal row that is a RESERVE."""
@@ -136,11 +136,11 @@ class Work(NamedTuple):
     """A hash table of the ids that this batch has stored. An entry is the row index plus one, or 0 if empty."""
     undo: U64Array
     counts: U64Array
-    known_state: npt.NDArray[np.uint8]
-    known_digest: U64Array
-    known_sides: npt.NDArray[np.uint16]
-    known_decider: npt.NDArray[np.uint16]
-    known_given_back: U64Array
+    preloaded_state: npt.NDArray[np.uint8]
+    preloaded_digest: U64Array
+    preloaded_sides: npt.NDArray[np.uint16]
+    preloaded_coordinator: npt.NDArray[np.uint16]
+    preloaded_expected_return: U64Array
     row_state: npt.NDArray[np.uint8]
     """Shape (n,): the `State` of each journal row's cross-group transaction. Empty for EVENTS records."""
     row_step: npt.NDArray[np.int64]
@@ -152,26 +152,26 @@ class Work(NamedTuple):
 
     It is set for COMMIT and REVERSE transfers, and for the legs of a HOLD step.
     """
-    in_order: U64Array
+    ordered_ranges: U64Array
     """Shape (r, 2), ascending: the first record and the length of each range whose records must stay in order."""
-    line: U64Array
+    wait_table: U64Array
     """Shape (2^k, 3): a hash table of the ids and accounts of waiting records (`engine.core.kernel.in_doubt`).
 
     It has more than four entries per record of the longest ordered range.
     """
 
 
-class Steps(NamedTuple):
+class StepArrays(NamedTuple):
     """The additional input, scratch and output arrays for a STEPS record with s steps and n rows."""
 
     steps: U64Array
     """Shape (s, 8): the steps, as the words of the step dtype in `cross_group.step_record`."""
-    given_back: U64Array
+    returned: U64Array
     """Shape (n, 2): the amount that each leg returns from its reservation.
 
     For RESERVE and RELEASE steps, it is the amount that the transaction expected when it was prepared.
     """
-    answers: U64Array
+    responses: U64Array
     """Shape (s, 6): the response to each step, as the words of the dtype in `cross_group.step_responses`."""
     changed: npt.NDArray[np.bool_]
     """Shape (s,): whether each step changed the state."""
@@ -181,11 +181,11 @@ class Steps(NamedTuple):
     """A scratch hash table from account row to entry of `nets`. It is all zeros between transactions."""
 
 
-UNKNOWN: Final = np.int64(-1)
+ACCOUNT_NOT_FOUND: Final = np.int64(-1)
 """The lookup result for an account that belongs to this group but does not exist."""
-ELSEWHERE: Final = np.int64(-2)
+ACCOUNT_REMOTE: Final = np.int64(-2)
 """The lookup result for an account whose slot belongs to another group."""
-NOT_RUN: Final = np.int64(-3)
+LEG_REMOTE: Final = np.int64(-3)
 """The account row of both sides of a leg that involves only other groups."""
 
 _U64_1: Final = types.Array(types.uint64, 1, "C")
@@ -202,19 +202,19 @@ U64_TYPE: Final = _U64_1
 I64_TYPE: Final = _I64_1
 U64_NUMBER: Final = types.uint64
 I64_NUMBER: Final = types.int64
-TABLES_TYPE: Final = ByAddress(
+TABLES_TYPE: Final = TupleByAddress(
     [
         *(_U64_2, _U64_1, _U64_2, _U64_1, _U64_1, _U64_2, _BOOL_1, _U64_1, _U8_1, _U8_1, _U64_1),
         *(_U64_2, _U64_1, _U64_1, _U64_2, _U64_2, _U64_2),
     ],
-    Tables,
+    LedgerTables,
 )
-WORK_TYPE: Final = ByAddress(
+WORK_TYPE: Final = TupleByAddress(
     [
         *(_U64_2, _U64_2, _I64_1, _I64_1, _U64_2, _U64_1, _U64_2, _BOOL_1, _U8_1, _U64_2),
         *(_U64_1, _I64_1, _I64_1, _I64_1, _U64_2, _U8_1, _U64_2, _U32_1, _U64_2, _U64_1),
         *(_U8_1, _U64_2, _U16_2, _U16_1, _U64_2, _U8_1, _I64_1, _U16_2, _U64_1, _U64_2, _U64_2),
     ],
-    Work,
+    WorkArrays,
 )
-STEPS_TYPE: Final = ByAddress([_U64_2, _U64_2, _U64_2, _BOOL_1, _U64_2, _U32_1], Steps)
+STEPS_TYPE: Final = TupleByAddress([_U64_2, _U64_2, _U64_2, _BOOL_1, _U64_2, _U32_1], StepArrays)

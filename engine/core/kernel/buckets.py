@@ -13,16 +13,25 @@ from engine.core.kernel.accounts import (
     DEBIT_LIMITED,
     FLAGS_WORD,
     LEDGER_WORD,
-    M16,
-    M32,
+    MASK_16,
+    MASK_32,
     SHARE,
     SHIFT_32,
-    drop_allowances,
-    has_limits,
-    ledger_known,
-    touch_account,
+    detach_velocity_rows,
+    has_velocity_limits,
+    is_ledger_known,
+    mark_account_dirty,
 )
-from engine.core.kernel.arrays import ACCOUNT_COUNT, ELSEWHERE, FIRST_POSITION, GROUP, HASH_SEED, UNKNOWN, Tables, Work
+from engine.core.kernel.arrays import (
+    ACCOUNT_COUNT,
+    ACCOUNT_NOT_FOUND,
+    ACCOUNT_REMOTE,
+    FIRST_POSITION,
+    GROUP,
+    HASH_SEED,
+    LedgerTables,
+    WorkArrays,
+)
 from engine.core.kernel.constants import (
     OUTCOME_ACCOUNT_CLOSED,
     OUTCOME_ACCOUNT_HAS_LIMITS,
@@ -32,12 +41,12 @@ from engine.core.kernel.constants import (
     OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER,
     OUTCOME_LEDGER_UNKNOWN,
 )
-from engine.core.kernel.stored_records import answer, answer_unstored, flags_of, store_row
-from engine.core.kernel.tables import delete, find_account_anywhere, insert, is_ours
-from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
+from engine.core.kernel.stored_records import extract_flag_bits, store_row, write_result, write_unstored_result
+from engine.core.kernel.tables import delete_entry, find_account_anywhere, insert_entry, is_home_group
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
 from engine.core.outcomes import ResultFlag
 from engine.core.placement import hash_id
-from engine.core.records import DEBIT, LAST, LEDGER, TIMESTAMP, Words
+from engine.core.records import DEBIT, LAST_WORD, LEDGER, TIMESTAMP, Words
 
 _SHIFT_16: Final = np.uint64(16)
 _SHARE_KIND: Final = np.uint64(2)
@@ -46,111 +55,113 @@ _REPLAYED: Final = np.uint64(ResultFlag.REPLAYED << 16)
 
 
 @outlined
-def apply_bucket(tables: Tables, work: Work, i: I64, at: I64) -> I64:
+def apply_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64) -> I64:
     """Create a bucket or update its flags, and return the next row index.
 
     The command needs no id, because a refused or redundant command stores nothing.
     """
-    group, account_row = tables.counters[GROUP], work.debit_rows[i]
-    refusal = _refuse(tables, work, i, account_row)
+    group, account_row = tables.counters[GROUP], work.debit_rows[record_index]
+    refusal = _check_bucket(tables, work, record_index, account_row)
     if refusal != ACCEPTED:
-        answer_unstored(work, i, refusal, group)
-        return at
+        write_unstored_result(work, record_index, refusal, group)
+        return row_index
     if (
         account_row >= 0
         and tables.accounts[account_row, FLAGS_WORD] & BUCKET != ZERO
-        and not _is_newer(tables, work, i, account_row)
+        and not _has_newer_version(tables, work, record_index, account_row)
     ):
-        share = tables.accounts[partner_of(tables, account_row)]
-        answer(work, i, share[15], share[12], OUTCOME_BUCKET_MADE | _REPLAYED, group)
-        return at
-    store_row(tables, work, i, at, OUTCOME_BUCKET_MADE, ZERO, group)
-    make_bucket(tables, work.batch, at, work.counts[FIRST_POSITION] + np.uint64(at))
-    return at + 1
+        share = tables.accounts[find_partner_row(tables, account_row)]
+        write_result(work, record_index, share[15], share[12], OUTCOME_BUCKET_MADE | _REPLAYED, group)
+        return row_index
+    store_row(tables, work, record_index, row_index, OUTCOME_BUCKET_MADE, ZERO, group)
+    create_bucket(tables, work.batch, row_index, work.counts[FIRST_POSITION] + np.uint64(row_index))
+    return row_index + 1
 
 
 @outlined
-def _refuse(tables: Tables, work: Work, i: I64, account: I64) -> U64:
+def _check_bucket(tables: LedgerTables, work: WorkArrays, record_index: I64, account_row: I64) -> U64:
     """Return the first reason to refuse a BUCKET command, or `ACCEPTED`."""
-    ledger = work.batch[i, LEDGER] & M32
-    if not ledger_known(tables, ledger):
+    ledger = work.batch[record_index, LEDGER] & MASK_32
+    if not is_ledger_known(tables, ledger):
         return OUTCOME_LEDGER_UNKNOWN
-    if work.batch[i, DEBIT] == FULL:
+    if work.batch[record_index, DEBIT] == ALL_ONES:
         return OUTCOME_ACCOUNT_IS_INTERNAL
-    if account == ELSEWHERE:
+    if account_row == ACCOUNT_REMOTE:
         return ACCEPTED
-    if account == UNKNOWN:
+    if account_row == ACCOUNT_NOT_FOUND:
         return OUTCOME_ACCOUNT_UNKNOWN
-    if tables.accounts[account, LEDGER_WORD] & M32 != ledger:
+    if tables.accounts[account_row, LEDGER_WORD] & MASK_32 != ledger:
         return OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
-    if tables.accounts[account, FLAGS_WORD] & (CLOSED | BUCKET) == CLOSED:
+    if tables.accounts[account_row, FLAGS_WORD] & (CLOSED | BUCKET) == CLOSED:
         return OUTCOME_ACCOUNT_CLOSED
-    return OUTCOME_ACCOUNT_HAS_LIMITS if has_limits(tables, account) else ACCEPTED
+    return OUTCOME_ACCOUNT_HAS_LIMITS if has_velocity_limits(tables, account_row) else ACCEPTED
 
 
 @outlined
-def _is_newer(tables: Tables, work: Work, i: I64, head: I64) -> bool:
+def _has_newer_version(tables: LedgerTables, work: WorkArrays, record_index: I64, head: I64) -> bool:
     """Return whether a BUCKET command has a newer version than an existing head outside the account's home group."""
     version = tables.accounts[head, LEDGER_WORD] >> SHIFT_32
     return bool(
-        not is_ours(tables, work.batch[i, DEBIT], work.batch[i, DEBIT + 1])
-        and version < work.batch[i, LEDGER] >> SHIFT_32
+        not is_home_group(tables, work.batch[record_index, DEBIT], work.batch[record_index, DEBIT + 1])
+        and version < work.batch[record_index, LEDGER] >> SHIFT_32
     )
 
 
 @outlined
-def partner_of(tables: Tables, row: I64) -> I64:
+def find_partner_row(tables: LedgerTables, account_row: I64) -> I64:
     """Return the row of a head's share account, or of a share account's head."""
-    return np.int64(tables.accounts[row, FLAGS_WORD] >> SHIFT_32) - 1
+    return np.int64(tables.accounts[account_row, FLAGS_WORD] >> SHIFT_32) - 1
 
 
 @outlined
-def make_bucket(tables: Tables, rows: Words, at: I64, position: U64) -> None:
+def create_bucket(tables: LedgerTables, rows: Words, row_index: I64, position: U64) -> None:
     """Execute a stored BUCKET row: create the bucket's accounts, or update the flags of an existing head."""
-    low, high, timestamp_ns = rows[at, DEBIT], rows[at, DEBIT + 1], rows[at, TIMESTAMP]
-    ledger, code = rows[at, LEDGER] & M32, rows[at, LAST] & M16
-    flags = flags_of(rows[at, LAST]) << _SHIFT_16
+    low, high, timestamp_ns = rows[row_index, DEBIT], rows[row_index, DEBIT + 1], rows[row_index, TIMESTAMP]
+    ledger, code = rows[row_index, LEDGER] & MASK_32, rows[row_index, LAST_WORD] & MASK_16
+    flags = extract_flag_bits(rows[row_index, LAST_WORD]) << _SHIFT_16
     head = find_account_anywhere(tables, low, high)
     if head >= 0 and tables.accounts[head, FLAGS_WORD] & BUCKET != ZERO:
-        other_bits = tables.accounts[head, FLAGS_WORD] & ~(M16 << _SHIFT_16)
+        other_bits = tables.accounts[head, FLAGS_WORD] & ~(MASK_16 << _SHIFT_16)
         tables.accounts[head, FLAGS_WORD] = other_bits | flags | BUCKET
-        tables.accounts[head, LEDGER_WORD] = ledger | (rows[at, LEDGER] & ~M32)
-        touch_account(tables, head)
+        tables.accounts[head, LEDGER_WORD] = ledger | (rows[row_index, LEDGER] & ~MASK_32)
+        mark_account_dirty(tables, head)
         return
     if head < 0:
-        head = _append(tables, low, high, timestamp_ns, position)
-        tables.accounts[head, LEDGER_WORD], tables.accounts[head, FLAGS_WORD] = rows[at, LEDGER], code | flags
-    drop_allowances(tables, head)
+        head = _append_account(tables, low, high, timestamp_ns, position)
+        tables.accounts[head, LEDGER_WORD], tables.accounts[head, FLAGS_WORD] = rows[row_index, LEDGER], code | flags
+    detach_velocity_rows(tables, head)
     group, share_row = tables.counters[GROUP], tables.counters[ACCOUNT_COUNT]
-    share = _append(tables, FULL, _SHARE_KIND | (group << _SHIFT_16) | (share_row << SHIFT_32), timestamp_ns, position)
-    limits = tables.accounts[head, FLAGS_WORD] & (_LIMITS | M16)
-    tables.accounts[share, LEDGER_WORD] = (tables.accounts[head, LEDGER_WORD] & M32) | (ONE << SHIFT_32)
+    share = _append_account(
+        tables, ALL_ONES, _SHARE_KIND | (group << _SHIFT_16) | (share_row << SHIFT_32), timestamp_ns, position
+    )
+    limits = tables.accounts[head, FLAGS_WORD] & (_LIMITS | MASK_16)
+    tables.accounts[share, LEDGER_WORD] = (tables.accounts[head, LEDGER_WORD] & MASK_32) | (ONE << SHIFT_32)
     tables.accounts[share, FLAGS_WORD] = limits | SHARE | ((np.uint64(head) + ONE) << SHIFT_32)
     tables.accounts[head, FLAGS_WORD] |= BUCKET | ((np.uint64(share) + ONE) << SHIFT_32)
-    touch_account(tables, head)
+    mark_account_dirty(tables, head)
 
 
 @outlined
-def _append(tables: Tables, low: U64, high: U64, timestamp_ns: U64, position: U64) -> I64:
+def _append_account(tables: LedgerTables, low: U64, high: U64, timestamp_ns: U64, position: U64) -> I64:
     """Append an account with the given id and zero balances, and return its row."""
     account_row = np.int64(tables.counters[ACCOUNT_COUNT])
     tables.counters[ACCOUNT_COUNT] += ONE
     account = tables.accounts[account_row]
     account[:] = ZERO
     account[0], account[1], account[12], account[15] = low, high, timestamp_ns, position
-    insert(tables.account_slots, hash_id(low, high, tables.counters[HASH_SEED]), account_row)
-    touch_account(tables, account_row)
+    insert_entry(tables.account_slots, hash_id(low, high, tables.counters[HASH_SEED]), account_row)
+    mark_account_dirty(tables, account_row)
     return account_row
 
 
 @outlined
-def drop_accounts(tables: Tables, kept: I64) -> None:
+def truncate_accounts(tables: LedgerTables, account_count: I64) -> None:
     """Remove the newest accounts until `account_count` remain.
 
     A step that stores no journal row must create no accounts, because replay would not create them.
     """
-    while np.int64(tables.counters[ACCOUNT_COUNT]) > kept:
+    while np.int64(tables.counters[ACCOUNT_COUNT]) > account_count:
         tables.counters[ACCOUNT_COUNT] -= ONE
         account_row = np.int64(tables.counters[ACCOUNT_COUNT])
-        delete(tables.account_slots, tables.accounts, account_row, tables.counters[HASH_SEED])
+        delete_entry(tables.account_slots, tables.accounts, account_row, tables.counters[HASH_SEED])
         tables.accounts[account_row, :] = ZERO

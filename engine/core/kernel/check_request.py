@@ -52,7 +52,7 @@ from engine.core.kernel.constants import (
     KIND_REVERSE,
     KIND_UPDATE_ACCOUNT,
 )
-from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
 from engine.core.placement import hash_id
 from engine.core.records import (
     AMOUNT,
@@ -63,7 +63,7 @@ from engine.core.records import (
     FOLLOWED,
     ID,
     KIND_SHIFT,
-    LAST,
+    LAST_WORD,
     LEDGER,
     LEG_SHIFT,
     OUTCOME_SHIFT,
@@ -72,7 +72,7 @@ from engine.core.records import (
     Flag,
     Words,
 )
-from engine.core.velocity_limits import NAMES_LIMITS
+from engine.core.velocity_limits import SETS_LIMITS_FLAG
 
 _BALANCING: Final = np.uint64(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
 _COMMIT_FLAGS: Final = np.uint64(Flag.LINKED | Flag.KEEP_REST | Flag.LATE)
@@ -82,12 +82,12 @@ _RELEASE_FLAGS: Final = np.uint64(Flag.LINKED | Flag.LATE)
 _LIMITS: Final = np.uint64(AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS)
 _FROZEN: Final = np.uint64(AccountFlag.FROZEN)
 _CLOSED: Final = np.uint64(AccountFlag.CLOSED)
-_NAMES_LIMITS: Final = np.uint64(NAMES_LIMITS)
+_NAMES_LIMITS: Final = np.uint64(SETS_LIMITS_FLAG)
 _ACCOUNT_FLAGS: Final = _LIMITS | _FROZEN | _CLOSED
 
-_M8: Final = np.uint64(0xFF)
-_M16: Final = np.uint64(0xFFFF)
-_M32: Final = np.uint64(0xFFFFFFFF)
+_MASK_8: Final = np.uint64(0xFF)
+_MASK_16: Final = np.uint64(0xFFFF)
+_MASK_32: Final = np.uint64(0xFFFFFFFF)
 _SHIFT_16: Final = np.uint64(16)
 _SHIFT_24: Final = np.uint64(24)
 _SHIFT_32: Final = np.uint64(32)
@@ -95,13 +95,13 @@ _SHIFT_48: Final = np.uint64(48)
 
 
 @helper
-def _kind(row: U64Array) -> U64:
-    return (row[LAST] >> KIND_SHIFT) & _M8
+def _read_kind(row: U64Array) -> U64:
+    return (row[LAST_WORD] >> KIND_SHIFT) & _MASK_8
 
 
 @helper
-def _flags(row: U64Array) -> U64:
-    return (row[LAST] >> FLAGS_SHIFT) & _M8
+def _read_flags(row: U64Array) -> U64:
+    return (row[LAST_WORD] >> FLAGS_SHIFT) & _MASK_8
 
 
 @helper
@@ -111,20 +111,20 @@ def _is_zero(row: U64Array, word: I64) -> bool:
 
 @helper
 def _is_all_ones(row: U64Array, word: I64) -> bool:
-    return bool(row[word] & row[word + 1] == FULL)
+    return bool(row[word] & row[word + 1] == ALL_ONES)
 
 
 @helper
-def _frame_fault(row: U64Array) -> I64:
+def _check_common_fields(row: U64Array) -> I64:
     """Return the first fault in the fields that all kinds share: kind, timestamp, outcome, leg and id."""
-    kind = _kind(row)
+    kind = _read_kind(row)
     if not (KIND_POST <= kind <= KIND_REVERSE or kind == KIND_CREATE_ACCOUNT or kind == KIND_UPDATE_ACCOUNT):
         return FAULT_KIND_UNKNOWN
     if row[TIMESTAMP] != ZERO:
         return FAULT_TIMESTAMP_NOT_ZERO
-    if (row[LAST] >> OUTCOME_SHIFT) & _M16 != ZERO:
+    if (row[LAST_WORD] >> OUTCOME_SHIFT) & _MASK_16 != ZERO:
         return FAULT_OUTCOME_NOT_ZERO
-    if row[LAST] >> LEG_SHIFT != ZERO:
+    if row[LAST_WORD] >> LEG_SHIFT != ZERO:
         return FAULT_LEG_NOT_ZERO
     if _is_zero(row, 0):
         return FAULT_ID_ZERO
@@ -132,7 +132,7 @@ def _frame_fault(row: U64Array) -> I64:
 
 
 @helper
-def _places_fault(row: U64Array) -> I64:
+def _check_account_ids(row: U64Array) -> I64:
     if _is_zero(row, 2):
         return FAULT_DEBIT_ACCOUNT_ZERO
     if _is_all_ones(row, 2):
@@ -145,15 +145,15 @@ def _places_fault(row: U64Array) -> I64:
 
 
 @helper
-def _amount_fault(row: U64Array) -> I64:
-    if _kind(row) == KIND_RELEASE:
+def _check_amount_field(row: U64Array) -> I64:
+    if _read_kind(row) == KIND_RELEASE:
         return FAULT_NONE if _is_zero(row, 6) else FAULT_AMOUNT_UNEXPECTED
     return FAULT_AMOUNT_ZERO if _is_zero(row, 6) else FAULT_NONE
 
 
 @helper
-def _followed_fault(row: U64Array) -> I64:
-    if _kind(row) <= KIND_RESERVE:
+def _check_original_id(row: U64Array) -> I64:
+    if _read_kind(row) <= KIND_RESERVE:
         return FAULT_NONE if _is_zero(row, 8) else FAULT_FOLLOWED_UNEXPECTED
     if _is_zero(row, 8):
         return FAULT_FOLLOWED_MISSING
@@ -161,8 +161,8 @@ def _followed_fault(row: U64Array) -> I64:
 
 
 @helper
-def _flags_fault(row: U64Array) -> I64:
-    kind, flags = _kind(row), _flags(row)
+def _check_transfer_flags(row: U64Array) -> I64:
+    kind, flags = _read_kind(row), _read_flags(row)
     allowed_flags = _OTHER_FLAGS
     if kind == KIND_POST:
         allowed_flags = _POST_FLAGS
@@ -178,25 +178,25 @@ def _flags_fault(row: U64Array) -> I64:
 
 
 @helper
-def _transfer_fault(row: U64Array) -> I64:
-    fault = _places_fault(row)
+def _check_transfer_fields(row: U64Array) -> I64:
+    fault = _check_account_ids(row)
     if fault == FAULT_NONE:
-        fault = _amount_fault(row)
+        fault = _check_amount_field(row)
     if fault == FAULT_NONE:
-        fault = _followed_fault(row)
-    return fault if fault != FAULT_NONE else _flags_fault(row)
+        fault = _check_original_id(row)
+    return fault if fault != FAULT_NONE else _check_transfer_flags(row)
 
 
 @helper
 def _has_limits(row: U64Array) -> bool:
     """Return whether an account command carries velocity limits in its spare words."""
     is_empty = _is_zero(row, 4) and _is_zero(row, 8) and row[EFFECTIVE_AT] == ZERO
-    return bool(_flags(row) & _NAMES_LIMITS != ZERO and not is_empty)
+    return bool(_read_flags(row) & _NAMES_LIMITS != ZERO and not is_empty)
 
 
 @helper
-def _account_flags_fault(row: U64Array) -> I64:
-    flags, creates = _flags(row), _kind(row) == KIND_CREATE_ACCOUNT
+def _check_account_flags(row: U64Array) -> I64:
+    flags, creates = _read_flags(row), _read_kind(row) == KIND_CREATE_ACCOUNT
     if creates and row[LEDGER] >> _SHIFT_32 != ZERO:
         return FAULT_TIMEOUT_UNEXPECTED
     if flags & _LIMITS == _LIMITS:
@@ -209,8 +209,8 @@ def _account_flags_fault(row: U64Array) -> I64:
 
 
 @helper
-def _account_fault(row: U64Array) -> I64:
-    creates = _kind(row) == KIND_CREATE_ACCOUNT
+def _check_account_command(row: U64Array) -> I64:
+    creates = _read_kind(row) == KIND_CREATE_ACCOUNT
     if not creates and _is_zero(row, 2):
         return FAULT_DEBIT_ACCOUNT_ZERO
     if not creates and _is_all_ones(row, 2):
@@ -218,7 +218,7 @@ def _account_fault(row: U64Array) -> I64:
     has_limits = _has_limits(row)
     if not has_limits and not _is_zero(row, 8):
         return FAULT_FOLLOWED_UNEXPECTED
-    fault = _account_flags_fault(row)
+    fault = _check_account_flags(row)
     if fault != FAULT_NONE:
         return fault
     if row[AMOUNT + 1] >= TOP_BIT:
@@ -233,48 +233,57 @@ def _account_fault(row: U64Array) -> I64:
 
 
 @helper
-def _own_fault(row: U64Array) -> I64:
+def _check_record(row: U64Array) -> I64:
     """Return the first fault of a record, without considering its chain."""
-    fault = _frame_fault(row)
+    fault = _check_common_fields(row)
     if fault != FAULT_NONE:
         return fault
-    fault = _transfer_fault(row) if _kind(row) <= KIND_REVERSE else _account_fault(row)
-    return FAULT_LEDGER_ZERO if fault == FAULT_NONE and row[LEDGER] & _M32 == ZERO else fault
+    fault = _check_transfer_fields(row) if _read_kind(row) <= KIND_REVERSE else _check_account_command(row)
+    return FAULT_LEDGER_ZERO if fault == FAULT_NONE and row[LEDGER] & _MASK_32 == ZERO else fault
 
 
 @helper
-def _is_repeated(batch: Words, start: I64, i: I64, slots: npt.NDArray[np.uint32], seed: U64) -> bool:
+def _is_duplicate_in_chain(
+    batch: Words, start: I64, record_index: I64, slots: npt.NDArray[np.uint32], seed: U64
+) -> bool:
     """Add a leg's id to the hash table, and return whether its chain already had that id.
 
     Entries of earlier chains count as empty, so the table never needs to be cleared.
     """
     mask = np.uint64(len(slots) - 1)
-    slot = hash_id(batch[i, ID], batch[i, ID + 1], seed) & mask
+    slot = hash_id(batch[record_index, ID], batch[record_index, ID + 1], seed) & mask
     while np.int64(slots[slot]) > start:
         other_index = np.int64(slots[slot]) - 1
-        if batch[other_index, ID] == batch[i, ID] and batch[other_index, ID + 1] == batch[i, ID + 1]:
+        if (
+            batch[other_index, ID] == batch[record_index, ID]
+            and batch[other_index, ID + 1] == batch[record_index, ID + 1]
+        ):
             return True
         slot = (slot + ONE) & mask
-    slots[slot] = np.uint32(i + 1)
+    slots[slot] = np.uint32(record_index + 1)
     return False
 
 
 @helper
-def _judge_chain(
+def _check_chain(
     batch: Words, start: I64, end: I64, slots: npt.NDArray[np.uint32], seed: U64, faults: npt.NDArray[np.uint16]
 ) -> None:
     """Check the rules that apply to a whole chain. If any leg is faulty, mark the other legs as CHAIN_INVALID."""
     last_leg, has_fault = batch[end - 1], False
     for record_index in range(start, end):
-        if faults[record_index] == FAULT_NONE and record_index == end - 1 and _flags(last_leg) & FLAG_LINKED != ZERO:
+        if (
+            faults[record_index] == FAULT_NONE
+            and record_index == end - 1
+            and _read_flags(last_leg) & FLAG_LINKED != ZERO
+        ):
             faults[record_index] = FAULT_CHAIN_OPEN
-        is_duplicate = _is_repeated(batch, start, record_index, slots, seed)
+        is_duplicate = _is_duplicate_in_chain(batch, start, record_index, slots, seed)
         if faults[record_index] == FAULT_NONE and is_duplicate:
             faults[record_index] = FAULT_ID_TWICE_IN_CHAIN
-        if faults[record_index] == FAULT_NONE and _flags(batch[record_index]) & _BALANCING != ZERO:
+        if faults[record_index] == FAULT_NONE and _read_flags(batch[record_index]) & _BALANCING != ZERO:
             faults[record_index] = FAULT_BALANCING_IN_CHAIN
         has_fault |= faults[record_index] != FAULT_NONE or (
-            record_index == end - 1 and _flags(last_leg) & FLAG_LINKED != ZERO
+            record_index == end - 1 and _read_flags(last_leg) & FLAG_LINKED != ZERO
         )
     for record_index in range(start, end):
         if has_fault and faults[record_index] == FAULT_NONE:
@@ -295,11 +304,11 @@ def find_faults(batch: Words, slots: npt.NDArray[np.uint32], seed: U64, faults: 
     start = np.int64(0)
     for record_index in range(len(batch)):
         row = batch[record_index]
-        faults[record_index] = _own_fault(row)
-        is_transfer = _kind(row) < KIND_CREATE_ACCOUNT
-        is_linked = is_transfer and _flags(row) & FLAG_LINKED != ZERO
-        has_next_transfer = record_index + 1 < len(batch) and _kind(batch[record_index + 1]) < KIND_CREATE_ACCOUNT
+        faults[record_index] = _check_record(row)
+        is_transfer = _read_kind(row) < KIND_CREATE_ACCOUNT
+        is_linked = is_transfer and _read_flags(row) & FLAG_LINKED != ZERO
+        has_next_transfer = record_index + 1 < len(batch) and _read_kind(batch[record_index + 1]) < KIND_CREATE_ACCOUNT
         if not (is_linked and has_next_transfer):
             if is_linked or record_index > start:
-                _judge_chain(batch, start, record_index + 1, slots, seed, faults)
+                _check_chain(batch, start, record_index + 1, slots, seed, faults)
             start = np.int64(record_index + 1)

@@ -15,31 +15,31 @@ from engine.core.kernel.accounts import (
     FLAGS_WORD,
     FROZEN,
     LEDGER_WORD,
-    M32,
-    is_counted,
-    ledger_known,
-    refuse_update,
+    MASK_32,
+    check_account_update,
+    has_velocity_rows,
+    is_ledger_known,
 )
 from engine.core.kernel.arrays import (
+    ACCOUNT_NOT_FOUND,
+    ACCOUNT_REMOTE,
     CLOSED_DATE,
     CLOSED_THROUGH,
-    ELSEWHERE,
     HASH_SEED,
-    NOT_RUN,
+    LEG_REMOTE,
     RECORD_TIME,
-    RULES,
     RULES_2,
-    UNKNOWN,
-    Tables,
+    RULES_VERSION,
+    LedgerTables,
     U64Array,
-    Work,
+    WorkArrays,
 )
 from engine.core.kernel.check_amount import (
     BALANCING,
-    judge_open_amount,
-    refuse_allowances,
-    refuse_amount,
-    reverses_rest,
+    check_balance_limits,
+    check_variable_amount,
+    check_velocity_limits,
+    is_full_reversal,
 )
 from engine.core.kernel.constants import (
     FLAG_LATE,
@@ -68,14 +68,14 @@ from engine.core.kernel.constants import (
     STATE_RELEASED,
     STATE_RESERVED,
 )
-from engine.core.kernel.in_doubt import doubt_update
+from engine.core.kernel.in_doubt import mark_update_in_doubt
 from engine.core.kernel.reservations import (
     COMMITTED,
     DEADLINE,
     OPEN,
     RELEASED,
     REMAINING,
-    decided_here,
+    is_coordinated_here,
 )
 from engine.core.kernel.stored_records import (
     COMMIT,
@@ -84,27 +84,29 @@ from engine.core.kernel.stored_records import (
     RESERVE,
     REVERSE,
     UPDATE_ACCOUNT,
+    extract_flag_bits,
+    extract_kind,
+    extract_outcome,
     find_in_batch,
-    flags_of,
     is_payment,
-    kind_of,
-    outcome_of,
-    stored_meta,
-    stored_state,
+    read_stored_last_word,
+    read_stored_state,
 )
 from engine.core.kernel.tables import find_account, find_reservation
-from engine.core.kernel.u128 import FULL, I64, ONE, U8, U64, ZERO, less, subtract
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO, is_less, subtract
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, LAST, LEDGER
+from engine.core.records import AMOUNT, CREDIT, DEBIT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER
 
-_LAST_EFFECTIVE: Final = np.uint64(9)
+_EFFECTIVE_OUTCOME_MAX: Final = np.uint64(9)
 
 _DAY_NS: Final = np.uint64(86_400 * 10**9)
 """The nanoseconds in a day. An effective time that is a multiple of this is a date (`engine.core.business_days`)."""
 
 
 @helper
-def judge(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, U64, I64]:
+def check_transfer(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool
+) -> tuple[U64, U64, U64, I64]:
     """Validate one record, and return (refusal, low, high, target).
 
     `refusal` is `ACCEPTED` or an outcome, which may carry `UNDERFUNDED_BIT` or `IN_DOUBT_BIT`. (low, high) is the
@@ -114,214 +116,269 @@ def judge(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, 
     `is_coordinator` is true for every local transfer. A cross-group leg with no account in this group (`LEG_REMOTE`) is
     checked against its original only by the coordinator.
     """
-    kind, target = kind_of(work.batch[i, LAST]), np.int64(-1)
-    low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
+    kind, target = extract_kind(work.batch[record_index, LAST_WORD]), np.int64(-1)
+    low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
     if kind == UPDATE_ACCOUNT:
-        account_row = work.debit_rows[i]
-        return doubt_update(tables, work, account_row, refuse_update(tables, work, i, account_row)), low, high, target
-    refusal, has_local_side = _refuse_day(tables, work, i), work.debit_rows[i] != NOT_RUN
+        account_row = work.debit_rows[record_index]
+        return (
+            mark_update_in_doubt(
+                tables, work, account_row, check_account_update(tables, work, record_index, account_row)
+            ),
+            low,
+            high,
+            target,
+        )
+    refusal, has_local_side = (
+        _check_business_day(tables, work, record_index),
+        work.debit_rows[record_index] != LEG_REMOTE,
+    )
     if refusal == ACCEPTED and has_local_side:
-        refusal = _refuse_places(tables, work, i, decides)
-    if refusal == ACCEPTED and kind > RESERVE and (has_local_side or decides):
-        refusal, low, high, target = _judge_followed(tables, work, i, decides)
+        refusal = _check_accounts(tables, work, record_index, is_coordinator)
+    if refusal == ACCEPTED and kind > RESERVE and (has_local_side or is_coordinator):
+        refusal, low, high, target = _check_original(tables, work, record_index, is_coordinator)
     if refusal == ACCEPTED and kind != RELEASE and has_local_side:
-        refusal = _refuse_state(tables, work, i)
-        if refusal == ACCEPTED and is_counted(tables.accounts, work.debit_rows[i], work.credit_rows[i]):
-            refusal = refuse_allowances(tables, work, i) if is_payment(work.batch[i, LAST]) else ACCEPTED
+        refusal = _check_account_status(tables, work, record_index)
+        if refusal == ACCEPTED and has_velocity_rows(
+            tables.accounts, work.debit_rows[record_index], work.credit_rows[record_index]
+        ):
+            refusal = (
+                check_velocity_limits(tables, work, record_index)
+                if is_payment(work.batch[record_index, LAST_WORD])
+                else ACCEPTED
+            )
     if refusal == ACCEPTED and kind != COMMIT and kind != RELEASE:
-        if flags_of(work.batch[i, LAST]) & BALANCING != ZERO or (kind == REVERSE and reverses_rest(work, i)):
-            refusal, low, high = judge_open_amount(tables, work, i, decides, low, high)
+        if extract_flag_bits(work.batch[record_index, LAST_WORD]) & BALANCING != ZERO or (
+            kind == REVERSE and is_full_reversal(work, record_index)
+        ):
+            refusal, low, high = check_variable_amount(tables, work, record_index, is_coordinator, low, high)
         elif has_local_side:
-            refusal = refuse_amount(tables, work, i, low, high)
+            refusal = check_balance_limits(tables, work, record_index, low, high)
     return refusal, low, high, target
 
 
 @helper
-def _refuse_day(tables: Tables, work: Work, i: I64) -> U64:
+def _check_business_day(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
     """Return DAY_CLOSED if a transfer is dated in a closed business day and does not have the LATE flag."""
-    if tables.counters[CLOSED_THROUGH] == ZERO or work.batch[i, EFFECTIVE_AT] == ZERO:
+    if tables.counters[CLOSED_THROUGH] == ZERO or work.batch[record_index, EFFECTIVE_AT] == ZERO:
         return ACCEPTED
-    return _refuse_closed(tables, work, i)
+    return _check_closed_day(tables, work, record_index)
 
 
 @outlined
-def _refuse_closed(tables: Tables, work: Work, i: I64) -> U64:
-    effective_at, closed_through = work.batch[i, EFFECTIVE_AT], tables.counters[CLOSED_THROUGH]
+def _check_closed_day(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
+    effective_at, closed_through = work.batch[record_index, EFFECTIVE_AT], tables.counters[CLOSED_THROUGH]
     if effective_at % _DAY_NS == ZERO:
         closed_through = tables.counters[CLOSED_DATE]
-    is_late = flags_of(work.batch[i, LAST]) & FLAG_LATE != ZERO
+    is_late = extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_LATE != ZERO
     return ACCEPTED if effective_at > closed_through or is_late else OUTCOME_DAY_CLOSED
 
 
 @helper
-def _refuse_places(tables: Tables, work: Work, i: I64, decides: bool) -> U64:
+def _check_accounts(tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool) -> U64:
     """Check that both accounts of a transfer exist in this group and belong to its ledger."""
-    debit, credit, ledger = work.debit_rows[i], work.credit_rows[i], work.batch[i, LEDGER] & M32
+    debit, credit, ledger = (
+        work.debit_rows[record_index],
+        work.credit_rows[record_index],
+        work.batch[record_index, LEDGER] & MASK_32,
+    )
     if debit >= 0 and credit >= 0:
         differs = (tables.accounts[debit, LEDGER_WORD] ^ ledger) | (tables.accounts[credit, LEDGER_WORD] ^ ledger)
-        if differs & M32 == ZERO:
+        if differs & MASK_32 == ZERO:
             # The ledger must exist, because accounts are created only in known ledgers and no ledger is ever removed.
             return ACCEPTED
-    return _refuse_bad_places(tables, work, i, decides)
+    return _check_account_placement(tables, work, record_index, is_coordinator)
 
 
 @outlined
-def _refuse_bad_places(tables: Tables, work: Work, i: I64, decides: bool) -> U64:
+def _check_account_placement(tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool) -> U64:
     """Return the refusal reason for a transfer whose accounts failed the fast check.
 
     A missing original transfer takes precedence, but only the coordinator can be sure that it is missing. A participant
     therefore reports a problem with its accounts first.
     """
-    debit, credit, ledger = work.debit_rows[i], work.credit_rows[i], work.batch[i, LEDGER] & M32
-    if not ledger_known(tables, ledger):
+    debit, credit, ledger = (
+        work.debit_rows[record_index],
+        work.credit_rows[record_index],
+        work.batch[record_index, LEDGER] & MASK_32,
+    )
+    if not is_ledger_known(tables, ledger):
         return OUTCOME_LEDGER_UNKNOWN
-    is_original_missing = kind_of(work.batch[i, LAST]) > RESERVE and _is_missing(tables, work, i)
-    if is_original_missing and (decides or work.counts[RULES] < RULES_2):
+    is_original_missing = extract_kind(work.batch[record_index, LAST_WORD]) > RESERVE and _is_original_missing(
+        tables, work, record_index
+    )
+    if is_original_missing and (is_coordinator or work.counts[RULES_VERSION] < RULES_2):
         # This precedes the slot map check, because a dependent transfer is routed by its original.
         return OUTCOME_FOLLOWED_MISSING
-    if (debit == UNKNOWN and work.batch[i, DEBIT] == FULL) or (credit == UNKNOWN and work.batch[i, CREDIT] == FULL):
+    if (debit == ACCOUNT_NOT_FOUND and work.batch[record_index, DEBIT] == ALL_ONES) or (
+        credit == ACCOUNT_NOT_FOUND and work.batch[record_index, CREDIT] == ALL_ONES
+    ):
         return OUTCOME_ACCOUNT_ID_RESERVED
-    has_foreign_account = debit == ELSEWHERE or credit == ELSEWHERE
-    if has_foreign_account and (kind_of(work.batch[i, LAST]) <= RESERVE or work.counts[RULES] < RULES_2):
+    has_foreign_account = debit == ACCOUNT_REMOTE or credit == ACCOUNT_REMOTE
+    if has_foreign_account and (
+        extract_kind(work.batch[record_index, LAST_WORD]) <= RESERVE or work.counts[RULES_VERSION] < RULES_2
+    ):
         return OUTCOME_ACCOUNT_IN_ANOTHER_GROUP
-    refusal = _refuse_unknown(tables, debit, credit, ledger)
+    refusal = _check_accounts_exist(tables, debit, credit, ledger)
     if is_original_missing and refusal == ACCEPTED:
         return OUTCOME_FOLLOWED_MISSING
     if refusal != ACCEPTED or not has_foreign_account:
         return refusal
-    refusal = _refuse_stray(tables, work, i)
+    refusal = _check_foreign_dependent(tables, work, record_index)
     return refusal if refusal != ACCEPTED else OUTCOME_ACCOUNT_IN_ANOTHER_GROUP
 
 
 @outlined
-def _refuse_unknown(tables: Tables, debit: I64, credit: I64, ledger: U64) -> U64:
+def _check_accounts_exist(tables: LedgerTables, debit: I64, credit: I64, ledger: U64) -> U64:
     """Check that the accounts that belong to this group exist and are in the ledger."""
-    if debit == UNKNOWN:
+    if debit == ACCOUNT_NOT_FOUND:
         return OUTCOME_DEBIT_ACCOUNT_UNKNOWN
-    if credit == UNKNOWN:
+    if credit == ACCOUNT_NOT_FOUND:
         return OUTCOME_CREDIT_ACCOUNT_UNKNOWN
-    if debit >= 0 and tables.accounts[debit, LEDGER_WORD] & M32 != ledger:
+    if debit >= 0 and tables.accounts[debit, LEDGER_WORD] & MASK_32 != ledger:
         return OUTCOME_DEBIT_ACCOUNT_OF_ANOTHER_LEDGER
-    if credit >= 0 and tables.accounts[credit, LEDGER_WORD] & M32 != ledger:
+    if credit >= 0 and tables.accounts[credit, LEDGER_WORD] & MASK_32 != ledger:
         return OUTCOME_CREDIT_ACCOUNT_OF_ANOTHER_LEDGER
     return ACCEPTED
 
 
 @outlined
-def _refuse_stray(tables: Tables, work: Work, i: I64) -> U64:
+def _check_foreign_dependent(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
     """Return how a dependent transfer differs from its original, given that one of its accounts is in another group."""
-    stored_index = find_followed(tables, work, i)
+    stored_index = find_original(tables, work, record_index)
     if stored_index < 0:
         return ACCEPTED
-    original_kind, is_reversal = kind_of(stored_meta(work, stored_index)), kind_of(work.batch[i, LAST]) == REVERSE
+    original_kind, is_reversal = (
+        extract_kind(read_stored_last_word(work, stored_index)),
+        extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE,
+    )
     is_kind_allowed = (original_kind == POST or original_kind == COMMIT) if is_reversal else original_kind == RESERVE
-    return _known_here_first(tables, work, i, stored_index, _refuse_original(work, i, stored_index, is_kind_allowed))
+    return _explain_mismatch(
+        tables,
+        work,
+        record_index,
+        stored_index,
+        _check_matches_original(work, record_index, stored_index, is_kind_allowed),
+    )
 
 
 @outlined
-def _known_here_first(tables: Tables, work: Work, i: I64, stored: I64, refusal: U64) -> U64:
+def _explain_mismatch(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, stored_index: I64, refusal: U64
+) -> U64:
     """Return the final reason for a dependent transfer that does not match its original.
 
     If a differing account is unknown here or in another ledger, that reason takes precedence, even for a remote side.
     """
     if (
-        work.counts[RULES] < RULES_2
+        work.counts[RULES_VERSION] < RULES_2
         or refusal < OUTCOME_FOLLOWED_OF_WRONG_KIND
         or refusal > OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS
     ):
         return refusal
-    dependent, preloaded_count = work.batch[i], len(work.known_rows)
-    original = work.known_rows[stored] if stored < preloaded_count else work.batch[stored - preloaded_count]
-    debit = credit = ELSEWHERE
-    if not _names(original, dependent[DEBIT], dependent[DEBIT + 1]):
+    dependent, preloaded_count = work.batch[record_index], len(work.preloaded_rows)
+    original = (
+        work.preloaded_rows[stored_index]
+        if stored_index < preloaded_count
+        else work.batch[stored_index - preloaded_count]
+    )
+    debit = credit = ACCOUNT_REMOTE
+    if not _mentions_account(original, dependent[DEBIT], dependent[DEBIT + 1]):
         debit = find_account(tables, dependent[DEBIT], dependent[DEBIT + 1])
-    if not _names(original, dependent[CREDIT], dependent[CREDIT + 1]):
+    if not _mentions_account(original, dependent[CREDIT], dependent[CREDIT + 1]):
         credit = find_account(tables, dependent[CREDIT], dependent[CREDIT + 1])
-    account_refusal = _refuse_unknown(tables, debit, credit, dependent[LEDGER] & M32)
+    account_refusal = _check_accounts_exist(tables, debit, credit, dependent[LEDGER] & MASK_32)
     return account_refusal if account_refusal != ACCEPTED else refusal
 
 
 @helper
-def _names(record: U64Array, low: U64, high: U64) -> bool:
+def _mentions_account(record: U64Array, low: U64, high: U64) -> bool:
     """Return whether an account id is the record's debit or credit account, or is an internal account."""
     return bool(
-        low == FULL
+        low == ALL_ONES
         or (record[DEBIT] == low and record[DEBIT + 1] == high)
         or (record[CREDIT] == low and record[CREDIT + 1] == high)
     )
 
 
 @helper
-def _is_missing(tables: Tables, work: Work, i: I64) -> bool:
+def _is_original_missing(tables: LedgerTables, work: WorkArrays, record_index: I64) -> bool:
     if (
-        kind_of(work.batch[i, LAST]) != REVERSE
-        and find_reservation(tables, work.batch[i, FOLLOWED], work.batch[i, FOLLOWED + 1]) >= 0
+        extract_kind(work.batch[record_index, LAST_WORD]) != REVERSE
+        and find_reservation(tables, work.batch[record_index, FOLLOWED], work.batch[record_index, FOLLOWED + 1]) >= 0
     ):
         return False
-    return not _took_effect(work, i, find_followed(tables, work, i))
+    return not _is_usable_original(work, record_index, find_original(tables, work, record_index))
 
 
 @outlined
-def _judge_followed(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, U64, I64]:
+def _check_original(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool
+) -> tuple[U64, U64, U64, I64]:
     """Check a COMMIT, RELEASE or REVERSE against its original, and return (refusal, low, high, target)."""
-    if kind_of(work.batch[i, LAST]) == REVERSE:
-        refusal, low, high, target = _judge_reversed(tables, work, i, decides)
+    if extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE:
+        refusal, low, high, target = _check_reversal(tables, work, record_index, is_coordinator)
     else:
-        target = find_reservation(tables, work.batch[i, FOLLOWED], work.batch[i, FOLLOWED + 1])
+        target = find_reservation(tables, work.batch[record_index, FOLLOWED], work.batch[record_index, FOLLOWED + 1])
         if target < 0:
-            refusal, low, high = _refuse_ended(tables, work, i), ZERO, ZERO
+            refusal, low, high = _explain_missing_reservation(tables, work, record_index), ZERO, ZERO
         else:
-            refusal, low, high = _judge_open(tables, work, i, target)
+            refusal, low, high = _check_open_reservation(tables, work, record_index, target)
     if OUTCOME_FOLLOWED_OF_WRONG_KIND <= refusal <= OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS:
-        refusal = _known_here_first(tables, work, i, find_followed(tables, work, i), refusal)
+        refusal = _explain_mismatch(tables, work, record_index, find_original(tables, work, record_index), refusal)
     return refusal, low, high, target
 
 
 @helper
-def _judge_open(tables: Tables, work: Work, i: I64, row: I64) -> tuple[U64, U64, U64]:
+def _check_open_reservation(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, reservation_row: I64
+) -> tuple[U64, U64, U64]:
     """Check a COMMIT or RELEASE against its open reservation, and return (refusal, low, high).
 
     A participant can refuse safely, because the coordinator never has more of the reservation remaining than it does.
     """
-    reservation, dependent = tables.reservations[row], work.batch[i]
+    reservation, dependent = tables.reservations[reservation_row], work.batch[record_index]
     low, high, refusal = dependent[AMOUNT], dependent[AMOUNT + 1], ACCEPTED
-    is_coordinated_locally = decided_here(tables, row)
-    if (reservation[LEDGER] ^ dependent[LEDGER]) & M32 != ZERO:
+    is_coordinated_locally = is_coordinated_here(tables, reservation_row)
+    if (reservation[LEDGER] ^ dependent[LEDGER]) & MASK_32 != ZERO:
         refusal = OUTCOME_FOLLOWED_OF_ANOTHER_LEDGER
     elif reservation[DEBIT] != dependent[DEBIT] or reservation[DEBIT + 1] != dependent[DEBIT + 1]:
         refusal = OUTCOME_FOLLOWED_DEBIT_ACCOUNT_DIFFERS
     elif reservation[CREDIT] != dependent[CREDIT] or reservation[CREDIT + 1] != dependent[CREDIT + 1]:
         refusal = OUTCOME_FOLLOWED_CREDIT_ACCOUNT_DIFFERS
     elif reservation[OPEN] != ONE:
-        refusal = _why_ended(np.uint8(reservation[OPEN] - ONE))
+        refusal = _to_ended_outcome(np.uint8(reservation[OPEN] - ONE))
     elif is_coordinated_locally and reservation[DEADLINE] != ZERO and reservation[DEADLINE] <= work.counts[RECORD_TIME]:
         # It is due, but the log record reached its maximum number of expiries.
         refusal = OUTCOME_RESERVATION_EXPIRED
-    elif low & high == FULL:
+    elif low & high == ALL_ONES:
         if is_coordinated_locally:
             low, high = reservation[REMAINING], reservation[REMAINING + 1]
-    elif less(reservation[REMAINING], reservation[REMAINING + 1], low, high):
+    elif is_less(reservation[REMAINING], reservation[REMAINING + 1], low, high):
         refusal = OUTCOME_AMOUNT_EXCEEDS_RESERVATION
     return refusal, low, high
 
 
 @helper
-def find_followed(tables: Tables, work: Work, i: I64) -> I64:
+def find_original(tables: LedgerTables, work: WorkArrays, record_index: I64) -> I64:
     """Return the stored index of a record's original transfer, or -1 if it is not stored."""
-    if work.followed_row[i] >= 0:
-        return work.followed_row[i]
-    low, high = work.batch[i, FOLLOWED], work.batch[i, FOLLOWED + 1]
+    if work.original_row[record_index] >= 0:
+        return work.original_row[record_index]
+    low, high = work.batch[record_index, FOLLOWED], work.batch[record_index, FOLLOWED + 1]
     return find_in_batch(work, hash_id(low, high, tables.counters[HASH_SEED]), low, high)
 
 
 @outlined
-def _refuse_original(work: Work, i: I64, stored: I64, kinds_fit: bool) -> U64:
+def _check_matches_original(work: WorkArrays, record_index: I64, stored_index: I64, is_kind_allowed: bool) -> U64:
     """Check that a dependent transfer matches its original's kind, ledger and accounts."""
-    if not kinds_fit:
+    if not is_kind_allowed:
         return OUTCOME_FOLLOWED_OF_WRONG_KIND
-    dependent, preloaded_count = work.batch[i], len(work.known_rows)
-    original = work.known_rows[stored] if stored < preloaded_count else work.batch[stored - preloaded_count]
-    if (original[LEDGER] ^ dependent[LEDGER]) & M32 != ZERO:
+    dependent, preloaded_count = work.batch[record_index], len(work.preloaded_rows)
+    original = (
+        work.preloaded_rows[stored_index]
+        if stored_index < preloaded_count
+        else work.batch[stored_index - preloaded_count]
+    )
+    if (original[LEDGER] ^ dependent[LEDGER]) & MASK_32 != ZERO:
         return OUTCOME_FOLLOWED_OF_ANOTHER_LEDGER
     if original[DEBIT] != dependent[DEBIT] or original[DEBIT + 1] != dependent[DEBIT + 1]:
         return OUTCOME_FOLLOWED_DEBIT_ACCOUNT_DIFFERS
@@ -331,19 +388,22 @@ def _refuse_original(work: Work, i: I64, stored: I64, kinds_fit: bool) -> U64:
 
 
 @helper
-def _took_effect(work: Work, i: I64, stored: I64) -> bool:
+def _is_usable_original(work: WorkArrays, record_index: I64, stored_index: I64) -> bool:
     """Return whether a stored transfer took effect, so that this record can commit, release or reverse it.
 
     A cross-group leg that is only prepared can be reversed, but not committed or released.
     """
-    if stored < 0 or outcome_of(stored_meta(work, stored)) > _LAST_EFFECTIVE:
+    if stored_index < 0 or extract_outcome(read_stored_last_word(work, stored_index)) > _EFFECTIVE_OUTCOME_MAX:
         return False
-    state = stored_state(work, stored)
-    return bool(state != STATE_RELEASED and (state != STATE_RESERVED or kind_of(work.batch[i, LAST]) == REVERSE))
+    state = read_stored_state(work, stored_index)
+    return bool(
+        state != STATE_RELEASED
+        and (state != STATE_RESERVED or extract_kind(work.batch[record_index, LAST_WORD]) == REVERSE)
+    )
 
 
 @helper
-def _why_ended(ended: U8) -> U64:
+def _to_ended_outcome(ended: U8) -> U64:
     if ended == COMMITTED:
         return OUTCOME_RESERVATION_ALREADY_COMMITTED
     # A reservation that was open when the batch was loaded, and is gone now, expired at this record's time.
@@ -351,63 +411,69 @@ def _why_ended(ended: U8) -> U64:
 
 
 @outlined
-def _refuse_ended(tables: Tables, work: Work, i: I64) -> U64:
+def _explain_missing_reservation(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
     """Return the refusal reason for a COMMIT or RELEASE whose original is not an open reservation."""
-    stored_index = find_followed(tables, work, i)
-    if not _took_effect(work, i, stored_index):
+    stored_index = find_original(tables, work, record_index)
+    if not _is_usable_original(work, record_index, stored_index):
         return OUTCOME_FOLLOWED_MISSING
-    refusal = _refuse_original(work, i, stored_index, kind_of(stored_meta(work, stored_index)) == RESERVE)
+    refusal = _check_matches_original(
+        work, record_index, stored_index, extract_kind(read_stored_last_word(work, stored_index)) == RESERVE
+    )
     if refusal != ACCEPTED:
         return refusal
-    preloaded_count = len(work.known_rows)
-    return _why_ended(
-        work.known_ended[stored_index] if stored_index < preloaded_count else work.ended[stored_index - preloaded_count]
+    preloaded_count = len(work.preloaded_rows)
+    return _to_ended_outcome(
+        work.preloaded_ended[stored_index]
+        if stored_index < preloaded_count
+        else work.ended[stored_index - preloaded_count]
     )
 
 
 @outlined
-def _judge_reversed(tables: Tables, work: Work, i: I64, decides: bool) -> tuple[U64, U64, U64, I64]:
+def _check_reversal(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, is_coordinator: bool
+) -> tuple[U64, U64, U64, I64]:
     """Check a REVERSE against its original, and return (refusal, low, high, the original's stored index)."""
-    low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
-    stored_index = find_followed(tables, work, i)
-    if not _took_effect(work, i, stored_index):
+    low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+    stored_index = find_original(tables, work, record_index)
+    if not _is_usable_original(work, record_index, stored_index):
         return OUTCOME_FOLLOWED_MISSING, low, high, stored_index
-    kind = kind_of(stored_meta(work, stored_index))
-    refusal = _refuse_original(work, i, stored_index, kind == POST or kind == COMMIT)
+    kind = extract_kind(read_stored_last_word(work, stored_index))
+    refusal = _check_matches_original(work, record_index, stored_index, kind == POST or kind == COMMIT)
     if refusal != ACCEPTED:
         return refusal, low, high, stored_index
-    remaining_low, remaining_high = _left_to_reverse(work, stored_index, decides)
-    if reverses_rest(work, i):
+    remaining_low, remaining_high = _compute_reversible_amount(work, stored_index, is_coordinator)
+    if is_full_reversal(work, record_index):
         return (
             OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if remaining_low | remaining_high == ZERO else ACCEPTED,
             remaining_low,
             remaining_high,
             stored_index,
         )
-    exceeds = decides and less(remaining_low, remaining_high, low, high)
+    exceeds = is_coordinator and is_less(remaining_low, remaining_high, low, high)
     return OUTCOME_AMOUNT_EXCEEDS_ORIGINAL if exceeds else ACCEPTED, low, high, stored_index
 
 
 @helper
-def _left_to_reverse(work: Work, stored: I64, decides: bool) -> tuple[U64, U64]:
+def _compute_reversible_amount(work: WorkArrays, stored_index: I64, is_coordinator: bool) -> tuple[U64, U64]:
     """Return how much of a transfer can still be reversed.
 
     A participant gets the full amount, because only the coordinator tracks reversals.
     """
-    preloaded_count = len(work.known_rows)
-    rows, sums, row_index = work.known_rows, work.known_reversed, stored
-    if stored >= preloaded_count:
-        rows, sums, row_index = work.batch, work.reversed, stored - preloaded_count
-    if not decides:
+    preloaded_count = len(work.preloaded_rows)
+    rows, sums, row_index = work.preloaded_rows, work.preloaded_reversed, stored_index
+    if stored_index >= preloaded_count:
+        rows, sums, row_index = work.batch, work.reversed, stored_index - preloaded_count
+    if not is_coordinator:
         return rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1]
     return subtract(rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1], sums[row_index, 0], sums[row_index, 1])
 
 
 @helper
-def _refuse_state(tables: Tables, work: Work, i: I64) -> U64:
+def _check_account_status(tables: LedgerTables, work: WorkArrays, record_index: I64) -> U64:
     """Check that neither account is closed or frozen."""
-    debit = tables.accounts[work.debit_rows[i], FLAGS_WORD]
-    credit = tables.accounts[work.credit_rows[i], FLAGS_WORD]
+    debit = tables.accounts[work.debit_rows[record_index], FLAGS_WORD]
+    credit = tables.accounts[work.credit_rows[record_index], FLAGS_WORD]
     if (debit | credit) & (CLOSED | FROZEN) == ZERO:
         return ACCEPTED
     if debit & CLOSED != ZERO:

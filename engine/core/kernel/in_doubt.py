@@ -24,31 +24,31 @@ from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.accounts import (
     BUCKET,
     CREDIT_LIMITED,
-    CREDITS_COUNTED,
     CREDITS_RESERVED,
     DEBIT_LIMITED,
-    DEBITS_COUNTED,
     DEBITS_RESERVED,
     FLAGS_WORD,
-    M32,
+    HAS_CREDIT_VELOCITY,
+    HAS_DEBIT_VELOCITY,
+    MASK_32,
     SHARE,
     SHIFT_32,
-    backing,
-    used,
+    compute_spending_cap,
+    sum_used,
 )
 from engine.core.kernel.arrays import (
     ACCOUNT_COUNT,
-    FAR_DEADLINE_COUNT,
     GROUP,
     HASH_SEED,
-    LINE_END,
     RECORD_TIME,
-    RESERVATION_HIGH,
-    RULES,
+    REMOTE_DEADLINE_COUNT,
+    RESERVATION_HIGH_WATER,
     RULES_2,
+    RULES_VERSION,
     TABLES_TYPE,
-    Tables,
-    Work,
+    WAIT_RANGE_END,
+    LedgerTables,
+    WorkArrays,
 )
 from engine.core.kernel.constants import (
     FLAG_BALANCING_CREDIT,
@@ -57,48 +57,59 @@ from engine.core.kernel.constants import (
     OUTCOME_LIMIT_BELOW_USE,
 )
 from engine.core.kernel.reservations import is_stale
-from engine.core.kernel.stored_records import RESERVE, REVERSE, answer_unsettled, flags_of, kind_of
-from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO, add, less, subtract
+from engine.core.kernel.stored_records import (
+    RESERVE,
+    REVERSE,
+    extract_flag_bits,
+    extract_kind,
+    write_provisional_result,
+)
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO, add, is_less, subtract
 from engine.core.placement import hash_id
-from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST
+from engine.core.records import CREDIT, DEBIT, FOLLOWED, ID, LAST_WORD
 
-IN_DOUBT: Final = np.uint64(1 << 17)
+IN_DOUBT_BIT: Final = np.uint64(1 << 17)
 """The bit added to a refusal reason that may no longer apply after other groups decide their open transactions."""
-_POOLED: Final = BUCKET | SHARE
+_BUCKET_OR_SHARE: Final = BUCKET | SHARE
 _REMAINING: Final = 6
 _ROWS: Final = 13
 _OPEN: Final = 15
-_LIMITED: Final = DEBIT_LIMITED | CREDIT_LIMITED | DEBITS_COUNTED | CREDITS_COUNTED
+_LIMITED: Final = DEBIT_LIMITED | CREDIT_LIMITED | HAS_DEBIT_VELOCITY | HAS_CREDIT_VELOCITY
 _BALANCING: Final = FLAG_BALANCING_DEBIT | FLAG_BALANCING_CREDIT
 # Flag bits in the last word of a `WorkArrays.wait_table` entry. The upper 32 bits hold the entry's `WAIT_RANGE_END`, so
 # entries of earlier ranges count as free.
-_MINDED: Final = np.uint64(1)
-_OF_ID: Final = np.uint64(2)
+_ORDER_SENSITIVE: Final = np.uint64(1)
+_IS_TRANSFER_ID: Final = np.uint64(2)
 
 
 @helper
-def note_in_doubt(tables: Tables, row: I64, reserved: I64, low: U64, high: U64, secures: bool) -> None:
+def adjust_in_doubt(
+    tables: LedgerTables, account_row: I64, reserved: I64, low: U64, high: U64, is_preparing: bool
+) -> None:
     """Add a prepared amount to the undecided total on one side of an account, or subtract it if not `is_preparing`."""
-    word, counters = np.int64(0) if reserved == DEBITS_RESERVED else np.int64(2), tables.in_doubt[row]
-    if secures:
+    word, counters = np.int64(0) if reserved == DEBITS_RESERVED else np.int64(2), tables.in_doubt[account_row]
+    if is_preparing:
         counters[word], counters[word + 1] = add(counters[word], counters[word + 1], low, high)
     else:
         counters[word], counters[word + 1] = subtract(counters[word], counters[word + 1], low, high)
 
 
 @outlined
-def overdue(tables: Tables, time_ns: U64, account: I64, side: U64) -> tuple[U64, U64]:
+def sum_overdue(tables: LedgerTables, time_ns: U64, account_row: I64, side_shift: U64) -> tuple[U64, U64]:
     """Return the remaining amount of an account side's overdue reservations that another group must expire.
 
     `side_shift` is 0 for debits and 32 for credits. The traversal visits only overdue heap entries, because the
     children of an entry that is not due are not due either.
     """
     low = high = ZERO
-    heap, heap_size, heap_index = tables.far_deadlines, np.int64(tables.counters[FAR_DEADLINE_COUNT]), np.int64(0)
+    heap, heap_size, heap_index = tables.remote_deadlines, np.int64(tables.counters[REMOTE_DEADLINE_COUNT]), np.int64(0)
     while True:
         if heap_index < heap_size and heap[heap_index, 0] <= time_ns:
             reservation = tables.reservations[heap[heap_index, 2]]
-            if not is_stale(tables, heap, heap_index) and np.int64((reservation[_ROWS] >> side) & M32) == account:
+            if (
+                not is_stale(tables, heap, heap_index)
+                and np.int64((reservation[_ROWS] >> side_shift) & MASK_32) == account_row
+            ):
                 low, high = add(low, high, reservation[_REMAINING], reservation[_REMAINING + 1])
             heap_index = 2 * heap_index + 1
             continue
@@ -110,49 +121,58 @@ def overdue(tables: Tables, time_ns: U64, account: I64, side: U64) -> tuple[U64,
 
 
 @outlined
-def _open_on(tables: Tables, work: Work, row: I64) -> tuple[U64, U64, U64, U64]:
+def _sum_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> tuple[U64, U64, U64, U64]:
     """Return an account's reserved debits and credits that other groups may still post or return, as four words.
 
     The amounts are zero for a bucket, because the router checks a split account across all groups.
     """
-    if work.counts[RULES] < RULES_2 or tables.accounts[row, FLAGS_WORD] & _POOLED != ZERO:
+    if work.counts[RULES_VERSION] < RULES_2 or tables.accounts[account_row, FLAGS_WORD] & _BUCKET_OR_SHARE != ZERO:
         return ZERO, ZERO, ZERO, ZERO
-    counters, time_ns = tables.in_doubt[row], work.counts[RECORD_TIME]
+    counters, time_ns = tables.in_doubt[account_row], work.counts[RECORD_TIME]
     debits_low, debits_high, credits_low, credits_high = counters[0], counters[1], counters[2], counters[3]
-    if tables.counters[FAR_DEADLINE_COUNT] != ZERO and tables.far_deadlines[0, 0] <= time_ns:
-        low, high = overdue(tables, time_ns, row, ZERO)
+    if tables.counters[REMOTE_DEADLINE_COUNT] != ZERO and tables.remote_deadlines[0, 0] <= time_ns:
+        low, high = sum_overdue(tables, time_ns, account_row, ZERO)
         debits_low, debits_high = add(debits_low, debits_high, low, high)
-        low, high = overdue(tables, time_ns, row, SHIFT_32)
+        low, high = sum_overdue(tables, time_ns, account_row, SHIFT_32)
         credits_low, credits_high = add(credits_low, credits_high, low, high)
     return debits_low, debits_high, credits_low, credits_high
 
 
 @outlined
-def has_open(tables: Tables, work: Work, row: I64) -> bool:
+def has_undecided(tables: LedgerTables, work: WorkArrays, account_row: I64) -> bool:
     """Return whether an account has undecided amounts, which could still change its available balance."""
-    debits_low, debits_high, credits_low, credits_high = _open_on(tables, work, row)
+    debits_low, debits_high, credits_low, credits_high = _sum_undecided(tables, work, account_row)
     return bool(debits_low | debits_high | credits_low | credits_high != ZERO)
 
 
 @outlined
-def may_fit(tables: Tables, work: Work, row: I64, posted: I64, reserved: I64, low: U64, high: U64, reason: U64) -> U64:
+def build_overflow_refusal(
+    tables: LedgerTables,
+    work: WorkArrays,
+    account_row: I64,
+    posted: I64,
+    reserved: I64,
+    low: U64,
+    high: U64,
+    reason: U64,
+) -> U64:
     """Return an overflow reason, with `IN_DOUBT_BIT` if returning the undecided amounts would avoid the overflow."""
     if high >= TOP_BIT:
         return reason
-    own_low, own_high, other_low, other_high = _open_on(tables, work, row)
+    own_low, own_high, other_low, other_high = _sum_undecided(tables, work, account_row)
     if reserved != DEBITS_RESERVED:
         own_low, own_high = other_low, other_high
-    used_low, used_high = used(tables.accounts, row, posted, reserved)
+    used_low, used_high = sum_used(tables.accounts, account_row, posted, reserved)
     used_low, used_high = subtract(used_low, used_high, own_low, own_high)
     _, sum_high = add(used_low, used_high, low, high)
-    return reason if sum_high >= TOP_BIT else reason | IN_DOUBT
+    return reason if sum_high >= TOP_BIT else reason | IN_DOUBT_BIT
 
 
 @outlined
-def may_suffice(
-    tables: Tables,
-    work: Work,
-    row: I64,
+def build_limit_refusal(
+    tables: LedgerTables,
+    work: WorkArrays,
+    account_row: I64,
     posted: I64,
     reserved: I64,
     opposite: I64,
@@ -162,103 +182,128 @@ def may_suffice(
     reason: U64,
 ) -> U64:
     """Return a failed limit's reason, with `IN_DOUBT_BIT` if the undecided amounts could cover the shortfall."""
-    own_low, own_high, other_low, other_high = _open_on(tables, work, row)
+    own_low, own_high, other_low, other_high = _sum_undecided(tables, work, account_row)
     if own_low | own_high | other_low | other_high == ZERO:
         return reason
     if reserved != DEBITS_RESERVED:
         own_low, own_high, other_low, other_high = other_low, other_high, own_low, own_high
-    backing_low, backing_high = backing(tables.accounts, row, opposite, limited)
+    backing_low, backing_high = compute_spending_cap(tables.accounts, account_row, opposite, limited)
     cap_low, cap_high = add(backing_low, backing_high, other_low, other_high)
-    if less(cap_low, cap_high, backing_low, backing_high):
-        cap_low, cap_high = FULL, FULL
-    needed_low, needed_high = used(tables.accounts, row, posted, reserved)
+    if is_less(cap_low, cap_high, backing_low, backing_high):
+        cap_low, cap_high = ALL_ONES, ALL_ONES
+    needed_low, needed_high = sum_used(tables.accounts, account_row, posted, reserved)
     needed_low, needed_high = subtract(needed_low, needed_high, own_low, own_high)
     needed_low, needed_high = add(needed_low, needed_high, low, high)
-    return reason if less(cap_low, cap_high, needed_low, needed_high) else reason | IN_DOUBT
+    return reason if is_less(cap_low, cap_high, needed_low, needed_high) else reason | IN_DOUBT_BIT
 
 
 @outlined
-def doubt_update(tables: Tables, work: Work, row: I64, refusal: U64) -> U64:
+def mark_update_in_doubt(tables: LedgerTables, work: WorkArrays, account_row: I64, refusal: U64) -> U64:
     """Return an UPDATE_ACCOUNT's refusal, with `IN_DOUBT_BIT` if undecided amounts could change it.
 
     ACCOUNT_NOT_EMPTY is certain if the account has a reservation that is not in doubt, or has no undecided amounts.
     """
     if refusal != OUTCOME_ACCOUNT_NOT_EMPTY and refusal != OUTCOME_LIMIT_BELOW_USE:
         return refusal
-    debits_low, debits_high, credits_low, credits_high = _open_on(tables, work, row)
+    debits_low, debits_high, credits_low, credits_high = _sum_undecided(tables, work, account_row)
     if debits_low | debits_high | credits_low | credits_high == ZERO:
         return refusal
-    account = tables.accounts[row]
+    account = tables.accounts[account_row]
     decided_bits = (account[DEBITS_RESERVED] ^ debits_low) | (account[DEBITS_RESERVED + 1] ^ debits_high)
     decided_bits |= (account[CREDITS_RESERVED] ^ credits_low) | (account[CREDITS_RESERVED + 1] ^ credits_high)
-    return refusal | IN_DOUBT if refusal == OUTCOME_LIMIT_BELOW_USE or decided_bits == ZERO else refusal
+    return refusal | IN_DOUBT_BIT if refusal == OUTCOME_LIMIT_BELOW_USE or decided_bits == ZERO else refusal
 
 
 @outlined
-def begin_line(work: Work, start: I64) -> bool:
+def activate_wait_table(work: WorkArrays, start: I64) -> bool:
     """Return whether the in-doubt chain at `start` is in an ordered range, and if so activate the wait table for it."""
     record_index, counts = np.uint64(start), work.counts
-    if record_index < counts[LINE_END]:
+    if record_index < counts[WAIT_RANGE_END]:
         return True
-    for range_index in range(len(work.in_order)):
-        first, end = work.in_order[range_index, 0], work.in_order[range_index, 0] + work.in_order[range_index, 1]
+    for range_index in range(len(work.ordered_ranges)):
+        first, end = (
+            work.ordered_ranges[range_index, 0],
+            work.ordered_ranges[range_index, 0] + work.ordered_ranges[range_index, 1],
+        )
         if first <= record_index < end:
-            if counts[LINE_END] == ZERO:
-                for slot in range(len(work.line)):
-                    work.line[slot, 2] = ZERO
-            counts[LINE_END] = end
+            if counts[WAIT_RANGE_END] == ZERO:
+                for slot in range(len(work.wait_table)):
+                    work.wait_table[slot, 2] = ZERO
+            counts[WAIT_RANGE_END] = end
             return True
     return False
 
 
 @outlined
-def waits_in_line(tables: Tables, work: Work, start: I64, end: I64) -> bool:
+def defer_if_dependent(tables: LedgerTables, work: WorkArrays, start: I64, end: I64) -> bool:
     """Make the new chain start..end-1 wait if it depends on an earlier in-doubt record, and return whether it does."""
     must_wait = False
     for record_index in range(start, end):
-        must_wait |= meet_line(tables, work, record_index, record_index, False)
+        must_wait |= check_wait_table(tables, work, record_index, record_index, False)
     if must_wait:
         for record_index in range(start, end):
-            meet_line(tables, work, record_index, record_index, True)
-            answer_unsettled(work, record_index, np.int64(0), ZERO, True, tables.counters[GROUP])
+            check_wait_table(tables, work, record_index, record_index, True)
+            write_provisional_result(work, record_index, np.int64(0), ZERO, True, tables.counters[GROUP])
     return must_wait
 
 
 @outlined
-def meet_line(tables: Tables, work: Work, i: I64, row: I64, joins: bool) -> bool:
+def check_wait_table(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, row_index: I64, should_add: bool
+) -> bool:
     """Return whether a record and any waiting record depend on each other.
 
     The record's fields are read from `row_index`. If `should_add` is set, the record is also added to the wait table.
     """
-    kind = kind_of(work.batch[row, LAST])
+    kind = extract_kind(work.batch[row_index, LAST_WORD])
     is_update = kind > REVERSE
-    is_order_sensitive = is_update or flags_of(work.batch[row, LAST]) & _BALANCING != ZERO
-    has_conflict = _meet(tables, work, row, np.int64(ID), _OF_ID | _MINDED, joins)
-    has_conflict |= _meet(
-        tables, work, row, np.int64(DEBIT), _minded(tables, work.debit_rows[i], is_order_sensitive), joins
+    is_order_sensitive = is_update or extract_flag_bits(work.batch[row_index, LAST_WORD]) & _BALANCING != ZERO
+    has_conflict = _probe_wait_table(
+        tables, work, row_index, np.int64(ID), _IS_TRANSFER_ID | _ORDER_SENSITIVE, should_add
+    )
+    has_conflict |= _probe_wait_table(
+        tables,
+        work,
+        row_index,
+        np.int64(DEBIT),
+        _compute_sensitivity_mark(tables, work.debit_rows[record_index], is_order_sensitive),
+        should_add,
     )
     if not is_update:
-        has_conflict |= _meet(
-            tables, work, row, np.int64(CREDIT), _minded(tables, work.credit_rows[i], is_order_sensitive), joins
+        has_conflict |= _probe_wait_table(
+            tables,
+            work,
+            row_index,
+            np.int64(CREDIT),
+            _compute_sensitivity_mark(tables, work.credit_rows[record_index], is_order_sensitive),
+            should_add,
         )
         if kind > RESERVE:
-            has_conflict |= _meet(tables, work, row, np.int64(FOLLOWED), _OF_ID | _MINDED, joins)
+            has_conflict |= _probe_wait_table(
+                tables, work, row_index, np.int64(FOLLOWED), _IS_TRANSFER_ID | _ORDER_SENSITIVE, should_add
+            )
     return has_conflict
 
 
 @helper
-def _minded(tables: Tables, account: I64, minds: bool) -> U64:
-    return _MINDED if minds or (account >= 0 and tables.accounts[account, FLAGS_WORD] & _LIMITED != ZERO) else ZERO
+def _compute_sensitivity_mark(tables: LedgerTables, account_row: I64, is_order_sensitive: bool) -> U64:
+    return (
+        _ORDER_SENSITIVE
+        if is_order_sensitive or (account_row >= 0 and tables.accounts[account_row, FLAGS_WORD] & _LIMITED != ZERO)
+        else ZERO
+    )
 
 
 @outlined
-def _meet(tables: Tables, work: Work, row: I64, word: I64, marks: U64, joins: bool) -> bool:
+def _probe_wait_table(
+    tables: LedgerTables, work: WorkArrays, row_index: I64, word: I64, marks: U64, should_add: bool
+) -> bool:
     """Return whether the id or account at `word` of a row conflicts with a wait table entry, and optionally add it."""
     low, high, wait_table, range_end = (
-        work.batch[row, word],
-        work.batch[row, word + 1],
-        work.line,
-        work.counts[LINE_END],
+        work.batch[row_index, word],
+        work.batch[row_index, word + 1],
+        work.wait_table,
+        work.counts[WAIT_RANGE_END],
     )
     mask = np.uint64(len(wait_table) - 1)
     slot = hash_id(np.uint64(low), np.uint64(high), tables.counters[HASH_SEED]) & mask
@@ -266,19 +311,19 @@ def _meet(tables: Tables, work: Work, row: I64, word: I64, marks: U64, joins: bo
         if (
             wait_table[slot, 0] == low
             and wait_table[slot, 1] == high
-            and (wait_table[slot, 2] ^ marks) & _OF_ID == ZERO
+            and (wait_table[slot, 2] ^ marks) & _IS_TRANSFER_ID == ZERO
         ):
-            if joins:
+            if should_add:
                 wait_table[slot, 2] |= marks
-            return bool((wait_table[slot, 2] | marks) & _MINDED != ZERO)
+            return bool((wait_table[slot, 2] | marks) & _ORDER_SENSITIVE != ZERO)
         slot = (slot + ONE) & mask
-    if joins:
+    if should_add:
         wait_table[slot, 0], wait_table[slot, 1], wait_table[slot, 2] = low, high, (range_end << SHIFT_32) | marks
     return False
 
 
 @entry((TABLES_TYPE,))
-def fill_in_doubt(tables: Tables) -> None:
+def rebuild_in_doubt(tables: LedgerTables) -> None:
     """Rebuild the undecided amounts as each account's reserved amounts minus those of its open reservations.
 
     Only accounts with a reserved amount are written, because untouched pages use no memory.
@@ -291,9 +336,9 @@ def fill_in_doubt(tables: Tables) -> None:
         if reserved != ZERO:
             for word in range(4):
                 tables.in_doubt[account_row, word] = account[DEBITS_RESERVED + word]
-    for reservation_row in range(np.int64(tables.counters[RESERVATION_HIGH])):
+    for reservation_row in range(np.int64(tables.counters[RESERVATION_HIGH_WATER])):
         reservation = tables.reservations[reservation_row]
-        if reservation[_OPEN] != ZERO and reservation[_ROWS] != FULL:
+        if reservation[_OPEN] != ZERO and reservation[_ROWS] != ALL_ONES:
             low, high = reservation[_REMAINING], reservation[_REMAINING + 1]
-            note_in_doubt(tables, np.int64(reservation[_ROWS] & M32), DEBITS_RESERVED, low, high, False)
-            note_in_doubt(tables, np.int64(reservation[_ROWS] >> SHIFT_32), CREDITS_RESERVED, low, high, False)
+            adjust_in_doubt(tables, np.int64(reservation[_ROWS] & MASK_32), DEBITS_RESERVED, low, high, False)
+            adjust_in_doubt(tables, np.int64(reservation[_ROWS] >> SHIFT_32), CREDITS_RESERVED, low, high, False)

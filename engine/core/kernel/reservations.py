@@ -4,7 +4,7 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.batch_io import Ended
+from engine.core.batch_io import ReservationEnd
 from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.accounts import (
     CHUNK_SHIFT,
@@ -12,36 +12,36 @@ from engine.core.kernel.accounts import (
     CREDITS_RESERVED,
     DEBITS_POSTED,
     DEBITS_RESERVED,
-    M16,
-    M32,
+    MASK_16,
+    MASK_32,
     SHIFT_32,
-    count_given_back,
-    lower_counter,
-    raise_counter,
-    touch_account,
-    uncount,
+    add_returned_amount,
+    decrease_counter,
+    increase_counter,
+    mark_account_dirty,
+    refund_velocity_usage,
 )
 from engine.core.kernel.arrays import (
     DEADLINE_COUNT,
-    FAR_DEADLINE_COUNT,
-    FREE_COUNT,
+    FREE_RESERVATION_COUNT,
     GROUP,
     HASH_SEED,
     I64_NUMBER,
+    REMOTE_DEADLINE_COUNT,
     RESERVATION_COUNT,
-    RESERVATION_HIGH,
+    RESERVATION_HIGH_WATER,
     TABLES_TYPE,
     U64_NUMBER,
     WORDS_TYPE,
-    Tables,
+    LedgerTables,
     U64Array,
-    Work,
+    WorkArrays,
 )
-from engine.core.kernel.tables import delete, insert, prefetch_row
-from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO, add, subtract
+from engine.core.kernel.tables import delete_entry, insert_entry, prefetch_row
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, add, subtract
 from engine.core.outcomes import Outcome
 from engine.core.placement import hash_id
-from engine.core.records import AMOUNT, EFFECTIVE_AT, FOLLOWED, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind, Words
+from engine.core.records import AMOUNT, EFFECTIVE_AT, FOLLOWED, LAST_WORD, LEDGER, REFERENCE, TIMESTAMP, Kind, Words
 
 # Binary min-heaps of (deadline, position, reservation row), which give all replicas the same expiry order.
 #
@@ -56,92 +56,97 @@ _DEADLINE_WORD: Final = 10
 _GROUPS_WORD: Final = 14
 _OPEN_WORD: Final = 15
 _SHIFT_32: Final = np.uint64(32)
-_M16: Final = np.uint64(0xFFFF)
+_MASK_16: Final = np.uint64(0xFFFF)
 
 
 @helper
-def _before(heap: U64Array, a: I64, b: I64) -> bool:
-    return bool(heap[a, 0] < heap[b, 0] or (heap[a, 0] == heap[b, 0] and heap[a, 1] < heap[b, 1]))
+def _is_earlier(heap: U64Array, left: I64, right: I64) -> bool:
+    return bool(heap[left, 0] < heap[right, 0] or (heap[left, 0] == heap[right, 0] and heap[left, 1] < heap[right, 1]))
 
 
 @helper
-def _swap(heap: U64Array, a: I64, b: I64) -> None:
+def _swap(heap: U64Array, left: I64, right: I64) -> None:
     for word in range(3):
-        saved_word = heap[a, word]
-        heap[a, word] = heap[b, word]
-        heap[b, word] = saved_word
+        saved_word = heap[left, word]
+        heap[left, word] = heap[right, word]
+        heap[right, word] = saved_word
 
 
 @outlined
-def _sink(heap: U64Array, at: I64, count: I64) -> None:
+def _sift_down(heap: U64Array, heap_index: I64, heap_size: I64) -> None:
     while True:
-        child = 2 * at + 1
-        if child >= count:
+        child = 2 * heap_index + 1
+        if child >= heap_size:
             return
-        if child + 1 < count and _before(heap, child + 1, child):
+        if child + 1 < heap_size and _is_earlier(heap, child + 1, child):
             child += 1
-        if not _before(heap, child, at):
+        if not _is_earlier(heap, child, heap_index):
             return
-        _swap(heap, child, at)
-        at = child
+        _swap(heap, child, heap_index)
+        heap_index = child
 
 
 @outlined
-def push_deadline(tables: Tables, heap: U64Array, counter: I64, deadline: U64, position: U64, row: I64) -> None:
+def push_deadline(
+    tables: LedgerTables, heap: U64Array, counter: I64, deadline: U64, position: U64, reservation_row: I64
+) -> None:
     """Push an entry onto a deadline heap whose size is at index `counter`. The caller has ensured its capacity."""
     heap_index = np.int64(tables.counters[counter])
     tables.counters[counter] += ONE
-    heap[heap_index, 0], heap[heap_index, 1], heap[heap_index, 2] = deadline, position, np.uint64(row)
-    while heap_index > 0 and _before(heap, heap_index, (heap_index - 1) // 2):
+    heap[heap_index, 0], heap[heap_index, 1], heap[heap_index, 2] = deadline, position, np.uint64(reservation_row)
+    while heap_index > 0 and _is_earlier(heap, heap_index, (heap_index - 1) // 2):
         _swap(heap, heap_index, (heap_index - 1) // 2)
         heap_index = (heap_index - 1) // 2
 
 
 @outlined
-def pop_deadline(tables: Tables, heap: U64Array, counter: I64) -> None:
+def pop_deadline(tables: LedgerTables, heap: U64Array, counter: I64) -> None:
     """Remove the entry with the earliest deadline from a heap."""
     tables.counters[counter] -= ONE
     last = np.int64(tables.counters[counter])
     _swap(heap, np.int64(0), last)
-    _sink(heap, np.int64(0), last)
+    _sift_down(heap, np.int64(0), last)
 
 
 @helper
-def is_stale(tables: Tables, heap: U64Array, at: I64) -> bool:
+def is_stale(tables: LedgerTables, heap: U64Array, heap_index: I64) -> bool:
     """Return whether a heap entry's reservation has already ended."""
-    reservation_row = heap[at, 2]
+    reservation_row = heap[heap_index, 2]
     return bool(
         tables.reservations[reservation_row, _OPEN_WORD] == ZERO
-        or tables.reservations[reservation_row, _POSITION_WORD] != heap[at, 1]
+        or tables.reservations[reservation_row, _POSITION_WORD] != heap[heap_index, 1]
         # A rolled-back transfer frees its position, so a new reservation can have the same row and position.
-        or tables.reservations[reservation_row, _DEADLINE_WORD] != heap[at, 0]
+        or tables.reservations[reservation_row, _DEADLINE_WORD] != heap[heap_index, 0]
     )
 
 
 @outlined
-def note_deadline(tables: Tables, row: I64, decided_here: bool) -> None:
+def schedule_expiry(tables: LedgerTables, reservation_row: I64, is_local: bool) -> None:
     """Add a reservation's deadline to the local or the remote heap, depending on which group expires it."""
-    deadline, position = tables.reservations[row, _DEADLINE_WORD], tables.reservations[row, _POSITION_WORD]
-    if decided_here:
-        push_deadline(tables, tables.deadlines, np.int64(DEADLINE_COUNT), deadline, position, row)
+    deadline, position = (
+        tables.reservations[reservation_row, _DEADLINE_WORD],
+        tables.reservations[reservation_row, _POSITION_WORD],
+    )
+    if is_local:
+        push_deadline(tables, tables.deadlines, np.int64(DEADLINE_COUNT), deadline, position, reservation_row)
         return
     # Expiry never pops the remote heap, so its stale entries are dropped here.
-    while tables.counters[FAR_DEADLINE_COUNT] != ZERO and is_stale(tables, tables.far_deadlines, np.int64(0)):
-        pop_deadline(tables, tables.far_deadlines, np.int64(FAR_DEADLINE_COUNT))
-    push_deadline(tables, tables.far_deadlines, np.int64(FAR_DEADLINE_COUNT), deadline, position, row)
+    while tables.counters[REMOTE_DEADLINE_COUNT] != ZERO and is_stale(tables, tables.remote_deadlines, np.int64(0)):
+        pop_deadline(tables, tables.remote_deadlines, np.int64(REMOTE_DEADLINE_COUNT))
+    push_deadline(tables, tables.remote_deadlines, np.int64(REMOTE_DEADLINE_COUNT), deadline, position, reservation_row)
 
 
 @entry((TABLES_TYPE, I64_NUMBER))
-def fill_deadlines(tables: Tables, count: I64) -> None:
+def rebuild_deadline_heaps(tables: LedgerTables, row_count: I64) -> None:
     """Rebuild both deadline heaps from the open reservations among the first `row_count` rows."""
-    tables.counters[DEADLINE_COUNT] = tables.counters[FAR_DEADLINE_COUNT] = ZERO
-    for reservation_row in range(count):
+    tables.counters[DEADLINE_COUNT] = tables.counters[REMOTE_DEADLINE_COUNT] = ZERO
+    for reservation_row in range(row_count):
         if (
             tables.reservations[reservation_row, _OPEN_WORD] != ZERO
             and tables.reservations[reservation_row, _DEADLINE_WORD] != ZERO
         ):
-            coordinator_plus_one = (tables.reservations[reservation_row, _GROUPS_WORD] >> _SHIFT_32) & _M16
-            note_deadline(
+            coordinator_plus_one = (tables.reservations[reservation_row, _GROUPS_WORD] >> _SHIFT_32) & _MASK_16
+            schedule_expiry(
                 tables,
                 np.int64(reservation_row),
                 coordinator_plus_one == ZERO or coordinator_plus_one == tables.counters[GROUP] + ONE,
@@ -156,211 +161,252 @@ POSITION: Final = 12
 ROWS: Final = 13
 OPEN: Final = 15
 
-COMMITTED: Final = np.uint8(Ended.COMMITTED)
-RELEASED: Final = np.uint8(Ended.RELEASED)
-_FREE_AHEAD: Final = np.uint64(8)
+COMMITTED: Final = np.uint8(ReservationEnd.COMMITTED)
+RELEASED: Final = np.uint8(ReservationEnd.RELEASED)
+_FREE_PREFETCH_DISTANCE: Final = np.uint64(8)
 """How many allocations ahead a free reservation row is prefetched."""
 _NS_PER_S: Final = np.uint64(1_000_000_000)
 _EXPIRED_META: Final = np.uint64((Outcome.POSTED << 32) | (Kind.EXPIRE << 16))
 
 
 @helper
-def debit_row_of(tables: Tables, row: I64) -> I64:
+def read_debit_row(tables: LedgerTables, reservation_row: I64) -> I64:
     """Return the row of a reservation's debit account."""
-    return np.int64(tables.reservations[row, ROWS] & M32)
+    return np.int64(tables.reservations[reservation_row, ROWS] & MASK_32)
 
 
 @helper
-def credit_row_of(tables: Tables, row: I64) -> I64:
+def read_credit_row(tables: LedgerTables, reservation_row: I64) -> I64:
     """Return the row of a reservation's credit account."""
-    return np.int64(tables.reservations[row, ROWS] >> SHIFT_32)
+    return np.int64(tables.reservations[reservation_row, ROWS] >> SHIFT_32)
 
 
 @helper
-def touch_reservation(tables: Tables, row: I64) -> None:
+def mark_reservation_dirty(tables: LedgerTables, reservation_row: I64) -> None:
     """Mark the chunk that holds this reservation as changed since the last checkpoint."""
-    tables.dirty_reservations[row >> CHUNK_SHIFT] = 1
+    tables.dirty_reservations[reservation_row >> CHUNK_SHIFT] = 1
 
 
 @helper
-def decided_here(tables: Tables, row: I64) -> bool:
+def is_coordinated_here(tables: LedgerTables, reservation_row: I64) -> bool:
     """Return whether this group decides a reservation's outcome, because it is local or this group coordinates it."""
-    coordinator_plus_one = (tables.reservations[row, LEDGER] >> SHIFT_32) & M16
+    coordinator_plus_one = (tables.reservations[reservation_row, LEDGER] >> SHIFT_32) & MASK_16
     return bool(coordinator_plus_one == ZERO or coordinator_plus_one == tables.counters[GROUP] + ONE)
 
 
 @outlined
-def settle(tables: Tables, row: I64, low: U64, high: U64, back_low: U64, back_high: U64) -> None:
+def settle_reservation(
+    tables: LedgerTables, reservation_row: I64, low: U64, high: U64, returned_low: U64, returned_high: U64
+) -> None:
     """Post the amount (low, high) from a reservation, and return (returned_low, returned_high) to its accounts."""
-    reservation, accounts = tables.reservations[row], tables.accounts
-    taken_low, taken_high = add(low, high, back_low, back_high)
+    reservation, accounts = tables.reservations[reservation_row], tables.accounts
+    taken_low, taken_high = add(low, high, returned_low, returned_high)
     reservation[REMAINING], reservation[REMAINING + 1] = subtract(
         reservation[REMAINING], reservation[REMAINING + 1], taken_low, taken_high
     )
-    touch_reservation(tables, row)
-    if reservation[ROWS] == FULL:
+    mark_reservation_dirty(tables, reservation_row)
+    if reservation[ROWS] == ALL_ONES:
         return
-    debit, credit = debit_row_of(tables, row), credit_row_of(tables, row)
-    raise_counter(accounts, debit, DEBITS_POSTED, low, high)
-    raise_counter(accounts, credit, CREDITS_POSTED, low, high)
-    lower_counter(accounts, debit, DEBITS_RESERVED, taken_low, taken_high)
-    lower_counter(accounts, credit, CREDITS_RESERVED, taken_low, taken_high)
-    touch_account(tables, debit)
-    touch_account(tables, credit)
-    if back_low | back_high != ZERO:
-        count_given_back(tables, debit, back_low, back_high)
-        count_given_back(tables, credit, back_low, back_high)
-        uncount(tables, debit, credit, reservation[RESERVED_AT], back_low, back_high)
+    debit, credit = read_debit_row(tables, reservation_row), read_credit_row(tables, reservation_row)
+    increase_counter(accounts, debit, DEBITS_POSTED, low, high)
+    increase_counter(accounts, credit, CREDITS_POSTED, low, high)
+    decrease_counter(accounts, debit, DEBITS_RESERVED, taken_low, taken_high)
+    decrease_counter(accounts, credit, CREDITS_RESERVED, taken_low, taken_high)
+    mark_account_dirty(tables, debit)
+    mark_account_dirty(tables, credit)
+    if returned_low | returned_high != ZERO:
+        add_returned_amount(tables, debit, returned_low, returned_high)
+        add_returned_amount(tables, credit, returned_low, returned_high)
+        refund_velocity_usage(tables, debit, credit, reservation[RESERVED_AT], returned_low, returned_high)
 
 
 @helper
-def is_empty(tables: Tables, row: I64) -> bool:
+def is_reservation_empty(tables: LedgerTables, reservation_row: I64) -> bool:
     """Return whether a reservation's remaining amount is zero."""
-    return bool(tables.reservations[row, REMAINING] | tables.reservations[row, REMAINING + 1] == ZERO)
+    return bool(
+        tables.reservations[reservation_row, REMAINING] | tables.reservations[reservation_row, REMAINING + 1] == ZERO
+    )
 
 
 @helper
-def _take_row(tables: Tables) -> I64:
+def _allocate_row(tables: LedgerTables) -> I64:
     """Take a row from the free list, or else the first row above the high-water mark."""
     counters = tables.counters
-    if counters[FREE_COUNT] != ZERO:
-        counters[FREE_COUNT] -= ONE
-        if counters[FREE_COUNT] >= _FREE_AHEAD:
-            prefetch_row(tables.reservations, np.int64(tables.free_reservations[counters[FREE_COUNT] - _FREE_AHEAD]))
-        return np.int64(tables.free_reservations[counters[FREE_COUNT]])
-    reservation_row = np.int64(counters[RESERVATION_HIGH])
-    counters[RESERVATION_HIGH] += ONE
+    if counters[FREE_RESERVATION_COUNT] != ZERO:
+        counters[FREE_RESERVATION_COUNT] -= ONE
+        if counters[FREE_RESERVATION_COUNT] >= _FREE_PREFETCH_DISTANCE:
+            prefetch_row(
+                tables.reservations,
+                np.int64(tables.free_reservations[counters[FREE_RESERVATION_COUNT] - _FREE_PREFETCH_DISTANCE]),
+            )
+        return np.int64(tables.free_reservations[counters[FREE_RESERVATION_COUNT]])
+    reservation_row = np.int64(counters[RESERVATION_HIGH_WATER])
+    counters[RESERVATION_HIGH_WATER] += ONE
     return reservation_row
 
 
 @outlined
-def list_reservation(tables: Tables, row: I64) -> None:
+def list_reservation(tables: LedgerTables, reservation_row: I64) -> None:
     """Mark a filled reservation row as open, and add it to the hash table."""
-    reservation = tables.reservations[row]
+    reservation = tables.reservations[reservation_row]
     reservation[OPEN] = ONE
     id_hash = hash_id(reservation[0], reservation[1], tables.counters[HASH_SEED])
-    insert(tables.reservation_slots, id_hash, row)
+    insert_entry(tables.reservation_slots, id_hash, reservation_row)
     tables.counters[RESERVATION_COUNT] += ONE
-    touch_reservation(tables, row)
+    mark_reservation_dirty(tables, reservation_row)
 
 
 @outlined
-def unlist_reservation(tables: Tables, row: I64) -> None:
+def unlist_reservation(tables: LedgerTables, reservation_row: I64) -> None:
     """Remove a reservation from the hash table and free its row. The row keeps its contents until it is reused."""
-    delete(tables.reservation_slots, tables.reservations, row, tables.counters[HASH_SEED])
-    tables.reservations[row, OPEN] = ZERO
-    tables.free_reservations[tables.counters[FREE_COUNT]] = np.uint64(row)
-    tables.counters[FREE_COUNT] += ONE
+    delete_entry(tables.reservation_slots, tables.reservations, reservation_row, tables.counters[HASH_SEED])
+    tables.reservations[reservation_row, OPEN] = ZERO
+    tables.free_reservations[tables.counters[FREE_RESERVATION_COUNT]] = np.uint64(reservation_row)
+    tables.counters[FREE_RESERVATION_COUNT] += ONE
     tables.counters[RESERVATION_COUNT] -= ONE
-    touch_reservation(tables, row)
+    mark_reservation_dirty(tables, reservation_row)
 
 
 @outlined
-def relist_reservation(tables: Tables, row: I64) -> None:
+def relist_reservation(tables: LedgerTables, reservation_row: I64) -> None:
     """Undo the most recent `unlist_reservation`."""
-    tables.counters[FREE_COUNT] -= ONE
-    list_reservation(tables, row)
+    tables.counters[FREE_RESERVATION_COUNT] -= ONE
+    list_reservation(tables, reservation_row)
 
 
 @outlined
 def open_reservation(
-    tables: Tables, rows: Words, at: I64, debit: I64, credit: I64, position: U64, since_ns: U64, groups: U64
+    tables: LedgerTables,
+    rows: Words,
+    row_index: I64,
+    debit: I64,
+    credit: I64,
+    position: U64,
+    since_ns: U64,
+    groups: U64,
 ) -> I64:
     """Open a reservation without scheduling its expiry, and return its row.
 
     `debit` and `credit` are account rows, and are both negative if both sides are remote. The timeout counts from
     `since_ns`. `groups` is the upper half of word 14 for a cross-group reservation, and 0 for a local one.
     """
-    reservation_row = _take_row(tables)
+    reservation_row = _allocate_row(tables)
     reservation = tables.reservations[reservation_row]
     for word in range(6):
-        reservation[word] = rows[at, word]
-    reservation[REMAINING], reservation[REMAINING + 1] = rows[at, AMOUNT], rows[at, AMOUNT + 1]
-    reservation[RESERVED], reservation[RESERVED + 1] = rows[at, AMOUNT], rows[at, AMOUNT + 1]
-    timeout_s = rows[at, LEDGER] >> SHIFT_32
+        reservation[word] = rows[row_index, word]
+    reservation[REMAINING], reservation[REMAINING + 1] = rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1]
+    reservation[RESERVED], reservation[RESERVED + 1] = rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1]
+    timeout_s = rows[row_index, LEDGER] >> SHIFT_32
     reservation[DEADLINE] = since_ns + timeout_s * _NS_PER_S if timeout_s != ZERO else ZERO
-    reservation[RESERVED_AT] = rows[at, TIMESTAMP]
+    reservation[RESERVED_AT] = rows[row_index, TIMESTAMP]
     reservation[POSITION] = position
-    reservation[ROWS] = np.uint64(debit) | (np.uint64(credit) << SHIFT_32) if debit >= 0 else FULL
-    reservation[LEDGER] = (rows[at, LEDGER] & M32) | (groups << SHIFT_32)
+    reservation[ROWS] = np.uint64(debit) | (np.uint64(credit) << SHIFT_32) if debit >= 0 else ALL_ONES
+    reservation[LEDGER] = (rows[row_index, LEDGER] & MASK_32) | (groups << SHIFT_32)
     list_reservation(tables, reservation_row)
     if debit >= 0:
-        raise_counter(tables.accounts, debit, DEBITS_RESERVED, rows[at, AMOUNT], rows[at, AMOUNT + 1])
-        raise_counter(tables.accounts, credit, CREDITS_RESERVED, rows[at, AMOUNT], rows[at, AMOUNT + 1])
-        touch_account(tables, debit)
-        touch_account(tables, credit)
+        increase_counter(tables.accounts, debit, DEBITS_RESERVED, rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1])
+        increase_counter(
+            tables.accounts, credit, CREDITS_RESERVED, rows[row_index, AMOUNT], rows[row_index, AMOUNT + 1]
+        )
+        mark_account_dirty(tables, debit)
+        mark_account_dirty(tables, credit)
     return reservation_row
 
 
 @outlined
 def reserve(
-    tables: Tables, rows: Words, at: I64, debit: I64, credit: I64, position: U64, since_ns: U64, groups: U64
+    tables: LedgerTables,
+    rows: Words,
+    row_index: I64,
+    debit: I64,
+    credit: I64,
+    position: U64,
+    since_ns: U64,
+    groups: U64,
 ) -> I64:
     """Open the reservation that a stored RESERVE row describes, schedule its expiry, and return its row."""
-    reservation_row = open_reservation(tables, rows, at, debit, credit, position, since_ns, groups)
+    reservation_row = open_reservation(tables, rows, row_index, debit, credit, position, since_ns, groups)
     if tables.reservations[reservation_row, DEADLINE] != ZERO:
-        note_deadline(tables, reservation_row, decided_here(tables, reservation_row))
+        schedule_expiry(tables, reservation_row, is_coordinated_here(tables, reservation_row))
     return reservation_row
 
 
 @helper
-def rest_after(tables: Tables, row: I64, low: U64, high: U64, keep_rest: bool) -> tuple[U64, U64]:
+def compute_returned_amount(
+    tables: LedgerTables, reservation_row: I64, low: U64, high: U64, keep_rest: bool
+) -> tuple[U64, U64]:
     """Return the amount that a COMMIT of (low, high) returns from a reservation, which is 0 with KEEP_REST."""
     if keep_rest:
         return ZERO, ZERO
-    return subtract(tables.reservations[row, REMAINING], tables.reservations[row, REMAINING + 1], low, high)
+    return subtract(
+        tables.reservations[reservation_row, REMAINING], tables.reservations[reservation_row, REMAINING + 1], low, high
+    )
 
 
 @outlined
-def commit(tables: Tables, row: I64, low: U64, high: U64, keep_rest: bool) -> bool:
+def commit_reservation(tables: LedgerTables, reservation_row: I64, low: U64, high: U64, keep_rest: bool) -> bool:
     """Post an amount from a reservation, and return whether the reservation ended."""
-    returned_low, returned_high = rest_after(tables, row, low, high, keep_rest)
-    settle(tables, row, low, high, returned_low, returned_high)
-    if not is_empty(tables, row):
+    returned_low, returned_high = compute_returned_amount(tables, reservation_row, low, high, keep_rest)
+    settle_reservation(tables, reservation_row, low, high, returned_low, returned_high)
+    if not is_reservation_empty(tables, reservation_row):
         return False
-    unlist_reservation(tables, row)
+    unlist_reservation(tables, reservation_row)
     return True
 
 
 @outlined
-def release(tables: Tables, row: I64) -> None:
+def release_reservation(tables: LedgerTables, reservation_row: I64) -> None:
     """End a reservation, and return its remaining amount to its accounts."""
-    settle(tables, row, ZERO, ZERO, tables.reservations[row, REMAINING], tables.reservations[row, REMAINING + 1])
-    unlist_reservation(tables, row)
+    settle_reservation(
+        tables,
+        reservation_row,
+        ZERO,
+        ZERO,
+        tables.reservations[reservation_row, REMAINING],
+        tables.reservations[reservation_row, REMAINING + 1],
+    )
+    unlist_reservation(tables, reservation_row)
 
 
 @outlined
-def obey(
-    tables: Tables, row: I64, low: U64, high: U64, back_low: U64, back_high: U64, how: U64, keep_rest: bool
+def apply_remote_settlement(
+    tables: LedgerTables,
+    reservation_row: I64,
+    low: U64,
+    high: U64,
+    returned_low: U64,
+    returned_high: U64,
+    end_code: U64,
+    keep_rest: bool,
 ) -> bool:
     """Apply another group's decision to a reservation that it coordinates, and return whether the reservation ended.
 
     Decisions can arrive in any order. An ended reservation therefore keeps its row until its remaining amount is zero.
     """
-    settle(tables, row, low, high, back_low, back_high)
-    empty = is_empty(tables, row)
-    ends = bool(tables.reservations[row, OPEN] == ONE and (empty or not keep_rest))
+    settle_reservation(tables, reservation_row, low, high, returned_low, returned_high)
+    empty = is_reservation_empty(tables, reservation_row)
+    ends = bool(tables.reservations[reservation_row, OPEN] == ONE and (empty or not keep_rest))
     if ends:
-        tables.reservations[row, OPEN] = ONE + how
+        tables.reservations[reservation_row, OPEN] = ONE + end_code
     if empty:
-        unlist_reservation(tables, row)
+        unlist_reservation(tables, reservation_row)
     return ends
 
 
 @helper
-def _write_expiry(tables: Tables, rows: Words, at: I64, row: I64, timestamp_ns: U64) -> None:
-    reservation = tables.reservations[row]
+def _write_expiry(tables: LedgerTables, rows: Words, row_index: I64, reservation_row: I64, timestamp_ns: U64) -> None:
+    reservation = tables.reservations[reservation_row]
     for word in range(8):
-        rows[at, word] = reservation[word]
-    rows[at, FOLLOWED], rows[at, FOLLOWED + 1] = reservation[0], reservation[1]
-    rows[at, REFERENCE], rows[at, REFERENCE + 1], rows[at, EFFECTIVE_AT] = ZERO, ZERO, ZERO
-    rows[at, TIMESTAMP] = timestamp_ns
-    rows[at, LEDGER] = reservation[LEDGER] & M32
-    rows[at, LAST] = _EXPIRED_META
+        rows[row_index, word] = reservation[word]
+    rows[row_index, FOLLOWED], rows[row_index, FOLLOWED + 1] = reservation[0], reservation[1]
+    rows[row_index, REFERENCE], rows[row_index, REFERENCE + 1], rows[row_index, EFFECTIVE_AT] = ZERO, ZERO, ZERO
+    rows[row_index, TIMESTAMP] = timestamp_ns
+    rows[row_index, LEDGER] = reservation[LEDGER] & MASK_32
+    rows[row_index, LAST_WORD] = _EXPIRED_META
 
 
 @entry((TABLES_TYPE, WORDS_TYPE, U64_NUMBER, U64_NUMBER))
-def expire_due(tables: Tables, rows: Words, record_time_ns: U64, first_timestamp_ns: U64) -> I64:
+def expire_due(tables: LedgerTables, rows: Words, record_time_ns: U64, first_timestamp_ns: U64) -> I64:
     """Expire the reservations that are due, by deadline and then by position. Return the number of EXPIRE rows written.
 
     At most `len(rows)` are expired. The first row gets `first_timestamp_ns`, and each later row one nanosecond more.
@@ -372,17 +418,17 @@ def expire_due(tables: Tables, rows: Words, record_time_ns: U64, first_timestamp
                 break
             reservation_row = np.int64(tables.deadlines[0, 2])
             _write_expiry(tables, rows, written_count, reservation_row, first_timestamp_ns + np.uint64(written_count))
-            release(tables, reservation_row)
+            release_reservation(tables, reservation_row)
             written_count += 1
         pop_deadline(tables, tables.deadlines, np.int64(DEADLINE_COUNT))
     return written_count
 
 
 @helper
-def mark_ended(work: Work, stored: I64, how: np.uint8) -> None:
+def mark_ended(work: WorkArrays, stored_index: I64, end_code: np.uint8) -> None:
     """Record on a stored RESERVE how its reservation ended."""
-    preloaded_count = len(work.known_rows)
-    if stored < preloaded_count:
-        work.known_ended[stored] = how
+    preloaded_count = len(work.preloaded_rows)
+    if stored_index < preloaded_count:
+        work.preloaded_ended[stored_index] = end_code
     else:
-        work.ended[stored - preloaded_count] = how
+        work.ended[stored_index - preloaded_count] = end_code

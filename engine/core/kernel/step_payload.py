@@ -15,7 +15,7 @@ from engine.core.jit import entry, helper
 from engine.core.kernel.arrays import U64_NUMBER, WORDS_TYPE
 from engine.core.kernel.constants import FLAG_LINKED, STEP_ABORT, STEP_ASK, STEP_DECIDE, STEP_RESERVE
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.records import FLAGS_SHIFT, ID, LAST, Words
+from engine.core.records import FLAGS_SHIFT, ID, LAST_WORD, Words
 
 RUN_WORDS: Final = 3
 """The number of words in an encoded run.
@@ -23,7 +23,7 @@ RUN_WORDS: Final = 3
 Word 0 holds the step count (u32), the `Step` (u8), a zero byte and the coordinator (u16). Word 1 holds the debit group,
 the credit group, the reason and the time increment (u16 each). Word 2 holds the first step's time.
 """
-APART_SHIFT: Final = 48
+TIME_INCREMENT_SHIFT: Final = 48
 """The bit offset, in a run's second word, of the time increment between its steps, which is 0 or 1 ns."""
 
 _READ_ONLY: Final = types.Array(types.uint64, 2, "C", readonly=True)
@@ -36,14 +36,14 @@ _ROWS: Final = 5
 _META: Final = 6
 _RESERVED: Final = 7
 
-_M8: Final = np.uint64(0xFF)
-_M16: Final = np.uint64(0xFFFF)
-_M32: Final = np.uint64(0xFFFF_FFFF)
+_MASK_8: Final = np.uint64(0xFF)
+_MASK_16: Final = np.uint64(0xFFFF)
+_MASK_32: Final = np.uint64(0xFFFF_FFFF)
 _SHIFT_16: Final = np.uint64(16)
 _SHIFT_24: Final = np.uint64(24)
 _SHIFT_32: Final = np.uint64(32)
 _SHIFT_48: Final = np.uint64(48)
-_BELOW_APART: Final = np.uint64((1 << APART_SHIFT) - 1)
+_BELOW_INCREMENT_MASK: Final = np.uint64((1 << TIME_INCREMENT_SHIFT) - 1)
 _ONE_LEG: Final = np.uint64(1 << 32)
 _ONE_LEG_MASK: Final = np.uint64(0xFF00_FFFF_FFFF_0000)
 """The bits of a step's `_META` word that hold the reserved byte, the leg count and the leg number."""
@@ -52,41 +52,43 @@ _LAST_STEP: Final = np.uint64(max(Step))
 
 
 @helper
-def _is_plain(steps: Words, rows: Words, number: I64) -> bool:
+def _is_single_transfer_step(steps: Words, rows: Words, step_index: I64) -> bool:
     """Return whether a step is for a single-leg transaction with the id of the row at the step's own index."""
-    rows_word = steps[number, _ROWS]
-    has_own_row = rows_word & _M32 == np.uint64(number) and (rows_word >> _SHIFT_32) & _M16 == ONE
-    is_single_leg = steps[number, _META] & _ONE_LEG_MASK == _ONE_LEG and steps[number, _RESERVED] == ZERO
-    has_row_id = (steps[number, 0] ^ rows[number, ID]) | (steps[number, 1] ^ rows[number, ID + 1]) == ZERO
+    rows_word = steps[step_index, _ROWS]
+    has_own_row = rows_word & _MASK_32 == np.uint64(step_index) and (rows_word >> _SHIFT_32) & _MASK_16 == ONE
+    is_single_leg = steps[step_index, _META] & _ONE_LEG_MASK == _ONE_LEG and steps[step_index, _RESERVED] == ZERO
+    has_row_id = (steps[step_index, 0] ^ rows[step_index, ID]) | (
+        steps[step_index, 1] ^ rows[step_index, ID + 1]
+    ) == ZERO
     return bool(has_own_row and is_single_leg and has_row_id)
 
 
 @helper
-def _goes_on(run: npt.NDArray[np.uint64], first: U64, second: U64, time_ns: U64) -> bool:
+def _extends_run(run: npt.NDArray[np.uint64], first_word: U64, second_word: U64, time_ns: U64) -> bool:
     """Return whether a step can extend a run. A run's second step sets its time increment, which must be 0 or 1 ns."""
-    if run[0] & ~_M32 != first or run[1] & _BELOW_APART != second:
+    if run[0] & ~_MASK_32 != first_word or run[1] & _BELOW_INCREMENT_MASK != second_word:
         return False
-    if run[0] & _M32 == ONE and time_ns - run[2] <= ONE:
+    if run[0] & _MASK_32 == ONE and time_ns - run[2] <= ONE:
         run[1] |= (time_ns - run[2]) << _SHIFT_48
-    return bool(run[2] + (run[0] & _M32) * (run[1] >> _SHIFT_48) == time_ns)
+    return bool(run[2] + (run[0] & _MASK_32) * (run[1] >> _SHIFT_48) == time_ns)
 
 
 @entry((_READ_ONLY, _READ_ONLY, _SIDES_READ_ONLY, WORDS_TYPE, WORDS_TYPE))
-def fill_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], runs: Words, digests: Words) -> I64:
+def encode_step_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], runs: Words, digests: Words) -> I64:
     """Encode steps, shape (n, 8), as up to n runs of three words, and copy their digests, shape (n, 2).
 
     Returns the number of runs, or -1 if any step is not for a single transfer.
     """
     run_count = np.int64(0)
     for step_index in range(np.int64(len(steps))):
-        if not _is_plain(steps, rows, step_index):
+        if not _is_single_transfer_step(steps, rows, step_index):
             return np.int64(-1)
         meta_word, time_ns = steps[step_index, _META], steps[step_index, _TIME]
-        step, coordinator = (meta_word >> _SHIFT_48) & _M8, steps[step_index, _ROWS] >> _SHIFT_48
+        step, coordinator = (meta_word >> _SHIFT_48) & _MASK_8, steps[step_index, _ROWS] >> _SHIFT_48
         first_word = (step << _SHIFT_32) | (coordinator << _SHIFT_48)
         groups = np.uint64(sides[step_index, 0]) | (np.uint64(sides[step_index, 1]) << _SHIFT_16)
-        second_word = groups | ((meta_word & _M16) << _SHIFT_32)
-        if run_count > 0 and _goes_on(runs[run_count - 1], first_word, second_word, time_ns):
+        second_word = groups | ((meta_word & _MASK_16) << _SHIFT_32)
+        if run_count > 0 and _extends_run(runs[run_count - 1], first_word, second_word, time_ns):
             runs[run_count - 1, 0] += ONE
         else:
             runs[run_count, 0], runs[run_count, 1], runs[run_count, 2] = first_word | ONE, second_word, time_ns
@@ -96,7 +98,7 @@ def fill_runs(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], runs: Wo
 
 
 @entry((_READ_ONLY, _READ_ONLY, _READ_ONLY, WORDS_TYPE, _SIDES))
-def fill_steps(runs: Words, rows: Words, digests: Words, steps: Words, sides: npt.NDArray[np.uint16]) -> bool:
+def decode_step_runs(runs: Words, rows: Words, digests: Words, steps: Words, sides: npt.NDArray[np.uint16]) -> bool:
     """Expand runs into steps, shape (n, 8), and sides, shape (n, 2).
 
     Returns False if a run is empty, or if the runs do not hold exactly n steps.
@@ -104,11 +106,13 @@ def fill_steps(runs: Words, rows: Words, digests: Words, steps: Words, sides: np
     step_index, step_count = np.int64(0), np.int64(len(steps))
     for run_index in range(np.int64(len(runs))):
         first_word, second_word = runs[run_index, 0], runs[run_index, 1]
-        length = np.int64(first_word & _M32)
+        length = np.int64(first_word & _MASK_32)
         if length == 0 or length > step_count - step_index:
             return False
-        rows_word = (ONE << _SHIFT_32) | (first_word & (_M16 << _SHIFT_48))
-        meta_word = ((second_word >> _SHIFT_32) & _M16) | _ONE_LEG | (((first_word >> _SHIFT_32) & _M8) << _SHIFT_48)
+        rows_word = (ONE << _SHIFT_32) | (first_word & (_MASK_16 << _SHIFT_48))
+        meta_word = (
+            ((second_word >> _SHIFT_32) & _MASK_16) | _ONE_LEG | (((first_word >> _SHIFT_32) & _MASK_8) << _SHIFT_48)
+        )
         increment_ns = second_word >> _SHIFT_48
         for run_offset in range(length):
             steps[step_index, 0], steps[step_index, 1] = rows[step_index, ID], rows[step_index, ID + 1]
@@ -116,17 +120,17 @@ def fill_steps(runs: Words, rows: Words, digests: Words, steps: Words, sides: np
             steps[step_index, _TIME] = runs[run_index, 2] + np.uint64(run_offset) * increment_ns
             steps[step_index, _ROWS] = rows_word | np.uint64(step_index)
             steps[step_index, _META], steps[step_index, _RESERVED] = meta_word, ZERO
-            sides[step_index, 0] = np.uint16(second_word & _M16)
-            sides[step_index, 1] = np.uint16((second_word >> _SHIFT_16) & _M16)
+            sides[step_index, 0] = np.uint16(second_word & _MASK_16)
+            sides[step_index, 1] = np.uint16((second_word >> _SHIFT_16) & _MASK_16)
             step_index += 1
     return bool(step_index == step_count)
 
 
 @helper
-def _is_placed(steps: Words, sides: npt.NDArray[np.uint16], number: I64, step: U64, group: U64) -> bool:
+def _is_for_group(steps: Words, sides: npt.NDArray[np.uint16], step_index: I64, step: U64, group: U64) -> bool:
     """Return whether a step is valid for this group's role, as coordinator or participant, in the transaction."""
-    debit, credit = np.uint64(sides[number, 0]), np.uint64(sides[number, 1])
-    coordinator = steps[number, _ROWS] >> _SHIFT_48
+    debit, credit = np.uint64(sides[step_index, 0]), np.uint64(sides[step_index, 1])
+    coordinator = steps[step_index, _ROWS] >> _SHIFT_48
     if debit >= _GROUPS or credit >= _GROUPS or coordinator >= _GROUPS:
         return False
     if coordinator == group:
@@ -135,19 +139,21 @@ def _is_placed(steps: Words, sides: npt.NDArray[np.uint16], number: I64, step: U
 
 
 @entry((_READ_ONLY, _READ_ONLY, _SIDES_READ_ONLY, U64_NUMBER))
-def are_batched(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], group: U64) -> bool:
+def are_single_transfer_steps(steps: Words, rows: Words, sides: npt.NDArray[np.uint16], group: U64) -> bool:
     """Return whether all steps, shape (n, 8), are single-transfer steps of known kinds that are meant for this group.
 
     Transfer fields and digests are not checked, except for the LINKED flag.
     """
     for step_index in range(np.int64(len(steps))):
         meta_word = steps[step_index, _META]
-        step = (meta_word >> _SHIFT_48) & _M8
-        if step == ZERO or step > _LAST_STEP or not _is_plain(steps, rows, step_index):
+        step = (meta_word >> _SHIFT_48) & _MASK_8
+        if step == ZERO or step > _LAST_STEP or not _is_single_transfer_step(steps, rows, step_index):
             return False
-        if (meta_word & _M16 != ZERO) != (step == STEP_ABORT) or not _is_placed(steps, sides, step_index, step, group):
+        if (meta_word & _MASK_16 != ZERO) != (step == STEP_ABORT) or not _is_for_group(
+            steps, sides, step_index, step, group
+        ):
             return False
         carries_all_legs = step == STEP_RESERVE or step == STEP_DECIDE or step == STEP_ABORT or step == STEP_ASK
-        if carries_all_legs and (rows[step_index, LAST] >> FLAGS_SHIFT) & FLAG_LINKED != ZERO:
+        if carries_all_legs and (rows[step_index, LAST_WORD] >> FLAGS_SHIFT) & FLAG_LINKED != ZERO:
             return False
     return True

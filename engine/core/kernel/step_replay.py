@@ -6,20 +6,20 @@ from typing import Final
 
 import numpy as np
 
-from engine.core.batch_io import Ended
+from engine.core.batch_io import ReservationEnd
 from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.arrays import (
     FIRST_POSITION,
     LAST_TIMESTAMP,
     NEXT_POSITION,
-    RULES,
     RULES_3,
+    RULES_VERSION,
     STEPS_TYPE,
     TABLES_TYPE,
     WORK_TYPE,
-    Steps,
-    Tables,
-    Work,
+    LedgerTables,
+    StepArrays,
+    WorkArrays,
 )
 from engine.core.kernel.constants import (
     OUTCOME_POSTED,
@@ -34,150 +34,216 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.open_transactions import (
     ACCOUNTS,
-    SECURED,
-    body_kept,
-    close_chain,
-    decider_of,
-    find_chain,
-    first_row_of,
-    is_by_need,
-    is_of_digest,
-    legs_of,
-    note_holds,
-    open_chain,
-    pack_rows,
-    row_count_of,
-    step_of,
+    PREPARED_AMOUNT,
+    close_transaction,
+    compute_stored_field_hash,
+    find_transaction,
+    has_prepared_peak_need,
+    has_same_digest,
+    open_transaction,
+    pack_account_rows,
+    read_coordinator,
+    read_first_record,
+    read_leg_count,
+    read_record_count,
+    read_step_kind,
+    track_reservations,
 )
-from engine.core.kernel.prepare import count_freed, secure_needs, secure_one
-from engine.core.kernel.reservations import OPEN, obey
+from engine.core.kernel.prepare import adjust_prepared_leg, adjust_prepared_needs, refund_unused_amount
+from engine.core.kernel.reservations import OPEN, apply_remote_settlement
 from engine.core.kernel.step_effects import (
-    count_decided,
-    count_secured,
-    lacks_transit,
-    make_transits,
-    place_leg,
-    run_leg,
+    add_prepared_usage,
+    create_leg_transit,
+    execute_leg,
+    find_leg_accounts,
+    is_transit_missing,
+    settle_prepared_usage,
 )
-from engine.core.kernel.stored_records import kind_of, outcome_of
+from engine.core.kernel.stored_records import extract_kind, extract_outcome
 from engine.core.kernel.tables import find_reservation
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.records import AMOUNT, ID, LAST, STEP_SHIFT, TIMESTAMP
+from engine.core.records import AMOUNT, ID, LAST_WORD, STEP_SHIFT, TIMESTAMP
 
-_EXPIRED: Final = np.uint64(Ended.EXPIRED)
+_EXPIRED: Final = np.uint64(ReservationEnd.EXPIRED)
 
 
 @outlined
-def _redo_step(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, count: I64) -> bool:
+def _replay_step(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64, leg_count: I64
+) -> bool:
     """Replay one stored step, and return False if it contradicts the ledger state."""
-    step, outcome = step_of(steps.steps, number), outcome_of(work.batch[first, LAST])
+    step, outcome = read_step_kind(steps.steps, step_index), extract_outcome(work.batch[first_record, LAST_WORD])
     if step == STEP_ABORT:
         return True
     if step == STEP_EXPIRE:
-        return _redo_expiry(tables, work, steps, first)
-    for record_index in range(first, first + count):
-        place_leg(tables, work, record_index, False)
-        if (step == STEP_RESERVE or step == STEP_DECIDE) and lacks_transit(tables, work, record_index):
-            make_transits(tables, work, record_index, first)
+        return _replay_expiry(tables, work, steps, first_record)
+    for record_index in range(first_record, first_record + leg_count):
+        find_leg_accounts(tables, work, record_index, False)
+        if (step == STEP_RESERVE or step == STEP_DECIDE) and is_transit_missing(tables, work, record_index):
+            create_leg_transit(tables, work, record_index, first_record)
     if step == STEP_RESERVE:
         if outcome == OUTCOME_SECURED:
-            _redo_secure(tables, work, steps, number, first, count)
+            _replay_prepare(tables, work, steps, step_index, first_record, leg_count)
         return True
     if step == STEP_DECIDE:
-        return outcome != OUTCOME_POSTED or _redo_run(
-            tables, work, steps, number, first, count, work.batch[first, TIMESTAMP]
+        return outcome != OUTCOME_POSTED or _replay_legs(
+            tables, work, steps, step_index, first_record, leg_count, work.batch[first_record, TIMESTAMP]
         )
-    return _redo_end(tables, work, steps, number, first, count)
+    return _replay_decision(tables, work, steps, step_index, first_record, leg_count)
 
 
 @helper
-def _redo_secure(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, count: I64) -> None:
+def _replay_prepare(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64, leg_count: I64
+) -> None:
     """Replay an accepted RESERVE step: reserve its funds, and open its transaction."""
-    low, high, packed_accounts, field_hash = work.batch[first, AMOUNT], work.batch[first, AMOUNT + 1], ZERO, ZERO
-    if count == 1:
-        debit, credit = work.debit_rows[first], work.credit_rows[first]
-        secure_one(tables, kind_of(work.batch[first, LAST]), debit, credit, low, high, True)
-        packed_accounts, field_hash = pack_rows(debit, credit), body_kept(tables, work, first)
+    low, high, packed_accounts, field_hash = (
+        work.batch[first_record, AMOUNT],
+        work.batch[first_record, AMOUNT + 1],
+        ZERO,
+        ZERO,
+    )
+    if leg_count == 1:
+        debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
+        adjust_prepared_leg(tables, extract_kind(work.batch[first_record, LAST_WORD]), debit, credit, low, high, True)
+        packed_accounts, field_hash = (
+            pack_account_rows(debit, credit),
+            compute_stored_field_hash(tables, work, first_record),
+        )
     else:
         low = high = ZERO
-        uses_peak_need = work.counts[RULES] >= RULES_3
-        secure_needs(tables, work, steps, first, first, count, decider_of(steps.steps, number), True, uses_peak_need)
-    count_secured(tables, work, first, first, count)
-    position, rules = work.counts[FIRST_POSITION] + np.uint64(first), work.counts[RULES]
-    transaction_row = open_chain(
+        uses_peak_need = work.counts[RULES_VERSION] >= RULES_3
+        adjust_prepared_needs(
+            tables,
+            work,
+            steps,
+            first_record,
+            first_record,
+            leg_count,
+            read_coordinator(steps.steps, step_index),
+            True,
+            uses_peak_need,
+        )
+    add_prepared_usage(tables, work, first_record, first_record, leg_count)
+    position, rules = work.counts[FIRST_POSITION] + np.uint64(first_record), work.counts[RULES_VERSION]
+    transaction_row = open_transaction(
         tables,
         steps.steps,
-        number,
+        step_index,
         low,
         high,
         packed_accounts,
         field_hash,
-        work.batch[first, TIMESTAMP],
+        work.batch[first_record, TIMESTAMP],
         position,
         rules,
     )
     if field_hash == ZERO and rules >= RULES_3:
-        note_holds(tables, work, transaction_row, first, first, count)
+        track_reservations(tables, work, transaction_row, first_record, first_record, leg_count)
 
 
 @outlined
-def _redo_run(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, count: I64, since_ns: U64) -> bool:
-    for record_index in range(first, first + count):
+def _replay_legs(
+    tables: LedgerTables,
+    work: WorkArrays,
+    steps: StepArrays,
+    step_index: I64,
+    first_record: I64,
+    leg_count: I64,
+    since_ns: U64,
+) -> bool:
+    for record_index in range(first_record, first_record + leg_count):
         if work.debit_rows[record_index] == -1 or work.credit_rows[record_index] == -1:
             return False
-        run_leg(tables, work, steps, record_index, record_index, decider_of(steps.steps, number), since_ns)
+        execute_leg(
+            tables, work, steps, record_index, record_index, read_coordinator(steps.steps, step_index), since_ns
+        )
     return True
 
 
 @helper
-def _redo_end(tables: Tables, work: Work, steps: Steps, number: I64, first: I64, count: I64) -> bool:
+def _replay_decision(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, first_record: I64, leg_count: I64
+) -> bool:
     """Replay a COMMIT, HOLD or RELEASE step, and return False if it does not match an open transaction."""
     transaction_row, step = (
-        find_chain(tables, steps.steps[number, 0], steps.steps[number, 1]),
-        step_of(steps.steps, number),
+        find_transaction(tables, steps.steps[step_index, 0], steps.steps[step_index, 1]),
+        read_step_kind(steps.steps, step_index),
     )
     is_decision = step == STEP_COMMIT or step == STEP_HOLD or step == STEP_RELEASE
-    if not is_decision or transaction_row < 0 or not is_of_digest(tables, transaction_row, steps.steps, number):
+    if not is_decision or transaction_row < 0 or not has_same_digest(tables, transaction_row, steps.steps, step_index):
         return False
-    if legs_of(steps.steps, number) == 1:
-        low, high = tables.chains[transaction_row, SECURED], tables.chains[transaction_row, SECURED + 1]
-        debit, credit = work.debit_rows[first], work.credit_rows[first]
-        if pack_rows(debit, credit) != tables.chains[transaction_row, ACCOUNTS]:
+    if read_leg_count(steps.steps, step_index) == 1:
+        low, high = (
+            tables.transactions[transaction_row, PREPARED_AMOUNT],
+            tables.transactions[transaction_row, PREPARED_AMOUNT + 1],
+        )
+        debit, credit = work.debit_rows[first_record], work.credit_rows[first_record]
+        if pack_account_rows(debit, credit) != tables.transactions[transaction_row, ACCOUNTS]:
             return False
-        secure_one(tables, kind_of(work.batch[first, LAST]), debit, credit, low, high, False)
-        count_freed(tables, work, first, debit, credit, low, high)
+        adjust_prepared_leg(tables, extract_kind(work.batch[first_record, LAST_WORD]), debit, credit, low, high, False)
+        refund_unused_amount(tables, work, first_record, debit, credit, low, high)
     else:
-        uses_peak_need = is_by_need(tables, transaction_row)
-        secure_needs(tables, work, steps, first, first, count, decider_of(steps.steps, number), False, uses_peak_need)
-    count_decided(tables, work, first, first, count, transaction_row, legs_of(steps.steps, number) == 1)
-    close_chain(tables, transaction_row)
-    return step == STEP_RELEASE or _redo_run(tables, work, steps, number, first, count, steps.steps[number, 4])
+        uses_peak_need = has_prepared_peak_need(tables, transaction_row)
+        adjust_prepared_needs(
+            tables,
+            work,
+            steps,
+            first_record,
+            first_record,
+            leg_count,
+            read_coordinator(steps.steps, step_index),
+            False,
+            uses_peak_need,
+        )
+    settle_prepared_usage(
+        tables,
+        work,
+        first_record,
+        first_record,
+        leg_count,
+        transaction_row,
+        read_leg_count(steps.steps, step_index) == 1,
+    )
+    close_transaction(tables, transaction_row)
+    return step == STEP_RELEASE or _replay_legs(
+        tables, work, steps, step_index, first_record, leg_count, steps.steps[step_index, 4]
+    )
 
 
 @outlined
-def _redo_expiry(tables: Tables, work: Work, steps: Steps, at: I64) -> bool:
-    reservation_row = find_reservation(tables, work.batch[at, ID], work.batch[at, ID + 1])
+def _replay_expiry(tables: LedgerTables, work: WorkArrays, steps: StepArrays, row_index: I64) -> bool:
+    reservation_row = find_reservation(tables, work.batch[row_index, ID], work.batch[row_index, ID + 1])
     if reservation_row < 0 or tables.reservations[reservation_row, OPEN] != ONE:
         return False
-    obey(tables, reservation_row, ZERO, ZERO, work.batch[at, AMOUNT], work.batch[at, AMOUNT + 1], _EXPIRED, False)
+    apply_remote_settlement(
+        tables,
+        reservation_row,
+        ZERO,
+        ZERO,
+        work.batch[row_index, AMOUNT],
+        work.batch[row_index, AMOUNT + 1],
+        _EXPIRED,
+        False,
+    )
     return True
 
 
 @entry((TABLES_TYPE, WORK_TYPE, STEPS_TYPE))
-def replay_step_rows(tables: Tables, work: Work, steps: Steps) -> I64:
+def replay_step_rows(tables: LedgerTables, work: WorkArrays, steps: StepArrays) -> I64:
     """Replay the steps of a journal block, and return how many succeeded.
 
     A lower count means that the data is damaged.
     """
     for step_index in range(np.int64(len(steps.steps))):
-        first_record, leg_count = first_row_of(steps.steps, step_index), row_count_of(steps.steps, step_index)
+        first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
         for row_index in range(first_record, first_record + leg_count):
             if work.batch[row_index, TIMESTAMP] <= tables.counters[LAST_TIMESTAMP]:
                 return np.int64(step_index)
-            if work.batch[row_index, LAST] >> STEP_SHIFT != step_of(steps.steps, step_index):
+            if work.batch[row_index, LAST_WORD] >> STEP_SHIFT != read_step_kind(steps.steps, step_index):
                 return np.int64(step_index)
             tables.counters[LAST_TIMESTAMP] = work.batch[row_index, TIMESTAMP]
             tables.counters[NEXT_POSITION] += ONE
-        if not _redo_step(tables, work, steps, step_index, first_record, leg_count):
+        if not _replay_step(tables, work, steps, step_index, first_record, leg_count):
             return np.int64(step_index)
     return np.int64(len(steps.steps))

@@ -6,13 +6,18 @@ import numpy as np
 
 from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT
 from engine.core.jit import helper, outlined
-from engine.core.kernel.accounts import M32, SHIFT_32
-from engine.core.kernel.arrays import ASKED_OTHERWISE, FIRST_POSITION, FIRST_TIMESTAMP, Steps, Work
+from engine.core.kernel.accounts import MASK_32, SHIFT_32
+from engine.core.kernel.arrays import FIRST_POSITION, FIRST_TIMESTAMP, HAS_AMOUNT_DIFFERENCES, StepArrays, WorkArrays
 from engine.core.kernel.constants import STATE_NONE, STEP_ABORT, STEP_DECIDE, STEP_RESERVE
-from engine.core.kernel.open_transactions import STEP_DIGEST, step_of
-from engine.core.kernel.stored_records import find_in_batch, list_in_batch, stored_asked, stored_position
-from engine.core.kernel.u128 import FULL, I64, ONE, U8, U64, ZERO
-from engine.core.records import AMOUNT, ID, LAST, LEG_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP
+from engine.core.kernel.open_transactions import STEP_DIGEST, read_step_kind
+from engine.core.kernel.stored_records import (
+    add_to_id_table,
+    find_in_batch,
+    read_stored_position,
+    read_stored_requested,
+)
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U8, U64, ZERO
+from engine.core.records import AMOUNT, ID, LAST_WORD, LEG_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP
 
 _SHIFT_8: Final = np.uint64(8)
 _SHIFT_16: Final = np.uint64(16)
@@ -24,140 +29,167 @@ _IN_DOUBT: Final = np.uint64(IN_DOUBT)
 
 
 @helper
-def stored_of_id(work: Work, i: I64) -> I64:
+def find_stored_by_id(work: WorkArrays, record_index: I64) -> I64:
     """Return the stored index of the first record with the same id as this record, or -1 if the id is new."""
-    if work.id_row[i] >= 0:
-        return work.id_row[i]
-    return find_in_batch(work, work.hashes[i], work.batch[i, ID], work.batch[i, ID + 1])
+    if work.id_row[record_index] >= 0:
+        return work.id_row[record_index]
+    return find_in_batch(
+        work, work.hashes[record_index], work.batch[record_index, ID], work.batch[record_index, ID + 1]
+    )
 
 
 @helper
-def is_of_chain(work: Work, steps: Steps, number: I64, stored: I64) -> bool:
+def belongs_to_transaction(work: WorkArrays, steps: StepArrays, step_index: I64, stored_index: I64) -> bool:
     """Return whether a stored record belongs to a step's transaction, by comparing digests."""
-    preloaded_count = len(work.known_rows)
-    if stored < preloaded_count:
-        low, high = work.known_digest[stored, 0], work.known_digest[stored, 1]
+    preloaded_count = len(work.preloaded_rows)
+    if stored_index < preloaded_count:
+        low, high = work.preloaded_digest[stored_index, 0], work.preloaded_digest[stored_index, 1]
     else:
-        storing_step = work.row_step[stored - preloaded_count]
+        storing_step = work.row_step[stored_index - preloaded_count]
         low, high = steps.steps[storing_step, STEP_DIGEST], steps.steps[storing_step, STEP_DIGEST + 1]
-    differs = (low ^ steps.steps[number, STEP_DIGEST]) | (high ^ steps.steps[number, STEP_DIGEST + 1])
+    differs = (low ^ steps.steps[step_index, STEP_DIGEST]) | (high ^ steps.steps[step_index, STEP_DIGEST + 1])
     return bool(differs == ZERO)
 
 
 @helper
-def is_on_record(work: Work, steps: Steps, number: I64, i: I64) -> bool:
+def matches_stored_leg(work: WorkArrays, steps: StepArrays, step_index: I64, record_index: I64) -> bool:
     """Return whether a record matches the stored leg of the step's transaction in id, fields and groups."""
-    stored_index, preloaded_count = stored_of_id(work, i), len(work.known_rows)
-    if stored_index < 0 or not is_of_chain(work, steps, number, stored_index):
+    stored_index, preloaded_count = find_stored_by_id(work, record_index), len(work.preloaded_rows)
+    if stored_index < 0 or not belongs_to_transaction(work, steps, step_index, stored_index):
         return False
-    low, high = stored_asked(work, stored_index)
-    differs = (work.asked[i, 0] ^ low) | (work.asked[i, 1] ^ high)
+    low, high = read_stored_requested(work, stored_index)
+    differs = (work.requested[record_index, 0] ^ low) | (work.requested[record_index, 1] ^ high)
     stored_row = (
-        work.known_rows[stored_index] if stored_index < preloaded_count else work.batch[stored_index - preloaded_count]
+        work.preloaded_rows[stored_index]
+        if stored_index < preloaded_count
+        else work.batch[stored_index - preloaded_count]
     )
     sides = (
-        work.known_sides[stored_index] if stored_index < preloaded_count else work.sides[stored_index - preloaded_count]
+        work.preloaded_sides[stored_index]
+        if stored_index < preloaded_count
+        else work.sides[stored_index - preloaded_count]
     )
     for word in range(2, 15):
         if word < 6 or (word > 7 and word != 13):
-            differs |= stored_row[word] ^ work.batch[i, word]
-    differs |= (stored_row[LAST] ^ work.batch[i, LAST]) & (M32 | (_LEG_MASK << LEG_SHIFT))
-    return bool(differs == ZERO and sides[0] == work.sides[i, 0] and sides[1] == work.sides[i, 1])
+            differs |= stored_row[word] ^ work.batch[record_index, word]
+    differs |= (stored_row[LAST_WORD] ^ work.batch[record_index, LAST_WORD]) & (MASK_32 | (_LEG_MASK << LEG_SHIFT))
+    return bool(differs == ZERO and sides[0] == work.sides[record_index, 0] and sides[1] == work.sides[record_index, 1])
 
 
 @helper
-def store_step(
-    work: Work, steps: Steps, number: I64, i: I64, at: I64, outcome: U64, leg: I64, state: U8, gives_back: bool
+def store_step_row(
+    work: WorkArrays,
+    steps: StepArrays,
+    step_index: I64,
+    record_index: I64,
+    row_index: I64,
+    outcome: U64,
+    leg: I64,
+    state: U8,
+    keeps_returned: bool,
 ) -> None:
     """Store a step's record as the journal row at `row_index`.
 
     `leg` is its number in the whole transaction. The amount returned from a reservation is cleared unless
     `keeps_returned` is set.
     """
-    batch, step = work.batch, step_of(steps.steps, number)
-    if i != at:
+    batch, step = work.batch, read_step_kind(steps.steps, step_index)
+    if record_index != row_index:
         for word in range(16):
-            batch[at, word] = batch[i, word]
-        work.asked[at, 0], work.asked[at, 1] = work.asked[i, 0], work.asked[i, 1]
-        work.sides[at, 0], work.sides[at, 1] = work.sides[i, 0], work.sides[i, 1]
-        steps.given_back[at, 0], steps.given_back[at, 1] = steps.given_back[i, 0], steps.given_back[i, 1]
-    if not gives_back:
-        steps.given_back[at, 0] = steps.given_back[at, 1] = ZERO
-    batch[at, TIMESTAMP] = work.counts[FIRST_TIMESTAMP] + np.uint64(at)
-    batch[at, LAST] = (
-        (batch[at, LAST] & M32) | (outcome << OUTCOME_SHIFT) | (np.uint64(leg) << LEG_SHIFT) | (step << STEP_SHIFT)
+            batch[row_index, word] = batch[record_index, word]
+        work.requested[row_index, 0], work.requested[row_index, 1] = (
+            work.requested[record_index, 0],
+            work.requested[record_index, 1],
+        )
+        work.sides[row_index, 0], work.sides[row_index, 1] = work.sides[record_index, 0], work.sides[record_index, 1]
+        steps.returned[row_index, 0], steps.returned[row_index, 1] = (
+            steps.returned[record_index, 0],
+            steps.returned[record_index, 1],
+        )
+    if not keeps_returned:
+        steps.returned[row_index, 0] = steps.returned[row_index, 1] = ZERO
+    batch[row_index, TIMESTAMP] = work.counts[FIRST_TIMESTAMP] + np.uint64(row_index)
+    batch[row_index, LAST_WORD] = (
+        (batch[row_index, LAST_WORD] & MASK_32)
+        | (outcome << OUTCOME_SHIFT)
+        | (np.uint64(leg) << LEG_SHIFT)
+        | (step << STEP_SHIFT)
     )
-    work.row_step[at] = number
+    work.row_step[row_index] = step_index
     if step == STEP_RESERVE or step == STEP_DECIDE or step == STEP_ABORT:
-        work.row_state[at] = state
-        list_in_batch(work, work.hashes[i], at)
-    set_step_amount(work, steps, at)
+        work.row_state[row_index] = state
+        add_to_id_table(work, work.hashes[record_index], row_index)
+    flag_amount_difference(work, steps, row_index)
 
 
 @helper
-def set_step_amount(work: Work, steps: Steps, at: I64) -> None:
+def flag_amount_difference(work: WorkArrays, steps: StepArrays, row_index: I64) -> None:
     """Set `HAS_AMOUNT_DIFFERENCES` if a row moves a different amount than was requested, or returns an amount."""
-    differs = (work.batch[at, AMOUNT] ^ work.asked[at, 0]) | (work.batch[at, AMOUNT + 1] ^ work.asked[at, 1])
-    if differs | steps.given_back[at, 0] | steps.given_back[at, 1] != ZERO:
-        work.counts[ASKED_OTHERWISE] = ONE
+    differs = (work.batch[row_index, AMOUNT] ^ work.requested[row_index, 0]) | (
+        work.batch[row_index, AMOUNT + 1] ^ work.requested[row_index, 1]
+    )
+    if differs | steps.returned[row_index, 0] | steps.returned[row_index, 1] != ZERO:
+        work.counts[HAS_AMOUNT_DIFFERENCES] = ONE
 
 
 @helper
-def answer_changed(work: Work, steps: Steps, number: I64, at: I64, state: U8, reason: U64, leg: I64) -> None:
+def write_changed_response(
+    work: WorkArrays, steps: StepArrays, step_index: I64, row_index: I64, state: U8, reason: U64, leg: I64
+) -> None:
     """Write the response to a step that changed its transaction's state and was stored from `row_index` on."""
-    responses = steps.answers
-    responses[number, 0] = np.uint64(state) | (reason << _SHIFT_16) | (np.uint64(leg) << SHIFT_32)
-    responses[number, 1] = work.counts[FIRST_POSITION] + np.uint64(at)
-    responses[number, 2] = work.batch[at, TIMESTAMP]
-    responses[number, 3] = steps.steps[number, STEP_DIGEST]
-    responses[number, 4] = steps.steps[number, STEP_DIGEST + 1]
-    responses[number, 5] = ZERO
-    steps.changed[number] = True
+    responses = steps.responses
+    responses[step_index, 0] = np.uint64(state) | (reason << _SHIFT_16) | (np.uint64(leg) << SHIFT_32)
+    responses[step_index, 1] = work.counts[FIRST_POSITION] + np.uint64(row_index)
+    responses[step_index, 2] = work.batch[row_index, TIMESTAMP]
+    responses[step_index, 3] = steps.steps[step_index, STEP_DIGEST]
+    responses[step_index, 4] = steps.steps[step_index, STEP_DIGEST + 1]
+    responses[step_index, 5] = ZERO
+    steps.changed[step_index] = True
 
 
 @outlined
-def answer_unsettled_step(steps: Steps, number: I64, reason: U64, leg: I64, in_doubt: bool) -> None:
+def write_provisional_response(steps: StepArrays, step_index: I64, reason: U64, leg: I64, in_doubt: bool) -> None:
     """Write the response to a step that stored nothing because a leg is in doubt or its bucket is underfunded."""
-    responses = steps.answers
+    responses = steps.responses
     for word in range(6):
-        responses[number, word] = ZERO
+        responses[step_index, word] = ZERO
     flag = _IN_DOUBT if in_doubt else _SHORT
-    responses[number, 0] = (flag << _SHIFT_8) | (reason << _SHIFT_16) | (np.uint64(leg) << SHIFT_32)
-    responses[number, 1] = FULL
-    steps.changed[number] = False
+    responses[step_index, 0] = (flag << _SHIFT_8) | (reason << _SHIFT_16) | (np.uint64(leg) << SHIFT_32)
+    responses[step_index, 1] = ALL_ONES
+    steps.changed[step_index] = False
 
 
 @outlined
-def answer_ignored(work: Work, steps: Steps, number: I64, met: I64) -> None:
+def write_ignored_response(work: WorkArrays, steps: StepArrays, step_index: I64, existing_index: I64) -> None:
     """Write the response to an ignored step, which points at the stored record `existing_index` unless that is -1."""
-    responses = steps.answers
+    responses = steps.responses
     for word in range(6):
-        responses[number, word] = ZERO
-    responses[number, 0] = _ON_RECORD << _SHIFT_8
-    responses[number, 1] = stored_position(work, met) if met >= 0 else FULL
-    steps.changed[number] = False
+        responses[step_index, word] = ZERO
+    responses[step_index, 0] = _ON_RECORD << _SHIFT_8
+    responses[step_index, 1] = read_stored_position(work, existing_index) if existing_index >= 0 else ALL_ONES
+    steps.changed[step_index] = False
 
 
 @helper
-def set_state(work: Work, i: I64, state: U8) -> None:
+def set_leg_state(work: WorkArrays, record_index: I64, state: U8) -> None:
     """Set the transaction state on the stored record that first registered this leg's id."""
-    stored_index, preloaded_count = stored_of_id(work, i), len(work.known_rows)
+    stored_index, preloaded_count = find_stored_by_id(work, record_index), len(work.preloaded_rows)
     if stored_index >= preloaded_count:
         work.row_state[stored_index - preloaded_count] = state
     elif stored_index >= 0:
-        work.known_state[stored_index] = state
+        work.preloaded_state[stored_index] = state
 
 
 @outlined
-def set_far_states(work: Work, steps: Steps, number: I64, stored: I64, state: U8) -> None:
+def set_all_leg_states(work: WorkArrays, steps: StepArrays, step_index: I64, row_count: I64, state: U8) -> None:
     """Set the transaction state on all its stored legs, including other groups' legs, which a later leg may
     refer to.
     """
-    low, high = steps.steps[number, STEP_DIGEST], steps.steps[number, STEP_DIGEST + 1]
-    for preloaded_index in range(len(work.known_rows)):
-        if work.known_digest[preloaded_index, 0] == low and work.known_digest[preloaded_index, 1] == high:
-            work.known_state[preloaded_index] = state
-    for row_index in range(stored):
+    low, high = steps.steps[step_index, STEP_DIGEST], steps.steps[step_index, STEP_DIGEST + 1]
+    for preloaded_index in range(len(work.preloaded_rows)):
+        if work.preloaded_digest[preloaded_index, 0] == low and work.preloaded_digest[preloaded_index, 1] == high:
+            work.preloaded_state[preloaded_index] = state
+    for row_index in range(row_count):
         storing_step = steps.steps[work.row_step[row_index]]
         if (
             work.row_state[row_index] != STATE_NONE

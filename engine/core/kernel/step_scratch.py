@@ -3,171 +3,219 @@
 import numpy as np
 
 from engine.core.jit import helper, outlined
-from engine.core.kernel.accounts import ACCEPTED, CREDITS_RESERVED, DEBITS_RESERVED, move, raise_counter, uncount
-from engine.core.kernel.accounts import count as count_payment
+from engine.core.kernel.accounts import (
+    ACCEPTED,
+    CREDITS_RESERVED,
+    DEBITS_RESERVED,
+    increase_counter,
+    post_amount,
+    refund_velocity_usage,
+)
+from engine.core.kernel.accounts import add_velocity_usage as count_payment
 from engine.core.kernel.arrays import (
     GROUP,
     INCONSISTENT,
     RECORD_TIME,
-    RULES,
     RULES_2,
     RULES_3,
+    RULES_VERSION,
     UNDO_COUNT,
-    Steps,
-    Tables,
-    Work,
+    LedgerTables,
+    StepArrays,
+    WorkArrays,
 )
-from engine.core.kernel.chain import add_reversed, note_committed, note_origin
-from engine.core.kernel.check_transfer import find_followed, judge
+from engine.core.kernel.chain import add_reversed, save_commit_origin, save_reversal_origin
+from engine.core.kernel.check_transfer import check_transfer, find_original
 from engine.core.kernel.constants import (
     FLAG_KEEP_REST,
     OUTCOME_AMOUNT_EXCEEDS_RESERVATION,
     OUTCOME_CHAIN_ABORTED,
     OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN,
 )
-from engine.core.kernel.in_doubt import IN_DOUBT
-from engine.core.kernel.open_transactions import decider_of, first_row_of, is_followed, row_count_of
+from engine.core.kernel.in_doubt import IN_DOUBT_BIT
+from engine.core.kernel.open_transactions import (
+    is_reservation_in_use,
+    read_coordinator,
+    read_first_record,
+    read_record_count,
+)
 from engine.core.kernel.reservations import (
     COMMITTED,
     RELEASED,
     RESERVED_AT,
-    commit,
+    commit_reservation,
+    compute_returned_amount,
     mark_ended,
     open_reservation,
-    release,
-    rest_after,
+    release_reservation,
 )
-from engine.core.kernel.step_effects import groups_of
-from engine.core.kernel.step_rows import stored_of_id
+from engine.core.kernel.step_effects import pack_reservation_groups
+from engine.core.kernel.step_rows import find_stored_by_id
 from engine.core.kernel.stored_records import (
     COMMIT,
     POST,
     RELEASE,
     RESERVE,
     REVERSE,
-    flags_of,
+    add_to_id_table,
+    extract_flag_bits,
+    extract_kind,
     is_payment,
-    kind_of,
-    list_in_batch,
-    unlist_in_batch,
+    remove_from_id_table,
 )
-from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO, less
-from engine.core.kernel.undo import note_accounts, note_listed, note_remaining, note_unlisted, roll_back
-from engine.core.records import AMOUNT, LAST
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO, is_less
+from engine.core.kernel.undo import (
+    log_reservation_ended,
+    log_reservation_opened,
+    roll_back,
+    save_accounts,
+    save_remaining_amount,
+)
+from engine.core.records import AMOUNT, LAST_WORD
 
 
 @outlined
-def judge_on_scratch(tables: Tables, work: Work, steps: Steps, number: I64, decides: bool) -> tuple[U64, I64]:
+def check_legs(
+    tables: LedgerTables, work: WorkArrays, steps: StepArrays, step_index: I64, is_coordinator: bool
+) -> tuple[U64, I64]:
     """Validate the legs of a new transaction, and return (the refusal or `ACCEPTED`, the refused leg's number).
 
     Each accepted record's amount is replaced with the amount that it will move.
     """
-    first_record, leg_count = first_row_of(steps.steps, number), row_count_of(steps.steps, number)
-    coordinator, can_be_original = decider_of(steps.steps, number), work.counts[RULES] >= RULES_2
-    uses_peak_need = work.counts[RULES] >= RULES_3
+    first_record, leg_count = read_first_record(steps.steps, step_index), read_record_count(steps.steps, step_index)
+    coordinator, can_be_original = read_coordinator(steps.steps, step_index), work.counts[RULES_VERSION] >= RULES_2
+    uses_peak_need = work.counts[RULES_VERSION] >= RULES_3
     work.counts[UNDO_COUNT] = ZERO
     refusal, failed_leg, listed_end = ACCEPTED, np.int64(0), first_record
     for leg in range(leg_count):
         record_index = first_record + leg
         failed_leg = np.int64(leg)
-        if leg > 0 and stored_of_id(work, record_index) >= 0:
+        if leg > 0 and find_stored_by_id(work, record_index) >= 0:
             refusal = OUTCOME_ID_REUSED_WITH_DIFFERENT_CHAIN
             break
-        refusal, low, high, target = judge(tables, work, record_index, decides)
+        refusal, low, high, target = check_transfer(tables, work, record_index, is_coordinator)
         if refusal == ACCEPTED and uses_peak_need:
-            refusal = _count_on(tables, work, steps, record_index, target, low, high, decides)
+            refusal = _check_expected_return(tables, work, steps, record_index, target, low, high, is_coordinator)
         if refusal != ACCEPTED:
             break
-        if kind_of(work.batch[record_index, LAST]) != RELEASE:
+        if extract_kind(work.batch[record_index, LAST_WORD]) != RELEASE:
             work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1] = low, high
-        _try(tables, work, record_index, target, coordinator, can_be_original)
+        _execute_tentatively(tables, work, record_index, target, coordinator, can_be_original)
         if can_be_original:
-            list_in_batch(work, work.hashes[record_index], record_index)
+            add_to_id_table(work, work.hashes[record_index], record_index)
             listed_end = record_index + 1
     while listed_end > first_record:
         listed_end -= 1
-        unlist_in_batch(work, work.hashes[listed_end], listed_end)
+        remove_from_id_table(work, work.hashes[listed_end], listed_end)
     roll_back(tables, work)
     return refusal, failed_leg if refusal != ACCEPTED else np.int64(0)
 
 
 @outlined
-def _count_on(tables: Tables, work: Work, steps: Steps, i: I64, target: I64, low: U64, high: U64, decides: bool) -> U64:
+def _check_expected_return(
+    tables: LedgerTables,
+    work: WorkArrays,
+    steps: StepArrays,
+    record_index: I64,
+    target: I64,
+    low: U64,
+    high: U64,
+    is_coordinator: bool,
+) -> U64:
     """Check the amount that a leg returns from the reservation in row `target`, because later legs may spend it.
 
     A participant records the amount, but reports the leg as in doubt while another open transaction uses the
     reservation. The coordinator aborts the transaction if less remains than the participant expected, which happens if
     part of the reservation was committed in the meantime.
     """
-    expected_low, expected_high = steps.given_back[i, 0], steps.given_back[i, 1]
-    steps.given_back[i, 0] = steps.given_back[i, 1] = ZERO
-    kind, returned_low, returned_high = kind_of(work.batch[i, LAST]), ZERO, ZERO
+    expected_low, expected_high = steps.returned[record_index, 0], steps.returned[record_index, 1]
+    steps.returned[record_index, 0] = steps.returned[record_index, 1] = ZERO
+    kind, returned_low, returned_high = extract_kind(work.batch[record_index, LAST_WORD]), ZERO, ZERO
     if (kind == COMMIT or kind == RELEASE) and target >= 0:
         if kind == RELEASE:
             low = high = ZERO
-        keeps_remaining = kind == COMMIT and flags_of(work.batch[i, LAST]) & FLAG_KEEP_REST != ZERO
-        returned_low, returned_high = rest_after(tables, target, low, high, keeps_remaining)
-    if decides:
-        return OUTCOME_CHAIN_ABORTED if less(returned_low, returned_high, expected_low, expected_high) else ACCEPTED
+        keeps_remaining = (
+            kind == COMMIT and extract_flag_bits(work.batch[record_index, LAST_WORD]) & FLAG_KEEP_REST != ZERO
+        )
+        returned_low, returned_high = compute_returned_amount(tables, target, low, high, keeps_remaining)
+    if is_coordinator:
+        return OUTCOME_CHAIN_ABORTED if is_less(returned_low, returned_high, expected_low, expected_high) else ACCEPTED
     if returned_low | returned_high == ZERO:
         return ACCEPTED
-    if is_followed(tables, work, i):
-        return OUTCOME_AMOUNT_EXCEEDS_RESERVATION | IN_DOUBT
-    steps.given_back[i, 0], steps.given_back[i, 1] = returned_low, returned_high
+    if is_reservation_in_use(tables, work, record_index):
+        return OUTCOME_AMOUNT_EXCEEDS_RESERVATION | IN_DOUBT_BIT
+    steps.returned[record_index, 0], steps.returned[record_index, 1] = returned_low, returned_high
     return ACCEPTED
 
 
 @helper
-def _try(tables: Tables, work: Work, i: I64, target: I64, decider: U64, can_follow: bool) -> None:
+def _execute_tentatively(
+    tables: LedgerTables, work: WorkArrays, record_index: I64, target: I64, coordinator: U64, can_be_original: bool
+) -> None:
     """Execute a leg with undo logging, so that later legs are validated against its effects.
 
     If `can_be_original` is set, later legs can also commit or release the reservation that this leg opens.
     """
-    kind, debit, credit = kind_of(work.batch[i, LAST]), work.debit_rows[i], work.credit_rows[i]
-    low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
+    kind, debit, credit = (
+        extract_kind(work.batch[record_index, LAST_WORD]),
+        work.debit_rows[record_index],
+        work.credit_rows[record_index],
+    )
+    low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
     if debit >= 0:
-        note_accounts(tables, work, debit, credit)
-        if is_payment(work.batch[i, LAST]):
+        save_accounts(tables, work, debit, credit)
+        if is_payment(work.batch[record_index, LAST_WORD]):
             count_payment(tables, debit, credit, low, high, False)
-    note_committed(tables, work, i)
+    save_commit_origin(tables, work, record_index)
     if kind == POST and debit >= 0:
-        move(tables, debit, credit, low, high)
-    elif kind == RESERVE and can_follow:
-        if debit >= 0 or decider == tables.counters[GROUP]:
-            groups = groups_of(tables, work, i, i, decider)
+        post_amount(tables, debit, credit, low, high)
+    elif kind == RESERVE and can_be_original:
+        if debit >= 0 or coordinator == tables.counters[GROUP]:
+            groups = pack_reservation_groups(tables, work, record_index, record_index, coordinator)
             reservation_row = open_reservation(
-                tables, work.batch, i, debit, credit, ZERO, work.counts[RECORD_TIME], groups
+                tables, work.batch, record_index, debit, credit, ZERO, work.counts[RECORD_TIME], groups
             )
             tables.reservations[reservation_row, RESERVED_AT] = work.counts[RECORD_TIME]
-            note_listed(work, reservation_row)
+            log_reservation_opened(work, reservation_row)
     elif kind == RESERVE and debit >= 0:
-        raise_counter(tables.accounts, debit, DEBITS_RESERVED, low, high)
-        raise_counter(tables.accounts, credit, CREDITS_RESERVED, low, high)
+        increase_counter(tables.accounts, debit, DEBITS_RESERVED, low, high)
+        increase_counter(tables.accounts, credit, CREDITS_RESERVED, low, high)
     elif kind == REVERSE:
-        stored_index = find_followed(tables, work, i)
+        stored_index = find_original(tables, work, record_index)
         if debit >= 0:
-            move(tables, credit, debit, low, high)
-            uncount(tables, debit, credit, note_origin(tables, work, i, i, stored_index), low, high)
+            post_amount(tables, credit, debit, low, high)
+            refund_velocity_usage(
+                tables,
+                debit,
+                credit,
+                save_reversal_origin(tables, work, record_index, record_index, stored_index),
+                low,
+                high,
+            )
         if stored_index >= 0:
             add_reversed(work, stored_index, low, high, True)
     elif target >= 0:
-        _try_ending(tables, work, i, target)
+        _settle_tentatively(tables, work, record_index, target)
 
 
 @outlined
-def _try_ending(tables: Tables, work: Work, i: I64, target: I64) -> None:
+def _settle_tentatively(tables: LedgerTables, work: WorkArrays, record_index: I64, target: I64) -> None:
     """Tentatively commit or release the reservation in row `target`, as its coordinator would."""
-    original, last_word, end_code = find_followed(tables, work, i), work.batch[i, LAST], RELEASED
+    original, last_word, end_code = (
+        find_original(tables, work, record_index),
+        work.batch[record_index, LAST_WORD],
+        RELEASED,
+    )
     if original < 0:
         work.counts[INCONSISTENT] = ONE
         return
-    low, high = work.batch[i, AMOUNT], work.batch[i, AMOUNT + 1]
-    note_remaining(tables, work, target)
-    if kind_of(last_word) == COMMIT and low & high != FULL:
+    low, high = work.batch[record_index, AMOUNT], work.batch[record_index, AMOUNT + 1]
+    save_remaining_amount(tables, work, target)
+    if extract_kind(last_word) == COMMIT and low & high != ALL_ONES:
         end_code = COMMITTED
-        if not commit(tables, target, low, high, flags_of(last_word) & FLAG_KEEP_REST != ZERO):
+        if not commit_reservation(tables, target, low, high, extract_flag_bits(last_word) & FLAG_KEEP_REST != ZERO):
             return
     else:
-        release(tables, target)
+        release_reservation(tables, target)
     mark_ended(work, original, end_code)
-    note_unlisted(tables, work, target, original)
+    log_reservation_ended(tables, work, target, original)

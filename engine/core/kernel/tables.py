@@ -17,7 +17,8 @@ from numba.np.arrayobj import make_array
 
 from engine.core.jit import entry, helper, outlined
 from engine.core.kernel.arrays import (
-    ELSEWHERE,
+    ACCOUNT_NOT_FOUND,
+    ACCOUNT_REMOTE,
     HASH_SEED,
     I64_NUMBER,
     I64_TYPE,
@@ -25,22 +26,21 @@ from engine.core.kernel.arrays import (
     TABLES_TYPE,
     U64_NUMBER,
     U64_TYPE,
-    UNKNOWN,
     WORDS_TYPE,
-    Tables,
+    LedgerTables,
     U64Array,
 )
-from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
-from engine.core.placement import hash_id, slot_in
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
+from engine.core.placement import hash_id, slot_from_hash
 from engine.core.records import ID, AccountFlag, Words
 
 # Prefetching.
 #
 # Accounts, reservations and hash table slots are scattered in memory. Prefetching lets their cache misses overlap.
 
-_TO_WRITE: Final = 1
-_KEEP: Final = 3
-_DATA: Final = 1
+_PREFETCH_FOR_WRITE: Final = 1
+_PREFETCH_HIGH_LOCALITY: Final = 3
+_PREFETCH_DATA_CACHE: Final = 1
 
 
 @intrinsic
@@ -54,7 +54,13 @@ def _prefetch(typing_context: Any, array: Any, row: Any, word: Any) -> Any:
         function_type = ir.FunctionType(ir.VoidType(), [byte_pointer, int32, int32, int32])
         prefetch_function = cgutils.get_or_insert_function(builder.module, function_type, "llvm.prefetch.p0")  # type: ignore[no-untyped-call]
         builder.call(
-            prefetch_function, [builder.bitcast(pointer, byte_pointer), int32(_TO_WRITE), int32(_KEEP), int32(_DATA)]
+            prefetch_function,
+            [
+                builder.bitcast(pointer, byte_pointer),
+                int32(_PREFETCH_FOR_WRITE),
+                int32(_PREFETCH_HIGH_LOCALITY),
+                int32(_PREFETCH_DATA_CACHE),
+            ],
         )
         return context.get_dummy_value()
 
@@ -77,7 +83,7 @@ def prefetch_row(rows: Words, row: I64) -> None:
 
 _ROW_MASK: Final = np.uint64(0xFFFFFFFF)
 _FINGERPRINT_MASK: Final = np.uint64(0xFFFFFFFF00000000)
-_AHEAD: Final = 32
+_LOOKUP_BLOCK_IDS: Final = 32
 """The number of ids that are looked up together, so that their cache misses overlap."""
 _OPEN_WORD: Final = 15
 _FLAGS_WORD: Final = 14
@@ -85,21 +91,21 @@ _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 
 
 @helper
-def want_slot(slots: npt.NDArray[Any], digest: U64) -> None:
+def prefetch_slot(slots: npt.NDArray[Any], id_hash: U64) -> None:
     """Prefetch the hash table slot at which the lookup of a hash begins."""
-    prefetch(slots, np.int64(digest & np.uint64(len(slots) - 1)), 0)
+    prefetch(slots, np.int64(id_hash & np.uint64(len(slots) - 1)), 0)
 
 
 @helper
-def want_id(slots: U64Array, rows: Words, digest: U64) -> I64:
+def prefetch_matching_id(slots: U64Array, rows: Words, id_hash: U64) -> I64:
     """Prefetch the id of the first row whose fingerprint matches a hash, and return that row, or -1 if there is none.
 
     Call this some time after `prefetch_slot`.
     """
     mask = np.uint64(len(slots) - 1)
-    slot = digest & mask
+    slot = id_hash & mask
     while slots[slot] != ZERO:
-        if (slots[slot] ^ digest) & _FINGERPRINT_MASK == ZERO:
+        if (slots[slot] ^ id_hash) & _FINGERPRINT_MASK == ZERO:
             row = np.int64((slots[slot] & _ROW_MASK) - ONE)
             prefetch(rows, row, 0)
             return row
@@ -108,36 +114,36 @@ def want_id(slots: U64Array, rows: Words, digest: U64) -> I64:
 
 
 @helper
-def want_row(slots: U64Array, rows: Words, digest: U64) -> I64:
+def prefetch_matching_row(slots: U64Array, rows: Words, id_hash: U64) -> I64:
     """Prefetch the whole first row whose fingerprint matches a hash, and return that row, or -1 if there is none."""
-    row = want_id(slots, rows, digest)
+    row = prefetch_matching_id(slots, rows, id_hash)
     if row >= 0:
         prefetch(rows, row, 8)
     return row
 
 
 @helper
-def want_neighbour(slots: U64Array, rows: Words, digest: U64) -> None:
+def prefetch_next_entry(slots: U64Array, rows: Words, id_hash: U64) -> None:
     """Prefetch the id in the slot after a hash's first slot, which `delete_entry` reads first."""
-    entry = slots[(digest + ONE) & np.uint64(len(slots) - 1)]
+    entry = slots[(id_hash + ONE) & np.uint64(len(slots) - 1)]
     if entry != ZERO:
         prefetch(rows, np.int64((entry & _ROW_MASK) - ONE), 0)
 
 
 @helper
-def hash_at(tables: Tables, rows: Words, row: I64, word: int) -> U64:
+def hash_id_at(tables: LedgerTables, rows: Words, row: I64, word: int) -> U64:
     """Return the hash of the id that starts at `word` of a row."""
     words = rows[row]
     return hash_id(words[word], words[word + 1], tables.counters[HASH_SEED])
 
 
 @helper
-def find_hashed(slots: U64Array, rows: Words, digest: U64, low: U64, high: U64) -> I64:
+def find_hashed(slots: U64Array, rows: Words, id_hash: U64, low: U64, high: U64) -> I64:
     """Return the row that has the id (low, high), or -1 if there is none. `id_hash` is the id's hash."""
     mask = np.uint64(len(slots) - 1)
-    slot = digest & mask
+    slot = id_hash & mask
     while slots[slot] != ZERO:
-        if (slots[slot] ^ digest) & _FINGERPRINT_MASK == ZERO:
+        if (slots[slot] ^ id_hash) & _FINGERPRINT_MASK == ZERO:
             row = np.int64((slots[slot] & _ROW_MASK) - ONE)
             if rows[row, ID] == low and rows[row, ID + 1] == high:
                 return row
@@ -146,17 +152,17 @@ def find_hashed(slots: U64Array, rows: Words, digest: U64, low: U64, high: U64) 
 
 
 @helper
-def insert(slots: U64Array, digest: U64, row: I64) -> None:
+def insert_entry(slots: U64Array, id_hash: U64, row: I64) -> None:
     """Add a row to a hash table that does not contain its id yet."""
     mask = np.uint64(len(slots) - 1)
-    slot = digest & mask
+    slot = id_hash & mask
     while slots[slot] != ZERO:
         slot = (slot + ONE) & mask
-    slots[slot] = (digest & _FINGERPRINT_MASK) | (np.uint64(row) + ONE)
+    slots[slot] = (id_hash & _FINGERPRINT_MASK) | (np.uint64(row) + ONE)
 
 
 @outlined
-def delete(slots: U64Array, rows: Words, row: I64, seed: U64) -> None:
+def delete_entry(slots: U64Array, rows: Words, row: I64, seed: U64) -> None:
     """Remove a row from a hash table. The row must still contain its id.
 
     Later entries shift back into the gap, so that probes stay short without tombstones.
@@ -179,92 +185,92 @@ def delete(slots: U64Array, rows: Words, row: I64, seed: U64) -> None:
 
 
 @helper
-def _is_placed_here(tables: Tables, digest: U64, low: U64, high: U64) -> bool:
+def _is_placed_here(tables: LedgerTables, id_hash: U64, low: U64, high: U64) -> bool:
     """Return whether the slot map assigns an account to this group, given the hash of its id."""
     seed, version = tables.counters[HASH_SEED], tables.counters[PLACEMENT_HASH]
-    return bool(version == ZERO or tables.slot_is_ours[slot_in(digest, low, high, seed, version)])
+    return bool(version == ZERO or tables.slot_is_ours[slot_from_hash(id_hash, low, high, seed, version)])
 
 
 @helper
-def find_account(tables: Tables, low: U64, high: U64) -> I64:
+def find_account(tables: LedgerTables, low: U64, high: U64) -> I64:
     """Return the row of an account that a caller names, or `ACCOUNT_NOT_FOUND` or `ACCOUNT_REMOTE`.
 
     The slot map decides whether an account is remote, even if its row is still here. Buckets are the exception, because
     every group has one. Internal accounts are never found.
     """
     id_hash = hash_id(low, high, tables.counters[HASH_SEED])
-    if low == FULL:
-        return UNKNOWN
+    if low == ALL_ONES:
+        return ACCOUNT_NOT_FOUND
     if not _is_placed_here(tables, id_hash, low, high):
         return _find_bucket(tables, id_hash, low, high)
     row = find_hashed(tables.account_slots, tables.accounts, id_hash, low, high)
-    return row if row >= 0 else UNKNOWN
+    return row if row >= 0 else ACCOUNT_NOT_FOUND
 
 
 @outlined
-def _find_bucket(tables: Tables, digest: U64, low: U64, high: U64) -> I64:
-    row = find_hashed(tables.account_slots, tables.accounts, digest, low, high)
-    return row if row >= 0 and tables.accounts[row, _FLAGS_WORD] & _BUCKET != ZERO else ELSEWHERE
+def _find_bucket(tables: LedgerTables, id_hash: U64, low: U64, high: U64) -> I64:
+    row = find_hashed(tables.account_slots, tables.accounts, id_hash, low, high)
+    return row if row >= 0 and tables.accounts[row, _FLAGS_WORD] & _BUCKET != ZERO else ACCOUNT_REMOTE
 
 
 @helper
-def is_ours(tables: Tables, low: U64, high: U64) -> bool:
+def is_home_group(tables: LedgerTables, low: U64, high: U64) -> bool:
     """Return whether the slot map assigns an account to this group."""
     return _is_placed_here(tables, hash_id(low, high, tables.counters[HASH_SEED]), low, high)
 
 
 @helper
-def find_home(tables: Tables, low: U64, high: U64) -> I64:
+def find_home_account(tables: LedgerTables, low: U64, high: U64) -> I64:
     """Look up an account as `find_account` does, but treat a bucket outside its home group as `ACCOUNT_REMOTE`."""
     row = find_account(tables, low, high)
-    return row if row < 0 or is_ours(tables, low, high) else ELSEWHERE
+    return row if row < 0 or is_home_group(tables, low, high) else ACCOUNT_REMOTE
 
 
 @helper
-def find_account_anywhere(tables: Tables, low: U64, high: U64) -> I64:
+def find_account_anywhere(tables: LedgerTables, low: U64, high: U64) -> I64:
     """Return an account's row regardless of the slot map, or `ACCOUNT_NOT_FOUND`. Internal accounts are included."""
     id_hash = hash_id(low, high, tables.counters[HASH_SEED])
     return find_hashed(tables.account_slots, tables.accounts, id_hash, low, high)
 
 
 @helper
-def find_reservation(tables: Tables, low: U64, high: U64) -> I64:
+def find_reservation(tables: LedgerTables, low: U64, high: U64) -> I64:
     """Return the row of the open reservation with this id, or -1 if there is none."""
     id_hash = hash_id(low, high, tables.counters[HASH_SEED])
     return find_hashed(tables.reservation_slots, tables.reservations, id_hash, low, high)
 
 
 @entry((U64_TYPE, WORDS_TYPE, I64_NUMBER, U64_NUMBER))
-def index_accounts(slots: U64Array, rows: Words, count: I64, seed: U64) -> None:
+def index_accounts(slots: U64Array, rows: Words, row_count: I64, seed: U64) -> None:
     """Add the first `row_count` account rows to an empty hash table."""
-    for row in range(count):
-        insert(slots, hash_id(rows[row, ID], rows[row, ID + 1], seed), np.int64(row))
+    for row in range(row_count):
+        insert_entry(slots, hash_id(rows[row, ID], rows[row, ID + 1], seed), np.int64(row))
 
 
 @entry((U64_TYPE, WORDS_TYPE, I64_NUMBER, U64_NUMBER))
-def index_reservations(slots: U64Array, rows: Words, count: I64, seed: U64) -> None:
+def index_reservations(slots: U64Array, rows: Words, row_count: I64, seed: U64) -> None:
     """Add the open rows among the first `row_count` reservation or transaction rows to an empty hash table."""
-    for row in range(count):
+    for row in range(row_count):
         if rows[row, _OPEN_WORD] != ZERO:
-            insert(slots, hash_id(rows[row, ID], rows[row, ID + 1], seed), np.int64(row))
+            insert_entry(slots, hash_id(rows[row, ID], rows[row, ID + 1], seed), np.int64(row))
 
 
 @entry((U64_TYPE, WORDS_TYPE, WORDS_TYPE, U64_NUMBER, I64_TYPE))
-def find_rows(slots: U64Array, rows: Words, ids: Words, seed: U64, found: npt.NDArray[np.int64]) -> None:
+def find_rows(slots: U64Array, rows: Words, ids: Words, seed: U64, found_rows: npt.NDArray[np.int64]) -> None:
     """Write the row of each id, shape (n, 2), to `found_rows`, shape (n,). An unknown id gets -1."""
-    for start in range(0, len(ids), _AHEAD):
-        end = min(start + _AHEAD, len(ids))
+    for start in range(0, len(ids), _LOOKUP_BLOCK_IDS):
+        end = min(start + _LOOKUP_BLOCK_IDS, len(ids))
         for id_index in range(start, end):
-            want_slot(slots, hash_id(ids[id_index, 0], ids[id_index, 1], seed))
+            prefetch_slot(slots, hash_id(ids[id_index, 0], ids[id_index, 1], seed))
         for id_index in range(start, end):
-            want_row(slots, rows, hash_id(ids[id_index, 0], ids[id_index, 1], seed))
+            prefetch_matching_row(slots, rows, hash_id(ids[id_index, 0], ids[id_index, 1], seed))
         for id_index in range(start, end):
             low, high = ids[id_index, 0], ids[id_index, 1]
-            found[id_index] = find_hashed(slots, rows, hash_id(low, high, seed), low, high)
+            found_rows[id_index] = find_hashed(slots, rows, hash_id(low, high, seed), low, high)
 
 
 @entry((TABLES_TYPE, WORDS_TYPE, I64_TYPE))
-def find_accounts_here(tables: Tables, ids: Words, found: npt.NDArray[np.int64]) -> None:
+def find_local_accounts(tables: LedgerTables, ids: Words, found_rows: npt.NDArray[np.int64]) -> None:
     """Write the result of `find_account` for each id, shape (n, 2), to `found_rows`, shape (n,)."""
     for id_index in range(len(ids)):
-        found[id_index] = find_account(tables, ids[id_index, 0], ids[id_index, 1])
+        found_rows[id_index] = find_account(tables, ids[id_index, 0], ids[id_index, 1])

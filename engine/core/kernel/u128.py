@@ -19,7 +19,7 @@ U8: TypeAlias = Any
 """The annotation for a u8 in the kernel, such as a transaction state."""
 ZERO: Final = np.uint64(0)
 ONE: Final = np.uint64(1)
-FULL: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
+ALL_ONES: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
 TOP_BIT: Final = np.uint64(1 << 63)
 
 
@@ -39,12 +39,12 @@ def subtract(a_low: U64, a_high: U64, b_low: U64, b_high: U64) -> tuple[U64, U64
 
 
 @helper
-def less(a_low: U64, a_high: U64, b_low: U64, b_high: U64) -> bool:
+def is_less(a_low: U64, a_high: U64, b_low: U64, b_high: U64) -> bool:
     """Return whether the 128-bit value a is less than b."""
     return bool(a_high < b_high or (a_high == b_high and a_low < b_low))
 
 
 @helper
-def left_of(a_low: U64, a_high: U64, b_low: U64, b_high: U64) -> tuple[U64, U64]:
+def saturating_subtract(a_low: U64, a_high: U64, b_low: U64, b_high: U64) -> tuple[U64, U64]:
     """Return a - b, or 0 if b is greater than a."""
-    return (ZERO, ZERO) if less(a_low, a_high, b_low, b_high) else subtract(a_low, a_high, b_low, b_high)
+    return (ZERO, ZERO) if is_less(a_low, a_high, b_low, b_high) else subtract(a_low, a_high, b_low, b_high)

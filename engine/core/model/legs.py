@@ -6,38 +6,38 @@ from contextlib import contextmanager
 from enum import Enum
 from typing import Final, NamedTuple
 
-from engine.core.cross_group.plan import Side
-from engine.core.cross_group.required_funds import Taken, needs
-from engine.core.cross_group.states import ChainState, State
+from engine.core.cross_group.plan import LegGroups
+from engine.core.cross_group.required_funds import LegAmounts, required_reservations
+from engine.core.cross_group.states import State, TransactionState
 from engine.core.log_record import RULES_2, RULES_5
 from engine.core.model.rules import (
     BALANCE_BOUND,
-    SECURED_MAX,
-    Doubt,
+    PREPARED_AMOUNT_MAX,
+    InDoubt,
+    LedgerRules,
     Refusal,
-    Rules,
-    Short,
-    UnderWay,
-    share_id,
+    UndecidedAmounts,
+    Underfunded,
+    build_share_id,
 )
-from engine.core.model.state import NS_PER_S, Account, Chain, Held, Place, Stored
+from engine.core.model.state import NS_PER_S, LegPlacement, ModelAccount, RecordedChain, ReservationStart, StoredRecord
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import Event
-from engine.core.records import AMOUNT_ALL, FOLLOWERS, AccountFlag, Flag, Kind, signed
+from engine.core.records import AMOUNT_ALL, DEPENDENT_KINDS, AccountFlag, Flag, Kind, to_signed
 from engine.core.velocity_limits import is_payment
 
-_ENDED_BY: Final = {
+_END_OUTCOME_BY_KIND: Final = {
     Kind.COMMIT: Outcome.RESERVATION_ALREADY_COMMITTED,
     Kind.RELEASE: Outcome.RESERVATION_ALREADY_RELEASED,
 }
 _BALANCING: Final = Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT
 _DEBITS_LIMITED: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
 _CREDITS_LIMITED: Final = AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-Moved = tuple[bytes, bytes]
+AccountPair = tuple[bytes, bytes]
 """The ids of the debited and the credited account, as this group books them."""
 
 
-class Part(Enum):
+class AmountRole(Enum):
     """A group's role in determining the amount of a leg."""
 
     GIVEN = "the group moves the requested amount, or the amount that the other groups prepared"
@@ -45,27 +45,27 @@ class Part(Enum):
     FINDS = "the group determines the amount, which the amounts that the other groups prepared must cover"
 
 
-class Leg(NamedTuple):
+class StepLeg(NamedTuple):
     """One leg of a cross-group transaction, as carried by a step."""
 
     event: Event
     """The transfer as the caller sent it."""
-    side: Side
+    side: LegGroups
     number: int
     amount: int
-    given_back: int = 0
+    returned: int = 0
     """The amount that the leg returns from the reservation that it commits or releases."""
 
 
-def transit_id(other: int, ledger: int) -> bytes:
+def build_transit_id(other_group: int, ledger: int) -> bytes:
     """Return the id of the transit account, which balances money moving to or from another group in one ledger."""
-    return b"\xff" * 8 + (1).to_bytes(2, "little") + other.to_bytes(2, "little") + ledger.to_bytes(4, "little")
+    return b"\xff" * 8 + (1).to_bytes(2, "little") + other_group.to_bytes(2, "little") + ledger.to_bytes(4, "little")
 
 
-def _is_move(event: Event, side: Side) -> bool:
+def _is_share_transfer(event: Event, side: LegGroups) -> bool:
     """Return whether a transfer is between the share accounts of two groups, each on the side that its id names."""
     id_groups = [int.from_bytes(account_id[10:12], "little") for account_id in (event.debit, event.credit)]
-    share_prefixes = [share_id(group, 0)[:12] for group in id_groups]
+    share_prefixes = [build_share_id(group, 0)[:12] for group in id_groups]
     return (
         [event.debit[:12], event.credit[:12]] == share_prefixes
         and id_groups == list(side)
@@ -73,159 +73,168 @@ def _is_move(event: Event, side: Side) -> bool:
     )
 
 
-class Legs(Rules):
+class LegRules(LedgerRules):
     """Extends the rules with the handling of cross-group legs in one group."""
 
-    states: dict[bytes, ChainState]
+    states: dict[bytes, TransactionState]
     """The state of each cross-group transaction, by transaction id."""
 
-    def accounts_of(self, event: Event, side: Side) -> tuple[bytes, bytes] | None:
+    def find_leg_accounts(self, event: Event, side: LegGroups) -> tuple[bytes, bytes] | None:
         """Return a leg's debit and credit account, with the transit account for a remote side.
 
         None if both are remote.
         """
         if self.group not in side:
             return None
-        debit = event.debit if side.debit == self.group else transit_id(side.debit, event.ledger)
-        return debit, event.credit if side.credit == self.group else transit_id(side.credit, event.ledger)
+        debit = event.debit if side.debit == self.group else build_transit_id(side.debit, event.ledger)
+        return debit, event.credit if side.credit == self.group else build_transit_id(side.credit, event.ledger)
 
-    def place_of(self, leg: Leg, chain_id: bytes, decider: int) -> Place:
+    def build_placement(self, leg: StepLeg, transaction_id: bytes, coordinator: int) -> LegPlacement:
         """Build the record of which groups and local accounts a leg involves."""
-        return Place(chain_id, leg.side, decider, self.accounts_of(leg.event, leg.side))
+        return LegPlacement(transaction_id, leg.side, coordinator, self.find_leg_accounts(leg.event, leg.side))
 
-    def make_transit(self, other: int, ledger: int, position: int) -> bytes:
+    def ensure_transit_account(self, other_group: int, ledger: int, position: int) -> bytes:
         """Return the id of a transit account, and create the account if it is missing and its ledger is known."""
-        account_id = transit_id(other, ledger)
+        account_id = build_transit_id(other_group, ledger)
         if account_id not in self.accounts and ledger in self.ledgers:
             row = position - self.next_position
-            created = Stored(Event(id=account_id), Outcome.ACCOUNT_CREATED, position, self.time + row, Chain(), 0)
-            self.accounts[account_id] = Account(ledger, 0, AccountFlag.TRANSIT, 0, created)
+            created = StoredRecord(
+                Event(id=account_id), Outcome.ACCOUNT_CREATED, position, self.time + row, RecordedChain(), 0
+            )
+            self.accounts[account_id] = ModelAccount(ledger, 0, AccountFlag.TRANSIT, 0, created)
         return account_id
 
     next_position: int
 
     # ---- Validation ----
 
-    def can_follow(self, event: Event, original: Stored) -> bool:
+    def is_usable_original(self, event: Event, original: StoredRecord) -> bool:
         """Return whether an original transfer can be committed, released or reversed.
 
         A leg of a released transaction cannot. A leg that is only prepared can be reversed, but not committed or
         released.
         """
-        if original.place is None or not took_effect(original.outcome):
+        if original.placement is None or not took_effect(original.outcome):
             return took_effect(original.outcome)
-        if original.place.chain_id not in self.states:
+        if original.placement.transaction_id not in self.states:
             return True  # The original is an earlier leg of the transaction being validated.
-        state = self.states[original.place.chain_id].state
+        state = self.states[original.placement.transaction_id].state
         return state is not State.RELEASED and (state is not State.RESERVED or event.kind == Kind.REVERSE)
 
-    def judge_leg(self, leg: Leg, decides: bool) -> tuple[Refusal | None, int]:
+    def check_leg(self, leg: StepLeg, is_coordinator: bool) -> tuple[Refusal | None, int]:
         """Validate a leg, and return its first refusal (None if it is accepted) and the amount to move.
 
         The coordinator always checks the original transfer, and every group checks the accounts that it owns.
         """
-        accounts, amount_role = self.accounts_of(leg.event, leg.side), self._part_in(leg, decides)
-        event = leg.event._replace(amount=leg.amount) if amount_role is Part.GIVEN else leg.event
+        accounts, amount_role = self.find_leg_accounts(leg.event, leg.side), self._find_amount_role(leg, is_coordinator)
+        event = leg.event._replace(amount=leg.amount) if amount_role is AmountRole.GIVEN else leg.event
         local_event = event._replace(debit=accounts[0], credit=accounts[1]) if accounts else event
-        refusal: Refusal | None = self.refuse_day(event)
+        refusal: Refusal | None = self.check_business_day(event)
         if refusal is None and accounts:
-            refusal = self._refuse_leg_places(event, leg.side, decides)
-        if refusal is None and event.kind in FOLLOWERS and (accounts or decides):
-            refusal = self._refuse_original(event, decides)
+            refusal = self._check_leg_accounts(event, leg.side, is_coordinator)
+        if refusal is None and event.kind in DEPENDENT_KINDS and (accounts or is_coordinator):
+            refusal = self._check_leg_original(event, is_coordinator)
         if refusal is None and accounts and event.kind != Kind.RELEASE:
-            refusal = self._refuse_state(local_event) or self._refuse_allowances(
+            refusal = self._check_account_status(local_event) or self._check_velocity_limits(
                 local_event._replace(amount=leg.event.amount)
             )
-        if refusal is None and accounts and amount_role is Part.SECURES:
+        if refusal is None and accounts and amount_role is AmountRole.SECURES:
             local_event = local_event._replace(amount=leg.amount)
-            return self._doubt_securing(local_event), self._securable(local_event)
+            return self._check_prepare_in_doubt(local_event), self._compute_preparable_amount(local_event)
         if refusal is None and accounts and event.kind not in (Kind.COMMIT, Kind.RELEASE):
-            refusal = self._refuse_amount(local_event)
-        amount = leg.amount if refusal else self._amount_of(local_event, accounts is not None, decides)
-        may_exceed_prepared = amount_role is Part.FINDS and refusal in (None, Outcome.CREDIT_LIMIT_EXCEEDED)
+            refusal = self._check_balance_limits(local_event)
+        amount = leg.amount if refusal else self._compute_leg_amount(local_event, accounts is not None, is_coordinator)
+        may_exceed_prepared = amount_role is AmountRole.FINDS and refusal in (None, Outcome.CREDIT_LIMIT_EXCEEDED)
         if may_exceed_prepared and self.amount_to_move(local_event) > leg.amount:
-            return self._short_elsewhere(leg), leg.amount
+            return self._choose_remote_refusal(leg), leg.amount
         return refusal, amount
 
-    def judge_left(self, leg: Leg, reason: Outcome) -> Short | None:
+    def check_bucket_covers(self, leg: StepLeg, reason: Outcome) -> Underfunded | None:
         """Check that a bucket covers a measured transfer's amount plus the deficits of the account's other buckets.
 
         `reason` selects the debit or the credit side.
         """
-        accounts, by_credit = self.accounts_of(leg.event, leg.side), reason is Outcome.CREDIT_LIMIT_EXCEEDED
+        accounts, by_credit = self.find_leg_accounts(leg.event, leg.side), reason is Outcome.CREDIT_LIMIT_EXCEEDED
         if self.rules < RULES_5 or accounts is None or not (bucket := self.accounts[accounts[by_credit]]).is_head:
             return None
         available = self.available_to_credit(bucket) if by_credit else self.available_to_debit(bucket)
-        return Short(reason) if max(0, available) < leg.amount + leg.given_back else None
+        return Underfunded(reason) if max(0, available) < leg.amount + leg.returned else None
 
-    def _part_in(self, leg: Leg, decides: bool) -> Part:
+    def _find_amount_role(self, leg: StepLeg, is_coordinator: bool) -> AmountRole:
         """Return this group's role in determining a leg's amount."""
         event, side = leg.event, leg.side
-        if self.reverses_rest(event):
-            return Part.FINDS if decides else Part.SECURES
+        if self.is_full_reversal(event):
+            return AmountRole.FINDS if is_coordinator else AmountRole.SECURES
         by_credit = event.kind == Kind.POST and event.flags & _BALANCING == Flag.BALANCING_CREDIT
         if not by_credit or self.rules < RULES_2 or side.debit == side.credit:
-            return Part.GIVEN
+            return AmountRole.GIVEN
         if side.credit == self.group:
-            return Part.FINDS if decides or self.rules < RULES_5 else Part.GIVEN
-        return Part.SECURES if side.debit == self.group and not decides else Part.GIVEN
+            return AmountRole.FINDS if is_coordinator or self.rules < RULES_5 else AmountRole.GIVEN
+        return AmountRole.SECURES if side.debit == self.group and not is_coordinator else AmountRole.GIVEN
 
-    def _securable(self, local: Event) -> int:
+    def _compute_preparable_amount(self, local_event: Event) -> int:
         """Return the largest amount that this group can prepare.
 
         A limit caps the amount instead of refusing the leg.
         """
-        debited, credited = (self.accounts[account_id] for account_id in self._direction(local))
-        amount = self._most_to_secure(local)
+        debited, credited = (self.accounts[account_id] for account_id in self._order_accounts(local_event))
+        amount = self._amount_to_prepare_max(local_event)
         for account, used, limit, available in (
             (debited, debited.debits.used, _DEBITS_LIMITED, self.available_to_debit(debited)),
             (credited, credited.credits.used, _CREDITS_LIMITED, self.available_to_credit(credited)),
         ):
             if account.flags & AccountFlag.TRANSIT:
                 continue
-            is_limited, headroom = account.flags & limit and not local.flags & Flag.FORCE, BALANCE_BOUND - 1 - used
+            is_limited, headroom = (
+                account.flags & limit and not local_event.flags & Flag.FORCE,
+                BALANCE_BOUND - 1 - used,
+            )
             if is_limited:
                 amount = min(amount, max(0, available))
             if amount > headroom:
-                amount = headroom if is_limited else min(headroom, SECURED_MAX)
+                amount = headroom if is_limited else min(headroom, PREPARED_AMOUNT_MAX)
         return amount
 
-    def _doubt_securing(self, local: Event) -> Doubt | None:
+    def _check_prepare_in_doubt(self, local_event: Event) -> InDoubt | None:
         """Return an `InDoubt` if undecided amounts could change how much this group can prepare, otherwise None."""
-        debited, credited = self._direction(local)
+        debited, credited = self._order_accounts(local_event)
         for account_id, limit, available, reason in (
             (debited, _DEBITS_LIMITED, self.available_to_debit, Outcome.INSUFFICIENT_FUNDS),
             (credited, _CREDITS_LIMITED, self.available_to_credit, Outcome.CREDIT_LIMIT_EXCEEDED),
         ):
             account = self.accounts[account_id]
-            is_limited = account.flags & limit and not local.flags & Flag.FORCE
-            is_insufficient = max(0, available(account)) < self._most_to_secure(local)
-            if is_limited and is_insufficient and any(self.under_way(account_id)):
-                return Doubt(reason)
+            is_limited = account.flags & limit and not local_event.flags & Flag.FORCE
+            is_insufficient = max(0, available(account)) < self._amount_to_prepare_max(local_event)
+            if is_limited and is_insufficient and any(self.sum_undecided(account_id)):
+                return InDoubt(reason)
         return None
 
-    def _direction(self, local: Event) -> Moved:
+    def _order_accounts(self, local_event: Event) -> AccountPair:
         """Return the debited and the credited account, which a REVERSE swaps."""
-        return (local.credit, local.debit) if local.kind == Kind.REVERSE else (local.debit, local.credit)
+        return (
+            (local_event.credit, local_event.debit)
+            if local_event.kind == Kind.REVERSE
+            else (local_event.debit, local_event.credit)
+        )
 
-    def _most_to_secure(self, local: Event) -> int:
-        return self.history[local.followed].moved if local.kind == Kind.REVERSE else local.amount
+    def _amount_to_prepare_max(self, local_event: Event) -> int:
+        return self.history[local_event.followed].moved if local_event.kind == Kind.REVERSE else local_event.amount
 
-    def _short_elsewhere(self, leg: Leg) -> Outcome:
+    def _choose_remote_refusal(self, leg: StepLeg) -> Outcome:
         """Return the refusal reason for a leg whose amount exceeds what another group could prepare."""
         debited = leg.side.credit if leg.event.kind == Kind.REVERSE else leg.side.debit
         return Outcome.CREDIT_LIMIT_EXCEEDED if debited == self.group else Outcome.INSUFFICIENT_FUNDS
 
-    def _amount_of(self, local: Event, runs: bool, decides: bool) -> int:
+    def _compute_leg_amount(self, local_event: Event, has_local_side: bool, is_coordinator: bool) -> int:
         """Return the amount that a leg moves.
 
         Only the coordinator can resolve a request for the whole remaining amount.
         """
-        if local.kind == Kind.COMMIT or self.reverses_rest(local):
-            return self.amount_to_move(local) if decides else local.amount
-        return self.amount_to_move(local) if runs else local.amount
+        if local_event.kind == Kind.COMMIT or self.is_full_reversal(local_event):
+            return self.amount_to_move(local_event) if is_coordinator else local_event.amount
+        return self.amount_to_move(local_event) if has_local_side else local_event.amount
 
-    def _refuse_leg_places(self, event: Event, side: Side, decides: bool) -> Outcome | None:
+    def _check_leg_accounts(self, event: Event, side: LegGroups, is_coordinator: bool) -> Outcome | None:
         """Check a leg's ledger and its accounts in this group.
 
         A missing original transfer takes precedence, but only the coordinator can be sure that it is missing. A
@@ -233,61 +242,67 @@ class Legs(Rules):
         """
         if event.ledger not in self.ledgers:
             return Outcome.LEDGER_UNKNOWN
-        is_original_missing = event.kind in FOLLOWERS and self._is_missing(event)
-        if is_original_missing and (decides or self.rules < RULES_2):
+        is_original_missing = event.kind in DEPENDENT_KINDS and self._is_original_missing(event)
+        if is_original_missing and (is_coordinator or self.rules < RULES_2):
             return Outcome.FOLLOWED_MISSING
         is_local = [group == self.group for group in side]
-        refusal = self._refuse_accounts(event, is_local, moves=_is_move(event, side), misses=is_original_missing)
+        refusal = self._check_account_placement(
+            event, is_local, is_share_transfer=_is_share_transfer(event, side), is_original_missing=is_original_missing
+        )
         return refusal or (Outcome.FOLLOWED_MISSING if is_original_missing else None)
 
-    def _refuse_original(self, event: Event, decides: bool) -> Outcome | None:
+    def _check_leg_original(self, event: Event, is_coordinator: bool) -> Outcome | None:
         """Check a dependent leg against its original transfer.
 
         A participant can refuse safely, because the coordinator never has more of the original remaining than it does.
         """
-        if self._is_missing(event):
+        if self._is_original_missing(event):
             return Outcome.FOLLOWED_MISSING
-        if event.kind == Kind.REVERSE and not decides:
+        if event.kind == Kind.REVERSE and not is_coordinator:
             original = self.history[event.followed]
-            is_empty = self.reverses_rest(event) and original.moved == 0
-            return self._refuse_unlike(event, original) or (Outcome.AMOUNT_EXCEEDS_ORIGINAL if is_empty else None)
-        return self._refuse_followed(event)
+            is_empty = self.is_full_reversal(event) and original.moved == 0
+            return self._explain_mismatch(event, original) or (Outcome.AMOUNT_EXCEEDS_ORIGINAL if is_empty else None)
+        return self._check_original(event)
 
     @contextmanager
-    def scratch(self, legs: Iterable[Leg]) -> Iterator[None]:
+    def tentatively(self, legs: Iterable[StepLeg]) -> Iterator[None]:
         """Return a context that, on exit, undoes all changes to the legs' accounts and original transfers."""
         account_ids = {
             account_id
             for leg in legs
-            for account_id in self.accounts_of(leg.event, leg.side) or ()
+            for account_id in self.find_leg_accounts(leg.event, leg.side) or ()
             if account_id in self.accounts
         }
         originals = [self.history[leg.event.followed] for leg in legs if leg.event.followed in self.history]
-        accounts, copies = self.copies(account_ids), [original.copy() for original in originals]
+        accounts, copies = self.copy_accounts(account_ids), [original.copy() for original in originals]
         yield
         self.accounts.update(accounts)
         for original, copy in zip(originals, copies, strict=True):
             vars(original).update(vars(copy))
-        for tried in self._tried:
+        for tried in self._tentative_legs:
             del self.history[tried.event.id]
-        self._tried = []
+        self._tentative_legs = []
 
-    _tried: tuple[Stored, ...] | list[Stored] = ()
+    _tentative_legs: tuple[StoredRecord, ...] | list[StoredRecord] = ()
     """The legs executed tentatively so far, which later legs of the same transaction can refer to."""
 
-    def try_leg(self, leg: Leg, chain_id: bytes, decider: int) -> None:
+    def execute_tentatively(self, leg: StepLeg, transaction_id: bytes, coordinator: int) -> None:
         """Execute a leg tentatively, so that later legs of the transaction are validated against its effects."""
-        accounts, kind, is_coordinator = self.accounts_of(leg.event, leg.side), leg.event.kind, decider == self.group
+        accounts, kind, is_coordinator = (
+            self.find_leg_accounts(leg.event, leg.side),
+            leg.event.kind,
+            coordinator == self.group,
+        )
         if is_payment(leg.event):
-            self.count(accounts, leg.amount)
+            self.add_velocity_usage(accounts, leg.amount)
         if self.rules >= RULES_2:
-            tried = Stored(leg.event, Outcome.POSTED, 0, self.time, Chain(), leg.amount)
-            tried.place = self.place_of(leg, chain_id, decider)
+            tried = StoredRecord(leg.event, Outcome.POSTED, 0, self.time, RecordedChain(), leg.amount)
+            tried.placement = self.build_placement(leg, transaction_id, coordinator)
             self.history[leg.event.id] = tried
-            self._tried = [*self._tried, tried]
+            self._tentative_legs = [*self._tentative_legs, tried]
             if kind == Kind.RESERVE and (accounts or is_coordinator):
-                tried.held = self.held_since(leg, 0, self.time, self.time)
-                self._hold(tried, leg.amount)
+                tried.reservation_start = self.build_reservation_start(leg, 0, self.time, self.time)
+                self._adjust_reservation(tried, leg.amount)
                 return
         if accounts is None and not is_coordinator:
             return
@@ -295,105 +310,110 @@ class Legs(Rules):
             self.accounts[accounts[0]].debits.reserved += leg.amount
             self.accounts[accounts[1]].credits.reserved += leg.amount
         elif kind == Kind.COMMIT and leg.amount == AMOUNT_ALL:
-            self._follow(leg._replace(amount=0), accounts, True)
+            self._settle_original(leg._replace(amount=0), accounts, True)
         elif kind != Kind.RESERVE:
-            self._run(leg, accounts, True)
+            self._execute_non_reserve(leg, accounts, True)
 
     # ---- Execution ----
 
-    def run_leg(self, leg: Leg, stored: Stored | None, place: Place, held: Held) -> int:
+    def execute_leg(
+        self, leg: StepLeg, record: StoredRecord | None, placement: LegPlacement, start: ReservationStart
+    ) -> int:
         """Execute a decided leg, and return the amount that it returned from its reservation.
 
         For a RESERVE leg, `record` is the leg's first stored record.
         """
-        is_coordinator = place.decider == self.group
-        if place.accounts is None and not is_coordinator:
+        is_coordinator = placement.coordinator == self.group
+        if placement.accounts is None and not is_coordinator:
             return 0
         if is_coordinator and is_payment(leg.event):  # Participants counted the payment when they prepared it.
-            self.count(place.accounts, leg.amount)
-        if stored is None or leg.event.kind != Kind.RESERVE:
-            returned = self._run(leg, place.accounts, is_coordinator)
+            self.add_velocity_usage(placement.accounts, leg.amount)
+        if record is None or leg.event.kind != Kind.RESERVE:
+            returned = self._execute_non_reserve(leg, placement.accounts, is_coordinator)
             if leg.event.kind in (Kind.POST, Kind.REVERSE):
-                for account_id in place.accounts or ():
-                    self.accounts[account_id].ease()
+                for account_id in placement.accounts or ():
+                    self.accounts[account_id].net_share_counters()
             return returned
-        is_late = not is_coordinator and self.has_new_day(place.accounts, stored.timestamp)
-        stored.held = held._replace(timestamp=stored.timestamp) if is_late else held
-        self._hold(stored, leg.amount)
-        if is_coordinator and held.deadline is not None:
-            heapq.heappush(self.deadlines, (held.deadline, held.position, stored))
-        elif held.deadline is not None:
-            self.ended_elsewhere.append(stored)
+        is_late = not is_coordinator and self.has_day_ended(placement.accounts, record.timestamp)
+        record.reservation_start = start._replace(timestamp=record.timestamp) if is_late else start
+        self._adjust_reservation(record, leg.amount)
+        if is_coordinator and start.deadline is not None:
+            heapq.heappush(self.deadlines, (start.deadline, start.position, record))
+        elif start.deadline is not None:
+            self.remote_reservations.append(record)
         return 0
 
-    def _run(self, leg: Leg, accounts: Moved | None, decides: bool) -> int:
+    def _execute_non_reserve(self, leg: StepLeg, accounts: AccountPair | None, is_coordinator: bool) -> int:
         if leg.event.kind in (Kind.COMMIT, Kind.RELEASE):
-            return self._follow(leg, accounts, decides) if accounts or decides else 0
+            return self._settle_original(leg, accounts, is_coordinator) if accounts or is_coordinator else 0
         if accounts:
             debited, credited = reversed(accounts) if leg.event.kind == Kind.REVERSE else accounts
             self._post(debited, credited, leg.amount)
         if leg.event.kind == Kind.REVERSE and leg.event.followed in self.history:
-            self.history[leg.event.followed].reversed += leg.amount if decides else 0
-            self.uncount(accounts, self.history[leg.event.followed], leg.amount)
+            self.history[leg.event.followed].reversed += leg.amount if is_coordinator else 0
+            self.refund_velocity_usage(accounts, self.history[leg.event.followed], leg.amount)
         return 0
 
-    def _follow(self, leg: Leg, accounts: Moved | None, decides: bool) -> int:
+    def _settle_original(self, leg: StepLeg, accounts: AccountPair | None, is_coordinator: bool) -> int:
         """Commit or release a reservation, and return the amount returned from it.
 
         In a participant, the coordinator's decisions on one reservation can arrive in any order.
         """
         original, kind = self.history.get(leg.event.followed), leg.event.kind
         if original is None:
-            return leg.given_back
-        keeps_remaining, returned = bool(leg.event.flags & Flag.KEEP_REST and kind == Kind.COMMIT), leg.given_back
-        if decides:
+            return leg.returned
+        keeps_remaining, returned = bool(leg.event.flags & Flag.KEEP_REST and kind == Kind.COMMIT), leg.returned
+        if is_coordinator:
             returned = 0 if keeps_remaining else original.remaining - leg.amount
-        self._hold(original, -(leg.amount + returned))
-        self.give_back(original.accounts, returned)
-        self.uncount(original.accounts, original, returned)
+        self._adjust_reservation(original, -(leg.amount + returned))
+        self.add_returned_amount(original.accounts, returned)
+        self.refund_velocity_usage(original.accounts, original, returned)
         if accounts:
             self._post(*accounts, leg.amount)
         if original.ended is None and not (keeps_remaining and original.remaining):
-            original.ended = _ENDED_BY[Kind(kind)]
+            original.ended = _END_OUTCOME_BY_KIND[Kind(kind)]
         return returned
 
-    def held_since(self, leg: Leg, position: int, timestamp: int, since_ns: int) -> Held:
+    def build_reservation_start(self, leg: StepLeg, position: int, timestamp: int, since_ns: int) -> ReservationStart:
         """Return the start and the deadline of the reservation that a RESERVE leg opens in this group."""
         timeout_s = leg.event.timeout_s
-        return Held(position, timestamp, since_ns + timeout_s * NS_PER_S if timeout_s else None, leg.amount)
+        return ReservationStart(position, timestamp, since_ns + timeout_s * NS_PER_S if timeout_s else None, leg.amount)
 
     # ---- Preparing ----
 
-    def secure(self, legs: Iterable[Leg], decider: int, sign: int, position: int, *, by_need: bool) -> None:
+    def adjust_prepared_needs(
+        self, legs: Iterable[StepLeg], coordinator: int, sign: int, position: int, *, uses_peak_need: bool
+    ) -> None:
         """Reserve (`sign` +1) or free (-1) the amounts that a transaction needs on this group's accounts."""
         unbalanced: dict[int, int] = {}
-        for account_id, (debits, credits) in self.needs_of(legs, by_need).items():
+        for account_id, (debits, credits) in self.compute_required_funds(legs, uses_peak_need).items():
             account = self.accounts[account_id]
             account.debits.reserved += sign * debits
             account.credits.reserved += sign * credits
-            self._note_in_doubt(account_id, sign * debits, sign * credits)
+            self._adjust_in_doubt(account_id, sign * debits, sign * credits)
             unbalanced[account.ledger] = unbalanced.get(account.ledger, 0) + debits - credits
-        for ledger, amount in ((ledger_number, signed(net)) for ledger_number, net in unbalanced.items()):
+        for ledger, amount in ((ledger_number, to_signed(net)) for ledger_number, net in unbalanced.items()):
             if amount:  # A reservation spends money that an earlier leg provides.
-                account_id = self.make_transit(decider, ledger, position)
+                account_id = self.ensure_transit_account(coordinator, ledger, position)
                 transit = self.accounts[account_id]
-                self._note_in_doubt(account_id, sign * max(-amount, 0), sign * max(amount, 0))
+                self._adjust_in_doubt(account_id, sign * max(-amount, 0), sign * max(amount, 0))
                 transit.debits.reserved += sign * max(-amount, 0)
                 transit.credits.reserved += sign * max(amount, 0)
 
-    def _note_in_doubt(self, name: bytes, debits: int, credits_: int) -> None:
-        before = self.in_doubt.get(name, UnderWay())
-        self.in_doubt[name] = UnderWay(before.debits + debits, before.credits + credits_)
+    def _adjust_in_doubt(self, account_id: bytes, debits: int, credits_: int) -> None:
+        before = self.in_doubt.get(account_id, UndecidedAmounts())
+        self.in_doubt[account_id] = UndecidedAmounts(before.debits + debits, before.credits + credits_)
 
-    def needs_of(self, legs: Iterable[Leg], by_need: bool) -> dict[bytes, tuple[int, int]]:
+    def compute_required_funds(self, legs: Iterable[StepLeg], uses_peak_need: bool) -> dict[bytes, tuple[int, int]]:
         """Return the debits and credits that the legs must reserve, by account id."""
-        legs_with_accounts = ((leg, self.accounts_of(leg.event, leg.side)) for leg in legs)
+        legs_with_accounts = ((leg, self.find_leg_accounts(leg.event, leg.side)) for leg in legs)
         local_legs = [
             (leg, leg.event._replace(debit=accounts[0], credit=accounts[1]))
             for leg, accounts in legs_with_accounts
             if accounts is not None
         ]
         movements = [
-            (Taken(event.kind, leg.amount, leg.given_back), *self._direction(event)) for leg, event in local_legs
+            (LegAmounts(event.kind, leg.amount, leg.returned), *self._order_accounts(event))
+            for leg, event in local_legs
         ]
-        return needs(movements, each=by_need)
+        return required_reservations(movements, each=uses_peak_need)

@@ -13,16 +13,16 @@ from engine.core.bounds import EXPIRIES_PER_RECORD_MAX
 from engine.core.business_days import DayEnds
 from engine.core.limit_zones import LimitZone, with_zone
 from engine.core.log_record import RULES_2
-from engine.core.model.rules import Doubt, Rules, Short, is_own_account
-from engine.core.model.state import Account, Chain, Stored
+from engine.core.model.rules import InDoubt, LedgerRules, Underfunded, is_internal_account
+from engine.core.model.state import ModelAccount, RecordedChain, StoredRecord
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event, pack, unpack
-from engine.core.records import FOLLOWERS, AccountFlag, Flag, Kind
-from engine.core.settings import Cut, Settings, check_change, group_of_slots
-from engine.core.settings_change import Change, CutSlots, changed, noting_change
-from engine.core.velocity_limits import COUNTED, NAMES_LIMITS
+from engine.core.records import DEPENDENT_KINDS, AccountFlag, Flag, Kind
+from engine.core.settings import Settings, SlotCutover, check_change, list_slot_owners
+from engine.core.settings_change import MoveSlots, SettingsChange, apply_settings_change, record_change_position
+from engine.core.velocity_limits import SETS_LIMITS_FLAG, VELOCITY_FLAGS
 
-CONFLICTS: Final = (
+CONFLICT_FIELDS: Final = (
     ("kind", Outcome.ID_REUSED_WITH_DIFFERENT_KIND),
     ("ledger", Outcome.ID_REUSED_WITH_DIFFERENT_LEDGER),
     ("debit", Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT),
@@ -38,10 +38,12 @@ CONFLICTS: Final = (
     ("is_linked", Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN),
 )
 """The fields compared when an id is reused, each with its conflict outcome. The first difference is reported."""
-LIMITED: Final = sum((AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS, *COUNTED))
+ANY_LIMIT_FLAGS: Final = sum(
+    (AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS, AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS, *VELOCITY_FLAGS)
+)
 
 
-class Result(NamedTuple):
+class ModelResult(NamedTuple):
     """The result of one record, with the same fields as `batch_io.RESULT_DTYPE`."""
 
     position: int
@@ -51,19 +53,19 @@ class Result(NamedTuple):
     group: int
 
 
-class Answer(NamedTuple):
+class ModelBatchResult(NamedTuple):
     """The model's equivalent of `batch_io.BatchResult`.
 
     `requested_amounts` maps a row index to its requested amount, if the row moved a different amount.
     """
 
     rows: list[bytes]
-    asked: dict[int, int]
-    results: list[Result]
+    requested_amounts: dict[int, int]
+    results: list[ModelResult]
     timestamp_ns: int
 
 
-class Model(Rules):
+class Model(LedgerRules):
     """The reference model of one group, which applies EVENTS, SETTINGS and CHANGE records."""
 
     def __init__(self, group: int, *, expiries_per_record_max: int = EXPIRIES_PER_RECORD_MAX) -> None:
@@ -73,100 +75,100 @@ class Model(Rules):
         self.last_timestamp = 0
         self.next_position = 0
         self._rows: list[bytes] = []
-        self._asked: dict[int, int] = {}
-        self._line: list[Event] = []
+        self._requested_amounts: dict[int, int] = {}
+        self._waiting_events: list[Event] = []
         """The in-doubt records so far in the ordered range that is being applied."""
 
     # ---- One log record ----
 
-    def apply(self, packed: bytes, timestamp_ns: int, in_order: Sequence[range] = ()) -> Answer:
+    def apply(self, packed: bytes, timestamp_ns: int, in_order: Sequence[range] = ()) -> ModelBatchResult:
         """Apply the packed rows of an EVENTS record. `in_order` lists the ranges of rows that must stay in order."""
-        return self.apply_units(units(unpack(packed)), timestamp_ns, in_order=in_order)
+        return self.apply_chains(split_into_chains(unpack(packed)), timestamp_ns, in_order=in_order)
 
-    def apply_units(
+    def apply_chains(
         self,
-        parts: Iterable[list[Event]],
+        chains: Iterable[list[Event]],
         timestamp_ns: int,
         burned: Collection[int] = frozenset(),
         in_order: Sequence[range] = (),
-    ) -> Answer:
+    ) -> ModelBatchResult:
         """Apply an EVENTS record that is already divided into chains and single records.
 
         `burned` lists the indices of chains that reused an id of which the model has no record. Their legs get
         CHAIN_FAILED.
         """
-        self._begin(timestamp_ns)
+        self._start_batch(timestamp_ns)
         self._expire_due()
-        results: list[Result] = []
+        results: list[ModelResult] = []
         waiting_by_range: dict[range | None, list[Event]] = {ordered_range: [] for ordered_range in in_order}
-        for chain_index, events in enumerate(parts):
-            self._line = waiting_by_range.get(
+        for chain_index, events in enumerate(chains):
+            self._waiting_events = waiting_by_range.get(
                 next((ordered_range for ordered_range in in_order if len(results) in ordered_range), None), []
             )
-            results += self._burn(events) if chain_index in burned else self._apply_unit(events)
+            results += self._store_as_failed(events) if chain_index in burned else self._apply_chain(events)
             if results[-1].flags & ResultFlag.IN_DOUBT:
-                self._line += events
-        return self._finish(results)
+                self._waiting_events += events
+        return self._finish_batch(results)
 
-    def apply_settings(self, settings: Settings, timestamp_ns: int) -> Answer:
+    def apply_settings(self, settings: Settings, timestamp_ns: int) -> ModelBatchResult:
         """Replace the replicated settings, and write the journal row that marks the change."""
         if check_change(self.settings, settings) is not None:
             raise ValueError("the new settings are not a valid change of the current settings")
-        self._begin(timestamp_ns)
-        return self._adopt(settings)
+        self._start_batch(timestamp_ns)
+        return self._adopt_settings(settings)
 
-    def apply_change(self, change: Change, timestamp_ns: int) -> Answer:
+    def apply_change(self, change: SettingsChange, timestamp_ns: int) -> ModelBatchResult:
         """Apply a CHANGE record. It writes a marker row to the journal only if it changes the settings."""
-        self._begin(timestamp_ns)
+        self._start_batch(timestamp_ns)
         if isinstance(change, DayEnds):
             self.day_ends = change
-            self.follow_calendar()
+            self.realign_velocity_periods()
         if isinstance(change, LimitZone):
             self.zones = with_zone(self.zones, change)
-        settings = None if self.settings is None else changed(self.settings, change, self.time)
-        if isinstance(change, CutSlots) and settings is not None:
-            if not self.may_cut(change.cut):
-                return self._finish([])
-            self.make_cut(change.cut)
-        return self._finish([]) if settings is None else self._adopt(settings)
+        settings = None if self.settings is None else apply_settings_change(self.settings, change, self.time)
+        if isinstance(change, MoveSlots) and settings is not None:
+            if not self.can_apply_cutover(change.cut):
+                return self._finish_batch([])
+            self.apply_slot_cutover(change.cut)
+        return self._finish_batch([]) if settings is None else self._adopt_settings(settings)
 
-    def may_cut(self, _: Cut) -> bool:
+    def can_apply_cutover(self, _: SlotCutover) -> bool:
         """Return whether a cutover can be applied now. Always False here; `CutoverModel` overrides it."""
         return False
 
-    def make_cut(self, cut: Cut) -> None:
+    def apply_slot_cutover(self, cutover: SlotCutover) -> None:
         """Apply a cutover. This does nothing here; `CutoverModel` overrides it."""
 
-    def pass_time(self, timestamp_ns: int) -> Answer:
+    def advance_time(self, timestamp_ns: int) -> ModelBatchResult:
         """Advance the group's time for a log record that changes nothing else, such as TEXTS."""
-        self._begin(timestamp_ns)
-        return self._finish([])
+        self._start_batch(timestamp_ns)
+        return self._finish_batch([])
 
-    def _adopt(self, settings: Settings) -> Answer:
-        old_settings, self.settings = self.settings, noting_change(self.settings, settings, self.next_position)
+    def _adopt_settings(self, settings: Settings) -> ModelBatchResult:
+        old_settings, self.settings = self.settings, record_change_position(self.settings, settings, self.next_position)
         if old_settings is not None and old_settings.days.calendar != settings.days.calendar:
-            self.follow_calendar()
-        self.owners = group_of_slots(settings)
+            self.realign_velocity_periods()
+        self.slot_owners = list_slot_owners(settings)
         self.ledgers = {ledger.ledger for ledger in settings.ledgers}
         self._rows.append(pack(Event(kind=Kind.SETTINGS, timestamp=self.time, outcome=Outcome.POSTED)))
-        return self._finish([])
+        return self._finish_batch([])
 
-    def _begin(self, timestamp_ns: int) -> None:
+    def _start_batch(self, timestamp_ns: int) -> None:
         """Start a log record.
 
         Its time is the header's timestamp, moved forward if necessary to be after the last row.
         """
         self.time = max(timestamp_ns, self.last_timestamp + 1)
-        self._rows, self._asked = [], {}
+        self._rows, self._requested_amounts = [], {}
 
-    def _finish(self, results: list[Result]) -> Answer:
+    def _finish_batch(self, results: list[ModelResult]) -> ModelBatchResult:
         """Advance the time and the journal position past the current log record, and return its result."""
         if not self._rows and self.rules >= RULES_2:
             self.last_timestamp = self.time
         if self._rows:
             self.last_timestamp = self.time + len(self._rows) - 1
             self.next_position += len(self._rows)
-        return Answer(self._rows, self._asked, results, self.time)
+        return ModelBatchResult(self._rows, self._requested_amounts, results, self.time)
 
     def _expire_due(self) -> None:
         """Expire the reservations that are due at the record's time, ordered by deadline and then by position."""
@@ -178,7 +180,7 @@ class Model(Rules):
             if record.is_open:
                 self._expire(record)
 
-    def _expire(self, record: Stored) -> None:
+    def _expire(self, record: StoredRecord) -> None:
         event = record.event
         row = Event(
             id=event.id,
@@ -192,52 +194,52 @@ class Model(Rules):
             outcome=Outcome.POSTED,
         )
         self._rows.append(pack(row))
-        self.end(record, Outcome.RESERVATION_EXPIRED)
+        self.end_reservation(record, Outcome.RESERVATION_EXPIRED)
 
     # ---- One chain or single record ----
 
-    def _apply_unit(self, unit: list[Event]) -> list[Result]:
-        if unit[0].kind == Kind.CREATE_ACCOUNT:
-            return [self._create_account(unit[0])]
-        if unit[0].kind == Kind.BUCKET:
-            return [self._give_bucket(unit[0])]
-        stored_records = [self.history.get(event.id) for event in unit]
+    def _apply_chain(self, events: list[Event]) -> list[ModelResult]:
+        if events[0].kind == Kind.CREATE_ACCOUNT:
+            return [self._apply_create_account(events[0])]
+        if events[0].kind == Kind.BUCKET:
+            return [self._apply_bucket(events[0])]
+        stored_records = [self.history.get(event.id) for event in events]
         if any(stored_records):
-            return self._answer_known(unit, stored_records)
-        if any(self._depend(earlier, event) for earlier in self._line for event in unit):
-            return [Result(0, 0, 0, ResultFlag.IN_DOUBT, self.group)] * len(unit)
-        return self._judge_unit(unit)
+            return self._respond_to_known_ids(events, stored_records)
+        if any(self._is_order_dependent(earlier, event) for earlier in self._waiting_events for event in events):
+            return [ModelResult(0, 0, 0, ResultFlag.IN_DOUBT, self.group)] * len(events)
+        return self._apply_new_chain(events)
 
-    def _depend(self, *both: Event) -> bool:
+    def _is_order_dependent(self, *pair: Event) -> bool:
         """Return whether the order of two records can affect their outcomes."""
-        ids = [{event.id, event.followed} if event.kind in FOLLOWERS else {event.id} for event in both]
-        account_ids = [{event.debit} if event.is_account_command else {event.debit, event.credit} for event in both]
+        ids = [{event.id, event.followed} if event.kind in DEPENDENT_KINDS else {event.id} for event in pair]
+        account_ids = [{event.debit} if event.is_account_command else {event.debit, event.credit} for event in pair]
         is_order_sensitive = any(
-            event.is_account_command or event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) for event in both
+            event.is_account_command or event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) for event in pair
         )
         return bool(ids[0] & ids[1]) or any(
             is_order_sensitive or self._is_limited(account_id) for account_id in sorted(account_ids[0] & account_ids[1])
         )
 
-    def _is_limited(self, name: bytes) -> bool:
-        is_here = name in self.accounts and not is_own_account(name) and not self.is_elsewhere(name)
-        return is_here and bool(int(self.accounts[name].flags) & LIMITED)
+    def _is_limited(self, account_id: bytes) -> bool:
+        is_here = account_id in self.accounts and not is_internal_account(account_id) and not self.is_remote(account_id)
+        return is_here and bool(int(self.accounts[account_id].flags) & ANY_LIMIT_FLAGS)
 
-    def _judge_unit(self, unit: list[Event]) -> list[Result]:
+    def _apply_new_chain(self, events: list[Event]) -> list[ModelResult]:
         """Validate and execute a chain of new ids atomically.
 
         If a leg is refused, it gets the reason and the other legs get CHAIN_FAILED. If a leg is in doubt or its bucket
         is underfunded, nothing is stored, because a retry may succeed.
         """
-        accounts, originals = self._before(unit)
-        chain, failed = Chain(), False
-        for event in unit:
-            refusal = Outcome.CHAIN_FAILED if failed else self.refusal(event)
-            if isinstance(refusal, Short | Doubt):
+        accounts, originals = self._take_snapshot(events)
+        chain, failed = RecordedChain(), False
+        for event in events:
+            refusal = Outcome.CHAIN_FAILED if failed else self.check_transfer(event)
+            if isinstance(refusal, Underfunded | InDoubt):
                 self._restore(accounts, originals)
-                self._forget(chain)
-                flag = ResultFlag.SHORT if isinstance(refusal, Short) else ResultFlag.IN_DOUBT
-                return [Result(len(chain.legs), refusal.reason, 0, flag, self.group)] * len(unit)
+                self._discard_chain(chain)
+                flag = ResultFlag.SHORT if isinstance(refusal, Underfunded) else ResultFlag.IN_DOUBT
+                return [ModelResult(len(chain.legs), refusal.reason, 0, flag, self.group)] * len(events)
             record = self._store(event, chain, refusal)
             if refusal is None:
                 self.execute(record)
@@ -246,23 +248,25 @@ class Model(Rules):
                 self._restore(accounts, originals)
                 for leg in chain.legs[:-1]:
                     leg.undo(Outcome.CHAIN_FAILED)
-        return self._write(chain)
+        return self._write_chain(chain)
 
-    def _before(self, unit: list[Event]) -> tuple[dict[bytes, Account], list[tuple[Stored, Stored]]]:
+    def _take_snapshot(
+        self, events: list[Event]
+    ) -> tuple[dict[bytes, ModelAccount], list[tuple[StoredRecord, StoredRecord]]]:
         """Copy the accounts and original transfers that a chain may change, for `_restore`."""
         account_ids = {
-            entry_id for event in unit for entry_id in (event.debit, event.credit) if entry_id in self.accounts
+            entry_id for event in events for entry_id in (event.debit, event.credit) if entry_id in self.accounts
         }
-        original_ids = {event.followed for event in unit if event.followed in self.history}
+        original_ids = {event.followed for event in events if event.followed in self.history}
         originals = [self.history[entry_id] for entry_id in sorted(original_ids)]
-        return self.copies(account_ids), [(original, original.copy()) for original in originals]
+        return self.copy_accounts(account_ids), [(original, original.copy()) for original in originals]
 
-    def _restore(self, accounts: dict[bytes, Account], followed: list[tuple[Stored, Stored]]) -> None:
+    def _restore(self, accounts: dict[bytes, ModelAccount], originals: list[tuple[StoredRecord, StoredRecord]]) -> None:
         self.accounts.update(accounts)
-        for original, copy in followed:
+        for original, copy in originals:
             vars(original).update(vars(copy))
 
-    def _forget(self, chain: Chain) -> None:
+    def _discard_chain(self, chain: RecordedChain) -> None:
         """Remove a chain that is in doubt or underfunded from the history, so that its ids stay unused."""
         for leg in chain.legs:
             leg.undo(Outcome.CHAIN_FAILED)
@@ -270,126 +274,146 @@ class Model(Rules):
         self.deadlines = [heap_entry for heap_entry in self.deadlines if heap_entry[2].chain is not chain]
         heapq.heapify(self.deadlines)
 
-    def _store(self, event: Event, chain: Chain, refusal: Outcome | None) -> Stored:
+    def _store(self, event: Event, chain: RecordedChain, refusal: Outcome | None) -> StoredRecord:
         """Record the permanent outcome of an id, and assign it the next journal position."""
         outcome = Outcome.ACCOUNT_UPDATED if event.kind == Kind.UPDATE_ACCOUNT else Outcome.POSTED
         row = len(self._rows) + len(chain.legs)
         moved = self.amount_to_move(event) if refusal is None else event.amount
-        record = Stored(event, refusal or outcome, self.next_position + row, self.time + row, chain, moved)
+        record = StoredRecord(event, refusal or outcome, self.next_position + row, self.time + row, chain, moved)
         chain.legs.append(record)
         self.history[event.id] = record
         return record
 
-    def _write(self, chain: Chain) -> list[Result]:
+    def _write_chain(self, chain: RecordedChain) -> list[ModelResult]:
         """Append the journal rows of a chain, and return its results."""
         for leg, record in enumerate(chain.legs):
             if record.moved != record.event.amount:
-                self._asked[len(self._rows)] = record.event.amount
-            self._rows.append(pack(record.row(leg)))
-        return [self._result(record) for record in chain.legs]
+                self._requested_amounts[len(self._rows)] = record.event.amount
+            self._rows.append(pack(record.to_journal_row(leg)))
+        return [self._build_result(record) for record in chain.legs]
 
-    def _result(self, record: Stored, flags: ResultFlag = ResultFlag.NONE) -> Result:
-        return Result(record.position, record.timestamp, record.outcome, flags, self.group)
+    def _build_result(self, record: StoredRecord, flags: ResultFlag = ResultFlag.NONE) -> ModelResult:
+        return ModelResult(record.position, record.timestamp, record.outcome, flags, self.group)
 
-    def _not_stored(self, outcome: Outcome) -> Result:
-        return Result(NO_POSITION, 0, outcome, ResultFlag.NONE, self.group)
+    def _build_unstored_result(self, outcome: Outcome) -> ModelResult:
+        return ModelResult(NO_POSITION, 0, outcome, ResultFlag.NONE, self.group)
 
     # ---- Known ids ----
 
-    def _answer_known(self, unit: list[Event], known: list[Stored | None]) -> list[Result]:
+    def _respond_to_known_ids(
+        self, events: list[Event], stored_records: list[StoredRecord | None]
+    ) -> list[ModelResult]:
         """Return the results of a chain that contains at least one known id.
 
         An exact retry gets its stored outcomes. Otherwise the known ids are conflicts, and the new ids are stored as
         refused.
         """
-        recorded = self._recorded(unit, known)
-        refused_results = iter(self._burn([event for event, stored in zip(unit, known, strict=True) if stored is None]))
+        recorded = self._find_retried_chain(events, stored_records)
+        refused_results = iter(
+            self._store_as_failed(
+                [event for event, stored in zip(events, stored_records, strict=True) if stored is None]
+            )
+        )
         results = []
-        for event, stored in zip(unit, known, strict=True):
+        for event, stored in zip(events, stored_records, strict=True):
             if stored is None:
                 results.append(next(refused_results))
             elif recorded is not None and stored.chain is recorded:
-                results.append(self._result(stored, ResultFlag.REPLAYED))
+                results.append(self._build_result(stored, ResultFlag.REPLAYED))
             else:
-                results.append(self._not_stored(conflict(event, stored) or Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN))
+                results.append(
+                    self._build_unstored_result(
+                        find_id_conflict(event, stored) or Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN
+                    )
+                )
         return results
 
-    def _recorded(self, unit: list[Event], known: list[Stored | None]) -> Chain | None:
+    def _find_retried_chain(
+        self, events: list[Event], stored_records: list[StoredRecord | None]
+    ) -> RecordedChain | None:
         """Return the stored chain of which these records are an exact retry, or None if there is none.
 
         Only the newest matching chain can qualify, because a chain is stored after any id that it conflicted with. Its
         legs must appear in the request in the same order and with the same fields. They must be all legs of the
         request, unless the chain had a conflict and stored only its new ids.
         """
-        stored_legs = [stored for stored in known if stored is not None]
-        if len(stored_legs) < len(unit):
+        stored_legs = [stored for stored in stored_records if stored is not None]
+        if len(stored_legs) < len(events):
             return None
         chain = max(stored_legs, key=lambda stored: stored.position).chain
         matching_legs = [
-            (event, stored) for event, stored in zip(unit, stored_legs, strict=True) if stored.chain is chain
+            (event, stored) for event, stored in zip(events, stored_legs, strict=True) if stored.chain is chain
         ]
         is_same = [stored for _, stored in matching_legs] == chain.legs and not any(
-            conflict(event, stored) for event, stored in matching_legs
+            find_id_conflict(event, stored) for event, stored in matching_legs
         )
-        return chain if is_same and chain.burned == (len(matching_legs) < len(unit)) else None
+        return chain if is_same and chain.had_conflict == (len(matching_legs) < len(events)) else None
 
-    def _burn(self, unit: list[Event]) -> list[Result]:
+    def _store_as_failed(self, events: list[Event]) -> list[ModelResult]:
         """Store the new ids of a chain that reused a known id, each with the outcome CHAIN_FAILED."""
-        chain = Chain(burned=True)
-        for event in unit:
+        chain = RecordedChain(had_conflict=True)
+        for event in events:
             self._store(event, chain, Outcome.CHAIN_FAILED)
-        return self._write(chain)
+        return self._write_chain(chain)
 
     # ---- Account commands ----
 
-    def _give_bucket(self, event: Event) -> Result:
+    def _apply_bucket(self, event: Event) -> ModelResult:
         """Apply a BUCKET command. It needs no id, because a refused or redundant command stores nothing."""
-        refusal = self.refuse_bucket(event)
+        refusal = self.check_bucket(event)
         if refusal is not None:
-            return self._not_stored(refusal)
+            return self._build_unstored_result(refusal)
         account = self.accounts.get(event.debit)
-        is_newer = account is None or (self.is_away(event.debit) and account.version < event.timeout_or_version)
+        is_newer = account is None or (self.has_remote_home(event.debit) and account.version < event.timeout_or_version)
         if account is not None and account.is_head and not is_newer:
             created = self.accounts[account.partner].created
-            return self._result(created, ResultFlag.REPLAYED)
-        row, chain = len(self._rows), Chain()
-        created = Stored(event, Outcome.BUCKET_MADE, self.next_position + row, self.time + row, chain, event.amount)
+            return self._build_result(created, ResultFlag.REPLAYED)
+        row, chain = len(self._rows), RecordedChain()
+        created = StoredRecord(
+            event, Outcome.BUCKET_MADE, self.next_position + row, self.time + row, chain, event.amount
+        )
         chain.legs.append(created)
         self.execute(created)
-        return self._write(chain)[0]
+        return self._write_chain(chain)[0]
 
-    def _create_account(self, event: Event) -> Result:
+    def _apply_create_account(self, event: Event) -> ModelResult:
         """Apply a CREATE_ACCOUNT command. The account's id is the idempotency key, and a refusal stores nothing."""
-        if event.id in self.accounts and not self.is_away(event.id) and not is_own_account(event.id):
+        if event.id in self.accounts and not self.has_remote_home(event.id) and not is_internal_account(event.id):
             created = self.accounts[event.id].created
-            conflict_outcome = conflict(event, created)
+            conflict_outcome = find_id_conflict(event, created)
             return (
-                self._not_stored(conflict_outcome) if conflict_outcome else self._result(created, ResultFlag.REPLAYED)
+                self._build_unstored_result(conflict_outcome)
+                if conflict_outcome
+                else self._build_result(created, ResultFlag.REPLAYED)
             )
         if event.ledger not in self.ledgers:
-            return self._not_stored(Outcome.LEDGER_UNKNOWN)
-        if self.is_away(event.id):
-            return self._not_stored(Outcome.ACCOUNT_IN_ANOTHER_GROUP)
-        if is_own_account(event.id):
-            return self._not_stored(Outcome.ACCOUNT_ID_RESERVED)
+            return self._build_unstored_result(Outcome.LEDGER_UNKNOWN)
+        if self.has_remote_home(event.id):
+            return self._build_unstored_result(Outcome.ACCOUNT_IN_ANOTHER_GROUP)
+        if is_internal_account(event.id):
+            return self._build_unstored_result(Outcome.ACCOUNT_ID_RESERVED)
         row = len(self._rows)
-        chain = Chain()
-        created = Stored(event, Outcome.ACCOUNT_CREATED, self.next_position + row, self.time + row, chain, event.amount)
+        chain = RecordedChain()
+        created = StoredRecord(
+            event, Outcome.ACCOUNT_CREATED, self.next_position + row, self.time + row, chain, event.amount
+        )
         chain.legs.append(created)
-        self.accounts[event.id] = Account(event.ledger, event.code, event.flags & ~NAMES_LIMITS, event.amount, created)
+        self.accounts[event.id] = ModelAccount(
+            event.ledger, event.code, event.flags & ~SETS_LIMITS_FLAG, event.amount, created
+        )
         self.set_limits(self.accounts[event.id], created)
-        return self._write(chain)[0]
+        return self._write_chain(chain)[0]
 
 
-def conflict(event: Event, old: Stored) -> Outcome | None:
+def find_id_conflict(event: Event, stored: StoredRecord) -> Outcome | None:
     """Return the conflict outcome for the first field that differs from the stored record, or None if all match."""
-    for field_name, outcome in CONFLICTS:
-        if getattr(event, field_name) != getattr(old.event, field_name):
+    for field_name, outcome in CONFLICT_FIELDS:
+        if getattr(event, field_name) != getattr(stored.event, field_name):
             return outcome
     return None
 
 
-def units(events: Iterable[Event]) -> Iterator[list[Event]]:
+def split_into_chains(events: Iterable[Event]) -> Iterator[list[Event]]:
     """Divide a batch into chains. A record that is not linked forms a chain of one leg."""
     chain: list[Event] = []
     for event in events:

@@ -7,14 +7,14 @@ from typing import Final, NamedTuple
 from engine.core.cross_group import plan
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import Event
-from engine.core.records import EASED_FROM, TURN, AccountFlag, Kind
-from engine.core.velocity_limits import Allowance
+from engine.core.records import COUNTER_MODULUS, SHARE_NETTING_THRESHOLD, AccountFlag, Kind
+from engine.core.velocity_limits import VelocityLimit
 
 NS_PER_S: Final = 1_000_000_000
 
 
 @dataclass
-class Side:
+class SideTotals:
     """The posted and reserved totals of an account's debit or credit side."""
 
     posted: int = 0
@@ -27,25 +27,25 @@ class Side:
 
 
 @dataclass
-class Chain:
+class RecordedChain:
     """The records that were stored together: the legs of a chain, or one single record."""
 
-    legs: list["Stored"] = field(default_factory=list)
-    burned: bool = False
+    legs: list["StoredRecord"] = field(default_factory=list)
+    had_conflict: bool = False
     """Whether the chain reused a known id. If so, only its new legs are stored, each as CHAIN_FAILED."""
 
 
-class Place(NamedTuple):
+class LegPlacement(NamedTuple):
     """The transaction, groups and local accounts of one cross-group leg."""
 
-    chain_id: bytes
-    side: plan.Side
-    decider: int
+    transaction_id: bytes
+    side: plan.LegGroups
+    coordinator: int
     accounts: tuple[bytes, bytes] | None
     """The debit and credit account, with the transit account for a remote side. None if both sides are remote."""
 
 
-class Held(NamedTuple):
+class ReservationStart(NamedTuple):
     """The position, time, deadline and amount with which a cross-group leg became a reservation in this group."""
 
     position: int
@@ -55,44 +55,44 @@ class Held(NamedTuple):
 
 
 @dataclass(eq=False)
-class Stored:
+class StoredRecord:
     """A transfer or account command in the model's history, with its permanent outcome."""
 
     event: Event
     outcome: Outcome
     position: int
     timestamp: int
-    chain: Chain
+    chain: RecordedChain
     moved: int
     """The amount that moved, or the requested amount if the transfer was refused."""
     reversed: int = 0
     remaining: int = 0
     ended: Outcome | None = None
     """For a RESERVE that has ended, the outcome with which later commits and releases are refused."""
-    place: Place | None = None
+    placement: LegPlacement | None = None
     """Set only for a cross-group leg. Such a reservation can have ended and still have a remaining amount."""
-    held: Held | None = None
+    reservation_start: ReservationStart | None = None
 
     @property
     def accounts(self) -> tuple[bytes, bytes] | None:
         """The debit and credit account on which this group books the record, or None if both are remote."""
-        return (self.event.debit, self.event.credit) if self.place is None else self.place.accounts
+        return (self.event.debit, self.event.credit) if self.placement is None else self.placement.accounts
 
     @property
     def deadline(self) -> int | None:
         """The time at which a RESERVE expires, or None if it never does. It is already expired at exactly this time."""
-        if self.held is not None:
-            return self.held.deadline
+        if self.reservation_start is not None:
+            return self.reservation_start.deadline
         return self.timestamp + self.event.timeout_s * NS_PER_S if self.event.timeout_s else None
 
     @property
     def is_open(self) -> bool:
         """Whether this record is a reservation that still reserves an amount."""
-        if self.place is not None:
-            return self.held is not None and self.remaining > 0
+        if self.placement is not None:
+            return self.reservation_start is not None and self.remaining > 0
         return self.event.kind == Kind.RESERVE and took_effect(self.outcome) and self.ended is None
 
-    def copy(self) -> "Stored":
+    def copy(self) -> "StoredRecord":
         """Return a shallow copy, which belongs to the same chain."""
         return replace_fields(self)
 
@@ -100,33 +100,33 @@ class Stored:
         """Turn a leg that took effect into a refusal with the given outcome."""
         self.outcome, self.moved, self.reversed, self.remaining, self.ended = outcome, self.event.amount, 0, 0, None
 
-    def row(self, leg: int) -> Event:
+    def to_journal_row(self, leg: int) -> Event:
         """Build the journal row of this record as leg number `leg` of its chain."""
         return self.event._replace(amount=self.moved, timestamp=self.timestamp, outcome=self.outcome, leg=leg)
 
 
 @dataclass
-class Account:
+class ModelAccount:
     """An account of the reference model, with its balances and limits."""
 
     ledger: int
     code: int
     flags: int
     overdraft: int
-    created: Stored
+    created: StoredRecord
     version: int = 1
-    debits: Side = field(default_factory=Side)
-    credits: Side = field(default_factory=Side)
+    debits: SideTotals = field(default_factory=SideTotals)
+    credits: SideTotals = field(default_factory=SideTotals)
     partner: bytes = b""
     """For a bucket's head or share account, the id of the other one."""
-    given_back: int = 0
+    returned_total: int = 0
     """For a share account, the total that reservations on its head have returned, modulo 2^128."""
-    allowances: tuple[Allowance | None, ...] = (None, None)
+    velocity_limits: tuple[VelocityLimit | None, ...] = (None, None)
     """The velocity limits of the debit side and the credit side."""
-    pair: int = 0
+    velocity_pair_number: int = 0
     """The number, from 1, of the account's pair of velocity limit rows, or 0 if it has none."""
 
-    def copy(self) -> "Account":
+    def copy(self) -> "ModelAccount":
         """Return a copy whose balances can change independently."""
         return replace_fields(self, debits=replace_fields(self.debits), credits=replace_fields(self.credits))
 
@@ -134,16 +134,23 @@ class Account:
     def counters(self) -> tuple[int, int, int, int]:
         """The posted debits, posted credits, reserved debits and reserved credits, modulo 2^128 as in the kernel."""
         debits, credits_ = self.debits, self.credits
-        return debits.posted % TURN, credits_.posted % TURN, debits.reserved % TURN, credits_.reserved % TURN
+        return (
+            debits.posted % COUNTER_MODULUS,
+            credits_.posted % COUNTER_MODULUS,
+            debits.reserved % COUNTER_MODULUS,
+            credits_.reserved % COUNTER_MODULUS,
+        )
 
-    def allow(self, side: int, allowance: Allowance) -> None:
+    def set_velocity_limit(self, side: int, velocity_limit: VelocityLimit) -> None:
         """Replace the velocity limit of the debit side (0) or the credit side (1)."""
-        self.allowances = (allowance, self.allowances[1]) if side == 0 else (self.allowances[0], allowance)
+        self.velocity_limits = (
+            (velocity_limit, self.velocity_limits[1]) if side == 0 else (self.velocity_limits[0], velocity_limit)
+        )
 
-    def ease(self) -> None:
+    def net_share_counters(self) -> None:
         """Net a share account's posted debits and credits if both are near overflow. The balance does not change."""
         common = min(self.debits.posted, self.credits.posted)
-        if self.flags & AccountFlag.SHARE and common >= EASED_FROM:
+        if self.flags & AccountFlag.SHARE and common >= SHARE_NETTING_THRESHOLD:
             self.debits.posted -= common
             self.credits.posted -= common
 

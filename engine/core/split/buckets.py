@@ -13,7 +13,7 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import Side
+from engine.core.cross_group.plan import LegGroups
 from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Kind
 
@@ -21,7 +21,7 @@ INTERNAL_PREFIX: Final = b"\xff" * 8
 """The first eight bytes of the id of every system-owned account."""
 SHARE_KIND: Final = 2
 """The value in bytes 8 and 9 of a share account's id. Transit accounts have the value 1."""
-CARRIED_FLAGS: Final = (
+BUCKET_COPIED_FLAGS: Final = (
     AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
     | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
     | AccountFlag.FROZEN
@@ -30,7 +30,7 @@ CARRIED_FLAGS: Final = (
 """The account flags that a BUCKET record copies from the home group to the other buckets."""
 
 
-class Presence(IntEnum):
+class AccountPresence(IntEnum):
     """The form in which an account exists in one group."""
 
     ABSENT = 0
@@ -114,7 +114,7 @@ def bucket_request_id(account: bytes, version: int) -> bytes:
     return hashlib.blake2b(account + version.to_bytes(4, "little"), digest_size=16, person=b"bucket").digest()
 
 
-def bucket_row(account: bytes, *, ledger: int, code: int, flags: int, version: int) -> bytes:
+def build_bucket_row(account: bytes, *, ledger: int, code: int, flags: int, version: int) -> bytes:
     """Build the 128-byte BUCKET record that copies an account's settings from its home group to a bucket."""
     return pack(
         Event(
@@ -124,17 +124,17 @@ def bucket_row(account: bytes, *, ledger: int, code: int, flags: int, version: i
             ledger=ledger,
             timeout_or_version=version,
             code=code,
-            flags=flags & CARRIED_FLAGS,
+            flags=flags & BUCKET_COPIED_FLAGS,
         )
     )
 
 
-def bucket_states(data: bytes) -> npt.NDArray[np.void]:
+def view_bucket_states(data: bytes) -> npt.NDArray[np.void]:
     """Return a view of the `buckets` field of a ReadBuckets response, shape (n,), dtype `BUCKET_STATE`."""
     return np.frombuffer(data, BUCKET_STATE)
 
 
-class Placed(NamedTuple):
+class AccountPlacement(NamedTuple):
     """An account's home group and split epoch, according to a router's map."""
 
     home: int
@@ -143,19 +143,19 @@ class Placed(NamedTuple):
     """The position of the account's split in the directory, or None if it was never split."""
 
 
-def side_of(debit: Placed, credit: Placed) -> Side:
+def route_transfer(debit: AccountPlacement, credit: AccountPlacement) -> LegGroups:
     """Return the groups that run the debit side and the credit side of a transfer.
 
     If neither account is split, each side runs in its home group. Otherwise the whole transfer runs in the home group
     of the account that is not split, or that was split later, and uses the other account's bucket there.
     """
     if debit.split_epoch is None and credit.split_epoch is None:
-        return Side(debit.home, credit.home)
-    group = (debit, credit)[anchor_of(debit, credit)].home
-    return Side(group, group)
+        return LegGroups(debit.home, credit.home)
+    group = (debit, credit)[choose_anchor_account(debit, credit)].home
+    return LegGroups(group, group)
 
 
-def anchor_of(debit: Placed, credit: Placed) -> int:
+def choose_anchor_account(debit: AccountPlacement, credit: AccountPlacement) -> int:
     """Return which account's home runs a transfer with a split account: 0 for the debit account, 1 for the credit
     account.
 

@@ -11,11 +11,11 @@ from typing import Final, NamedTuple
 
 from engine.core.records import AccountFlag
 
-PULLED_ONE_IN: Final = 2
+SURPLUS_DIVISOR: Final = 2
 """A move that funds a bucket adds up to 1/N of the source's surplus to the missing amount, so that moves are rare."""
 
 
-class Counters(NamedTuple):
+class AccountCounters(NamedTuple):
     """The posted and reserved totals of one account row, in minor units."""
 
     debits_posted: int = 0
@@ -24,74 +24,77 @@ class Counters(NamedTuple):
     credits_reserved: int = 0
 
 
-class Bucket(NamedTuple):
+class BucketBalances(NamedTuple):
     """One bucket of a split account, as its group reported it."""
 
     group: int
     flags: int
     """The `AccountFlag` bits of the bucket's head."""
-    head: Counters
+    head: AccountCounters
     """The totals of callers' transfers. Moves between buckets are not included."""
-    share: Counters = Counters()
+    share: AccountCounters = AccountCounters()
     """The totals of moves between buckets."""
     overdraft: int = 0
     given_back: int = 0
     """The total that ended reservations on the head have returned, on both sides together."""
 
 
-Collection = Sequence[Bucket]
+BucketReading = Sequence[BucketBalances]
 """One reading of a split account: its buckets, with each group at most once."""
 
 
-class Side(Enum):
+class AccountSide(Enum):
     """The side of an account that a transfer draws on."""
 
     DEBIT = "debit"
     CREDIT = "credit"
 
 
-def limited_side(flags: int) -> Side | None:
+def limited_side(flags: int) -> AccountSide | None:
     """Return the side of an account that has a balance limit, or None if neither side has one."""
     if flags & AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS:
-        return Side.DEBIT
-    return Side.CREDIT if flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS else None
+        return AccountSide.DEBIT
+    return AccountSide.CREDIT if flags & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS else None
 
 
-def pool_of(bucket: Bucket, side: Side) -> int:
+def spendable_amount(bucket: BucketBalances, side: AccountSide) -> int:
     """Return the amount that a bucket can spend on one side, in minor units.
 
     On a limited side the amount is negative only after a FORCE transfer.
     """
-    return sum(_got(counters, side) - _out(counters, side) for counters in (bucket.head, bucket.share)) + _overdraft(
-        bucket, side
-    )
+    return sum(
+        _inflow(counters, side) - _outflow(counters, side) for counters in (bucket.head, bucket.share)
+    ) + _overdraft(bucket, side)
 
 
-def held_of(bucket: Bucket, side: Side) -> int:
+def reserved_in_bucket(bucket: BucketBalances, side: AccountSide) -> int:
     """Return the amount that open reservations and unfinished moves reserve on one side of a bucket."""
-    return sum(_held(counters, side) for counters in (bucket.head, bucket.share))
+    return sum(_reserved(counters, side) for counters in (bucket.head, bucket.share))
 
 
-def sum_of(collection: Collection, side: Side) -> int:
+def total_spendable(reading: BucketReading, side: AccountSide) -> int:
     """Return the amount that all buckets can spend together, excluding money in transit between them."""
-    return sum(pool_of(bucket, side) for bucket in collection)
+    return sum(spendable_amount(bucket, side) for bucket in reading)
 
 
-def can_gather(collection: Collection, side: Side, group: int, amount: int) -> bool:
+def can_gather(reading: BucketReading, side: AccountSide, group: int, amount: int) -> bool:
     """Return whether moves can give the bucket in `group` the `amount` on one side and leave no bucket negative there.
 
     If the account has its limit on the opposite side, an amount on this side is a debt. A debt needs an overdraft,
     which only the home bucket has.
     """
 
-    def spendable_max(one: Bucket) -> int:
-        return max(pool_of(one, side), one.overdraft - one.head.debits_reserved - one.head.credits_reserved)
+    def spendable_max(bucket: BucketBalances) -> int:
+        return max(
+            spendable_amount(bucket, side),
+            bucket.overdraft - bucket.head.debits_reserved - bucket.head.credits_reserved,
+        )
 
-    bounded = (bucket for bucket in collection if limited_side(bucket.flags) not in (None, side))
+    bounded = (bucket for bucket in reading if limited_side(bucket.flags) not in (None, side))
     return all(spendable_max(bucket) >= (amount if bucket.group == group else 0) for bucket in bounded)
 
 
-def bound_of(first: Collection, second: Collection, side: Side) -> int:
+def spendable_upper_bound(first: BucketReading, second: BucketReading, side: AccountSide) -> int:
     """Return an upper bound on what the whole account could spend at some moment between two readings.
 
     `second` must have started after `first` ended. The inflow in `second` is at least the inflow at any moment in
@@ -99,95 +102,97 @@ def bound_of(first: Collection, second: Collection, side: Side) -> int:
     buckets do not affect the bound.
     """
     overdraft = max(sum(_overdraft(bucket, side) for bucket in reading) for reading in (first, second))
-    inflow = sum(_got(bucket.head, side) + bucket.given_back for bucket in second)
-    return inflow + overdraft - sum(given_of(bucket, side) for bucket in first)
+    inflow = sum(_inflow(bucket.head, side) + bucket.given_back for bucket in second)
+    return inflow + overdraft - sum(cumulative_outflow(bucket, side) for bucket in first)
 
 
-def given_of(bucket: Bucket, side: Side) -> int:
+def cumulative_outflow(bucket: BucketBalances, side: AccountSide) -> int:
     """Return the total that callers have ever spent or reserved on one side of a bucket. The total never decreases."""
-    return _out(bucket.head, side) + bucket.given_back
+    return _outflow(bucket.head, side) + bucket.given_back
 
 
-def agree(first: Collection, second: Collection) -> bool:
+def readings_agree(first: BucketReading, second: BucketReading) -> bool:
     """Return whether no caller's transfer changed any bucket between two readings, which makes them a true snapshot."""
-    return _external(first) == _external(second)
+    return _caller_totals(first) == _caller_totals(second)
 
 
-def only_got(first: Collection, second: Collection, side: Side) -> bool:
+def had_only_inflow(first: BucketReading, second: BucketReading, side: AccountSide) -> bool:
     """Return whether, between two readings, nothing was spent, reserved or returned on one side and no overdraft
     changed.
     """
     before, after = (
-        sorted((bucket.group, _out(bucket.head, side), bucket.given_back, bucket.overdraft) for bucket in reading)
+        sorted((bucket.group, _outflow(bucket.head, side), bucket.given_back, bucket.overdraft) for bucket in reading)
         for reading in (first, second)
     )
     return before == after
 
 
-class Pull(NamedTuple):
+class BucketMove(NamedTuple):
     """One move of money between two buckets."""
 
-    giver: int
-    taker: int
+    source: int
+    destination: int
     amount: int
     """The amount to move in minor units, greater than 0."""
 
 
-def next_pulls(pools: Mapping[int, int], wanted: Mapping[int, int]) -> list[Pull]:
+def plan_funding_moves(spendable: Mapping[int, int], required: Mapping[int, int]) -> list[BucketMove]:
     """Return the moves that let each group spend its required amount, as far as the other buckets can spare it.
 
     `spendable` maps each group to the amount that its bucket can spend, and `required` to the amount that its callers
     are waiting for. The missing amounts come from the fullest buckets. Those buckets then add half of their remaining
     surplus, so that a busy group rarely needs another move.
     """
-    spare = {group: pool - wanted.get(group, 0) for group, pool in pools.items()}
+    spare = {group: pool - required.get(group, 0) for group, pool in spendable.items()}
     moves: dict[tuple[int, int], int] = {}
-    for destination in sorted(wanted):
-        _serve(spare, destination, moves)
-    _round_up(spare, moves)
-    return [Pull(source, destination, amount) for (source, destination), amount in sorted(moves.items()) if amount > 0]
+    for destination in sorted(required):
+        _cover_deficit(spare, destination, moves)
+    _add_surplus(spare, moves)
+    return [
+        BucketMove(source, destination, amount) for (source, destination), amount in sorted(moves.items()) if amount > 0
+    ]
 
 
-def debts_paid(pools: Mapping[int, int]) -> list[Pull]:
+def plan_debt_moves(spendable: Mapping[int, int]) -> list[BucketMove]:
     """Return the moves that bring buckets back to zero after FORCE made them negative, as far as the others can pay."""
-    spare, moves = dict(pools), dict[tuple[int, int], int]()
-    for destination in sorted(pools):
-        _serve(spare, destination, moves)
-    return [Pull(source, destination, amount) for (source, destination), amount in sorted(moves.items())]
+    spare, moves = dict(spendable), dict[tuple[int, int], int]()
+    for destination in sorted(spendable):
+        _cover_deficit(spare, destination, moves)
+    return [BucketMove(source, destination, amount) for (source, destination), amount in sorted(moves.items())]
 
 
-def united(pulls: Iterable[Pull]) -> list[Pull]:
+def combine_moves(moves: Iterable[BucketMove]) -> list[BucketMove]:
     """Merge moves that have the same source and destination.
 
     Two such moves in one round would get the same id, and the second would be treated as a retry.
     """
     amounts = dict[tuple[int, int], int]()
-    for move in pulls:
-        amounts[move.giver, move.taker] = amounts.get((move.giver, move.taker), 0) + move.amount
-    return [Pull(source, destination, amount) for (source, destination), amount in sorted(amounts.items())]
+    for move in moves:
+        amounts[move.source, move.destination] = amounts.get((move.source, move.destination), 0) + move.amount
+    return [BucketMove(source, destination, amount) for (source, destination), amount in sorted(amounts.items())]
 
 
-def _serve(spare: dict[int, int], taker: int, pulls: dict[tuple[int, int], int]) -> None:
+def _cover_deficit(spare: dict[int, int], destination: int, moves: dict[tuple[int, int], int]) -> None:
     """Add moves to `moves` that cover one bucket's deficit, drawing on the fullest buckets first. Updates `spare`."""
-    while spare.get(taker, 0) < 0:
+    while spare.get(destination, 0) < 0:
         source = max(spare, key=lambda group: (spare[group], -group))
-        amount = min(spare[source], -spare[taker])
+        amount = min(spare[source], -spare[destination])
         if amount <= 0:
             return
         spare[source] -= amount
-        spare[taker] += amount
-        pulls[source, taker] = pulls.get((source, taker), 0) + amount
+        spare[destination] += amount
+        moves[source, destination] = moves.get((source, destination), 0) + amount
 
 
-def _round_up(spare: dict[int, int], pulls: dict[tuple[int, int], int]) -> None:
+def _add_surplus(spare: dict[int, int], moves: dict[tuple[int, int], int]) -> None:
     moves_per_source: dict[int, int] = {}
-    for source, _ in pulls:
+    for source, _ in moves:
         moves_per_source[source] = moves_per_source.get(source, 0) + 1
-    for source, destination in pulls:
-        pulls[source, destination] += max(0, spare[source]) // (PULLED_ONE_IN * moves_per_source[source])
+    for source, destination in moves:
+        moves[source, destination] += max(0, spare[source]) // (SURPLUS_DIVISOR * moves_per_source[source])
 
 
-def drains_to(home: int, collection: Collection) -> list[Pull]:
+def plan_moves_to_home(home: int, reading: BucketReading) -> list[BucketMove]:
     """Return the moves that transfer the other buckets' money to the home bucket.
 
     A bucket can be negative if the account has no limit or FORCE was used. The home bucket then pays that debt as far
@@ -195,49 +200,51 @@ def drains_to(home: int, collection: Collection) -> list[Pull]:
     """
     moves = []
     spare = sum(
-        max(0, pool_of(bucket, side))
-        for bucket in collection
+        max(0, spendable_amount(bucket, side))
+        for bucket in reading
         if bucket.group == home and (side := limited_side(bucket.flags))
     )
-    for bucket in collection:
+    for bucket in reading:
         side = limited_side(bucket.flags)
-        remaining = _posted(bucket) if side is None else pool_of(bucket, side)
+        remaining = _posted_balance(bucket) if side is None else spendable_amount(bucket, side)
         owed = max(0, -remaining) if side is None else min(max(0, -remaining), spare)
         if bucket.group != home and remaining > 0:
-            moves.append(Pull(bucket.group, home, remaining))
+            moves.append(BucketMove(bucket.group, home, remaining))
         elif bucket.group != home and owed:
-            moves.append(Pull(home, bucket.group, owed))
+            moves.append(BucketMove(home, bucket.group, owed))
             spare -= owed
     return moves
 
 
-def balance_of(bucket: Bucket) -> int:
+def bucket_balance(bucket: BucketBalances) -> int:
     """Return a bucket's posted credits minus its posted debits, including moves between buckets."""
-    return _posted(bucket)
+    return _posted_balance(bucket)
 
 
-def _posted(bucket: Bucket) -> int:
+def _posted_balance(bucket: BucketBalances) -> int:
     return sum(counters.credits_posted - counters.debits_posted for counters in (bucket.head, bucket.share))
 
 
-def _external(collection: Collection) -> list[tuple[int, Counters, int]]:
-    return sorted((bucket.group, bucket.head, bucket.given_back) for bucket in collection)
+def _caller_totals(reading: BucketReading) -> list[tuple[int, AccountCounters, int]]:
+    return sorted((bucket.group, bucket.head, bucket.given_back) for bucket in reading)
 
 
-def _overdraft(bucket: Bucket, side: Side) -> int:
+def _overdraft(bucket: BucketBalances, side: AccountSide) -> int:
     """Return the bucket's overdraft if `side` is the limited side, and otherwise 0."""
     return bucket.overdraft if limited_side(bucket.flags) is side else 0
 
 
-def _got(counters: Counters, side: Side) -> int:
+def _inflow(counters: AccountCounters, side: AccountSide) -> int:
     """Return the posted total that adds to what `side` can spend, which is the total of the opposite side."""
-    return counters.credits_posted if side is Side.DEBIT else counters.debits_posted
+    return counters.credits_posted if side is AccountSide.DEBIT else counters.debits_posted
 
 
-def _out(counters: Counters, side: Side) -> int:
+def _outflow(counters: AccountCounters, side: AccountSide) -> int:
     """Return the posted and reserved total on one side."""
-    return _held(counters, side) + (counters.debits_posted if side is Side.DEBIT else counters.credits_posted)
+    return _reserved(counters, side) + (
+        counters.debits_posted if side is AccountSide.DEBIT else counters.credits_posted
+    )
 
 
-def _held(counters: Counters, side: Side) -> int:
-    return counters.debits_reserved if side is Side.DEBIT else counters.credits_reserved
+def _reserved(counters: AccountCounters, side: AccountSide) -> int:
+    return counters.debits_reserved if side is AccountSide.DEBIT else counters.credits_reserved

@@ -10,22 +10,22 @@ are pure.
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
-from engine.core.bounds import CHAIN_GROUPS_MAX
+from engine.core.bounds import TRANSACTION_GROUPS_MAX
 
-MOVE_EVERY_NS: Final = 60 * 10**9
+MOVE_INTERVAL_NS_MIN: Final = 60 * 10**9
 """The minimum time between two moves that involve the same bucket."""
-SHORT_ONE_IN: Final = 2
+UNDERFUNDED_DIVISOR: Final = 2
 """A bucket receives money only if it has less than 1/N of its target."""
-AMOUNT_ONE_IN_MAX: Final = 8
+SMALLEST_MOVE_DIVISOR: Final = 8
 """A move must bring at least 1/N of the receiver's target, because a smaller move is not worth the minute's pause."""
-SHARES_MAX: Final = CHAIN_GROUPS_MAX - 1
+RECEIVERS_MAX: Final = TRANSACTION_GROUPS_MAX - 1
 """The maximum number of buckets that receive money from one source, so that the move fits in one chain."""
-DEMAND_KEPT_OF_4: Final = 3
+OLD_DEMAND_QUARTERS: Final = 3
 """The weight of the previous value, in quarters, when the demand is smoothed after a round."""
 RUNWAY_BITS: Final = 64
 
 
-class Bucket(NamedTuple):
+class BucketDemand(NamedTuple):
     """The funds and demand of one bucket, as input to the rebalancer."""
 
     group: int
@@ -37,7 +37,7 @@ class Bucket(NamedTuple):
     """The time of the last move that involved this bucket, or None if there was none."""
 
 
-class Share(NamedTuple):
+class Allocation(NamedTuple):
     """The amount that one bucket receives in a rebalancing move."""
 
     group: int
@@ -45,28 +45,28 @@ class Share(NamedTuple):
     """The amount in minor units, greater than 0."""
 
 
-class Move(NamedTuple):
+class RebalanceMove(NamedTuple):
     """The amounts that one bucket sends to other buckets in a rebalancing round."""
 
     source: int
     """The group whose bucket sends the money."""
-    shares: tuple[Share, ...]
+    allocations: tuple[Allocation, ...]
 
 
-class _Giver(NamedTuple):
+class _Donor(NamedTuple):
     """A bucket that has more than its target, with the amounts that it is already planned to send."""
 
     group: int
     surplus: int
-    shares: tuple[Share, ...] = ()
+    allocations: tuple[Allocation, ...] = ()
 
 
-def smoothed(before: int, latest: int) -> int:
+def smooth_demand(before: int, latest: int) -> int:
     """Return the new smoothed demand: three quarters of the previous value plus one quarter of the latest round's."""
-    return (DEMAND_KEPT_OF_4 * before + (4 - DEMAND_KEPT_OF_4) * latest) // 4
+    return (OLD_DEMAND_QUARTERS * before + (4 - OLD_DEMAND_QUARTERS) * latest) // 4
 
 
-def next_moves(buckets: Sequence[Bucket], now_ns: int) -> tuple[Move, ...]:
+def plan_rebalance_moves(buckets: Sequence[BucketDemand], now_ns: int) -> tuple[RebalanceMove, ...]:
     """Return the moves to start now, ordered by source group. `buckets` lists each group of one account once.
 
     The result does not depend on the order of `buckets`. It is empty if there is no demand or no money.
@@ -76,20 +76,22 @@ def next_moves(buckets: Sequence[Bucket], now_ns: int) -> tuple[Move, ...]:
         return ()
     targets = {bucket.group: funds * bucket.demand // demand for bucket in buckets}
     eligible = [
-        bucket for bucket in buckets if bucket.moved_at_ns is None or now_ns - bucket.moved_at_ns >= MOVE_EVERY_NS
+        bucket
+        for bucket in buckets
+        if bucket.moved_at_ns is None or now_ns - bucket.moved_at_ns >= MOVE_INTERVAL_NS_MIN
     ]
     donors = [
-        _Giver(bucket.group, bucket.funds - targets[bucket.group])
+        _Donor(bucket.group, bucket.funds - targets[bucket.group])
         for bucket in eligible
         if bucket.funds > targets[bucket.group]
     ]
-    underfunded = [bucket for bucket in eligible if bucket.funds * SHORT_ONE_IN < targets[bucket.group]]
+    underfunded = [bucket for bucket in eligible if bucket.funds * UNDERFUNDED_DIVISOR < targets[bucket.group]]
     for receiver in sorted(underfunded, key=_runway):
-        donors = _served(donors, receiver, targets[receiver.group])
-    return tuple(Move(donor.group, donor.shares) for donor in sorted(donors) if donor.shares)
+        donors = _allocate_to_receiver(donors, receiver, targets[receiver.group])
+    return tuple(RebalanceMove(donor.group, donor.allocations) for donor in sorted(donors) if donor.allocations)
 
 
-def _runway(bucket: Bucket) -> tuple[int, int]:
+def _runway(bucket: BucketDemand) -> tuple[int, int]:
     """Return a sort key for how long a bucket's funds will last.
 
     An underfunded bucket has a positive target, so its demand is never zero.
@@ -97,14 +99,16 @@ def _runway(bucket: Bucket) -> tuple[int, int]:
     return (bucket.funds << RUNWAY_BITS) // bucket.demand, bucket.group
 
 
-def _served(givers: list[_Giver], taker: Bucket, part: int) -> list[_Giver]:
+def _allocate_to_receiver(donors: list[_Donor], receiver: BucketDemand, target: int) -> list[_Donor]:
     """Let the donor with the largest surplus fill `receiver` up to its target, and return the updated donors."""
-    available = [candidate for candidate in givers if len(candidate.shares) < SHARES_MAX]
+    available = [candidate for candidate in donors if len(candidate.allocations) < RECEIVERS_MAX]
     if not available:
-        return givers
+        return donors
     donor = max(available, key=lambda candidate: (candidate.surplus, -candidate.group))
-    amount = min(part - taker.funds, donor.surplus)
-    if amount * AMOUNT_ONE_IN_MAX < part:
-        return givers
-    updated_donor = _Giver(donor.group, donor.surplus - amount, (*donor.shares, Share(taker.group, amount)))
-    return [updated_donor if candidate is donor else candidate for candidate in givers]
+    amount = min(target - receiver.funds, donor.surplus)
+    if amount * SMALLEST_MOVE_DIVISOR < target:
+        return donors
+    updated_donor = _Donor(
+        donor.group, donor.surplus - amount, (*donor.allocations, Allocation(receiver.group, amount))
+    )
+    return [updated_donor if candidate is donor else candidate for candidate in donors]

@@ -6,81 +6,95 @@ from functools import partial
 from typing import NamedTuple
 
 from engine.exit_codes import EngineStopped
-from engine.replication.raft.boot import Booted, Machine, Placement
-from engine.replication.raft.components import Components
+from engine.replication.raft.boot import HostEnvironment, OpenedLog, ReplicaPlacement
+from engine.replication.raft.components import RaftComponents
 from engine.replication.raft.core import CoreOwner, RaftCore
 from engine.replication.raft.election import Election
-from engine.replication.raft.follower_acks import Acks, StateHashes
-from engine.replication.raft.leadership_transfer import Backlog, HandOver
+from engine.replication.raft.follower_acks import AckTracker, StateHashes
+from engine.replication.raft.leadership_transfer import ApplyProgress, LeadershipTransfer
 from engine.replication.raft.membership_change import VoterChanger
-from engine.replication.raft.message_filter import Guard
-from engine.replication.raft.peer_clocks import Addresses, Clocks
-from engine.replication.raft.read_index import Confirming
-from engine.replication.raft.sender import Precedence, Sender
+from engine.replication.raft.message_filter import MessageFilter
+from engine.replication.raft.peer_clocks import AddressExchange, PeerClocks
+from engine.replication.raft.read_index import ReadIndex
+from engine.replication.raft.sender import AppendSender, FastQuorum
 from engine.replication.raft.settings import RaftSettings
-from engine.replication.raft.snapshot import CatchingUp, Installer, SnapshotReceiver, SnapshotSender, SnapshotStore
-from engine.replication.raft.voters import Electorate
+from engine.replication.raft.snapshot import (
+    CatchUpRetention,
+    SnapshotInstaller,
+    SnapshotReceiver,
+    SnapshotSender,
+    SnapshotStore,
+)
+from engine.replication.raft.voters import VoterRegistry
 from engine.replication.transport.transport import Transport
 
 
-class Dependencies(NamedTuple):
+class RaftDependencies(NamedTuple):
     """External services and callbacks that the Raft components share."""
 
-    placement: Placement
+    placement: ReplicaPlacement
     transport: Transport
     store: SnapshotStore
     settings: RaftSettings
-    machine: Machine
+    machine: HostEnvironment
     hashes: StateHashes
     stop: Callable[[EngineStopped], None]
     """Stops the process with a fatal error."""
-    turn_soon: Callable[[], None]
+    schedule_turn: Callable[[], None]
     call_later: Callable[[float, Callable[[int], None], int], asyncio.TimerHandle]
     """Schedules `callback(log_index)` on the event loop after a delay in seconds."""
 
 
-def assemble(owner: CoreOwner, booted: Booted, around: Dependencies) -> Components:
+def build_components(owner: CoreOwner, booted: OpenedLog, dependencies: RaftDependencies) -> RaftComponents:
     """Build the Raft components around the opened log. `owner` receives the callbacks of `RaftCore`."""
     wal, membership = booted.wal, booted.membership
-    transport, settings, now = around.transport, around.settings, around.machine.now
-    electorate = Electorate(
-        booted.files, membership, transport, booted.voters, around.placement.members, term=lambda: core.term
+    transport, settings, now = dependencies.transport, dependencies.settings, dependencies.machine.now
+    electorate = VoterRegistry(
+        booted.files, membership, transport, booted.voters, dependencies.placement.members, term=lambda: core.term
     )
-    core = _core(owner, booted, around, electorate)
-    core.count_on(electorate.others)
-    wal.follow_commit(lambda: core.commit_index)
-    backlog = Backlog(around.placement.replica, transport, membership.tells_applied, now)
-    installer = Installer(core, wal, membership, around.hashes, backlog, around.turn_soon)
+    core = _build_core(owner, booted, dependencies, electorate)
+    core.set_voters(electorate.other_voters)
+    wal.set_commit_source(lambda: core.commit_index)
+    backlog = ApplyProgress(dependencies.placement.replica, transport, membership.supports_progress_reports, now)
+    installer = SnapshotInstaller(core, wal, membership, dependencies.hashes, backlog, dependencies.schedule_turn)
     snapshots_out = SnapshotSender(
-        around.store, booted.files, transport, settings, now=now, stop=around.stop, ready=around.turn_soon
+        dependencies.store,
+        booted.files,
+        transport,
+        settings,
+        now=now,
+        stop=dependencies.stop,
+        ready=dependencies.schedule_turn,
     )
-    sender = Sender(
+    sender = AppendSender(
         core,
         wal,
         transport,
         settings,
-        behind=lambda peer: snapshots_out.needed(peer, wal.base_index),
-        newest_hash=around.hashes.newest,
-        precedence=_precedence(core, electorate, around),
+        behind=lambda peer: snapshots_out.start_transfer(peer, wal.base_index),
+        newest_hash=dependencies.hashes.newest,
+        precedence=_build_fast_quorum(core, electorate, dependencies),
         electorate=electorate,
     )
-    electorate.on_change(partial(_count_anew, core, sender, electorate, around.turn_soon))
-    leadership_transfer = HandOver(core, wal, sender, backlog, transport, settings, now=now)
+    electorate.on_change(partial(_apply_voter_change, core, sender, electorate, dependencies.schedule_turn))
+    leadership_transfer = LeadershipTransfer(core, wal, sender, backlog, transport, settings, now=now)
     election = Election(
         core,
         electorate,
         settings,
         may_vote=lambda: membership.voter and not installer.active,
-        older_are_up=lambda: electorate.has_older,
-        is_outrun=lambda excluded: any(backlog.is_outrun_by(voter) for voter in electorate.others if voter != excluded),
+        older_are_up=lambda: electorate.has_older_voter,
+        is_outrun=lambda excluded: any(
+            backlog.is_far_behind(voter) for voter in electorate.other_voters if voter != excluded
+        ),
         last_record=lambda: (wal.last_term, wal.last_index),
         send=transport.send,
         now=now,
     )
-    clocks = Clocks(
-        around.machine.clock, transport, knows=membership.compares_clocks, leader=lambda: core.leader, now=now
+    clocks = PeerClocks(
+        dependencies.machine.clock, transport, knows=membership.supports_clocks, leader=lambda: core.leader, now=now
     )
-    return Components(
+    return RaftComponents(
         core=core,
         wal=wal,
         membership=membership,
@@ -88,66 +102,72 @@ def assemble(owner: CoreOwner, booted: Booted, around: Dependencies) -> Componen
         changer=VoterChanger(
             core, wal, sender, electorate, membership, leadership_transfer, backlog, transport.peers, now=now
         ),
-        guard=Guard(wal, now),
-        acks=Acks(lambda: not membership.voter),
+        message_filter=MessageFilter(wal, now),
+        acks=AckTracker(lambda: not membership.voter),
         sender=sender,
-        hand_over=leadership_transfer,
+        leadership_transfer=leadership_transfer,
         election=election,
         snapshots_out=snapshots_out,
-        catching_up=CatchingUp(wal, sender, settings, now),
-        snapshots_in=_receiver(booted, around, installer),
+        catch_up_retention=CatchUpRetention(wal, sender, settings, now),
+        snapshots_in=_build_snapshot_receiver(booted, dependencies, installer),
         installer=installer,
         clocks=clocks,
-        confirming=Confirming(core, wal, sender, clocks, electorate, now),
-        addresses=Addresses(around.machine.addresses, transport, membership.tells_addresses),
-        hashes=around.hashes,
+        read_index=ReadIndex(core, wal, sender, clocks, electorate, now),
+        addresses=AddressExchange(dependencies.machine.addresses, transport, membership.supports_addresses),
+        hashes=dependencies.hashes,
         backlog=backlog,
         transport=transport,
         now=now,
     )
 
 
-def _receiver(booted: Booted, around: Dependencies, installer: Installer) -> SnapshotReceiver:
+def _build_snapshot_receiver(
+    booted: OpenedLog, dependencies: RaftDependencies, installer: SnapshotInstaller
+) -> SnapshotReceiver:
     return SnapshotReceiver(
-        around.store,
+        dependencies.store,
         booted.files,
-        stop=around.stop,
+        stop=dependencies.stop,
         begin_install=installer.begin,
         installed=installer.finish,
-        now=around.machine.now,
+        now=dependencies.machine.now,
     )
 
 
-def _precedence(core: RaftCore, electorate: Electorate, around: Dependencies) -> Precedence:
-    return Precedence(
-        electorate.others,
+def _build_fast_quorum(core: RaftCore, electorate: VoterRegistry, dependencies: RaftDependencies) -> FastQuorum:
+    return FastQuorum(
+        electorate.other_voters,
         commit_index=lambda: core.commit_index,
-        call_later=around.call_later,
-        turn_soon=around.turn_soon,
-        now=around.machine.now,
+        call_later=dependencies.call_later,
+        turn_soon=dependencies.schedule_turn,
+        now=dependencies.machine.now,
     )
 
 
-def _count_anew(core: RaftCore, sender: Sender, electorate: Electorate, turn_soon: Callable[[], None]) -> None:
+def _apply_voter_change(
+    core: RaftCore, sender: AppendSender, electorate: VoterRegistry, turn_soon: Callable[[], None]
+) -> None:
     """Update the core and the sender after the set of voters has changed."""
-    for peer in electorate.others:
-        core.know(peer)
-    core.count_on(electorate.others)
-    sender.count_on(electorate.others)
+    for peer in electorate.other_voters:
+        core.register_peer(peer)
+    core.set_voters(electorate.other_voters)
+    sender.set_voters(electorate.other_voters)
     turn_soon()
 
 
-def _core(owner: CoreOwner, booted: Booted, around: Dependencies, electorate: Electorate) -> RaftCore:
+def _build_core(
+    owner: CoreOwner, booted: OpenedLog, dependencies: RaftDependencies, electorate: VoterRegistry
+) -> RaftCore:
     return RaftCore(
         owner,
-        replica=around.placement.replica,
-        others=_peers({*around.placement.members, *electorate.others}, around.placement.replica),
+        replica=dependencies.placement.replica,
+        others=_list_peers({*dependencies.placement.members, *electorate.other_voters}, dependencies.placement.replica),
         wal=booted.wal,
-        settings=around.settings,
-        rng=around.machine.rng,
-        now=around.machine.now,
+        settings=dependencies.settings,
+        rng=dependencies.machine.rng,
+        now=dependencies.machine.now,
     )
 
 
-def _peers(members: Collection[str], replica: str) -> tuple[str, ...]:
+def _list_peers(members: Collection[str], replica: str) -> tuple[str, ...]:
     return tuple(sorted(member for member in members if member != replica))

@@ -18,19 +18,19 @@ from engine.replication.interface import ComparedClock, KnownAddresses
 from engine.replication.raft.identity import (
     IDENTITY_FILE,
     DiskFiles,
-    Identity,
     Membership,
+    ReplicaIdentity,
     RunBlocking,
     decode_identity,
     encode_identity,
     make_identity,
     make_replacement,
 )
-from engine.replication.raft.pysyncobj_log import LibraryLog
+from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.settings import RaftSettings
-from engine.replication.raft.voters import Voters, read_voters
+from engine.replication.raft.voters import VoterSet, read_voters
 from engine.replication.wal.disk import Disk
-from engine.replication.wal.segment_format import Identity as LogIdentity
+from engine.replication.wal.segment_format import LogOwner as LogIdentity
 from engine.replication.wal.segmented_log import SegmentedLog
 from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT
 from engine.replication.worker import ThreadWorker, Worker
@@ -38,7 +38,7 @@ from engine.replication.worker import ThreadWorker, Worker
 LOG_FOLDER: Final = "records"
 
 
-class Placement(NamedTuple):
+class ReplicaPlacement(NamedTuple):
     """Identifies a replica by cluster, group and name, and lists the members of its group."""
 
     cluster: str
@@ -49,7 +49,7 @@ class Placement(NamedTuple):
     """All replicas that cluster.yml lists for the group, including this one."""
 
 
-class Machine(NamedTuple):
+class HostEnvironment(NamedTuple):
     """The disk, threads, clocks and randomness that the log uses. The simulation substitutes its own."""
 
     disk: Disk
@@ -66,18 +66,18 @@ class Machine(NamedTuple):
     """The service addresses to exchange with peers, or None to exchange none."""
 
 
-class Booted(NamedTuple):
+class OpenedLog(NamedTuple):
     """The opened and validated on-disk state of a replica's Raft log."""
 
-    wal: LibraryLog
+    wal: PySyncObjLog
     membership: Membership
-    voters: Voters | None
+    voters: VoterSet | None
     files: DiskFiles
 
 
-def this_machine() -> Machine:
+def real_environment() -> HostEnvironment:
     """Return the real disk, clocks and random source. Call this on the running event loop."""
-    return Machine(
+    return HostEnvironment(
         Disk(),
         lambda: ThreadWorker(asyncio.get_running_loop()),
         asyncio.to_thread,
@@ -87,7 +87,7 @@ def this_machine() -> Machine:
     )
 
 
-def prepare_replacement(placement: Placement, folder: Path, disk: Disk | None = None) -> None:
+def prepare_replacement(placement: ReplicaPlacement, folder: Path, disk: Disk | None = None) -> None:
     """Mark an empty folder as the replacement for a replica that lost its disk.
 
     Run this once, offline, before the first start on the new disk, with the same `folder` that `RaftLog` receives. The
@@ -100,15 +100,15 @@ def prepare_replacement(placement: Placement, folder: Path, disk: Disk | None = 
     make_replacement(files, placement.cluster, placement.group, placement.replica, time.time_ns())
 
 
-def boot(
-    placement: Placement,
+def open_log(
+    placement: ReplicaPlacement,
     folder: Path,
     applied_index: int,
     *,
     settings: RaftSettings,
-    machine: Machine,
+    machine: HostEnvironment,
     stop: Callable[[EngineStopped], None],
-) -> Booted:
+) -> OpenedLog:
     """Open the log, identity and voter files, and check them against the store. Raises `EngineStopped`."""
     machine.disk.make_folder(folder)
     files = DiskFiles(machine.disk, folder, machine.run_blocking)
@@ -121,15 +121,15 @@ def boot(
         cache_bytes=settings.cached_bytes_max,
     )
     try:
-        identity = _identity(placement, files, log, applied_index, machine.wall_ns())
+        identity = _load_or_create_identity(placement, files, log, applied_index, machine.wall_ns())
         identity = _finish_installation(identity, files, log, applied_index)
         voters = read_voters(files, identity)
         _require_majority(voters, placement)
-        require_fit(log.base_index, log.last_index, applied_index)
+        require_log_covers_store(log.base_index, log.last_index, applied_index)
     except EngineStopped:
         log.close()
         raise
-    wal = LibraryLog(log)
+    wal = PySyncObjLog(log)
     membership = Membership(
         files,
         identity,
@@ -137,10 +137,10 @@ def boot(
         blank=lambda: log.term == 0 and log.last_index == 0,
         stop=stop,
     )
-    return Booted(wal, membership, voters, files)
+    return OpenedLog(wal, membership, voters, files)
 
 
-def require_fit(base_index: int, last_index: int, applied_index: int) -> None:
+def require_log_covers_store(base_index: int, last_index: int, applied_index: int) -> None:
     """Raise DATA_MISSING unless the store's applied index lies between the log's base and its last record."""
     require(
         applied_index >= base_index,
@@ -156,7 +156,7 @@ def require_fit(base_index: int, last_index: int, applied_index: int) -> None:
     )
 
 
-def _require_majority(voters: Voters | None, placement: Placement) -> None:
+def _require_majority(voters: VoterSet | None, placement: ReplicaPlacement) -> None:
     """Refuse to start unless cluster.yml lists a majority of the voters, because no quorum could be reached."""
     voter_ids = () if voters is None else voters.members
     configured = [voter for voter in voter_ids if voter in placement.members]
@@ -170,7 +170,9 @@ def _require_majority(voters: Voters | None, placement: Placement) -> None:
     )
 
 
-def _identity(placement: Placement, files: DiskFiles, log: SegmentedLog, applied_index: int, now_ns: int) -> Identity:
+def _load_or_create_identity(
+    placement: ReplicaPlacement, files: DiskFiles, log: SegmentedLog, applied_index: int, now_ns: int
+) -> ReplicaIdentity:
     """Read the replica's identity file, or create it if the folder has never been used."""
     data = files.read_file(IDENTITY_FILE)
     if data is None:
@@ -191,14 +193,16 @@ def _identity(placement: Placement, files: DiskFiles, log: SegmentedLog, applied
         "point the configuration at this replica's own folder",
     )
     require(
-        log.recovered.began or not identity.voter,
+        log.recovered.has_segments or not identity.voter,
         ExitCode.DATA_MISSING,
         "the log's segments are missing from the replica's folder: restore the folder, or replace this replica",
     )
     return identity
 
 
-def _finish_installation(identity: Identity, files: DiskFiles, log: SegmentedLog, applied_index: int) -> Identity:
+def _finish_installation(
+    identity: ReplicaIdentity, files: DiskFiles, log: SegmentedLog, applied_index: int
+) -> ReplicaIdentity:
     """Complete or abandon a snapshot installation that a crash interrupted.
 
     If the store was already replaced, the log is reset to start after the snapshot. Otherwise the old store and log
@@ -207,35 +211,35 @@ def _finish_installation(identity: Identity, files: DiskFiles, log: SegmentedLog
     installing = identity.installing
     if installing is None:
         return identity
-    if applied_index >= installing.index and not _holds(log, installing.index, installing.term):
+    if applied_index >= installing.index and not _has_record(log, installing.index, installing.term):
         log.reset(installing.index, installing.term)
     identity = msgspec.structs.replace(identity, installing=None)
     files.replace_file(IDENTITY_FILE, encode_identity(identity))
     return identity
 
 
-def _holds(log: SegmentedLog, log_index: int, term: int) -> bool:
+def _has_record(log: SegmentedLog, log_index: int, term: int) -> bool:
     """Return whether the log has this index and term, which implies that all earlier records match too."""
     return log.base_index <= log_index <= log.last_index and log.term_at(log_index) == term
 
 
 # Converting a single-replica log into a Raft log when the group gains replicas.
 
-ASIDE: Final = "log-alone"
+CONVERSION_FOLDER: Final = "log-alone"
 """Temporary folder for the segments during conversion. After a crash, the next start resumes from it."""
 
 
 def has_peers(folder: Path) -> bool:
     """Return whether the folder holds a Raft log, or a single-replica log that is being converted to one."""
-    return (folder / IDENTITY_FILE).exists() or folder.with_name(ASIDE).exists()
+    return (folder / IDENTITY_FILE).exists() or folder.with_name(CONVERSION_FOLDER).exists()
 
 
-def meet_first_peers(placement: Placement, folder: Path, disk: Disk) -> None:
+def convert_to_raft_log(placement: ReplicaPlacement, folder: Path, disk: Disk) -> None:
     """Convert a single-replica log in `folder` to the Raft layout. Do nothing for any other log.
 
     The replica remains the only voter until a membership change adds others.
     """
-    staging = folder.with_name(ASIDE)
+    staging = folder.with_name(CONVERSION_FOLDER)
     if not staging.exists():
         if has_peers(folder) or not (folder.exists() and any(folder.glob("segment-*"))):
             return

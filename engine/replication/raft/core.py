@@ -21,55 +21,57 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from engine.replication.interface import Role
-from engine.replication.raft.message_filter import LibraryMessage
-from engine.replication.raft.pysyncobj_log import LibraryLog
+from engine.replication.raft.message_filter import PySyncObjMessage
+from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.settings import RaftSettings
-from engine.replication.transport.frames import Record
+from engine.replication.transport.frames import ReceivedRecord
 
 # Adaptive election timeouts. On an overloaded machine, a healthy leader's messages can arrive late. Followers that
 # campaigned then would depose one healthy leader after another, and each election would add load. Followers therefore
 # wait longer than the longest recent gap after which the leader turned out to be alive.
 
-TIMES: Final = 2
+GAP_MULTIPLIER: Final = 2
 """The minimum election timeout grows to this multiple of the longest recent gap between leader messages."""
-PATIENCE_MAX: Final = 5.0
+TIMEOUT_MULTIPLIER_MAX: Final = 5.0
 """Upper limit on the factor by which election timeouts are stretched."""
-REMEMBERED_S: Final = 15.0
+GAP_MEMORY_S: Final = 15.0
 """A gap between leader messages is remembered for at least this long, and at most twice as long."""
 
 
-class Punctuality:
+class AdaptiveElectionTimeout:
     """Stretches a follower's election timeout according to recent gaps between its leader's messages."""
 
     def __init__(self, timeout_s_min: float, timeout_s_max: float) -> None:
         """The arguments give the range of the election timeout when the leader's messages arrive on time."""
         self._timeout_s_min, self._timeout_s_max = timeout_s_min, timeout_s_max
-        self._notable_s = timeout_s_min / TIMES
-        self._term, self._heard_s = -1, 0.0
-        self._longest_s = self._longest_before_s = self._since_s = 0.0
-        self.patience = 1.0
+        self._significant_gap_s = timeout_s_min / GAP_MULTIPLIER
+        self._term, self._last_message_s = -1, 0.0
+        self._longest_gap_s = self._previous_longest_gap_s = self._window_start_s = 0.0
+        self.timeout_multiplier = 1.0
         """The factor by which election timeouts are currently multiplied."""
 
-    def heard(self, term: int, now_s: float) -> None:
+    def record_leader_message(self, term: int, now_s: float) -> None:
         """Record the arrival of a message from the leader of `term`."""
-        gap_s = now_s - self._heard_s
+        gap_s = now_s - self._last_message_s
         # Ignore a gap above the maximum timeout, because this replica was then paused or partitioned itself.
-        if term == self._term and self._notable_s < gap_s < self._timeout_s_max * self.patience:
-            self._longest_s = max(self._longest_s, gap_s)
-            self._judge()
-        self._term, self._heard_s = term, now_s
-        if now_s - self._since_s > REMEMBERED_S:
-            self._longest_before_s, self._longest_s, self._since_s = self._longest_s, 0.0, now_s
-            self._judge()
+        if term == self._term and self._significant_gap_s < gap_s < self._timeout_s_max * self.timeout_multiplier:
+            self._longest_gap_s = max(self._longest_gap_s, gap_s)
+            self._update_multiplier()
+        self._term, self._last_message_s = term, now_s
+        if now_s - self._window_start_s > GAP_MEMORY_S:
+            self._previous_longest_gap_s, self._longest_gap_s, self._window_start_s = self._longest_gap_s, 0.0, now_s
+            self._update_multiplier()
 
-    def _judge(self) -> None:
-        longest_s = max(self._longest_s, self._longest_before_s)
-        self.patience = min(max(1.0, TIMES * longest_s / self._timeout_s_min), PATIENCE_MAX)
+    def _update_multiplier(self) -> None:
+        longest_s = max(self._longest_gap_s, self._previous_longest_gap_s)
+        self.timeout_multiplier = min(
+            max(1.0, GAP_MULTIPLIER * longest_s / self._timeout_s_min), TIMEOUT_MULTIPLIER_MAX
+        )
 
 
 NO_OP: Final = b"\x01"
 """The record that PySyncObj appends at the start of a term. Barriers use it too. `apply` never receives it."""
-NEVER: Final = 1 << 60
+UNREACHABLE_LIMIT: Final = 1 << 60
 ROLES: Final = (Role.FOLLOWER, Role.CANDIDATE, Role.LEADER)
 """The Raft roles, indexed by PySyncObj's state numbers."""
 FOLLOWER: Final = ROLES.index(Role.FOLLOWER)
@@ -79,7 +81,7 @@ LEADER: Final = ROLES.index(Role.LEADER)
 class CoreOwner(Protocol):
     """The callbacks through which `RaftCore` drives the surrounding `RaftLog`."""
 
-    def send_library_message(self, peer: str, message: LibraryMessage) -> None:
+    def send_library_message(self, peer: str, message: PySyncObjMessage) -> None:
         """Send a message that PySyncObj produced to a peer."""
 
     def send_heartbeats(self) -> None:
@@ -95,30 +97,30 @@ class CoreOwner(Protocol):
     def role_changed(self, role: Role) -> None:
         """Record a role change. This is called in the middle of the change, so listeners must be notified later."""
 
-    def leader_began(self) -> None:
+    def on_elected(self) -> None:
         """Prepare for a new term as leader. This is called before the term's no-op is appended or anything is sent."""
 
 
-def use_journals_as_given(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
+def wrap_journal_factory(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
     """Wrap PySyncObj's journal factory so that `SyncObjConf.journalFile` can be a `PySyncObjLog` instance."""
 
     def create(wal: Any) -> Any:
-        return wal if isinstance(wal, LibraryLog) else original(wal)
+        return wal if isinstance(wal, PySyncObjLog) else original(wal)
 
     return create
 
 
-library.createJournal = use_journals_as_given(library.createJournal)
+library.createJournal = wrap_journal_factory(library.createJournal)
 
 
-class _Messenger(Transport):  # type: ignore[misc]
+class _ForwardingTransport(Transport):  # type: ignore[misc]
     """A PySyncObj transport that forwards outgoing messages to the `CoreOwner`."""
 
     def __init__(self, owner: CoreOwner) -> None:
         super().__init__(None, None, [])
         self._owner = owner
 
-    def send(self, node: Any, message: LibraryMessage) -> bool:
+    def send(self, node: Any, message: PySyncObjMessage) -> bool:
         self._owner.send_library_message(node.id, message)
         return True
 
@@ -135,10 +137,10 @@ class _PeerNode(Node):  # type: ignore[misc]
     def __init__(self, replica: str) -> None:
         super().__init__(replica)
         # The built-in `hash()` of a string would differ in every process.
-        self._place = crc32c(replica.encode())
+        self._stable_hash = crc32c(replica.encode())
 
     def __hash__(self) -> int:
-        return self._place
+        return self._stable_hash
 
     # Identity comparison is enough, because `RaftCore.nodes` holds exactly one object per replica.
     __eq__ = object.__eq__
@@ -161,7 +163,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         *,
         replica: str,
         others: Collection[str],
-        wal: LibraryLog,
+        wal: PySyncObjLog,
         settings: RaftSettings,
         rng: random.Random,
         now: Callable[[], float],
@@ -171,16 +173,16 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._rng = rng
         self._now = now
         self._settings = settings
-        self.patience = 1.0
+        self.timeout_multiplier = 1.0
         """The factor by which election timeouts are stretched (see `AdaptiveElectionTimeout`)."""
         self._woke_at_s = -inf
         self.wal = wal
         self.nodes = {other: _PeerNode(other) for other in sorted(others)}
-        self._messenger = _Messenger(owner)
+        self._messenger = _ForwardingTransport(owner)
         super().__init__(
             _PeerNode(replica),
             list(self.nodes.values()),
-            configuration(wal, settings, self._state_changed),
+            build_pysyncobj_config(wal, settings, self._state_changed),
             transport=self._messenger,
         )
         self._poller = _NoPoller()
@@ -227,7 +229,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         return bool(self._SyncObj__raftState == LEADER)
 
     @property
-    def handing_over(self) -> bool:
+    def is_taking_over(self) -> bool:
         """Whether the leader has asked this follower to campaign immediately, as part of a leadership transfer."""
         return bool(self._SyncObj__transferInProgress)
 
@@ -251,7 +253,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         """Delay the election timer until at least `seconds` from now."""
         self._SyncObj__raftElectionDeadline = max(self._SyncObj__raftElectionDeadline, self._now() + seconds)
 
-    def stood_still(self) -> None:
+    def record_pause(self) -> None:
         """Record that this process was paused, so that a leader waits longer for responses before stepping down.
 
         The leader sent nothing during the pause, and on an overloaded machine its followers may still be waiting for
@@ -269,26 +271,26 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     def random_timeout_s(self) -> float:
         """Return a new random election timeout, stretched by `timeout_multiplier`."""
-        return self.patience * self._rng.uniform(self._settings.election_s_min, self._settings.election_s_max)
+        return self.timeout_multiplier * self._rng.uniform(self._settings.election_s_min, self._settings.election_s_max)
 
-    def show_match(self, peer: str, log_index: int) -> None:
+    def set_match_index(self, peer: str, log_index: int) -> None:
         """Set the match index that PySyncObj's commit rule uses for a follower."""
         self._SyncObj__raftMatchIndex[self.nodes[peer]] = log_index
 
-    def heard_from(self, peer: str) -> None:
+    def record_response(self, peer: str) -> None:
         """Record a voter's response, which counts towards the quorum that keeps this leader from stepping down."""
         self._SyncObj__lastResponseTime[self.nodes[peer]] = self._now()
 
-    def heard_at_s(self, peer: str) -> float | None:
+    def last_response_at_s(self, peer: str) -> float | None:
         """Return the monotonic time of a follower's last response to this leader, or None."""
         responded_at_s = self._SyncObj__lastResponseTime.get(self.nodes[peer])
         return None if responded_at_s is None else float(responded_at_s)
 
-    def know(self, peer: str) -> None:
+    def register_peer(self, peer: str) -> None:
         """Register a peer, unless it is already registered."""
         self.nodes.setdefault(peer, _PeerNode(peer))
 
-    def count_on(self, peers: Collection[str]) -> None:
+    def set_voters(self, peers: Collection[str]) -> None:
         """Set the peers that vote together with this replica.
 
         If the set changes during a campaign, the votes received so far are voided and the candidate must campaign again
@@ -296,7 +298,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         """
         others = {self.nodes[peer] for peer in sorted(peers)}
         if self.role is Role.CANDIDATE and others != self.otherNodes:
-            self._SyncObj__votesCount = -NEVER
+            self._SyncObj__votesCount = -UNREACHABLE_LIMIT
         self._SyncObj__otherNodes = others
         for node in self._SyncObj__otherNodes:
             self._SyncObj__raftMatchIndex.setdefault(node, 0)
@@ -312,7 +314,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         """
         due_s, fallback_s = self._SyncObj__raftElectionDeadline, self._settings.leader_fallback_s
         recently_paused = self._now() - self._woke_at_s < fallback_s
-        self._SyncObj__conf.leaderFallbackTimeout = fallback_s * (PATIENCE_MAX if recently_paused else 1.0)
+        self._SyncObj__conf.leaderFallbackTimeout = fallback_s * (TIMEOUT_MULTIPLIER_MAX if recently_paused else 1.0)
         if not may_campaign:
             self._SyncObj__raftElectionDeadline = inf
         self.doTick(0)
@@ -327,7 +329,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         if quorum_index > self.commit_index and self.wal.term_at(quorum_index) == self.term:
             self._SyncObj__raftCommitIndex = self._SyncObj__leaderCommitIndex = quorum_index
 
-    def follows(self, peer: str, term: int) -> bool:
+    def is_following(self, peer: str, term: int) -> bool:
         """Return whether this replica already follows `peer` in `term` and has not been asked to take over."""
         return bool(
             term == self._SyncObj__raftCurrentTerm
@@ -336,7 +338,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             and not self._SyncObj__transferInProgress
         )
 
-    def extend(self, records: list[Record], commit_index: int) -> None:
+    def extend(self, records: list[ReceivedRecord], commit_index: int) -> None:
         """Append records from the current leader that directly continue this log.
 
         This fast path has the same effect as PySyncObj's append handler, but skips its conflict checks.
@@ -347,7 +349,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._SyncObj__leaderCommitIndex = commit_index
         self.commit_index = max(self.commit_index, min(commit_index, self.wal.last_index))
 
-    def deliver(self, peer: str, message: LibraryMessage) -> None:
+    def deliver(self, peer: str, message: PySyncObjMessage) -> None:
         """Pass a message that `MessageFilter` has approved to PySyncObj."""
         self._SyncObj__onMessageReceived(self.nodes[peer], message)
 
@@ -366,12 +368,12 @@ class RaftCore(SyncObj):  # type: ignore[misc]
             self._SyncObj__raftLeader = None
             self._SyncObj__setState(0)
 
-    def hand_over_received(self, peer: str, term: int) -> None:
+    def handle_timeout_now(self, peer: str, term: int) -> None:
         """Handle the leader's request that this follower campaign immediately."""
         if term == self.term and self.leader == peer:
             self.deliver(peer, {"type": "timeout_now", "term": term})
 
-    def restarted_at(self, log_index: int) -> None:
+    def restart_at(self, log_index: int) -> None:
         """Mark all records up to `log_index` as committed and applied, at startup or after installing a snapshot."""
         self.commit_index = log_index
         self.applied_index = log_index
@@ -398,7 +400,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
 
     def _SyncObj__onBecomeLeader(self) -> None:  # noqa: N802
         # PySyncObj sends appends before this call returns, so the send windows must be reset for the new term first.
-        self._owner.leader_began()
+        self._owner.on_elected()
         super()._SyncObj__onBecomeLeader()
 
     def _SyncObj__generateRaftTimeout(self) -> float:  # noqa: N802
@@ -418,7 +420,7 @@ class RaftCore(SyncObj):  # type: ignore[misc]
         self._owner.role_changed(ROLES[new])
 
 
-def configuration(wal: LibraryLog, settings: RaftSettings, changed: Callable[[int, int], None]) -> Any:
+def build_pysyncobj_config(wal: PySyncObjLog, settings: RaftSettings, changed: Callable[[int, int], None]) -> Any:
     """Return a PySyncObj configuration with automatic ticking, compaction and membership changes disabled."""
     return SyncObjConf(
         autoTick=False,
@@ -429,9 +431,9 @@ def configuration(wal: LibraryLog, settings: RaftSettings, changed: Callable[[in
         raftMinTimeout=settings.election_s_min,
         raftMaxTimeout=settings.election_s_max,
         leaderFallbackTimeout=settings.leader_fallback_s,
-        appendEntriesBatchSizeBytes=NEVER,  # flaw 14
-        logCompactionMinEntries=NEVER,
-        logCompactionMinTime=NEVER,
+        appendEntriesBatchSizeBytes=UNREACHABLE_LIMIT,  # flaw 14
+        logCompactionMinEntries=UNREACHABLE_LIMIT,
+        logCompactionMinTime=UNREACHABLE_LIMIT,
         commandsWaitLeader=False,
         connectionTimeout=max(3.5, settings.election_s_max),
         onStateChanged=changed,

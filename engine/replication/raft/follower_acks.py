@@ -12,7 +12,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.transport.messages import Ack
 
 
-class Matched(NamedTuple):
+class MatchedPrefix(NamedTuple):
     """Records that this log matches the log of `leader` in `term` up to `log_index`."""
 
     leader: str
@@ -20,43 +20,47 @@ class Matched(NamedTuple):
     log_index: int
 
 
-class Acks:
+class AckTracker:
     """Decides when a follower acknowledges. Acknowledgements are cumulative, so at most one is sent per turn."""
 
     def __init__(self, learner: Callable[[], bool]) -> None:
         """`learner()` returns whether this replica is a learner, whose acknowledgements count towards no quorum."""
         self._learner = learner
-        self._matched = Matched("", 0, 0)
-        self._told_index = 0
-        self._answer_due = False
+        self._matched = MatchedPrefix("", 0, 0)
+        self._acknowledged_index = 0
+        self._response_due = False
 
-    def matched(self, leader: str, term: int, log_index: int) -> None:
+    def record_match(self, leader: str, term: int, log_index: int) -> None:
         """Record that this log matches the leader's up to `log_index`.
 
         New records are acknowledged only after they are durable, because an earlier response would cost the leader a
         turn and report no progress. A heartbeat gets an immediate response, even if the disk is slow.
         """
         if (leader, term) != self._matched[:2]:
-            self._matched, self._told_index, self._answer_due = Matched(leader, term, log_index), 0, True
+            self._matched, self._acknowledged_index, self._response_due = (
+                MatchedPrefix(leader, term, log_index),
+                0,
+                True,
+            )
         elif log_index > self._matched.log_index:
-            self._matched = Matched(leader, term, log_index)
+            self._matched = MatchedPrefix(leader, term, log_index)
         else:
-            self._answer_due = True
+            self._response_due = True
 
-    def due(self, term: int, durable_index: int) -> tuple[str, Ack] | None:
+    def take_due_ack(self, term: int, durable_index: int) -> tuple[str, Ack] | None:
         """Return the leader and the `Ack` to send it, if a response is owed or more matched records are durable."""
         matched = self._matched
         log_index = min(matched.log_index, durable_index)
-        if matched.term != term or not (self._answer_due or log_index > self._told_index):
+        if matched.term != term or not (self._response_due or log_index > self._acknowledged_index):
             return None
-        self._answer_due, self._told_index = False, log_index
+        self._response_due, self._acknowledged_index = False, log_index
         return matched.leader, Ack(term, log_index + 1, reset=False, success=True, learner=self._learner())
 
 
 # Staleness, which a stale read reports to its caller.
 
 
-class Freshness:
+class StalenessTracker:
     """Tracks how long ago this replica had applied everything that the leader had committed."""
 
     def __init__(self, now: Callable[[], float]) -> None:
@@ -65,16 +69,16 @@ class Freshness:
         self._fresh_at_s = -inf
         self._target: tuple[int, float] | None = None
 
-    def is_news(self, at_s: float) -> bool:
+    def would_record(self, at_s: float) -> bool:
         """Return whether a commit index observed at `at_s` would be recorded. Only one is tracked at a time."""
         return self._target is None and at_s > self._fresh_at_s
 
-    def heard(self, commit_index: int, at_s: float) -> None:
+    def record_commit(self, commit_index: int, at_s: float) -> None:
         """Record that no index above `commit_index` was committed at time `at_s`."""
-        if self.is_news(at_s):
+        if self.would_record(at_s):
             self._target = commit_index, at_s
 
-    def applied(self, log_index: int) -> None:
+    def record_applied(self, log_index: int) -> None:
         """Record that all records up to `log_index` have been delivered to the service."""
         if self._target is not None and log_index >= self._target[0]:
             self._fresh_at_s, self._target = self._target[1], None
@@ -96,32 +100,32 @@ class StateHashes:
     def __init__(self, pairs_max: int) -> None:
         """Keep at most `pairs_max` (log index, hash) pairs per side, dropping the oldest first."""
         self._pairs_max = pairs_max
-        self._own: OrderedDict[int, bytes] = OrderedDict()
-        self._leaders: OrderedDict[int, bytes] = OrderedDict()
+        self._local_hashes: OrderedDict[int, bytes] = OrderedDict()
+        self._leader_hashes: OrderedDict[int, bytes] = OrderedDict()
 
     def newest(self) -> tuple[int, bytes]:
         """Return the newest (log index, hash) for the leader's heartbeats, or (0, b"") if there is none."""
-        return next(reversed(self._own.items())) if self._own else (0, b"")
+        return next(reversed(self._local_hashes.items())) if self._local_hashes else (0, b"")
 
-    def note(self, log_index: int, state_hash: bytes) -> None:
+    def record_local(self, log_index: int, state_hash: bytes) -> None:
         """Record the local hash at `log_index`. Raises `EngineStopped(HASH_DIVERGED)` if the leader's differs."""
-        self._keep(self._own, log_index, state_hash)
-        expected = self._leaders.pop(log_index, None)
+        self._keep(self._local_hashes, log_index, state_hash)
+        expected = self._leader_hashes.pop(log_index, None)
         if expected is not None:
-            _compare(log_index, state_hash, expected)
+            _require_equal_hashes(log_index, state_hash, expected)
 
-    def expect(self, log_index: int, state_hash: bytes) -> None:
+    def record_from_leader(self, log_index: int, state_hash: bytes) -> None:
         """Record the leader's hash at `log_index`. Raises `EngineStopped(HASH_DIVERGED)` if the local one differs."""
-        own = self._own.get(log_index)
+        own = self._local_hashes.get(log_index)
         if own is not None:
-            _compare(log_index, own, state_hash)
+            _require_equal_hashes(log_index, own, state_hash)
         elif log_index > self.newest()[0]:
-            self._keep(self._leaders, log_index, state_hash)
+            self._keep(self._leader_hashes, log_index, state_hash)
 
     def forget(self) -> None:
         """Discard all hashes, because a snapshot has replaced the store."""
-        self._own.clear()
-        self._leaders.clear()
+        self._local_hashes.clear()
+        self._leader_hashes.clear()
 
     def _keep(self, pairs: OrderedDict[int, bytes], log_index: int, state_hash: bytes) -> None:
         pairs[log_index] = state_hash
@@ -129,11 +133,11 @@ class StateHashes:
             pairs.popitem(last=False)
 
 
-def _compare(log_index: int, own: bytes, leaders: bytes) -> None:
-    if own != leaders:
+def _require_equal_hashes(log_index: int, local_hash: bytes, leader_hash: bytes) -> None:
+    if local_hash != leader_hash:
         raise EngineStopped(
             ExitCode.HASH_DIVERGED,
-            f"this replica's state differs from its leader's at log index {log_index} ({own.hex()[:16]} here, "
-            f"{leaders.hex()[:16]} there): stop the leader too, run `verify` on both folders, and replace "
+            f"this replica's state differs from its leader's at log index {log_index} ({local_hash.hex()[:16]} here, "
+            f"{leader_hash.hex()[:16]} there): stop the leader too, run `verify` on both folders, and replace "
             "the replica whose folder fails",
         )

@@ -31,30 +31,30 @@ from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.transport.messages import (
-    CHANGES_VOTERS,
-    COMPARES_CLOCKS,
+    ADDRESSES_FEATURE_TAG,
+    CLOCKS_FEATURE_TAG,
     HELLO_TEXT_MAX,
+    PROGRESS_FEATURE_TAG,
     PROTOCOL_VERSION,
-    TELLS_ADDRESSES,
-    TELLS_APPLIED,
+    VOTERS_FEATURE_TAG,
     Hello,
-    Refusal,
+    HelloRefusal,
 )
-from engine.replication.wal.disk import Bytes, Disk
+from engine.replication.wal.disk import BytesLike, Disk
 
 IDENTITY_FILE: Final = "identity"
 IDENTITY_VERSION: Final = 1
-KNOWS: Final = (COMPARES_CLOCKS, CHANGES_VOTERS, TELLS_ADDRESSES, TELLS_APPLIED)
+FEATURE_TAGS: Final = (CLOCKS_FEATURE_TAG, VOTERS_FEATURE_TAG, ADDRESSES_FEATURE_TAG, PROGRESS_FEATURE_TAG)
 """The feature tags that this release advertises in `Hello.boot`, listed from the end of that field backwards.
 
 Each release supports all features of earlier releases.
 """
-_ENDS: Final = tuple(accumulate(KNOWS, lambda end, word: word + end))
+_FEATURE_SUFFIXES: Final = tuple(accumulate(FEATURE_TAGS, lambda end, word: word + end))
 CHECKSUM_BYTES: Final = 4
-_WRONG_PLACE: Final = "correct the peer addresses in the cluster.yml of one of them"
+_WRONG_ADDRESS_ADVICE: Final = "correct the peer addresses in the cluster.yml of one of them"
 
 
-class Peer(msgspec.Struct, array_like=True, frozen=True):
+class KnownPeer(msgspec.Struct, array_like=True, frozen=True):
     """The stored identity of a peer's data folder."""
 
     incarnation: bytes
@@ -65,14 +65,14 @@ class Peer(msgspec.Struct, array_like=True, frozen=True):
     """The `interface.FORMAT_LEVEL` that the peer last reported. Older releases neither read nor write this field."""
 
 
-class Installation(msgspec.Struct, array_like=True, frozen=True):
+class SnapshotInstallation(msgspec.Struct, array_like=True, frozen=True):
     """The log index and term of a snapshot that is being installed."""
 
     index: int
     term: int
 
 
-class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ReplicaIdentity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of a replica's identity file."""
 
     cluster: str
@@ -82,8 +82,8 @@ class Identity(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     made_at_ns: int
     voter: bool = False
     replaces: bool = False
-    peers: dict[str, Peer] = {}
-    installing: Installation | None = None
+    peers: dict[str, KnownPeer] = {}
+    installing: SnapshotInstallation | None = None
     version: int = IDENTITY_VERSION
 
 
@@ -99,23 +99,23 @@ class IdentityStorage(Protocol):
 
 def make_identity(
     cluster: str, group: int, replica: str, *, now_ns: int, replaces: bool = False, nonce: bytes | None = None
-) -> Identity:
+) -> ReplicaIdentity:
     """Create the identity of a new data folder, with a random incarnation unless `nonce` is given."""
-    return Identity(cluster, group, replica, nonce or secrets.token_bytes(16), now_ns, replaces=replaces)
+    return ReplicaIdentity(cluster, group, replica, nonce or secrets.token_bytes(16), now_ns, replaces=replaces)
 
 
-def encode_identity(identity: Identity) -> bytes:
+def encode_identity(identity: ReplicaIdentity) -> bytes:
     """Encode an identity as a CRC-32C followed by msgpack."""
     body = msgspec.msgpack.encode(identity)
     return crc32c(body).to_bytes(CHECKSUM_BYTES, "little") + body
 
 
-def decode_identity(data: bytes) -> Identity:
+def decode_identity(data: bytes) -> ReplicaIdentity:
     """Decode an identity file. Raises `EngineStopped(DATA_DAMAGED)` if it is corrupt."""
     body = data[CHECKSUM_BYTES:]
     try:
         require(crc32c(body) == int.from_bytes(data[:CHECKSUM_BYTES], "little"), ExitCode.DATA_DAMAGED, "checksum")
-        return msgspec.msgpack.decode(body, type=Identity)
+        return msgspec.msgpack.decode(body, type=ReplicaIdentity)
     except (msgspec.DecodeError, EngineStopped) as error:
         raise EngineStopped(
             ExitCode.DATA_DAMAGED,
@@ -140,7 +140,7 @@ class Membership:
     def __init__(
         self,
         storage: IdentityStorage,
-        identity: Identity,
+        identity: ReplicaIdentity,
         members: Collection[str],
         *,
         blank: Callable[[], bool],
@@ -152,17 +152,17 @@ class Membership:
         self._members = frozenset(members)
         self._blank = blank
         self._stop = stop
-        self._boot = _ENDS[-1]
-        self._boots: dict[str, bytes] = {}
+        self._boot = _FEATURE_SUFFIXES[-1]
+        self._peer_features: dict[str, bytes] = {}
         """Per peer, the `boot` field of its last `Hello`, which lists the features that it supports."""
         self._blank_peers: set[str] = set()
-        self.on_trial: dict[str, Hello] = {}
+        self.provisional_peers: dict[str, Hello] = {}
         """Replacement peers that are accepted provisionally and are not yet stored in the identity file."""
         if len(self._members) == 1 and not identity.voter:
             self._become_voter()
 
     @property
-    def identity(self) -> Identity:
+    def identity(self) -> ReplicaIdentity:
         """The current contents of the identity file."""
         return self._identity
 
@@ -171,35 +171,35 @@ class Membership:
         """Whether this replica's votes and acknowledgements count towards a quorum."""
         return self._identity.voter
 
-    def compares_clocks(self, peer: str) -> bool:
+    def supports_clocks(self, peer: str) -> bool:
         """Return whether the peer's last handshake advertised support for clock messages."""
-        return self._knows(peer, COMPARES_CLOCKS)
+        return self._supports(peer, CLOCKS_FEATURE_TAG)
 
-    def changes_voters(self, peer: str) -> bool:
+    def supports_voter_changes(self, peer: str) -> bool:
         """Return whether the peer supports membership changes."""
-        return self._knows(peer, CHANGES_VOTERS)
+        return self._supports(peer, VOTERS_FEATURE_TAG)
 
-    def tells_addresses(self, peer: str) -> bool:
+    def supports_addresses(self, peer: str) -> bool:
         """Return whether the peer supports address announcements."""
-        return self._knows(peer, TELLS_ADDRESSES)
+        return self._supports(peer, ADDRESSES_FEATURE_TAG)
 
-    def tells_applied(self, peer: str) -> bool:
+    def supports_progress_reports(self, peer: str) -> bool:
         """Return whether the peer supports progress reports."""
-        return self._knows(peer, TELLS_APPLIED)
+        return self._supports(peer, PROGRESS_FEATURE_TAG)
 
-    def is_earlier(self, peer: str) -> bool:
+    def is_older_release(self, peer: str) -> bool:
         """Return whether the peer last connected with an older release, even if that was before this process
         started.
         """
-        if peer in self._boots:
-            return not self.tells_applied(peer)
+        if peer in self._peer_features:
+            return not self.supports_progress_reports(peer)
         stored_peer = self._identity.peers.get(peer)
-        return stored_peer is not None and stored_peer.knows < len(KNOWS)
+        return stored_peer is not None and stored_peer.knows < len(FEATURE_TAGS)
 
     def format_level(self, peer: str) -> int:
         """Return the format level that a peer reported last, or 0 if it never reported one."""
         known = self._identity.peers.get(peer)
-        return 0 if known is None or self.is_earlier(peer) else known.format_level
+        return 0 if known is None or self.is_older_release(peer) else known.format_level
 
     def note_format_level(self, peer: str, level: int) -> None:
         """Store a peer's format level, so that new features stay usable if this replica restarts while it is down."""
@@ -223,35 +223,37 @@ class Membership:
             self._blank(),
         )
 
-    def judge(self, hello: Hello) -> Refusal | None:
-        """Validate a peer's `Hello`, and return a `Refusal` or None.
+    def validate_hello(self, hello: Hello) -> HelloRefusal | None:
+        """Validate a peer's `Hello`, and return a `HelloRefusal` or None.
 
         An accepted peer's incarnation is stored durably before this returns, unless it is a provisional replacement.
         """
-        reason = self._stranger(hello)
+        reason = self._find_mismatch(hello)
         if reason is not None:
-            return Refusal(reason[:HELLO_TEXT_MAX], hello.incarnation, wiped=False)
+            return HelloRefusal(reason[:HELLO_TEXT_MAX], hello.incarnation, wiped=False)
         stored_peer = self._identity.peers.get(hello.replica)
         if stored_peer is not None and stored_peer.incarnation != hello.incarnation:
             if not hello.replaces or hello.made_at_ns <= stored_peer.made_at_ns:
-                return Refusal(_another_folder(hello)[:HELLO_TEXT_MAX], hello.incarnation, wiped=True)
-            self.on_trial[hello.replica] = hello
+                return HelloRefusal(_format_wrong_folder_reason(hello)[:HELLO_TEXT_MAX], hello.incarnation, wiped=True)
+            self.provisional_peers[hello.replica] = hello
         else:
-            self.on_trial.pop(hello.replica, None)
-        if hello.replica not in self.on_trial and (stored_peer is None or stored_peer.knows != _known_by(hello.boot)):
-            self._remember(hello)
+            self.provisional_peers.pop(hello.replica, None)
+        if hello.replica not in self.provisional_peers and (
+            stored_peer is None or stored_peer.knows != _count_features(hello.boot)
+        ):
+            self._store_peer(hello)
         self._note_blank(hello)
-        self._boots[hello.replica] = hello.boot
-        if not self.tells_applied(hello.replica):
-            self.end_trial(hello.replica)
+        self._peer_features[hello.replica] = hello.boot
+        if not self.supports_progress_reports(hello.replica):
+            self.confirm_replacement(hello.replica)
         return None
 
-    def end_trial(self, peer: str) -> None:
+    def confirm_replacement(self, peer: str) -> None:
         """Durably accept a provisional replacement, so that the peer's previous folder is refused from now on."""
-        if (hello := self.on_trial.pop(peer, None)) is not None:
-            self._remember(hello)
+        if (hello := self.provisional_peers.pop(peer, None)) is not None:
+            self._store_peer(hello)
 
-    def refused(self, peer: str, refusal: Refusal) -> None:
+    def refused(self, peer: str, refusal: HelloRefusal) -> None:
         """Stop the process if a peer refused this replica because its folder was wiped or has been replaced."""
         if refusal.wiped and refusal.incarnation == self._identity.incarnation:
             self._stop(
@@ -268,24 +270,27 @@ class Membership:
         if not self._identity.voter:
             self._become_voter()
 
-    def note_installation(self, installing: Installation | None) -> None:
+    def note_installation(self, installing: SnapshotInstallation | None) -> None:
         """Durably record the snapshot that is being installed, or None after the installation has finished."""
         if self._identity.installing != installing:
             self._save(msgspec.structs.replace(self._identity, installing=installing))
 
     # Private methods.
 
-    def _knows(self, peer: str, word: bytes) -> bool:
-        return KNOWS.index(word) < _known_by(self._boots.get(peer, b""))
+    def _supports(self, peer: str, feature_tag: bytes) -> bool:
+        return FEATURE_TAGS.index(feature_tag) < _count_features(self._peer_features.get(peer, b""))
 
-    def _stranger(self, hello: Hello) -> str | None:
+    def _find_mismatch(self, hello: Hello) -> str | None:
         identity = self._identity
         if hello.protocol != PROTOCOL_VERSION:
             return f"it speaks protocol {hello.protocol}, this replica {PROTOCOL_VERSION}: run the same release on both"
         if hello.cluster != identity.cluster:
-            return f"it belongs to cluster {hello.cluster[:40]}, this replica to {identity.cluster}: {_WRONG_PLACE}"
+            return (
+                f"it belongs to cluster {hello.cluster[:40]}, this replica to {identity.cluster}: "
+                f"{_WRONG_ADDRESS_ADVICE}"
+            )
         if hello.group != identity.group:
-            return f"it belongs to group {hello.group}, this replica to group {identity.group}: {_WRONG_PLACE}"
+            return f"it belongs to group {hello.group}, this replica to group {identity.group}: {_WRONG_ADDRESS_ADVICE}"
         if hello.replica == identity.replica or hello.replica not in self._members:
             return (
                 f"{hello.replica[:80]!r} is not a peer of {identity.replica} in group {identity.group}: "
@@ -293,11 +298,11 @@ class Membership:
             )
         return None
 
-    def _remember(self, hello: Hello) -> None:
+    def _store_peer(self, hello: Hello) -> None:
         peers = {
             **self._identity.peers,
-            hello.replica: Peer(
-                hello.incarnation, hello.made_at_ns, _known_by(hello.boot), self.format_level(hello.replica)
+            hello.replica: KnownPeer(
+                hello.incarnation, hello.made_at_ns, _count_features(hello.boot), self.format_level(hello.replica)
             ),
         }
         self._save(msgspec.structs.replace(self._identity, peers=peers))
@@ -314,17 +319,17 @@ class Membership:
     def _become_voter(self) -> None:
         self._save(msgspec.structs.replace(self._identity, voter=True))
 
-    def _save(self, identity: Identity) -> None:
+    def _save(self, identity: ReplicaIdentity) -> None:
         self._storage.replace_file(IDENTITY_FILE, encode_identity(identity))
         self._identity = identity
 
 
-def _known_by(boot: bytes) -> int:
+def _count_features(boot: bytes) -> int:
     """Return how many of `FEATURE_TAGS` the `boot` field of a `Hello` advertises."""
-    return sum(map(boot.endswith, _ENDS))
+    return sum(map(boot.endswith, _FEATURE_SUFFIXES))
 
 
-def _another_folder(hello: Hello) -> str:
+def _format_wrong_folder_reason(hello: Hello) -> str:
     return (
         f"{hello.replica} came with another data folder than the one known here; if it lost its disk, it is let in by "
         f"`posting-engine replace --group {hello.group} --replica {hello.replica}`: by itself it may not vote"
@@ -349,7 +354,7 @@ class DiskFiles:
 
     def read_file(self, name: str) -> bytes | None:
         """Return the contents of a file in the folder, or None if it does not exist."""
-        if name not in self._disk.names(self._folder):
+        if name not in self._disk.list_names(self._folder):
             return None
         descriptor = self._disk.open(self._folder / name)
         try:
@@ -360,7 +365,7 @@ class DiskFiles:
     def replace_file(self, name: str, data: bytes) -> None:
         """Replace a file atomically: write a temporary file, sync it, rename it and sync the folder."""
         new = self._folder / f"{name}.new"
-        if new.name in self._disk.names(self._folder):
+        if new.name in self._disk.list_names(self._folder):
             self._disk.remove(new)
         descriptor = self._disk.open(new, create=True)
         try:
@@ -379,9 +384,9 @@ class DiskFiles:
         finally:
             self._disk.close(descriptor)
 
-    def write(self, path: Path, offset: int, data: Bytes) -> None:
+    def write(self, path: Path, offset: int, data: BytesLike) -> None:
         """Write part of a snapshot file. Writing at offset 0 starts a new file."""
-        if offset == 0 and path.name in self._disk.names(path.parent):
+        if offset == 0 and path.name in self._disk.list_names(path.parent):
             self._disk.remove(path)
         descriptor = self._disk.open(path, create=offset == 0)
         try:
@@ -391,7 +396,7 @@ class DiskFiles:
 
     def remove(self, path: Path) -> None:
         """Delete a snapshot file if it exists."""
-        if path.name in self._disk.names(path.parent):
+        if path.name in self._disk.list_names(path.parent):
             self._disk.remove(path)
 
     async def finish(self, path: Path) -> bytes:

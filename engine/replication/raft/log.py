@@ -29,25 +29,25 @@ from engine.replication.interface import (
     LoggedRecord,
     LogStatus,
     NotProposed,
-    Proposed,
+    ProposalCallback,
+    ReplicaHealth,
     ReplicaStatus,
     Role,
-    Trouble,
     VoterChange,
-    records_behind,
+    read_records_after,
 )
-from engine.replication.raft.assembly import Dependencies, assemble
-from engine.replication.raft.boot import Booted, Machine, Placement, boot, this_machine
-from engine.replication.raft.components import Components
+from engine.replication.raft.assembly import RaftDependencies, build_components
+from engine.replication.raft.boot import HostEnvironment, OpenedLog, ReplicaPlacement, open_log, real_environment
+from engine.replication.raft.components import RaftComponents
 from engine.replication.raft.core import NO_OP, RaftCore
-from engine.replication.raft.follower_acks import Freshness, StateHashes
-from engine.replication.raft.inbox import Inbox
-from engine.replication.raft.message_filter import LibraryMessage
-from engine.replication.raft.pysyncobj_log import LibraryLog
-from engine.replication.raft.sender import Sender
+from engine.replication.raft.follower_acks import StalenessTracker, StateHashes
+from engine.replication.raft.inbox import MessageDispatcher
+from engine.replication.raft.message_filter import PySyncObjMessage
+from engine.replication.raft.pysyncobj_log import PySyncObjLog
+from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.settings import TICK_S, RaftSettings
 from engine.replication.raft.snapshot import SnapshotStore
-from engine.replication.raft.voters import Electorate
+from engine.replication.raft.voters import VoterRegistry
 from engine.replication.transport.frames import FrameRefused
 from engine.replication.transport.messages import Ack, AnyMessage, Vote, VoteRequest
 from engine.replication.transport.transport import Transport
@@ -57,32 +57,32 @@ from engine.replication.transport.transport import Transport
 # record took that index or this replica lost leadership.
 
 
-class Waiting(NamedTuple):
+class PendingRecord(NamedTuple):
     """An uncommitted record, with the callback of its proposal or those of the barriers that share it."""
 
     log_index: int
     term: int
     size: int
-    callbacks: tuple[Proposed, ...]
+    callbacks: tuple[ProposalCallback, ...]
 
 
-class Pending:
+class PendingProposals:
     """Tracks uncommitted proposals and barriers. Their callbacks run only in `run_callbacks`, at the end of a turn."""
 
     def __init__(self, settings: RaftSettings) -> None:
         """`settings.proposals_max` and `settings.proposal_bytes_max` limit the number and size of pending records."""
         self._settings = settings
-        self._waiting: deque[Waiting] = deque()
-        self._settled: list[tuple[Proposed, int | None]] = []
+        self._waiting: deque[PendingRecord] = deque()
+        self._settled: list[tuple[ProposalCallback, int | None]] = []
         self._bytes = 0
-        self._barriers: list[Proposed] = []
-        self._barriers_asked_at_index = 0
+        self._barriers: list[ProposalCallback] = []
+        self._last_barrier_index = 0
 
     def __len__(self) -> int:
         """Return the number of pending records plus the barriers that are not yet attached to a record."""
         return len(self._waiting) + len(self._barriers)
 
-    def require_room(self, size: int) -> None:
+    def require_capacity(self, size: int) -> None:
         """Raise `NotProposed(full=True)` if another record of `size` bytes would exceed the limits."""
         # `len(self)`, inlined for speed
         if len(self._waiting) + len(self._barriers) >= self._settings.proposals_max:
@@ -92,15 +92,15 @@ class Pending:
                 f"{self._bytes} bytes of records are waiting for their commit, the most allowed", full=True
             )
 
-    def add(self, log_index: int, term: int, size: int, *callbacks: Proposed) -> None:
+    def add(self, log_index: int, term: int, size: int, *callbacks: ProposalCallback) -> None:
         """Register callbacks for the record that was just appended at `log_index`."""
-        self._waiting.append(Waiting(log_index, term, size, callbacks))
+        self._waiting.append(PendingRecord(log_index, term, size, callbacks))
         self._bytes += size
 
-    def add_barrier(self, done: Proposed, last_index: int) -> None:
+    def add_barrier(self, done: ProposalCallback, last_index: int) -> None:
         """Register a barrier that was requested while the log ended at `last_index`."""
         self._barriers.append(done)
-        self._barriers_asked_at_index = last_index
+        self._last_barrier_index = last_index
 
     @property
     def has_barriers(self) -> bool:
@@ -109,20 +109,20 @@ class Pending:
 
     def barriers_need_record(self, last_index: int) -> bool:
         """Return whether no record has been appended since the latest barrier request."""
-        return last_index <= self._barriers_asked_at_index
+        return last_index <= self._last_barrier_index
 
-    def place_barriers(self, last_index: int, term: int) -> None:
+    def attach_barriers(self, last_index: int, term: int) -> None:
         """Attach all waiting barriers to the newest record, which must have been appended after their requests."""
         if self._barriers:
             self.add(last_index, term, 0, *self._barriers)
             self._barriers.clear()
 
-    def take_barriers(self) -> tuple[Proposed, ...]:
+    def take_barriers(self) -> tuple[ProposalCallback, ...]:
         """Remove and return the waiting barriers, so that a ReadIndex round can serve them."""
         barriers, self._barriers = tuple(self._barriers), []
         return barriers
 
-    def end_barriers(self, callbacks: Iterable[Proposed], log_index: int | None) -> None:
+    def end_barriers(self, callbacks: Iterable[ProposalCallback], log_index: int | None) -> None:
         """Complete barriers from a ReadIndex round with `log_index`, or with None if the round was cancelled."""
         self._settled.extend((callback, log_index) for callback in callbacks)
 
@@ -135,7 +135,7 @@ class Pending:
             for callback in waiting.callbacks:
                 self._settled.append((callback, log_index if is_same_record else None))
 
-    def give_up(self) -> None:
+    def abandon_all(self) -> None:
         """Resolve everything pending as unknown, because this replica lost leadership or is stopping."""
         for waiting in self._waiting:
             self._settled.extend((callback, None) for callback in waiting.callbacks)
@@ -144,7 +144,7 @@ class Pending:
         self._barriers.clear()
         self._bytes = 0
 
-    def tell(self) -> None:
+    def run_callbacks(self) -> None:
         """Run the callbacks of resolved proposals. A callback may propose again."""
         while self._settled:
             settled, self._settled = self._settled, []
@@ -154,11 +154,11 @@ class Pending:
 
 # Delivering records to the service.
 
-HANDED_MAX: Final = 1024
+DELIVERED_PER_TURN_MAX: Final = 1024
 """Maximum records delivered per turn, so that a replica keeps handling messages while it catches up."""
 
 
-class Applying:
+class RecordDelivery:
     """Delivers records to the service in order, once they are committed and locally durable.
 
     Records stay in the log while `paused` is set or a snapshot is being installed.
@@ -166,9 +166,9 @@ class Applying:
 
     def __init__(
         self,
-        components: Components,
-        pending: Pending,
-        freshness: Freshness,
+        components: RaftComponents,
+        pending: PendingProposals,
+        freshness: StalenessTracker,
         apply: ApplyRecord,
         turn_soon: Callable[[], None],
     ) -> None:
@@ -182,22 +182,22 @@ class Applying:
         """Deliver up to `DELIVERED_PER_TURN_MAX` records, and schedule another turn if more may be ready."""
         core, wal = self._core, self._wal
         log_index = core.applied_index
-        limit = min(core.commit_index, wal.durable_index, log_index + HANDED_MAX)
+        limit = min(core.commit_index, wal.durable_index, log_index + DELIVERED_PER_TURN_MAX)
         delivered_index, start_index = 0, log_index
         while log_index < limit and not (self.paused or self._installer.active):
             log_index, term, record, _ = wal.entry_at(log_index + 1)
             if len(record) > len(NO_OP):
-                self._hand_over(log_index, term, record)
+                self._deliver(log_index, term, record)
                 delivered_index = log_index
             core.applied_index = log_index
             self._pending.settle(log_index, term)
         if log_index > start_index:
-            self._backlog.handed(delivered_index, log_index)
-        self._freshness.applied(log_index)
-        if log_index - start_index == HANDED_MAX:
+            self._backlog.record_delivered(delivered_index, log_index)
+        self._freshness.record_applied(log_index)
+        if log_index - start_index == DELIVERED_PER_TURN_MAX:
             self._turn_soon()
 
-    def _hand_over(self, log_index: int, term: int, data: bytes | bytearray | memoryview) -> None:
+    def _deliver(self, log_index: int, term: int, data: bytes | bytearray | memoryview) -> None:
         try:
             self._apply(log_index, term, data if not isinstance(data, bytearray) else memoryview(data))
         except EngineStopped:
@@ -213,14 +213,14 @@ class Applying:
 # Status reporting.
 
 
-def log_status(
+def build_log_status(
     core: RaftCore,
-    wal: LibraryLog,
-    sender: Sender,
-    electorate: Electorate,
+    wal: PySyncObjLog,
+    sender: AppendSender,
+    electorate: VoterRegistry,
     silent_s: Mapping[str, float],
     is_earlier: Callable[[str], bool],
-    trouble_of: Callable[[str], Trouble],
+    trouble_of: Callable[[str], ReplicaHealth],
     format_level: Callable[[str], int],
 ) -> LogStatus:
     """Build this replica's `LogStatus`. Only a leader knows its peers' match indexes.
@@ -265,7 +265,7 @@ STALL_TICKS: Final = 4
 log = logging.getLogger(__name__)
 
 
-class Scheduler:
+class TurnScheduler:
     """Runs one turn (`advance`) per tick and soon after each request. Requests made before a turn are coalesced."""
 
     def __init__(
@@ -288,9 +288,9 @@ class Scheduler:
         """Mark a tick as due, request a turn, and schedule the next tick."""
         self._timer = self._loop.call_later(TICK_S, self.tick)
         self._tick_is_due = True
-        self.soon()
+        self.request_turn()
 
-    def soon(self) -> None:
+    def request_turn(self) -> None:
         """Request a turn, unless one is already scheduled."""
         if not self._due and self.running:
             self._due = True
@@ -311,7 +311,7 @@ class Scheduler:
         due, self._tick_is_due = self._tick_is_due, False
         return due
 
-    def stalled(self) -> bool:
+    def detect_pause(self) -> bool:
         """Return whether the time since the previous call shows that the process was paused.
 
         Call this once per tick.
@@ -329,7 +329,7 @@ class Scheduler:
             log.critical("%s", stopped)
             self._stop_process(stopped)
 
-    def halt_for(self, error: Exception) -> None:
+    def halt_on_bug(self, error: Exception) -> None:
         """Halt because of an unexpected exception, which indicates a bug."""
         message = f"unexpected error in the replicated log ({error!r}): report this"
         self.halt(EngineStopped(ExitCode.FAILED, message))
@@ -343,83 +343,87 @@ class Scheduler:
         except EngineStopped as stopped:
             self.halt(stopped)
         except Exception as error:
-            self.halt_for(error)
+            self.halt_on_bug(error)
             raise
 
 
 # Events from the transport.
 
 
-class Reception:
+class TransportListener:
     """Implements `transport.Receiver`. Every event schedules a turn, except acknowledgements that change nothing."""
 
-    def __init__(self, components: Components, inbox: Inbox, scheduler: Scheduler) -> None:
+    def __init__(self, components: RaftComponents, inbox: MessageDispatcher, scheduler: TurnScheduler) -> None:
         """Keep the components that transport events are forwarded to."""
         self._components, self._inbox, self._scheduler = components, inbox, scheduler
-        self._core, self._sender, self._hand_over = components.core, components.sender, components.hand_over
+        self._core, self._sender, self._leadership_transfer = (
+            components.core,
+            components.sender,
+            components.leadership_transfer,
+        )
         self._now = components.now
-        self._heard_at_s: dict[str, float] = {}
+        self._last_message_at_s: dict[str, float] = {}
 
-    def silent_s(self) -> dict[str, float]:
+    def seconds_since_contact(self) -> dict[str, float]:
         """Return the seconds since each peer's last message, omitting peers that have never connected."""
         now = self._now()
-        return {peer: now - last_message_s for peer, last_message_s in self._heard_at_s.items()}
+        return {peer: now - last_message_s for peer, last_message_s in self._last_message_at_s.items()}
 
     def connected(self, peer: str) -> None:
         """Send a new peer the initial clock, voter, address and progress messages, and reset its send window."""
-        self._heard_at_s[peer] = self._now()
-        self._components.clocks.ask(peer)
+        self._last_message_at_s[peer] = self._now()
+        self._components.clocks.send_request(peer)
         self._components.electorate.forget(peer)
-        self._components.electorate.tell(peer)
-        self._components.addresses.tell(peer)
-        self._components.backlog.tell(peer)
+        self._components.electorate.send_voters(peer)
+        self._components.addresses.announce_to(peer)
+        self._components.backlog.send_report(peer)
         self._sender.connection_changed(peer)
         self._core.connected(peer)
-        self._scheduler.soon()
+        self._scheduler.request_turn()
 
     def disconnected(self, peer: str) -> None:
         """Discard the state of a disconnected peer, and start an early election if it was the leader."""
-        self._components.guard.forget(peer)
+        self._components.message_filter.forget(peer)
         self._components.addresses.forget(peer)
         self._components.backlog.forget(peer)
         self._components.electorate.forget(peer)
         self._sender.connection_changed(peer)
         self._components.snapshots_out.connection_changed(peer)
-        self._components.catching_up.forget(peer)
+        self._components.catch_up_retention.forget(peer)
         self._core.disconnected(peer)
         if peer == self._core.leader:
-            self._components.election.leader_lost()
-        self._scheduler.soon()
+            self._components.election.on_leader_disconnected()
+        self._scheduler.request_turn()
 
     def drained(self, peer: str) -> None:
         """Schedule a turn, because the peer's write buffer has room again."""
-        self._scheduler.soon()
+        self._scheduler.request_turn()
 
     def received(self, peer: str, message: AnyMessage, payload: memoryview) -> None:
         """Dispatch a peer's message, and halt the log if that raises a fatal error."""
         if not self._scheduler.running:
             return
-        self._heard_at_s[peer] = self._now()
+        self._last_message_at_s[peer] = self._now()
         try:
-            self._inbox.take(peer, message, payload)
+            self._inbox.dispatch(peer, message, payload)
         except FrameRefused:
             raise
         except EngineStopped as stopped:
             self._scheduler.halt(stopped)
         except Exception as error:
-            self._scheduler.halt_for(error)
+            self._scheduler.halt_on_bug(error)
             raise
         if not self._needs_no_turn(peer, message):
-            self._scheduler.soon()
+            self._scheduler.request_turn()
 
     def _needs_no_turn(self, peer: str, message: AnyMessage) -> bool:
         """Return whether the message is an acknowledgement that changes nothing, as the slower follower's often is."""
-        if not isinstance(message, Ack) or not self._core.is_leader or self._hand_over.active:
+        if not isinstance(message, Ack) or not self._core.is_leader or self._leadership_transfer.active:
             return False
         return self._sender.ack_changes_nothing(peer, message)
 
 
-AFTER_STALL_S: Final = 0.05
+CAMPAIGN_DELAY_AFTER_PAUSE_S: Final = 0.05
 """How long a campaign is postponed after a process pause, so that queued leader messages can be read first."""
 
 
@@ -428,14 +432,14 @@ class RaftLog:
 
     def __init__(
         self,
-        placement: Placement,
+        placement: ReplicaPlacement,
         folder: Path,
         transport: Transport,
         store: SnapshotStore,
         *,
         stop_process: Callable[[EngineStopped], None],
         settings: RaftSettings | None = None,
-        machine: Machine | None = None,
+        machine: HostEnvironment | None = None,
     ) -> None:
         """`folder` belongs to this log alone. No file or socket is opened until `start`."""
         self._placement = placement
@@ -443,23 +447,23 @@ class RaftLog:
         self._transport = transport
         self._store = store
         self._settings = settings or RaftSettings()
-        self._machine = machine or this_machine()
+        self._machine = machine or real_environment()
         self._now = self._machine.now
-        self._pending = Pending(self._settings)
+        self._pending = PendingProposals(self._settings)
         self._hashes = StateHashes(self._settings.hashes_max)
         self._role_changes: list[Role] = []
         self._role_listeners: list[Callable[[Role, int], None]] = []
         self._synced_index = 0
         self._closed = self._built = self._writes_in_turn = False
-        self._scheduler = Scheduler(self._advance, stop_process, self._now)
-        self._freshness = Freshness(self._now)
+        self._scheduler = TurnScheduler(self._advance, stop_process, self._now)
+        self._freshness = StalenessTracker(self._now)
 
     # Starting and stopping.
 
     async def start(self, apply: ApplyRecord, applied_index: int) -> None:
         """Open and validate the log, connect to the peers and start ticking. Raises `EngineStopped`."""
         library.monotonicTime = self._now
-        booted = boot(
+        booted = open_log(
             self._placement,
             self._folder,
             applied_index,
@@ -469,11 +473,11 @@ class RaftLog:
         )
         self._build(booted, apply)
         self._built = True
-        self._core.restarted_at(applied_index)
+        self._core.restart_at(applied_index)
         self._backlog.begin(applied_index)
         self._wal.on_durable(self._became_durable, self._scheduler.halt)
         self._scheduler.begin()
-        await self._transport.start(self._reception, booted.membership)
+        await self._transport.start(self._transport_listener, booted.membership)
         self._scheduler.tick()
 
     async def stop(self) -> None:
@@ -483,19 +487,19 @@ class RaftLog:
         self._closed = True
         await self._step_down()
         self._scheduler.end()
-        self._pending.end_barriers(self._confirming.give_up(), None)
-        self._pending.give_up()
+        self._pending.end_barriers(self._read_index.cancel_round(), None)
+        self._pending.abandon_all()
         self._snapshots_in.close()
         self._snapshots_out.close()
         await self._transport.stop()
         self._wal.close()
-        self._tell()
+        self._run_callbacks()
 
-    def _build(self, booted: Booted, apply: ApplyRecord) -> None:
-        components = assemble(
+    def _build(self, booted: OpenedLog, apply: ApplyRecord) -> None:
+        components = build_components(
             self,
             booted,
-            Dependencies(
+            RaftDependencies(
                 self._placement,
                 self._transport,
                 self._store,
@@ -503,7 +507,7 @@ class RaftLog:
                 self._machine,
                 self._hashes,
                 stop=self._scheduler.halt,
-                turn_soon=self._scheduler.soon,
+                schedule_turn=self._scheduler.request_turn,
                 call_later=self._scheduler.call_later,
             ),
         )
@@ -514,35 +518,39 @@ class RaftLog:
             components.installer,
         )
         self._membership = booted.membership
-        self._sender, self._hand_over, self._election = components.sender, components.hand_over, components.election
-        self._clocks, self._confirming = components.clocks, components.confirming
+        self._sender, self._leadership_transfer, self._election = (
+            components.sender,
+            components.leadership_transfer,
+            components.election,
+        )
+        self._clocks, self._read_index = components.clocks, components.read_index
         self._electorate, self._changer = components.electorate, components.changer
         self._snapshots_out, self._snapshots_in = components.snapshots_out, components.snapshots_in
-        self._catching_up, self._backlog = components.catching_up, components.backlog
-        self._inbox = Inbox(components, self._freshness)
-        self._reception = Reception(components, self._inbox, self._scheduler)
-        self._applying = Applying(components, self._pending, self._freshness, apply, self._scheduler.soon)
+        self._catch_up_retention, self._backlog = components.catch_up_retention, components.backlog
+        self._inbox = MessageDispatcher(components, self._freshness)
+        self._transport_listener = TransportListener(components, self._inbox, self._scheduler)
+        self._delivery = RecordDelivery(components, self._pending, self._freshness, apply, self._scheduler.request_turn)
 
     # The `ReplicatedLog` interface.
 
-    def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
         """Append a record on the leader, and return its log index and term. Raises `NotProposed`."""
         if not len(NO_OP) < len(record) <= LOG_RECORD_BYTES_MAX:
             raise ValueError(f"a record has 2 to {LOG_RECORD_BYTES_MAX} bytes, not {len(record)}")
         self._require_leading()
-        self._pending.require_room(len(record))
+        self._pending.require_capacity(len(record))
         log_index, term = self._wal.last_index + 1, self._core.term
         self._wal.add(record, log_index, term)
         self._pending.add(log_index, term, len(record), proposed)
-        self._scheduler.soon()
+        self._scheduler.request_turn()
         return log_index, term
 
-    def barrier(self, done: Proposed) -> None:
+    def barrier(self, done: ProposalCallback) -> None:
         """Call `done` after a quorum has confirmed this leader and all earlier records have been delivered."""
         self._require_leading()
-        self._pending.require_room(0)
+        self._pending.require_capacity(0)
         self._pending.add_barrier(done, self._wal.last_index)
-        self._scheduler.soon()
+        self._scheduler.request_turn()
 
     def truncate_below(self, log_index: int) -> None:
         """Allow records up to `log_index` to be discarded, unless a follower still needs them.
@@ -553,30 +561,30 @@ class RaftLog:
         self._synced_index = max(self._synced_index, log_index)
         limit = min(self._synced_index, self._core.applied_index)
         if self._wal.log_bytes <= self._settings.retained_bytes_max:
-            limit = min(limit, self._needed_by_peers())
-        pinned_indexes = (self._snapshots_out.held_index(), self._catching_up.held_index())
-        self._wal.forget_to(
+            limit = min(limit, self._lowest_match_index())
+        pinned_indexes = (self._snapshots_out.pinned_index(), self._catch_up_retention.pinned_index())
+        self._wal.discard_through(
             min([limit, *(index for index in pinned_indexes if index is not None)]), self._settings.retained_bytes_min
         )
 
-    def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
+    def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
         """Return the records that follow `log_index`, committed or not. This may read from disk."""
-        return records_behind(self._wal, log_index, bytes_max) if self._built else []
+        return read_records_after(self._wal, log_index, bytes_max) if self._built else []
 
     def transfer_leadership(self, *among: str) -> str:
         """Try to start a leadership transfer, and return any unmet condition.
 
         Once the transfer starts, proposals are refused until a follower takes over or `transfer_s_max` has passed.
         """
-        waits_for = self._hand_over.begin(*among)
-        self._scheduler.soon()
+        waits_for = self._leadership_transfer.begin(*among)
+        self._scheduler.request_turn()
         return waits_for
 
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """Record the store's hash at `log_index`. A leader sends it to its followers, which compare it with theirs."""
-        self._backlog.applied(log_index)
+        self._backlog.record_applied(log_index)
         try:
-            self._hashes.note(log_index, state_hash)
+            self._hashes.record_local(log_index, state_hash)
         except EngineStopped as stopped:
             self._scheduler.halt(stopped)
 
@@ -586,27 +594,27 @@ class RaftLog:
         try:
             return self._changer.step(wanted)
         finally:
-            self._scheduler.soon()
+            self._scheduler.request_turn()
 
     def pause_applying(self) -> None:
         """Leave committed records in the log until `resume_applying` is called."""
-        self._applying.paused = True
+        self._delivery.paused = True
 
     def resume_applying(self) -> None:
         """Resume delivering committed records."""
-        self._applying.paused = False
-        self._scheduler.soon()
+        self._delivery.paused = False
+        self._scheduler.request_turn()
 
-    def note_trouble(self, trouble: Trouble) -> None:
+    def report_health(self, trouble: ReplicaHealth) -> None:
         """Record this replica's health problem, which is reported to peers and affects the choice of leader."""
-        self._backlog.note_trouble(trouble)
+        self._backlog.report_health(trouble)
 
     def staleness_s(self) -> float | None:
         """Return an upper bound on the age of this replica's state, or None if it is unknown or the log is not open."""
         if not self._built:
             return None
         if self._core.is_leader:
-            self._inbox.note_leading()
+            self._inbox.update_leader_staleness()
         return self._freshness.age_s()
 
     def on_role_change(self, changed: Callable[[Role, int], None]) -> None:
@@ -617,8 +625,12 @@ class RaftLog:
         """Return the log's status. All indexes are zero before `start`."""
         if not self._built:
             return LogStatus(self._placement.replica, Role.FOLLOWER, None, 0, 0, 0, 0, 0, 0, 0, ())
-        peer_details = self._reception.silent_s(), self._membership.is_earlier, self._backlog.trouble_of
-        return log_status(
+        peer_details = (
+            self._transport_listener.seconds_since_contact(),
+            self._membership.is_older_release,
+            self._backlog.get_health,
+        )
+        return build_log_status(
             self._core, self._wal, self._sender, self._electorate, *peer_details, self._membership.format_level
         )
 
@@ -629,25 +641,25 @@ class RaftLog:
         if is_tick:
             self._tick()
         if self._core.is_leader:
-            self._lead(is_tick)
+            self._run_leader_turn(is_tick)
         else:
-            self._follow()
-        self._tell()
+            self._run_follower_turn()
+        self._run_callbacks()
 
     @property
-    def _hands_over(self) -> bool:
+    def _has_deliverable_records(self) -> bool:
         """Whether any committed and locally durable record has not been delivered yet."""
         core = self._core
         return core.applied_index < min(core.commit_index, self._wal.durable_index)
 
     def _tick(self) -> None:
-        if self._scheduler.stalled():
-            self._core.postpone_campaign(AFTER_STALL_S)
-            self._core.stood_still()
+        if self._scheduler.detect_pause():
+            self._core.postpone_campaign(CAMPAIGN_DELAY_AFTER_PAUSE_S)
+            self._core.record_pause()
         may_campaign = self._election.before_tick()
         if self._core.is_leader:
             self._sender.before_tick()
-            self._inbox.note_leading()
+            self._inbox.update_leader_staleness()
         self._clocks.step(leads=self._core.is_leader)
         self._backlog.step(self._core.commit_index)
         self._snapshots_out.step(self._wal.log_bytes)
@@ -655,72 +667,72 @@ class RaftLog:
         self._core.tick(may_campaign=may_campaign)
         self._election.after_tick()
 
-    def _lead(self, ticks: bool) -> None:
+    def _run_leader_turn(self, is_tick: bool) -> None:
         """Run a leader's turn, starting with the work that clients are waiting for.
 
         Commits bypass PySyncObj's tick, because a tick costs more than a typical turn.
         """
         self._core.commit(self._sender.quorum_index)
-        if self._hands_over:
-            self._applying.advance()
-        if ticks:
-            self._confirming.step()
-        if self._confirming.is_busy or self._pending.has_barriers:
+        if self._has_deliverable_records:
+            self._delivery.advance()
+        if is_tick:
+            self._read_index.step()
+        if self._read_index.is_busy or self._pending.has_barriers:
             self._serve_barriers()
         self._sender.send_records()
         self._snapshots_out.send_pieces(self._core.term)
-        if ticks or self._hand_over.active:
-            self._hand_over.step()
+        if is_tick or self._leadership_transfer.active:
+            self._leadership_transfer.step()
         self._transport.flush()  # send first, so that the followers write in parallel with this replica
-        self._wal.write_soon()
+        self._wal.start_sync()
 
     def _serve_barriers(self) -> None:
         """Serve waiting barriers with a newer record if there is one, else with ReadIndex, else with a no-op."""
-        pending, read_index, wal, term = self._pending, self._confirming, self._wal, self._core.term
+        pending, read_index, wal, term = self._pending, self._read_index, self._wal, self._core.term
         confirmed = read_index.take_confirmed(self._core.applied_index)
         if confirmed is not None:
             pending.end_barriers(confirmed.callbacks, confirmed.log_index)
         if pending.has_barriers and not pending.barriers_need_record(wal.last_index):
-            pending.place_barriers(wal.last_index, term)
+            pending.attach_barriers(wal.last_index, term)
         elif not read_index.can_begin():
-            for callback in read_index.give_up():
+            for callback in read_index.cancel_round():
                 pending.add_barrier(callback, wal.last_index)
             if pending.has_barriers:
                 wal.add(NO_OP, wal.last_index + 1, term)
-                pending.place_barriers(wal.last_index, term)
+                pending.attach_barriers(wal.last_index, term)
         elif pending.has_barriers and not read_index.is_busy:
             read_index.begin(pending.take_barriers())
 
-    def _follow(self) -> None:
+    def _run_follower_turn(self) -> None:
         """Run a follower's turn, writing and acknowledging first because the leader is waiting for that."""
         self._writes_in_turn = True
-        self._wal.write_soon()
+        self._wal.start_sync()
         self._writes_in_turn = False
-        ack = self._acks.due(self._core.term, self._wal.durable_index)
+        ack = self._acks.take_due_ack(self._core.term, self._wal.durable_index)
         if ack is not None:
             self._transport.send(*ack)
         self._transport.flush()
-        if self._hands_over:
-            self._applying.advance()
+        if self._has_deliverable_records:
+            self._delivery.advance()
 
-    def _tell(self) -> None:
+    def _run_callbacks(self) -> None:
         """Run role listeners and proposal callbacks. They run last because they may call back into the log."""
         if self._role_changes:
             changes, self._role_changes = self._role_changes, []
             for role in changes:
                 for listener in self._role_listeners:
                     listener(role, self._core.term)
-        self._pending.tell()
+        self._pending.run_callbacks()
 
     # The `core.CoreOwner` interface.
 
-    def send_library_message(self, peer: str, message: LibraryMessage) -> None:
+    def send_library_message(self, peer: str, message: PySyncObjMessage) -> None:
         """Convert a PySyncObj message to the wire protocol. Successful appends are acknowledged later, once durable."""
         kind, term = message["type"], self._core.term
         if kind == "next_node_idx" and message["success"]:
-            self._acks.matched(peer, term, message["next_node_idx"] - 1)
+            self._acks.record_match(peer, term, message["next_node_idx"] - 1)
         elif kind == "next_node_idx":
-            self._inbox.answer(peer, message["next_node_idx"], reset=message["reset"])
+            self._inbox.reject_append(peer, message["next_node_idx"], reset=message["reset"])
         elif kind == "request_vote":
             self._transport.send(peer, VoteRequest(term, message["last_log_index"], message["last_log_term"]))
         elif kind == "response_vote":
@@ -739,25 +751,25 @@ class RaftLog:
 
     def apply_committed(self) -> None:
         """Deliver the records that are committed and locally durable."""
-        self._applying.advance()
+        self._delivery.advance()
 
     def role_changed(self, role: Role) -> None:
         """Queue a role change for the listeners. After losing leadership, report pending proposals as unknown."""
         self._role_changes.append(role)
         if role is not Role.LEADER:
-            self._pending.end_barriers(self._confirming.give_up(), None)
-            self._pending.give_up()
+            self._pending.end_barriers(self._read_index.cancel_round(), None)
+            self._pending.abandon_all()
             self._snapshots_out.end_term()
-            self._catching_up.end_term()
-            self._hand_over.end()
+            self._catch_up_retention.end_term()
+            self._leadership_transfer.end()
         if role is Role.FOLLOWER:
             self._core.postpone_campaign(self._core.random_timeout_s())
 
-    def leader_began(self) -> None:
+    def on_elected(self) -> None:
         """Reset the leader's per-term state after winning an election."""
         self._electorate.begin_term()
         self._sender.begin_term()
-        self._hand_over.lead()
+        self._leadership_transfer.begin_term()
 
     # Private methods.
 
@@ -765,25 +777,25 @@ class RaftLog:
         if not self._scheduler.running:
             return
         if self._core.is_leader:
-            self._sender.count_copies()
-            if self._sender.quorum_index > self._core.commit_index or self._hands_over:
-                self._scheduler.soon()
+            self._sender.update_quorum_index()
+            if self._sender.quorum_index > self._core.commit_index or self._has_deliverable_records:
+                self._scheduler.request_turn()
         elif not self._writes_in_turn:  # after an inline write, the current turn acknowledges and delivers
-            self._scheduler.soon()
+            self._scheduler.request_turn()
 
     def _require_leading(self) -> None:
         if not self._scheduler.running or not self._core.is_leader:
             leader = self._core.leader if self._scheduler.running else None
             raise NotProposed("this replica does not lead its group", leader=leader)
-        if self._hand_over.active:
+        if self._leadership_transfer.active:
             raise NotProposed("this replica is handing its leadership over")
 
     async def _step_down(self) -> None:
         self.transfer_leadership()
-        while self._scheduler.running and self._core.is_leader and self._hand_over.active:
+        while self._scheduler.running and self._core.is_leader and self._leadership_transfer.active:
             await asyncio.sleep(TICK_S)
 
-    def _needed_by_peers(self) -> int:
+    def _lowest_match_index(self) -> int:
         if not self._core.is_leader:
             return self._core.applied_index
         return min((follower.match_index for follower in self._sender.followers.values()), default=self._synced_index)

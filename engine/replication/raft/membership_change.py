@@ -3,17 +3,17 @@
 from collections.abc import Callable, Collection
 from typing import Final
 
-from engine.replication.interface import ChangeRefused, VoterChange
+from engine.replication.interface import MembershipChangeRefused, VoterChange
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.identity import Membership
-from engine.replication.raft.leadership_transfer import Backlog, HandOver
-from engine.replication.raft.pysyncobj_log import LibraryLog
-from engine.replication.raft.sender import Sender
-from engine.replication.raft.voters import Electorate, Voters
+from engine.replication.raft.leadership_transfer import ApplyProgress, LeadershipTransfer
+from engine.replication.raft.pysyncobj_log import PySyncObjLog
+from engine.replication.raft.sender import AppendSender
+from engine.replication.raft.voters import VoterRegistry, VoterSet
 
-CLAIM_S: Final = 5.0
+CHANGE_LOCK_S: Final = 5.0
 """A membership change blocks different changes for this long after its most recent request."""
-BEHIND_RECORDS_MAX: Final = 256
+NEW_VOTER_LAG_RECORDS_MAX: Final = 256
 """A replica that lags by more records than this is not made a voter yet, because it could stall commits."""
 
 
@@ -23,59 +23,65 @@ class VoterChanger:
     def __init__(
         self,
         core: RaftCore,
-        wal: LibraryLog,
-        sender: Sender,
-        electorate: Electorate,
+        wal: PySyncObjLog,
+        sender: AppendSender,
+        electorate: VoterRegistry,
         membership: Membership,
-        hand_over: HandOver,
-        backlog: Backlog,
+        hand_over: LeadershipTransfer,
+        backlog: ApplyProgress,
         connected: Callable[[], Collection[str]],
         *,
         now: Callable[[], float],
     ) -> None:
         """`connected` returns the connected peers, and `now` returns monotonic time in seconds."""
         self._core, self._wal, self._sender, self._electorate = core, wal, sender, electorate
-        self._membership, self._hand_over, self._connected, self._now = membership, hand_over, connected, now
-        self._backlog, self._trouble_of = backlog, backlog.trouble_of
+        self._membership, self._leadership_transfer, self._connected, self._now = membership, hand_over, connected, now
+        self._backlog, self._get_health = backlog, backlog.get_health
         self._wanted: tuple[str, ...] = ()
-        self._claimed_until_s = 0.0
+        self._locked_until_s = 0.0
 
     def step(self, wanted: Collection[str]) -> VoterChange:
         """Take the next step towards the `wanted` voters. Call this only on the leader."""
         names = tuple(sorted(set(wanted)))
         self._require_possible(names)
-        self._wanted, self._claimed_until_s = names, self._now() + CLAIM_S
+        self._wanted, self._locked_until_s = names, self._now() + CHANGE_LOCK_S
         waits_for = self._take_step(names)
         if not waits_for:
-            self._claimed_until_s = 0.0
+            self._locked_until_s = 0.0
         return VoterChange(self._electorate.voters.members, waits_for)
 
     def _require_possible(self, wanted: tuple[str, ...]) -> None:
-        if wanted != self._wanted and self._now() < self._claimed_until_s:
+        if wanted != self._wanted and self._now() < self._locked_until_s:
             reason = f"somebody else is changing the replicas that vote to {', '.join(self._wanted)}"
-            raise ChangeRefused(f"{reason}: wait until that has ended, then look at `describe`")
-        if unknown := [replica for replica in wanted if replica not in self._electorate.named]:
+            raise MembershipChangeRefused(f"{reason}: wait until that has ended, then look at `describe`")
+        if unknown := [replica for replica in wanted if replica not in self._electorate.configured_replicas]:
             reason = f"the leader, {self._electorate.replica}, has no replica {', '.join(unknown)} in its cluster.yml"
-            raise ChangeRefused(f"{reason}: add it there on every machine, and restart the group's replicas one by one")
+            raise MembershipChangeRefused(
+                f"{reason}: add it there on every machine, and restart the group's replicas one by one"
+            )
         connected = set(self._connected())
-        if outdated := sorted(replica for replica in connected if not self._membership.changes_voters(replica)):
-            raise ChangeRefused(f"{', '.join(outdated)} runs a version that cannot change who votes: upgrade it first")
+        if outdated := sorted(replica for replica in connected if not self._membership.supports_voter_changes(replica)):
+            raise MembershipChangeRefused(
+                f"{', '.join(outdated)} runs a version that cannot change who votes: upgrade it first"
+            )
         up = {self._electorate.replica, *connected}
         if 2 * len(up.intersection(wanted)) <= len(wanted):
             unavailable = ", ".join(replica for replica in wanted if replica not in up) or "nobody"
             reason = f"without {unavailable} no majority of {', '.join(wanted) or 'no replica'} would be up"
-            raise ChangeRefused(f"{reason}, and the group would stop: start them first")
+            raise MembershipChangeRefused(f"{reason}, and the group would stop: start them first")
         members = self._electorate.voters.members
         # If writes are already refused, still keep every running voter, because it may be the first to regain disk
         # space.
-        is_worse = not self._needs_full(members) or any(replica in up and replica not in wanted for replica in members)
-        if self._needs_full(wanted) and is_worse:
-            full = next(replica for replica in wanted if self._trouble_of(replica).is_full)
-            raise ChangeRefused(f"each write would need replica {full}, and {self._trouble_of(full).sentence}")
+        is_worse = not self._quorum_needs_full_disk(members) or any(
+            replica in up and replica not in wanted for replica in members
+        )
+        if self._quorum_needs_full_disk(wanted) and is_worse:
+            full = next(replica for replica in wanted if self._get_health(replica).is_full)
+            raise MembershipChangeRefused(f"each write would need replica {full}, and {self._get_health(full).message}")
 
-    def _needs_full(self, voters: tuple[str, ...]) -> bool:
+    def _quorum_needs_full_disk(self, voters: tuple[str, ...]) -> bool:
         """Return whether every majority of `voters` includes a replica whose disk is full."""
-        return 2 * sum(self._trouble_of(voter).is_full for voter in voters) >= len(voters)
+        return 2 * sum(self._get_health(voter).is_full for voter in voters) >= len(voters)
 
     def _take_step(self, wanted: tuple[str, ...]) -> str:
         """Advance the change. Return the condition to wait for, or an empty string if the change is complete."""
@@ -86,37 +92,37 @@ class VoterChanger:
             if is_complete and not electorate.voters.number:
                 return ""  # the voters have never been changed
             if electorate.voters.term != self._core.term:
-                electorate.take_over()
-            electorate.tell_all(asks=True)
+                electorate.reissue()
+            electorate.broadcast_voters(asks=True)
             return "" if electorate.is_settled and is_complete else "a majority to acknowledge the set of voters"
         if is_complete:
             return ""
         commit_index = self._core.commit_index
         if self._sender.quorum_index < commit_index or self._wal.term_at(commit_index) != self._core.term:
             return "a majority to have all records"
-        return self._add(wanted, members) or self._remove(wanted, members)
+        return self._add_voter(wanted, members) or self._remove_voter(wanted, members)
 
-    def _add(self, wanted: tuple[str, ...], members: tuple[str, ...]) -> str:
+    def _add_voter(self, wanted: tuple[str, ...], members: tuple[str, ...]) -> str:
         """Add the first new voter that is ready. Return the condition to wait for, or "" if none is left to add."""
         missing = [replica for replica in wanted if replica not in members]
-        waits_for = [self._lacks(replica) for replica in missing]
+        waits_for = [self._unmet_condition(replica) for replica in missing]
         for replica, reason in zip(missing, waits_for, strict=True):
             if not reason:
                 return self._adopt((*members, replica))
         return waits_for[0] if waits_for else ""
 
-    def _lacks(self, replica: str) -> str:
+    def _unmet_condition(self, replica: str) -> str:
         """Return the condition a replica must meet before it can join a quorum, or "" if it is ready."""
         if replica == self._electorate.replica:
             return ""
         if replica not in self._connected():
             return f"{replica} to be started"
         follower, last = self._sender.followers[replica], self._core.commit_index
-        if follower.learner or not follower.match_index or follower.match_index + BEHIND_RECORDS_MAX < last:
-            return f"{replica} to catch up: {self._backlog.progress(replica, follower.match_index, last)}"
+        if follower.learner or not follower.match_index or follower.match_index + NEW_VOTER_LAG_RECORDS_MAX < last:
+            return f"{replica} to catch up: {self._backlog.describe_progress(replica, follower.match_index, last)}"
         return ""
 
-    def _remove(self, wanted: tuple[str, ...], members: tuple[str, ...]) -> str:
+    def _remove_voter(self, wanted: tuple[str, ...], members: tuple[str, ...]) -> str:
         """Remove one unwanted voter, preferring a disconnected one.
 
         The leader never removes itself. It transfers leadership instead, and its successor removes it.
@@ -126,15 +132,15 @@ class VoterChanger:
         for _, voter in leaving:
             if voter != self._electorate.replica:
                 return self._adopt(tuple(other for other in members if other != voter))
-        waits_for = self._hand_over.begin(*wanted)
+        waits_for = self._leadership_transfer.begin(*wanted)
         return waits_for or f"another replica to lead instead of {self._electorate.replica}"
 
     def _adopt(self, members: tuple[str, ...]) -> str:
         members = tuple(sorted(members))
-        unmet = [reason for reason in map(self._lacks, members) if reason]
+        unmet = [reason for reason in map(self._unmet_condition, members) if reason]
         if 2 * len(unmet) >= len(members):
             return unmet[0]
         voters = self._electorate.voters
-        self._electorate.adopt(Voters(self._core.term, voters.number + 1, members))
-        self._electorate.tell_all(asks=True)
+        self._electorate.adopt(VoterSet(self._core.term, voters.number + 1, members))
+        self._electorate.broadcast_voters(asks=True)
         return "a majority to acknowledge the set of voters"

@@ -10,17 +10,17 @@ from collections.abc import Callable
 from typing import Any, Final, NamedTuple, Protocol
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.transport.frames import Record
+from engine.replication.transport.frames import ReceivedRecord
 from engine.replication.transport.messages import Ack, Append
 
 REJECTION_REPEAT_S: Final = 0.25
 """Interval at which a rejection is repeated in case it was lost. Pipelined appends share one rejection."""
 
-LibraryMessage = dict[str, Any]
+PySyncObjMessage = dict[str, Any]
 """A message in PySyncObj's dictionary format."""
 
 
-class GuardedLog(Protocol):
+class FilteredLogView(Protocol):
     """The view of the local log that `MessageFilter` needs."""
 
     @property
@@ -39,7 +39,7 @@ class GuardedLog(Protocol):
         """Return the term of the record at an index between `base_index` and `last_index`."""
 
 
-class Answer(NamedTuple):
+class AppendResponse(NamedTuple):
     """The response to an append: an `Ack` without the term, which is added when it is sent."""
 
     next_index: int
@@ -47,23 +47,23 @@ class Answer(NamedTuple):
     success: bool
 
 
-class Verdict(NamedTuple):
+class FilteredAppend(NamedTuple):
     """A filtered append: the message to pass to PySyncObj, and an optional direct response to the leader."""
 
-    deliver: LibraryMessage
-    answer: Answer | None
+    deliver: PySyncObjMessage
+    response: AppendResponse | None
 
 
 class _Rejection(NamedTuple):
     term: int
     hint: int
-    told_at_s: float
+    sent_at_s: float
 
 
-class Guard:
+class MessageFilter:
     """Trims or rejects appends, and drops stale acknowledgements and duplicate votes, before PySyncObj sees them."""
 
-    def __init__(self, log: GuardedLog, now: Callable[[], float]) -> None:
+    def __init__(self, log: FilteredLogView, now: Callable[[], float]) -> None:
         """`now` returns monotonic time in seconds."""
         self._log = log
         self._now = now
@@ -86,7 +86,7 @@ class Guard:
         """Return whether an acknowledgement belongs to the current term. Others must be ignored (flaw 4)."""
         return ack.term == current_term
 
-    def judge(self, peer: str, append: Append, records: list[Record]) -> Verdict:
+    def filter_append(self, peer: str, append: Append, records: list[ReceivedRecord]) -> FilteredAppend:
         """Trim the current leader's `Append` to its new records (flaw 1), or reject it once with a hint (flaw 2)."""
         log = self._log
         previous = append.previous_index
@@ -94,18 +94,20 @@ class Guard:
             return self._reject(peer, append)
         self._rejections.pop(peer, None)
         if previous < log.base_index:
-            return self._above_base(append, records)
+            return self._trim_below_base(append, records)
         return self._trim(append, previous, append.previous_term, records)
 
-    def _above_base(self, append: Append, records: list[Record]) -> Verdict:
+    def _trim_below_base(self, append: Append, records: list[ReceivedRecord]) -> FilteredAppend:
         """Skip the records at or below the log's base, which are committed and must equal the leader's."""
         log = self._log
         skipped_count = log.base_index - append.previous_index
         if len(records) <= skipped_count:
-            return self._heartbeat(append, log.commit_index, Answer(log.base_index + 1, reset=False, success=True))
+            return self._reduce_to_heartbeat(
+                append, log.commit_index, AppendResponse(log.base_index + 1, reset=False, success=True)
+            )
         return self._trim(append, log.base_index, log.term_at(log.base_index), records[skipped_count:])
 
-    def _trim(self, append: Append, previous: int, previous_term: int, records: list[Record]) -> Verdict:
+    def _trim(self, append: Append, previous: int, previous_term: int, records: list[ReceivedRecord]) -> FilteredAppend:
         log = self._log
         last, matching_count = log.last_index, 0
         for record in records:
@@ -114,30 +116,34 @@ class Guard:
             previous, previous_term, matching_count = record.log_index, record.term, matching_count + 1
         records = records[matching_count:] if matching_count else records
         if previous < last and not records:
-            return self._heartbeat(append, min(append.commit_index, previous), Answer(previous + 1, False, True))
+            return self._reduce_to_heartbeat(
+                append, min(append.commit_index, previous), AppendResponse(previous + 1, False, True)
+            )
         if previous < last and previous < log.commit_index:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
                 f"the leader wants to replace record {previous + 1}, but all up to {log.commit_index} are committed "
                 "here: two histories exist; stop the group and compare its replicas with `verify` and `audit`",
             )
-        return Verdict(_library_append(append, previous, previous_term, records), None)
+        return FilteredAppend(_build_library_append(append, previous, previous_term, records), None)
 
-    def _reject(self, peer: str, append: Append) -> Verdict:
+    def _reject(self, peer: str, append: Append) -> FilteredAppend:
         rejection, now = self._rejections.get(peer), self._now()
         commit_index = self._log.commit_index
         if (
             rejection is not None
             and rejection.term == append.term
             and append.previous_index >= rejection.hint
-            and now - rejection.told_at_s < REJECTION_REPEAT_S
+            and now - rejection.sent_at_s < REJECTION_REPEAT_S
         ):
-            return self._heartbeat(append, commit_index, Answer(self._log.last_index + 1, False, False))
-        hint = self._hint(append.previous_index)
+            return self._reduce_to_heartbeat(
+                append, commit_index, AppendResponse(self._log.last_index + 1, False, False)
+            )
+        hint = self._find_resend_index(append.previous_index)
         self._rejections[peer] = _Rejection(append.term, hint, now)
-        return self._heartbeat(append, commit_index, Answer(hint, reset=True, success=False))
+        return self._reduce_to_heartbeat(append, commit_index, AppendResponse(hint, reset=True, success=False))
 
-    def _hint(self, previous: int) -> int:
+    def _find_resend_index(self, previous: int) -> int:
         """Return the index from which the leader should resend: after this log's end, or the conflicting term's
         start.
         """
@@ -150,13 +156,15 @@ class Guard:
             hint -= 1
         return hint
 
-    def _heartbeat(self, append: Append, commit_index: int, answer: Answer) -> Verdict:
+    def _reduce_to_heartbeat(self, append: Append, commit_index: int, response: AppendResponse) -> FilteredAppend:
         """Reduce an append to a heartbeat whose commit index covers only verified records (flaw 3)."""
         commit_index = max(commit_index, self._log.commit_index)
-        return Verdict({"type": "append_entries", "term": append.term, "commit_index": commit_index}, answer)
+        return FilteredAppend({"type": "append_entries", "term": append.term, "commit_index": commit_index}, response)
 
 
-def _library_append(append: Append, previous: int, previous_term: int, records: list[Record]) -> LibraryMessage:
+def _build_library_append(
+    append: Append, previous: int, previous_term: int, records: list[ReceivedRecord]
+) -> PySyncObjMessage:
     return {
         "type": "append_entries",
         "term": append.term,

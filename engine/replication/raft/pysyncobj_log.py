@@ -12,18 +12,18 @@ from pysyncobj.journal import Journal
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.transport.frames import Buffer
-from engine.replication.wal.segmented_log import Entry, SegmentedLog
+from engine.replication.wal.segmented_log import LogEntry, SegmentedLog
 
 NO_COMMAND: Final = b""
-FORGET_STEP_BYTES: Final = 4 << 20
+TRIM_STEP_BYTES_MIN: Final = 4 << 20
 """Minimum number of bytes trimmed from the log at once, because each trim writes a record of its own."""
-REST_EVERY_S: Final = 1.0
+MAINTENANCE_INTERVAL_S: Final = 1.0
 
-Row = tuple[bytes, int, int]
+JournalRow = tuple[bytes, int, int]
 """A record as PySyncObj sees it: (empty command, log index, term)."""
 
 
-class LibraryLog(Journal):  # type: ignore[misc]
+class PySyncObjLog(Journal):  # type: ignore[misc]
     """Adapts a `SegmentedLog` to PySyncObj's `Journal` interface. Use it only on the event loop."""
 
     def __init__(self, log: SegmentedLog, commit_index: Callable[[], int] = lambda: 0) -> None:
@@ -31,7 +31,7 @@ class LibraryLog(Journal):  # type: ignore[misc]
         self._log, self._index = log, log.index
         self._commit_index = commit_index
 
-    def follow_commit(self, commit_index: Callable[[], int]) -> None:
+    def set_commit_source(self, commit_index: Callable[[], int]) -> None:
         """Set the function that returns the commit index, after the Raft core has been created."""
         self._commit_index = commit_index
 
@@ -69,15 +69,15 @@ class LibraryLog(Journal):  # type: ignore[misc]
         """Return the term of a retained record or of the base."""
         return self._index.term_at(log_index)
 
-    def entry_at(self, log_index: int) -> Entry:
+    def entry_at(self, log_index: int) -> LogEntry:
         """Return one record, from the cache or from disk."""
         return self._log.entry_at(log_index)
 
-    def bytes_of(self, log_index: int) -> int:
+    def length_at(self, log_index: int) -> int:
         """Return the size in bytes of a retained record."""
         return self._log.length_at(log_index)
 
-    def run_from(self, first: int, count_max: int, bytes_max: int) -> tuple[int, int]:
+    def measure_batch(self, first: int, count_max: int, bytes_max: int) -> tuple[int, int]:
         """Return the (count, bytes) of the records from `first` onwards that fit the limits.
 
         The count is at least 1.
@@ -95,18 +95,18 @@ class LibraryLog(Journal):  # type: ignore[misc]
         """Register the callbacks for a completed write batch and for a disk failure."""
         self._log.on_durable, self._log.on_failure = became_durable, failed
 
-    def write_soon(self) -> None:
+    def start_sync(self) -> None:
         """Start writing and syncing the appended records."""
         self._log.start_sync()
 
-    def forget_to(self, log_index: int, keep_bytes: int) -> None:
+    def discard_through(self, log_index: int, keep_bytes: int) -> None:
         """Discard records up to `log_index`, but retain at least the newest `keep_bytes`."""
-        spare_bytes, step_bytes = self._index.payload_bytes - keep_bytes, min(FORGET_STEP_BYTES, keep_bytes + 1)
+        spare_bytes, step_bytes = self._index.payload_bytes - keep_bytes, min(TRIM_STEP_BYTES_MIN, keep_bytes + 1)
         if spare_bytes < step_bytes:  # return before any lookup, because this runs ten times per second
             return
-        log_index = min(log_index, self._index.fits_in(spare_bytes))
-        if log_index > self._index.base_index and self._index.bytes_to(log_index) >= step_bytes:
-            self._log.forget_to(log_index)
+        log_index = min(log_index, self._index.last_index_within(spare_bytes))
+        if log_index > self._index.base_index and self._index.bytes_through(log_index) >= step_bytes:
+            self._log.discard_through(log_index)
 
     def restart_at(self, log_index: int, term: int) -> None:
         """Discard all records and continue after a snapshot's index and term."""
@@ -145,7 +145,7 @@ class LibraryLog(Journal):  # type: ignore[misc]
         """Raise `EngineStopped`, because the log must never be cleared (flaw 9)."""
         raise EngineStopped(ExitCode.FAILED, "the Raft library wants to clear the log: report this as a bug")
 
-    def __getitem__(self, item: int | slice) -> Row | list[Row]:
+    def __getitem__(self, item: int | slice) -> JournalRow | list[JournalRow]:
         """Return the row or rows at a list position, where position 0 is the base."""
         if item == -1:
             return NO_COMMAND, self._index.last_index, self._index.last_term
@@ -157,7 +157,7 @@ class LibraryLog(Journal):  # type: ignore[misc]
         """Return the number of retained records, plus one for the base."""
         return self._index.last_index - self._index.base_index + 1
 
-    def _row(self, position: int) -> Row:
+    def _row(self, position: int) -> JournalRow:
         log_index = self._index.base_index + position
         return NO_COMMAND, log_index, self._index.term_at(log_index)
 
@@ -182,7 +182,7 @@ class LibraryLog(Journal):  # type: ignore[misc]
 
     def onOneSecondTimer(self) -> None:  # noqa: N802
         """Run the log's idle maintenance. PySyncObj calls this about once per second."""
-        self._log.rest()
+        self._log.maintain()
 
     def _destroy(self) -> None:
         """Do nothing, because `close` releases the log."""

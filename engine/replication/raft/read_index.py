@@ -10,50 +10,50 @@
 from collections.abc import Callable
 from typing import NamedTuple
 
-from engine.replication.interface import Proposed
+from engine.replication.interface import ProposalCallback
 from engine.replication.raft.core import RaftCore
-from engine.replication.raft.peer_clocks import Clocks
-from engine.replication.raft.pysyncobj_log import LibraryLog
-from engine.replication.raft.sender import Sender
-from engine.replication.raft.voters import Electorate
+from engine.replication.raft.peer_clocks import PeerClocks
+from engine.replication.raft.pysyncobj_log import PySyncObjLog
+from engine.replication.raft.sender import AppendSender
+from engine.replication.raft.voters import VoterRegistry
 
 
-class Confirmed(NamedTuple):
+class ConfirmedReads(NamedTuple):
     """A completed ReadIndex round: the confirmed commit index and the callbacks of the waiting reads."""
 
     log_index: int
-    callbacks: tuple[Proposed, ...]
+    callbacks: tuple[ProposalCallback, ...]
 
 
-class _Round(NamedTuple):
+class _ReadIndexRound(NamedTuple):
     """A ReadIndex round in progress, shared by all reads that were waiting when it began."""
 
     log_index: int
     """The commit index when the round began."""
-    callbacks: tuple[Proposed, ...]
-    numbers: set[int]
+    callbacks: tuple[ProposalCallback, ...]
+    request_numbers: set[int]
     """The numbers of the clock requests sent in this round."""
     confirmed: set[str]
     """The voters that have responded to a request of this round."""
-    asked_at_s: float
+    started_at_s: float
 
 
-class Confirming:
+class ReadIndex:
     """Confirms leadership for linearizable reads. One round runs at a time, and later reads join the next round."""
 
     def __init__(
         self,
         core: RaftCore,
-        wal: LibraryLog,
-        sender: Sender,
-        clocks: Clocks,
-        electorate: Electorate,
+        wal: PySyncObjLog,
+        sender: AppendSender,
+        clocks: PeerClocks,
+        electorate: VoterRegistry,
         now: Callable[[], float],
     ) -> None:
         """Start with no round in progress."""
         self._core, self._wal, self._sender, self._clocks = core, wal, sender, clocks
         self._electorate, self._now = electorate, now
-        self._round: _Round | None = None
+        self._round: _ReadIndexRound | None = None
 
     @property
     def is_busy(self) -> bool:
@@ -65,53 +65,53 @@ class Confirming:
         commit_index = self._core.commit_index
         if commit_index < self._wal.base_index or self._wal.term_at(commit_index) != self._core.term:
             return False
-        return self._electorate.may_campaign and self._electorate.is_majority(1 + len(self._askable()))
+        return self._electorate.may_campaign and self._electorate.is_majority(1 + len(self._eligible_voters()))
 
-    def begin(self, callbacks: tuple[Proposed, ...]) -> None:
+    def begin(self, callbacks: tuple[ProposalCallback, ...]) -> None:
         """Start a round, querying only the fastest voters if they form a majority with the leader."""
-        self._round = _Round(self._core.commit_index, callbacks, set(), set(), self._now())
-        fastest = [peer for peer in self._askable() if peer in self._sender.quick_voters]
-        self._ask(fastest if self._electorate.is_majority(1 + len(fastest)) else self._askable())
+        self._round = _ReadIndexRound(self._core.commit_index, callbacks, set(), set(), self._now())
+        fastest = [peer for peer in self._eligible_voters() if peer in self._sender.quick_voters]
+        self._send_requests(fastest if self._electorate.is_majority(1 + len(fastest)) else self._eligible_voters())
 
     def step(self) -> None:
         """Query all voters again if an earlier round is still unconfirmed. Call this once per tick."""
         current = self._round
-        if current is not None and current.asked_at_s < self._now() and not self._is_confirmed(current):
-            self._ask(self._askable())
+        if current is not None and current.started_at_s < self._now() and not self._is_confirmed(current):
+            self._send_requests(self._eligible_voters())
 
-    def answered(self, peer: str, number: int) -> None:
+    def handle_response(self, peer: str, number: int) -> None:
         """Count a peer's clock response if its number belongs to the current round."""
-        if self._round is not None and number in self._round.numbers:
+        if self._round is not None and number in self._round.request_numbers:
             self._round.confirmed.add(peer)
 
-    def take_confirmed(self, applied_index: int) -> Confirmed | None:
+    def take_confirmed(self, applied_index: int) -> ConfirmedReads | None:
         """Finish and return the current round if it is confirmed and its log index has been delivered."""
         current = self._round
         if current is None or applied_index < current.log_index or not self._is_confirmed(current):
             return None
         self._round = None
-        return Confirmed(current.log_index, current.callbacks)
+        return ConfirmedReads(current.log_index, current.callbacks)
 
-    def give_up(self) -> tuple[Proposed, ...]:
+    def cancel_round(self) -> tuple[ProposalCallback, ...]:
         """Cancel the current round, for example after losing leadership, and return its callbacks."""
         current, self._round = self._round, None
         return () if current is None else current.callbacks
 
-    def _is_confirmed(self, one: _Round) -> bool:
-        return self._electorate.is_majority(1 + len(one.confirmed.intersection(self._electorate.others)))
+    def _is_confirmed(self, current: _ReadIndexRound) -> bool:
+        return self._electorate.is_majority(1 + len(current.confirmed.intersection(self._electorate.other_voters)))
 
-    def _askable(self) -> list[str]:
+    def _eligible_voters(self) -> list[str]:
         """Return the voters whose responses can confirm leadership.
 
         A peer counts only after it has acknowledged as a voter on the current connection, because it may have
         reconnected with an empty disk.
         """
-        others = self._electorate.others
-        return [peer for peer in others if self._sender.has_heard_voter(peer) and self._clocks.can_ask(peer)]
+        others = self._electorate.other_voters
+        return [peer for peer in others if self._sender.is_confirmed_voter(peer) and self._clocks.can_request(peer)]
 
-    def _ask(self, peers: list[str]) -> None:
+    def _send_requests(self, peers: list[str]) -> None:
         for peer in peers:
             self._sender.send_heartbeat(peer)
-            number = self._clocks.ask(peer, apart=True)
+            number = self._clocks.send_request(peer, unique=True)
             if self._round is not None and number is not None:
-                self._round.numbers.add(number)
+                self._round.request_numbers.add(number)

@@ -13,9 +13,9 @@ from typing import Final, NamedTuple
 
 from engine.core.bounds import LOG_RECORD_BYTES_TARGET
 from engine.replication.raft.core import RaftCore
-from engine.replication.raft.pysyncobj_log import LibraryLog
+from engine.replication.raft.pysyncobj_log import PySyncObjLog
 from engine.replication.raft.settings import RaftSettings
-from engine.replication.raft.voters import Electorate
+from engine.replication.raft.voters import VoterRegistry
 from engine.replication.transport.connection import JOIN_BYTES_MAX
 from engine.replication.transport.frames import APPEND_BYTES_MAX, APPEND_RECORDS_MAX, Buffer
 from engine.replication.transport.messages import Ack, Append, Promote
@@ -26,27 +26,27 @@ from engine.replication.transport.transport import Transport
 # is waiting for, and the others write several records for almost the cost of one. Large records and records in quick
 # succession go to all followers at once.
 
-LONE_BYTES_MAX: Final = LOG_RECORD_BYTES_TARGET
+SMALL_RECORD_BYTES_MAX: Final = LOG_RECORD_BYTES_TARGET
 """Largest record that may go to the fastest followers first.
 
 A larger record indicates bulk load, so it goes to all followers at once to keep them from lagging.
 """
-PUT_OFF_BYTES_MAX: Final = 512 << 10
+DEFERRED_BYTES_MAX: Final = 512 << 10
 """After this many bytes have been deferred, the next record goes to all followers along with their backlog.
 
 A heartbeat carries only one append, so the deferred followers would otherwise fall behind.
 """
-FIRST_S_MAX: Final = 0.01
+DEFERRAL_S_MAX: Final = 0.01
 """Longest wait for a commit before a deferred record is sent to the remaining followers."""
-FIRST_S_MIN: Final = 0.002
+DEFERRAL_S_MIN: Final = 0.002
 """Shortest wait for a commit before a deferred record is sent to the remaining followers."""
-USUAL_MULTIPLE: Final = 3
+DEFERRAL_MULTIPLIER: Final = 3
 """The deferral lasts this multiple of the average response time, so one stalled disk barely delays a commit."""
-USUAL_RECORDS: Final = 16
+RESPONSE_AVERAGE_RECORDS: Final = 16
 """Approximate number of records over which the response time is averaged."""
 
 
-class Precedence:
+class FastQuorum:
     """Selects the fastest followers that complete a quorum, and briefly defers sending to the others."""
 
     def __init__(
@@ -60,76 +60,76 @@ class Precedence:
     ) -> None:
         """`call_later(seconds, callback, log_index)` sets a timer.
 
-        `turn_soon` requests a turn to send deferred records.
+        `schedule_turn` requests a turn to send deferred records.
         """
-        self.first: tuple[str, ...] = ()
+        self.fastest: tuple[str, ...] = ()
         """The fastest followers, just enough to form a quorum with the leader."""
-        self.elect(peers)
+        self.set_voters(peers)
         self._commit_index, self._call_later, self._turn_soon, self._now = commit_index, call_later, turn_soon, now
-        self._first_known_index = 0
-        self._until_index = self._put_off_bytes = 0
+        self._ranked_index = 0
+        self._deferred_index = self._deferred_bytes = 0
         self._sent_at_s = 0.0
-        self._looks: asyncio.TimerHandle | None = None
-        self._usual_s = FIRST_S_MAX
+        self._deferral_timer: asyncio.TimerHandle | None = None
+        self._average_response_s = DEFERRAL_S_MAX
         """Moving average of the fastest follower's response time, in seconds."""
 
-    def elect(self, peers: Collection[str]) -> None:
+    def set_voters(self, peers: Collection[str]) -> None:
         """Set the peers that vote together with this replica, and reset their ranking."""
         self._order = tuple(sorted(peers))
         self._needed = (len(self._order) + 1) // 2
-        self.first = self._order[: self._needed]
+        self.fastest = self._order[: self._needed]
 
     def begin_term(self) -> None:
         """Clear any deferral that is left from an earlier term."""
-        self._until_index = self._first_known_index = 0
+        self._deferred_index = self._ranked_index = 0
 
-    def holds(self, peer: str, log_index: int, last_index: int) -> None:
+    def record_ack(self, peer: str, log_index: int, last_index: int) -> None:
         """Record a voter's acknowledgement. The first voter to acknowledge `last_index` is ranked fastest."""
-        if log_index == last_index > self._first_known_index:
-            self._first_known_index = last_index
-            if log_index == self._until_index:
-                response_s = min(self._now() - self._sent_at_s, FIRST_S_MAX)
-                self._usual_s += (response_s - self._usual_s) / USUAL_RECORDS
-            if peer in self.first:
+        if log_index == last_index > self._ranked_index:
+            self._ranked_index = last_index
+            if log_index == self._deferred_index:
+                response_s = min(self._now() - self._sent_at_s, DEFERRAL_S_MAX)
+                self._average_response_s += (response_s - self._average_response_s) / RESPONSE_AVERAGE_RECORDS
+            if peer in self.fastest:
                 return
             self._order = (peer, *(other for other in self._order if other != peer))
-            self.first = self._order[: self._needed]
+            self.fastest = self._order[: self._needed]
 
-    def put_off(self, last_index: int, size: int) -> None:
+    def defer(self, last_index: int, size: int) -> None:
         """Defer the record at `last_index` (`size` bytes) for the slower followers, unless too much is deferred.
 
         All earlier records must be committed.
         """
-        if last_index <= self._until_index:
+        if last_index <= self._deferred_index:
             return
-        self._put_off_bytes += size
-        if self._put_off_bytes > PUT_OFF_BYTES_MAX:
-            self._put_off_bytes = 0
+        self._deferred_bytes += size
+        if self._deferred_bytes > DEFERRED_BYTES_MAX:
+            self._deferred_bytes = 0
             return
-        self._until_index, self._sent_at_s = last_index, self._now()
-        wait_s = min(max(USUAL_MULTIPLE * self._usual_s, FIRST_S_MIN), FIRST_S_MAX)
-        if self._looks is not None:
-            self._looks.cancel()  # avoid a needless wake-up
-        self._looks = self._call_later(wait_s, self._look_after, last_index)
+        self._deferred_index, self._sent_at_s = last_index, self._now()
+        wait_s = min(max(DEFERRAL_MULTIPLIER * self._average_response_s, DEFERRAL_S_MIN), DEFERRAL_S_MAX)
+        if self._deferral_timer is not None:
+            self._deferral_timer.cancel()  # avoid a needless wake-up
+        self._deferral_timer = self._call_later(wait_s, self._end_deferral, last_index)
 
-    def puts_off(self, peer: str, last_index: int) -> bool:
+    def is_deferred(self, peer: str, last_index: int) -> bool:
         """Return whether sending the records up to `last_index` to this follower is currently deferred."""
-        return last_index <= self._until_index and peer not in self.first
+        return last_index <= self._deferred_index and peer not in self.fastest
 
-    def _look_after(self, log_index: int) -> None:
+    def _end_deferral(self, log_index: int) -> None:
         if log_index > self._commit_index():
-            self._until_index = 0
+            self._deferred_index = 0
             self._turn_soon()
 
 
-class Sent(NamedTuple):
+class InFlightAppend(NamedTuple):
     """An unacknowledged append, described by its last log index and its size in bytes."""
 
     last_index: int
     size: int
 
 
-class Run(NamedTuple):
+class AppendBatch(NamedTuple):
     """The consecutive records of one append, as parallel lists in the form that `Append` needs."""
 
     first: int
@@ -139,103 +139,103 @@ class Run(NamedTuple):
     payload: list[Buffer]
 
 
-NO_RUN: Final = Run(0, [], [], [], [])
+EMPTY_BATCH: Final = AppendBatch(0, [], [], [], [])
 
 
-class Follower:
+class FollowerState:
     """The leader's replication state for one follower in the current term."""
 
     def __init__(self, next_index: int) -> None:
         """Start with nothing acknowledged. `next_index` is the next record to send."""
         self.next_index = next_index
         self.match_index = 0
-        self.told_index = 0
+        self.sent_commit_index = 0
         """The commit index most recently sent to the follower."""
         self.learner = False
-        self.answered = False
+        self.has_responded = False
         """Whether the follower has responded as a voter since PySyncObj's last tick."""
-        self.window: deque[Sent] = deque()
+        self.window: deque[InFlightAppend] = deque()
         self.window_bytes = 0
 
-    def forget_window(self) -> None:
+    def clear_window(self) -> None:
         """Clear the window of unacknowledged appends."""
         self.window.clear()
         self.window_bytes = 0
 
-    def acknowledged(self, log_index: int) -> None:
+    def record_ack(self, log_index: int) -> None:
         """Record that the follower has made all records up to `log_index` durable, and free its window."""
         self.match_index = max(self.match_index, log_index)
         while self.window and self.window[0].last_index <= log_index:
             self.window_bytes -= self.window.popleft().size
 
 
-class Sender:
+class AppendSender:
     """Sends records and heartbeats to the followers and computes the quorum index. Active only on the leader."""
 
     def __init__(
         self,
         core: RaftCore,
-        wal: LibraryLog,
+        wal: PySyncObjLog,
         transport: Transport,
         settings: RaftSettings,
         *,
         behind: Callable[[str], None],
         newest_hash: Callable[[], tuple[int, bytes]],
-        precedence: Precedence,
-        electorate: Electorate,
+        precedence: FastQuorum,
+        electorate: VoterRegistry,
     ) -> None:
         """`behind(peer)` is called when a follower needs records that the log has already discarded."""
         self._core = core
         self._wal = wal
         self._transport = transport
         self._settings = settings
-        self._behind = behind
+        self._request_snapshot = behind
         self._newest_hash = newest_hash
-        self._precedence = precedence
+        self._fast_quorum = precedence
         self._electorate = electorate
         self._voters: tuple[str, ...] = ()
         """The voters other than this replica."""
-        self._run = NO_RUN
-        self._told_index = 0
+        self._cached_batch = EMPTY_BATCH
+        self._announced_commit_index = 0
         self.quorum_index = 0
         """The highest log index that is durable on a majority of the voters."""
-        self.followers: dict[str, Follower] = {}
-        self.count_on(electorate.others)
+        self.followers: dict[str, FollowerState] = {}
+        self.set_voters(electorate.other_voters)
 
-    def count_on(self, voters: Collection[str]) -> None:
+    def set_voters(self, voters: Collection[str]) -> None:
         """Set the peers that vote together with this replica, and recompute the quorum index."""
         for peer in self._core.nodes:
             if peer not in self.followers:
-                self.followers[peer] = Follower(self._wal.last_index + 1)
+                self.followers[peer] = FollowerState(self._wal.last_index + 1)
         self._voters = tuple(voters)
-        self._precedence.elect(self._voters)
-        self.count_copies()
+        self._fast_quorum.set_voters(self._voters)
+        self.update_quorum_index()
 
     def begin_term(self) -> None:
         """Reset the state of all followers after this replica has been elected."""
-        self._run, self.quorum_index = NO_RUN, 0
-        self._precedence.begin_term()
+        self._cached_batch, self.quorum_index = EMPTY_BATCH, 0
+        self._fast_quorum.begin_term()
         for peer in self.followers:
-            self.followers[peer] = Follower(self._wal.last_index + 1)
+            self.followers[peer] = FollowerState(self._wal.last_index + 1)
 
     def connection_changed(self, peer: str) -> None:
         """Reset a follower's window and match index after it connects or disconnects.
 
         Its earlier acknowledgements no longer count, because it may return with a different disk in the same term.
         """
-        self.followers[peer] = Follower(self.followers[peer].next_index)
-        self.count_copies()
+        self.followers[peer] = FollowerState(self.followers[peer].next_index)
+        self.update_quorum_index()
 
     def send_records(self) -> None:
         """Fill every follower's send window. A single small record goes to the fastest followers first."""
         last_index = self._wal.last_index
-        if self._is_lone(last_index):
-            self._precedence.put_off(last_index, self._wal.bytes_of(last_index))
+        if self._is_single_small_record(last_index):
+            self._fast_quorum.defer(last_index, self._wal.length_at(last_index))
         for peer in list(self._transport.peers()):
-            if self.followers[peer].next_index <= last_index and not self._precedence.puts_off(peer, last_index):
+            if self.followers[peer].next_index <= last_index and not self._fast_quorum.is_deferred(peer, last_index):
                 while self._send_next(peer, last_index):
                     pass
-        self._tell_commitment()
+        self._announce_commit()
 
     def send_heartbeats(self) -> None:
         """Send each follower the next records that fit its window, or an empty append."""
@@ -251,36 +251,36 @@ class Sender:
     @property
     def quick_voters(self) -> tuple[str, ...]:
         """The fastest followers, just enough to form a quorum with the leader."""
-        return self._precedence.first
+        return self._fast_quorum.fastest
 
-    def has_heard_voter(self, peer: str) -> bool:
+    def is_confirmed_voter(self, peer: str) -> bool:
         """Return whether a peer has acknowledged as a voter in this term and on its current connection."""
         follower = self.followers[peer]
         return follower.match_index > 0 and not follower.learner
 
-    def acknowledged(self, peer: str, ack: Ack) -> None:
+    def handle_ack(self, peer: str, ack: Ack) -> None:
         """Update a follower's state from an acknowledgement of the current term."""
         follower = self.followers[peer]
         follower.learner = ack.learner
-        follower.answered |= not ack.learner
+        follower.has_responded |= not ack.learner
         if ack.reset:
-            follower.forget_window()
+            follower.clear_window()
             follower.next_index = min(ack.next_index, self._wal.last_index + 1)
         elif ack.success:
-            follower.acknowledged(ack.next_index - 1)
+            follower.record_ack(ack.next_index - 1)
             if not ack.learner and peer in self._voters:
-                self._precedence.holds(peer, ack.next_index - 1, self._wal.last_index)
+                self._fast_quorum.record_ack(peer, ack.next_index - 1, self._wal.last_index)
             follower.next_index = max(follower.next_index, ack.next_index)
             if follower.learner:
                 self._promote(peer, follower)
-            self.count_copies()
+            self.update_quorum_index()
 
-    def holds_snapshot(self, peer: str, log_index: int) -> None:
+    def resume_after_snapshot(self, peer: str, log_index: int) -> None:
         """Resume replication after `log_index` for a follower that has installed a snapshot."""
-        self.followers[peer].forget_window()
+        self.followers[peer].clear_window()
         self.followers[peer].next_index = min(log_index, self._wal.last_index) + 1
 
-    def count_copies(self) -> None:
+    def update_quorum_index(self) -> None:
         """Recompute `quorum_index` from the durable index of each voter."""
         followers = self.followers
         copies = [0 if followers[peer].learner else followers[peer].match_index for peer in self._voters]
@@ -292,10 +292,10 @@ class Sender:
         """Report recent responses and match indexes to PySyncObj, capping each match at the quorum index."""
         for peer, follower in self.followers.items():
             match_index = 0 if follower.learner else follower.match_index
-            self._core.show_match(peer, min(match_index, self.quorum_index))
-            if follower.answered:
-                follower.answered = False
-                self._core.heard_from(peer)
+            self._core.set_match_index(peer, min(match_index, self.quorum_index))
+            if follower.has_responded:
+                follower.has_responded = False
+                self._core.record_response(peer)
 
     def ack_changes_nothing(self, peer: str, ack: Ack) -> bool:
         """Return whether a processed acknowledgement leaves nothing to commit and nothing to send."""
@@ -308,48 +308,48 @@ class Sender:
         voters = [peer for peer in peers if peer in self._voters and not self.followers[peer].learner]
         return max(voters, key=lambda peer: self.followers[peer].match_index, default=None)
 
-    def has_all(self, peer: str) -> bool:
+    def has_whole_log(self, peer: str) -> bool:
         """Return whether a follower has acknowledged the whole log."""
-        return not self.lacks(peer)
+        return not self.count_missing_records(peer)
 
-    def lacks(self, peer: str) -> int:
+    def count_missing_records(self, peer: str) -> int:
         """Return how many records a follower has not acknowledged yet."""
         return self._wal.last_index - self.followers[peer].match_index
 
     # Private methods.
 
-    def _tell_commitment(self) -> None:
+    def _announce_commit(self) -> None:
         """Send the new commit index immediately if a large record has just committed, so that followers can apply it.
 
         For small records the next append or heartbeat carries the index, because an extra message would cost as much as
         the record itself.
         """
         commit_index = self._core.commit_index
-        if self._told_index == commit_index:
+        if self._announced_commit_index == commit_index:
             return
-        self._told_index = commit_index
-        if commit_index <= self._wal.base_index or self._wal.bytes_of(commit_index) <= LONE_BYTES_MAX:
+        self._announced_commit_index = commit_index
+        if commit_index <= self._wal.base_index or self._wal.length_at(commit_index) <= SMALL_RECORD_BYTES_MAX:
             return  # a discarded record was announced long ago, and a small one can wait
         for peer in list(self._transport.peers()):
             follower = self.followers[peer]
-            if follower.told_index < commit_index < follower.next_index:
+            if follower.sent_commit_index < commit_index < follower.next_index:
                 self._send_append(peer, 0, (0, b""))
 
-    def _is_lone(self, last_index: int) -> bool:
+    def _is_single_small_record(self, last_index: int) -> bool:
         """Return whether exactly one small record is uncommitted and the fastest followers have all earlier ones."""
-        if last_index != self._core.commit_index + 1 or self._wal.bytes_of(last_index) > LONE_BYTES_MAX:
+        if last_index != self._core.commit_index + 1 or self._wal.length_at(last_index) > SMALL_RECORD_BYTES_MAX:
             return False
-        for peer in self._precedence.first:
+        for peer in self._fast_quorum.fastest:
             follower = self.followers[peer]
             if follower.match_index != last_index - 1 or follower.learner or follower.window:
                 return False
         return True
 
-    def _promote(self, peer: str, follower: Follower) -> None:
+    def _promote(self, peer: str, follower: FollowerState) -> None:
         """Promote a learner that has every committed record, if the latest commit belongs to the current term."""
         commit_index = self._core.commit_index
         if follower.match_index >= commit_index and self._wal.term_at(commit_index) == self._core.term:
-            self._electorate.tell(peer)
+            self._electorate.send_voters(peer)
             self._transport.send(peer, Promote(self._core.term, commit_index))
 
     def _send_next(self, peer: str, last_index: int, state_hash: tuple[int, bytes] = (0, b"")) -> bool:
@@ -362,14 +362,14 @@ class Sender:
         if room <= 0:
             return False
         if first <= wal.base_index:
-            self._behind(peer)
+            self._request_snapshot(peer)
             return False
         if not self._transport.writable(peer):
             return False
-        count, size = wal.run_from(first, APPEND_RECORDS_MAX, min(APPEND_BYTES_MAX, room))
+        count, size = wal.measure_batch(first, APPEND_RECORDS_MAX, min(APPEND_BYTES_MAX, room))
         self._send_append(peer, count, state_hash)
         follower.next_index = first + count
-        follower.window.append(Sent(first + count - 1, size))
+        follower.window.append(InFlightAppend(first + count - 1, size))
         follower.window_bytes += size
         return True
 
@@ -380,16 +380,16 @@ class Sender:
         """
         wal, core = self._wal, self._core
         previous = max(self.followers[peer].next_index - 1, wal.base_index)
-        batch = self._run_of(previous + 1, count)
-        self.followers[peer].told_index = core.commit_index
+        batch = self._load_batch(previous + 1, count)
+        self.followers[peer].sent_commit_index = core.commit_index
         record_fields = (batch.terms, batch.lengths, batch.checksums)
         message = Append(core.term, core.commit_index, previous, wal.term_at(previous), *record_fields, *state_hash)
         self._transport.send(peer, message, batch.payload)
 
-    def _run_of(self, first: int, count: int) -> Run:
+    def _load_batch(self, first: int, count: int) -> AppendBatch:
         """Return `count` records starting at `first`. The result is cached for followers at the same index."""
-        if (first, count) != (self._run.first, len(self._run.terms)):
-            self._run = batch = Run(first, [], [], [], [])
+        if (first, count) != (self._cached_batch.first, len(self._cached_batch.terms)):
+            self._cached_batch = batch = AppendBatch(first, [], [], [], [])
             for log_index in range(first, first + count):
                 _, term, record, checksum = self._wal.entry_at(log_index)
                 batch.terms.append(term)
@@ -398,4 +398,4 @@ class Sender:
                 batch.payload.append(record)
             if count > 1 and sum(batch.lengths) < count * JOIN_BYTES_MAX:
                 batch.payload[:] = [b"".join(batch.payload)]
-        return self._run
+        return self._cached_batch

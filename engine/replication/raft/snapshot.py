@@ -21,27 +21,27 @@ from crc32c import crc32c
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.raft.core import RaftCore
 from engine.replication.raft.follower_acks import StateHashes
-from engine.replication.raft.identity import Installation, Membership
-from engine.replication.raft.leadership_transfer import Backlog
-from engine.replication.raft.pysyncobj_log import LibraryLog
-from engine.replication.raft.sender import Sender
+from engine.replication.raft.identity import Membership, SnapshotInstallation
+from engine.replication.raft.leadership_transfer import ApplyProgress
+from engine.replication.raft.pysyncobj_log import PySyncObjLog
+from engine.replication.raft.sender import AppendSender
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.frames import Buffer, FrameRefused
 from engine.replication.transport.messages import SnapshotAck, SnapshotPiece
 from engine.replication.transport.transport import Transport
 
-LOOK_EVERY_S: Final = 1.0
+DISK_CHECK_INTERVAL_S: Final = 1.0
 """Interval between checks that the disk still has room for the current snapshot."""
-AWAY_S_MAX: Final = 60.0
+FOLLOWER_SILENCE_S_MAX: Final = 60.0
 """The leader abandons a transfer, and releases its file and retained log, after this long without a response."""
-LONG_S: Final = 60.0
+TRANSFER_GRACE_S: Final = 60.0
 """A transfer is not abandoned for log growth until its snapshot is at least this old."""
-ROOM_AGAIN_S: Final = 30.0
+SNAPSHOT_RETRY_DELAY_S: Final = 30.0
 """Initial delay before the leader tries another snapshot after a lack of disk space on either side."""
 
-REFUSED_S_MAX: Final = 20.0
+FIRST_PIECE_TIMEOUT_S: Final = 20.0
 """A follower that accepts no snapshot bytes for this long is assumed to have no room, and its transfer is dropped."""
-REFUSED_AGAIN_S_MAX: Final = 600.0
+SNAPSHOT_RETRY_DELAY_S_MAX: Final = 600.0
 """Upper limit of the delay between snapshot attempts, which doubles after each abandoned attempt."""
 
 log = logging.getLogger(__name__)
@@ -81,13 +81,13 @@ class SnapshotStore(Protocol):
     def discard(self, snapshot: Snapshot) -> None:
         """Delete the file of a snapshot that is no longer needed."""
 
-    def lacks_room(self, size: int) -> str:
+    def explain_missing_space(self, size: int) -> str:
         """Return the reason why a snapshot of `size` bytes does not fit on disk, or an empty string if it fits."""
 
-    def must_go(self) -> str:
+    def explain_required_cleanup(self) -> str:
         """Return the reason why snapshot files must be deleted now, or an empty string if they may stay."""
 
-    def incoming(self) -> Path:
+    def incoming_path(self) -> Path:
         """Return the path at which an incoming snapshot is assembled. It must be on the store's file system."""
 
 
@@ -107,14 +107,14 @@ class SnapshotFiles(Protocol):
         """Delete the file if it exists."""
 
 
-class Transfer:
+class SnapshotTransfer:
     """The progress of sending one snapshot to one follower."""
 
     def __init__(self, now_s: float) -> None:
         """Start at offset 0 of the snapshot file."""
         self.acknowledged = 0
         self.sent = 0
-        self.moved_at_s = self.answered_at_s = now_s
+        self.progressed_at_s = self.responded_at_s = now_s
         self.offered_at_s: float | None = None
         """When the first piece was sent, or None before that."""
 
@@ -142,23 +142,23 @@ class SnapshotSender:
         self._stop = stop
         self._ready = ready
         self._snapshot: Snapshot | None = None
-        self._making: asyncio.Task[None] | None = None
-        self._making_from_index = 0
+        self._creation_task: asyncio.Task[None] | None = None
+        self._creation_base_index = 0
         """The log's base index when the pending snapshot was requested. The snapshot will be at or after this index."""
-        self._transfers: dict[str, Transfer] = {}
-        self._make_at_s, self._pause_s = 0.0, ROOM_AGAIN_S
+        self._transfers: dict[str, SnapshotTransfer] = {}
+        self._next_attempt_s, self._pause_s = 0.0, SNAPSHOT_RETRY_DELAY_S
         """The earliest time for the next snapshot, and the delay to apply after the next abandoned attempt."""
-        self._look_at_s = self._made_at_s = 0.0
+        self._next_disk_check_s = self._made_at_s = 0.0
 
-    def needed(self, peer: str, base_index: int) -> None:
+    def start_transfer(self, peer: str, base_index: int) -> None:
         """Start a transfer to a follower that needs records at or below `base_index`, creating a snapshot if needed."""
         usable = self._snapshot is not None and self._snapshot.log_index >= base_index
-        if peer not in self._transfers and (usable or self._making is not None):
-            self._transfers[peer] = Transfer(self._now())
-        elif not usable and self._making is None and self._now() >= self._make_at_s:
+        if peer not in self._transfers and (usable or self._creation_task is not None):
+            self._transfers[peer] = SnapshotTransfer(self._now())
+        elif not usable and self._creation_task is None and self._now() >= self._next_attempt_s:
             self._discard()
-            self._transfers, self._making_from_index = {peer: Transfer(self._now())}, base_index
-            self._making = asyncio.get_running_loop().create_task(self._make())
+            self._transfers, self._creation_base_index = {peer: SnapshotTransfer(self._now())}, base_index
+            self._creation_task = asyncio.get_running_loop().create_task(self._make())
 
     def step(self, log_bytes: int) -> None:
         """Abandon the snapshot if it and the log retained for it use too much disk. Call this once per tick.
@@ -166,46 +166,49 @@ class SnapshotSender:
         `log_bytes` is the size of the whole log.
         """
         now_s = self._now()
-        if now_s < self._look_at_s or (self._making is None and self._snapshot is None):
+        if now_s < self._next_disk_check_s or (self._creation_task is None and self._snapshot is None):
             return
-        self._look_at_s = now_s + LOOK_EVERY_S
-        reason = self._store.must_go()
+        self._next_disk_check_s = now_s + DISK_CHECK_INTERVAL_S
+        reason = self._store.explain_required_cleanup()
         if not reason and self._snapshot is not None:
             log_is_too_large = log_bytes > self._snapshot.size + self._settings.retained_bytes_max
-            log_is_too_large &= now_s - self._made_at_s > LONG_S
+            log_is_too_large &= now_s - self._made_at_s > TRANSFER_GRACE_S
             reason = "the log is growing faster than the snapshot is transferred" if log_is_too_large else ""
         if reason:
             log.warning("abandoned the snapshot for replica %s: %s", " and ".join(self._transfers), reason)
-            self._make_at_s, self._pause_s = now_s + self._pause_s, min(2 * self._pause_s, REFUSED_AGAIN_S_MAX)
+            self._next_attempt_s, self._pause_s = (
+                now_s + self._pause_s,
+                min(2 * self._pause_s, SNAPSHOT_RETRY_DELAY_S_MAX),
+            )
             self.end_term()
 
-    def held_index(self) -> int | None:
+    def pinned_index(self) -> int | None:
         """Return the index after which the log must be retained for the current or pending snapshot, or None.
 
         Without this, sustained load would trim the records after each snapshot before the follower could use it.
         """
         if self._snapshot is not None:
             return self._snapshot.log_index
-        return None if self._making is None else self._making_from_index
+        return None if self._creation_task is None else self._creation_base_index
 
     def send_pieces(self, term: int) -> None:
         """Fill the send window of every transfer. Call this at the end of a turn."""
         for peer, transfer in list(self._transfers.items()):
             if self._snapshot is not None:
-                self._fill(peer, transfer, self._snapshot, term)
+                self._fill_window(peer, transfer, self._snapshot, term)
 
-    def acknowledged(self, peer: str, ack: SnapshotAck) -> int | None:
+    def handle_ack(self, peer: str, ack: SnapshotAck) -> int | None:
         """Process a follower's acknowledgement. Return the snapshot's log index if the follower has installed it."""
         snapshot, transfer = self._snapshot, self._transfers.get(peer)
         if snapshot is None or transfer is None or ack.index != snapshot.log_index:
             return None
-        transfer.answered_at_s = self._now()
+        transfer.responded_at_s = self._now()
         if ack.installed:
-            self._pause_s = ROOM_AGAIN_S
+            self._pause_s = SNAPSHOT_RETRY_DELAY_S
             self._drop(peer)
             return snapshot.log_index
         if ack.offset != transfer.acknowledged:
-            transfer.acknowledged, transfer.moved_at_s = ack.offset, self._now()
+            transfer.acknowledged, transfer.progressed_at_s = ack.offset, self._now()
             transfer.sent = max(transfer.sent, ack.offset)
             if not ack.offset:  # the follower lost its partial file, so start from the beginning
                 transfer.sent, transfer.offered_at_s = 0, self._now()
@@ -215,7 +218,7 @@ class SnapshotSender:
         """Rewind a peer's transfer to the last acknowledged offset, because in-flight pieces are lost on
         reconnection.
         """
-        self._make_at_s, self._pause_s = 0.0, ROOM_AGAIN_S
+        self._next_attempt_s, self._pause_s = 0.0, SNAPSHOT_RETRY_DELAY_S
         if (transfer := self._transfers.get(peer)) is not None:
             transfer.sent = transfer.acknowledged
 
@@ -224,8 +227,8 @@ class SnapshotSender:
 
         A former leader may soon need to install a snapshot itself, which requires that its store is not being copied.
         """
-        if self._making is not None:
-            self._making.cancel()
+        if self._creation_task is not None:
+            self._creation_task.cancel()
         self._transfers.clear()
         self._discard()
 
@@ -243,36 +246,39 @@ class SnapshotSender:
                 return self._stop(stopped)
             followers = " and ".join(self._transfers)
             log.warning("replica %s waits for a snapshot, for which this one has no room: %s", followers, stopped)
-            self._make_at_s = self._now() + ROOM_AGAIN_S
+            self._next_attempt_s = self._now() + SNAPSHOT_RETRY_DELAY_S
             return self._transfers.clear()
         finally:
-            self._making = None
+            self._creation_task = None
         self._snapshot, self._made_at_s = snapshot, self._now()
         if not self._transfers:
             return self._discard()
         log.info("made a snapshot at log index %d, %d bytes", snapshot.log_index, snapshot.size)
         return self._ready()
 
-    def _fill(self, peer: str, transfer: Transfer, snapshot: Snapshot, term: int) -> None:
+    def _fill_window(self, peer: str, transfer: SnapshotTransfer, snapshot: Snapshot, term: int) -> None:
         now = self._now()
         if transfer.offered_at_s is None:  # start the timeouts only once the file exists
-            transfer.offered_at_s = transfer.answered_at_s = now
-        if now - transfer.answered_at_s > AWAY_S_MAX:
+            transfer.offered_at_s = transfer.responded_at_s = now
+        if now - transfer.responded_at_s > FOLLOWER_SILENCE_S_MAX:
             return self._drop(peer)
-        if not transfer.acknowledged and now - transfer.offered_at_s > REFUSED_S_MAX:
-            self._make_at_s, self._pause_s = now + self._pause_s, min(2 * self._pause_s, REFUSED_AGAIN_S_MAX)
+        if not transfer.acknowledged and now - transfer.offered_at_s > FIRST_PIECE_TIMEOUT_S:
+            self._next_attempt_s, self._pause_s = (
+                now + self._pause_s,
+                min(2 * self._pause_s, SNAPSHOT_RETRY_DELAY_S_MAX),
+            )
             return self._drop(peer)
-        if now - transfer.moved_at_s > self._settings.snapshot_retry_s:
+        if now - transfer.progressed_at_s > self._settings.snapshot_retry_s:
             # If the follower has the whole file, resending the last byte makes it report whether it has installed the
             # snapshot or needs it again.
-            transfer.sent, transfer.moved_at_s = min(transfer.acknowledged, snapshot.size - 1), now
+            transfer.sent, transfer.progressed_at_s = min(transfer.acknowledged, snapshot.size - 1), now
         while (
             transfer.sent < snapshot.size
             and transfer.sent - transfer.acknowledged < self._settings.snapshot_window_bytes
             and self._transport.writable(peer)
         ):
             data = self._files.read(snapshot.path, transfer.sent, self._settings.snapshot_piece_bytes)
-            self._transport.send(peer, _piece(snapshot, term, transfer.sent, data), [data])
+            self._transport.send(peer, _build_piece(snapshot, term, transfer.sent, data), [data])
             transfer.sent += len(data)
         return None
 
@@ -287,7 +293,7 @@ class SnapshotSender:
             self._snapshot = None
 
 
-class Incoming(NamedTuple):
+class IncomingSnapshot(NamedTuple):
     """Identifies the snapshot that a follower is receiving."""
 
     log_index: int
@@ -319,64 +325,68 @@ class SnapshotReceiver:
         self._stop = stop
         self._begin_install = begin_install
         self._installed = installed
-        self._now, self._heard_at_s = now, 0.0
-        self._incoming: Incoming | None = None
-        self._wanted = 0
-        self._lacks = ""
-        self._finishing: asyncio.Task[None] | None = None
+        self._now, self._last_piece_at_s = now, 0.0
+        self._incoming: IncomingSnapshot | None = None
+        self._next_offset = 0
+        self._no_space_reason = ""
+        self._install_task: asyncio.Task[None] | None = None
 
     @property
     def busy(self) -> bool:
         """Whether a snapshot is being verified or installed."""
-        return self._finishing is not None
+        return self._install_task is not None
 
-    def piece(self, piece: SnapshotPiece, payload: memoryview) -> SnapshotAck:
+    def handle_piece(self, piece: SnapshotPiece, payload: memoryview) -> SnapshotAck:
         """Store one piece and return the acknowledgement. Raises `FrameRefused` if the piece is corrupt."""
         if crc32c(payload) != piece.checksum or piece.offset + len(payload) > piece.size:
             raise FrameRefused(f"a piece of the snapshot at {piece.index} was damaged on the way")
-        self._heard_at_s = self._now()
-        if self._finishing is None:
+        self._last_piece_at_s = self._now()
+        if self._install_task is None:
             self._collect(piece, payload)
-        return SnapshotAck(piece.term, piece.index, self._wanted, installed=False)
+        return SnapshotAck(piece.term, piece.index, self._next_offset, installed=False)
 
     def step(self) -> None:
         """Delete a partial snapshot whose sender has been silent for too long. Call this once per tick."""
-        if self._incoming and self._finishing is None and self._now() - self._heard_at_s > 2 * AWAY_S_MAX:
+        if (
+            self._incoming
+            and self._install_task is None
+            and self._now() - self._last_piece_at_s > 2 * FOLLOWER_SILENCE_S_MAX
+        ):
             self._forget()
 
     def close(self) -> None:
         """Cancel any verification or installation. After a restart, the snapshot is transferred again."""
-        if self._finishing is not None:
-            self._finishing.cancel()
+        if self._install_task is not None:
+            self._install_task.cancel()
 
     # Private methods.
 
     def _collect(self, piece: SnapshotPiece, payload: memoryview) -> None:
-        incoming = Incoming(piece.index, piece.index_term, piece.size, piece.digest)
+        incoming = IncomingSnapshot(piece.index, piece.index_term, piece.size, piece.digest)
         if incoming != self._incoming:
-            self._incoming, self._wanted = incoming, 0
-        if piece.offset != self._wanted or (not piece.offset and self._lacks_room(piece.size)):
+            self._incoming, self._next_offset = incoming, 0
+        if piece.offset != self._next_offset or (not piece.offset and self._is_out_of_space(piece.size)):
             return
-        if piece.offset and (reason := self._store.must_go()):
+        if piece.offset and (reason := self._store.explain_required_cleanup()):
             log.warning("discarded a partly received snapshot: %s", reason)
             self._forget()
             return
-        self._files.write(self._store.incoming(), piece.offset, payload)
-        self._wanted += len(payload)
-        if self._wanted == piece.size:
-            self._finishing = asyncio.get_running_loop().create_task(self._finish(incoming))
+        self._files.write(self._store.incoming_path(), piece.offset, payload)
+        self._next_offset += len(payload)
+        if self._next_offset == piece.size:
+            self._install_task = asyncio.get_running_loop().create_task(self._finish(incoming))
 
     def _forget(self) -> None:
-        self._incoming, self._wanted = None, 0
-        self._files.remove(self._store.incoming())
+        self._incoming, self._next_offset = None, 0
+        self._files.remove(self._store.incoming_path())
 
-    def _lacks_room(self, size: int) -> bool:
-        previous_reason, self._lacks = self._lacks, self._store.lacks_room(size)
-        if self._lacks and not previous_reason:
-            log.warning("this replica is far behind, and has no room for a snapshot: %s", self._lacks)
-        return bool(self._lacks)
+    def _is_out_of_space(self, size: int) -> bool:
+        previous_reason, self._no_space_reason = self._no_space_reason, self._store.explain_missing_space(size)
+        if self._no_space_reason and not previous_reason:
+            log.warning("this replica is far behind, and has no room for a snapshot: %s", self._no_space_reason)
+        return bool(self._no_space_reason)
 
-    async def _finish(self, incoming: Incoming) -> None:
+    async def _finish(self, incoming: IncomingSnapshot) -> None:
         try:
             await self._check_and_install(incoming)
         except EngineStopped as stopped:
@@ -385,11 +395,11 @@ class SnapshotReceiver:
             message = f"a snapshot could not be installed ({error!r}): check the disk, then restart this replica"
             self._stop(EngineStopped(ExitCode.FAILED, message))
         finally:
-            self._finishing = None
+            self._install_task = None
             self._forget()
 
-    async def _check_and_install(self, incoming: Incoming) -> None:
-        path = self._store.incoming()
+    async def _check_and_install(self, incoming: IncomingSnapshot) -> None:
+        path = self._store.incoming_path()
         if await self._files.finish(path) != incoming.digest:
             log.warning(
                 "the snapshot at %d does not match its digest and will be transferred again", incoming.log_index
@@ -401,7 +411,7 @@ class SnapshotReceiver:
             log.info("installed a snapshot at log index %d", incoming.log_index)
 
 
-def _piece(snapshot: Snapshot, term: int, offset: int, data: bytes) -> SnapshotPiece:
+def _build_piece(snapshot: Snapshot, term: int, offset: int, data: bytes) -> SnapshotPiece:
     if not data:
         raise EngineStopped(
             ExitCode.DATA_DAMAGED,
@@ -414,7 +424,7 @@ def _piece(snapshot: Snapshot, term: int, offset: int, data: bytes) -> SnapshotP
 # Installing a snapshot. The installation is recorded durably first, so that the next start can finish it after a crash.
 
 
-class Installer:
+class SnapshotInstaller:
     """Coordinates the Raft state with a snapshot installation.
 
     While `active`, nothing is applied, appended or voted on.
@@ -423,10 +433,10 @@ class Installer:
     def __init__(
         self,
         core: RaftCore,
-        wal: LibraryLog,
+        wal: PySyncObjLog,
         membership: Membership,
         hashes: StateHashes,
-        backlog: Backlog,
+        backlog: ApplyProgress,
         turn_soon: Callable[[], None],
     ) -> None:
         """Start with no installation in progress."""
@@ -438,7 +448,7 @@ class Installer:
         self._turn_soon = turn_soon
         self.active = False
 
-    def holds(self, log_index: int, term: int) -> bool:
+    def has_record(self, log_index: int, term: int) -> bool:
         """Return whether a snapshot at this index and term is unnecessary, because this replica already has that
         record.
         """
@@ -449,16 +459,16 @@ class Installer:
 
     def begin(self, log_index: int, term: int) -> bool:
         """Durably record the start of an installation. Return False if the log has caught up in the meantime."""
-        if self.holds(log_index, term):
+        if self.has_record(log_index, term):
             return False
-        self._membership.note_installation(Installation(log_index, term))
+        self._membership.note_installation(SnapshotInstallation(log_index, term))
         self.active = True
         return True
 
     def finish(self, log_index: int, term: int) -> None:
         """Restart the log after the snapshot, once the snapshot has durably replaced the store."""
         self._wal.restart_at(log_index, term)
-        self._core.restarted_at(log_index)
+        self._core.restart_at(log_index)
         self._hashes.forget()
         self._backlog.begin(log_index)
         self._membership.note_installation(None)
@@ -470,56 +480,58 @@ class Installer:
 # these may exceed the normal retention. If they were discarded, the follower would need one snapshot after another and
 # never catch up.
 
-GROWTH_MAX: Final = 2
+LOG_GROWTH_FACTOR_MAX: Final = 2
 """Factor by which the log may grow while a follower catches up. A follower slower than the load loses its retention."""
-STILL_S_MAX: Final = 20.0
+CATCH_UP_STALL_S_MAX: Final = 20.0
 """Records are no longer retained for a catching-up follower that makes no progress for this long."""
 
 
-class _Late(NamedTuple):
+class _CatchUpProgress(NamedTuple):
     """The progress and retention limits of one follower that is catching up after a snapshot."""
 
     match_index: int
-    level_index: int
+    target_index: int
     """The log index at which the follower counts as caught up and normal retention applies again."""
     log_bytes_max: int
-    moved_at_s: float
+    progressed_at_s: float
 
 
-class CatchingUp:
+class CatchUpRetention:
     """Retains log records on the leader for followers that are catching up after a snapshot."""
 
-    def __init__(self, wal: LibraryLog, sender: Sender, settings: RaftSettings, now: Callable[[], float]) -> None:
+    def __init__(
+        self, wal: PySyncObjLog, sender: AppendSender, settings: RaftSettings, now: Callable[[], float]
+    ) -> None:
         """Start with no follower catching up."""
         self._wal, self._sender, self._settings, self._now = wal, sender, settings, now
-        self._late: dict[str, _Late] = {}
+        self._followers: dict[str, _CatchUpProgress] = {}
 
-    def installed(self, peer: str, log_index: int) -> None:
+    def track_follower(self, peer: str, log_index: int) -> None:
         """Start retaining the records after `log_index` for a follower that has installed a snapshot."""
-        bytes_max = GROWTH_MAX * self._wal.log_bytes + self._settings.retained_bytes_max
-        self._late[peer] = _Late(log_index, self._wal.last_index, bytes_max, self._now())
+        bytes_max = LOG_GROWTH_FACTOR_MAX * self._wal.log_bytes + self._settings.retained_bytes_max
+        self._followers[peer] = _CatchUpProgress(log_index, self._wal.last_index, bytes_max, self._now())
 
     def forget(self, peer: str) -> None:
         """Stop retaining records for a follower that has disconnected."""
-        self._late.pop(peer, None)
+        self._followers.pop(peer, None)
 
     def end_term(self) -> None:
         """Stop retaining records for all followers after losing leadership."""
-        self._late.clear()
+        self._followers.clear()
 
-    def held_index(self) -> int | None:
+    def pinned_index(self) -> int | None:
         """Return the lowest match index of the catching-up followers, after which the log must be retained, or None."""
-        self._late = {
+        self._followers = {
             peer: updated
-            for peer, follower in self._late.items()
-            if (updated := self._now_is(peer, follower)) is not None
+            for peer, follower in self._followers.items()
+            if (updated := self._refresh_progress(peer, follower)) is not None
         }
-        return min((follower.match_index for follower in self._late.values()), default=None)
+        return min((follower.match_index for follower in self._followers.values()), default=None)
 
-    def _now_is(self, peer: str, late: _Late) -> _Late | None:
+    def _refresh_progress(self, peer: str, follower: _CatchUpProgress) -> _CatchUpProgress | None:
         """Return a follower's updated progress, or None if it has caught up, stalled or exceeded the size limit."""
         match_index, now_s = self._sender.followers[peer].match_index, self._now()
-        if match_index > late.match_index:
-            late = late._replace(match_index=match_index, moved_at_s=now_s)
-        is_finished = late.match_index >= late.level_index or self._wal.log_bytes > late.log_bytes_max
-        return None if is_finished or now_s - late.moved_at_s > STILL_S_MAX else late
+        if match_index > follower.match_index:
+            follower = follower._replace(match_index=match_index, progressed_at_s=now_s)
+        is_finished = follower.match_index >= follower.target_index or self._wal.log_bytes > follower.log_bytes_max
+        return None if is_finished or now_s - follower.progressed_at_s > CATCH_UP_STALL_S_MAX else follower

@@ -19,14 +19,14 @@ import msgspec
 from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.raft.identity import CHECKSUM_BYTES, Identity, IdentityStorage, Membership
-from engine.replication.transport.messages import VotersTold
+from engine.replication.raft.identity import CHECKSUM_BYTES, IdentityStorage, Membership, ReplicaIdentity
+from engine.replication.transport.messages import VoterAnnouncement
 from engine.replication.transport.transport import Transport
 
 VOTERS_FILE: Final = "voters"
 
 
-class Voters(msgspec.Struct, array_like=True, frozen=True):
+class VoterSet(msgspec.Struct, array_like=True, frozen=True):
     """A versioned set of voters, as stored in the `voters` file."""
 
     term: int
@@ -37,19 +37,19 @@ class Voters(msgspec.Struct, array_like=True, frozen=True):
     """The voters' replica ids in ascending order."""
 
     @property
-    def age(self) -> tuple[int, int]:
+    def version(self) -> tuple[int, int]:
         """The (term, number) pair by which voter sets are ordered. A higher pair is newer."""
         return self.term, self.number
 
 
-class _Said(NamedTuple):
+class _PeerVoterReport(NamedTuple):
     """The voter set version that a peer last reported, and the peer's term at that time."""
 
-    age: tuple[int, int]
+    version: tuple[int, int]
     term: int
 
 
-def read_voters(storage: IdentityStorage, identity: Identity) -> Voters | None:
+def read_voters(storage: IdentityStorage, identity: ReplicaIdentity) -> VoterSet | None:
     """Return the voter set stored in a folder, or None if the folder is new.
 
     Releases without membership changes wrote no voter file. For their folders, the file is created from this replica
@@ -59,23 +59,23 @@ def read_voters(storage: IdentityStorage, identity: Identity) -> Voters | None:
     if data is not None:
         body = data[CHECKSUM_BYTES:]
         if crc32c(body) == int.from_bytes(data[:CHECKSUM_BYTES], "little"):
-            return msgspec.msgpack.decode(body, type=Voters)
+            return msgspec.msgpack.decode(body, type=VoterSet)
         message = "the file that names the group's voters is damaged: replace this replica, or restore its folder"
         raise EngineStopped(ExitCode.DATA_DAMAGED, message)
     if not identity.voter:
         return None
-    voters = Voters(0, 0, tuple(sorted({identity.replica, *identity.peers})))
+    voters = VoterSet(0, 0, tuple(sorted({identity.replica, *identity.peers})))
     write_voters(storage, voters)
     return voters
 
 
-def write_voters(storage: IdentityStorage, voters: Voters) -> None:
+def write_voters(storage: IdentityStorage, voters: VoterSet) -> None:
     """Durably store the voter set with a checksum."""
     body = msgspec.msgpack.encode(voters)
     storage.replace_file(VOTERS_FILE, crc32c(body).to_bytes(CHECKSUM_BYTES, "little") + body)
 
 
-class Electorate:
+class VoterRegistry:
     """Holds the current voter set, persists changes to it and exchanges it with peers."""
 
     def __init__(
@@ -83,7 +83,7 @@ class Electorate:
         storage: IdentityStorage,
         membership: Membership,
         transport: Transport,
-        voters: Voters | None,
+        voters: VoterSet | None,
         named: Collection[str],
         term: Callable[[], int],
     ) -> None:
@@ -91,18 +91,18 @@ class Electorate:
         local term.
         """
         self._storage, self._membership, self._transport, self._term = storage, membership, transport, term
-        self._voters, self.named = voters, tuple(sorted(named))
+        self._voters, self.configured_replicas = voters, tuple(sorted(named))
         self.replica = membership.identity.replica
-        self._said: dict[str, _Said] = {}
+        self._peer_reports: dict[str, _PeerVoterReport] = {}
         self._listeners: list[Callable[[], None]] = []
 
     @property
-    def voters(self) -> Voters:
+    def voters(self) -> VoterSet:
         """The newest known voter set. During bootstrap, this is all configured replicas."""
-        return self._voters or Voters(0, 0, self.named)
+        return self._voters or VoterSet(0, 0, self.configured_replicas)
 
     @property
-    def others(self) -> tuple[str, ...]:
+    def other_voters(self) -> tuple[str, ...]:
         """The voters other than this replica."""
         return tuple(voter for voter in self.voters.members if voter != self.replica)
 
@@ -119,10 +119,10 @@ class Electorate:
         return self._voters is not None or self._membership.voter
 
     @property
-    def has_older(self) -> bool:
+    def has_older_voter(self) -> bool:
         """Whether a voter of an older release without membership changes is connected."""
         peers = self._transport.peers()
-        return any(voter in peers and not self._membership.changes_voters(voter) for voter in self.others)
+        return any(voter in peers and not self._membership.supports_voter_changes(voter) for voter in self.other_voters)
 
     def is_majority(self, count: int) -> bool:
         """Return whether `count` voters form a majority."""
@@ -137,62 +137,62 @@ class Electorate:
         distributed.
         """
         if self.voters.number:
-            self.take_over()
+            self.reissue()
 
-    def take_over(self) -> None:
+    def reissue(self) -> None:
         """Reissue the current voter set under this leader's term."""
         self.adopt(msgspec.structs.replace(self.voters, term=self._term()))
 
-    def adopt(self, voters: Voters) -> None:
+    def adopt(self, voters: VoterSet) -> None:
         """Persist, use and broadcast `voters` if it is newer than the current set."""
-        if not self.is_known or voters.age > self.voters.age:
+        if not self.is_known or voters.version > self.voters.version:
             write_voters(self._storage, voters)
             self._voters = voters
             for changed in self._listeners:
                 changed()
-            self.tell_all()
+            self.broadcast_voters()
 
     # Exchanging voter sets with peers.
 
-    def tell(self, peer: str, *, asks: bool = False) -> None:
+    def send_voters(self, peer: str, *, asks: bool = False) -> None:
         """Send the current voter set to a peer that supports it. With `asks`, request the peer's set in return."""
-        if self._membership.changes_voters(peer):
-            voters = self.voters if self.is_known else Voters(0, 0, ())
-            message = VotersTold(self._term(), voters.term, voters.number, list(voters.members), asks)
+        if self._membership.supports_voter_changes(peer):
+            voters = self.voters if self.is_known else VoterSet(0, 0, ())
+            message = VoterAnnouncement(self._term(), voters.term, voters.number, list(voters.members), asks)
             self._transport.send(peer, message)
 
-    def tell_all(self, *, asks: bool = False) -> None:
+    def broadcast_voters(self, *, asks: bool = False) -> None:
         """Send the current voter set to all connected peers."""
         for peer in list(self._transport.peers()):
-            self.tell(peer, asks=asks)
+            self.send_voters(peer, asks=asks)
 
-    def heard(self, peer: str, told: VotersTold) -> None:
+    def handle_voters(self, peer: str, message: VoterAnnouncement) -> None:
         """Adopt a peer's voter set if it is newer, and respond if the peer requested that or has an older set."""
-        voters = Voters(told.made_in, told.number, tuple(told.members))
+        voters = VoterSet(message.made_in, message.number, tuple(message.members))
         if voters.members:  # a new folder reports an empty set
-            self._said[peer] = _Said(voters.age, told.term)
+            self._peer_reports[peer] = _PeerVoterReport(voters.version, message.term)
             self.adopt(voters)
-        if told.asks or voters.age < self.voters.age:
-            self.tell(peer)
+        if message.asks or voters.version < self.voters.version:
+            self.send_voters(peer)
 
     def forget(self, peer: str) -> None:
         """Discard a peer's report after it connects or disconnects, because it may return with a different folder."""
-        self._said.pop(peer, None)
+        self._peer_reports.pop(peer, None)
 
-    def trusts(self, candidate: str) -> bool:
+    def has_current_voters(self, candidate: str) -> bool:
         """Return whether a candidate's voter set is at least as new as this replica's.
 
         If not, send it the newer set.
         """
-        report = self._said.get(candidate)
-        is_trusted = (report.age if report else (0, 0)) >= self.voters.age
+        report = self._peer_reports.get(candidate)
+        is_trusted = (report.version if report else (0, 0)) >= self.voters.version
         if not is_trusted:
-            self.tell(candidate, asks=True)
+            self.send_voters(candidate, asks=True)
         return is_trusted
 
     @property
     def is_settled(self) -> bool:
         """Whether a majority has confirmed the current voter set in this replica's term."""
-        term, age = self._term(), self.voters.age
-        agreed = [voter for voter in self.others if self._said.get(voter) == _Said(age, term)]
+        term, age = self._term(), self.voters.version
+        agreed = [voter for voter in self.other_voters if self._peer_reports.get(voter) == _PeerVoterReport(age, term)]
         return age[0] == term and self.is_majority(len(agreed) + 1)

@@ -14,8 +14,8 @@ from engine.replication.transport.frames import (
     HELLO_BYTES_MAX,
     PREFIX,
     Buffer,
+    FramePrefix,
     FrameRefused,
-    Prefix,
     decode_header,
     encode_frame,
     parse_prefix,
@@ -28,51 +28,51 @@ WRITE_BUFFER_BYTES: Final = 8 << 20
 LARGE_FRAME_BYTES: Final = RECEIVE_BYTES // 2
 JOIN_BYTES_MAX: Final = 4096
 """Buffers smaller than this are concatenated before a write. Larger ones are not copied."""
-STRANGER: Final = "restrict the peer port to this group's replicas, and check their releases"
-DAMAGED: Final = "reconnecting; if this keeps happening, check the network and the memory of both machines"
+UNKNOWN_PEER_ADVICE: Final = "restrict the peer port to this group's replicas, and check their releases"
+CORRUPT_FRAME_ADVICE: Final = "reconnecting; if this keeps happening, check the network and the memory of both machines"
 
 
-class Owner(Protocol):
+class ConnectionOwner(Protocol):
     """The callbacks through which a `PeerConnection` reports events to its transport."""
 
-    def made(self, connection: "Connection") -> None:
+    def on_opened(self, connection: "PeerConnection") -> None:
         """Handle a newly opened socket."""
 
-    def greeted(self, connection: "Connection", message: AnyMessage) -> None:
+    def on_handshake(self, connection: "PeerConnection", message: AnyMessage) -> None:
         """Handle a frame that arrived before the peer was accepted, which should be its `Hello`."""
 
-    def received(self, connection: "Connection", message: AnyMessage, payload: memoryview) -> None:
+    def received(self, connection: "PeerConnection", message: AnyMessage, payload: memoryview) -> None:
         """Handle a frame from an accepted peer."""
 
-    def drained(self, connection: "Connection") -> None:
+    def drained(self, connection: "PeerConnection") -> None:
         """Handle a write buffer that has room again."""
 
-    def refused(self, connection: "Connection", reason: str) -> None:
+    def refused(self, connection: "PeerConnection", reason: str) -> None:
         """Report that the connection is being closed because of `reason`."""
 
-    def lost(self, connection: "Connection") -> None:
+    def on_closed(self, connection: "PeerConnection") -> None:
         """Handle a closed socket."""
 
 
-class Connection(asyncio.BufferedProtocol):
+class PeerConnection(asyncio.BufferedProtocol):
     """The asyncio protocol for one connection to another replica.
 
     `dialled` is the replica that this side called, or None for an incoming connection. `peer` is set after the
     handshake succeeds.
     """
 
-    def __init__(self, owner: Owner, dialled: str | None) -> None:
+    def __init__(self, owner: ConnectionOwner, dialled: str | None) -> None:
         """Create the protocol object for a socket that is not connected yet."""
         self.dialled = dialled
         self.peer: str | None = None
         self.paused = False
-        self.heard_at_s = 0.0
+        self.last_received_at_s = 0.0
         self._owner = owner
         self._now = asyncio.get_running_loop().time
         self._socket: asyncio.Transport | None = None
-        self._small = memoryview(bytearray(RECEIVE_BYTES))
+        self._receive_buffer = memoryview(bytearray(RECEIVE_BYTES))
         self._filled = 0
-        self._large: memoryview | None = None
+        self._large_frame: memoryview | None = None
         self._large_filled = 0
         self._outgoing: list[Buffer] = []
         self._closing = False
@@ -82,15 +82,15 @@ class Connection(asyncio.BufferedProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Configure the new socket and notify the owner."""
         self._socket = cast(asyncio.Transport, transport)
-        self.heard_at_s = self._now()
+        self.last_received_at_s = self._now()
         self._socket.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
-        self._owner.made(self)
+        self._owner.on_opened(self)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Discard unsent frames and notify the owner."""
         self._closing = True
         self._outgoing.clear()
-        self._owner.lost(self)
+        self._owner.on_closed(self)
 
     def pause_writing(self) -> None:
         """Mark the connection as not writable, because its write buffer is full."""
@@ -103,23 +103,27 @@ class Connection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the buffer into which asyncio should receive the next bytes."""
-        return self._small[self._filled :] if self._large is None else self._large[self._large_filled :]
+        return (
+            self._receive_buffer[self._filled :]
+            if self._large_frame is None
+            else self._large_frame[self._large_filled :]
+        )
 
     def buffer_updated(self, nbytes: int) -> None:
         """Process the frames that the received bytes complete, and close the connection if one is invalid."""
-        self.heard_at_s = self._now()
+        self.last_received_at_s = self._now()
         try:
-            if self._large is None:
+            if self._large_frame is None:
                 self._filled += nbytes
-                self._take_frames()
+                self._parse_frames()
             else:
                 self._fill_large(nbytes)
         except FrameRefused as refused:
-            self.refuse(f"{refused}; {STRANGER if self.peer is None else DAMAGED}")
+            self.refuse(f"{refused}; {UNKNOWN_PEER_ADVICE if self.peer is None else CORRUPT_FRAME_ADVICE}")
 
     # Methods that the transport calls.
 
-    def say(self, message: AnyMessage) -> None:
+    def send_now(self, message: AnyMessage) -> None:
         """Send a handshake message or ping immediately."""
         self.write(encode_frame(message), ())
         self.flush()
@@ -135,7 +139,7 @@ class Connection(asyncio.BufferedProtocol):
             return
         outgoing, self._outgoing = self._outgoing, []
         if not self._closing:
-            self._socket.writelines(joined(outgoing))
+            self._socket.writelines(join_small_buffers(outgoing))
 
     def refuse(self, reason: str) -> None:
         """Log `reason` and close the connection."""
@@ -164,7 +168,7 @@ class Connection(asyncio.BufferedProtocol):
         """Return the underlying socket for setting options, or None before it is connected."""
         return None if self._socket is None else self._socket.get_extra_info("socket")
 
-    def remote(self) -> str:
+    def remote_host(self) -> str:
         """Return the remote host's address for log messages."""
         name = None if self._socket is None else self._socket.get_extra_info("peername")
         return str(name[0]) if isinstance(name, tuple) else "a closed socket"
@@ -175,48 +179,48 @@ class Connection(asyncio.BufferedProtocol):
 
     # Private methods.
 
-    def _take_frames(self) -> None:
+    def _parse_frames(self) -> None:
         start = 0
         while self._filled - start >= PREFIX.size and not self._closing:
             length_max = HELLO_BYTES_MAX if self.peer is None else FRAME_BYTES_MAX
-            prefix = parse_prefix(self._small, start, length_max)
+            prefix = parse_prefix(self._receive_buffer, start, length_max)
             end = start + PREFIX.size + prefix.length
             if end > self._filled:
                 if end - start > LARGE_FRAME_BYTES:
                     return self._begin_large(start, end)
                 break
-            self._handle(memoryview(bytes(self._small[start:end])), prefix)
+            self._handle(memoryview(bytes(self._receive_buffer[start:end])), prefix)
             start = end
-        return self._keep_rest(start)
+        return self._keep_partial_frame(start)
 
-    def _keep_rest(self, start: int) -> None:
+    def _keep_partial_frame(self, start: int) -> None:
         remaining = self._filled - start
         if start and remaining:
-            self._small[:remaining] = bytes(self._small[start : self._filled])
+            self._receive_buffer[:remaining] = bytes(self._receive_buffer[start : self._filled])
         self._filled = remaining
 
     def _begin_large(self, start: int, end: int) -> None:
-        self._large = memoryview(bytearray(end - start))
+        self._large_frame = memoryview(bytearray(end - start))
         self._large_filled = self._filled - start
-        self._large[: self._large_filled] = self._small[start : self._filled]
+        self._large_frame[: self._large_filled] = self._receive_buffer[start : self._filled]
         self._filled = 0
 
     def _fill_large(self, nbytes: int) -> None:
         self._large_filled += nbytes
-        if self._large is not None and self._large_filled == len(self._large):
-            frame, self._large = self._large, None
+        if self._large_frame is not None and self._large_filled == len(self._large_frame):
+            frame, self._large_frame = self._large_frame, None
             self._handle(frame, parse_prefix(frame, 0, FRAME_BYTES_MAX))
 
-    def _handle(self, frame: memoryview, prefix: Prefix) -> None:
+    def _handle(self, frame: memoryview, prefix: FramePrefix) -> None:
         header_end = PREFIX.size + prefix.header_length
         message = decode_header(frame[PREFIX.size : header_end], prefix)
         if self.peer is None:
-            self._owner.greeted(self, message)
+            self._owner.on_handshake(self, message)
         else:
             self._owner.received(self, message, frame[header_end:])
 
 
-def joined(buffers: list[Buffer]) -> list[Buffer]:
+def join_small_buffers(buffers: list[Buffer]) -> list[Buffer]:
     """Concatenate adjacent small buffers, because copying them is cheaper than writing each separately."""
     result: list[Buffer] = []
     small: list[Buffer] = []

@@ -43,7 +43,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decoder: msgspec.msgpack.Decoder[AnyMessage] = msgspec.msgpack.Decoder(AnyMessage)
 
 
-class Record(NamedTuple):
+class ReceivedRecord(NamedTuple):
     """A record received in an `Append`, whose checksum has been verified."""
 
     data: Buffer
@@ -52,7 +52,7 @@ class Record(NamedTuple):
     checksum: int
 
 
-class Prefix(NamedTuple):
+class FramePrefix(NamedTuple):
     """The fixed-size start of a frame: the length of the remainder, the header's checksum and the header's length."""
 
     length: int
@@ -67,9 +67,9 @@ def encode_frame(message: AnyMessage, payload: Sequence[Buffer] = ()) -> bytes:
     return PREFIX.pack(length, crc32c(header, length), len(header)) + header
 
 
-def parse_prefix(view: Buffer, offset: int, length_max: int) -> Prefix:
+def parse_prefix(view: Buffer, offset: int, length_max: int) -> FramePrefix:
     """Parse the frame prefix at `offset`. Raises `FrameRefused` if its lengths are invalid."""
-    prefix = Prefix(*PREFIX.unpack_from(view, offset))
+    prefix = FramePrefix(*PREFIX.unpack_from(view, offset))
     if prefix.length > length_max:
         raise FrameRefused(f"a frame of {prefix.length} bytes is over the limit of {length_max}")
     if not 0 < prefix.header_length <= min(prefix.length, HEADER_BYTES_MAX):
@@ -77,7 +77,7 @@ def parse_prefix(view: Buffer, offset: int, length_max: int) -> Prefix:
     return prefix
 
 
-def decode_header(header: Buffer, prefix: Prefix) -> AnyMessage:
+def decode_header(header: Buffer, prefix: FramePrefix) -> AnyMessage:
     """Verify and decode a frame header. Raises `FrameRefused` unless it is a valid message."""
     if crc32c(header, prefix.length) != prefix.checksum:
         raise FrameRefused("a frame's checksum is wrong: it is not from a replica, or was damaged in transit")
@@ -99,16 +99,16 @@ def decode_frame(frame: Buffer, length_max: int = FRAME_BYTES_MAX) -> tuple[AnyM
     return decode_header(view[PREFIX.size : header_end], prefix), view[header_end:]
 
 
-def split_records(append: Append, payload: memoryview) -> list[Record]:
+def split_records(append: Append, payload: memoryview) -> list[ReceivedRecord]:
     """Split an append's payload into records. Raises `FrameRefused` if a length or checksum does not match."""
     if not len(append.lengths) == len(append.terms) == len(append.checksums) <= APPEND_RECORDS_MAX:
         raise FrameRefused("an append does not describe its records")
     if sum(append.lengths) != len(payload):
         raise FrameRefused("an append's records do not fill its payload")
-    return list(_checked_records(append, payload))
+    return list(_iter_verified_records(append, payload))
 
 
-def _checked_records(append: Append, payload: memoryview) -> Iterator[Record]:
+def _iter_verified_records(append: Append, payload: memoryview) -> Iterator[ReceivedRecord]:
     start, index = 0, append.previous_index
     for term, length, checksum in zip(append.terms, append.lengths, append.checksums, strict=True):
         index += 1
@@ -116,4 +116,4 @@ def _checked_records(append: Append, payload: memoryview) -> Iterator[Record]:
         if crc32c(data) != checksum:
             raise FrameRefused(f"record {index} was damaged on the way: its checksum does not match")
         start += length
-        yield Record(data, index, term, checksum)
+        yield ReceivedRecord(data, index, term, checksum)

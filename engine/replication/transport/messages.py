@@ -7,17 +7,17 @@ import msgspec
 PROTOCOL_VERSION: Final = 1
 """The peer protocol version. Other versions are refused, so a release that raises it must support both."""
 HELLO_TEXT_MAX: Final = 256
-COMPARES_CLOCKS: Final = b"clk1"
+CLOCKS_FEATURE_TAG: Final = b"clk1"
 """Feature tag at the end of `Hello.boot`, which shows that the sender supports `ClockRequest`.
 
 Older releases close the connection on an unknown message or field. `boot` is the only part of a `Hello` that they do
 not inspect, so features are advertised there.
 """
-CHANGES_VOTERS: Final = b"vot1"
+VOTERS_FEATURE_TAG: Final = b"vot1"
 """Feature tag for `VoterAnnouncement`. It precedes the clock tag in `Hello.boot`."""
-TELLS_ADDRESSES: Final = b"adr1"
+ADDRESSES_FEATURE_TAG: Final = b"adr1"
 """Feature tag for `AddressAnnouncement`. It precedes the voter tag in `Hello.boot`."""
-TELLS_APPLIED: Final = b"apl1"
+PROGRESS_FEATURE_TAG: Final = b"apl1"
 """Feature tag for `ReplicaProgress`. It fills `Hello.boot`, so later features must add fields to that message."""
 
 Count = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
@@ -51,7 +51,7 @@ class Hello(Message, tag=1):
     """Whether the sender has never stored a term or a record."""
 
 
-class Refusal(Message, tag=2):
+class HelloRefusal(Message, tag=2):
     """The response to a rejected `Hello`. `incarnation` echoes the value from that `Hello`."""
 
     reason: Text
@@ -175,7 +175,7 @@ class ClockRequest(Message, tag=15):
     """The send time on the requester's monotonic clock, which the response echoes."""
 
 
-class ClockAnswer(Message, tag=16):
+class ClockResponse(Message, tag=16):
     """The response to a `ClockRequest`, with the fields of `interface.ClockReading`."""
 
     asked_ns: Count
@@ -183,7 +183,7 @@ class ClockAnswer(Message, tag=16):
     group_ns: Count
 
 
-class VotersTold(Message, tag=17):
+class VoterAnnouncement(Message, tag=17):
     """The sender's voter set (see `raft.voters`). It is sent only to peers that advertised `VOTERS_FEATURE_TAG`."""
 
     term: Count
@@ -196,14 +196,14 @@ class VotersTold(Message, tag=17):
     """Whether the receiver should respond with its own voter set."""
 
 
-class AddressesTold(Message, tag=18):
+class AddressAnnouncement(Message, tag=18):
     """The sender's service addresses. It is sent only to peers that advertised `ADDRESSES_FEATURE_TAG`."""
 
     addresses: list[Address]
     """The addresses as "host:port" strings. Later releases may append more entries."""
 
 
-class Applied(Message, tag=19, forbid_unknown_fields=False):
+class ReplicaProgress(Message, tag=19, forbid_unknown_fields=False):
     """The sender's applied index and health. It is sent only to peers that advertised `PROGRESS_FEATURE_TAG`."""
 
     log_index: Count
@@ -221,7 +221,7 @@ class Applied(Message, tag=19, forbid_unknown_fields=False):
 
 AnyMessage = (
     Hello
-    | Refusal
+    | HelloRefusal
     | Ping
     | Append
     | Ack
@@ -235,8 +235,8 @@ AnyMessage = (
     | SnapshotPiece
     | SnapshotAck
     | ClockRequest
-    | ClockAnswer
-    | VotersTold
-    | AddressesTold
-    | Applied
+    | ClockResponse
+    | VoterAnnouncement
+    | AddressAnnouncement
+    | ReplicaProgress
 )

@@ -12,28 +12,28 @@ import ssl
 from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
-from engine.replication.transport.connection import STRANGER, Connection
+from engine.replication.transport.connection import UNKNOWN_PEER_ADVICE, PeerConnection
 from engine.replication.transport.frames import Buffer, encode_frame
-from engine.replication.transport.messages import AnyMessage, Hello, Ping, Refusal
+from engine.replication.transport.messages import AnyMessage, Hello, HelloRefusal, Ping
 from engine.rpc import sockets
 from postingengine.certificates import why
 
-GREETING_S_MAX: Final = 2.0
-GREETING_CONNECTIONS_MAX: Final = 64
+HANDSHAKE_TIMEOUT_S: Final = 2.0
+PENDING_HANDSHAKES_MAX: Final = 64
 """Maximum number of open connections that have not completed the handshake."""
 DIAL_S_MAX: Final = 1.0
 DIAL_PAUSE_S: Final = 0.05
 DIAL_PAUSE_REFUSED_S: Final = 1.0
-DIAL_BACK_S: Final = 2.0
+REVERSE_DIAL_DELAY_S: Final = 2.0
 """How long the replica with the lesser id waits before each of its own attempts to connect."""
-PING_EVERY_S: Final = 0.5
+PING_INTERVAL_S: Final = 0.5
 SILENCE_S_MAX: Final = 3.0
 """A connection that receives nothing for this long is closed, even if TCP still considers it open."""
 
 log = logging.getLogger(__name__)
 
 
-class Address(NamedTuple):
+class PeerAddress(NamedTuple):
     """The host and port on which a replica listens for its peers."""
 
     host: str
@@ -80,10 +80,10 @@ class Handshake(Protocol):
     def hello(self) -> Hello:
         """Build the `Hello` that introduces this replica."""
 
-    def judge(self, hello: Hello) -> Refusal | None:
+    def validate_hello(self, hello: Hello) -> HelloRefusal | None:
         """Return a refusal if the sender of `hello` must not connect, or None to accept it."""
 
-    def refused(self, peer: str, refusal: Refusal) -> None:
+    def refused(self, peer: str, refusal: HelloRefusal) -> None:
         """Handle a peer's refusal of this replica."""
 
 
@@ -118,8 +118,8 @@ class AsyncioTransport:
     def __init__(
         self,
         replica: str,
-        addresses: Mapping[str, Address],
-        bind: Address | None = None,
+        addresses: Mapping[str, PeerAddress],
+        bind: PeerAddress | None = None,
         security: PeerSecurity | None = None,
     ) -> None:
         """`addresses` is a live mapping of all replicas in the group, including this one.
@@ -130,11 +130,11 @@ class AsyncioTransport:
         self._addresses = addresses
         self._bind = bind or addresses[replica]
         self._security = security
-        self._connections: dict[str, Connection] = {}
-        self._greeting: set[Connection] = set()
-        self._dialing: dict[str, asyncio.Task[None]] = {}
-        self._server: sockets.Listening | None = None
-        self._pinging: asyncio.TimerHandle | None = None
+        self._connections: dict[str, PeerConnection] = {}
+        self._pending_handshakes: set[PeerConnection] = set()
+        self._dial_tasks: dict[str, asyncio.Task[None]] = {}
+        self._server: sockets.Listener | None = None
+        self._ping_timer: asyncio.TimerHandle | None = None
         self._warned: dict[str, str] = {}
         self._stopped = False
 
@@ -145,7 +145,9 @@ class AsyncioTransport:
         tls, takes_plain = (
             (None, True) if self._security is None else (self._security.server, self._security.takes_plain)
         )
-        self._server = await sockets.listen(lambda: Connection(self, None), *self._bind, tls, takes_plain=takes_plain)
+        self._server = await sockets.listen(
+            lambda: PeerConnection(self, None), *self._bind, tls, accepts_plain=takes_plain
+        )
         for peer in self._addresses:
             if self.replica != peer:
                 self._dial_soon(peer)
@@ -180,12 +182,12 @@ class AsyncioTransport:
     async def stop(self) -> None:
         """Stop pinging and connecting, and close the listener and all connections."""
         self._stopped = True
-        if self._pinging is not None:
-            self._pinging.cancel()
-        for task in self._dialing.values():
+        if self._ping_timer is not None:
+            self._ping_timer.cancel()
+        for task in self._dial_tasks.values():
             task.cancel()
-        await asyncio.gather(*self._dialing.values(), return_exceptions=True)
-        for connection in [*self._connections.values(), *self._greeting]:
+        await asyncio.gather(*self._dial_tasks.values(), return_exceptions=True)
+        for connection in [*self._connections.values(), *self._pending_handshakes]:
             connection.close()
         if self._server is not None:
             self._server.close()
@@ -193,79 +195,79 @@ class AsyncioTransport:
 
     # Callbacks from connections.
 
-    def made(self, connection: Connection) -> None:
+    def on_opened(self, connection: PeerConnection) -> None:
         """Start the handshake timeout for a new socket. The connecting side sends its `Hello` first."""
-        if len(self._greeting) >= GREETING_CONNECTIONS_MAX:
-            return connection.refuse(f"too many connections have not introduced themselves; {STRANGER}")
-        self._greeting.add(connection)
-        sockets.tune(connection.raw_socket(), pings=True)
-        self._loop.call_later(GREETING_S_MAX, self._greeting_over, connection)
+        if len(self._pending_handshakes) >= PENDING_HANDSHAKES_MAX:
+            return connection.refuse(f"too many connections have not introduced themselves; {UNKNOWN_PEER_ADVICE}")
+        self._pending_handshakes.add(connection)
+        sockets.configure_socket(connection.raw_socket(), pings=True)
+        self._loop.call_later(HANDSHAKE_TIMEOUT_S, self._on_handshake_timeout, connection)
         if connection.dialled is not None:
-            connection.say(self._handshake.hello())
+            connection.send_now(self._handshake.hello())
         return None
 
-    def greeted(self, connection: Connection, message: AnyMessage) -> None:
+    def on_handshake(self, connection: PeerConnection, message: AnyMessage) -> None:
         """Accept the peer if its first frame is a valid `Hello`, and otherwise close the connection."""
-        if isinstance(message, Refusal) and connection.dialled is not None:
-            return self._refused_by(connection, connection.dialled, message)
+        if isinstance(message, HelloRefusal) and connection.dialled is not None:
+            return self._handle_refusal(connection, connection.dialled, message)
         if not isinstance(message, Hello):
-            return connection.refuse(f"its first message was not a hello; {STRANGER}")
-        refusal = self._judge(connection, message)
+            return connection.refuse(f"its first message was not a hello; {UNKNOWN_PEER_ADVICE}")
+        refusal = self._validate_hello(connection, message)
         if refusal is not None:
-            connection.say(refusal)
+            connection.send_now(refusal)
             return connection.refuse(refusal.reason)
         return self._accept(connection, message.replica)
 
-    def received(self, connection: Connection, message: AnyMessage, payload: memoryview) -> None:
+    def received(self, connection: PeerConnection, message: AnyMessage, payload: memoryview) -> None:
         """Pass an accepted peer's message to the receiver.
 
         A refusal can still arrive here, because the connecting side validates the handshake last.
         """
         if connection.peer is None or isinstance(message, Ping):
             return
-        if isinstance(message, Refusal):
-            self._refused_by(connection, connection.peer, message)
+        if isinstance(message, HelloRefusal):
+            self._handle_refusal(connection, connection.peer, message)
         else:
             self._receiver.received(connection.peer, message, payload)
 
-    def drained(self, connection: Connection) -> None:
+    def drained(self, connection: PeerConnection) -> None:
         """Notify the receiver that a peer's write buffer has room again."""
         if connection.peer is not None:
             self._receiver.drained(connection.peer)
 
-    def lost(self, connection: Connection) -> None:
+    def on_closed(self, connection: PeerConnection) -> None:
         """Remove a closed connection and schedule a reconnection."""
-        self._greeting.discard(connection)
+        self._pending_handshakes.discard(connection)
         self._forget(connection)
         peer = connection.dialled or connection.peer
         if peer is not None:
             self._dial_soon(peer, 0.0 if connection.peer is not None else DIAL_PAUSE_REFUSED_S)
 
-    def refused(self, connection: Connection, reason: str) -> None:
+    def refused(self, connection: PeerConnection, reason: str) -> None:
         """Log why a connection was refused, unless the same reason was just logged for that host."""
-        host = connection.remote()
-        self._tell(host, f"refused a connection with {host}: {reason}")
+        host = connection.remote_host()
+        self._warn_once(host, f"refused a connection with {host}: {reason}")
 
     # Private methods.
 
-    def _refused_by(self, connection: Connection, peer: str, refusal: Refusal) -> None:
-        self._tell(peer, f"replica {peer} refused this one: {refusal.reason}")
+    def _handle_refusal(self, connection: PeerConnection, peer: str, refusal: HelloRefusal) -> None:
+        self._warn_once(peer, f"replica {peer} refused this one: {refusal.reason}")
         self._handshake.refused(peer, refusal)
         connection.close()
 
-    def _judge(self, connection: Connection, hello: Hello) -> Refusal | None:
+    def _validate_hello(self, connection: PeerConnection, hello: Hello) -> HelloRefusal | None:
         if connection.dialled is not None and hello.replica != connection.dialled:
             reason = (
                 f"expected replica {connection.dialled}, found {hello.replica[:80]!r}: check its address in cluster.yml"
             )
-            return Refusal(reason, hello.incarnation, False)
+            return HelloRefusal(reason, hello.incarnation, False)
         if not self._is_authorised(connection, hello.replica):
-            return Refusal(
+            return HelloRefusal(
                 f"its certificate does not stand for replica {hello.replica}"[:200], hello.incarnation, False
             )
-        return self._handshake.judge(hello)
+        return self._handshake.validate_hello(hello)
 
-    def _is_authorised(self, connection: Connection, replica: str | None = None) -> bool:
+    def _is_authorised(self, connection: PeerConnection, replica: str | None = None) -> bool:
         """Return whether the connection's certificate is valid for `replica`, or by default for its accepted peer.
 
         Accepted peers are checked repeatedly, because a certificate can be revoked.
@@ -273,49 +275,49 @@ class AsyncioTransport:
         peer = replica or connection.peer
         return self._security is None or peer is None or self._security.authorise(connection.certificate(), peer)
 
-    def _forget(self, connection: Connection) -> None:
+    def _forget(self, connection: PeerConnection) -> None:
         """Unregister a connection and report the disconnect, if it is still the peer's current connection."""
         peer = connection.peer
         if peer is not None and self._connections.get(peer) is connection:
             del self._connections[peer]
             self._receiver.disconnected(peer)
 
-    def _accept(self, connection: Connection, peer: str) -> None:
+    def _accept(self, connection: PeerConnection, peer: str) -> None:
         previous = self._connections.get(peer)
         if previous is not None:
             previous.abort()
             self._forget(previous)  # do not reconnect, or the two sides would replace connections endlessly
-        self._greeting.discard(connection)
+        self._pending_handshakes.discard(connection)
         if connection.dialled is None:
-            connection.say(self._handshake.hello())
+            connection.send_now(self._handshake.hello())
         connection.peer = peer
         self._connections[peer] = connection
         self._warned.pop(peer, None)
         self._receiver.connected(peer)
 
-    def _greeting_over(self, connection: Connection) -> None:
-        if connection in self._greeting:
-            connection.refuse(f"it did not introduce itself in time; {STRANGER}")
+    def _on_handshake_timeout(self, connection: PeerConnection) -> None:
+        if connection in self._pending_handshakes:
+            connection.refuse(f"it did not introduce itself in time; {UNKNOWN_PEER_ADVICE}")
 
     def _dial_soon(self, peer: str, pause_s: float = 0.0) -> None:
-        previous_task = self._dialing.get(peer)
+        previous_task = self._dial_tasks.get(peer)
         if not self._stopped and peer not in self._connections and (previous_task is None or previous_task.done()):
-            self._dialing[peer] = self._loop.create_task(self._dial(peer, pause_s))
+            self._dial_tasks[peer] = self._loop.create_task(self._dial(peer, pause_s))
 
     async def _dial(self, peer: str, pause_s: float) -> None:
         tls = None if self._security is None else self._security.client
-        pause_s_min = 0.0 if self.replica > peer else DIAL_BACK_S
+        pause_s_min = 0.0 if self.replica > peer else REVERSE_DIAL_DELAY_S
         while True:
             await asyncio.sleep(max(pause_s, pause_s_min))
             if peer in self._connections:
                 return
             pause_s = DIAL_PAUSE_S
-            connection = Connection(self, peer)
+            connection = PeerConnection(self, peer)
             try:
                 async with asyncio.timeout(DIAL_S_MAX):
                     await sockets.dial(connection, *self._addresses[peer], tls)
             except ssl.SSLError as error:
-                self._tell(peer, f"there is no connection to replica {peer}: {why(error)}")
+                self._warn_once(peer, f"there is no connection to replica {peer}: {why(error)}")
             except (OSError, TimeoutError):
                 connection.abort()  # the timeout can expire just after the socket has opened
             if connection.is_open or peer in self._connections:
@@ -324,15 +326,15 @@ class AsyncioTransport:
     def _ping(self) -> None:
         now = self._loop.time()
         for connection in list(self._connections.values()):
-            if now - connection.heard_at_s > SILENCE_S_MAX or not self._is_authorised(connection):
+            if now - connection.last_received_at_s > SILENCE_S_MAX or not self._is_authorised(connection):
                 connection.abort()
             else:
-                connection.say(Ping())
-        self._pinging = self._loop.call_later(PING_EVERY_S, self._ping)
+                connection.send_now(Ping())
+        self._ping_timer = self._loop.call_later(PING_INTERVAL_S, self._ping)
 
-    def _tell(self, about: str, sentence: str) -> None:
-        if self._warned.get(about) != sentence:
-            if len(self._warned) > GREETING_CONNECTIONS_MAX:
+    def _warn_once(self, subject: str, message: str) -> None:
+        if self._warned.get(subject) != message:
+            if len(self._warned) > PENDING_HANDSHAKES_MAX:
                 self._warned.clear()
-            self._warned[about] = sentence
-            log.warning(sentence)
+            self._warned[subject] = message
+            log.warning(message)

@@ -15,11 +15,11 @@ from typing import Final
 
 from engine.exit_codes import EngineStopped, ExitCode
 
-Bytes = bytes | bytearray | memoryview
+BytesLike = bytes | bytearray | memoryview
 
 BUFFERS_PER_WRITE_MAX: Final = 1024
 """The most buffers that one `pwritev` call accepts (IOV_MAX on Linux)."""
-_FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
+_DISK_FULL_ERRNOS: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
 
 
 class Disk:
@@ -33,15 +33,15 @@ class Disk:
         try:
             folder.mkdir(mode=0o700)
         except OSError as error:
-            raise _stopped(error, f"cannot create the folder {folder}") from error
+            raise _build_fatal_error(error, f"cannot create the folder {folder}") from error
         self.sync_folder(folder.parent)
 
-    def names(self, folder: Path) -> list[str]:
+    def list_names(self, folder: Path) -> list[str]:
         """Return the sorted names of the entries in the folder."""
         try:
             return sorted(path.name for path in folder.iterdir())
         except OSError as error:
-            raise _stopped(error, f"cannot list the folder {folder}") from error
+            raise _build_fatal_error(error, f"cannot list the folder {folder}") from error
 
     def lock(self, path: Path) -> int:
         """Lock the file exclusively until the returned descriptor is closed. Raises FOLDER_IN_USE if it is locked."""
@@ -62,7 +62,7 @@ class Disk:
         try:
             return os.open(path, flags, 0o600)
         except OSError as error:
-            raise _stopped(error, f"cannot open {path}") from error
+            raise _build_fatal_error(error, f"cannot open {path}") from error
 
     def close(self, descriptor: int) -> None:
         """Close a descriptor without syncing it."""
@@ -77,7 +77,7 @@ class Disk:
         try:
             os.posix_fallocate(descriptor, 0, length)
         except OSError as error:
-            raise _stopped(error, f"cannot reserve {length} bytes for the log") from error
+            raise _build_fatal_error(error, f"cannot reserve {length} bytes for the log") from error
 
     def pread(self, descriptor: int, length: int, offset: int) -> bytes:
         """Read `length` bytes at `offset`, or fewer at the end of the file."""
@@ -92,7 +92,7 @@ class Disk:
             ) from error
         return parts[0] if len(parts) == 1 else b"".join(parts)
 
-    def pwrite(self, descriptor: int, buffers: Sequence[Bytes], offset: int) -> None:
+    def pwrite(self, descriptor: int, buffers: Sequence[BytesLike], offset: int) -> None:
         """Write all buffers consecutively, starting at `offset`."""
         for first in range(0, len(buffers), BUFFERS_PER_WRITE_MAX):
             part = buffers[first : first + BUFFERS_PER_WRITE_MAX]
@@ -100,9 +100,9 @@ class Disk:
             try:
                 written = os.pwritev(descriptor, part, offset)
                 if written != expected:
-                    _write_rest(descriptor, b"".join(part)[written:], offset + written)
+                    _write_remaining(descriptor, b"".join(part)[written:], offset + written)
             except OSError as error:
-                raise _stopped(error, "the disk refused a write to the log") from error
+                raise _build_fatal_error(error, "the disk refused a write to the log") from error
             offset += expected
 
     def sync(self, descriptor: int) -> None:
@@ -110,7 +110,7 @@ class Disk:
         try:
             os.fdatasync(descriptor)
         except OSError as error:
-            raise _sync_failed(error) from error
+            raise _build_sync_error(error) from error
 
     def sync_folder(self, folder: Path) -> None:
         """Make the folder's entries durable."""
@@ -121,43 +121,43 @@ class Disk:
             finally:
                 os.close(descriptor)
         except OSError as error:
-            raise _sync_failed(error) from error
+            raise _build_sync_error(error) from error
 
     def rename(self, old: Path, new: Path) -> None:
         """Rename a file, replacing any file that has the new name."""
         try:
             old.rename(new)
         except OSError as error:
-            raise _stopped(error, f"cannot rename {old} to {new.name}") from error
+            raise _build_fatal_error(error, f"cannot rename {old} to {new.name}") from error
 
     def remove(self, path: Path) -> None:
         """Delete a file."""
         try:
             path.unlink()
         except OSError as error:
-            raise _stopped(error, f"cannot remove {path}") from error
+            raise _build_fatal_error(error, f"cannot remove {path}") from error
 
     def random_u32(self) -> int:
         """Return an unpredictable 32-bit number for the log's salt (see `segment_format`)."""
         return secrets.randbits(32)
 
 
-def _write_rest(descriptor: int, rest: bytes, offset: int) -> None:
+def _write_remaining(descriptor: int, remaining: bytes, offset: int) -> None:
     """Write the bytes that remain after a short write."""
-    while rest:
-        written = os.pwrite(descriptor, rest, offset)
-        rest, offset = rest[written:], offset + written
+    while remaining:
+        written = os.pwrite(descriptor, remaining, offset)
+        remaining, offset = remaining[written:], offset + written
 
 
-def _stopped(error: OSError, what: str) -> EngineStopped:
-    if error.errno in _FULL:
-        return EngineStopped(ExitCode.DISK_FULL, f"{what}: the disk is full; free space and start again")
+def _build_fatal_error(error: OSError, action: str) -> EngineStopped:
+    if error.errno in _DISK_FULL_ERRNOS:
+        return EngineStopped(ExitCode.DISK_FULL, f"{action}: the disk is full; free space and start again")
     if error.errno == errno.EIO:
-        return _sync_failed(error)
-    return EngineStopped(ExitCode.FAILED, f"{what}: {error.strerror}; give this user access to it and start again")
+        return _build_sync_error(error)
+    return EngineStopped(ExitCode.FAILED, f"{action}: {error.strerror}; give this user access to it and start again")
 
 
-def _sync_failed(error: OSError) -> EngineStopped:
+def _build_sync_error(error: OSError) -> EngineStopped:
     return EngineStopped(
         ExitCode.SYNC_FAILED,
         f"the disk did not store what was written ({error.strerror}); look at its health, then start again",

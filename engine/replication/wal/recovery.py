@@ -31,24 +31,24 @@ from typing import Final, NamedTuple
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.replication.wal.segment_format import (
     FORMAT_VERSION,
-    PIECE_BYTES,
+    READ_CHUNK_BYTES,
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
     START_BYTES_MAX,
-    Identity,
+    LogOwner,
     RecordHeader,
     RecordKind,
     SegmentHeader,
     StartOfSegment,
     decode_segment_header,
     decode_start,
+    decode_start_record,
     decode_vote,
-    headers_after,
-    place_of,
-    position_of,
+    pack_position,
+    read_valid_records,
+    scan_record_headers,
     size_on_disk,
-    sound_records,
-    start_in,
+    unpack_position,
 )
 from engine.replication.wal.segments import SegmentFiles
 
@@ -58,13 +58,13 @@ from engine.replication.wal.segments import SegmentFiles
 CHUNK_ENTRIES: Final = 1 << 14
 
 
-class _Chunk:
+class _IndexChunk:
     """The positions and lengths of up to `CHUNK_ENTRIES` consecutive log entries."""
 
-    __slots__ = ("lengths", "payload_bytes", "places")
+    __slots__ = ("lengths", "payload_bytes", "positions")
 
     def __init__(self) -> None:
-        self.places, self.lengths = array("Q"), array("I")
+        self.positions, self.lengths = array("Q"), array("I")
         self.payload_bytes = 0
         """The total payload size of the chunk's entries that are still retained."""
 
@@ -87,8 +87,8 @@ class EntryIndex:
         self.base_index, self.base_term = base_index, base_term
         self.last_index = base_index
         """The highest retained index, or the base index if the log is empty."""
-        self._chunks = [_Chunk()]
-        self._begins = base_index + 1
+        self._chunks = [_IndexChunk()]
+        self._first_slot_index = base_index + 1
         """The log index of the first slot of the first chunk. That entry may already be discarded."""
         self._run_starts: list[int] = []
         self._run_terms: list[int] = []
@@ -111,21 +111,21 @@ class EntryIndex:
             self._run_starts.append(index)
             self._run_terms.append(term)
         chunk = self._chunks[-1]
-        if len(chunk.places) == self._chunk_entries:
-            self._chunks.append(chunk := _Chunk())
-        chunk.places.append(position)
+        if len(chunk.positions) == self._chunk_entries:
+            self._chunks.append(chunk := _IndexChunk())
+        chunk.positions.append(position)
         chunk.lengths.append(length)
         chunk.payload_bytes += length
         self.payload_bytes += length
         return index
 
-    def place(self, index: int) -> tuple[int, int]:
+    def locate(self, index: int) -> tuple[int, int]:
         """Return an entry's (header position, payload length). Raises IndexError if it is not retained."""
         if not self.base_index < index <= self.last_index:
             raise IndexError(f"log index {index} is not held: the log has {self.first_index} to {self.last_index}")
-        number, slot = divmod(index - self._begins, self._chunk_entries)
+        number, slot = divmod(index - self._first_slot_index, self._chunk_entries)
         chunk = self._chunks[number]
-        return chunk.places[slot], chunk.lengths[slot]
+        return chunk.positions[slot], chunk.lengths[slot]
 
     def term_at(self, index: int) -> int:
         """Return the term of a retained entry or of the base. Raises IndexError for any other index."""
@@ -134,20 +134,20 @@ class EntryIndex:
             return self._run_terms[-1]  # fast path: most lookups are in the newest term
         if index == self.base_index:
             return self.base_term
-        self.place(index)
+        self.locate(index)
         return self._run_terms[bisect_right(self._run_starts, index) - 1]
 
     def truncate_from(self, index: int) -> None:
         """Discard the entries from `index` onwards. The base is never discarded."""
         index = max(index, self.base_index + 1)
-        number, slot = divmod(index - self._begins, self._chunk_entries)
+        number, slot = divmod(index - self._first_slot_index, self._chunk_entries)
         for chunk in self._chunks[number + 1 :]:
             self.payload_bytes -= chunk.payload_bytes
         del self._chunks[number + 1 :]
         if number < len(self._chunks):
             chunk = self._chunks[number]
             discarded_bytes = sum(chunk.lengths[slot:])
-            del chunk.places[slot:], chunk.lengths[slot:]
+            del chunk.positions[slot:], chunk.lengths[slot:]
             chunk.payload_bytes -= discarded_bytes
             self.payload_bytes -= discarded_bytes
         self.last_index = min(self.last_index, index - 1)
@@ -155,29 +155,29 @@ class EntryIndex:
             self._run_starts.pop()
             self._run_terms.pop()
 
-    def forget_to(self, index: int) -> None:
+    def discard_through(self, index: int) -> None:
         """Discard the entries up to and including `index`, which must be retained and becomes the new base."""
         term = self.term_at(index)
-        number, slot = divmod(index + 1 - self._begins, self._chunk_entries)
+        number, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
         for chunk in self._chunks[:number]:
             self.payload_bytes -= chunk.payload_bytes
         del self._chunks[:number]
         if number:
-            self._begins += number * self._chunk_entries
-            self.base_index = self._begins - 1
+            self._first_slot_index += number * self._chunk_entries
+            self.base_index = self._first_slot_index - 1
         if self._chunks:
             chunk = self._chunks[0]
-            discarded_bytes = sum(chunk.lengths[self.base_index + 1 - self._begins : slot])
+            discarded_bytes = sum(chunk.lengths[self.base_index + 1 - self._first_slot_index : slot])
             chunk.payload_bytes -= discarded_bytes
             self.payload_bytes -= discarded_bytes
         else:
-            self._chunks.append(_Chunk())
+            self._chunks.append(_IndexChunk())
         runs = bisect_right(self._run_starts, index) - 1
         if runs > 0:
             del self._run_starts[:runs], self._run_terms[:runs]
         self.base_index, self.base_term = index, term
 
-    def fits_in(self, bytes_max: int) -> int:
+    def last_index_within(self, bytes_max: int) -> int:
         """Return the highest index up to which the retained entries total at most `bytes_max`.
 
         Returns the base index if even the first entry is larger.
@@ -185,24 +185,24 @@ class EntryIndex:
         index = self.base_index
         for chunk in self._chunks:
             if chunk.payload_bytes > bytes_max:
-                first = index + 1 - self._begins if chunk is self._chunks[0] else 0
+                first = index + 1 - self._first_slot_index if chunk is self._chunks[0] else 0
                 return index + bisect_right(list(accumulate(chunk.lengths[first:])), bytes_max)
             bytes_max -= chunk.payload_bytes
-            index += len(chunk.places) - (index + 1 - self._begins if chunk is self._chunks[0] else 0)
+            index += len(chunk.positions) - (index + 1 - self._first_slot_index if chunk is self._chunks[0] else 0)
         return index
 
-    def bytes_to(self, index: int) -> int:
+    def bytes_through(self, index: int) -> int:
         """Return the total payload size of the retained entries up to and including `index`."""
-        number, slot = divmod(index + 1 - self._begins, self._chunk_entries)
+        number, slot = divmod(index + 1 - self._first_slot_index, self._chunk_entries)
         if number == len(self._chunks):
             return self.payload_bytes
-        first = self.base_index + 1 - self._begins if not number else 0
+        first = self.base_index + 1 - self._first_slot_index if not number else 0
         return sum(chunk.payload_bytes for chunk in self._chunks[:number]) + sum(
             self._chunks[number].lengths[first:slot]
         )
 
 
-class Dropped(NamedTuple):
+class DiscardedTail(NamedTuple):
     """The number and size of the unconfirmed records that recovery discarded after the end of the log."""
 
     records: int
@@ -218,15 +218,15 @@ class RecoveredLog:
     voted_for: str | None
     end: int
     """The position just after the last valid record."""
-    numbers: list[int]
+    segment_numbers: list[int]
     """The numbers of the log's segments in ascending order, or empty if the log was never started."""
-    dropped: Dropped
+    dropped: DiscardedTail
     bytes_read: int
 
     @property
-    def began(self) -> bool:
+    def has_segments(self) -> bool:
         """Whether the log has any segment. This is false for a new or wiped folder."""
-        return bool(self.numbers)
+        return bool(self.segment_numbers)
 
     @property
     def torn(self) -> bool:
@@ -246,63 +246,67 @@ def recover(files: SegmentFiles) -> RecoveredLog:
 
     Raises `EngineStopped` with CLUSTER_MISMATCH, DATA_DAMAGED or DATA_MISSING.
     """
-    segments = [_segment(files, number) for number in files.open_all()]
+    segments = [_load_segment(files, number) for number in files.open_all()]
     if segments:
         files.salt = segments[-1].header.salt
         if any(segment.header.salt != files.salt for segment in segments):
-            raise _damaged(f"{files.folder} mixes the segments of two logs")
-    sequence = _chain(segments)
+            raise _build_damage_error(f"{files.folder} mixes the segments of two logs")
+    sequence = _find_segment_sequence(segments)
     if not sequence and segments and segments[-1].number > 1:
         # Only the first segment can be without a valid START record, if a crash interrupted its creation.
-        raise _damaged(f"{files.path_of(segments[-1].number)} is damaged at byte {SEGMENT_HEADER_BYTES}")
-    reader = _Reader()
-    end, bytes_read = _read_chain(files, sequence, reader)
-    dropped = _judge_tail(files, segments, end)
-    segment_numbers = [segment.number for segment in sequence if segment.number <= place_of(end)[0]]
+        raise _build_damage_error(
+            f"{files.segment_path(segments[-1].number)} is damaged at byte {SEGMENT_HEADER_BYTES}"
+        )
+    reader = _LogReplayer()
+    end, bytes_read = _replay_segments(files, sequence, reader)
+    dropped = _check_tail(files, segments, end)
+    segment_numbers = [segment.number for segment in sequence if segment.number <= unpack_position(end)[0]]
     reader.finish(files)
-    _store_again(files, segment_numbers, reader.last_synced_to, end)
+    _rewrite_last_batch(files, segment_numbers, reader.last_synced_to, end)
     return RecoveredLog(reader.index, reader.term, reader.voted_for, end, segment_numbers, dropped, bytes_read)
 
 
-def _segment(files: SegmentFiles, number: int) -> _Segment:
+def _load_segment(files: SegmentFiles, number: int) -> _Segment:
     head = files.read(number, 0, SEGMENT_HEADER_BYTES)
     header = decode_segment_header(head)
-    path = files.path_of(number)
+    path = files.segment_path(number)
     if header is None or header.number != number:
-        raise _damaged(f"the header of {path} is damaged")
+        raise _build_damage_error(f"the header of {path} is damaged")
     if header.version != FORMAT_VERSION:
-        raise _damaged(f"{path} has format {header.version}, this engine reads {FORMAT_VERSION}: use the newer engine")
+        raise _build_damage_error(
+            f"{path} has format {header.version}, this engine reads {FORMAT_VERSION}: use the newer engine"
+        )
     _check_identity(header.identity, files)
     if files.size(number) != header.segment_bytes:
-        raise _damaged(f"{path} does not have the {header.segment_bytes} bytes that its header specifies")
-    return _Segment(number, header, _start_of(files, header))
+        raise _build_damage_error(f"{path} does not have the {header.segment_bytes} bytes that its header specifies")
+    return _Segment(number, header, _read_start_record(files, header))
 
 
-def _check_identity(found: Identity, files: SegmentFiles) -> None:
+def _check_identity(stored: LogOwner, files: SegmentFiles) -> None:
     require(
-        found == files.identity,
+        stored == files.identity,
         ExitCode.CLUSTER_MISMATCH,
-        f"the log in {files.folder} belongs to replica {found.replica} of group {found.group} in cluster"
-        f" {found.cluster_id}, not to replica {files.identity.replica} of group {files.identity.group} in cluster"
+        f"the log in {files.folder} belongs to replica {stored.replica} of group {stored.group} in cluster"
+        f" {stored.cluster_id}, not to replica {files.identity.replica} of group {files.identity.group} in cluster"
         f" {files.identity.cluster_id}; configure this replica with its own folder",
     )
 
 
-def _start_of(files: SegmentFiles, header: SegmentHeader) -> StartOfSegment | None:
-    return start_in(files.read(header.number, SEGMENT_HEADER_BYTES, START_BYTES_MAX), header.seed)
+def _read_start_record(files: SegmentFiles, header: SegmentHeader) -> StartOfSegment | None:
+    return decode_start_record(files.read(header.number, SEGMENT_HEADER_BYTES, START_BYTES_MAX), header.seed)
 
 
-def _chain(segments: list[_Segment]) -> list[_Segment]:
+def _find_segment_sequence(segments: list[_Segment]) -> list[_Segment]:
     """Return the log's segments in ascending order, ending at the newest one whose START links are all valid."""
     by_number = {segment.number: segment for segment in segments}
     for newest in reversed(segments):
-        sequence = _way_back(by_number, newest.number)
+        sequence = _follow_start_records(by_number, newest.number)
         if sequence:
             return sequence[::-1]
     return []
 
 
-def _way_back(by_number: dict[int, _Segment], number: int) -> list[_Segment]:
+def _follow_start_records(by_number: dict[int, _Segment], number: int) -> list[_Segment]:
     """Follow START records back from segment `number` to the oldest existing segment.
 
     Returns an empty list if a segment has no valid START. The cause is either a torn batch that spanned segments or
@@ -314,31 +318,31 @@ def _way_back(by_number: dict[int, _Segment], number: int) -> list[_Segment]:
         if segment.start is None:
             return []
         sequence.append(segment)
-        number = place_of(segment.start.previous)[0]
+        number = unpack_position(segment.start.previous_end)[0]
     return sequence
 
 
-def _read_chain(files: SegmentFiles, chain: list[_Segment], reader: "_Reader") -> tuple[int, int]:
+def _replay_segments(files: SegmentFiles, sequence: list[_Segment], reader: "_LogReplayer") -> tuple[int, int]:
     """Replay every valid record in order, and return the end position and the number of bytes read."""
-    end, bytes_read = position_of(1, SEGMENT_HEADER_BYTES), 0
-    for index, segment in enumerate(chain):
-        next_start = chain[index + 1].start if index + 1 < len(chain) else None
-        limit = place_of(next_start.previous)[1] if next_start is not None else segment.header.segment_bytes
+    end, bytes_read = pack_position(1, SEGMENT_HEADER_BYTES), 0
+    for index, segment in enumerate(sequence):
+        next_start = sequence[index + 1].start if index + 1 < len(sequence) else None
+        limit = unpack_position(next_start.previous_end)[1] if next_start is not None else segment.header.segment_bytes
         end_offset = SEGMENT_HEADER_BYTES
-        for offset, header, payload in _records(files, segment, limit):
-            reader.take(position_of(segment.number, offset), header, payload)
+        for offset, header, payload in _iter_records(files, segment, limit):
+            reader.apply_record(pack_position(segment.number, offset), header, payload)
             end_offset = offset + size_on_disk(header.length)
-        end, bytes_read = position_of(segment.number, end_offset), bytes_read + end_offset
+        end, bytes_read = pack_position(segment.number, end_offset), bytes_read + end_offset
         if end_offset != limit:
             break
     return end, bytes_read
 
 
-def _records(files: SegmentFiles, segment: _Segment, limit: int) -> Iterator[tuple[int, RecordHeader, memoryview]]:
+def _iter_records(files: SegmentFiles, segment: _Segment, limit: int) -> Iterator[tuple[int, RecordHeader, memoryview]]:
     """Yield (offset, header, payload) for each record, until `limit` or the first invalid record."""
     read, offset = partial(files.read, segment.number), SEGMENT_HEADER_BYTES
     while offset < limit:
-        data, records = sound_records(read, offset, limit, segment.header.seed)
+        data, records = read_valid_records(read, offset, limit, segment.header.seed)
         for record_offset, header in records:
             yield (
                 offset + record_offset,
@@ -351,33 +355,33 @@ def _records(files: SegmentFiles, segment: _Segment, limit: int) -> Iterator[tup
         offset += record_offset + size_on_disk(header.length)
 
 
-def _judge_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> Dropped:
+def _check_tail(files: SegmentFiles, segments: list[_Segment], end: int) -> DiscardedTail:
     """Count the valid records after `end`. Raises DATA_DAMAGED if one proves that data at `end` was durable."""
     records, size = 0, 0
-    end_number, end_offset = place_of(end)
+    end_number, end_offset = unpack_position(end)
     for segment in segments:
         if segment.number < end_number:
             continue
         first = end_offset if segment.number == end_number else SEGMENT_HEADER_BYTES
-        for header in _headers_from(files, segment, first):
+        for header in _scan_headers(files, segment, first):
             if header.synced_to > end:
-                raise _damaged(f"{files.path_of(end_number)} is damaged at byte {end_offset}")
+                raise _build_damage_error(f"{files.segment_path(end_number)} is damaged at byte {end_offset}")
             records, size = records + 1, size + size_on_disk(header.length)
-    return Dropped(records, size)
+    return DiscardedTail(records, size)
 
 
-def _headers_from(files: SegmentFiles, segment: _Segment, first: int) -> Iterator[RecordHeader]:
+def _scan_headers(files: SegmentFiles, segment: _Segment, first: int) -> Iterator[RecordHeader]:
     """Yield every valid record header in a segment, starting at offset `first`."""
-    for start in range(first, segment.header.segment_bytes, PIECE_BYTES):
+    for start in range(first, segment.header.segment_bytes, READ_CHUNK_BYTES):
         # a header may span two reads
-        data = files.read(segment.number, start, PIECE_BYTES + RECORD_HEADER_BYTES - 1)
-        yield from (header for _, header in headers_after(data, 0, segment.header.seed))
+        data = files.read(segment.number, start, READ_CHUNK_BYTES + RECORD_HEADER_BYTES - 1)
+        yield from (header for _, header in scan_record_headers(data, 0, segment.header.seed))
 
 
-def _store_again(files: SegmentFiles, numbers: list[int], first: int, end: int) -> None:
+def _rewrite_last_batch(files: SegmentFiles, numbers: list[int], first: int, end: int) -> None:
     """Rewrite the last batch with identical bytes, and sync it."""
-    first_number, first_offset = place_of(first)
-    end_number, end_offset = place_of(end)
+    first_number, first_offset = unpack_position(first)
+    end_number, end_offset = unpack_position(end)
     for number in (number for number in numbers if number >= first_number):
         start = first_offset if number == first_number else SEGMENT_HEADER_BYTES
         data = files.read(number, 0, end_offset if number == end_number else files.size(number))[start:]
@@ -387,14 +391,15 @@ def _store_again(files: SegmentFiles, numbers: list[int], first: int, end: int) 
     files.disk.sync_folder(files.folder)
 
 
-def _damaged(what: str) -> EngineStopped:
+def _build_damage_error(problem: str) -> EngineStopped:
     return EngineStopped(
         ExitCode.DATA_DAMAGED,
-        f"{what}; nothing was changed: replace this replica, or, if its group has no other, restore it from a backup",
+        f"{problem}; nothing was changed: replace this replica, or, if its group has no other, "
+        "restore it from a backup",
     )
 
 
-class _Reader:
+class _LogReplayer:
     """Rebuilds the entry index, term and vote by replaying log records in order."""
 
     def __init__(self) -> None:
@@ -405,27 +410,27 @@ class _Reader:
         # The base up to which the log was allowed to discard. During replay, the entry index may start above it,
         # because older segments have been deleted.
         self._base_index, self._base_term = 0, 0
-        self._began = False
+        self._has_start = False
 
-    def take(self, position: int, header: RecordHeader, payload: memoryview) -> None:
+    def apply_record(self, position: int, header: RecordHeader, payload: memoryview) -> None:
         """Apply one valid record to the recovered state."""
         self.last_synced_to = header.synced_to
         kind = header.kind
         if kind == RecordKind.ENTRY:
-            self._entry(position, header)
+            self._apply_entry(position, header)
         elif kind == RecordKind.START:
-            self._start(header, decode_start(payload))
+            self._apply_start(header, decode_start(payload))
         elif kind == RecordKind.META:
             self.term, self.voted_for = header.term, decode_vote(payload)
         elif kind == RecordKind.TRUNCATE:
             self._truncate(header.log_index)
         elif kind == RecordKind.BASE:
-            self._base(header.log_index, header.term)
+            self._apply_base(header.log_index, header.term)
         elif kind == RecordKind.RESET:
             self._base_index, self._base_term = header.log_index, header.term
             self.index.reset(header.log_index, header.term)
         elif kind != RecordKind.MARK:
-            raise _damaged(f"the log has a record of unknown kind {kind}")
+            raise _build_damage_error(f"the log has a record of unknown kind {kind}")
 
     def finish(self, files: SegmentFiles) -> None:
         """Raise DATA_MISSING if any entry between the recorded base and the first recovered entry is missing."""
@@ -437,19 +442,21 @@ class _Reader:
         )
         self.index.base_term = self._base_term
 
-    def _entry(self, position: int, header: RecordHeader) -> None:
+    def _apply_entry(self, position: int, header: RecordHeader) -> None:
         if header.log_index != self.index.last_index + 1:
-            raise _damaged(f"log record {header.log_index} follows {self.index.last_index}")
+            raise _build_damage_error(f"log record {header.log_index} follows {self.index.last_index}")
         self.index.append(header.term, position, header.length)
 
-    def _start(self, header: RecordHeader, start: StartOfSegment) -> None:
+    def _apply_start(self, header: RecordHeader, start: StartOfSegment) -> None:
         self.term, self.voted_for = start.term, start.voted_for
-        if not self._began:
-            self._began = True
+        if not self._has_start:
+            self._has_start = True
             self._base_index, self._base_term = header.log_index, header.term
             self.index.reset(start.last_index, 0)
         elif start.last_index != self.index.last_index:
-            raise _damaged(f"a segment begins after log record {start.last_index}, but the previous one ends elsewhere")
+            raise _build_damage_error(
+                f"a segment begins after log record {start.last_index}, but the previous one ends elsewhere"
+            )
 
     def _truncate(self, index: int) -> None:
         if index <= self.index.base_index:
@@ -457,9 +464,9 @@ class _Reader:
         else:
             self.index.truncate_from(index)
 
-    def _base(self, index: int, term: int) -> None:
+    def _apply_base(self, index: int, term: int) -> None:
         self._base_index, self._base_term = index, term
         if index > self.index.last_index:
-            raise _damaged(f"the log forgets up to record {index}, but ends at {self.index.last_index}")
+            raise _build_damage_error(f"the log forgets up to record {index}, but ends at {self.index.last_index}")
         if index > self.index.base_index:
-            self.index.forget_to(index)
+            self.index.discard_through(index)

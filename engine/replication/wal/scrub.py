@@ -10,14 +10,14 @@ from engine.replication.wal.segment_format import (
     SEGMENT_HEADER_BYTES,
     START_BYTES_MAX,
     decode_segment_header,
-    place_of,
+    decode_start_record,
+    read_valid_records,
     size_on_disk,
-    sound_records,
-    start_in,
+    unpack_position,
 )
 
 
-def read_again(folder: Path) -> Iterator[int]:
+def scrub_segments(folder: Path) -> Iterator[int]:
     """Verify each completed segment piece by piece, yielding the number of bytes checked after each piece.
 
     Raises `EngineStopped(DATA_DAMAGED)` with the location of any corruption. A segment that the log discards during the
@@ -25,47 +25,47 @@ def read_again(folder: Path) -> Iterator[int]:
     """
     for path, next_path in pairwise(sorted(folder.glob("segment-*"))):
         try:
-            limit = _left_at(path, next_path)
+            limit = _find_end_offset(path, next_path)
             with path.open("rb", buffering=0) as file:
-                yield from _pieces(path, file.fileno(), limit)
+                yield from _verify_segment(path, file.fileno(), limit)
         except FileNotFoundError:
             continue
         except OSError as error:  # for example, an unreadable sector
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} cannot be read ({error.strerror})") from error
 
 
-def _left_at(path: Path, following: Path) -> int:
+def _find_end_offset(path: Path, next_path: Path) -> int:
     """Return the offset at which a segment's records end, or 0 if the log has not moved on to the next segment."""
-    with following.open("rb", buffering=0) as file:
+    with next_path.open("rb", buffering=0) as file:
         head = os.pread(file.fileno(), SEGMENT_HEADER_BYTES + START_BYTES_MAX, 0)
     header = decode_segment_header(head)
-    start = start_in(head[SEGMENT_HEADER_BYTES:], header.seed) if header is not None else None
-    number, offset = (0, 0) if start is None else place_of(start.previous)
+    start = decode_start_record(head[SEGMENT_HEADER_BYTES:], header.seed) if header is not None else None
+    number, offset = (0, 0) if start is None else unpack_position(start.previous_end)
     return offset if path.name.endswith(f"-{number:010d}") else 0
 
 
-def _pieces(path: Path, descriptor: int, limit: int) -> Iterator[int]:
+def _verify_segment(path: Path, descriptor: int, limit: int) -> Iterator[int]:
     header = decode_segment_header(os.pread(descriptor, SEGMENT_HEADER_BYTES, 0))
     offset = SEGMENT_HEADER_BYTES
     while offset < limit:
-        valid_bytes = 0 if header is None else _sound_bytes(descriptor, offset, limit, header.seed)
+        valid_bytes = 0 if header is None else _count_valid_bytes(descriptor, offset, limit, header.seed)
         if not valid_bytes:
-            if _is_gone(path, descriptor):
+            if _is_discarded(path, descriptor):
                 return
             raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} is damaged at byte {offset}")
         offset += valid_bytes
         yield valid_bytes
 
 
-def _sound_bytes(descriptor: int, offset: int, limit: int, seed: int) -> int:
+def _count_valid_bytes(descriptor: int, offset: int, limit: int, seed: int) -> int:
     """Return the size of the valid records in about one read at `offset`, or 0 if the first record is invalid."""
-    _, records = sound_records(
+    _, records = read_valid_records(
         lambda read_offset, length: os.pread(descriptor, length, read_offset), offset, limit, seed
     )
     return sum(size_on_disk(record.length) for _, record in records)
 
 
-def _is_gone(path: Path, descriptor: int) -> bool:
+def _is_discarded(path: Path, descriptor: int) -> bool:
     """Return whether the log has discarded this segment, in which case its file may have been recycled."""
     try:
         return path.stat().st_ino != os.fstat(descriptor).st_ino

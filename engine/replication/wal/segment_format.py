@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from crc32c import crc32c
 
-from engine.replication.wal.disk import Bytes
+from engine.replication.wal.disk import BytesLike
 
 FORMAT_VERSION: Final = 1
 SEGMENT_MAGIC: Final = b"PE-LOG\r\n"
@@ -39,7 +39,7 @@ RECORD_BODY: Final = struct.Struct("<IIHHIQQQ")
 RECORD_LEAD: Final = struct.Struct("<4sI")
 """Layout of a record header's first 8 bytes: the magic, and the seeded CRC-32C of the header's body."""
 RECORD_HEADER_BYTES: Final = 48
-PIECE_BYTES: Final = 128 << 10
+READ_CHUNK_BYTES: Final = 128 << 10
 """Bytes read from a segment at once. A larger buffer would need fresh pages from the kernel for every read."""
 START: Final = struct.Struct("<QQQ")
 """Layout of a START payload: the previous segment's end position, the last index and the term. The vote follows."""
@@ -73,7 +73,7 @@ class RecordKind(IntEnum):
     """Discards all entries and continues after the index, because a snapshot has replaced them."""
 
 
-class Identity(NamedTuple):
+class LogOwner(NamedTuple):
     """The cluster, group and replica that own a log. A folder with a different owner is refused."""
 
     cluster_id: str
@@ -87,7 +87,7 @@ class SegmentHeader(NamedTuple):
     """A decoded segment header."""
 
     version: int
-    identity: Identity
+    identity: LogOwner
     number: int
     salt: int
     segment_bytes: int
@@ -95,7 +95,7 @@ class SegmentHeader(NamedTuple):
     @property
     def seed(self) -> int:
         """The initial CRC value for every record header in this segment."""
-        return seed_of(self.salt, self.number)
+        return compute_crc_seed(self.salt, self.number)
 
 
 class RecordHeader(NamedTuple):
@@ -112,24 +112,24 @@ class RecordHeader(NamedTuple):
 class StartOfSegment(NamedTuple):
     """The decoded payload of a START record."""
 
-    previous: int
+    previous_end: int
     """The position at which the previous segment's records end, or 0 in the first segment."""
     last_index: int
     term: int
     voted_for: str | None
 
 
-def seed_of(salt: int, number: int) -> int:
+def compute_crc_seed(salt: int, number: int) -> int:
     """Return the CRC seed of a segment, which differs for every segment of a log."""
     return (salt + number) & _U32
 
 
-def position_of(number: int, offset: int) -> int:
+def pack_position(number: int, offset: int) -> int:
     """Combine a segment number (high 32 bits) and an offset (low 32 bits) into a position that grows with the log."""
     return number << 32 | offset
 
 
-def place_of(position: int) -> tuple[int, int]:
+def unpack_position(position: int) -> tuple[int, int]:
     """Split a position into (segment number, offset)."""
     return position >> 32, position & _U32
 
@@ -158,7 +158,7 @@ def encode_segment_header(header: SegmentHeader) -> bytes:
     return body + _CRC.pack(crc32c(body))
 
 
-def decode_segment_header(data: Bytes) -> SegmentHeader | None:
+def decode_segment_header(data: BytesLike) -> SegmentHeader | None:
     """Decode a segment header, or return None if it is invalid. The caller must check the version."""
     if len(data) < SEGMENT_HEADER_BYTES or data[:8] != SEGMENT_MAGIC:
         return None
@@ -167,7 +167,7 @@ def decode_segment_header(data: Bytes) -> SegmentHeader | None:
         return None
     _, version, group, number, salt, segment_bytes, cluster, replica = SEGMENT.unpack(body)
     name = replica.rstrip(b"\0").decode()
-    return SegmentHeader(version, Identity(cluster.hex(), group, name), number, salt, segment_bytes)
+    return SegmentHeader(version, LogOwner(cluster.hex(), group, name), number, salt, segment_bytes)
 
 
 def encode_record_header(seed: int, header: RecordHeader) -> bytes:
@@ -177,7 +177,7 @@ def encode_record_header(seed: int, header: RecordHeader) -> bytes:
     return RECORD_LEAD.pack(RECORD_MAGIC, crc32c(body, seed)) + body
 
 
-def decode_record_header(data: Bytes, offset: int, seed: int) -> RecordHeader | None:
+def decode_record_header(data: BytesLike, offset: int, seed: int) -> RecordHeader | None:
     """Decode the record header at `offset`, or return None if its magic or CRC is wrong."""
     start = offset + RECORD_LEAD.size
     end = offset + RECORD_HEADER_BYTES
@@ -189,7 +189,7 @@ def decode_record_header(data: Bytes, offset: int, seed: int) -> RecordHeader | 
     return RecordHeader(payload_crc, length, kind, index, term, synced_to)
 
 
-def decode_record(data: Bytes, offset: int, seed: int) -> RecordHeader | None:
+def decode_record(data: BytesLike, offset: int, seed: int) -> RecordHeader | None:
     """Return the record header at `offset` if both the header and the payload are valid, or else None."""
     header = decode_record_header(data, offset, seed)
     start = offset + RECORD_HEADER_BYTES
@@ -199,7 +199,7 @@ def decode_record(data: Bytes, offset: int, seed: int) -> RecordHeader | None:
     return header if is_valid else None
 
 
-def sound_records(
+def read_valid_records(
     read: Callable[[int, int], bytes], offset: int, limit: int, seed: int
 ) -> tuple[bytes, list[tuple[int, RecordHeader]]]:
     """Read a piece of a segment with `read(offset, length)`, and return it with its leading valid records.
@@ -207,7 +207,7 @@ def sound_records(
     Each record is given as (offset within the piece, header). The list is empty if the first record is invalid or
     extends past `limit`.
     """
-    data = read(offset, min(PIECE_BYTES, limit - offset))
+    data = read(offset, min(READ_CHUNK_BYTES, limit - offset))
     first = decode_record_header(data, 0, seed)
     if first is not None and len(data) < RECORD_HEADER_BYTES + first.length <= limit - offset:
         data = read(offset, RECORD_HEADER_BYTES + first.length)
@@ -221,7 +221,7 @@ def sound_records(
     return data, records
 
 
-def headers_after(data: bytes, offset: int, seed: int) -> Iterator[tuple[int, RecordHeader]]:
+def scan_record_headers(data: bytes, offset: int, seed: int) -> Iterator[tuple[int, RecordHeader]]:
     """Yield (offset, header) for every valid record header from `offset` onwards, skipping any other bytes."""
     candidate = data.find(RECORD_MAGIC[:1], offset)  # a one-byte search skips the mostly zero tail quickly
     candidate = data.find(RECORD_MAGIC, candidate) if candidate >= 0 else candidate
@@ -234,16 +234,16 @@ def headers_after(data: bytes, offset: int, seed: int) -> Iterator[tuple[int, Re
 
 def encode_start(start: StartOfSegment) -> bytes:
     """Encode the payload of a START record."""
-    return START.pack(start.previous, start.last_index, start.term) + encode_vote(start.voted_for)
+    return START.pack(start.previous_end, start.last_index, start.term) + encode_vote(start.voted_for)
 
 
-def decode_start(payload: Bytes) -> StartOfSegment:
+def decode_start(payload: BytesLike) -> StartOfSegment:
     """Decode the payload of a START record."""
     previous, last_index, term = START.unpack_from(payload)
     return StartOfSegment(previous, last_index, term, decode_vote(payload[START.size :]))
 
 
-def start_in(data: bytes, seed: int) -> StartOfSegment | None:
+def decode_start_record(data: bytes, seed: int) -> StartOfSegment | None:
     """Decode the START record at the beginning of `data`, or return None if there is no valid one."""
     record = decode_record(data, 0, seed)
     if record is None or record.kind != RecordKind.START:
@@ -256,6 +256,6 @@ def encode_vote(voted_for: str | None) -> bytes:
     return (voted_for or "").encode()
 
 
-def decode_vote(payload: Bytes) -> str | None:
+def decode_vote(payload: BytesLike) -> str | None:
     """Decode a vote, returning None if no vote was cast."""
     return bytes(payload).decode() or None

@@ -12,14 +12,14 @@ from typing import Final, NamedTuple
 from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.wal.disk import Bytes, Disk
+from engine.replication.wal.disk import BytesLike, Disk
 from engine.replication.wal.recovery import EntryIndex, RecoveredLog, recover
 from engine.replication.wal.segment_format import (
     RECORD_HEADER_BYTES,
     REPLICA_BYTES_MAX,
     SEGMENT_HEADER_BYTES,
     START,
-    Identity,
+    LogOwner,
     RecordHeader,
     RecordKind,
     StartOfSegment,
@@ -27,11 +27,11 @@ from engine.replication.wal.segment_format import (
     encode_record_header,
     encode_start,
     encode_vote,
-    place_of,
-    position_of,
+    pack_position,
     size_on_disk,
+    unpack_position,
 )
-from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT, SegmentFiles, Write, room_of
+from engine.replication.wal.segments import SEGMENT_BYTES_DEFAULT, SegmentFiles, SegmentWrite, segment_capacity
 from engine.replication.worker import ImmediateWorker, Worker
 
 # The tail of the log, where the next write batch is assembled.
@@ -39,7 +39,7 @@ from engine.replication.worker import ImmediateWorker, Worker
 _PADDING: Final = tuple(bytes(count) for count in range(8))
 
 
-class Opening(NamedTuple):
+class SegmentStartState(NamedTuple):
     """The log state repeated at the start of each segment, so that older segments can be deleted."""
 
     base_index: int
@@ -49,32 +49,32 @@ class Opening(NamedTuple):
     voted_for: str | None
 
 
-class Group:
+class WriteBatch:
     """Records that are written and synced together. Everything before `start` is durable before they are written."""
 
     def __init__(self, start: int, serial: int) -> None:
         """Create an empty batch that begins at position `start`."""
         self.start, self.serial = start, serial
-        self.writes: list[Write] = []
+        self.writes: list[SegmentWrite] = []
         self.last_index = 0
         """The last log index that this batch makes durable. It is lowered if the log is truncated during the write."""
-        self.drop_below = 0
+        self.recycle_below = 0
         """Segments with a lower number may be recycled after this batch is durable."""
 
 
-class Tail:
+class LogTail:
     """Assigns disk positions to new records and collects them into write batches. It never writes to disk itself."""
 
-    def __init__(self, files: SegmentFiles, end: int, opening: Callable[[], Opening]) -> None:
+    def __init__(self, files: SegmentFiles, end: int, opening: Callable[[], SegmentStartState]) -> None:
         """`opening()` supplies the log state for the START record of each new segment."""
-        self._files, self._opening = files, opening
+        self._files, self._get_start_state = files, opening
         self.position = end
         """The position at which the next record will be written."""
-        self._enter(place_of(end)[0])
-        self._record_bytes_max = room_of(files.segment_bytes) - size_on_disk(START.size + REPLICA_BYTES_MAX)
-        self.group = Group(end, 1)
+        self._enter_segment(unpack_position(end)[0])
+        self._record_bytes_max = segment_capacity(files.segment_bytes) - size_on_disk(START.size + REPLICA_BYTES_MAX)
+        self.batch = WriteBatch(end, 1)
 
-    def put(self, kind: RecordKind, index: int, term: int, payload: Bytes = b"", payload_crc: int = 0) -> int:
+    def put(self, kind: RecordKind, index: int, term: int, payload: BytesLike = b"", payload_crc: int = 0) -> int:
         """Add a record to the current batch and return its position, starting a new segment if necessary.
 
         Raises ValueError if the record is too large for a segment.
@@ -84,37 +84,39 @@ class Tail:
             if size > self._record_bytes_max:
                 raise ValueError(f"a log record of {len(payload)} bytes does not fit into a segment")
             self.begin_segment(self.number + 1, self.position)
-        return self._place(RecordHeader(payload_crc, len(payload), kind, index, term, self.group.start), payload, size)
+        return self._add_to_batch(
+            RecordHeader(payload_crc, len(payload), kind, index, term, self.batch.start), payload, size
+        )
 
     def begin_segment(self, number: int, previous: int) -> None:
         """Start segment `number` with a START record. `previous` is the end position of the preceding segment."""
-        self.position = position_of(number, SEGMENT_HEADER_BYTES)
-        self._enter(number)
-        base_index, base_term, last_index, term, voted_for = self._opening()
+        self.position = pack_position(number, SEGMENT_HEADER_BYTES)
+        self._enter_segment(number)
+        base_index, base_term, last_index, term, voted_for = self._get_start_state()
         payload = encode_start(StartOfSegment(previous, last_index, term, voted_for))
-        crc, start = crc32c(payload), self.group.start
+        crc, start = crc32c(payload), self.batch.start
         header = RecordHeader(crc, len(payload), RecordKind.START, base_index, base_term, start)
-        self._place(header, payload, size_on_disk(len(payload)))
+        self._add_to_batch(header, payload, size_on_disk(len(payload)))
 
-    def hand_over(self, last_index: int) -> Group:
+    def take_batch(self, last_index: int) -> WriteBatch:
         """Return the current batch for writing, and start a new one."""
-        batch = self.group
+        batch = self.batch
         batch.last_index = last_index
-        self.group = Group(self.position, batch.serial + 1)
+        self.batch = WriteBatch(self.position, batch.serial + 1)
         return batch
 
-    def _enter(self, number: int) -> None:
-        self.number, self._seed = number, self._files.seed_of(number)
-        self._segment_end = position_of(number, self._bytes_of(number))
+    def _enter_segment(self, number: int) -> None:
+        self.number, self._seed = number, self._files.crc_seed(number)
+        self._segment_end = pack_position(number, self._segment_size(number))
 
-    def _bytes_of(self, number: int) -> int:
+    def _segment_size(self, number: int) -> int:
         """Return a segment's size. An existing file may have been created with a different size setting."""
         return self._files.size(number) if number in self._files.descriptors else self._files.segment_bytes
 
-    def _place(self, header: RecordHeader, payload: Bytes, size: int) -> int:
-        writes = self.group.writes
+    def _add_to_batch(self, header: RecordHeader, payload: BytesLike, size: int) -> int:
+        writes = self.batch.writes
         if not writes or writes[-1].number != self.number:
-            writes.append(Write(self.number, place_of(self.position)[1], []))
+            writes.append(SegmentWrite(self.number, unpack_position(self.position)[1], []))
         buffers = writes[-1].buffers
         buffers.append(encode_record_header(self._seed, header))
         if payload:
@@ -135,14 +137,14 @@ class RecordCache:
         """`bytes_max` limits the cache size, except that records stay cached until they are durable."""
         self.bytes_max = bytes_max
         self.bytes = 0
-        self._records: dict[int, tuple[Bytes, int]] = {}
+        self._records: dict[int, tuple[BytesLike, int]] = {}
         self._oldest = 0
 
-    def get(self, index: int) -> tuple[Bytes, int] | None:
+    def get(self, index: int) -> tuple[BytesLike, int] | None:
         """Return (record, CRC-32C), or None if the record is not cached."""
         return self._records.get(index)
 
-    def put(self, index: int, record: Bytes, crc: int) -> None:
+    def put(self, index: int, record: BytesLike, crc: int) -> None:
         """Cache the record that was just appended."""
         if not self._records:
             self._oldest = index
@@ -161,7 +163,7 @@ class RecordCache:
         for removed_index in range(max(index, self._oldest), last + 1):
             self._drop(removed_index)
 
-    def forget_to(self, index: int) -> None:
+    def discard_through(self, index: int) -> None:
         """Remove the records up to and including `index`."""
         while self._oldest <= index and self._records:
             self._drop(self._oldest)
@@ -181,12 +183,12 @@ CACHE_BYTES_DEFAULT: Final = 16 << 20
 _LOCK: Final = "lock"
 
 
-class Entry(NamedTuple):
+class LogEntry(NamedTuple):
     """A log entry with its index, term, payload and checksum."""
 
     log_index: int
     term: int
-    record: Bytes
+    record: BytesLike
     crc: int
     """The CRC-32C of `record`."""
 
@@ -208,12 +210,12 @@ class SegmentedLog:
         """The disk position, length and term of every retained entry."""
         self._cache = RecordCache(cache_bytes)
         self.term, self.voted_for = recovered.term, recovered.voted_for
-        self._tail = Tail(files, recovered.end, self._opening)
-        self._oldest_number = min(recovered.numbers, default=self._tail.number)
-        self._in_flight: Group | None = None
+        self._tail = LogTail(files, recovered.end, self._get_start_state)
+        self._oldest_number = min(recovered.segment_numbers, default=self._tail.number)
+        self._in_flight: WriteBatch | None = None
         self.durable_index = self.index.last_index
         """The highest index that is certainly on disk. It decreases if the log is truncated below it."""
-        self._marked = 0
+        self._last_mark_position = 0
         self._spare_wanted, self._spare_failed = False, False
         self._blocking, self._closed = False, False
         self.failure: EngineStopped | None = None
@@ -226,7 +228,7 @@ class SegmentedLog:
     def open(
         cls,
         folder: Path,
-        identity: Identity,
+        identity: LogOwner,
         *,
         worker: Worker | None = None,
         disk: Disk | None = None,
@@ -245,7 +247,7 @@ class SegmentedLog:
         try:
             recovered = recover(files)
             log = cls(files, recovered, worker or ImmediateWorker(), lock, cache_bytes)
-            log._begin()
+            log._prepare_for_append()
         except EngineStopped:
             files.close()
             disk.close(lock)
@@ -277,7 +279,7 @@ class SegmentedLog:
     @property
     def appended_serial(self) -> int:
         """The serial number of the batch with the latest write, which is durable once `durable_serial` reaches it."""
-        return self._tail.group.serial if self._tail.group.writes else self._tail.group.serial - 1
+        return self._tail.batch.serial if self._tail.batch.writes else self._tail.batch.serial - 1
 
     @property
     def payload_bytes(self) -> int:
@@ -300,17 +302,17 @@ class SegmentedLog:
 
     def length_at(self, index: int) -> int:
         """Return an entry's payload size. Raises IndexError if the entry is not retained."""
-        return self.index.place(index)[1]
+        return self.index.locate(index)[1]
 
-    def entry_at(self, index: int) -> Entry:
+    def entry_at(self, index: int) -> LogEntry:
         """Return an entry. On a cache miss, this blocks to read it from disk and verifies its checksums."""
         cached = self._cache.get(index)
         record, crc = cached if cached is not None else self._read(index)
-        return Entry(index, self.index.term_at(index), record, crc)
+        return LogEntry(index, self.index.term_at(index), record, crc)
 
     # Changing the log.
 
-    def append(self, term: int, record: Bytes, crc: int | None = None) -> int:
+    def append(self, term: int, record: BytesLike, crc: int | None = None) -> int:
         """Append an entry without syncing it, and return its index. `crc` is the CRC-32C of `record`, if known.
 
         The caller must not modify the buffer afterwards. Raises ValueError if the record is too large for a segment.
@@ -336,7 +338,7 @@ class SegmentedLog:
         if self._in_flight is not None:  # the batch in flight must not mark removed entries as durable
             self._in_flight.last_index = min(self._in_flight.last_index, index - 1)
 
-    def forget_to(self, index: int) -> None:
+    def discard_through(self, index: int) -> None:
         """Discard the entries up to and including `index`, which becomes the new base.
 
         Segments with no retained entry are recycled after the new base is durable. The call has no effect at or below
@@ -347,21 +349,21 @@ class SegmentedLog:
         if index > self.last_index:
             raise ValueError(f"cannot forget up to {index}: the log ends at {self.last_index}")
         self._write(RecordKind.BASE, index, self.term_at(index))
-        self.index.forget_to(index)
-        self._cache.forget_to(index)
-        self._tail.group.drop_below = self._needed_above(index)
+        self.index.discard_through(index)
+        self._cache.discard_through(index)
+        self._tail.batch.recycle_below = self._oldest_needed_segment(index)
         self.start_sync()
 
     def frees_segments(self, index: int) -> bool:
         """Return whether `discard_through(index)` would free at least one segment."""
-        return self.base_index < index <= self.last_index and self._needed_above(index) > self._oldest_number
+        return self.base_index < index <= self.last_index and self._oldest_needed_segment(index) > self._oldest_number
 
     def reset(self, index: int, term: int) -> None:
         """Discard all entries and continue after `index`, following a snapshot or a restore. Blocks."""
         self._write(RecordKind.RESET, index, term)
         self.index.reset(index, term)
         self._cache.clear()
-        self._tail.group.drop_below = self._tail.number
+        self._tail.batch.recycle_below = self._tail.number
         if self._in_flight is not None:
             self._in_flight.last_index = 0
         self.durable_index = 0
@@ -381,32 +383,32 @@ class SegmentedLog:
 
         The worker may write a small batch inline, in which case `on_durable` runs inside this call.
         """
-        if self._in_flight is not None or not self._tail.group.writes:
+        if self._in_flight is not None or not self._tail.batch.writes:
             return
-        batch = self._in_flight = self._tail.hand_over(self.index.last_index)
+        batch = self._in_flight = self._tail.take_batch(self.index.last_index)
         self._worker.submit(
-            lambda: self._files.write(batch.writes), self._group_over, brief=self._files.writes_briefly(batch.writes)
+            lambda: self._files.write(batch.writes), self._on_batch_done, brief=self._files.is_small_write(batch.writes)
         )
 
     def sync_now(self) -> None:
         """Block until all appended records are durable. `on_durable` runs later, never inside this call."""
         self._blocking = True
         try:
-            while self._in_flight is not None or self._tail.group.writes:
+            while self._in_flight is not None or self._tail.batch.writes:
                 self.start_sync()
                 self._worker.wait()
                 self._check_failure()
         finally:
             self._blocking = False
 
-    def rest(self) -> None:
+    def maintain(self) -> None:
         """Write a MARK record if the log is idle, and retry a failed spare segment. Call this about once per second."""
-        if self._in_flight is None and not self._tail.group.writes and self._marked != self._tail.position:
+        if self._in_flight is None and not self._tail.batch.writes and self._last_mark_position != self._tail.position:
             self._write(RecordKind.MARK, 0, 0)
-            self._marked = self._tail.position
+            self._last_mark_position = self._tail.position
             self.start_sync()
         if self._spare_failed:
-            self._want_spare()
+            self._request_spare()
 
     def close(self) -> None:
         """Sync the log, write a final MARK and unlock the folder. After a failure, only unlock. Blocks; idempotent."""
@@ -416,7 +418,7 @@ class SegmentedLog:
         try:
             if self.failure is None:
                 self.sync_now()
-                self.rest()
+                self.maintain()
                 self.sync_now()
             self._worker.stop()
         finally:
@@ -425,7 +427,7 @@ class SegmentedLog:
 
     # Private methods.
 
-    def _begin(self) -> None:
+    def _prepare_for_append(self) -> None:
         """Prepare for appending, in a new segment if valid records from a torn batch remain after the end of
         the log.
         """
@@ -435,41 +437,43 @@ class SegmentedLog:
             files.salt = files.disk.random_u32()
         if recovered.torn:
             self._tail.begin_segment(max(numbers) + 1, recovered.end)
-        elif not recovered.began:
+        elif not recovered.has_segments:
             self._tail.begin_segment(self._tail.number, 0)
-        first_batch = self._tail.hand_over(self.last_index)
+        first_batch = self._tail.take_batch(self.last_index)
         files.write(first_batch.writes)
         self.durable_serial = first_batch.serial
-        files.recycle([number for number in numbers if number not in recovered.numbers and number != self._tail.number])
+        files.recycle(
+            [number for number in numbers if number not in recovered.segment_numbers and number != self._tail.number]
+        )
 
-    def _opening(self) -> Opening:
+    def _get_start_state(self) -> SegmentStartState:
         base, base_term = self.index.base_index, self.index.base_term
-        return Opening(base, base_term, self.index.last_index, self.term, self.voted_for)
+        return SegmentStartState(base, base_term, self.index.last_index, self.term, self.voted_for)
 
-    def _write(self, kind: RecordKind, index: int, term: int, payload: Bytes = b"", payload_crc: int = 0) -> int:
+    def _write(self, kind: RecordKind, index: int, term: int, payload: BytesLike = b"", payload_crc: int = 0) -> int:
         self._check_failure()
         return self._tail.put(kind, index, term, payload, payload_crc)
 
     def _read(self, index: int) -> tuple[bytes, int]:
-        position, length = self.index.place(index)
-        number, offset = place_of(position)
+        position, length = self.index.locate(index)
+        number, offset = unpack_position(position)
         data = self._files.read(number, offset, RECORD_HEADER_BYTES + length)
-        header = decode_record(data, 0, self._files.seed_of(number))
+        header = decode_record(data, 0, self._files.crc_seed(number))
         if header is None or header.log_index != index or header.length != length:
             raise EngineStopped(
                 ExitCode.DATA_DAMAGED,
-                f"{self._files.path_of(number)} is damaged at byte {offset}; replace this replica, or, if its group"
-                " has no other, restore it from a backup",
+                f"{self._files.segment_path(number)} is damaged at byte {offset}; replace this "
+                "replica, or, if its group has no other, restore it from a backup",
             )
         return data[RECORD_HEADER_BYTES:], header.payload_crc
 
-    def _needed_above(self, index: int) -> int:
+    def _oldest_needed_segment(self, index: int) -> int:
         """Return the number of the oldest segment that is needed for the entries after `index`."""
         if index == self.last_index:
             return self._tail.number
-        return place_of(self.index.place(index + 1)[0])[0]
+        return unpack_position(self.index.locate(index + 1)[0])[0]
 
-    def _group_over(self, failure: EngineStopped | None) -> None:
+    def _on_batch_done(self, failure: EngineStopped | None) -> None:
         batch = self._in_flight
         if failure is not None or batch is None:
             self._fail(failure)
@@ -477,35 +481,35 @@ class SegmentedLog:
         self._in_flight = None
         self.durable_index, self.durable_serial = batch.last_index, batch.serial
         self._cache.evict(self.durable_index)
-        self._drop(batch.drop_below)
+        self._recycle_segments(batch.recycle_below)
         self.start_sync()
         if not self._spare_failed:
-            self._want_spare()
+            self._request_spare()
         if self._blocking:
             self._worker.call_soon(self.on_durable)
         else:
             self.on_durable()
 
-    def _drop(self, below: int) -> None:
+    def _recycle_segments(self, below: int) -> None:
         if below > self._oldest_number:
             numbers = range(self._oldest_number, below)
             self._oldest_number = below
-            self._worker.submit(lambda: self._files.recycle(numbers), self._recycled)
+            self._worker.submit(lambda: self._files.recycle(numbers), self._on_recycled)
 
-    def _recycled(self, failure: EngineStopped | None) -> None:
+    def _on_recycled(self, failure: EngineStopped | None) -> None:
         if failure is not None:
             self._fail(failure)
         else:
-            self._want_spare()
+            self._request_spare()
 
-    def _want_spare(self) -> None:
+    def _request_spare(self) -> None:
         """Create the next segment in the background, so that no write batch has to wait for it."""
         number = self._tail.number + 1
         if not self._spare_wanted and number not in self._files.descriptors:
             self._spare_wanted = True
-            self._worker.submit(lambda: self._files.ensure(number), self._spare_over)
+            self._worker.submit(lambda: self._files.ensure_segment(number), self._on_spare_done)
 
-    def _spare_over(self, failure: EngineStopped | None) -> None:
+    def _on_spare_done(self, failure: EngineStopped | None) -> None:
         self._spare_wanted = False
         self._spare_failed = failure is not None
         if failure is not None and failure.code is not ExitCode.DISK_FULL:

@@ -10,19 +10,19 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.wal.disk import Bytes, Disk
+from engine.replication.wal.disk import BytesLike, Disk
 from engine.replication.wal.segment_format import (
     FORMAT_VERSION,
     SEGMENT_HEADER_BYTES,
     SEGMENT_NUMBER_MAX,
-    Identity,
+    LogOwner,
     SegmentHeader,
+    compute_crc_seed,
     encode_segment_header,
-    seed_of,
 )
 
 SEGMENT_BYTES_DEFAULT: Final = 64 << 20
-SCRAPS_MAX: Final = 1
+RECYCLED_FILES_MAX: Final = 1
 """Number of old segment files kept for reuse. Syncing is cheaper in blocks that have been written before.
 
 Together with the spare segment, one file is enough to avoid all allocation while the store keeps up.
@@ -32,17 +32,17 @@ JOIN_BYTES_MAX: Final = 4096
 BRIEF_WRITE_BYTES_MAX: Final = 64 << 10
 """Largest write that may run on the event loop. Up to this size, the write takes less time than its sync."""
 
-_SEGMENT: Final = "segment-"
-_SCRAP: Final = "scrap-"
-_NEW: Final = "new"
+_SEGMENT_PREFIX: Final = "segment-"
+_RECYCLED_PREFIX: Final = "scrap-"
+_NEW_SEGMENT_NAME: Final = "new"
 
 
-class Write(NamedTuple):
+class SegmentWrite(NamedTuple):
     """Buffers to write consecutively at one offset of one segment."""
 
     number: int
     offset: int
-    buffers: list[Bytes]
+    buffers: list[BytesLike]
 
 
 class SegmentFiles:
@@ -51,62 +51,62 @@ class SegmentFiles:
     Writes run through the log's worker, and `read` also runs on the event loop.
     """
 
-    def __init__(self, disk: Disk, folder: Path, identity: Identity, segment_bytes: int) -> None:
+    def __init__(self, disk: Disk, folder: Path, identity: LogOwner, segment_bytes: int) -> None:
         """`segment_bytes` is the size of newly created segments. No file is opened yet."""
         self.disk, self.folder, self.identity, self.segment_bytes = disk, folder, identity, segment_bytes
         self.salt = 0
         self.descriptors: dict[int, int] = {}
-        self._scraps: list[str] = []
+        self._recycled_names: list[str] = []
 
     def open_all(self) -> list[int]:
         """Open all segments, delete any half-created one, and return the segment numbers in ascending order."""
-        for name in self.disk.names(self.folder):
-            if name.startswith(_SEGMENT) and name[len(_SEGMENT) :].isdigit():
-                self.descriptors[int(name[len(_SEGMENT) :])] = self.disk.open(self.folder / name)
-            elif name.startswith(_SCRAP):
-                self._scraps.append(name)
-            elif name == _NEW:
+        for name in self.disk.list_names(self.folder):
+            if name.startswith(_SEGMENT_PREFIX) and name[len(_SEGMENT_PREFIX) :].isdigit():
+                self.descriptors[int(name[len(_SEGMENT_PREFIX) :])] = self.disk.open(self.folder / name)
+            elif name.startswith(_RECYCLED_PREFIX):
+                self._recycled_names.append(name)
+            elif name == _NEW_SEGMENT_NAME:
                 self.disk.remove(self.folder / name)
         return sorted(self.descriptors)
 
-    def seed_of(self, number: int) -> int:
+    def crc_seed(self, number: int) -> int:
         """Return the initial CRC value for the record headers in a segment."""
-        return seed_of(self.salt, number)
+        return compute_crc_seed(self.salt, number)
 
     def size(self, number: int) -> int:
         """Return the size of a segment's file, which may differ from the current `segment_bytes` setting."""
         return self.disk.size(self.descriptors[number])
 
-    def path_of(self, number: int) -> Path:
+    def segment_path(self, number: int) -> Path:
         """Return the path of a segment's file."""
-        return self.folder / f"{_SEGMENT}{number:010d}"
+        return self.folder / f"{_SEGMENT_PREFIX}{number:010d}"
 
-    def ensure(self, number: int) -> None:
+    def ensure_segment(self, number: int) -> None:
         """Create the segment unless it exists. Its header, size and name are durable when this returns."""
         if number in self.descriptors:
             return
         if number > SEGMENT_NUMBER_MAX:
             raise EngineStopped(ExitCode.FAILED, "the log has used up its segment numbers; replace this replica")
-        new = self.folder / _NEW
-        descriptor = self._scrap_as(new) or self._allocated(new)
+        new = self.folder / _NEW_SEGMENT_NAME
+        descriptor = self._reuse_recycled_file(new) or self._allocate_file(new)
         header = SegmentHeader(FORMAT_VERSION, self.identity, number, self.salt, self.segment_bytes)
         self.disk.pwrite(descriptor, [encode_segment_header(header)], 0)
         self.disk.sync(descriptor)
-        self.disk.rename(new, self.path_of(number))
+        self.disk.rename(new, self.segment_path(number))
         self.disk.sync_folder(self.folder)
         self.descriptors[number] = descriptor
 
-    def write(self, writes: Sequence[Write]) -> None:
+    def write(self, writes: Sequence[SegmentWrite]) -> None:
         """Write and sync one batch. All of it is durable when this returns."""
         written: dict[int, None] = {}  # used as an ordered set
         for number, offset, buffers in writes:
-            self.ensure(number)
-            self.disk.pwrite(self.descriptors[number], _joined(buffers), offset)
+            self.ensure_segment(number)
+            self.disk.pwrite(self.descriptors[number], _join_small_buffers(buffers), offset)
             written[number] = None
         for number in written:
             self.disk.sync(self.descriptors[number])
 
-    def writes_briefly(self, writes: Sequence[Write]) -> bool:
+    def is_small_write(self, writes: Sequence[SegmentWrite]) -> bool:
         """Return whether a batch is a single small write to an existing segment."""
         first = writes[0]
         return (
@@ -120,7 +120,7 @@ class SegmentFiles:
         descriptor = self.descriptors.get(number)
         if descriptor is None:
             raise EngineStopped(
-                ExitCode.DATA_MISSING, f"{self.path_of(number)} is missing; restore it, or replace this replica"
+                ExitCode.DATA_MISSING, f"{self.segment_path(number)} is missing; restore it, or replace this replica"
             )
         return self.disk.pread(descriptor, length, offset)
 
@@ -129,12 +129,12 @@ class SegmentFiles:
         existing = [number for number in numbers if number in self.descriptors]
         for number in existing:
             self.disk.close(self.descriptors.pop(number))
-            if len(self._scraps) < SCRAPS_MAX:
-                scrap = f"{_SCRAP}{number:010d}"
-                self.disk.rename(self.path_of(number), self.folder / scrap)
-                self._scraps.append(scrap)
+            if len(self._recycled_names) < RECYCLED_FILES_MAX:
+                scrap = f"{_RECYCLED_PREFIX}{number:010d}"
+                self.disk.rename(self.segment_path(number), self.folder / scrap)
+                self._recycled_names.append(scrap)
             else:
-                self.disk.remove(self.path_of(number))
+                self.disk.remove(self.segment_path(number))
         if existing:
             # The rename must be durable before the file gets a new header, or a crash could leave that header under the
             # old name.
@@ -146,10 +146,10 @@ class SegmentFiles:
             self.disk.close(descriptor)
         self.descriptors.clear()
 
-    def _scrap_as(self, new: Path) -> int | None:
+    def _reuse_recycled_file(self, new: Path) -> int | None:
         """Rename a recycled file of the right size to `new` and return its descriptor, or None if there is none."""
-        while self._scraps:
-            path = self.folder / self._scraps.pop()
+        while self._recycled_names:
+            path = self.folder / self._recycled_names.pop()
             descriptor = self.disk.open(path)
             if self.disk.size(descriptor) == self.segment_bytes:
                 self.disk.rename(path, new)
@@ -158,7 +158,7 @@ class SegmentFiles:
             self.disk.remove(path)
         return None
 
-    def _allocated(self, new: Path) -> int:
+    def _allocate_file(self, new: Path) -> int:
         descriptor = self.disk.open(new, create=True)
         try:
             self.disk.allocate(descriptor, self.segment_bytes)
@@ -169,12 +169,12 @@ class SegmentFiles:
         return descriptor
 
 
-def room_of(segment_bytes: int) -> int:
+def segment_capacity(segment_bytes: int) -> int:
     """Return the bytes available for records in a segment of the given size."""
     return segment_bytes - SEGMENT_HEADER_BYTES
 
 
-def _joined(buffers: list[Bytes]) -> list[Bytes]:
+def _join_small_buffers(buffers: list[BytesLike]) -> list[BytesLike]:
     if len(buffers) > 1 and sum(map(len, buffers)) < len(buffers) * JOIN_BYTES_MAX:
         return [b"".join(buffers)]
     return buffers

@@ -16,7 +16,7 @@ from typing import Final, NoReturn, TextIO
 import msgspec
 from setproctitle import getproctitle, setproctitle
 
-from engine.formatting import plain_json
+from engine.formatting import escape_json_for_terminal
 from postingengine.certificates import why_by_grpc
 
 # Rotation of the log files of processes started by `up`. A full file is renamed and a new file is opened.
@@ -24,7 +24,7 @@ from postingengine.certificates import why_by_grpc
 # Each process rotates its own log, so that no line is lost between two files. Rotation happens before a line is
 # written, never after, so that a process's last message is always in the newest file.
 
-BYTES_MAX: Final = 10 << 20
+LOG_FILE_BYTES_MAX: Final = 10 << 20
 """Size at which a log file is rotated."""
 OLD_FILES_MAX: Final = 5
 """Number of rotated files to keep, from `node-0-a.log.1` (the most recent) to `node-0-a.log.5`."""
@@ -38,11 +38,11 @@ class LogFile:
     def __init__(self) -> None:
         self._path: Path | None = None
 
-    def keep(self, path: Path) -> None:
+    def enable_rotation(self, path: Path) -> None:
         """Enable rotation for `path`, the file to which this process writes."""
         self._path = path
 
-    def make_room(self, output: TextIO | int) -> None:
+    def rotate_if_needed(self, output: TextIO | int) -> None:
         """Point `output` to a new log file if the current file is full or was renamed by another process or an
         operator.
 
@@ -53,13 +53,13 @@ class LogFile:
             return
         with contextlib.suppress(OSError):
             descriptor = output if isinstance(output, int) else output.fileno()
-            if os.fstat(descriptor).st_size >= BYTES_MAX:
+            if os.fstat(descriptor).st_size >= LOG_FILE_BYTES_MAX:
                 rename_if_full(self._path)
-            if not _is_at(self._path, descriptor):
-                _follow(self._path, descriptor)
+            if not _is_same_file(self._path, descriptor):
+                _reopen_log(self._path, descriptor)
 
 
-OWN: Final = LogFile()
+PROCESS_LOG_FILE: Final = LogFile()
 """The log file of this process."""
 
 
@@ -74,25 +74,25 @@ def rename_if_full(path: Path) -> None:
     Does nothing if rotation fails or another process is rotating the file.
     """
     with contextlib.suppress(OSError):
-        if path.stat().st_size < BYTES_MAX:
+        if path.stat().st_size < LOG_FILE_BYTES_MAX:
             return
         descriptor = open_log(path)
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            if _is_at(path, descriptor):  # No other process rotated the file first.
-                _rename(path)
+            if _is_same_file(path, descriptor):  # No other process rotated the file first.
+                _shift_log_files(path)
         finally:
             os.close(descriptor)
 
 
-def _rename(path: Path) -> None:
+def _shift_log_files(path: Path) -> None:
     names = [path, *(path.with_name(f"{path.name}.{number}") for number in range(1, OLD_FILES_MAX + 1))]
     for newer, older in reversed(list(pairwise(names))):
         with contextlib.suppress(FileNotFoundError):
             newer.replace(older)
 
 
-def _is_at(path: Path, descriptor: int) -> bool:
+def _is_same_file(path: Path, descriptor: int) -> bool:
     """Return whether `descriptor` refers to the file that is currently at `path`."""
     try:
         return os.path.samestat(path.stat(), os.fstat(descriptor))
@@ -100,7 +100,7 @@ def _is_at(path: Path, descriptor: int) -> bool:
         return False
 
 
-def _follow(path: Path, descriptor: int) -> None:
+def _reopen_log(path: Path, descriptor: int) -> None:
     old_status, new_descriptor = os.fstat(descriptor), open_log(path)
     try:
         for candidate in {descriptor, STDOUT, STDERR}:
@@ -110,7 +110,7 @@ def _follow(path: Path, descriptor: int) -> None:
         os.close(new_descriptor)
 
 
-FIELDS: Final = (
+EXTRA_FIELDS: Final = (
     *("cluster", "group", "replica", "term", "log_index", "position", "transfer_id", "address", "seconds"),
     *("caller", "reason", "silent_group", "trace_id", "withheld"),
 )
@@ -127,19 +127,19 @@ class JsonFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         """Return the record as JSON, without a trailing newline."""
         line: dict[str, object] = {
-            "time": utc_text(record.created),
+            "time": format_utc_time(record.created),
             "level": record.levelname.lower(),
             "logger": record.name,
             "message": record.getMessage(),
             **self._common,
         }
-        line.update({name: getattr(record, name) for name in FIELDS if hasattr(record, name)})
+        line.update({name: getattr(record, name) for name in EXTRA_FIELDS if hasattr(record, name)})
         if record.exc_info:
             line["exception"] = self.formatException(record.exc_info)
-        return plain_json(msgspec.json.encode(line, enc_hook=str).decode())
+        return escape_json_for_terminal(msgspec.json.encode(line, enc_hook=str).decode())
 
 
-def utc_text(seconds: float) -> str:
+def format_utc_time(seconds: float) -> str:
     """Format seconds since 1970 as an ISO 8601 UTC time with milliseconds."""
     return datetime.fromtimestamp(seconds, UTC).replace(tzinfo=None).isoformat(timespec="milliseconds") + "Z"
 
@@ -149,7 +149,7 @@ class LogHandler(logging.StreamHandler[TextIO]):
 
     def emit(self, record: logging.LogRecord) -> None:
         """Rotate the log file if needed, then write the record."""
-        OWN.make_room(self.stream)
+        PROCESS_LOG_FILE.rotate_if_needed(self.stream)
         super().emit(record)
 
 
@@ -168,21 +168,21 @@ LINES_MAX: Final = 10
 WINDOW_S: Final = 10.0
 
 
-class Ration:
+class LogRateLimiter:
     """Allows at most `lines_max` log lines in any `window_s` seconds, and counts the suppressed lines."""
 
     def __init__(self, lines_max: int = LINES_MAX, window_s: float = WINDOW_S) -> None:
-        self._passed_s, self._window_s = deque[float](maxlen=lines_max), window_s
+        self._logged_at_s, self._window_s = deque[float](maxlen=lines_max), window_s
         self.withheld = 0
         """Number of lines suppressed since the count was last taken."""
 
     def allows(self, now_s: float | None = None) -> bool:
         """Return whether another line may be logged at the monotonic time `now_s`, which defaults to now."""
         now_s = time.monotonic() if now_s is None else now_s
-        if len(self._passed_s) == self._passed_s.maxlen and now_s - self._passed_s[0] < self._window_s:
+        if len(self._logged_at_s) == self._logged_at_s.maxlen and now_s - self._logged_at_s[0] < self._window_s:
             self.withheld += 1
             return False
-        self._passed_s.append(now_s)
+        self._logged_at_s.append(now_s)
         return True
 
     def take_withheld(self) -> int:
@@ -195,31 +195,31 @@ class Ration:
 
 LOG: Final = logging.getLogger(__name__)
 
-TELL_AGAIN_S: Final = 60.0
+REFUSAL_LOG_INTERVAL_S: Final = 60.0
 """Minimum interval between log lines about the same reason for refusing a connection."""
 
 
-class Refused:
+class RefusedConnectionLog:
     """Logs why connections were refused, at a limited rate per reason. There are at most a few dozen reasons."""
 
     def __init__(self) -> None:
-        self._told_s: dict[str, float] = {}
-        self._untold: dict[str, int] = {}
+        self._logged_at_s: dict[str, float] = {}
+        self._suppressed_counts: dict[str, int] = {}
         """Number of connections refused for each reason since that reason was last logged."""
 
-    def tell(self, reason: str, whose: str = "") -> None:
+    def report(self, reason: str, peer: str = "") -> None:
         """Log why a connection was refused, and the peer if it is known. A recently logged reason is only counted."""
         now_s = time.monotonic()
-        if now_s - self._told_s.get(reason, -TELL_AGAIN_S) < TELL_AGAIN_S:
-            self._untold[reason] = self._untold.get(reason, 0) + 1
+        if now_s - self._logged_at_s.get(reason, -REFUSAL_LOG_INTERVAL_S) < REFUSAL_LOG_INTERVAL_S:
+            self._suppressed_counts[reason] = self._suppressed_counts.get(reason, 0) + 1
             return
-        self._told_s[reason] = now_s
-        suppressed_count = self._untold.pop(reason, 0)
+        self._logged_at_s[reason] = now_s
+        suppressed_count = self._suppressed_counts.pop(reason, 0)
         suffix = f" ({suppressed_count} more since this was last logged)" if suppressed_count else ""
-        LOG.warning("a connection was refused: %s%s%s", reason, whose and f", presented by {whose}", suffix)
+        LOG.warning("a connection was refused: %s%s%s", reason, peer and f", presented by {peer}", suffix)
 
 
-REFUSED: Final = Refused()
+REFUSED_CONNECTIONS: Final = RefusedConnectionLog()
 """The log of refused connections for this process."""
 
 
@@ -230,22 +230,22 @@ REFUSED: Final = Refused()
 # outlive the server to record a library's crash message.
 
 STDIN: Final = 0
-FIRST_OTHER: Final = 3
+FIRST_NONSTANDARD_DESCRIPTOR: Final = 3
 READ_BYTES: Final = 1 << 16
 LINE_BYTES_MAX: Final = 1 << 16
 """A line longer than this is forwarded in pieces."""
-HANDSHAKE: Final = b"] Handshake failed with error "
+HANDSHAKE_FAILURE_MARKER: Final = b"] Handshake failed with error "
 """The text that identifies gRPC's log line about a failed handshake. It follows the source location."""
 
 
-def narrate() -> None:
+def start_stderr_filter() -> None:
     """Route the stderr output of native libraries through a filter process. Python's own output bypasses the filter.
 
     Call this after `set_up_logs` and before any thread starts, because it forks.
     """
     read_end, write_end = os.pipe()
     if os.fork() == 0:
-        _read_to_the_end(read_end)
+        _run_filter_process(read_end)
     os.close(read_end)
     # Drop a line rather than block, because a library may write while it holds a lock.
     os.set_blocking(write_end, False)
@@ -259,38 +259,38 @@ def narrate() -> None:
             handler.setStream(sys.stderr)
 
 
-def retell(line: bytes) -> bytes:
+def filter_native_line(line: bytes) -> bytes:
     """Return a native log line unchanged, or log a failed handshake as a warning and return empty bytes."""
-    if HANDSHAKE not in line:
+    if HANDSHAKE_FAILURE_MARKER not in line:
         return line
-    REFUSED.tell(why_by_grpc(line.decode(errors="replace")))
+    REFUSED_CONNECTIONS.report(why_by_grpc(line.decode(errors="replace")))
     return b""
 
 
-def _read_to_the_end(reads: int) -> NoReturn:
+def _run_filter_process(read_end: int) -> NoReturn:
     """Run the filter process until every writer has closed the pipe, then exit."""
     status = 1
     try:
         for signal_number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
             signal.signal(signal_number, signal.SIG_IGN)  # The server's last output follows these signals.
-        os.dup2(reads, STDIN)
+        os.dup2(read_end, STDIN)
         highest_descriptor = max(
             int(one.name) for one in Path("/proc/self/fd").iterdir()
         )  # The limit can be a billion.
-        os.closerange(FIRST_OTHER, highest_descriptor + 1)
+        os.closerange(FIRST_NONSTANDARD_DESCRIPTOR, highest_descriptor + 1)
         setproctitle(f"{getproctitle()} (log)")
-        _retell_all()
+        _filter_stdin()
         status = 0
     finally:
         os._exit(status)
 
 
-def _retell_all() -> None:
+def _filter_stdin() -> None:
     partial_line = b""
     while chunk := os.read(STDIN, READ_BYTES):
         *lines, partial_line = (partial_line + chunk).split(b"\n")
         for line in lines:
-            _write(retell(line + b"\n"))
+            _write(filter_native_line(line + b"\n"))
         if len(partial_line) > LINE_BYTES_MAX:
             _write(partial_line)
             partial_line = b""
@@ -299,7 +299,7 @@ def _retell_all() -> None:
 
 def _write(data: bytes) -> None:
     """Write all of `data` to stderr, ignoring errors such as a full disk."""
-    OWN.make_room(STDERR)
+    PROCESS_LOG_FILE.rotate_if_needed(STDERR)
     try:
         while data:
             data = data[os.write(STDERR, data) :]

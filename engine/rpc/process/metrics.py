@@ -36,7 +36,7 @@ CONNECTIONS_MAX: Final = 16
 
 logger = logging.getLogger(__name__)
 
-Collect = Callable[[], Awaitable[Iterable[Metric]]]
+MetricsSource = Callable[[], Awaitable[Iterable[Metric]]]
 """A function that collects the metrics of the process. It may raise TimeoutError."""
 
 
@@ -53,16 +53,18 @@ def counter(name: str, help_text: str, value: float) -> Metric:
 class MetricsServer:
     """The HTTP server for `/metrics`. `address` has the form host:port."""
 
-    def __init__(self, address: str, collect: Collect, security: Security | None = None) -> None:
+    def __init__(self, address: str, collect: MetricsSource, security: Security | None = None) -> None:
         self._address, self._collect, self._security = address, collect, security
-        self._server: sockets.Listening | None = None
+        self._server: sockets.Listener | None = None
         self._connections = 0
 
     async def start(self, *, joins: bool = False) -> None:
         """Start listening. Raises `EngineStopped(ADDRESS_IN_USE)`. `joins` shares the port, as in `sockets.listen`."""
         host, port = split_address(self._address)
-        tls, takes_plain = (None, True) if self._security is None else self._security.port
-        self._server = await sockets.listen(self._connection, host, port, tls, takes_plain=takes_plain, joins=joins)
+        tls, takes_plain = (None, True) if self._security is None else self._security.listener_settings
+        self._server = await sockets.listen(
+            self._make_protocol, host, port, tls, accepts_plain=takes_plain, shares_port=joins
+        )
         logger.info("metrics are served at %s", self._address)
 
     async def stop(self) -> None:
@@ -71,14 +73,14 @@ class MetricsServer:
             self._server.close()
             await self._server.wait_closed()
 
-    def _connection(self) -> asyncio.StreamReaderProtocol:
+    def _make_protocol(self) -> asyncio.StreamReaderProtocol:
         return asyncio.StreamReaderProtocol(asyncio.StreamReader(REQUEST_BYTES_MAX), self._serve)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._connections += 1
         try:
             async with asyncio.timeout(REQUEST_S_MAX):
-                writer.write(await self._answer(await reader.readuntil(b"\r\n\r\n")))
+                writer.write(await self._build_response(await reader.readuntil(b"\r\n\r\n")))
                 await writer.drain()
         except (TimeoutError, OSError, asyncio.IncompleteReadError, asyncio.LimitOverrunError):
             logger.debug("a metrics request was incomplete")
@@ -88,7 +90,7 @@ class MetricsServer:
             with contextlib.suppress(OSError):
                 await writer.wait_closed()
 
-    async def _answer(self, request: bytes) -> bytes:
+    async def _build_response(self, request: bytes) -> bytes:
         if self._connections > CONNECTIONS_MAX:
             return _response("503 Service Unavailable", b"too many concurrent metrics requests; retry later\n")
         method, _, rest = request.partition(b" ")
@@ -97,34 +99,34 @@ class MetricsServer:
             return _response("404 Not Found", b"only GET /metrics is supported\n")
         accepts_open_metrics = OPEN_METRICS in request
         try:
-            metrics = [*await self._collect(), *self._of_certificate()]
+            metrics = [*await self._collect(), *self._certificate_metrics()]
             content_type = CONTENT_TYPE_LATEST if accepts_open_metrics else CONTENT_TYPE_PLAIN_0_0_4
-            return _response("200 OK", exposition(metrics, with_traces=accepts_open_metrics), content_type)
+            return _response("200 OK", render_metrics(metrics, with_traces=accepts_open_metrics), content_type)
         except Exception:
             logger.exception("the metrics could not be collected")
             return _response("500 Internal Server Error", b"the metrics could not be collected: see the log\n")
 
-    def _of_certificate(self) -> Iterable[Metric]:
+    def _certificate_metrics(self) -> Iterable[Metric]:
         if self._security is not None:
             left_s = self._security.expires_s - time.time()
             yield gauge("certificate_expires_seconds", "Seconds until the certificate of this process expires.", left_s)
 
 
-def exposition(metrics: Iterable[Metric], *, with_traces: bool = False) -> bytes:
+def render_metrics(metrics: Iterable[Metric], *, with_traces: bool = False) -> bytes:
     """Render metrics in Prometheus's text format, adding the process's memory, CPU time and open files.
 
     If `with_traces` is true, the format is OpenMetrics, in which histograms carry trace ids as exemplars.
     """
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)
-    registry.register(_Collected(list(metrics)))
+    registry.register(_StaticCollector(list(metrics)))
     if not with_traces:
         return generate_latest(registry)
     rendered: bytes = open_metrics(registry)  # type: ignore[no-untyped-call]
     return rendered
 
 
-class _Collected(Collector):
+class _StaticCollector(Collector):
     def __init__(self, metrics: list[Metric]) -> None:
         self._metrics = metrics
 
@@ -162,7 +164,7 @@ class Histogram:
         self._counts[bisect_left(BOUNDS_S, seconds)] += 1
         self.sum_s += seconds
 
-    def exemplify(self, seconds: float, trace_id: str) -> None:
+    def set_exemplar(self, seconds: float, trace_id: str) -> None:
         """Store a trace as the exemplar of the bucket for `seconds`, replacing the previous exemplar."""
         bound = _BOUNDS[bisect_left(BOUNDS_S, seconds)]
         self._exemplars[bound] = Exemplar({"trace_id": trace_id}, seconds, time.time())
@@ -179,28 +181,28 @@ class Histogram:
         ]
 
 
-def histogram_metric(name: str, help_text: str, times: Mapping[str, Histogram], *, label: str = "") -> Metric:
+def histogram_metric(name: str, help_text: str, histograms: Mapping[str, Histogram], *, label: str = "") -> Metric:
     """Combine histograms, keyed by label value, into one metric. Without `label`, pass a single histogram."""
     metric = HistogramMetricFamily(name, help_text, labels=[label] if label else [])
-    for value, histogram in times.items():
+    for value, histogram in histograms.items():
         metric.add_metric([value] if label else [], buckets=histogram.buckets(), sum_value=histogram.sum_s)
     return metric
 
 
 # Vectorized counting of equal values, for metrics about posted transfers.
 
-_FREQUENT_MAX: Final = 8
+_SCANNED_VALUES_MAX: Final = 8
 """Number of distinct values that are counted by scanning before the rest is sorted. Most batches have only one."""
 
 
-def word_counts(words: npt.NDArray[np.uint64]) -> list[tuple[int, int]]:
+def count_distinct_values(remaining: npt.NDArray[np.uint64]) -> list[tuple[int, int]]:
     """Return (value, count) for each distinct value in a uint64 array. The first few values need no sorting."""
     value_counts: list[tuple[int, int]] = []
-    for _ in range(_FREQUENT_MAX):
-        if not len(words):
+    for _ in range(_SCANNED_VALUES_MAX):
+        if not len(remaining):
             return value_counts
-        others = words[words != words[0]]
-        value_counts.append((int(words[0]), len(words) - len(others)))
-        words = others
-    values, counts = np.unique(words, return_counts=True)
+        others = remaining[remaining != remaining[0]]
+        value_counts.append((int(remaining[0]), len(remaining) - len(others)))
+        remaining = others
+    values, counts = np.unique(remaining, return_counts=True)
     return value_counts + list(zip(values.tolist(), counts.tolist(), strict=True))

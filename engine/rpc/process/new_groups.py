@@ -21,7 +21,7 @@ if TYPE_CHECKING:  # Client-only programs do not import the server.
 
 LOG: Final = logging.getLogger(__name__)
 
-READ_AGAIN: Final = signal.SIGUSR1
+RELOAD_SIGNAL: Final = signal.SIGUSR1
 """The signal that reloads cluster.yml.
 
 It is not SIGHUP, because a closing terminal sends SIGHUP. A starting process must ignore the signal (`signal.SIG_IGN`),
@@ -29,7 +29,7 @@ because the default action would end the process.
 """
 
 
-def knows(config: ClusterConfig) -> str:
+def groups_health_name(config: ClusterConfig) -> str:
     """Return the health check service name that reports whether a process uses the groups in `config`."""
     return f"groups {hashlib.sha256(msgspec.json.encode(config.groups)).hexdigest()[:16]}"
 
@@ -42,40 +42,40 @@ def only_adds_groups(before: ClusterConfig, after: ClusterConfig) -> bool:
     return is_same and bool(added) and groups == before.groups and all(group.splits is not None for group in added)
 
 
-class NewGroups:
+class GroupConfigReloader:
     """Applies groups added to cluster.yml to a running process. Use it only on the event loop."""
 
     def __init__(
-        self, config: ClusterConfig, path: Path | None, server: "Server", take: Callable[[ClusterConfig], None]
+        self, config: ClusterConfig, path: Path | None, server: "Server", apply_config: Callable[[ClusterConfig], None]
     ) -> None:
         """Start from `config`, which was read from `path`. If `path` is None, nothing is reloaded.
 
         `apply_config` receives each later configuration that adds groups. `server` answers the health checks.
         """
-        self._config, self._path, self._server, self._take = config, path, server, take
-        self._reading: asyncio.Task[None] | None = None
+        self._config, self._path, self._server, self._apply_config = config, path, server, apply_config
+        self._reload_task: asyncio.Task[None] | None = None
 
     async def start(self) -> None:
         """Publish the known groups to health checks and install the signal handler.
 
         The file is also reloaded once now, because the signal may have arrived during startup.
         """
-        await self._server.tell(knows(self._config), holds=True)
+        await self._server.set_health_condition(groups_health_name(self._config), is_met=True)
         if self._path is not None:
-            asyncio.get_running_loop().add_signal_handler(READ_AGAIN, self._read_soon)
-            self._read_soon()
+            asyncio.get_running_loop().add_signal_handler(RELOAD_SIGNAL, self._schedule_reload)
+            self._schedule_reload()
 
-    def _read_soon(self) -> None:
-        previous_reload = self._reading
-        self._reading = asyncio.create_task(self._read_after(previous_reload), name="reading cluster.yml again")
+    def _schedule_reload(self) -> None:
+        previous_reload = self._reload_task
+        self._reload_task = asyncio.create_task(self._reload_after(previous_reload), name="reading cluster.yml again")
 
-    async def _read_after(self, before: asyncio.Task[None] | None) -> None:
-        if before is not None:
-            await asyncio.wait((before,))
+    async def _reload_after(self, previous_reload: asyncio.Task[None] | None) -> None:
+        if previous_reload is not None:
+            await asyncio.wait((previous_reload,))
         if self._path is not None:
-            await self.read(self._path)
+            await self.reload(self._path)
 
-    async def read(self, path: Path) -> None:
+    async def reload(self, path: Path) -> None:
         """Reload the file and apply added groups. Any other change takes effect only after a restart."""
         try:
             config = await asyncio.to_thread(load_config, path)
@@ -85,10 +85,10 @@ class NewGroups:
         before = msgspec.structs.replace(self._config, begun=config.begun)
         if only_adds_groups(before, config):
             self._config = config
-            self._take(config)
+            self._apply_config(config)
             added = ", ".join(str(group.group) for group in config.groups[len(before.groups) :])
             LOG.info("loaded new group %s from %s", added, path)
-            await self._server.tell(knows(before), holds=False)
-            await self._server.tell(knows(config), holds=True)
+            await self._server.set_health_condition(groups_health_name(before), is_met=False)
+            await self._server.set_health_condition(groups_health_name(config), is_met=True)
         elif config != before:
             LOG.warning("%s has changes other than new groups: restart this process to apply them", path)

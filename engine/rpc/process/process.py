@@ -39,11 +39,11 @@ def installed_version() -> str:
 
 OPEN_FILES_MAX: Final = 1 << 16
 """The highest open file limit that the process requests."""
-OWN_FILES: Final = 200
+RESERVED_FILES: Final = 200
 """File descriptors that a node reserves for its log, store, peers and binary transport."""
 
 
-def raise_limit() -> None:
+def raise_open_files_limit() -> None:
     """Raise the soft limit of open files to the hard limit, but not above `OPEN_FILES_MAX`."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else min(hard, OPEN_FILES_MAX)
@@ -51,7 +51,7 @@ def raise_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
 
 
-def limit() -> int:
+def open_files_limit() -> int:
     """Return how many files this process may open, at most `OPEN_FILES_MAX`."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     return OPEN_FILES_MAX if soft == resource.RLIM_INFINITY else min(soft, OPEN_FILES_MAX)
@@ -59,7 +59,7 @@ def limit() -> int:
 
 def connections_max() -> int:
     """Return how many callers may be connected at a time."""
-    return max(limit() - OWN_FILES, limit() // 2)
+    return max(open_files_limit() - RESERVED_FILES, open_files_limit() // 2)
 
 
 LOG: Final = logging.getLogger(__name__)
@@ -68,7 +68,7 @@ SWITCH_INTERVAL_S: Final = 0.0005
 """How long a thread may hold the GIL while another waits. The default of 5 ms is as long as an entire post."""
 
 
-class Lifetime:
+class ProcessLifetime:
     """Tracks when a process must shut down, either on a signal or after a fatal failure."""
 
     def __init__(self) -> None:
@@ -91,12 +91,12 @@ class Lifetime:
         if not self._ended.done():
             self._ended.set_exception(stopped)
 
-    async def over(self) -> None:
+    async def wait_for_shutdown(self) -> None:
         """Wait until shutdown is requested. Raises `EngineStopped` if a failure caused it."""
         await self._ended
 
 
-def settle_memory() -> None:
+def freeze_startup_objects() -> None:
     """Exclude all live objects from later garbage collections. Call this after startup."""
     gc.collect()
     gc.freeze()
@@ -108,13 +108,13 @@ def run_process(main: Coroutine[object, object, None]) -> NoReturn:
     After a failure the process exits immediately, without cleanup, because the disk or the state may be damaged.
     """
     sys.setswitchinterval(SWITCH_INTERVAL_S)
-    raise_limit()
+    raise_open_files_limit()
     try:
         failpoints.arm()
         try:
             uvloop.run(main)
         finally:
-            log_file.OWN.make_room(sys.stderr)  # Rotate the log before the final message.
+            log_file.PROCESS_LOG_FILE.rotate_if_needed(sys.stderr)  # Rotate the log before the final message.
     except EngineStopped as stopped:
         with contextlib.suppress(OSError):  # On a full disk, only the exit code reports the cause.
             sys.stderr.write(f"{stopped}\n")

@@ -19,8 +19,8 @@ from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, Final, TypeVar
 
-from engine.rpc.faults import BUG, CODES, CallFailed, Fault
-from engine.rpc.server import Context, Unary
+from engine.rpc.faults import CODES, INTERNAL_ERROR, CallFailed, Fault
+from engine.rpc.server import Context, UnaryHandler
 from engine.rpc.streams import NumberedBatch, PostBatch
 from engine.rpc.tcp_transport.frames import Metadata
 
@@ -36,13 +36,15 @@ T = TypeVar("T")
 ENDPOINT: Final = "OTEL_EXPORTER_OTLP_ENDPOINT"
 TRACES_ENDPOINT: Final = "OTEL_EXPORTER_OTLP_TRACES_ENDPOINT"
 PROTOCOL: Final = "OTEL_EXPORTER_OTLP_PROTOCOL"
-_WAYS: Final = {"grpc": "grpc", "http/protobuf": "http"}
+_EXPORTER_MODULES: Final = {"grpc": "grpc", "http/protobuf": "http"}
 """The name of OpenTelemetry's exporter module for each OTLP protocol."""
 SAMPLER: Final = "OTEL_TRACES_SAMPLER"
-SHARE: Final = "OTEL_TRACES_SAMPLER_ARG"
+SAMPLER_ARG: Final = "OTEL_TRACES_SAMPLER_ARG"
 TRACEPARENT: Final = "traceparent"
 """The W3C Trace Context header, which travels in gRPC metadata."""
-OWN_ERRORS: Final = frozenset(("UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS"))
+SERVER_ERROR_CODES: Final = frozenset(
+    ("UNKNOWN", "DEADLINE_EXCEEDED", "UNIMPLEMENTED", "INTERNAL", "UNAVAILABLE", "DATA_LOSS")
+)
 """The gRPC statuses that mark a span as failed. The semantic conventions treat all others as caller errors."""
 FLUSH_MS_MAX: Final = 2000
 NS_PER_S: Final = 10**9
@@ -52,7 +54,7 @@ _RATIO_BITS: Final = 64
 """The ratio sampler compares this many low bits of a trace id with its threshold."""
 
 Attributes = Mapping[str, str | int]
-Ended = Callable[[str, float, str], None]
+TraceEndCallback = Callable[[str, float, str], None]
 """A callback that receives (method, seconds, trace id) after each traced request."""
 
 
@@ -65,9 +67,9 @@ class Span:
         self.trace_id = f"{span_context.trace_id:032x}"
         self.traceparent = f"00-{self.trace_id}-{span_context.span_id:016x}-01"
 
-    def part(self, name: str, began_ns: int, ended_ns: int, attributes: Attributes) -> None:
+    def add_child(self, name: str, began_ns: int, ended_ns: int, attributes: Attributes) -> None:
         """Record a finished child span with the given start and end times."""
-        self._tracing.begin(name, self.traceparent, attributes, at_ns=began_ns).end(ended_ns)
+        self._tracing.start_span(name, self.traceparent, attributes, at_ns=began_ns).end(ended_ns)
 
     def fail(self, fault: Fault) -> None:
         """Record on the span the fault with which the request failed."""
@@ -75,7 +77,7 @@ class Span:
 
         code = CODES[fault.code].name
         self._span.set_attributes({"rpc.response.status_code": code, "error.type": fault.reason})
-        if code in OWN_ERRORS:
+        if code in SERVER_ERROR_CODES:
             self._span.set_status(Status(StatusCode.ERROR, fault.message))
 
     def end(self, at_ns: int | None = None) -> None:
@@ -83,7 +85,7 @@ class Span:
         self._span.end(at_ns)
 
 
-CURRENT: ContextVar[Span | None] = ContextVar("span", default=None)
+CURRENT_SPAN: ContextVar[Span | None] = ContextVar("span", default=None)
 """The span of the request that the current task serves, or None if the request is not traced."""
 
 
@@ -102,10 +104,10 @@ class Tracing:
 
         `give_up` aborts an export that is in progress.
         """
-        self._provider, self._share, self._give_up = provider, share, give_up
+        self._provider, self._share, self._abort_export = provider, share, give_up
         self._parent_based = parent_based
         self._tracer = provider.get_tracer("posting-engine")
-        self.on_end: list[Ended] = []
+        self.on_end: list[TraceEndCallback] = []
 
     def close(self) -> None:
         """Flush the remaining spans within `FLUSH_MS_MAX` and shut down.
@@ -117,10 +119,10 @@ class Tracing:
         flush_thread.start()
         flush_thread.join(FLUSH_MS_MAX / 1000)
         if flush_thread.is_alive():
-            self._give_up()
+            self._abort_export()
         self._provider.shutdown()
 
-    def begin(
+    def start_span(
         self, name: str, traceparent: str, attributes: Attributes, *, kind: str = "INTERNAL", at_ns: int | None = None
     ) -> Span:
         """Start a child span of `traceparent`, or a new trace if `traceparent` is empty or malformed."""
@@ -137,7 +139,7 @@ class Tracing:
         )
         return Span(self, span)
 
-    def wants(self, traceparent: str) -> bool:
+    def should_sample(self, traceparent: str) -> bool:
         """Return whether to trace a request, given its `traceparent` header, which may be empty."""
         parent = _TRACEPARENT_FORMAT.fullmatch(traceparent) if traceparent else None
         if parent is None:
@@ -146,55 +148,57 @@ class Tracing:
             return bool(int(parent[3], 16) & _SAMPLED_FLAG)
         return int(parent[1], 16) % (1 << _RATIO_BITS) < _ratio_threshold(self._share)
 
-    def served(self, path: str, behaviour: Unary) -> Unary:
+    def wrap_unary(self, path: str, behaviour: UnaryHandler) -> UnaryHandler:
         """Wrap a unary handler so that each sampled request gets a span."""
 
         async def call(data: bytes, context: Context) -> bytes:
-            traceparent = traceparent_in(context.invocation_metadata())
-            if not self.wants(traceparent):
+            traceparent = get_traceparent(context.invocation_metadata())
+            if not self.should_sample(traceparent):
                 return await behaviour(data, context)
-            with self.serving(path, traceparent):
+            with self.server_span(path, traceparent):
                 return await behaviour(data, context)
 
         return call
 
-    def batches(self, path: str, post: PostBatch) -> PostBatch:
+    def wrap_batches(self, path: str, post: PostBatch) -> PostBatch:
         """Wrap a stream's `post` function so that each sampled batch gets a span."""
 
         async def post_one(numbered: NumberedBatch) -> bytes:
-            if not self.wants(numbered.traceparent):
+            if not self.should_sample(numbered.traceparent):
                 return await post(numbered)
-            with self.serving(path, numbered.traceparent):
+            with self.server_span(path, numbered.traceparent):
                 return await post(numbered)
 
         return post_one
 
     @contextmanager
-    def serving(self, path: str, traceparent: str) -> Iterator[Span]:
+    def server_span(self, path: str, traceparent: str) -> Iterator[Span]:
         """Run the `with` block inside a server span for one request."""
         started_s = time.perf_counter()
-        span = self.begin(path[1:], traceparent, rpc_attributes(path), kind="SERVER")
-        context_token = CURRENT.set(span)
+        span = self.start_span(path[1:], traceparent, rpc_attributes(path), kind="SERVER")
+        context_token = CURRENT_SPAN.set(span)
         try:
-            with _judged(span):
+            with _record_outcome(span):
                 yield span
         finally:
-            CURRENT.reset(context_token)
+            CURRENT_SPAN.reset(context_token)
             for callback in self.on_end:
                 callback(path.rpartition("/")[2], time.perf_counter() - started_s, span.trace_id)
 
-    async def calling(
+    async def send_traced(
         self, path: str, metadata: Metadata, attributes: Attributes, send: Callable[[Metadata], Awaitable[T]]
     ) -> T:
         """Send an outgoing request inside a client span, and pass that span to the receiver as its parent."""
-        span = self.begin(path[1:], traceparent_in(metadata), {**rpc_attributes(path), **attributes}, kind="CLIENT")
+        span = self.start_span(
+            path[1:], get_traceparent(metadata), {**rpc_attributes(path), **attributes}, kind="CLIENT"
+        )
         other_metadata = tuple(pair for pair in metadata if pair[0] != TRACEPARENT)
-        with _judged(span):
+        with _record_outcome(span):
             return await send((*other_metadata, (TRACEPARENT, span.traceparent)))
 
 
 @contextmanager
-def _judged(span: Span) -> Iterator[None]:
+def _record_outcome(span: Span) -> Iterator[None]:
     """End the span after the `with` block. A failure is recorded on the span, and its fault gets the trace id."""
     try:
         yield
@@ -203,7 +207,7 @@ def _judged(span: Span) -> Iterator[None]:
         span.fail(failed.fault)
         raise
     except Exception:
-        span.fail(BUG)
+        span.fail(INTERNAL_ERROR)
         raise
     finally:
         span.end()
@@ -214,24 +218,27 @@ def rpc_attributes(path: str) -> Attributes:
     return {"rpc.system.name": "grpc", "rpc.method": path[1:]}
 
 
-def traceparent_in(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
+def get_traceparent(metadata: Iterable[tuple[str, str | bytes]] | None) -> str:
     """Return the `traceparent` header from gRPC metadata, or an empty string."""
     return next((str(value) for key, value in metadata or () if key == TRACEPARENT), "")
 
 
-def tracing_of(instance: str) -> Tracing | None:
+def set_up_tracing(instance: str) -> Tracing | None:
     """Set up tracing for a process such as `router/0`. Returns None if tracing is off or cannot be set up."""
     endpoint_variable = next((name for name in (TRACES_ENDPOINT, ENDPOINT) if os.environ.get(name)), None)
     if (
         endpoint_variable is None
-        or _setting("OTEL_SDK_DISABLED") == "true"
-        or _setting("OTEL_TRACES_EXPORTER") == "none"
+        or _read_keyword("OTEL_SDK_DISABLED") == "true"
+        or _read_keyword("OTEL_TRACES_EXPORTER") == "none"
     ):
         return None
     protocol = os.environ.get("OTEL_EXPORTER_OTLP_TRACES_PROTOCOL") or os.environ.get(PROTOCOL) or "grpc"
-    if (exporter_module := _WAYS.get(protocol)) is None:
+    if (exporter_module := _EXPORTER_MODULES.get(protocol)) is None:
         LOG.warning(
-            "%s is %r, which is not supported, so nothing is traced: use %s", PROTOCOL, protocol, " or ".join(_WAYS)
+            "%s is %r, which is not supported, so nothing is traced: use %s",
+            PROTOCOL,
+            protocol,
+            " or ".join(_EXPORTER_MODULES),
         )
         return None
     try:
@@ -250,7 +257,7 @@ def tracing_of(instance: str) -> Tracing | None:
         return None
     name = os.environ.get("OTEL_SERVICE_NAME", "posting-engine")
     resource = Resource.create({"service.name": name, "service.instance.id": instance})
-    share, parent_based = _sampler()
+    share, parent_based = _read_sampler()
     id_generator = None if parent_based else _ids_within_ratio(share)
     provider = TracerProvider(sampler=ALWAYS_ON, resource=resource, shutdown_on_exit=False, id_generator=id_generator)
     exporter = exporters.OTLPSpanExporter()
@@ -258,14 +265,14 @@ def tracing_of(instance: str) -> Tracing | None:
     return Tracing(provider, share, exporter.shutdown, parent_based=parent_based)
 
 
-def _setting(name: str) -> str:
+def _read_keyword(name: str) -> str:
     """Return a variable that holds a keyword. OpenTelemetry compares keywords without regard to case."""
     return os.environ.get(name, "").strip().lower()
 
 
-def _sampler() -> tuple[float, bool]:
+def _read_sampler() -> tuple[float, bool]:
     """Return the share of requests to trace, and whether a caller's own sampling decision takes precedence."""
-    name = _setting(SAMPLER)
+    name = _read_keyword(SAMPLER)
     root_sampler = name.removeprefix("parentbased_")
     parent_based = root_sampler != name
     match root_sampler:
@@ -274,11 +281,11 @@ def _sampler() -> tuple[float, bool]:
         case "always_off":
             return 0.0, parent_based
         case "traceidratio":
-            return _share(default="1"), parent_based
+            return _read_sample_ratio(default="1"), parent_based
     if name:
         supported = "always_on, always_off or traceidratio, with or without the prefix parentbased_"
         LOG.warning("%s is %r, which is not supported and is ignored: use %s", SAMPLER, name, supported)
-    return _share(), True
+    return _read_sample_ratio(), True
 
 
 def _ratio_threshold(share: float) -> int:
@@ -301,13 +308,13 @@ def _ids_within_ratio(share: float) -> "IdGenerator":
     return SampledIdGenerator()
 
 
-def _share(default: str = "0") -> float:
-    setting = os.environ.get(SHARE) or default
+def _read_sample_ratio(default: str = "0") -> float:
+    setting = os.environ.get(SAMPLER_ARG) or default
     try:
         share = float(setting)
     except ValueError:
         share = -1.0
     if not 0 <= share <= 1:
-        LOG.warning("%s is %r, which is not a number from 0 to 1: a share of 0 is used instead", SHARE, setting)
+        LOG.warning("%s is %r, which is not a number from 0 to 1: a share of 0 is used instead", SAMPLER_ARG, setting)
         return 0.0
     return share

@@ -16,7 +16,15 @@ from google.protobuf.message import DecodeError, Message
 
 from engine.core.records import Flag, Words
 from engine.core.roles import ALL_LEDGERS, Policy, Role, Roles
-from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, at_item, fault_of, unavailable
+from engine.rpc.faults import (
+    PERMISSION_DENIED,
+    CallFailed,
+    Fault,
+    Reason,
+    fault_from_status,
+    unavailable,
+    with_item_index,
+)
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
 from postingengine.v1.entry_sums_pb2 import SumEntriesRequest
@@ -26,56 +34,59 @@ from postingengine.v1.history_pb2 import GetTransferHistoryResponse
 
 LOG: Final = logging.getLogger(__name__)
 
-WARN_AGAIN_S: Final = 60.0
+WARNING_INTERVAL_S: Final = 60.0
 """Minimum interval between warnings about the same caller and missing role."""
-WARNED_MAX: Final = 1000
+WARNING_ENTRIES_MAX: Final = 1000
 """Maximum number of (caller, role) pairs remembered for rate-limiting warnings."""
-FEW: Final = 8
+SMALL_BATCH_TRANSFERS_MAX: Final = 8
 """Largest batch that is checked with Python integers, which are faster than NumPy arrays at this size."""
 
-UNNAMED: Final = -1
+UNSPECIFIED_LEDGER: Final = -1
 """Placeholder for a ledger that the request does not name, because only the response reveals the ledger."""
 _LEDGER_WORD: Final = 14
 _META_WORD: Final = 15
 _LOW_HALF: Final = np.uint64(0xFFFFFFFF)
-_FORCE: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
+_FORCE_FLAGS_MASK: Final = int(Flag.FORCE | Flag.LIMIT_EXEMPT) << 24
 """Mask of the transfer flags that bypass limits and therefore require the `force` role."""
-_NOWHERE: Final[frozenset[int]] = frozenset()
-_NO_RIGHTS: Final[Mapping[Role, frozenset[int]]] = {}
-_UNHEARD: Final = unavailable(
+_NO_LEDGERS: Final[frozenset[int]] = frozenset()
+_NO_GRANTS: Final[Mapping[Role, frozenset[int]]] = {}
+_ROLES_NOT_LOADED: Final = unavailable(
     Reason.NOT_READY, "this router cannot load its callers' roles yet, because no node responds; retry shortly"
 )
 
 
-class Access:
+class AccessControl:
     """Checks the callers of one server against their granted roles."""
 
     def __init__(
-        self, cluster_id: str, roles: Callable[[], Roles | None], heard: Callable[[], Awaitable[None]] | None = None
+        self,
+        cluster_id: str,
+        roles: Callable[[], Roles | None],
+        wait_for_roles: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
         """`roles` returns the current roles, or None while they are unknown.
 
         `wait_for_roles` waits for them to load.
         """
-        self._own = f"spiffe://{cluster_id}/"
-        self._roles, self._heard = roles, heard
-        self._read: Roles | None = None
-        self._held: dict[str, dict[Role, frozenset[int]]] = {}
-        self._warned: dict[tuple[str, Role], float] = {}
+        self._cluster_uri_prefix = f"spiffe://{cluster_id}/"
+        self._roles, self._wait_for_roles = roles, wait_for_roles
+        self._indexed_roles: Roles | None = None
+        self._grants_by_caller: dict[str, dict[Role, frozenset[int]]] = {}
+        self._warned_at_s: dict[tuple[str, Role], float] = {}
         self.denied: Counter[tuple[Role, Policy]] = Counter()
         """Number of denials by missing role and policy, including denials that the policy did not enforce."""
 
     @property
-    def is_known(self) -> bool:
+    def has_roles(self) -> bool:
         """Whether the roles have been loaded."""
         return self._roles() is not None
 
-    async def hear(self) -> None:
+    async def wait_until_loaded(self) -> None:
         """Wait until the roles are loaded. Raises `CallFailed` if they are still unknown after the wait."""
-        if self._heard is not None:
-            await self._heard()
-        if not self.is_known:
-            raise CallFailed(_UNHEARD)
+        if self._wait_for_roles is not None:
+            await self._wait_for_roles()
+        if not self.has_roles:
+            raise CallFailed(_ROLES_NOT_LOADED)
 
     @property
     def policy(self) -> Policy:
@@ -83,104 +94,108 @@ class Access:
         roles = self._roles()
         return Policy.OFF if roles is None else roles.policy
 
-    def is_free(self, name: str, one_of: tuple[Role, ...]) -> bool:
+    def is_unrestricted(self, name: str, accepted_roles: tuple[Role, ...]) -> bool:
         """Return whether the caller has one of the roles in every ledger, or the policy is off."""
         if self.policy is Policy.OFF:
             return True
-        grants = self._held_by(name)
-        return any(ALL_LEDGERS in grants.get(role, _NOWHERE) for role in one_of)
+        grants = self._get_grants(name)
+        return any(ALL_LEDGERS in grants.get(role, _NO_LEDGERS) for role in accepted_roles)
 
-    def require(self, name: str, one_of: tuple[Role, ...], ledgers: Iterable[int] = ()) -> bool:
+    def require(self, name: str, accepted_roles: tuple[Role, ...], ledgers: Iterable[int] = ()) -> bool:
         """Check that the caller has one of the roles in each of `ledgers`, or in any ledger if `ledgers` is empty.
 
         `ALL_LEDGERS` stands for every present and future ledger. Returns True if the check passes. Otherwise raises
         `CallFailed`, or returns False if the policy is not enforced.
         """
-        grants = self._held_by(name)
-        has_no_role = not any(role in grants for role in one_of)
+        grants = self._get_grants(name)
+        has_no_role = not any(role in grants for role in accepted_roles)
         denied_ledgers = (
-            candidate for candidate in ledgers if not any(_covers(grants, role, candidate) for role in one_of)
+            candidate
+            for candidate in ledgers
+            if not any(_has_role_in_ledger(grants, role, candidate) for role in accepted_roles)
         )
-        ledger = next(denied_ledgers, UNNAMED if has_no_role else None)
+        ledger = next(denied_ledgers, UNSPECIFIED_LEDGER if has_no_role else None)
         if ledger is None:
             return True
-        fault = self._noted(name, one_of[0], ledger)
+        fault = self._record_denial(name, accepted_roles[0], ledger)
         if fault is not None:
             raise CallFailed(fault)
         return False
 
-    def ledgers_of(self, name: str, one_of: tuple[Role, ...]) -> frozenset[int]:
+    def granted_ledgers(self, name: str, accepted_roles: tuple[Role, ...]) -> frozenset[int]:
         """Return the ledgers in which the caller has one of the roles."""
-        return _NOWHERE.union(*(self._held_by(name).get(role, _NOWHERE) for role in one_of))
+        return _NO_LEDGERS.union(*(self._get_grants(name).get(role, _NO_LEDGERS) for role in accepted_roles))
 
-    def posts_freely(self, name: str) -> bool:
+    def may_post_anything(self, name: str) -> bool:
         """Return whether the caller may post any transfer, so that its batches need no inspection."""
         if self.policy is Policy.OFF:
             return True
-        grants = self._held_by(name)
-        return _covers(grants, Role.POST, ALL_LEDGERS) and _covers(grants, Role.FORCE, ALL_LEDGERS)
+        grants = self._get_grants(name)
+        return _has_role_in_ledger(grants, Role.POST, ALL_LEDGERS) and _has_role_in_ledger(
+            grants, Role.FORCE, ALL_LEDGERS
+        )
 
-    def denied_transfers(self, name: str, words: Words) -> list[Fault]:
+    def denied_transfers(self, name: str, transfers: Words) -> list[Fault]:
         """Return a fault for each transfer that the caller may not post, and for the transfers linked to it.
 
         `transfers` has shape (n, 16). Raises `CallFailed` instead if every transfer is denied.
         """
-        if self.posts_freely(name):
+        if self.may_post_anything(name):
             return []
-        grants = self._held_by(name)
-        if len(words) <= FEW and _may_post(grants, words):
+        grants = self._get_grants(name)
+        if len(transfers) <= SMALL_BATCH_TRANSFERS_MAX and _may_post(grants, transfers):
             return []
-        ledgers = words[:, _LEDGER_WORD] & _LOW_HALF
-        denied_by_role = {Role.POST: _outside(grants, Role.POST, ledgers)}
-        forced = (words[:, _META_WORD] & np.uint64(_FORCE)) != 0
+        ledgers = transfers[:, _LEDGER_WORD] & _LOW_HALF
+        denied_by_role = {Role.POST: _mask_denied_ledgers(grants, Role.POST, ledgers)}
+        forced = (transfers[:, _META_WORD] & np.uint64(_FORCE_FLAGS_MASK)) != 0
         if forced.any():
-            denied_by_role[Role.FORCE] = forced & _outside(grants, Role.FORCE, ledgers)
+            denied_by_role[Role.FORCE] = forced & _mask_denied_ledgers(grants, Role.FORCE, ledgers)
         faults: dict[int, Fault] = {}
         for role, rows in denied_by_role.items():
             if not rows.any():
                 continue
-            fault = self._noted(name, role, int(ledgers[rows.argmax()]))
+            fault = self._record_denial(name, role, int(ledgers[rows.argmax()]))
             if fault is not None:
                 # Imported here because the module loads the compiled kernels, which a read-only process does not need.
                 from engine.rpc.checks import spread_over_chains  # noqa: PLC0415
 
-                items = np.flatnonzero(spread_over_chains(words, rows)).tolist()
-                faults = {item: at_item(fault, item) for item in items} | faults
-        if len(faults) == len(words):
+                items = np.flatnonzero(spread_over_chains(transfers, rows)).tolist()
+                faults = {item: with_item_index(fault, item) for item in items} | faults
+        if len(faults) == len(transfers):
             raise CallFailed(faults[0]._replace(item=None))
         return [faults[item] for item in sorted(faults)]
 
     # -- internals
 
-    def _held_by(self, name: str) -> Mapping[Role, frozenset[int]]:
+    def _get_grants(self, name: str) -> Mapping[Role, frozenset[int]]:
         """Return the ledgers in which the caller has each of its roles."""
         roles = self._roles()
-        if roles is not self._read:
+        if roles is not self._indexed_roles:
             grants: dict[str, dict[Role, frozenset[int]]] = {}
             for grant in () if roles is None else roles.grants:
                 caller_grants = grants.setdefault(grant.name, {})
                 caller_grants[grant.role] = caller_grants.get(grant.role, frozenset()) | {grant.ledger}
-            self._held, self._read = grants, roles
-        return self._held.get(name, _NO_RIGHTS)
+            self._grants_by_caller, self._indexed_roles = grants, roles
+        return self._grants_by_caller.get(name, _NO_GRANTS)
 
-    def _noted(self, name: str, role: Role, ledger: int) -> Fault | None:
+    def _record_denial(self, name: str, role: Role, ledger: int) -> Fault | None:
         """Count and log a missing role. Return the fault for the call, or None if the policy is not enforced."""
         policy = self.policy
         self.denied[role, policy] += 1
-        short_name = name.removeprefix(self._own)
-        scope = " for all ledgers" if role in self._held_by(name) else ""
+        short_name = name.removeprefix(self._cluster_uri_prefix)
+        scope = " for all ledgers" if role in self._get_grants(name) else ""
         ledger_option = ""
-        if ledger == UNNAMED:
+        if ledger == UNSPECIFIED_LEDGER:
             ledger_option = " --ledger LEDGER"
         elif ledger != ALL_LEDGERS:
             scope, ledger_option = f" in ledger {ledger}", f" --ledger {ledger}"
         problem = f"{short_name} lacks the role {role}{scope}"
         grant_command = f"posting-engine roles grant {shlex.quote(short_name)} {role}{ledger_option}"
         now_s = time.monotonic()
-        if now_s - self._warned.get((name, role), -WARN_AGAIN_S) >= WARN_AGAIN_S:
-            if len(self._warned) >= WARNED_MAX:
-                self._warned.clear()
-            self._warned[name, role] = now_s
+        if now_s - self._warned_at_s.get((name, role), -WARNING_INTERVAL_S) >= WARNING_INTERVAL_S:
+            if len(self._warned_at_s) >= WARNING_ENTRIES_MAX:
+                self._warned_at_s.clear()
+            self._warned_at_s[name, role] = now_s
             LOG.warning("%s %s", problem, "and was denied" if policy is Policy.ENFORCED else "and would be denied")
         if policy is not Policy.ENFORCED:
             return None
@@ -189,26 +204,28 @@ class Access:
         )
 
 
-def _covers(held: Mapping[Role, frozenset[int]], role: Role, ledger: int) -> bool:
-    ledgers = held.get(role, _NOWHERE)
+def _has_role_in_ledger(grants: Mapping[Role, frozenset[int]], role: Role, ledger: int) -> bool:
+    ledgers = grants.get(role, _NO_LEDGERS)
     return ALL_LEDGERS in ledgers or ledger in ledgers
 
 
-def _may_post(held: Mapping[Role, frozenset[int]], words: Words) -> bool:
+def _may_post(grants: Mapping[Role, frozenset[int]], transfers: Words) -> bool:
     """Return whether the grants allow every transfer of a small batch."""
-    post_ledgers, force_ledgers = held.get(Role.POST, _NOWHERE), held.get(Role.FORCE, _NOWHERE)
-    for ledger_word, meta in words[:, _LEDGER_WORD:].tolist():
+    post_ledgers, force_ledgers = grants.get(Role.POST, _NO_LEDGERS), grants.get(Role.FORCE, _NO_LEDGERS)
+    for ledger_word, meta in transfers[:, _LEDGER_WORD:].tolist():
         ledger = ledger_word & 0xFFFFFFFF
         if ledger not in post_ledgers and ALL_LEDGERS not in post_ledgers:
             return False
-        if meta & _FORCE and ledger not in force_ledgers and ALL_LEDGERS not in force_ledgers:
+        if meta & _FORCE_FLAGS_MASK and ledger not in force_ledgers and ALL_LEDGERS not in force_ledgers:
             return False
     return True
 
 
-def _outside(held: Mapping[Role, frozenset[int]], role: Role, ledgers: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
+def _mask_denied_ledgers(
+    grants: Mapping[Role, frozenset[int]], role: Role, ledgers: npt.NDArray[np.uint64]
+) -> npt.NDArray[np.bool_]:
     """Return a mask, shape (n,), of the ledgers in which the role is not granted."""
-    allowed = held.get(role, _NOWHERE)
+    allowed = grants.get(role, _NO_LEDGERS)
     if ALL_LEDGERS in allowed:
         return np.zeros(len(ledgers), np.bool_)
     outside = np.ones(len(ledgers), np.bool_)
@@ -223,47 +240,47 @@ def _outside(held: Mapping[Role, frozenset[int]], role: Role, ledgers: npt.NDArr
 # checked where their batch is parsed (`AccessControl.denied_transfers`), so that no batch is parsed twice.
 
 M = TypeVar("M", bound=Message)
-Ledgers = Callable[[bytes], Iterable[int]]
+LedgerExtractor = Callable[[bytes], Iterable[int]]
 """A function that extracts the ledgers from a serialized message."""
 
 
-class Need(NamedTuple):
+class RoleRequirement(NamedTuple):
     """The roles that an RPC requires, and how to find the ledgers in which the caller must have them."""
 
-    one_of: tuple[Role, ...]
+    accepted_roles: tuple[Role, ...]
     """Any of these roles is sufficient. The error message for a denied caller names the first role."""
-    in_request: Ledgers | None = None
-    in_answer: Ledgers | None = None
-    account_of: Callable[[bytes], bytes] | None = None
+    request_ledgers: LedgerExtractor | None = None
+    response_ledgers: LedgerExtractor | None = None
+    build_account_lookup: Callable[[bytes], bytes] | None = None
     """Builds a GetAccounts request for the account whose ledger is checked, if neither message names a ledger."""
-    part_of: Callable[[bytes, Collection[int]], bytes] | None = None
+    filter_response: Callable[[bytes, Collection[int]], bytes] | None = None
     """Filters a response about all ledgers down to the ledgers in which the caller has the role."""
 
 
-def everywhere(_: bytes) -> Iterable[int]:
+def require_all_ledgers(_: bytes) -> Iterable[int]:
     """Return `ALL_LEDGERS` for any request, for RPCs that require the role in every ledger."""
     return (ALL_LEDGERS,)
 
 
-def _read(kind: type[M], data: bytes) -> M:
+def _parse_or_empty(message_type: type[M], data: bytes) -> M:
     """Parse a message. A malformed message is returned as empty, because the RPC's handler rejects it later."""
     try:
-        return kind.FromString(data)
+        return message_type.FromString(data)
     except DecodeError:
-        return kind()
+        return message_type()
 
 
-def _of(kind: type[Message], items: str) -> Ledgers:
-    return lambda data: {item.ledger for item in getattr(_read(kind, data), items)}
+def _make_ledger_extractor(message_type: type[Message], field_name: str) -> LedgerExtractor:
+    return lambda data: {item.ledger for item in getattr(_parse_or_empty(message_type, data), field_name)}
 
 
-def _of_accounts(answer: bytes) -> Iterator[int]:
-    parsed = _read(posting.GetAccountsResponse, answer)
+def _get_accounts_ledgers(response: bytes) -> Iterator[int]:
+    parsed = _parse_or_empty(posting.GetAccountsResponse, response)
     return (result.state.account.ledger for result in parsed.accounts if result.HasField("state"))
 
 
-def _of_transfers(answer: bytes) -> Iterator[int]:
-    parsed = _read(posting.GetTransfersResponse, answer)
+def _get_transfers_ledgers(response: bytes) -> Iterator[int]:
+    parsed = _parse_or_empty(posting.GetTransfersResponse, response)
     return (
         stored.transfer.ledger
         for result in parsed.transfers
@@ -271,118 +288,138 @@ def _of_transfers(answer: bytes) -> Iterator[int]:
     )
 
 
-def _of_found_accounts(answer: bytes) -> Iterator[int]:
-    parsed = _read(ListAccountsResponse, answer)
+def _list_accounts_ledgers(response: bytes) -> Iterator[int]:
+    parsed = _parse_or_empty(ListAccountsResponse, response)
     return (result.state.account.ledger for result in parsed.accounts if result.HasField("state"))
 
 
-def _of_found_transfers(answer: bytes) -> Iterator[int]:
-    return (stored.transfer.ledger for stored in _read(ListTransfersResponse, answer).transfers)
+def _list_transfers_ledgers(response: bytes) -> Iterator[int]:
+    return (stored.transfer.ledger for stored in _parse_or_empty(ListTransfersResponse, response).transfers)
 
 
-def _of_history(answer: bytes) -> Iterable[int]:
-    return (_read(GetTransferHistoryResponse, answer).transfer.transfer.ledger,)
+def _history_ledgers(response: bytes) -> Iterable[int]:
+    return (_parse_or_empty(GetTransferHistoryResponse, response).transfer.transfer.ledger,)
 
 
-def _of_events(request: bytes) -> Iterable[int]:
-    return _read(SubscribeRequest, request).ledgers or (ALL_LEDGERS,)
+def _subscribe_ledgers(request: bytes) -> Iterable[int]:
+    return _parse_or_empty(SubscribeRequest, request).ledgers or (ALL_LEDGERS,)
 
 
-def _of_subscription(request: bytes) -> Iterable[int]:
+def _keep_place_ledgers(request: bytes) -> Iterable[int]:
     """Return the ledgers of a KeepPlace request.
 
     Deleting a subscription requires all ledgers, because the subscription may cover ledgers that the request omits.
     """
-    parsed = _read(KeepPlaceRequest, request)
+    parsed = _parse_or_empty(KeepPlaceRequest, request)
     is_deletion = parsed.action == SubscriptionAction.SUBSCRIPTION_ACTION_FORGET
     return (ALL_LEDGERS,) if is_deletion else parsed.ledgers or (ALL_LEDGERS,)
 
 
-def _account_of(kind: Any) -> Callable[[bytes], bytes]:
+def _make_account_lookup(message_type: Any) -> Callable[[bytes], bytes]:
     def ask(data: bytes) -> bytes:
-        request = _read(kind, data)
+        request = _parse_or_empty(message_type, data)
         lookup = posting.GetAccountsRequest(ids=[request.account])
-        if "consistency" in kind.DESCRIPTOR.fields_by_name:  # A stale read must not wait for a majority.
+        if "consistency" in message_type.DESCRIPTOR.fields_by_name:  # A stale read must not wait for a majority.
             lookup.consistency.CopyFrom(request.consistency)
         return lookup.SerializeToString()
 
     return ask
 
 
-def ledger_of_account(answer: bytes) -> int:
+def ledger_of_account(response: bytes) -> int:
     """Return the ledger of the only account in a GetAccounts response. Raises `CallFailed` if the lookup failed."""
-    (result,) = _read(posting.GetAccountsResponse, answer).accounts
-    if (fault := fault_of(result.fault)) is not None:
+    (result,) = _parse_or_empty(posting.GetAccountsResponse, response).accounts
+    if (fault := fault_from_status(result.fault)) is not None:
         raise CallFailed(fault._replace(item=None))
     return result.state.account.ledger
 
 
-def _part_of_audit(answer: bytes, ledgers: Collection[int]) -> bytes:
-    parsed = _read(admin.AuditResponse, answer)
+def _filter_audit_response(response: bytes, ledgers: Collection[int]) -> bytes:
+    parsed = _parse_or_empty(admin.AuditResponse, response)
     for group in parsed.groups:
         for balances in (group.trial_balances, group.transit_balances):
-            _keep(balances, [balance for balance in balances if balance.ledger in ledgers])
-        _keep(group.reused_ids, [reused for reused in group.reused_ids if reused.own.transfer.ledger in ledgers])
+            _retain_items(balances, [balance for balance in balances if balance.ledger in ledgers])
+        _retain_items(
+            group.reused_ids, [reused for reused in group.reused_ids if reused.own.transfer.ledger in ledgers]
+        )
     return parsed.SerializeToString()
 
 
-def _part_of_open(answer: bytes, ledgers: Collection[int]) -> bytes:
-    parsed = _read(admin.ListOpenResponse, answer)
-    _keep(parsed.reservations, [reservation for reservation in parsed.reservations if reservation.ledger in ledgers])
-    _keep(
+def _filter_list_open_response(response: bytes, ledgers: Collection[int]) -> bytes:
+    parsed = _parse_or_empty(admin.ListOpenResponse, response)
+    _retain_items(
+        parsed.reservations, [reservation for reservation in parsed.reservations if reservation.ledger in ledgers]
+    )
+    _retain_items(
         parsed.chains,
         [transaction for transaction in parsed.chains if all(leg.ledger in ledgers for leg in transaction.legs)],
     )
     return parsed.SerializeToString()
 
 
-def _keep(items: Any, kept: list[Any]) -> None:
-    if len(kept) < len(items):
-        copies = [type(item).FromString(item.SerializeToString()) for item in kept]
+def _retain_items(items: Any, retained: list[Any]) -> None:
+    if len(retained) < len(items):
+        copies = [type(item).FromString(item.SerializeToString()) for item in retained]
         del items[:]
         items.extend(copies)
 
 
-_ANY: Final = (Role.READ, *(role for role in Role if role is not Role.READ))
-_OPERATE: Final = Need((Role.OPERATE,), everywhere)
+_ANY_ROLE: Final = (Role.READ, *(role for role in Role if role is not Role.READ))
+_OPERATE: Final = RoleRequirement((Role.OPERATE,), require_all_ledgers)
 _POSTING: Final = "/postingengine.v1.PostingService/"
 _ADMIN: Final = "/postingengine.v1.AdminService/"
 
-NEEDS: Final[dict[str, Need]] = {
-    _POSTING + "CreateAccounts": Need((Role.ACCOUNTS,), _of(posting.CreateAccountsRequest, "accounts")),
-    _POSTING + "UpdateAccounts": Need((Role.ACCOUNTS,), _of(posting.UpdateAccountsRequest, "updates")),
-    _POSTING + "PostTransfers": Need((Role.POST,)),
-    _POSTING + "StreamTransfers": Need((Role.POST,)),
-    _POSTING + "GetAccounts": Need((Role.READ,), in_answer=_of_accounts),
-    _POSTING + "GetTransfers": Need((Role.READ,), in_answer=_of_transfers),
-    _POSTING + "GetTransferHistory": Need((Role.READ,), in_answer=_of_history),
-    _POSTING + "ListEntries": Need((Role.READ,), account_of=_account_of(posting.ListEntriesRequest)),
-    _POSTING + "GetBalanceAt": Need((Role.READ,), account_of=_account_of(posting.GetBalanceAtRequest)),
-    _POSTING + "ListTransfers": Need((Role.READ,), in_answer=_of_found_transfers),
-    _POSTING + "ListAccounts": Need((Role.READ,), in_answer=_of_found_accounts),
-    _POSTING + "ListLedgers": Need(_ANY),
-    _POSTING + "MakeIds": Need(_ANY),
-    _POSTING + "Subscribe": Need((Role.READ,), _of_events),
-    _POSTING + "KeepPlace": Need((Role.READ,), _of_subscription),
-    _ADMIN + "DescribeCluster": Need(_ANY),
-    _ADMIN + "ListOpen": Need((Role.AUDIT, Role.OPERATE), part_of=_part_of_open),
-    _ADMIN + "Audit": Need((Role.AUDIT,), part_of=_part_of_audit),
-    _ADMIN + "ReadDays": Need(_ANY),
+ROLE_REQUIREMENTS: Final[dict[str, RoleRequirement]] = {
+    _POSTING + "CreateAccounts": RoleRequirement(
+        (Role.ACCOUNTS,), _make_ledger_extractor(posting.CreateAccountsRequest, "accounts")
+    ),
+    _POSTING + "UpdateAccounts": RoleRequirement(
+        (Role.ACCOUNTS,), _make_ledger_extractor(posting.UpdateAccountsRequest, "updates")
+    ),
+    _POSTING + "PostTransfers": RoleRequirement((Role.POST,)),
+    _POSTING + "StreamTransfers": RoleRequirement((Role.POST,)),
+    _POSTING + "GetAccounts": RoleRequirement((Role.READ,), response_ledgers=_get_accounts_ledgers),
+    _POSTING + "GetTransfers": RoleRequirement((Role.READ,), response_ledgers=_get_transfers_ledgers),
+    _POSTING + "GetTransferHistory": RoleRequirement((Role.READ,), response_ledgers=_history_ledgers),
+    _POSTING + "ListEntries": RoleRequirement(
+        (Role.READ,), build_account_lookup=_make_account_lookup(posting.ListEntriesRequest)
+    ),
+    _POSTING + "GetBalanceAt": RoleRequirement(
+        (Role.READ,), build_account_lookup=_make_account_lookup(posting.GetBalanceAtRequest)
+    ),
+    _POSTING + "ListTransfers": RoleRequirement((Role.READ,), response_ledgers=_list_transfers_ledgers),
+    _POSTING + "ListAccounts": RoleRequirement((Role.READ,), response_ledgers=_list_accounts_ledgers),
+    _POSTING + "ListLedgers": RoleRequirement(_ANY_ROLE),
+    _POSTING + "MakeIds": RoleRequirement(_ANY_ROLE),
+    _POSTING + "Subscribe": RoleRequirement((Role.READ,), _subscribe_ledgers),
+    _POSTING + "KeepPlace": RoleRequirement((Role.READ,), _keep_place_ledgers),
+    _ADMIN + "DescribeCluster": RoleRequirement(_ANY_ROLE),
+    _ADMIN + "ListOpen": RoleRequirement((Role.AUDIT, Role.OPERATE), filter_response=_filter_list_open_response),
+    _ADMIN + "Audit": RoleRequirement((Role.AUDIT,), filter_response=_filter_audit_response),
+    _ADMIN + "ReadDays": RoleRequirement(_ANY_ROLE),
     _ADMIN + "CloseDay": _OPERATE,
-    _ADMIN + "ReportDay": Need((Role.AUDIT,), everywhere),
-    _ADMIN + "SumEntries": Need((Role.AUDIT,), lambda data: (_read(SumEntriesRequest, data).ledger,)),
+    _ADMIN + "ReportDay": RoleRequirement((Role.AUDIT,), require_all_ledgers),
+    _ADMIN + "SumEntries": RoleRequirement(
+        (Role.AUDIT,), lambda data: (_parse_or_empty(SumEntriesRequest, data).ledger,)
+    ),
     _ADMIN + "ChangeCalendar": _OPERATE,
-    _ADMIN + "ReadSettings": Need((Role.AUDIT, Role.OPERATE, Role.ADMIN), everywhere),
-    _ADMIN + "ReportHeat": Need((Role.OPERATE, Role.AUDIT), everywhere),
-    _ADMIN + "SplitAccount": Need((Role.OPERATE,), account_of=_account_of(admin.SplitAccountRequest)),
-    _ADMIN + "MergeAccount": Need((Role.OPERATE,), account_of=_account_of(admin.MergeAccountRequest)),
+    _ADMIN + "ReadSettings": RoleRequirement((Role.AUDIT, Role.OPERATE, Role.ADMIN), require_all_ledgers),
+    _ADMIN + "ReportHeat": RoleRequirement((Role.OPERATE, Role.AUDIT), require_all_ledgers),
+    _ADMIN + "SplitAccount": RoleRequirement(
+        (Role.OPERATE,), build_account_lookup=_make_account_lookup(admin.SplitAccountRequest)
+    ),
+    _ADMIN + "MergeAccount": RoleRequirement(
+        (Role.OPERATE,), build_account_lookup=_make_account_lookup(admin.MergeAccountRequest)
+    ),
     _ADMIN + "TransferLeadership": _OPERATE,
     _ADMIN + "ChangeReplicas": _OPERATE,
     _ADMIN + "AddLedger": _OPERATE,
-    _ADMIN + "RenameLedger": Need((Role.OPERATE,), lambda data: (_read(admin.RenameLedgerRequest, data).ledger,)),
-    _ADMIN + "MarkTime": Need((Role.AUDIT,), everywhere),
-    _ADMIN + "ReadJournal": Need((Role.AUDIT,), everywhere),
-    _ADMIN + "NoteBackup": Need((Role.AUDIT,), everywhere),
-    _ADMIN + "ChangeRoles": Need((Role.ADMIN,), everywhere),
+    _ADMIN + "RenameLedger": RoleRequirement(
+        (Role.OPERATE,), lambda data: (_parse_or_empty(admin.RenameLedgerRequest, data).ledger,)
+    ),
+    _ADMIN + "MarkTime": RoleRequirement((Role.AUDIT,), require_all_ledgers),
+    _ADMIN + "ReadJournal": RoleRequirement((Role.AUDIT,), require_all_ledgers),
+    _ADMIN + "NoteBackup": RoleRequirement((Role.AUDIT,), require_all_ledgers),
+    _ADMIN + "ChangeRoles": RoleRequirement((Role.ADMIN,), require_all_ledgers),
 }
 """The role requirement of each RPC, by method path. Only nodes and routers may call an RPC that is not listed."""

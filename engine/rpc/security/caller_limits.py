@@ -15,23 +15,23 @@ from engine.config import LimitsConfig
 from engine.core.records import RECORD_BYTES
 from engine.rpc.faults import PUSHBACK_OVERLOADED_MS, RESOURCE_EXHAUSTED, CallFailed, Fault, Reason
 from engine.rpc.process.metrics import PREFIX, counter
-from engine.rpc.security.access import Access
+from engine.rpc.security.access import AccessControl
 
-CALLERS_MAX: Final = 4096
+TRACKED_CALLERS_MAX: Final = 4096
 """Number of tracked callers at which the callers without calls in flight are forgotten."""
 
-TURNS: Final = 5
+RETRY_DELAY_STEPS: Final = 5
 """Number of distinct retry delays, so that callers that were rejected together do not retry together."""
 
 
-class _Use:
+class _CallerUsage:
     """One caller's calls and bytes in flight, and its token bucket for transfers."""
 
     __slots__ = ("allowance", "at_s", "calls", "request_bytes")
 
-    def __init__(self, allowance: float, at_s: float) -> None:
+    def __init__(self, tokens: float, refilled_at_s: float) -> None:
         self.calls = self.request_bytes = 0
-        self.allowance, self.at_s = allowance, at_s
+        self.allowance, self.at_s = tokens, refilled_at_s
         """The number of transfers that the caller may still post, and the monotonic time of that count."""
 
 
@@ -40,71 +40,73 @@ class CallerLimits:
 
     def __init__(self, limits: LimitsConfig, now_s: Callable[[], float] = time.monotonic) -> None:
         self._calls_max, self._bytes_max = limits.caller_calls_max, limits.caller_queue_bytes_max
-        self._per_s, self._now_s = limits.caller_transfers_per_s_max, now_s
-        self._uses: dict[str, _Use] = {}
+        self._transfers_per_s_max, self._now_s = limits.caller_transfers_per_s_max, now_s
+        self._usage_by_caller: dict[str, _CallerUsage] = {}
         self.refused = 0
         """Number of calls and batches rejected so far."""
 
     def enter(self, name: str, request_bytes: int) -> None:
         """Admit a request and count it as in flight. Raises `CallFailed` (RESOURCE_EXHAUSTED) if it exceeds a limit."""
-        usage = self._uses.get(name) or self._begun(name)
+        usage = self._usage_by_caller.get(name) or self._track_caller(name)
         if usage.calls >= self._calls_max:
             self._refuse(f"{name} has {usage.calls} calls in flight on this server and has reached its limit")
         if usage.calls and usage.request_bytes + request_bytes > self._bytes_max:
             mebibytes = usage.request_bytes >> 20
             self._refuse(f"{name} has {mebibytes} MiB of requests in flight on this server and has reached its limit")
-        self._spend(usage, name, max(1, request_bytes // RECORD_BYTES))
+        self._take_tokens(usage, name, max(1, request_bytes // RECORD_BYTES))
         usage.calls += 1
         usage.request_bytes += request_bytes
 
     def leave(self, name: str, request_bytes: int) -> None:
         """Release a request that `enter` admitted."""
-        usage = self._uses[name]
+        usage = self._usage_by_caller[name]
         usage.calls -= 1
         usage.request_bytes -= request_bytes
 
-    def _begun(self, name: str) -> _Use:
-        if len(self._uses) >= CALLERS_MAX:
-            self._uses = {caller: usage for caller, usage in self._uses.items() if usage.calls}
-        usage = self._uses[name] = _Use(self._per_s, self._now_s())
+    def _track_caller(self, name: str) -> _CallerUsage:
+        if len(self._usage_by_caller) >= TRACKED_CALLERS_MAX:
+            self._usage_by_caller = {caller: usage for caller, usage in self._usage_by_caller.items() if usage.calls}
+        usage = self._usage_by_caller[name] = _CallerUsage(self._transfers_per_s_max, self._now_s())
         return usage
 
-    def _spend(self, use: _Use, name: str, transfers: int) -> None:
+    def _take_tokens(self, usage: _CallerUsage, name: str, transfers: int) -> None:
         """Take transfers from the caller's token bucket, or raise `CallFailed` if the bucket is empty.
 
         The bucket holds the transfers of one second. A larger batch is admitted and leaves the bucket in debt.
         """
         now_s = self._now_s()
-        use.allowance = min(self._per_s, use.allowance + (now_s - use.at_s) * self._per_s)
-        use.at_s = now_s
-        if use.allowance <= 0:
-            wait_ms = ceil((1 - use.allowance) * 1000 / self._per_s)
-            self._refuse(f"{name} exceeds its limit of {self._per_s} transfers per second", wait_ms)
-        use.allowance -= transfers
+        usage.allowance = min(
+            self._transfers_per_s_max, usage.allowance + (now_s - usage.at_s) * self._transfers_per_s_max
+        )
+        usage.at_s = now_s
+        if usage.allowance <= 0:
+            wait_ms = ceil((1 - usage.allowance) * 1000 / self._transfers_per_s_max)
+            self._refuse(f"{name} exceeds its limit of {self._transfers_per_s_max} transfers per second", wait_ms)
+        usage.allowance -= transfers
 
-    def _refuse(self, words: str, wait_ms: int = 0) -> None:
-        wait_ms = wait_ms or PUSHBACK_OVERLOADED_MS * (1 + self.refused % TURNS)
+    def _refuse(self, problem: str, wait_ms: int = 0) -> None:
+        wait_ms = wait_ms or PUSHBACK_OVERLOADED_MS * (1 + self.refused % RETRY_DELAY_STEPS)
         self.refused += 1
-        message = f"{words}: retry in {wait_ms} ms"
+        message = f"{problem}: retry in {wait_ms} ms"
         raise CallFailed(Fault(RESOURCE_EXHAUSTED, Reason.OVERLOADED, message, retry_after_ms=wait_ms))
 
 
 # The roles and limits that a server applies to authenticated callers, and their metrics.
 
-_DENIED: Final = "Calls and batches whose caller was missing a role, by role and policy."
-_REFUSED: Final = "Calls and batches rejected because their caller exceeded a per-caller limit."
+_DENIED_HELP: Final = "Calls and batches whose caller was missing a role, by role and policy."
+_REFUSED_HELP: Final = "Calls and batches rejected because their caller exceeded a per-caller limit."
 
 
 class CallerRules(NamedTuple):
     """The access control and the per-caller limits of one server."""
 
-    access: Access
+    access: AccessControl
     limits: CallerLimits
 
     def metrics(self) -> Iterator[Metric]:
         """Yield the counters of calls that were denied for a missing role or rejected by a limit."""
-        denied = CounterMetricFamily(PREFIX + "denied", _DENIED, labels=("role", "policy"))
+        denied = CounterMetricFamily(PREFIX + "denied", _DENIED_HELP, labels=("role", "policy"))
         for labels, count in self.access.denied.items():
             denied.add_metric(labels, count)
         yield denied
-        yield counter("refused_by_share", _REFUSED, self.limits.refused)
+        yield counter("refused_by_share", _REFUSED_HELP, self.limits.refused)

@@ -16,20 +16,20 @@ import grpc
 from engine.core.records import Words
 from engine.core.roles import Policy
 from engine.rpc.faults import PERMISSION_DENIED, UNAUTHENTICATED, CallFailed, Fault, Reason, abort, unavailable
-from engine.rpc.process.logs import REFUSED
-from engine.rpc.security.access import NEEDS, Need, ledger_of_account
+from engine.rpc.process.logs import REFUSED_CONNECTIONS
+from engine.rpc.security.access import ROLE_REQUIREMENTS, RoleRequirement, ledger_of_account
 from engine.rpc.security.caller_limits import CallerRules
 from engine.rpc.security.certificates import Security
-from engine.rpc.security.mixed_tls_port import BEHIND
+from engine.rpc.security.mixed_tls_port import PEER_ADDRESS_SEPARATOR
 from engine.rpc.server import Context, Handlers, Server
 from engine.rpc.streams import NumberedBatch, PostBatch
 
 # Authentication by certificate, or by token for callers that cannot obtain a certificate.
 
-REMEMBERED_MAX: Final = 4096
+CACHED_CERTIFICATES_MAX: Final = 4096
 """Maximum number of certificates whose identity is cached."""
 AUTHORIZATION: Final = "authorization"
-_PLAIN: Final = "".join(chr(one) for one in range(ord("!"), ord("~") + 1))
+_SAFE_CHARACTERS: Final = "".join(chr(one) for one in range(ord("!"), ord("~") + 1))
 """The characters that need no percent-encoding in a caller's name."""
 _REVOKED: Final = Fault(
     UNAUTHENTICATED, Reason.CERTIFICATE_REVOKED, "your certificate was revoked: request a new certificate"
@@ -38,7 +38,7 @@ _REVOKED: Final = Fault(
 _EXPIRED: Final = Fault(UNAUTHENTICATED, Reason.CERTIFICATE_EXPIRED, "your certificate has expired: renew it")
 
 
-class Asker(NamedTuple):
+class CallerIdentity(NamedTuple):
     """The authenticated identity of a caller."""
 
     name: str
@@ -53,7 +53,7 @@ class Asker(NamedTuple):
         return self.expires_s is not None and self.expires_s <= time.time()
 
 
-class Proven(NamedTuple):
+class TokenClaims(NamedTuple):
     """The caller's name and the expiry time from a verified token."""
 
     name: str
@@ -61,95 +61,99 @@ class Proven(NamedTuple):
     """Expiry of the token, in seconds since 1970."""
 
 
-class Tokens(Protocol):
+class TokenVerifier(Protocol):
     """Verifies tokens against the cluster's signing keys."""
 
-    def proven(self, authorization: str) -> Proven:
+    def verify(self, authorization: str) -> TokenClaims:
         """Verify an `authorization` header and return its claims. Raises `CallFailed` (UNAUTHENTICATED)."""
 
 
-class Askers:
+class CallerAuthenticator:
     """Identifies the callers of one server by certificate or token."""
 
-    def __init__(self, security: Security, tokens: Tokens | None = None) -> None:
+    def __init__(self, security: Security, tokens: TokenVerifier | None = None) -> None:
         """`tokens` verifies callers that present no certificate, on ports that accept such callers."""
         self._security, self._tokens = security, tokens
-        self._known: dict[bytes, Asker] = {}
+        self._identity_by_certificate: dict[bytes, CallerIdentity] = {}
         self._revoked = security.revoked
 
-    def may_be_anybody(self, context: Context) -> bool:
+    def is_plain_text_call(self, context: Context) -> bool:
         """Return whether a call arrived in plain text during a migration to TLS. Such calls are not authenticated."""
         if not self._security.takes_plain:
             return False
         auth_context = context.auth_context()
         return not auth_context.get("x509_pem_cert") and b"ssl" not in auth_context.get("transport_security_type", ())
 
-    def of(self, context: Context) -> Asker:
+    def authenticate(self, context: Context) -> CallerIdentity:
         """Return the caller's identity. Raises `CallFailed` (UNAUTHENTICATED) without a valid certificate or token."""
         auth_context = context.auth_context()
         certificate = next(iter(auth_context.get("x509_pem_cert", ())), None)
         if certificate is None:
-            return self._by_token(context)
-        if self._revoked is not self._security.revoked or len(self._known) >= REMEMBERED_MAX:
-            self._known, self._revoked = {}, self._security.revoked
-        identity = self._known.get(certificate)
+            return self._authenticate_token(context)
+        if self._revoked is not self._security.revoked or len(self._identity_by_certificate) >= CACHED_CERTIFICATES_MAX:
+            self._identity_by_certificate, self._revoked = {}, self._security.revoked
+        identity = self._identity_by_certificate.get(certificate)
         if identity is None:
             if self._security.is_revoked_pem(certificate):  # gRPC ignores revocation lists.
-                REFUSED.tell("a certificate was revoked", f"{name_in(auth_context)} at {context.peer()}")
+                REFUSED_CONNECTIONS.report(
+                    "a certificate was revoked", f"{get_certificate_name(auth_context)} at {context.peer()}"
+                )
                 raise CallFailed(_REVOKED)
             uris = (uri.decode(errors="replace") for uri in auth_context.get("peer_uri", ()))
-            is_member = self._security.has_member(uris)
-            identity = Asker(name_in(auth_context), is_member, None if is_member else _expiry_of(certificate))
-            self._known[certificate] = identity
+            is_member = self._security.is_cluster_member(uris)
+            identity = CallerIdentity(
+                get_certificate_name(auth_context), is_member, None if is_member else _read_expiry(certificate)
+            )
+            self._identity_by_certificate[certificate] = identity
         if identity.has_expired:  # The certificate can expire after the handshake.
-            REFUSED.tell("a certificate has expired", f"{identity.name} at {context.peer()}")
+            REFUSED_CONNECTIONS.report("a certificate has expired", f"{identity.name} at {context.peer()}")
             raise CallFailed(_EXPIRED)
         return identity
 
-    def _by_token(self, context: Context) -> Asker:
+    def _authenticate_token(self, context: Context) -> CallerIdentity:
         if self._tokens is None:
             raise CallFailed(_REVOKED._replace(reason=Reason.TOKEN_INVALID, message="a client certificate is required"))
         header = dict(context.invocation_metadata() or ()).get(AUTHORIZATION, "")
         try:
-            claims = self._tokens.proven(header if isinstance(header, str) else "")
+            claims = self._tokens.verify(header if isinstance(header, str) else "")
         except CallFailed as failed:
-            REFUSED.tell("a token is not valid", f"a caller at {context.peer()} ({failed.fault.message})")
+            REFUSED_CONNECTIONS.report("a token is not valid", f"a caller at {context.peer()} ({failed.fault.message})")
             raise
-        return Asker(printable(claims.name, is_uri="://" in claims.name), False, claims.expires_s)
+        return CallerIdentity(encode_caller_name(claims.name, is_uri="://" in claims.name), False, claims.expires_s)
 
 
-def _expiry_of(certificate: bytes) -> float:
-    from engine.rpc.security.certificates import expiry_of  # noqa: PLC0415 - nodes that only routers call need no such library
+def _read_expiry(certificate: bytes) -> float:
+    from engine.rpc.security.certificates import read_certificate_expiry  # noqa: PLC0415 - nodes that only routers call need no such library
 
-    return expiry_of(certificate)
+    return read_certificate_expiry(certificate)
 
 
-def name_in(shown: Mapping[str, Iterable[bytes]]) -> str:
+def get_certificate_name(auth_context: Mapping[str, Iterable[bytes]]) -> str:
     """Return a certificate's name from gRPC's auth context: the first URI, else DNS name, else common name."""
     for kind in ("peer_uri", "peer_dns", "x509_common_name"):
-        for name in shown.get(kind, ()):
+        for name in auth_context.get(kind, ()):
             if name:
-                return printable(name.decode(errors="replace"), is_uri=kind == "peer_uri")
+                return encode_caller_name(name.decode(errors="replace"), is_uri=kind == "peer_uri")
     return "a certificate without a name"
 
 
-def printable(name: str, *, is_uri: bool) -> str:
+def encode_caller_name(name: str, *, is_uri: bool) -> str:
     """Percent-encode a name for use in gRPC metadata, keeping distinct names distinct.
 
     A name that is not a URI also has its slashes encoded, so that it cannot pass for a URI.
     """
-    return quote(name, safe=_PLAIN if is_uri else _PLAIN.replace("/", "").replace("%", ""))
+    return quote(name, safe=_SAFE_CHARACTERS if is_uri else _SAFE_CHARACTERS.replace("/", "").replace("%", ""))
 
 
 POSTING_SERVICE: Final = "postingengine.v1.PostingService"
 CALLER_KEY: Final = "postingengine-caller"
 """The metadata key that carries the caller's name."""
-OURS: Final = "postingengine-"
+INTERNAL_METADATA_PREFIX: Final = "postingengine-"
 """Prefix of the metadata keys that only nodes and routers may set."""
-LOOK_AGAIN_S: Final = 5.0
+STREAM_RECHECK_INTERVAL_S: Final = 5.0
 """Interval at which the credentials and roles of a stream's caller are checked again."""
 _TOKEN_EXPIRED: Final = unavailable(Reason.TOKEN_INVALID, "the token has expired: call again with a new one")
-_DENIED: Final = Fault(
+_NOT_A_MEMBER: Final = Fault(
     PERMISSION_DENIED,
     Reason.NOT_A_MEMBER,
     "only nodes and routers of this cluster may call this method, with their own certificates: call a router instead",
@@ -160,7 +164,7 @@ class TokenPort(NamedTuple):
     """The address and the token verifier for callers that have no certificate."""
 
     address: str
-    keys: Tokens
+    keys: TokenVerifier
 
 
 def make_server(
@@ -177,12 +181,12 @@ def make_server(
     If `security` is None, the server uses plain text and checks nothing.
     """
     if security is None:
-        return Server(address, services, joins=joins)
+        return Server(address, services, shares_port=joins)
     get_accounts = services[POSTING_SERVICE]["GetAccounts"].unary_unary
-    authenticator = Askers(security, None if tokens is None else tokens.keys)
+    authenticator = CallerAuthenticator(security, None if tokens is None else tokens.keys)
     secured_services = {
         service: {
-            name: _Method(f"/{service}/{name}", handler, get_accounts, authenticator, rules).handler()
+            name: _SecuredMethod(f"/{service}/{name}", handler, get_accounts, authenticator, rules).handler()
             for name, handler in handlers.items()
         }
         for service, handlers in services.items()
@@ -193,32 +197,32 @@ def make_server(
         secured_services,
         credentials=security.server_credentials,
         other_ports=ports,
-        takes_plain=security.takes_plain,
-        joins=joins,
+        accepts_plain=security.takes_plain,
+        shares_port=joins,
     )
 
 
-def asker_of(context: Context) -> Asker | None:
+def get_caller_identity(context: Context) -> CallerIdentity | None:
     """Return the caller's identity, or None if the call is not authenticated."""
-    return context.asker if isinstance(context, _ProvenContext) else None
+    return context.asker if isinstance(context, _AuthenticatedContext) else None
 
 
-def posts_freely(context: Context) -> bool:
+def may_post_anything(context: Context) -> bool:
     """Return whether the caller may post any transfer."""
-    return not isinstance(context, _ProvenContext) or context.posts_freely()
+    return not isinstance(context, _AuthenticatedContext) or context.posts_freely()
 
 
-def denied_transfers(context: Context, words: Words) -> list[Fault]:
+def denied_transfers(context: Context, transfers: Words) -> list[Fault]:
     """Return a fault for each transfer that the caller may not post.
 
     `transfers` has shape (n, 16). Raises `CallFailed` if every transfer is denied.
     """
-    return context.denied_transfers(words) if isinstance(context, _ProvenContext) else []
+    return context.denied_transfers(transfers) if isinstance(context, _AuthenticatedContext) else []
 
 
-def limited(context: Context, post: PostBatch) -> PostBatch:
+def apply_caller_limits(context: Context, post: PostBatch) -> PostBatch:
     """Wrap `post` so that each batch of a stream counts as one call against the caller's limits."""
-    if not isinstance(context, _ProvenContext) or context.asker.is_member:
+    if not isinstance(context, _AuthenticatedContext) or context.asker.is_member:
         return post
     name, limits = context.asker.name, context.limits
 
@@ -233,7 +237,7 @@ def limited(context: Context, post: PostBatch) -> PostBatch:
     return post_one
 
 
-class _HandedOn:
+class _ProxiedContext:
     """Wraps the gRPC context of a plain text call that `MixedTlsPort` proxied, to report the real peer address."""
 
     def __init__(self, context: Context) -> None:
@@ -241,7 +245,7 @@ class _HandedOn:
 
     def peer(self) -> str:
         """Return the caller's network address."""
-        return unquote(self._context.peer()).rpartition(BEHIND)[2]
+        return unquote(self._context.peer()).rpartition(PEER_ADDRESS_SEPARATOR)[2]
 
     if not TYPE_CHECKING:
 
@@ -249,29 +253,29 @@ class _HandedOn:
             return getattr(self._context, name)
 
 
-class _ProvenContext:
+class _AuthenticatedContext:
     """Wraps the gRPC context of an authenticated call, so that handlers can trust its metadata."""
 
-    def __init__(self, context: Context, asker: Asker, rules: CallerRules) -> None:
-        self._context, self.asker, (self._access, self.limits) = context, asker, rules
+    def __init__(self, context: Context, identity: CallerIdentity, rules: CallerRules) -> None:
+        self._context, self.identity, (self._access, self.limits) = context, identity, rules
         received_metadata = tuple(context.invocation_metadata() or ())
         trusted_metadata = (
             received_metadata
-            if asker.is_member
-            else (pair for pair in received_metadata if not pair[0].startswith(OURS))
+            if identity.is_member
+            else (pair for pair in received_metadata if not pair[0].startswith(INTERNAL_METADATA_PREFIX))
         )
         # Handlers use the first caller entry. A router that forwards a request has already named its own caller.
-        self._metadata = (*trusted_metadata, (CALLER_KEY, self.asker.name))
+        self._metadata = (*trusted_metadata, (CALLER_KEY, self.identity.name))
 
     def invocation_metadata(self) -> tuple[tuple[str, str | bytes], ...]:
         """Return the trusted metadata of the call, followed by the authenticated caller's name."""
         return self._metadata
 
-    def posts_freely(self) -> bool:
-        return self.asker.is_member or self._access.posts_freely(self.asker.name)
+    def may_post_anything(self) -> bool:
+        return self.identity.is_member or self._access.may_post_anything(self.identity.name)
 
-    def denied_transfers(self, words: Words) -> list[Fault]:
-        return [] if self.asker.is_member else self._access.denied_transfers(self.asker.name, words)
+    def denied_transfers(self, transfers: Words) -> list[Fault]:
+        return [] if self.identity.is_member else self._access.denied_transfers(self.identity.name, transfers)
 
     if not TYPE_CHECKING:
 
@@ -279,22 +283,22 @@ class _ProvenContext:
             return getattr(self._context, name)
 
 
-class _Method:
+class _SecuredMethod:
     """Wraps one RPC method with authentication, role checks and per-caller limits."""
 
     def __init__(
         self,
         path: str,
         handler: "grpc.RpcMethodHandler[bytes, bytes]",
-        accounts: Any,
-        askers: Askers,
+        get_accounts: Any,
+        authenticator: CallerAuthenticator,
         rules: CallerRules,
     ) -> None:
         """`get_accounts` is the GetAccounts handler, which is used to look up an account's ledger."""
-        self._handler, self._accounts = handler, accounts
+        self._handler, self._get_accounts = handler, get_accounts
         self._behaviour: Any = handler.unary_unary or handler.unary_stream or handler.stream_stream
-        self._need = NEEDS.get(path)
-        self._askers, self._rules = askers, rules
+        self._requirement = ROLE_REQUIREMENTS.get(path)
+        self._authenticator, self._rules = authenticator, rules
 
     def handler(self) -> "grpc.RpcMethodHandler[bytes, bytes]":
         """Return a gRPC handler that checks the caller before it runs the method."""
@@ -305,63 +309,69 @@ class _Method:
         return grpc.stream_stream_rpc_method_handler(self._call)
 
     async def _call(self, request: Any, context: Context) -> Any:
-        if self._askers.may_be_anybody(context):
-            return await self._behaviour(request, _HandedOn(context))
+        if self._authenticator.is_plain_text_call(context):
+            return await self._behaviour(request, _ProxiedContext(context))
         try:
-            trusted_context = _ProvenContext(context, self._askers.of(context), self._rules)
-            if trusted_context.asker.is_member:
+            trusted_context = _AuthenticatedContext(context, self._authenticator.authenticate(context), self._rules)
+            if trusted_context.identity.is_member:
                 return await self._behaviour(request, trusted_context)
-            if self._need is None:
-                raise CallFailed(_DENIED)
+            if self._requirement is None:
+                raise CallFailed(_NOT_A_MEMBER)
             access, limits = self._rules
-            if not access.is_known:
-                await access.hear()
+            if not access.has_roles:
+                await access.wait_until_loaded()
             if self._handler.unary_unary is None:
-                return await self._while_allowed(self._need, request, trusted_context)
-            name, size = trusted_context.asker.name, len(request)
+                return await self._serve_stream_while_allowed(self._requirement, request, trusted_context)
+            name, size = trusted_context.identity.name, len(request)
             limits.enter(name, size)
             try:
-                if access.is_free(name, self._need.one_of):
+                if access.is_unrestricted(name, self._requirement.accepted_roles):
                     return await self._behaviour(request, trusted_context)
-                return await self._checked(self._need, request, trusted_context)
+                return await self._authorize_and_serve(self._requirement, request, trusted_context)
             finally:
                 limits.leave(name, size)
         except CallFailed as failed:
             await abort(context, failed.fault)
             raise
 
-    async def _while_allowed(self, need: Need, request: Any, proven: _ProvenContext) -> None:
+    async def _serve_stream_while_allowed(
+        self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext
+    ) -> None:
         """Serve a stream while the caller's credentials and role stay valid. Raises `CallFailed` when they do not."""
-        streaming = asyncio.ensure_future(self._checked(need, request, proven))
+        streaming = asyncio.ensure_future(self._authorize_and_serve(requirement, request, trusted_context))
         try:
-            while not (await asyncio.wait({streaming}, timeout=LOOK_AGAIN_S))[0]:
-                if proven.asker.has_expired and not cast(Context, proven).auth_context().get("x509_pem_cert"):
+            while not (await asyncio.wait({streaming}, timeout=STREAM_RECHECK_INTERVAL_S))[0]:
+                if trusted_context.identity.has_expired and not cast(Context, trusted_context).auth_context().get(
+                    "x509_pem_cert"
+                ):
                     raise CallFailed(_TOKEN_EXPIRED)
-                name, access = self._askers.of(cast(Context, proven)).name, self._rules.access
-                if access.policy is Policy.ENFORCED and not access.is_free(name, need.one_of):
-                    access.require(name, need.one_of, _ledgers(need, request))
+                name, access = self._authenticator.authenticate(cast(Context, trusted_context)).name, self._rules.access
+                if access.policy is Policy.ENFORCED and not access.is_unrestricted(name, requirement.accepted_roles):
+                    access.require(name, requirement.accepted_roles, _request_ledgers(requirement, request))
             streaming.result()
         finally:
             streaming.cancel()
 
-    async def _checked(self, need: Need, request: Any, proven: _ProvenContext) -> Any:
+    async def _authorize_and_serve(
+        self, requirement: RoleRequirement, request: Any, trusted_context: _AuthenticatedContext
+    ) -> Any:
         """Run the method if the caller has the required role. Raises `CallFailed` otherwise."""
-        access, name = self._rules.access, proven.asker.name
-        if access.is_free(name, need.one_of):
-            return await self._behaviour(request, proven)
-        if not access.require(name, need.one_of, _ledgers(need, request)):
-            return await self._behaviour(request, proven)  # The policy is not enforced.
-        if need.account_of is not None:
-            account = await self._accounts(need.account_of(request), proven)
-            access.require(name, need.one_of, [ledger_of_account(account)])
-        response = await self._behaviour(request, proven)
-        if need.in_answer is not None:
-            access.require(name, need.one_of, need.in_answer(response))
-        if need.part_of is not None and access.policy is Policy.ENFORCED:
-            return need.part_of(response, access.ledgers_of(name, need.one_of))
+        access, name = self._rules.access, trusted_context.identity.name
+        if access.is_unrestricted(name, requirement.accepted_roles):
+            return await self._behaviour(request, trusted_context)
+        if not access.require(name, requirement.accepted_roles, _request_ledgers(requirement, request)):
+            return await self._behaviour(request, trusted_context)  # The policy is not enforced.
+        if requirement.build_account_lookup is not None:
+            account = await self._get_accounts(requirement.build_account_lookup(request), trusted_context)
+            access.require(name, requirement.accepted_roles, [ledger_of_account(account)])
+        response = await self._behaviour(request, trusted_context)
+        if requirement.response_ledgers is not None:
+            access.require(name, requirement.accepted_roles, requirement.response_ledgers(response))
+        if requirement.filter_response is not None and access.policy is Policy.ENFORCED:
+            return requirement.filter_response(response, access.granted_ledgers(name, requirement.accepted_roles))
         return response
 
 
-def _ledgers(need: Need, request: Any) -> Iterable[int]:
+def _request_ledgers(requirement: RoleRequirement, request: Any) -> Iterable[int]:
     """Return the ledgers that a request names."""
-    return () if need.in_request is None else need.in_request(request)
+    return () if requirement.request_ledgers is None else requirement.request_ledgers(request)

@@ -19,9 +19,9 @@ import grpc
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 
-from engine.config import ClusterConfig, PlainText, SecurityConfig, split_address
+from engine.config import ClusterConfig, PlainTextMode, SecurityConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.process.logs import REFUSED
+from engine.rpc.process.logs import REFUSED_CONNECTIONS
 from postingengine.certificates import REVOKED, context_of, read_key, read_pem, tried, why
 
 LOG: Final = logging.getLogger(__name__)
@@ -29,7 +29,7 @@ LOG: Final = logging.getLogger(__name__)
 AUTHORITY_FILE: Final = "ca.pem"
 REVOKED_FILE: Final = "revoked.pem"
 """Default file name of the certificate revocation list (CRL), if cluster.yml names none. The file is optional."""
-LOOK_S: Final = 10.0
+RELOAD_INTERVAL_S: Final = 10.0
 """Interval between checks for changed certificate files."""
 
 
@@ -52,26 +52,26 @@ def client_name(name: str) -> str:
     return f"client/{name}"
 
 
-def uri_of(cluster_id: str, name: str) -> str:
+def spiffe_uri(cluster_id: str, name: str) -> str:
     """Return the SPIFFE URI that identifies `name` in its certificate."""
     return f"spiffe://{cluster_id}/{name}"
 
 
-def files_of(folder: Path, name: str) -> tuple[Path, Path]:
+def certificate_paths(folder: Path, name: str) -> tuple[Path, Path]:
     """Return the paths of the certificate and the private key for `name`."""
     stem = name.replace("/", "-")
     return folder / f"{stem}.pem", folder / f"{stem}.key"
 
 
-class Shown(NamedTuple):
+class LoadedCredentials(NamedTuple):
     """The gRPC credentials and SSL contexts built from one reading of the certificate, key and CA files."""
 
     server: grpc.ServerCertificateConfiguration
     channel: grpc.ChannelCredentials
-    listening: ssl.SSLContext
-    inviting: ssl.SSLContext
+    server_context: ssl.SSLContext
+    optional_cert_context: ssl.SSLContext
     """Server context in which the client certificate is optional, because the caller may present a token instead."""
-    dialling: ssl.SSLContext
+    client_context: ssl.SSLContext
     expires_s: int
     """Expiry of the certificate, in seconds since 1970."""
     revoked: frozenset[int]
@@ -87,27 +87,29 @@ class Security:
         folder: Path,
         name: str,
         revoked: Path | None = None,
-        plain: PlainText = PlainText.REFUSED,
+        plain: PlainTextMode = PlainTextMode.REFUSED,
     ) -> None:
         """Load the files. Raises `EngineStopped(CONFIG_INVALID)` if peers would reject the certificate."""
-        self.name, self.folder = uri_of(cluster_id, name), folder
-        self._members = (uri_of(cluster_id, "node/"), uri_of(cluster_id, "router/"))
-        self._files = (folder / AUTHORITY_FILE, *files_of(folder, name))
-        self._revoked, self._has_list = revoked or folder / REVOKED_FILE, revoked is not None
-        self._read_as = self._state()
-        self._named = frozenset[int]()
+        self.name, self.folder = spiffe_uri(cluster_id, name), folder
+        self._member_uri_prefixes = (spiffe_uri(cluster_id, "node/"), spiffe_uri(cluster_id, "router/"))
+        self._files = (folder / AUTHORITY_FILE, *certificate_paths(folder, name))
+        self._crl_path, self._is_crl_required = revoked or folder / REVOKED_FILE, revoked is not None
+        self._loaded_file_versions = self._stat_files()
+        self._last_revoked_serials = frozenset[int]()
         """The serial numbers in the revocation list when it was last read."""
         try:
-            self._shown = self._read()
+            self._credentials = self._load_credentials()
         except ValueError as error:
             raise EngineStopped(ExitCode.CONFIG_INVALID, f"{error}; `posting-engine certs` makes them") from error
-        self.listening = _Newest(lambda: self._shown.listening)
-        self.inviting = _Newest(lambda: self._shown.inviting)
-        self.takes_plain, self._speaks_plain = plain is not PlainText.REFUSED, plain is PlainText.PREFERRED
+        self.server_context = _ReloadingSslContext(lambda: self._credentials.server_context)
+        self.optional_cert_context = _ReloadingSslContext(lambda: self._credentials.optional_cert_context)
+        self.takes_plain, self._speaks_plain = plain is not PlainTextMode.REFUSED, plain is PlainTextMode.PREFERRED
         """Whether the ports also accept plain text connections, which are served without authentication."""
-        self.dialling = None if self._speaks_plain else _Newest(lambda: self._shown.dialling)
+        self.client_context = (
+            None if self._speaks_plain else _ReloadingSslContext(lambda: self._credentials.client_context)
+        )
         self.server_credentials = self._server_credentials(True)
-        self.on_look: list[Callable[[], None]] = []
+        self.reload_callbacks: list[Callable[[], None]] = []
         """Callbacks that reload other files at each check for changed certificates. They may raise ValueError."""
         self.on_renewal: list[Callable[[grpc.ChannelCredentials], None]] = []
         """Callbacks that receive the new credentials after a renewal, so that gRPC clients can reconnect."""
@@ -117,72 +119,72 @@ class Security:
         return self._server_credentials(False)
 
     @property
-    def port(self) -> tuple[ssl.SSLContext, bool]:
+    def listener_settings(self) -> tuple[ssl.SSLContext, bool]:
         """The SSL context for a listening port, and whether the port also accepts plain text."""
-        return self.listening, self.takes_plain
+        return self.server_context, self.takes_plain
 
     @property
     def channel_credentials(self) -> grpc.ChannelCredentials | None:
         """The credentials for outgoing gRPC channels, or None to connect in plain text."""
-        return None if self._speaks_plain else self._shown.channel
+        return None if self._speaks_plain else self._credentials.channel
 
     @property
     def expires_s(self) -> int:
         """Expiry of this process's certificate, in seconds since 1970."""
-        return self._shown.expires_s
+        return self._credentials.expires_s
 
     @property
     def revoked(self) -> frozenset[int]:
         """The serial numbers of revoked certificates. Each reload of the files replaces the set."""
-        return self._shown.revoked
+        return self._credentials.revoked
 
     def is_revoked(self, certificate: Mapping[str, Any]) -> bool:
         """Return whether a certificate, in the format of `ssl.SSLSocket.getpeercert`, is revoked."""
-        return bool(self.revoked) and _serial_in(certificate) in self.revoked
+        return bool(self.revoked) and _parse_serial(certificate) in self.revoked
 
     def is_revoked_pem(self, certificate: bytes) -> bool:
         """Return whether a PEM certificate, as gRPC provides it, is revoked."""
         if not self.revoked:
             return False
 
-        return serial_of(certificate) in self.revoked
+        return read_certificate_serial(certificate) in self.revoked
 
-    def has_member(self, uris: Iterable[str]) -> bool:
+    def is_cluster_member(self, uris: Iterable[str]) -> bool:
         """Return whether a certificate with these URIs belongs to a node or router of this cluster."""
-        return any(uri.startswith(self._members) for uri in uris)
+        return any(uri.startswith(self._member_uri_prefixes) for uri in uris)
 
-    async def keep_fresh(self) -> None:
+    async def watch_files(self) -> None:
         """Check periodically for changed files until the task is cancelled."""
         while True:
-            await asyncio.sleep(LOOK_S)
-            self.look()
-            for reload_files in self.on_look:
+            await asyncio.sleep(RELOAD_INTERVAL_S)
+            self.reload_if_changed()
+            for reload_files in self.reload_callbacks:
                 try:
                     reload_files()
                 except ValueError as error:
                     LOG.warning("a changed file cannot be loaded, so its previous contents stay in use: %s", error)
 
-    def look(self) -> None:
+    def reload_if_changed(self) -> None:
         """Reload the files if they changed. If they are invalid, log a warning and keep the previous credentials."""
-        file_versions = self._state()
-        if file_versions == self._read_as:
+        file_versions = self._stat_files()
+        if file_versions == self._loaded_file_versions:
             return
-        self._read_as, previously_revoked = file_versions, self.revoked
+        self._loaded_file_versions, previously_revoked = file_versions, self.revoked
         try:
-            self._shown = self._read()
+            self._credentials = self._load_credentials()
         except (OSError, ValueError) as error:
             LOG.warning("the changed certificate is not used: %s", error)
             return
         if reinstated_count := len(previously_revoked - self.revoked):
             LOG.warning(
-                "%s no longer lists %d certificates, so they are accepted again", self._revoked, reinstated_count
+                "%s no longer lists %d certificates, so they are accepted again", self._crl_path, reinstated_count
             )
         LOG.info("new connections use the changed certificate")
         for renew in self.on_renewal if not self._speaks_plain else ():
-            renew(self._shown.channel)
+            renew(self._credentials.channel)
 
     def _server_credentials(self, wants_certificate: bool) -> grpc.ServerCredentials:
-        current_config = self._shown.server
+        current_config = self._credentials.server
 
         def newest() -> grpc.ServerCertificateConfiguration | None:
             """Return the new certificate configuration, or None if it is unchanged. gRPC calls this at each handshake.
@@ -190,17 +192,17 @@ class Security:
             If gRPC got the same configuration twice, it would free the first copy while other handshakes still use it.
             """
             nonlocal current_config
-            if current_config is self._shown.server:
+            if current_config is self._credentials.server:
                 return None
-            current_config = self._shown.server
+            current_config = self._credentials.server
             return current_config
 
         return grpc.dynamic_ssl_server_credentials(current_config, cast(Any, newest), wants_certificate)
 
-    def _state(self) -> list[tuple[int, int] | None]:
+    def _stat_files(self) -> list[tuple[int, int] | None]:
         """Return each file's modification time and inode, or None for a missing file, to detect changes."""
         versions: list[tuple[int, int] | None] = []
-        for path in (*self._files, self._revoked):
+        for path in (*self._files, self._crl_path):
             try:
                 status = path.stat()
             except OSError:
@@ -209,36 +211,36 @@ class Security:
                 versions.append((status.st_mtime_ns, status.st_ino))
         return versions
 
-    def _read(self) -> Shown:
+    def _load_credentials(self) -> LoadedCredentials:
         """Load and validate the files. Raises ValueError."""
         ca, cert, key = self._files
         chain, private_key, authority = read_pem(cert), read_key(key), read_pem(ca)
         certificate = tried(ca, cert, key, serves=True)
-        if self.name not in uris_in(certificate):
-            raise ValueError(f"{cert} names {', '.join(uris_in(certificate)) or 'no URI'}, not {self.name}")
+        if self.name not in certificate_uris(certificate):
+            raise ValueError(f"{cert} names {', '.join(certificate_uris(certificate)) or 'no URI'}, not {self.name}")
         revoked = frozenset[int]()
-        if self._has_list or self._revoked.exists():
+        if self._is_crl_required or self._crl_path.exists():
             try:
-                revoked = read_revoked(self._revoked, authority)
-            except OlderList as error:
-                if self._has_list:
+                revoked = read_revoked(self._crl_path, authority)
+            except OutdatedCrlError as error:
+                if self._is_crl_required:
                     raise
-                revoked = self._named  # Keep the serial numbers that were last read.
+                revoked = self._last_revoked_serials  # Keep the serial numbers that were last read.
                 LOG.warning(
                     "%s, because it predates the current CA; the certificates that it lists are no longer "
                     "trusted, so remove it",
                     error,
                 )
-        self._named = revoked
+        self._last_revoked_serials = revoked
         server_context = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key)
         optional_cert_context = context_of(ssl.Purpose.CLIENT_AUTH, ca, cert, key)
         optional_cert_context.verify_mode = ssl.CERT_OPTIONAL
         client_context = context_of(ssl.Purpose.SERVER_AUTH, ca, cert, key)
         server_context.sslobject_class = optional_cert_context.sslobject_class = type(
-            "_AcceptedNow", (_Accepted,), {"revoked": revoked}
+            "_AcceptedNow", (_ServerSslObject,), {"revoked": revoked}
         )
-        client_context.sslobject_class = type("_DialledNow", (_Looking,), {"revoked": revoked})
-        return Shown(
+        client_context.sslobject_class = type("_DialledNow", (_RevocationCheckingSslObject,), {"revoked": revoked})
+        return LoadedCredentials(
             grpc.ssl_server_certificate_configuration([(private_key, chain)], authority),
             grpc.ssl_channel_credentials(authority, private_key, chain),
             server_context,
@@ -250,19 +252,19 @@ class Security:
 
 
 @contextmanager
-def kept_fresh(security: Security | None) -> Iterator[None]:
+def watch_certificates(security: Security | None) -> Iterator[None]:
     """Reload changed certificate files in the background while the `with` block runs."""
     if security is None:
         yield
         return
-    watcher = asyncio.get_running_loop().create_task(security.keep_fresh())
+    watcher = asyncio.get_running_loop().create_task(security.watch_files())
     try:
         yield
     finally:
         watcher.cancel()
 
 
-def security_of(config: ClusterConfig, name: str) -> Security | None:
+def load_security(config: ClusterConfig, name: str) -> Security | None:
     """Load the certificate of a process, or return None if cluster.yml has no `security` section."""
     if not isinstance(config.security, SecurityConfig):
         return None
@@ -270,14 +272,14 @@ def security_of(config: ClusterConfig, name: str) -> Security | None:
     return Security(config.cluster_id, Path(config.security.folder), name, revoked, config.security.plain)
 
 
-def unprotected(config: ClusterConfig) -> list[str]:
+def unprotected_port_warnings(config: ClusterConfig) -> list[str]:
     """Return a warning if the cluster has ports that accept unauthenticated callers.
 
     Loopback ports count only if the cluster has certificates, because an operator then expects every port to be
     protected.
     """
     is_secure = isinstance(config.security, SecurityConfig)
-    if isinstance(config.security, SecurityConfig) and config.security.plain is PlainText.REFUSED:
+    if isinstance(config.security, SecurityConfig) and config.security.plain is PlainTextMode.REFUSED:
         return []
     servers: list[tuple[str | None, ...]] = [(router.grpc, router.link) for router in config.routers]
     servers += [(replica.grpc, replica.link, replica.callers) for group in config.groups for replica in group.replicas]
@@ -300,15 +302,15 @@ def is_loopback(host: str) -> bool:
         return host == "localhost"
 
 
-def uris_in(certificate: Mapping[str, Any]) -> list[str]:
+def certificate_uris(certificate: Mapping[str, Any]) -> list[str]:
     """Return the URIs of a certificate in the format of `ssl.SSLSocket.getpeercert`."""
     return [value for kind, value in certificate.get("subjectAltName", ()) if kind == "URI"]
 
 
-class _Newest(ssl.SSLContext):
+class _ReloadingSslContext(ssl.SSLContext):
     """An SSL context that delegates each new connection to the most recently loaded context."""
 
-    def __new__(cls, _: Callable[[], ssl.SSLContext]) -> "_Newest":
+    def __new__(cls, _: Callable[[], ssl.SSLContext]) -> "_ReloadingSslContext":
         return super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
 
     def __init__(self, newest: Callable[[], ssl.SSLContext]) -> None:
@@ -325,24 +327,24 @@ class _Newest(ssl.SSLContext):
         return self._newest().wrap_bio(incoming, outgoing, server_side, server_hostname, session)
 
 
-def _serial_in(certificate: Mapping[str, Any]) -> int:
+def _parse_serial(certificate: Mapping[str, Any]) -> int:
     return int(certificate.get("serialNumber", "0"), 16)
 
 
-class _Looking(ssl.SSLObject):
+class _RevocationCheckingSslObject(ssl.SSLObject):
     """An SSL connection that fails the handshake if the peer's certificate is revoked."""
 
     revoked: frozenset[int] = frozenset()
 
     def do_handshake(self) -> None:
         super().do_handshake()
-        if self.revoked and _serial_in(self.getpeercert() or {}) in self.revoked:
+        if self.revoked and _parse_serial(self.getpeercert() or {}) in self.revoked:
             error = ssl.SSLCertVerificationError("the certificate was revoked")
             error.verify_code, error.verify_message = REVOKED, "certificate revoked"
             raise error
 
 
-class _Accepted(_Looking):
+class _ServerSslObject(_RevocationCheckingSslObject):
     """The server side of an SSL connection. It logs why a handshake failed, because asyncio does not."""
 
     def do_handshake(self) -> None:
@@ -351,7 +353,7 @@ class _Accepted(_Looking):
         except ssl.SSLWantReadError:
             raise
         except ssl.SSLError as error:
-            REFUSED.tell(why(error))
+            REFUSED_CONNECTIONS.report(why(error))
             raise
 
 
@@ -363,7 +365,7 @@ class _Accepted(_Looking):
 _PEM: Final = b"-----BEGIN"
 
 
-class OlderList(ValueError):
+class OutdatedCrlError(ValueError):
     """The revocation list predates the current CA, so none of the certificates that it lists is still trusted."""
 
 
@@ -385,7 +387,7 @@ def read_revoked(path: Path, authority: bytes) -> frozenset[int]:
         raise ValueError(f"{path} is not a certificate revocation list ({error})") from error
     if not any(_has_signed(ca, crl) for ca in trusted):
         is_older = all(crl.last_update_utc < ca.not_valid_before_utc for ca in trusted)
-        raise (OlderList if is_older else ValueError)(f"{path} is not signed by a trusted CA")
+        raise (OutdatedCrlError if is_older else ValueError)(f"{path} is not signed by a trusted CA")
     if crl.next_update_utc is not None and crl.next_update_utc < datetime.now(UTC):
         LOG.warning(
             "%s should have been renewed by %s: fetch the CA's latest revocation list", path, crl.next_update_utc
@@ -393,20 +395,20 @@ def read_revoked(path: Path, authority: bytes) -> frozenset[int]:
     return frozenset(entry.serial_number for entry in crl)
 
 
-def serial_of(certificate: bytes) -> int:
+def read_certificate_serial(certificate: bytes) -> int:
     """Return the serial number of a PEM certificate. Raises ValueError."""
     return x509.load_pem_x509_certificate(certificate).serial_number
 
 
-def expiry_of(certificate: bytes) -> float:
+def read_certificate_expiry(certificate: bytes) -> float:
     """Return the expiry of a PEM certificate, in seconds since 1970. Raises ValueError."""
     return x509.load_pem_x509_certificate(certificate).not_valid_after_utc.timestamp()
 
 
-def _has_signed(authority: x509.Certificate, found: x509.CertificateRevocationList) -> bool:
-    if authority.subject != found.issuer:
+def _has_signed(authority: x509.Certificate, crl: x509.CertificateRevocationList) -> bool:
+    if authority.subject != crl.issuer:
         return False
     try:
-        return found.is_signature_valid(authority.public_key())  # type: ignore[arg-type]
+        return crl.is_signature_valid(authority.public_key())  # type: ignore[arg-type]
     except (InvalidSignature, TypeError):
         return False

@@ -12,17 +12,17 @@ from pathlib import Path
 from typing import Final, cast
 
 from engine.config import split_address
-from engine.rpc.security.tls_listener import Door, bound
-from engine.rpc.sockets import HANDSHAKE_S_MAX, address_in_use, address_text, tune
+from engine.rpc.security.tls_listener import TlsListener, bind_sockets
+from engine.rpc.sockets import HANDSHAKE_S_MAX, address_in_use, configure_socket, format_socket_address
 
 BUFFERED_BYTES_MAX: Final = 1 << 20
 """Write buffer size above which the proxy stops reading from the opposite connection."""
 
-BEHIND: Final = "/"
+PEER_ADDRESS_SEPARATOR: Final = "/"
 """Precedes the caller's address in the name of the Unix socket that the proxy connects to gRPC."""
 
 
-class BothPorts:
+class MixedTlsPort:
     """Proxies one TCP address to gRPC's TLS socket and plain text socket."""
 
     def __init__(self, address: str, *, joins: bool = False) -> None:
@@ -30,66 +30,70 @@ class BothPorts:
         self._address, self._joins = address, joins
         self._folder = tempfile.TemporaryDirectory(prefix="posting-engine-")
         self._sockets = {kind: str(Path(self._folder.name) / kind) for kind in ("tls", "plain")}
-        self._door: Door | None = None
+        self._listener: TlsListener | None = None
 
     @property
-    def tls(self) -> str:
+    def tls_address(self) -> str:
         """The Unix socket address at which gRPC must serve TLS."""
         return f"unix:{self._sockets['tls']}"
 
     @property
-    def plain(self) -> str:
+    def plain_address(self) -> str:
         """The Unix socket address at which gRPC must serve plain text."""
         return f"unix:{self._sockets['plain']}"
 
     async def start(self) -> None:
         """Start listening. Call this after gRPC has started. Raises `EngineStopped` (ADDRESS_IN_USE)."""
         try:
-            self._door = Door(
-                await bound(*split_address(self._address), joins=self._joins), self._hand_on, HANDSHAKE_S_MAX
+            self._listener = TlsListener(
+                await bind_sockets(*split_address(self._address), joins=self._joins),
+                self._proxy_connection,
+                HANDSHAKE_S_MAX,
             )
         except OSError as error:
             raise address_in_use(self._address) from error
 
     async def stop(self) -> None:
         """Stop accepting connections. Established connections stay open until gRPC closes them."""
-        if self._door is not None:
-            self._door.close()
-            await self._door.wait_closed()
+        if self._listener is not None:
+            self._listener.close()
+            await self._listener.wait_closed()
         self._folder.cleanup()
 
-    async def _hand_on(self, connection: socket.socket, speaks_tls: bool) -> None:
+    async def _proxy_connection(self, connection: socket.socket, speaks_tls: bool) -> None:
         loop, path = asyncio.get_running_loop(), self._sockets["tls" if speaks_tls else "plain"]
-        tune(connection)
+        configure_socket(connection)
         unix_socket = socket.socket(socket.AF_UNIX)
         with contextlib.suppress(OSError):  # Without abstract socket names, the caller's address stays unknown.
-            unix_socket.bind(f"\0{self._address}{BEHIND}{address_text(connection.getpeername())}")
+            unix_socket.bind(
+                f"\0{self._address}{PEER_ADDRESS_SEPARATOR}{format_socket_address(connection.getpeername())}"
+            )
         unix_socket.setblocking(False)
         await loop.sock_connect(unix_socket, path)
-        inner, outer = _Half(), _Half()
+        inner, outer = _ProxyEnd(), _ProxyEnd()
         inner.other, outer.other = outer, inner
         await loop.create_unix_connection(lambda: inner, sock=unix_socket)
         await loop.connect_accepted_socket(lambda: outer, connection)
 
 
-class _Half(asyncio.Protocol):
+class _ProxyEnd(asyncio.Protocol):
     """One end of a proxied connection, which writes the bytes that it receives to the other end."""
 
-    other: "_Half"
+    other: "_ProxyEnd"
 
     def __init__(self) -> None:
         self._transport: asyncio.Transport | None = None
-        self._early = b""
+        self._pending_bytes = b""
         """Bytes to send as soon as this end is connected. They exist because the gRPC server sends first."""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=BUFFERED_BYTES_MAX)
-        self._transport.write(self._early)
+        self._transport.write(self._pending_bytes)
 
     def data_received(self, data: bytes) -> None:
         if self.other._transport is None:
-            self.other._early += data
+            self.other._pending_bytes += data
         else:
             self.other._transport.write(data)
 

@@ -14,35 +14,41 @@ from typing import Final
 
 LOG: Final = logging.getLogger(__name__)
 
-UNFINISHED_MAX: Final = 128
+PENDING_HANDSHAKES_MAX: Final = 128
 """Maximum number of connections that have not finished the TLS handshake."""
-ACCEPTED_AT_ONCE: Final = 64
+ACCEPT_BATCH_MAX: Final = 64
 BACKLOG: Final = 1024
 NO_FILES_PAUSE_S: Final = 0.5
 HELLO_S_MAX: Final = 5.0
 """Timeout for a client's first message, which follows the TCP handshake immediately at any network distance."""
-TLS_BEGINS: Final = b"\x16"
+TLS_FIRST_BYTE: Final = b"\x16"
 """The first byte of a TLS handshake. The plain text protocols begin with a letter or with a frame's length."""
 
-_RECORD_HEAD_BYTES: Final = 5
+_RECORD_HEADER_BYTES: Final = 5
 """Size of a TLS record header: type, version and payload length (u16)."""
-_UNREAD_BYTES: Final = 16 << 10
+_DRAIN_BYTES: Final = 16 << 10
 
-Take = Callable[[socket.socket, bool], Awaitable[None]]
+ConnectionHandler = Callable[[socket.socket, bool], Awaitable[None]]
 """Takes over a connection that has sent data, given whether the connection uses TLS.
 
 The handler returns after the handshake, or raises OSError.
 """
 
 
-class Door:
+class TlsListener:
     """Accepts connections and passes each to a handler after its first bytes arrive. Use it on one event loop only."""
 
-    def __init__(self, listening: Sequence[socket.socket], take: Take, handshake_s_max: float) -> None:
+    def __init__(
+        self, listening: Sequence[socket.socket], handle_connection: ConnectionHandler, handshake_s_max: float
+    ) -> None:
         """Start accepting connections on the `listening` sockets."""
-        self._listening, self._take, self._handshake_s_max = list(listening), take, handshake_s_max
+        self._listening, self._handle_connection, self._handshake_s_max = (
+            list(listening),
+            handle_connection,
+            handshake_s_max,
+        )
         self._loop = asyncio.get_running_loop()
-        self._unfinished: dict[asyncio.Task[None], None] = {}
+        self._pending_handshakes: dict[asyncio.Task[None], None] = {}
         """The tasks of the pending handshakes, oldest first."""
         for listener in self._listening:
             self._loop.add_reader(listener, self._accept, listener)
@@ -53,16 +59,16 @@ class Door:
         for listener in listening:
             self._loop.remove_reader(listener)
             listener.close()
-        for task in self._unfinished:
+        for task in self._pending_handshakes:
             task.cancel()
 
     async def wait_closed(self) -> None:
         """Wait until every pending handshake has ended."""
-        if self._unfinished:
-            await asyncio.wait(list(self._unfinished))
+        if self._pending_handshakes:
+            await asyncio.wait(list(self._pending_handshakes))
 
     def _accept(self, listening: socket.socket) -> None:
-        for _ in range(ACCEPTED_AT_ONCE):
+        for _ in range(ACCEPT_BATCH_MAX):
             try:
                 connection, _ = listening.accept()
             except (BlockingIOError, InterruptedError, ConnectionAbortedError):
@@ -71,13 +77,13 @@ class Door:
                 self._pause(listening, error)
                 return
             connection.setblocking(False)
-            if len(self._unfinished) >= UNFINISHED_MAX:
-                oldest = next(iter(self._unfinished))
-                del self._unfinished[oldest]
+            if len(self._pending_handshakes) >= PENDING_HANDSHAKES_MAX:
+                oldest = next(iter(self._pending_handshakes))
+                del self._pending_handshakes[oldest]
                 oldest.cancel()
-            task = self._loop.create_task(self._greet(connection))
-            self._unfinished[task] = None
-            task.add_done_callback(lambda done: self._unfinished.pop(done, None))
+            task = self._loop.create_task(self._run_handshake(connection))
+            self._pending_handshakes[task] = None
+            task.add_done_callback(lambda done: self._pending_handshakes.pop(done, None))
 
     def _pause(self, listening: socket.socket, error: OSError) -> None:
         """Pause accepting after an error, usually a lack of file descriptors. Clients wait in the backlog meanwhile."""
@@ -90,40 +96,40 @@ class Door:
 
         self._loop.call_later(NO_FILES_PAUSE_S, go_on)
 
-    async def _greet(self, connection: socket.socket) -> None:
+    async def _run_handshake(self, connection: socket.socket) -> None:
         try:
             async with asyncio.timeout(self._handshake_s_max):
                 async with asyncio.timeout(HELLO_S_MAX):
-                    first_byte = await self._first_byte(connection)
-                    if first_byte == TLS_BEGINS:
-                        await self._whole_hello(connection)
+                    first_byte = await self._peek_first_byte(connection)
+                    if first_byte == TLS_FIRST_BYTE:
+                        await self._wait_for_client_hello(connection)
                 if first_byte:
-                    await self._take(connection, first_byte == TLS_BEGINS)
+                    await self._handle_connection(connection, first_byte == TLS_FIRST_BYTE)
                     return
         except (OSError, TimeoutError) as error:
             LOG.debug("a connection failed during its handshake: %s", error)
         except asyncio.CancelledError:
-            _hang_up(connection)
+            _drain_and_close(connection)
             raise
-        _hang_up(connection)
+        _drain_and_close(connection)
 
-    async def _first_byte(self, connection: socket.socket) -> bytes:
+    async def _peek_first_byte(self, connection: socket.socket) -> bytes:
         """Return the client's first byte without consuming it, or empty bytes if the client has disconnected."""
-        await self._readable(connection)
+        await self._wait_until_readable(connection)
         with contextlib.suppress(BlockingIOError):
             return connection.recv(1, socket.MSG_PEEK)
         return b""
 
-    async def _whole_hello(self, connection: socket.socket) -> None:
+    async def _wait_for_client_hello(self, connection: socket.socket) -> None:
         """Wait until the first TLS record has arrived completely, without consuming it."""
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _RECORD_HEAD_BYTES)
-        await self._readable(connection)
-        length = int.from_bytes(connection.recv(_RECORD_HEAD_BYTES, socket.MSG_PEEK)[3:], "big")
-        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _RECORD_HEAD_BYTES + length)
-        await self._readable(connection)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _RECORD_HEADER_BYTES)
+        await self._wait_until_readable(connection)
+        length = int.from_bytes(connection.recv(_RECORD_HEADER_BYTES, socket.MSG_PEEK)[3:], "big")
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, _RECORD_HEADER_BYTES + length)
+        await self._wait_until_readable(connection)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_RCVLOWAT, 1)
 
-    async def _readable(self, connection: socket.socket) -> None:
+    async def _wait_until_readable(self, connection: socket.socket) -> None:
         readable: asyncio.Future[None] = self._loop.create_future()
         self._loop.add_reader(connection, lambda: None if readable.done() else readable.set_result(None))
         try:
@@ -132,14 +138,14 @@ class Door:
             self._loop.remove_reader(connection)
 
 
-def _hang_up(connection: socket.socket) -> None:
+def _drain_and_close(connection: socket.socket) -> None:
     """Drain and close a connection, because closing with unread data would send the peer a TCP reset."""
     with contextlib.suppress(OSError):
-        connection.recv(_UNREAD_BYTES)
+        connection.recv(_DRAIN_BYTES)
     connection.close()
 
 
-async def bound(host: str, port: int, *, joins: bool = False, listens: bool = True) -> list[socket.socket]:
+async def bind_sockets(host: str, port: int, *, joins: bool = False, listens: bool = True) -> list[socket.socket]:
     """Return sockets bound to every address of a host. Raises OSError.
 
     If `joins` is true, the port is shared with other processes that allow it (SO_REUSEPORT). If `listens` is false, the

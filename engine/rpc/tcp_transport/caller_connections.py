@@ -24,7 +24,7 @@ from engine.rpc.faults import CallFailed
 from engine.rpc.process import process as open_files
 from engine.rpc.security.certificates import Security
 from engine.rpc.server import Context
-from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, greeting
+from engine.rpc.tcp_transport.frames import FrameProtocol, Metadata, encode_greeting
 
 LOG: Final = logging.getLogger(__name__)
 
@@ -35,11 +35,11 @@ LEADERS_KEY: Final = "postingengine-leaders"
 
 A replica accepts client connections there only while it is the leader.
 """
-ROUTER: Final = (1 << 32) - 1
+CLIENT_GREETING_GROUP: Final = (1 << 32) - 1
 """The value that replaces the group number in the greeting of a client connection."""
-LINKS_MAX: Final = 4096
+CLIENT_CONNECTIONS_MAX: Final = 4096
 """Maximum number of client connections, equal to the limit on streams. `OPEN_FILES_DIVISOR` can lower it."""
-FILES_SHARE: Final = 8
+OPEN_FILES_DIVISOR: Final = 8
 """Client connections may use at most the open file limit divided by this number."""
 GREETING_S_MAX: Final = 2.0
 MESSAGE_BYTES_MAX: Final = 129 << 10
@@ -48,7 +48,7 @@ RECEIVE_BYTES: Final = 16 << 10
 """Size of each connection's receive buffer."""
 WRITE_BUFFER_BYTES: Final = 64 << 10
 """Write buffer size above which responses wait until the client reads."""
-UNREAD_MAX: Final = 16
+QUEUED_MESSAGES_MAX: Final = 16
 """Number of queued messages at which reading from the socket pauses until the stream handler catches up."""
 _LENGTH: Final = struct.Struct("<I")
 
@@ -56,7 +56,7 @@ Handler: TypeAlias = "grpc.RpcMethodHandler[bytes, bytes]"
 _Stream: TypeAlias = Callable[[None, Context], Awaitable[None]]
 
 
-class ClientLinks:
+class ClientTransportServer:
     """Serves a gRPC stream handler over the binary transport. If the address is None, it does not listen."""
 
     def __init__(
@@ -74,25 +74,25 @@ class ClientLinks:
         `metadata` as the invocation metadata of every connection.
         """
         self._address, self._security, self.is_open, self.metadata = address, security, is_open, metadata
-        self.greets_with = greeting(cluster_id, ROUTER)
+        self.greets_with = encode_greeting(cluster_id, CLIENT_GREETING_GROUP)
         self.serve = cast(_Stream, handler.stream_stream)
-        self.links: set[_ClientLink] = set()
-        self.links_max = min(LINKS_MAX, open_files.limit() // FILES_SHARE)
-        self._server: sockets.Listening | None = None
+        self.links: set[_ClientConnection] = set()
+        self.links_max = min(CLIENT_CONNECTIONS_MAX, open_files.open_files_limit() // OPEN_FILES_DIVISOR)
+        self._server: sockets.Listener | None = None
 
     async def start(self, *, joins: bool = False) -> None:
         """Start listening. Raises `EngineStopped` (ADDRESS_IN_USE). `joins` shares the port, as in `sockets.listen`."""
         if self._address is not None:
             host, port = split_address(self._address)
-            tls, takes_plain = (None, True) if self._security is None else self._security.port
+            tls, takes_plain = (None, True) if self._security is None else self._security.listener_settings
             self._server = await sockets.listen(
-                lambda: _ClientLink(self), host, port, tls, takes_plain=takes_plain, joins=joins
+                lambda: _ClientConnection(self), host, port, tls, accepts_plain=takes_plain, shares_port=joins
             )
 
-    def leave(self) -> None:
+    def drain(self) -> None:
         """End each connection after its pending batches have been answered."""
         for link in list(self.links):
-            link.leave()
+            link.drain()
 
     async def stop(self, grace_s: float) -> None:
         """Stop listening, wait up to `grace_s` for the streams to finish, and close all connections.
@@ -102,7 +102,7 @@ class ClientLinks:
         if self._server is None:
             return
         self._server.close()
-        stream_tasks = [link.serving for link in self.links if link.serving is not None]
+        stream_tasks = [link.stream_task for link in self.links if link.stream_task is not None]
         if stream_tasks:
             await asyncio.wait(stream_tasks, timeout=grace_s)
         for link in list(self.links):
@@ -110,7 +110,7 @@ class ClientLinks:
         await self._server.wait_closed()
 
 
-def told_of(address: str | None, cluster_id: str, leaders: Sequence[str] = ()) -> Metadata:
+def build_transport_metadata(address: str | None, cluster_id: str, leaders: Sequence[str] = ()) -> Metadata:
     """Return the initial metadata that advertises the binary transport at `address` and at the `leaders` addresses."""
     if address is None:
         return ()
@@ -118,20 +118,20 @@ def told_of(address: str | None, cluster_id: str, leaders: Sequence[str] = ()) -
     return (port_entry, (LEADERS_KEY, ",".join(leaders))) if leaders else (port_entry,)
 
 
-class _ClientLink(FrameProtocol):
+class _ClientConnection(FrameProtocol):
     """The server side of one client's binary transport connection."""
 
     frame_bytes_max = MESSAGE_BYTES_MAX
     receive_bytes = RECEIVE_BYTES
     write_buffer_bytes = WRITE_BUFFER_BYTES
 
-    def __init__(self, server: ClientLinks) -> None:
+    def __init__(self, server: ClientTransportServer) -> None:
         super().__init__(server.greets_with)
         self._server = server
-        self._call: _Call
-        self.serving: asyncio.Task[None] | None = None
+        self._call: _StreamContext
+        self.stream_task: asyncio.Task[None] | None = None
         """The task that runs the stream handler, or None until the client's greeting arrives."""
-        self._ungreeted: asyncio.TimerHandle | None = None
+        self._greeting_timer: asyncio.TimerHandle | None = None
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the connection, or drop it if there are too many.
@@ -142,7 +142,7 @@ class _ClientLink(FrameProtocol):
             transport.close()
             return
         super().connection_made(transport)
-        self._ungreeted = self._loop.call_later(GREETING_S_MAX, self.abort)
+        self._greeting_timer = self._loop.call_later(GREETING_S_MAX, self.abort)
         self._server.links.add(self)
         if len(self._server.links) > self._server.links_max:
             LOG.warning(
@@ -151,23 +151,23 @@ class _ClientLink(FrameProtocol):
             )
             self.abort()
 
-    def greeted(self) -> None:
+    def on_greeting(self) -> None:
         """Start the stream handler."""
-        if self._ungreeted is not None:
-            self._ungreeted.cancel()
-        self._call = _Call(self, self._server.metadata)
-        self.serving = self._loop.create_task(self._serve())
+        if self._greeting_timer is not None:
+            self._greeting_timer.cancel()
+        self._call = _StreamContext(self, self._server.metadata)
+        self.stream_task = self._loop.create_task(self._serve())
 
-    def leave(self) -> None:
+    def drain(self) -> None:
         """End the stream as if the client had sent the final frame."""
-        if self.serving is None:
+        if self.stream_task is None:
             self.abort()
         else:
-            self._call.arrived(b"")
+            self._call.enqueue(b"")
 
-    def frame(self, frame: memoryview) -> None:
+    def on_frame(self, frame: memoryview) -> None:
         """Queue a received message for the stream handler."""
-        self._call.arrived(bytes(frame[_LENGTH.size :]))
+        self._call.enqueue(bytes(frame[_LENGTH.size :]))
 
     def send(self, message: bytes, *, is_alone: bool) -> None:
         """Send one stream message with its length prefix."""
@@ -178,14 +178,14 @@ class _ClientLink(FrameProtocol):
         super().resume_writing()
         self._call.has_room.set()
 
-    def broken(self, reason: str) -> None:
+    def on_protocol_error(self, reason: str) -> None:
         """Log the protocol violation that closed the connection."""
         LOG.warning("a caller's link was closed: %s", reason)
 
-    def lost(self) -> None:
+    def on_disconnect(self) -> None:
         """Unregister the connection and cancel its stream, as gRPC does for a cancelled call."""
         self._server.links.discard(self)
-        for cancellable in (self._ungreeted, self.serving):
+        for cancellable in (self._greeting_timer, self.stream_task):
             if cancellable is not None:
                 cancellable.cancel()
 
@@ -200,14 +200,18 @@ class _ClientLink(FrameProtocol):
             self.close()
 
 
-class _Call:
+class _StreamContext:
     """Implements the part of gRPC's servicer context that the stream handler uses, for a binary transport
     connection.
     """
 
-    def __init__(self, link: _ClientLink, metadata: Metadata) -> None:
+    def __init__(self, link: _ClientConnection, metadata: Metadata) -> None:
         self._metadata = metadata
-        self._link, self._peer, self._shown = link, sockets.peer_of(link.transport), shown_in(link.transport)
+        self._link, self._peer, self._auth_context = (
+            link,
+            sockets.format_peer_address(link.transport),
+            build_auth_context(link.transport),
+        )
         self._messages: deque[bytes] = deque()
         self._unanswered = 0
         self._arrival: asyncio.Future[None] | None = None
@@ -220,15 +224,15 @@ class _Call:
         if not self._messages:
             self._arrival = asyncio.get_running_loop().create_future()
             await self._arrival
-        if len(self._messages) == UNREAD_MAX and self._link.transport is not None:
+        if len(self._messages) == QUEUED_MESSAGES_MAX and self._link.transport is not None:
             self._link.transport.resume_reading()
         return self._messages.popleft() or grpc.aio.EOF
 
-    def arrived(self, message: bytes) -> None:
+    def enqueue(self, message: bytes) -> None:
         """Queue a message for `read`, and pause the socket if the queue is full."""
         self._messages.append(message)
         self._unanswered += 1
-        if len(self._messages) == UNREAD_MAX and self._link.transport is not None:
+        if len(self._messages) == QUEUED_MESSAGES_MAX and self._link.transport is not None:
             self._link.transport.pause_reading()
         if self._arrival is not None and not self._arrival.done():
             self._arrival.set_result(None)
@@ -260,10 +264,10 @@ class _Call:
 
     def auth_context(self) -> dict[str, list[bytes]]:
         """Return the client's certificate details in the format of gRPC's auth context."""
-        return self._shown
+        return self._auth_context
 
 
-def shown_in(transport: asyncio.BaseTransport | None) -> dict[str, list[bytes]]:
+def build_auth_context(transport: asyncio.BaseTransport | None) -> dict[str, list[bytes]]:
     """Return the peer's certificate details in the format of gRPC's auth context, or {} without a certificate."""
     ssl_object: ssl.SSLObject | None = None if transport is None else transport.get_extra_info("ssl_object")
     certificate = None if ssl_object is None else ssl_object.getpeercert(binary_form=True)

@@ -29,17 +29,17 @@ from engine.rpc import sockets
 
 POST_TRANSFERS: Final = "/postingengine.v1.PostingService/PostTransfers"
 STEP: Final = "/engine.peer.v1.PeerService/Step"
-READS: Final = tuple(
+READ_METHODS: Final = tuple(
     f"/postingengine.v1.PostingService/{name}"
     for name in (
         *("GetAccounts", "GetTransfers", "GetTransferHistory", "GetBalanceAt"),
         *("ListEntries", "ListTransfers", "ListAccounts"),
     )
 )
-METHODS: Final = (POST_TRANSFERS, STEP, *READS)
+METHODS: Final = (POST_TRANSFERS, STEP, *READ_METHODS)
 """The methods of the binary transport. The index is the number on the wire, so only append to this tuple."""
-FIRST_METHODS: Final = 2
-ANNOUNCEMENT: Final = 0
+BASE_METHOD_COUNT: Final = 2
+ANNOUNCEMENT_CALL: Final = 0
 """The call number reserved for the replica's announcement of how many methods it supports."""
 CANCEL: Final = 255
 """The method number that cancels a call because its caller no longer waits for the response."""
@@ -47,14 +47,14 @@ FRAME_BYTES_MAX: Final = 4 << 20
 """Maximum frame size, which equals a node's gRPC message size limit."""
 RECEIVE_BYTES: Final = 64 << 10
 LARGE_FRAME_BYTES: Final = RECEIVE_BYTES // 2
-LONE_BYTES_MAX: Final = 4096
+IMMEDIATE_SEND_BYTES_MAX: Final = 4096
 """Largest payload that is sent immediately. Larger frames wait to be coalesced with other frames."""
-GATHERED_PASSES_MAX: Final = 16
+COALESCE_PASSES_MAX: Final = 16
 """Maximum number of event loop iterations for which a write is delayed while more frames keep arriving."""
 WRITE_BUFFER_BYTES: Final = 8 << 20
 """Write buffer size above which the peer is treated as not reading."""
 
-METADATA_KEPT: Final = 256
+METADATA_CACHE_SIZE: Final = 256
 """Size of the metadata encoding and decoding caches. A router sends the same metadata with each request of a caller."""
 
 Metadata = tuple[tuple[str, str | bytes], ...]
@@ -63,27 +63,27 @@ GREETING: Final = struct.Struct("<8sI32s")
 _ALIGNMENT: Final = 8
 _MAGIC: Final = b"PE-LINK1"
 _LENGTH: Final = struct.Struct("<I")
-_REQUEST: Final = struct.Struct("<IIBHI")
-_ANSWER: Final = struct.Struct("<IIB")
+_REQUEST_HEADER: Final = struct.Struct("<IIBHI")
+_RESPONSE_HEADER: Final = struct.Struct("<IIB")
 _encode: Final = msgspec.msgpack.Encoder().encode
-_decode: Final = lru_cache(METADATA_KEPT)(msgspec.msgpack.Decoder(tuple[tuple[str, str], ...]).decode)
+_decode: Final = lru_cache(METADATA_CACHE_SIZE)(msgspec.msgpack.Decoder(tuple[tuple[str, str], ...]).decode)
 
 
-class LinkBroken(ValueError):
+class TransportProtocolError(ValueError):
     """The peer violated the binary transport protocol. The message is logged and the connection is closed."""
 
 
-class Kind(IntEnum):
+class ResponseKind(IntEnum):
     """Says whether a response frame holds a response message or a fault."""
 
     ANSWER = 0
     FAULT = 1
 
 
-_KINDS: Final = tuple(Kind)
+_KINDS: Final = tuple(ResponseKind)
 
 
-class Request(msgspec.Struct, frozen=True):
+class RequestFrame(msgspec.Struct, frozen=True):
     """A decoded request frame."""
 
     call: int
@@ -93,15 +93,15 @@ class Request(msgspec.Struct, frozen=True):
     data: memoryview
 
 
-class Answer(msgspec.Struct, frozen=True):
+class ResponseFrame(msgspec.Struct, frozen=True):
     """A decoded response frame."""
 
     call: int
-    kind: Kind
+    kind: ResponseKind
     data: bytes
 
 
-def greeting(cluster_id: str, group: int) -> bytes:
+def encode_greeting(cluster_id: str, group: int) -> bytes:
     """Return the greeting that both sides send first on a connection to a replica of `group`."""
     return GREETING.pack(_MAGIC, group, cluster_id.encode())
 
@@ -111,46 +111,50 @@ def encode_request(call: int, method: int, left_ms: int, metadata: Metadata, dat
 
     Metadata entries with binary values are dropped.
     """
-    encoded = _encoded(metadata)
-    length = _REQUEST.size - _LENGTH.size + len(encoded) + len(data)
-    return _REQUEST.pack(length, call, method, len(encoded), left_ms) + encoded
+    encoded = _encode_metadata(metadata)
+    length = _REQUEST_HEADER.size - _LENGTH.size + len(encoded) + len(data)
+    return _REQUEST_HEADER.pack(length, call, method, len(encoded), left_ms) + encoded
 
 
-def request_data_at(start: memoryview) -> int:
+def request_data_offset(frame_start: memoryview) -> int:
     """Return the offset of the request message in a frame, or 0 if `frame_start` is shorter than the header."""
-    return _REQUEST.size + _REQUEST.unpack_from(start)[3] if len(start) >= _REQUEST.size else 0
+    return (
+        _REQUEST_HEADER.size + _REQUEST_HEADER.unpack_from(frame_start)[3]
+        if len(frame_start) >= _REQUEST_HEADER.size
+        else 0
+    )
 
 
-def decode_request(frame: memoryview) -> Request:
+def decode_request(frame: memoryview) -> RequestFrame:
     """Decode a request frame. Raises `TransportProtocolError`."""
-    if len(frame) < _REQUEST.size:
-        raise LinkBroken(f"a request of {len(frame)} bytes is shorter than its header")
-    _, call, method, metadata_bytes, left_ms = _REQUEST.unpack_from(frame)
-    data_offset = _REQUEST.size + metadata_bytes
+    if len(frame) < _REQUEST_HEADER.size:
+        raise TransportProtocolError(f"a request of {len(frame)} bytes is shorter than its header")
+    _, call, method, metadata_bytes, left_ms = _REQUEST_HEADER.unpack_from(frame)
+    data_offset = _REQUEST_HEADER.size + metadata_bytes
     try:
-        metadata: Metadata = _decode(bytes(frame[_REQUEST.size : data_offset])) if metadata_bytes else ()
+        metadata: Metadata = _decode(bytes(frame[_REQUEST_HEADER.size : data_offset])) if metadata_bytes else ()
     except msgspec.DecodeError as error:
-        raise LinkBroken(f"a request's metadata cannot be read: {error}") from error
-    return Request(call, method, left_ms, metadata, frame[data_offset:])
+        raise TransportProtocolError(f"a request's metadata cannot be read: {error}") from error
+    return RequestFrame(call, method, left_ms, metadata, frame[data_offset:])
 
 
-def encode_answer(call: int, kind: Kind, data: bytes) -> bytes:
+def encode_response(call: int, kind: ResponseKind, data: bytes) -> bytes:
     """Return the header of a response frame. The caller sends `data` after it unchanged."""
-    return _ANSWER.pack(_ANSWER.size - _LENGTH.size + len(data), call, kind)
+    return _RESPONSE_HEADER.pack(_RESPONSE_HEADER.size - _LENGTH.size + len(data), call, kind)
 
 
-def decode_answer(frame: memoryview) -> Answer:
+def decode_response(frame: memoryview) -> ResponseFrame:
     """Decode a response frame. Raises `TransportProtocolError`."""
-    if len(frame) < _ANSWER.size:
-        raise LinkBroken(f"a response of {len(frame)} bytes is shorter than its header")
-    _, call, kind = _ANSWER.unpack_from(frame)
+    if len(frame) < _RESPONSE_HEADER.size:
+        raise TransportProtocolError(f"a response of {len(frame)} bytes is shorter than its header")
+    _, call, kind = _RESPONSE_HEADER.unpack_from(frame)
     if kind >= len(_KINDS):
-        raise LinkBroken(f"response kind {kind} is unknown: the peer may run another release")
-    return Answer(call, _KINDS[kind], bytes(frame[_ANSWER.size :]))
+        raise TransportProtocolError(f"response kind {kind} is unknown: the peer may run another release")
+    return ResponseFrame(call, _KINDS[kind], bytes(frame[_RESPONSE_HEADER.size :]))
 
 
-@lru_cache(METADATA_KEPT)
-def _encoded(metadata: Metadata) -> bytes:
+@lru_cache(METADATA_CACHE_SIZE)
+def _encode_metadata(metadata: Metadata) -> bytes:
     return _encode([pair for pair in metadata if isinstance(pair[1], str)]) if metadata else b""
 
 
@@ -167,37 +171,37 @@ class FrameProtocol(asyncio.BufferedProtocol):
     def __init__(self, greets_with: bytes) -> None:
         """Create the protocol on the running event loop. Both sides must send the same greeting."""
         self.paused = False
-        self.heard_at_s = 0.0
+        self.last_received_at_s = 0.0
         self._greeting, self._greeted = greets_with, False
         self._transport: asyncio.Transport | None = None
         self._loop = asyncio.get_running_loop()
-        self._small = memoryview(bytearray(self.receive_bytes))
-        self._large: memoryview | None = None
-        self._filled = 0
+        self._small_buffer = memoryview(bytearray(self.receive_bytes))
+        self._large_buffer: memoryview | None = None
+        self._filled_bytes = 0
         self._unsent: list[bytes] = []
 
     # -- hooks for subclasses
 
-    def greeted(self) -> None:
+    def on_greeting(self) -> None:
         """Handle the arrival of a valid greeting from the peer."""
 
-    def frame(self, frame: memoryview) -> None:
+    def on_frame(self, frame: memoryview) -> None:
         """Handle one complete frame, including its length prefix. May raise `TransportProtocolError`."""
 
-    def payload_at(self, start: memoryview) -> int:
+    def payload_offset(self, start: memoryview) -> int:
         """Return the offset in a large frame that should be 8-byte aligned in memory, given the frame's first bytes."""
         return 0
 
-    def broken(self, reason: str) -> None:
+    def on_protocol_error(self, reason: str) -> None:
         """Handle a protocol violation by the peer. The connection has already been aborted."""
 
-    def lost(self) -> None:
+    def on_disconnect(self) -> None:
         """Handle the closing of the socket."""
 
     # -- for subclasses
 
     def write(self, head: bytes, data: bytes, *, is_alone: bool = True) -> None:
-        """Send one frame, immediately if it is small, `is_alone` is true and no other frame is queued.
+        """Send one frame, immediately if it is small, `is_only_run` is true and no other frame is queued.
 
         Otherwise the frame is coalesced with the frames of the next event loop iterations. Coalescing pays because each
         write wakes the peer and costs more than processing most frames, and because requests that arrive together are
@@ -206,16 +210,16 @@ class FrameProtocol(asyncio.BufferedProtocol):
         if self._transport is None:
             return
         frame = (head + data,) if len(data) <= LARGE_FRAME_BYTES else (head, data)
-        if is_alone and not self._unsent and len(data) <= LONE_BYTES_MAX:
+        if is_alone and not self._unsent and len(data) <= IMMEDIATE_SEND_BYTES_MAX:
             self._transport.writelines(frame)
             return
         if not self._unsent:
-            self._loop.call_soon(self._gather, len(frame), GATHERED_PASSES_MAX)
+            self._loop.call_soon(self._coalesce, len(frame), COALESCE_PASSES_MAX)
         self._unsent += frame
 
     def close(self) -> None:
         """Close the connection after the queued frames have been sent."""
-        self._send()
+        self._flush()
         if self._transport is not None:
             self._transport.close()
 
@@ -235,14 +239,14 @@ class FrameProtocol(asyncio.BufferedProtocol):
         """Configure the socket and send the greeting."""
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=self.write_buffer_bytes)
-        self.heard_at_s = self._loop.time()
-        sockets.tune(self._transport.get_extra_info("socket"))
+        self.last_received_at_s = self._loop.time()
+        sockets.configure_socket(self._transport.get_extra_info("socket"))
         self._transport.write(self._greeting)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Drop the transport and notify the subclass."""
         self._transport = None
-        self.lost()
+        self.on_disconnect()
 
     def pause_writing(self) -> None:
         """Record that the write buffer is full because the peer is not reading."""
@@ -254,73 +258,75 @@ class FrameProtocol(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the free part of the current receive buffer."""
-        return (self._small if self._large is None else self._large)[self._filled :]
+        return (self._small_buffer if self._large_buffer is None else self._large_buffer)[self._filled_bytes :]
 
     def buffer_updated(self, nbytes: int) -> None:
         """Process `nbytes` received bytes and dispatch every complete frame."""
-        self.heard_at_s = self._loop.time()
-        self._filled += nbytes
+        self.last_received_at_s = self._loop.time()
+        self._filled_bytes += nbytes
         try:
-            if self._large is None:
-                self._take_small()
-            elif self._filled == len(self._large):
-                large_frame, self._large, self._filled = self._large, None, 0
-                self.frame(large_frame)
-        except LinkBroken as error:
+            if self._large_buffer is None:
+                self._parse_small_frames()
+            elif self._filled_bytes == len(self._large_buffer):
+                large_frame, self._large_buffer, self._filled_bytes = self._large_buffer, None, 0
+                self.on_frame(large_frame)
+        except TransportProtocolError as error:
             self.abort()
-            self.broken(str(error))
+            self.on_protocol_error(str(error))
 
     # -- internals
 
-    def _gather(self, before: int, passes: int) -> None:
+    def _coalesce(self, previous_count: int, passes_left: int) -> None:
         """Flush the queued frames, or wait one more loop iteration if the queue has grown and `passes_left`
         allows it.
         """
         queued_count = len(self._unsent)
-        if queued_count > before and passes:
-            self._loop.call_soon(self._gather, queued_count, passes - 1)
+        if queued_count > previous_count and passes_left:
+            self._loop.call_soon(self._coalesce, queued_count, passes_left - 1)
         else:
-            self._send()
+            self._flush()
 
-    def _send(self) -> None:
+    def _flush(self) -> None:
         """Write all queued frames to the transport."""
         unsent, self._unsent = self._unsent, []
         if unsent and self._transport is not None:
             self._transport.writelines(unsent)
 
-    def _take_small(self) -> None:
-        offset = 0 if self._greeted else self._take_greeting()
-        while self._greeted and self._filled - offset >= _LENGTH.size:
-            size = _LENGTH.size + _LENGTH.unpack_from(self._small, offset)[0]
+    def _parse_small_frames(self) -> None:
+        offset = 0 if self._greeted else self._parse_greeting()
+        while self._greeted and self._filled_bytes - offset >= _LENGTH.size:
+            size = _LENGTH.size + _LENGTH.unpack_from(self._small_buffer, offset)[0]
             if size > self.frame_bytes_max:
-                raise LinkBroken(f"a frame of {size} bytes is over the limit of {self.frame_bytes_max}")
-            if offset + size > self._filled:
+                raise TransportProtocolError(f"a frame of {size} bytes is over the limit of {self.frame_bytes_max}")
+            if offset + size > self._filled_bytes:
                 if size > self.receive_bytes // 2:
-                    return self._begin_large(offset, size)
+                    return self._start_large_frame(offset, size)
                 break
-            self.frame(memoryview(bytes(self._small[offset : offset + size])))
+            self.on_frame(memoryview(bytes(self._small_buffer[offset : offset + size])))
             offset += size
-        remaining_bytes = self._filled - offset
+        remaining_bytes = self._filled_bytes - offset
         if offset and remaining_bytes:
-            self._small[:remaining_bytes] = bytes(self._small[offset : self._filled])
-        self._filled = remaining_bytes
+            self._small_buffer[:remaining_bytes] = bytes(self._small_buffer[offset : self._filled_bytes])
+        self._filled_bytes = remaining_bytes
         return None
 
-    def _take_greeting(self) -> int:
-        if self._filled < GREETING.size:
+    def _parse_greeting(self) -> int:
+        if self._filled_bytes < GREETING.size:
             return 0
-        if self._small[: GREETING.size] != self._greeting:
-            raise LinkBroken(
+        if self._small_buffer[: GREETING.size] != self._greeting:
+            raise TransportProtocolError(
                 "the peer's greeting does not match this cluster and group: compare the cluster.yml of both sides"
             )
         self._greeted = True
-        self.greeted()
+        self.on_greeting()
         return GREETING.size
 
-    def _begin_large(self, at: int, size: int) -> None:
+    def _start_large_frame(self, offset: int, size: int) -> None:
         buffer = np.empty(size + _ALIGNMENT, np.uint8)  # A bytearray would be zero-filled first.
-        aligned_start = -(buffer.ctypes.data + self.payload_at(self._small[at : self._filled])) % _ALIGNMENT
-        self._large = buffer[aligned_start : aligned_start + size].data
-        received_bytes = self._filled - at
-        self._large[:received_bytes] = self._small[at : self._filled]
-        self._filled = received_bytes
+        aligned_start = (
+            -(buffer.ctypes.data + self.payload_offset(self._small_buffer[offset : self._filled_bytes])) % _ALIGNMENT
+        )
+        self._large_buffer = buffer[aligned_start : aligned_start + size].data
+        received_bytes = self._filled_bytes - offset
+        self._large_buffer[:received_bytes] = self._small_buffer[offset : self._filled_bytes]
+        self._filled_bytes = received_bytes

@@ -7,43 +7,43 @@ from typing import Any, Final, TypeAlias, cast
 
 from engine.config import split_address
 from engine.rpc import sockets
-from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, invalid, status_of
-from engine.rpc.security.certificates import Security, uris_in
-from engine.rpc.server import Calls, Unary
+from engine.rpc.faults import CallFailed, Fault, Reason, fault_to_status, invalid, outcome_unknown
+from engine.rpc.security.certificates import Security, certificate_uris
+from engine.rpc.server import CallLimiter, UnaryHandler
 from engine.rpc.tcp_transport.frames import (
-    ANNOUNCEMENT,
+    ANNOUNCEMENT_CALL,
     CANCEL,
     FRAME_BYTES_MAX,
     METHODS,
     FrameProtocol,
-    Kind,
-    LinkBroken,
     Metadata,
-    Request,
+    RequestFrame,
+    ResponseKind,
+    TransportProtocolError,
     decode_request,
-    encode_answer,
-    request_data_at,
+    encode_response,
+    request_data_offset,
 )
 
 LOG: Final = logging.getLogger(__name__)
 
-LINKS_MAX: Final = 256
+PEER_CONNECTIONS_MAX: Final = 256
 """Maximum number of connections, above which new ones are closed. Each router and recovery worker opens two."""
-ANSWER_BYTES_MAX: Final = FRAME_BYTES_MAX - 64
+RESPONSE_BYTES_MAX: Final = FRAME_BYTES_MAX - 64
 GREETING_S_MAX: Final = 2.0
-PACKED_FIELD_HEAD_BYTES: Final = 4
+PACKED_FIELD_HEADER_BYTES: Final = 4
 
 
-class LinkContext:
+class TransportCallContext:
     """Implements the part of gRPC's servicer context that handlers use, for a binary transport call."""
 
-    def __init__(self, request: Request, loop: asyncio.AbstractEventLoop, peer: str) -> None:
+    def __init__(self, request: RequestFrame, loop: asyncio.AbstractEventLoop, peer: str) -> None:
         self._loop, self._metadata, self._peer = loop, request.metadata, peer
-        self._until_s = loop.time() + request.left_ms / 1000
+        self._deadline_s = loop.time() + request.left_ms / 1000
 
     def time_remaining(self) -> float:
         """Return the seconds until the caller's deadline, or 0 if it has passed."""
-        left_s = self._until_s - self._loop.time()
+        left_s = self._deadline_s - self._loop.time()
         return left_s if left_s > 0.0 else 0.0
 
     def invocation_metadata(self) -> Metadata:
@@ -55,18 +55,18 @@ class LinkContext:
         return self._peer
 
 
-_Method: TypeAlias = Callable[[memoryview, LinkContext], Awaitable[bytes]]
+_Method: TypeAlias = Callable[[memoryview, TransportCallContext], Awaitable[bytes]]
 
 
-class LinkServer:
+class ReplicaTransportServer:
     """Serves a replica's methods over the binary transport. If the address is None, it does not listen."""
 
     def __init__(
         self,
         address: str | None,
         greets_with: bytes,
-        methods: Mapping[str, Unary],
-        calls: Calls,
+        methods: Mapping[str, UnaryHandler],
+        calls: CallLimiter,
         security: Security | None = None,
     ) -> None:
         """Create the server, which does not listen until `start`.
@@ -77,16 +77,16 @@ class LinkServer:
         # The cast is safe because the handlers accept a memoryview for bytes and use only what `TransportCallContext`
         # provides.
         self.methods = tuple(cast(_Method, methods[name]) for name in METHODS)
-        self.links: set[_Link] = set()
-        self._server: sockets.Listening | None = None
+        self.links: set[_PeerConnection] = set()
+        self._server: sockets.Listener | None = None
 
     async def start(self) -> None:
         """Start listening. Raises `EngineStopped` (ADDRESS_IN_USE)."""
         if self._address is None:
             return
         host, port = split_address(self._address)
-        tls, takes_plain = (None, True) if self.security is None else self.security.port
-        self._server = await sockets.listen(lambda: _Link(self), host, port, tls, takes_plain=takes_plain)
+        tls, takes_plain = (None, True) if self.security is None else self.security.listener_settings
+        self._server = await sockets.listen(lambda: _PeerConnection(self), host, port, tls, accepts_plain=takes_plain)
 
     async def stop(self, grace_s: float) -> None:
         """Stop listening, wait up to `grace_s` for running calls, and close all connections."""
@@ -101,15 +101,15 @@ class LinkServer:
         await self._server.wait_closed()
 
 
-class _Link(FrameProtocol):
+class _PeerConnection(FrameProtocol):
     """The replica's side of one connection from a router or recovery worker."""
 
-    def __init__(self, server: LinkServer) -> None:
+    def __init__(self, server: ReplicaTransportServer) -> None:
         super().__init__(server.greets_with)
         self._server = server
         self._calls: dict[int, asyncio.Task[None]] = {}
         self._peer = ""
-        self._ungreeted: asyncio.TimerHandle | None = None
+        self._greeting_timer: asyncio.TimerHandle | None = None
         self._is_refused = False
         self._certificate: Mapping[str, Any] = {}
 
@@ -121,38 +121,40 @@ class _Link(FrameProtocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Register the connection. Abort it if there are too many or the peer is not a cluster member."""
         super().connection_made(transport)
-        self._peer = sockets.peer_of(transport)
-        self._ungreeted = self._loop.call_later(GREETING_S_MAX, self.abort)
+        self._peer = sockets.format_peer_address(transport)
+        self._greeting_timer = self._loop.call_later(GREETING_S_MAX, self.abort)
         self._server.links.add(self)
-        if len(self._server.links) > LINKS_MAX:
-            LOG.warning("a link was refused: there are %s, the most allowed", LINKS_MAX)
+        if len(self._server.links) > PEER_CONNECTIONS_MAX:
+            LOG.warning("a link was refused: there are %s, the most allowed", PEER_CONNECTIONS_MAX)
             self.abort()
         security = self._server.security
         self._certificate = transport.get_extra_info("peercert") or {}
-        peer_uris = uris_in(self._certificate)
+        peer_uris = certificate_uris(self._certificate)
         is_allowed = (
-            security is None or (security.takes_plain and not self._certificate) or security.has_member(peer_uris)
+            security is None
+            or (security.takes_plain and not self._certificate)
+            or security.is_cluster_member(peer_uris)
         )
         if not is_allowed:
             LOG.warning("a link from %s was refused: %s is not a router or node of this cluster", self._peer, peer_uris)
             self._is_refused = True
             self.abort()
 
-    def greeted(self) -> None:
+    def on_greeting(self) -> None:
         """Cancel the greeting timeout and announce how many methods this replica supports."""
-        if self._ungreeted is not None:
-            self._ungreeted.cancel()
+        if self._greeting_timer is not None:
+            self._greeting_timer.cancel()
         methods = bytes([len(self._server.methods)])
-        self.write(encode_answer(ANNOUNCEMENT, Kind.ANSWER, methods), methods)
+        self.write(encode_response(ANNOUNCEMENT_CALL, ResponseKind.ANSWER, methods), methods)
 
-    def broken(self, reason: str) -> None:
+    def on_protocol_error(self, reason: str) -> None:
         """Log the protocol violation that closed the connection."""
         LOG.warning("a link from %s was closed: %s", self._peer, reason)
 
-    def lost(self) -> None:
+    def on_disconnect(self) -> None:
         """Unregister the connection and cancel its running calls."""
-        if self._ungreeted is not None:
-            self._ungreeted.cancel()
+        if self._greeting_timer is not None:
+            self._greeting_timer.cancel()
         self._server.links.discard(self)
         for task in self.running:
             task.cancel()
@@ -169,16 +171,16 @@ class _Link(FrameProtocol):
         if self.transport is not None:
             self.transport.resume_reading()
 
-    def payload_at(self, start: memoryview) -> int:
+    def payload_offset(self, start: memoryview) -> int:
         """Return the offset of the packed records in a large request, after their field's tag and three-byte length."""
-        return request_data_at(start) + PACKED_FIELD_HEAD_BYTES
+        return request_data_offset(start) + PACKED_FIELD_HEADER_BYTES
 
-    def frame(self, frame: memoryview) -> None:
+    def on_frame(self, frame: memoryview) -> None:
         """Start serving a request frame, or cancel the call that a `CANCEL` frame names."""
         if self._is_refused:
             return
         if self._server.security is not None and self._server.security.is_revoked(self._certificate):
-            raise LinkBroken("the peer's certificate was revoked after it connected")
+            raise TransportProtocolError("the peer's certificate was revoked after it connected")
         request = decode_request(frame)
         if request.method == CANCEL:
             # Removed here, because a task that is cancelled before it starts never runs its own cleanup.
@@ -187,34 +189,36 @@ class _Link(FrameProtocol):
                 running.cancel()
             return
         if request.method >= len(self._server.methods) or request.call in self._calls:
-            raise LinkBroken(
+            raise TransportProtocolError(
                 f"call {request.call} is a duplicate or its method {request.method} is unknown: compare the releases"
             )
-        context = LinkContext(request, self._loop, self._peer)
+        context = TransportCallContext(request, self._loop, self._peer)
         behaviour = self._server.methods[request.method]
         self._calls[request.call] = self._loop.create_task(self._serve(request, behaviour, context))
 
-    async def _serve(self, request: Request, behaviour: _Method, context: LinkContext) -> None:
-        kind = Kind.FAULT
+    async def _serve(self, request: RequestFrame, behaviour: _Method, context: TransportCallContext) -> None:
+        kind = ResponseKind.FAULT
         try:
             self._server.calls.enter()
             try:
                 data = await behaviour(request.data, context)
-                if len(data) > ANSWER_BYTES_MAX:
-                    raise CallFailed(_too_long(len(data)))
-                kind = Kind.ANSWER
+                if len(data) > RESPONSE_BYTES_MAX:
+                    raise CallFailed(_response_too_large_fault(len(data)))
+                kind = ResponseKind.ANSWER
             finally:
                 self._server.calls.leave()
         except CallFailed as failed:
-            data = status_of(failed.fault).SerializeToString()
+            data = fault_to_status(failed.fault).SerializeToString()
         except Exception:
             LOG.exception("a call by link failed")
-            data = status_of(fate_unknown("the replica has a bug; retry with the same ids")).SerializeToString()
+            data = fault_to_status(
+                outcome_unknown("the replica has a bug; retry with the same ids")
+            ).SerializeToString()
         finally:
             self._calls.pop(request.call, None)
-        self.write(encode_answer(request.call, kind, data), data, is_alone=not self._calls)
+        self.write(encode_response(request.call, kind, data), data, is_alone=not self._calls)
 
 
-def _too_long(size: int) -> Fault:
-    message = f"the response has {size} bytes, but the limit is {ANSWER_BYTES_MAX}: request fewer items at a time"
+def _response_too_large_fault(size: int) -> Fault:
+    message = f"the response has {size} bytes, but the limit is {RESPONSE_BYTES_MAX}: request fewer items at a time"
     return invalid(Reason.VALUE_OUT_OF_RANGE, message, field="page_size")

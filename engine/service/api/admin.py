@@ -8,8 +8,8 @@ from engine.config import ReplicaConfig, SecurityConfig, metrics_address, settin
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.replication.interface import ChangeRefused, LogStatus, NotProposed, ReplicaStatus, Role
-from engine.replication.new_group_log import BehindCopy
+from engine.replication.interface import LogStatus, MembershipChangeRefused, NotProposed, ReplicaStatus, Role
+from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.faults import (
     FAILED_PRECONDITION,
     INVALID_ARGUMENT,
@@ -17,28 +17,36 @@ from engine.rpc.faults import (
     CallFailed,
     Fault,
     Reason,
-    not_measured,
-    status_of,
+    fault_to_status,
+    statistics_disabled,
 )
-from engine.rpc.group_client import GroupClient, by_epoch
+from engine.rpc.group_client import GroupClient
+from engine.rpc.group_client import epoch_metadata as by_epoch
 from engine.rpc.process.process import installed_version
-from engine.rpc.security.callers import asker_of
-from engine.rpc.security.certificates import unprotected
+from engine.rpc.security.callers import get_caller_identity
+from engine.rpc.security.certificates import unprotected_port_warnings
 from engine.rpc.server import Context, deadline_s
-from engine.service.api.callers import IDENTITY_KEY, identity_of
-from engine.service.health_monitors import HEARD_S_MAX
-from engine.service.hot_accounts.statistics import Advice, Window
-from engine.service.reading.accounts import counted
+from engine.service.api.callers import IDENTITY_KEY, caller_identity
+from engine.service.health_monitors import LAST_CONTACT_S_MAX
+from engine.service.hot_accounts.statistics import ActivityWindow, SplitAdvice
+from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.audit import audit
 from engine.service.reading.day_report import report_day
 from engine.service.reading.entry_sums import EntrySums
-from engine.service.reading.open_list import WaitsFor, list_open
+from engine.service.reading.open_list import BlockingGroupsLookup, list_open
 from engine.service.reading.settings import read_settings
-from engine.service.reading.statements import Statements
+from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
-from engine.service.standby import STANDBY, ArchiveLog
+from engine.service.standby import STANDBY_FAULT, ArchiveLog
 from engine.settings.days import DayChanges
-from engine.settings.ledgers import CHANGE_LEDGERS, Ask, LedgerChanges, in_use, ledger_messages, unfinished
+from engine.settings.ledgers import (
+    CHANGE_LEDGERS,
+    LedgerChanges,
+    SendSettingsRequest,
+    ledger_messages,
+    open_ledgers,
+    unopened_ledger_warnings,
+)
 from engine.settings.roles import RoleChanges
 from postingengine.v1.admin_service_pb2 import (
     AddLedgerRequest,
@@ -84,42 +92,44 @@ from postingengine.v1.types_pb2 import Consistency
 # Building the hot-account report of this replica's group.
 
 ACCOUNTS_DEFAULT: Final = 10
-_AS_IT_IS: Final = Consistency(stale=Consistency.Stale())
-_OFF: Final = (
+_STALE_READ: Final = Consistency(stale=Consistency.Stale())
+_NOT_MEASURED_MESSAGE: Final = (
     "hot accounts are not measured: set the policy of hot_accounts in cluster.yml to advise, and restart the node"
 )
 
 
-async def report_heat(replica: Replica, request: ReportHeatRequest, deadline_s: float) -> ReportHeatResponse:
+async def report_hot_accounts(replica: Replica, request: ReportHeatRequest, deadline_s: float) -> ReportHeatResponse:
     """Report this group's hot accounts; only a leader measures them. Raises `CallFailed`."""
-    group = replica.place.group
+    group = replica.identity.group
     if request.groups and group not in request.groups:
         return ReportHeatResponse()
     if not replica.is_leader:
-        raise CallFailed(replica.not_leading())
+        raise CallFailed(replica.not_leader_fault())
     if not replica.hot_accounts.is_on:
-        return ReportHeatResponse(groups=[GroupHeat(group=group, fault=status_of(not_measured(_OFF)))])
+        return ReportHeatResponse(
+            groups=[GroupHeat(group=group, fault=fault_to_status(statistics_disabled(_NOT_MEASURED_MESSAGE)))]
+        )
     accounts_max = request.accounts_per_group or ACCOUNTS_DEFAULT
-    report = await replica.read(_AS_IT_IS, deadline_s, lambda: replica.hot_accounts.report(accounts_max))
+    report = await replica.read(_STALE_READ, deadline_s, lambda: replica.hot_accounts.report(accounts_max))
     window = report.window
     group_report = GroupHeat(
         group=group,
-        replica=replica.place.replica.id,
+        replica=replica.identity.replica.id,
         window_ns=window.length_ns,
         transfers=window.transfers,
-        crossing=window.crossing,
-        accounts=[_message(advice, window) for advice in report.advice],
+        crossing=window.cross_group,
+        accounts=[_build_hot_account(advice, window) for advice in report.advice],
     )
     return ReportHeatResponse(groups=[group_report])
 
 
-def _message(advice: Advice, window: Window) -> HotAccount:
-    counted = advice.counted
+def _build_hot_account(advice: SplitAdvice, window: ActivityWindow) -> HotAccount:
+    counted = advice.activity
     return HotAccount(
         account=counted.account,
         debits=counted.debits,
         credits=counted.credits,
-        crossing=counted.crossing,
+        crossing=counted.cross_group,
         missed_max=counted.missed_max,
         share_percent=window.share_percent(counted),
         transfers_per_s=window.per_s(counted.entries),
@@ -143,9 +153,9 @@ ROLES = {
     Role.FOLLOWER: ReplicaRole.REPLICA_ROLE_FOLLOWER,
     Role.CANDIDATE: ReplicaRole.REPLICA_ROLE_CANDIDATE,
 }
-ANSWER_S: Final = 0.5
+RESPONSE_MARGIN_S: Final = 0.5
 """Time reserved from the caller's deadline, so that the response can still name unavailable groups."""
-NEXT_LEADER_S_MAX: Final = 1.0
+NEXT_LEADER_TIMEOUT_S: Final = 1.0
 """Timeout for a leadership transfer within one call, and again for learning the new leader's name."""
 
 
@@ -153,29 +163,37 @@ class AdminServicer:
     """Serves AdminService for one group. A router merges the responses of all groups."""
 
     def __init__(
-        self, replica: Replica, statements: Statements, waits_for: WaitsFor, client: Callable[[int], GroupClient]
+        self,
+        replica: Replica,
+        statements: StatementReader,
+        waits_for: BlockingGroupsLookup,
+        client: Callable[[int], GroupClient],
     ) -> None:
         """Set up the service. `client` returns the client for a group, and raises `CallFailed` for an unknown group."""
         self._replica, self._statements, self._waits_for, self._client = replica, statements, waits_for, client
         self._entry_sums = EntrySums(replica, statements)
-        self._default_s = replica.place.config.limits.read_deadline_ms_default / 1000
+        self._default_timeout_s = replica.identity.config.limits.read_deadline_ms_default / 1000
 
     async def DescribeCluster(self, _: DescribeClusterRequest, context: Context) -> DescribeClusterResponse:  # noqa: N802
         """Describe the cluster from this replica's local knowledge. This works even before the group has settings."""
-        await counted(self._replica.machine.book)
-        config, settings = self._replica.place.config, self._replica.machine.book.settings
-        principal = asker_of(context)
+        await wait_for_account_count(self._replica.machine.book)
+        config, settings = self._replica.identity.config, self._replica.machine.book.settings
+        principal = get_caller_identity(context)
         return DescribeClusterResponse(
             cluster_id=config.cluster_id,
             placement_epoch=0 if settings is None else settings.placement_epoch,
             hash_seed=config.hash_seed if settings is None else settings.hash_seed,
             placement_hash=0 if settings is None else settings.placement_hash,
-            groups=self._groups(settings),
-            ledgers=[] if settings is None else ledger_messages(in_use(settings)),
+            groups=self._describe_groups(settings),
+            ledgers=[] if settings is None else ledger_messages(open_ledgers(settings)),
             differences=[
-                *unprotected(config),
-                *([] if settings is None else [*unfinished(settings), *settings_differences(config, settings)]),
-                *([] if config.standby is None else [STANDBY.message]),
+                *unprotected_port_warnings(config),
+                *(
+                    []
+                    if settings is None
+                    else [*unopened_ledger_warnings(settings), *settings_differences(config, settings)]
+                ),
+                *([] if config.standby is None else [STANDBY_FAULT.message]),
             ],
             roles=encode_roles(settings.roles) if settings and principal and principal.is_member else b"",
             has_certificates=isinstance(config.security, SecurityConfig),
@@ -183,15 +201,15 @@ class AdminServicer:
 
     async def ListOpen(self, request: ListOpenRequest, context: Context) -> ListOpenResponse:  # noqa: N802
         """List a page of the group's open cross-group transactions and reservations."""
-        return await list_open(self._replica, self._waits_for, request, deadline_s(context, self._default_s))
+        return await list_open(self._replica, self._waits_for, request, deadline_s(context, self._default_timeout_s))
 
     async def Audit(self, request: AuditRequest, context: Context) -> AuditResponse:  # noqa: N802
         """Audit this group's books for consistency."""
-        return await audit(self._replica, request, deadline_s(context, self._default_s))
+        return await audit(self._replica, request, deadline_s(context, self._default_timeout_s))
 
     async def ReportHeat(self, request: ReportHeatRequest, context: Context) -> ReportHeatResponse:  # noqa: N802
         """Report the accounts with the most transfer traffic in this group."""
-        return await report_heat(self._replica, request, deadline_s(context, self._default_s))
+        return await report_hot_accounts(self._replica, request, deadline_s(context, self._default_timeout_s))
 
     async def TransferLeadership(  # noqa: N802
         self, request: TransferLeadershipRequest, _: Context
@@ -207,14 +225,14 @@ class AdminServicer:
             message = f"group {request.group} has no replica {request.replica[:80]!r}; its replicas are {sorted(names)}"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.REQUEST_INVALID, message, field="replica"))
         if not replica.is_leader:
-            raise CallFailed(replica.not_leading())
+            raise CallFailed(replica.not_leader_fault())
         waits_for = ""
-        if request.replica != replica.place.replica.id:
-            if reason := why_not_leader(replica.log.status(), request.replica, request.group):
+        if request.replica != replica.identity.replica.id:
+            if reason := explain_leadership_refusal(replica.log.status(), request.replica, request.group):
                 raise CallFailed(Fault(FAILED_PRECONDITION, Reason.LEADER_UNCHANGED, reason))
             among = [request.replica] if request.replica else []
-            waits_for = await replica.hand_over(*among, within_s=NEXT_LEADER_S_MAX)
-        return TransferLeadershipResponse(leader=await replica.leader(NEXT_LEADER_S_MAX), waits_for=waits_for)
+            waits_for = await replica.transfer_leadership(*among, within_s=NEXT_LEADER_TIMEOUT_S)
+        return TransferLeadershipResponse(leader=await replica.leader(NEXT_LEADER_TIMEOUT_S), waits_for=waits_for)
 
     async def ChangeReplicas(  # noqa: N802
         self, request: ChangeReplicasRequest, _: Context
@@ -224,69 +242,74 @@ class AdminServicer:
         try:
             change = self._replica.log.change_voters(request.replicas)
         except NotProposed as refused:
-            raise CallFailed(self._replica.not_leading()) from refused
-        except ChangeRefused as refused:
+            raise CallFailed(self._replica.not_leader_fault()) from refused
+        except MembershipChangeRefused as refused:
             message = f"group {request.group}: {refused}"
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.REPLICAS_UNCHANGED, message)) from refused
         return ChangeReplicasResponse(replicas=change.voters, waits_for=change.waits_for)
 
     def _require_changeable(self, group: int) -> None:
         """Raise `CallFailed` unless this node may change the leader and voters of `group`."""
-        own = self._replica.place.group
+        own = self._replica.identity.group
         if group != own:
             message = f"this node serves group {own}, not group {group}"
             raise CallFailed(Fault(INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, message, field="group"))
-        if self._replica.place.config.standby is not None:
-            raise CallFailed(STANDBY._replace(message="a standby cluster has no leaders or voters; promote it first"))
+        if self._replica.identity.config.standby is not None:
+            raise CallFailed(
+                STANDBY_FAULT._replace(message="a standby cluster has no leaders or voters; promote it first")
+            )
 
     async def AddLedger(self, request: AddLedgerRequest, context: Context) -> AddLedgerResponse:  # noqa: N802
         """Add a ledger in every group, as a router would."""
-        return await LedgerChanges(*self._changing(context), request.changed_by).add(request)
+        return await LedgerChanges(*self._build_change_context(context), request.changed_by).add(request)
 
     async def RenameLedger(self, request: RenameLedgerRequest, context: Context) -> RenameLedgerResponse:  # noqa: N802
         """Rename a ledger in every group, as a router would."""
-        return await LedgerChanges(*self._changing(context), request.changed_by).rename(request)
+        return await LedgerChanges(*self._build_change_context(context), request.changed_by).rename(request)
 
     async def ChangeRoles(self, request: ChangeRolesRequest, context: Context) -> ChangeRolesResponse:  # noqa: N802
         """Change roles in every group, as a router would."""
-        return await RoleChanges(*self._changing(context), asker_of(context)).change(request)
+        return await RoleChanges(*self._build_change_context(context), get_caller_identity(context)).change(request)
 
     async def ReadDays(self, _: ReadDaysRequest, context: Context) -> ReadDaysResponse:  # noqa: N802
         """Read the business days of every group, as a router would."""
-        return ReadDaysResponse(days=await DayChanges(*self._changing(context)).read())
+        return ReadDaysResponse(days=await DayChanges(*self._build_change_context(context)).read())
 
     async def CloseDay(self, request: CloseDayRequest, context: Context) -> CloseDayResponse:  # noqa: N802
         """Close a business day in every group, as a router would."""
-        days = await DayChanges(*self._changing(context), request.changed_by).close(request)
+        days = await DayChanges(*self._build_change_context(context), request.changed_by).close(request)
         return CloseDayResponse(days=days)
 
     async def ChangeCalendar(self, request: ChangeCalendarRequest, context: Context) -> ChangeCalendarResponse:  # noqa: N802
         """Change when business days end in every group, as a router would."""
-        days = await DayChanges(*self._changing(context), request.changed_by).change_calendar(request)
+        days = await DayChanges(*self._build_change_context(context), request.changed_by).change_calendar(request)
         return ChangeCalendarResponse(days=days)
 
     async def ReportDay(self, request: ReportDayRequest, context: Context) -> ReportDayResponse:  # noqa: N802
         """Report this group's part of a closed business day."""
-        return await report_day(self._replica, self._statements, request, deadline_s(context, self._default_s))
+        return await report_day(self._replica, self._statements, request, deadline_s(context, self._default_timeout_s))
 
     async def SumEntries(self, request: SumEntriesRequest, context: Context) -> SumEntriesResponse:  # noqa: N802
         """Sum the amounts posted to this group's accounts that have a given account code."""
-        return await self._entry_sums.answer(request, deadline_s(context, self._default_s))
+        return await self._entry_sums.read_page(request, deadline_s(context, self._default_timeout_s))
 
     async def ReadSettings(self, _: ReadSettingsRequest, context: Context) -> ReadSettingsResponse:  # noqa: N802
         """Read the settings of this group's log, and their history."""
-        return await read_settings(self._replica, deadline_s(context, self._default_s))
+        return await read_settings(self._replica, deadline_s(context, self._default_timeout_s))
 
-    def _changing(self, context: Context) -> tuple[str, list[int], Ask]:
+    def _build_change_context(self, context: Context) -> tuple[str, list[int], SendSettingsRequest]:
         """Return the cluster id, the group numbers, and a function that sends one group a change on the caller's
         behalf.
         """
-        config, settings = self._replica.place.config, self._replica.settings()
-        identity_metadata, epoch_metadata = ((IDENTITY_KEY, identity_of(context)),), by_epoch(settings.placement_epoch)
+        config, settings = self._replica.identity.config, self._replica.settings()
+        identity_metadata, epoch_metadata = (
+            ((IDENTITY_KEY, caller_identity(context)),),
+            by_epoch(settings.placement_epoch),
+        )
         groups = {entry.group for entry in config.groups if entry.splits is None} | {
             entry.group for entry in settings.slots
         }
-        deadline = deadline_s(context, self._default_s) - ANSWER_S
+        deadline = deadline_s(context, self._default_timeout_s) - RESPONSE_MARGIN_S
 
         async def ask(group: int, request: ChangeLedgersRequest) -> ChangeLedgersResponse | Fault:
             metadata = (*identity_metadata, *epoch_metadata) if request.change else identity_metadata
@@ -300,32 +323,34 @@ class AdminServicer:
 
         return config.cluster_id, sorted(groups), ask
 
-    def _groups(self, settings: Settings | None) -> list[GroupDescription]:
+    def _describe_groups(self, settings: Settings | None) -> list[GroupDescription]:
         """Describe this group in full and the slots of all other groups, from which a router learns the placement."""
-        slots: dict[int, list[SlotRange]] = {self._replica.place.group: []}
+        slots: dict[int, list[SlotRange]] = {self._replica.identity.group: []}
         for part in () if settings is None else settings.slots:
             slots.setdefault(part.group, []).append(SlotRange(first=part.first, last=part.last))
         return [
-            self._own_group(ranges)
-            if group == self._replica.place.group
+            self._describe_own_group(ranges)
+            if group == self._replica.identity.group
             else GroupDescription(group=group, slots=ranges)
             for group, ranges in sorted(slots.items())
         ]
 
-    def _own_group(self, slots: list[SlotRange]) -> GroupDescription:
+    def _describe_own_group(self, slots: list[SlotRange]) -> GroupDescription:
         replica = self._replica
         book, status = replica.machine.book, replica.log.status()
         peers = {peer.replica: peer for peer in status.peers}
         return GroupDescription(
-            group=replica.place.group,
+            group=replica.identity.group,
             slots=slots,
             leader=status.leader or "",
             replicas=[
-                self._own() if other.id == replica.place.replica.id else self._peer(other, peers.get(other.id))
+                self._describe_self()
+                if other.id == replica.identity.replica.id
+                else self._describe_peer(other, peers.get(other.id))
                 for other in replica.members.replicas
             ],
-            accounts=0 if book.is_copied else book.accounts_here,
-            open_reservations=0 if book.is_copied else book.open_reservation_count,
+            accounts=0 if book.is_source_copy else book.local_account_count,
+            open_reservations=0 if book.is_source_copy else book.open_reservation_count,
             subscriptions=[
                 SubscriptionPlace(
                     subscription=cursor.subscription,
@@ -333,17 +358,17 @@ class AdminServicer:
                     behind=max(0, book.next_position - cursor.position),
                     time=cursor.before_ns,
                 )
-                for cursor in book.places
+                for cursor in book.cursors
             ],
         )
 
-    def _own(self) -> ReplicaDescription:
+    def _describe_self(self) -> ReplicaDescription:
         replica = self._replica
         status, machine = replica.log.status(), replica.machine
-        applied_index, stale_s = replica.applier.applied_through(status.handed_index), replica.log.staleness_s()
+        applied_index, stale_s = replica.applier.applied_through(status.delivered_index), replica.log.staleness_s()
         return ReplicaDescription(
             replica=status.replica,
-            address=replica.place.replica.grpc,
+            address=replica.identity.replica.grpc,
             # The replica has no role until its log is open.
             role=ROLES[status.role] if status.term else ReplicaRole.REPLICA_ROLE_UNSPECIFIED,
             term=status.term,
@@ -358,32 +383,32 @@ class AdminServicer:
             read_model_lag=self._statements.lag(),
             uptime_ms=replica.uptime_ms(),
             version=VERSION,
-            metrics_address=metrics_address(replica.place.replica) or "",
+            metrics_address=metrics_address(replica.identity.replica) or "",
             clock_ahead_ms=round(replica.clock.clock_ahead_ns / MILLISECOND_NS),
-            clock_warning=replica.clock_watch.warning,
-            shortage=replica.shortage,
+            clock_warning=replica.clock_monitor.warning,
+            shortage=replica.space_warning,
             damage=replica.damage,
             voters=status.voters,
-            copying=replica.log.copying if isinstance(replica.log, BehindCopy) else "",
-            standby=_standby_place(replica.log) if isinstance(replica.log, ArchiveLog) else None,
-            served_at=_served_at(replica.place.replica),
+            copying=replica.log.copy_progress if isinstance(replica.log, NewGroupLog) else "",
+            standby=_describe_standby(replica.log) if isinstance(replica.log, ArchiveLog) else None,
+            served_at=_describe_endpoints(replica.identity.replica),
             stale_ms=replica.uptime_ms() if stale_s is None else min(replica.uptime_ms(), ceil(stale_s * 1000)),
         )
 
-    def _peer(self, other: ReplicaConfig, peer: ReplicaStatus | None) -> ReplicaDescription:
+    def _describe_peer(self, other: ReplicaConfig, peer: ReplicaStatus | None) -> ReplicaDescription:
         """Describe a peer from this replica's log status. A router prefers the peer's own report if it can get one."""
         described = ReplicaDescription(
             replica=other.id,
             address=other.grpc,
             metrics_address=metrics_address(other) or "",
-            served_at=_served_at(other) if self._replica.members.has_heard(other.id) else None,
+            served_at=_describe_endpoints(other) if self._replica.members.has_announced(other.id) else None,
         )
         if peer is not None:
             described.role, described.durable_index = ROLES[peer.role], peer.match_index
         return described
 
 
-def why_not_leader(status: LogStatus, named: str, group: int) -> str:
+def explain_leadership_refusal(status: LogStatus, named: str, group: int) -> str:
     """Explain why leadership cannot go to the named replica (or to any, if none is named). Return an empty string if it
     can.
 
@@ -392,19 +417,19 @@ def why_not_leader(status: LogStatus, named: str, group: int) -> str:
     if named and status.voters and named not in status.voters:
         remedy = f"it gets one by `posting-engine replicas {' '.join([*status.voters, named])} --group {group}`"
         return f"replica {named} of group {group} has no vote: {remedy}"
-    responsive = {peer.replica: peer.trouble for peer in status.peers if peer.heard_s <= HEARD_S_MAX}
+    responsive = {peer.replica: peer.trouble for peer in status.peers if peer.since_contact_s <= LAST_CONTACT_S_MAX}
     problems = {name: responsive[name] for name in status.voters if name in responsive}
     candidates = [name for name in problems if name == named or (not named and name != status.replica)]
     best = min(candidates, key=problems.__getitem__, default=None)
-    if best is None or problems[best].grade <= min(problems.values()).grade:
+    if best is None or problems[best].severity <= min(problems.values()).severity:
         return ""
-    return f"replica {best} of group {group} is not made its leader: {problems[best].sentence}"
+    return f"replica {best} of group {group} is not made its leader: {problems[best].message}"
 
 
-def _standby_place(log: ArchiveLog) -> StandbyPlace:
+def _describe_standby(log: ArchiveLog) -> StandbyPlace:
     behind_ms = ceil((log.staleness_s() or 0.0) * 1000)
-    return StandbyPlace(has_until=log.true_at_ns, behind_ms=behind_ms, stays=log.stays)
+    return StandbyPlace(has_until=log.complete_until_ns, behind_ms=behind_ms, stays=log.stall_reason)
 
 
-def _served_at(replica: ReplicaConfig) -> ServedAt:
+def _describe_endpoints(replica: ReplicaConfig) -> ServedAt:
     return ServedAt(api=replica.grpc, link=replica.link or "", callers=replica.callers or "")

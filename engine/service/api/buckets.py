@@ -9,28 +9,28 @@ import numpy.typing as npt
 from engine.core.batch_io import NO_POSITION
 from engine.core.bounds import BATCH_TRANSFERS_MAX
 from engine.core.cross_group.states import Step
-from engine.core.ledger_state import Book
+from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.records import RECORD, RECORD_BYTES, AccountFlag, Words, kinds_of
+from engine.core.records import RECORD_BYTES, RECORD_DTYPE, AccountFlag, Words, extract_kinds
 from engine.core.records import Kind as RecordKind
-from engine.core.split.buckets import BUCKET_STATE, CARRIED_FLAGS, Presence
+from engine.core.split.buckets import BUCKET_COPIED_FLAGS, BUCKET_STATE, AccountPresence
 from engine.core.validation import faults_of
 from engine.peer.v1.peer_service_pb2 import ReadBucketsRequest, ReadBucketsResponse
 from engine.rpc.batch import require_count
 from engine.rpc.checks import spread_over_chains
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, after_unknown, at_item, invalid
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, after_unknown, invalid, with_item_index
 from engine.rpc.message_codec import ID_BYTES
-from engine.rpc.responses import Answered
-from engine.service.reading.atomic_reads import AS_IT_IS, read_after
+from engine.rpc.responses import BatchResponse
+from engine.service.reading.atomic_reads import CURRENT_STATE, read_after_transactions
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Submission
-from engine.storage.cross_group.open_transactions import OpenAt
-from engine.storage.journal.step_rows import steps_of_rows
+from engine.storage.cross_group.open_transactions import OpenReferences
+from engine.storage.journal.step_rows import read_row_steps
 from postingengine.v1.types_pb2 import Consistency
 
 BUCKETS_PAGE_MAX: Final = 4096
 """Maximum number of buckets per page of a bucket listing."""
-LOOKED_AT: Final = 1 << 18
+ACCOUNTS_PER_SCAN: Final = 1 << 18
 """Number of accounts scanned per apply-thread job, which takes a few milliseconds."""
 _STATE_WORDS: Final = BUCKET_STATE.itemsize // 8
 _FLAGS_SHIFT: Final = np.uint64(16)
@@ -39,17 +39,17 @@ _GROUP_SHIFT: Final = np.uint64(48)
 _LOW_HALF: Final = np.uint64(0xFFFFFFFF)
 _BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
 _SHARE: Final = np.uint64(AccountFlag.SHARE << 16)
-_FULL: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
-_LIMITS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
-_UNUSED: Final = ("amount_low", "amount_high", "effective_at", "timestamp", "outcome", "leg")
-_MISSING: Final = Fault(
+_ALL_64_BITS: Final = np.uint64(0xFFFFFFFFFFFFFFFF)
+_BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
+_UNUSED_FIELDS: Final = ("amount_low", "amount_high", "effective_at", "timestamp", "outcome", "leg")
+_BUCKET_MISSING_FAULT: Final = Fault(
     FAILED_PRECONDITION,
     Reason.BUCKET_MISSING,
     "this group has no bucket of a split account yet; make it, then send this again",
 )
 
 
-class Page(NamedTuple):
+class BucketPage(NamedTuple):
     """A page of bucket states, in epoch order."""
 
     states: npt.NDArray[np.void]
@@ -58,41 +58,41 @@ class Page(NamedTuple):
     """The epoch of the first bucket on the next page, or 0 on the last page."""
 
 
-class Directory:
+class BucketIndex:
     """An incremental index of the share accounts in the ledger state, for listing buckets.
 
     Use it only on the apply thread.
     """
 
     def __init__(self) -> None:
-        self._book: Book | None = None
-        self._seen = 0
+        self._book: LedgerState | None = None
+        self._scanned_count = 0
         self._shares: npt.NDArray[np.int64] = np.empty(0, np.int64)
 
-    def look_on(self, book: Book) -> bool:
+    def scan_more(self, book: LedgerState) -> bool:
         """Index the next range of accounts, and return whether the index is now complete."""
-        if book is not self._book or book.account_count < self._seen:
-            self._book, self._seen, self._shares = book, 0, np.empty(0, np.int64)
-        end = min(self._seen + LOOKED_AT, book.account_count)
-        fresh = book.account_rows()[self._seen : end, 14] & _SHARE
-        self._shares = np.concatenate((self._shares, np.flatnonzero(fresh) + self._seen))
-        self._seen = end
+        if book is not self._book or book.account_count < self._scanned_count:
+            self._book, self._scanned_count, self._shares = book, 0, np.empty(0, np.int64)
+        end = min(self._scanned_count + ACCOUNTS_PER_SCAN, book.account_count)
+        fresh = book.account_rows()[self._scanned_count : end, 14] & _SHARE
+        self._shares = np.concatenate((self._shares, np.flatnonzero(fresh) + self._scanned_count))
+        self._scanned_count = end
         return end == book.account_count
 
-    def shares(self, book: Book) -> npt.NDArray[np.int64]:
+    def shares(self, book: LedgerState) -> npt.NDArray[np.int64]:
         """Return the table rows of all share accounts in ascending order, which is also their epoch order."""
-        while not self.look_on(book):
+        while not self.scan_more(book):
             pass
         return self._shares
 
-    def page(self, book: Book, from_epoch: int, size: int) -> Page:
+    def page(self, book: LedgerState, from_epoch: int, size: int) -> BucketPage:
         """Return a page of up to `size` buckets, starting at `from_epoch`."""
         rows, shares = book.account_rows(), self.shares(book)
         epochs = rows[shares, 15]
         first = int(np.searchsorted(epochs, np.uint64(from_epoch)))
         heads = (rows[shares[first : first + size], 14] >> _PARTNER_SHIFT).astype(np.int64) - 1
         end = first + size
-        return Page(_states_at(book, heads), int(epochs[end]) if end < len(epochs) else 0)
+        return BucketPage(_states_at(book, heads), int(epochs[end]) if end < len(epochs) else 0)
 
 
 async def make_buckets(
@@ -103,9 +103,9 @@ async def make_buckets(
     Group time first advances to `not_before_ns`, unless that is too far ahead. Raises `CallFailed` unless every record
     gets a result.
     """
-    words = _checked(packed)
+    words = _parse_bucket_rows(packed)
     if not_before_ns > replica.now_ns():
-        await replica.batcher.advance(not_before_ns)
+        await replica.batcher.advance_time(not_before_ns)
     # After a cutover, the first copy turns a leftover account row into a bucket and the second applies the home group's
     # settings.
     if replica.settings().cuts:
@@ -113,16 +113,16 @@ async def make_buckets(
     submission = await replica.post(words, caller, deadline_s)
     if submission.missing:
         raise CallFailed(submission.missing[0].fault)
-    frozen = words[(words.view(RECORD).reshape(-1)["flags"] & AccountFlag.FROZEN) != 0, 2:4]
+    frozen = words[(words.view(RECORD_DTYPE).reshape(-1)["flags"] & AccountFlag.FROZEN) != 0, 2:4]
     if len(frozen):
         machine = replica.machine
-        under_way = await replica.applier.run(lambda: machine.chains_on(machine.book.find_accounts(frozen)))
-        await replica.chains_ended.ended(under_way, deadline_s)
+        under_way = await replica.applier.run(lambda: machine.find_transactions_on(machine.book.find_accounts(frozen)))
+        await replica.transaction_waiter.require_finished(under_way, deadline_s)
     return submission
 
 
 async def read_buckets(
-    replica: Replica, directory: Directory, request: ReadBucketsRequest, deadline_s: float
+    replica: Replica, directory: BucketIndex, request: ReadBucketsRequest, deadline_s: float
 ) -> ReadBucketsResponse:
     """Read the states of the requested buckets, or list a page of all buckets, with linearizable consistency.
 
@@ -132,59 +132,61 @@ async def read_buckets(
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, "the ids are not n x 16 bytes", field="ids"))
     if not request.ids:
         size = min(request.page_size or BUCKETS_PAGE_MAX, BUCKETS_PAGE_MAX)
-        while not await replica.read(AS_IT_IS, deadline_s, lambda: directory.look_on(replica.machine.book)):
+        while not await replica.read(CURRENT_STATE, deadline_s, lambda: directory.scan_more(replica.machine.book)):
             pass  # the first scan may cover millions of accounts, so records are applied in between
         return await replica.read(
             Consistency(),
             deadline_s,
-            lambda: _response(replica, directory.page(replica.machine.book, request.from_epoch, size)),
+            lambda: _build_response(replica, directory.page(replica.machine.book, request.from_epoch, size)),
         )
     ids: Words = np.frombuffer(request.ids, "<u8").reshape(-1, 2)
     require_count(len(ids), "ids")
 
     def job() -> ReadBucketsResponse:
-        return _response(replica, Page(states_of(replica.machine.book, ids), 0))
+        return _build_response(replica, BucketPage(read_bucket_states(replica.machine.book, ids), 0))
 
     if not request.whole:
         return await replica.read(Consistency(), deadline_s, job)
     requester_ids = {request.asking[offset : offset + ID_BYTES] for offset in range(0, len(request.asking), ID_BYTES)}
-    return await read_after(replica, Consistency(), deadline_s, lambda: _unsettled(replica, ids, requester_ids), job)
+    return await read_after_transactions(
+        replica, Consistency(), deadline_s, lambda: _find_unsettled(replica, ids, requester_ids), job
+    )
 
 
-def _unsettled(replica: Replica, ids: Words, asking: Container[bytes]) -> OpenAt:
+def _find_unsettled(replica: Replica, ids: Words, requester_ids: Container[bytes]) -> OpenReferences:
     """Return the undecided transactions and overdue reservations that could still change these accounts' balances.
 
     `requester_ids` names the transactions that are requesting this read. They are excluded, because one that has
     already reserved money in this group would wait for itself.
     """
     book = replica.machine.book
-    placed = book.place_accounts(ids)
+    placed = book.locate_accounts(ids)
     here = placed[placed >= 0]
-    transactions = replica.machine.chains_on(here[book.tables.in_doubt[here].any(axis=1)])
-    others = [book.tables.chains[row, 0:2].tobytes() not in asking for row in transactions[:, 0].tolist()]
-    overdue = replica.machine.overdue_on(here, replica.now_ns())
+    transactions = replica.machine.find_transactions_on(here[book.tables.in_doubt[here].any(axis=1)])
+    others = [book.tables.transactions[row, 0:2].tobytes() not in requester_ids for row in transactions[:, 0].tolist()]
+    overdue = replica.machine.find_overdue_on(here, replica.now_ns())
     return np.concatenate((transactions[np.array(others, np.bool_)], overdue))
 
 
-def states_of(book: Book, ids: Words) -> npt.NDArray[np.void]:
+def read_bucket_states(book: LedgerState, ids: Words) -> npt.NDArray[np.void]:
     """Return this group's `BUCKET_STATE`, shape (n,), for each account id, shape (n, 2)."""
-    placed = book.place_accounts(ids)
+    placed = book.locate_accounts(ids)
     words = np.zeros((len(ids), _STATE_WORDS), np.uint64)
     words[:, 0:2] = ids
     words[:, 5] = np.uint64(book.group) << _GROUP_SHIFT
-    words[ids[:, 0] == _FULL, 5] |= np.uint64(Presence.INTERNAL) << _PARTNER_SHIFT
+    words[ids[:, 0] == _ALL_64_BITS, 5] |= np.uint64(AccountPresence.INTERNAL) << _PARTNER_SHIFT
     here = np.flatnonzero(placed >= 0)
     words[here] = _states_at(book, placed[here]).view(np.uint64).reshape(-1, _STATE_WORDS)
     return words.view(BUCKET_STATE).reshape(-1)
 
 
-def _states_at(book: Book, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
+def _states_at(book: LedgerState, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
     """Build a `BUCKET_STATE` for the account at each of these table rows, whether or not it is split."""
     accounts = book.account_rows()
     heads = accounts[rows]
     words = np.zeros((len(rows), _STATE_WORDS), np.uint64)
     split = (heads[:, 14] & _BUCKET) != 0
-    presence = np.where(split, np.uint64(Presence.BUCKET), np.uint64(Presence.ACCOUNT))
+    presence = np.where(split, np.uint64(AccountPresence.BUCKET), np.uint64(AccountPresence.ACCOUNT))
     words[:, 0:2], words[:, 4] = heads[:, 0:2], heads[:, 13]
     words[:, 5] = heads[:, 14] & _LOW_HALF | presence << _PARTNER_SHIFT | np.uint64(book.group) << _GROUP_SHIFT
     words[:, 7:9], words[:, 11:19] = heads[:, 10:12], heads[:, 2:10]
@@ -194,7 +196,7 @@ def _states_at(book: Book, rows: npt.NDArray[np.int64]) -> npt.NDArray[np.void]:
     return words.view(BUCKET_STATE).reshape(-1)
 
 
-def missing_buckets(book: Book, words: Words, *, is_shared: bool) -> list[Fault]:
+def missing_buckets(book: LedgerState, rows: Words, *, is_shared: bool) -> list[Fault]:
     """Return a fault for each transfer, shape (n, 16), with an account that belongs to another group and has no bucket
     here.
 
@@ -202,15 +204,20 @@ def missing_buckets(book: Book, words: Words, *, is_shared: bool) -> list[Fault]
     to keep their order. Any thread may call this, because a bucket that is missed during its creation only causes a
     retry.
     """
-    is_missing = np.zeros(len(words), np.bool_)
+    is_missing = np.zeros(len(rows), np.bool_)
     for first in (2, 4):
-        is_missing |= book.place_accounts(words[:, first : first + 2]) < -1
+        is_missing |= book.locate_accounts(rows[:, first : first + 2]) < -1
     if not is_shared and is_missing.any():
-        is_missing |= np.maximum.accumulate(is_missing) & (faults_of(words) == 0)
-    return [at_item(_MISSING, int(item)) for item in np.flatnonzero(spread_over_chains(words, is_missing))]
+        is_missing |= np.maximum.accumulate(is_missing) & (faults_of(rows) == 0)
+    return [
+        with_item_index(_BUCKET_MISSING_FAULT, int(item))
+        for item in np.flatnonzero(spread_over_chains(rows, is_missing))
+    ]
 
 
-async def left_to_drivers(replica: Replica, words: Words, answered: Answered, deadline_s: float) -> Answered:
+async def defer_cross_group_retries(
+    replica: Replica, words: Words, answered: BatchResponse, deadline_s: float
+) -> BatchResponse:
     """Withhold the outcomes of retried transfers, shape (n, 16), that crossed groups before their account was split.
 
     The other group may not have applied the decision yet, and every kind except POST must wait for that, so the router
@@ -220,29 +227,35 @@ async def left_to_drivers(replica: Replica, words: Words, answered: Answered, de
     if not (results["flags"] & ResultFlag.REPLAYED).any():
         return answered
     is_replayed = (results["flags"] & ResultFlag.REPLAYED != 0) & (results["outcome"] == Outcome.POSTED)
-    replayed = np.flatnonzero(is_replayed & (kinds_of(words[:, 15]) != RecordKind.POST))
+    replayed = np.flatnonzero(is_replayed & (extract_kinds(words[:, 15]) != RecordKind.POST))
     if not len(replayed):
         return answered
     positions = results["position"][replayed]
     try:
-        rows = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.store.journal.rows_at(positions))
+        rows = await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.store.journal.rows_at(positions))
     except CallFailed as error:  # the batch is logged
         raise CallFailed(after_unknown(error.fault)) from error
     results = results.copy()
-    cross_group_items = replayed[steps_of_rows(rows) == Step.DECIDE]
-    results[cross_group_items] = NO_POSITION, 0, Outcome.UNSPECIFIED, ResultFlag.DECIDED_ELSEWHERE, replica.place.group
-    return Answered(results, answered.faults, answered.log_indexes)
+    cross_group_items = replayed[read_row_steps(rows) == Step.DECIDE]
+    results[cross_group_items] = (
+        NO_POSITION,
+        0,
+        Outcome.UNSPECIFIED,
+        ResultFlag.DECIDED_ELSEWHERE,
+        replica.identity.group,
+    )
+    return BatchResponse(results, answered.faults, answered.log_indexes)
 
 
-def _checked(packed: bytes) -> Words:
+def _parse_bucket_rows(packed: bytes) -> Words:
     if len(packed) % RECORD_BYTES or not 0 < len(packed) <= BATCH_TRANSFERS_MAX * RECORD_BYTES:
         message = f"the buckets to make are 1 to {BATCH_TRANSFERS_MAX} records of {RECORD_BYTES} bytes"
         raise CallFailed(invalid(Reason.BATCH_UNREADABLE, message, field="rows"))
-    rows = np.frombuffer(packed, RECORD)
+    rows = np.frombuffer(packed, RECORD_DTYPE)
     fits = (rows["kind"] == RecordKind.BUCKET) & (rows["timeout_s"] > 0)
-    fits &= (rows["flags"] & ~np.uint8(CARRIED_FLAGS)) == 0
-    fits &= (rows["flags"] & np.uint8(_LIMITS)) != np.uint8(_LIMITS)
-    for name in _UNUSED:
+    fits &= (rows["flags"] & ~np.uint8(BUCKET_COPIED_FLAGS)) == 0
+    fits &= (rows["flags"] & np.uint8(_BALANCE_LIMIT_FLAGS)) != np.uint8(_BALANCE_LIMIT_FLAGS)
+    for name in _UNUSED_FIELDS:
         fits &= rows[name] == 0
     words: Words = np.frombuffer(packed, "<u8").reshape(-1, 16)
     fits &= (words[:, 2] | words[:, 3]) != 0
@@ -254,7 +267,7 @@ def _checked(packed: bytes) -> Words:
     return words.copy()
 
 
-def _response(replica: Replica, page: Page) -> ReadBucketsResponse:
+def _build_response(replica: Replica, page: BucketPage) -> ReadBucketsResponse:
     read_point = replica.read_point()
     return ReadBucketsResponse(
         buckets=page.states.tobytes(),

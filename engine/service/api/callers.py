@@ -7,8 +7,8 @@ from typing import Final, NamedTuple
 from engine.core.bounds import IDENTITY_BYTES_MAX
 from engine.core.settings import Settings
 from engine.rpc.faults import CallFailed, stale_placement
-from engine.rpc.group_client import EPOCH_KEY, MOMENT_KEY, SPLIT_EPOCH_KEY, only_reads
-from engine.rpc.server import Context, Unary, Wrap
+from engine.rpc.group_client import EPOCH_KEY, SNAPSHOT_TIME_KEY, SPLIT_EPOCH_KEY, is_read_only
+from engine.rpc.server import Context, HandlerDecorator, UnaryHandler
 from engine.rpc.tcp_transport.frames import Metadata
 from engine.service.replica import Replica
 
@@ -19,11 +19,11 @@ AT_LEADER: Final = (("at-leader", "yes"),)
 
 They are refused after a second group takes over accounts.
 """
-SENDERS_KEPT: Final = 256
+METADATA_CACHE_SIZE: Final = 256
 """Size of the cache of parsed metadata. A router sends identical metadata with each request of a caller."""
 
 
-class Sender(NamedTuple):
+class RequestMetadata(NamedTuple):
     """The metadata that a router sends with a request. The fields are empty for callers that use no router."""
 
     identity: str
@@ -34,37 +34,37 @@ class Sender(NamedTuple):
     """Whether the router chose this group from its directory of split accounts, and not only by hash."""
     is_at_leader: bool
     """Whether the client posts directly to the leader. See `AT_LEADER`."""
-    moment_ns: int
+    snapshot_ns: int
     """The point in time for a consistent read across groups, or 0 to read the current state."""
 
 
-def sender_of(context: Context) -> Sender:
+def parse_request_metadata(context: Context) -> RequestMetadata:
     """Parse the metadata of a call."""
-    return _read(tuple(context.invocation_metadata() or ()))
+    return _parse_metadata(tuple(context.invocation_metadata() or ()))
 
 
-def identity_of(context: Context) -> str:
+def caller_identity(context: Context) -> str:
     """Return the caller that the router named, or else the call's peer address."""
-    return sender_of(context).identity or address_of(context)
+    return parse_request_metadata(context).identity or peer_address(context)
 
 
-def address_of(context: Context) -> str:
+def peer_address(context: Context) -> str:
     """Return the call's peer address, truncated to fit in a log record."""
     return context.peer()[:IDENTITY_BYTES_MAX]
 
 
-def as_identity(text: str) -> str:
+def truncate_identity(text: str) -> str:
     """Truncate a text to the size of a caller identity in a log record."""
     return text.encode()[:IDENTITY_BYTES_MAX].decode(errors="ignore")
 
 
-def require_placement(sender: Sender, replica: Replica) -> None:
+def require_placement(sender: RequestMetadata, replica: Replica) -> None:
     """Raise `CallFailed` if a router says that it placed this request by an older epoch than the group's own."""
     if sender.epoch is not None:
         require_epoch(sender.epoch, replica)
 
 
-def placed_by(sender: Sender, replica: Replica) -> int | None:
+def check_routing_epoch(sender: RequestMetadata, replica: Replica) -> int | None:
     """Return the placement epoch by which a batch was routed, or None if it names none.
 
     Raises `CallFailed` (PLACEMENT_STALE) for an outdated epoch.
@@ -73,12 +73,12 @@ def placed_by(sender: Sender, replica: Replica) -> int | None:
         require_placement(sender, replica)
         return sender.epoch
     settings = replica.settings()
-    if not owns_all(settings, replica.place.group):
+    if not owns_all_slots(settings, replica.identity.group):
         raise CallFailed(stale_placement("this group has only some of the accounts: post through a router"))
     return settings.placement_epoch
 
 
-def owns_all(settings: Settings, group: int) -> bool:
+def owns_all_slots(settings: Settings, group: int) -> bool:
     """Whether a group has every account of the cluster."""
     return all(slot_range.group == group for slot_range in settings.slots)
 
@@ -91,15 +91,15 @@ def require_epoch(epoch: int, replica: Replica) -> None:
         raise CallFailed(stale_placement(message))
 
 
-@lru_cache(SENDERS_KEPT)
-def _read(metadata: Metadata) -> Sender:
+@lru_cache(METADATA_CACHE_SIZE)
+def _parse_metadata(metadata: Metadata) -> RequestMetadata:
     headers: dict[str, str] = {}
     for key, value in metadata:
         if isinstance(value, str):
             headers.setdefault(key, value)
-    epoch, snapshot_time = headers.get(EPOCH_KEY, ""), headers.get(MOMENT_KEY, "")
-    return Sender(
-        as_identity(headers.get(IDENTITY_KEY, "")),
+    epoch, snapshot_time = headers.get(EPOCH_KEY, ""), headers.get(SNAPSHOT_TIME_KEY, "")
+    return RequestMetadata(
+        truncate_identity(headers.get(IDENTITY_KEY, "")),
         int(epoch) if epoch.isdecimal() else None,
         bool(headers.get(SPLIT_EPOCH_KEY)),
         AT_LEADER[0][0] in headers,
@@ -112,28 +112,28 @@ def _read(metadata: Metadata) -> Sender:
 # Groups learn of a cutover one after another. Mixing responses from before and after it would count the moved accounts
 # twice or not at all.
 
-HEARS_S_MAX: Final = 2.0
+EPOCH_WAIT_S_MAX: Final = 2.0
 """How long a read waits for this group to reach the sender's placement epoch.
 
 A group that is still behind after that serves the read anyway. Its own accounts have not moved, because it would have
 known of that immediately.
 """
-LOOK_S: Final = 0.01
+EPOCH_POLL_INTERVAL_S: Final = 0.01
 
 
-def by_placement(replica: Replica, wrap: Wrap) -> Wrap:
+def with_placement_check(replica: Replica, wrap: HandlerDecorator) -> HandlerDecorator:
     """Extend the handler wrapper `wrap` so that each read is served under a single placement epoch."""
-    return lambda path, read: wrap(path, _by_placement(replica, read) if only_reads(path) else read)
+    return lambda path, read: wrap(path, _wrap_read(replica, read) if is_read_only(path) else read)
 
 
-def _by_placement(replica: Replica, read: Unary) -> Unary:
+def _wrap_read(replica: Replica, read: UnaryHandler) -> UnaryHandler:
     async def call(data: bytes, context: Context) -> bytes:
-        sender = sender_of(context)
+        sender = parse_request_metadata(context)
         if sender.epoch is None:
             return await read(data, context)
-        deadline_s = asyncio.get_running_loop().time() + HEARS_S_MAX
+        deadline_s = asyncio.get_running_loop().time() + EPOCH_WAIT_S_MAX
         while replica.placement_epoch < sender.epoch and asyncio.get_running_loop().time() < deadline_s:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(EPOCH_POLL_INTERVAL_S)
         while True:
             require_placement(sender, replica)
             epoch_before = replica.placement_epoch

@@ -6,14 +6,14 @@ from typing import Final, NamedTuple, TypeAlias
 
 from google.protobuf.message import DecodeError
 
-from engine.core.reshard_history import path_to
+from engine.core.reshard_history import list_group_lineage
 from engine.rpc.batch import encode_varint
-from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, fate_unknown, unreadable
+from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, outcome_unknown, unreadable
 from engine.rpc.server import Context, deadline_s
 from engine.service.replica import Replica
-from engine.service.subscriptions.feed import Feed
+from engine.service.subscriptions.feed import JournalFeed
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.pages import Place, open_page
+from engine.storage.journal.pages import JournalCopyCursor, open_page
 from postingengine.v1.admin_service_pb2 import (
     LoggedRecord,
     MarkTimeRequest,
@@ -26,8 +26,8 @@ from postingengine.v1.admin_service_pb2 import (
 
 PAGE_BYTES_MAX: Final = 3 << 20
 """Maximum journal data per response. A node's messages are limited to 4 MiB."""
-LOOK_S: Final = 0.25
-RAW_JOURNAL: Final = frozenset({"ReadJournal"})
+SAVE_WAIT_S: Final = 0.25
+RAW_JOURNAL_METHODS: Final = frozenset({"ReadJournal"})
 _BLOCKS_TAG: Final = b"\x0a"
 """The protobuf tag of the `blocks` field in ReadJournalResponse."""
 
@@ -37,10 +37,10 @@ _Request: TypeAlias = MarkTimeRequest | ReadJournalRequest | NoteBackupRequest
 class JournalServicer:
     """Serves the three AdminService calls for copying the journal. Routers do not offer them."""
 
-    def __init__(self, replica: Replica, feed: Feed) -> None:
+    def __init__(self, replica: Replica, feed: JournalFeed) -> None:
         """Serve the journal that `feed` reads."""
         self._replica, self._feed = replica, feed
-        self._default_s = replica.place.config.limits.read_deadline_ms_default / 1000
+        self._default_timeout_s = replica.identity.config.limits.read_deadline_ms_default / 1000
 
     async def MarkTime(self, request: MarkTimeRequest, context: Context) -> MarkTimeResponse:  # noqa: N802
         """Log an empty record to mark the current time, and return the applied log index.
@@ -51,13 +51,13 @@ class JournalServicer:
         replica = self._replica
         replica.settings()
         if not replica.is_leader:
-            raise CallFailed(replica.not_leading())
+            raise CallFailed(replica.not_leader_fault())
         try:
-            async with asyncio.timeout_at(deadline_s(context, self._default_s)):
-                await replica.batcher.advance(replica.now_ns())
+            async with asyncio.timeout_at(deadline_s(context, self._default_timeout_s)):
+                await replica.batcher.advance_time(replica.now_ns())
                 return MarkTimeResponse(log_index=await replica.applier.run(lambda: replica.machine.applied_index))
         except TimeoutError:
-            raise CallFailed(fate_unknown("no response before the deadline; retry")) from None
+            raise CallFailed(outcome_unknown("no response before the deadline; retry")) from None
 
     async def ReadJournal(self, data: bytes, context: Context) -> bytes:  # noqa: N802
         """Return the next page of the journal, or of the log if the request asks for log records."""
@@ -67,27 +67,27 @@ class JournalServicer:
             raise CallFailed(unreadable("ReadJournalRequest")) from error
         self._require_same_cluster(request)
         if request.logged:
-            entries = self._replica.log.records_behind(request.after_log_index, PAGE_BYTES_MAX)
+            entries = self._replica.log.records_after(request.after_log_index, PAGE_BYTES_MAX)
             return ReadJournalResponse(
                 records=[LoggedRecord(**entry._asdict()) for entry in entries]
             ).SerializeToString()
-        if self._replica.machine.book.is_copied:  # the journal still belongs to the source group
+        if self._replica.machine.book.is_source_copy:  # the journal still belongs to the source group
             self._replica.settings()  # raises
-        loop, deadline = asyncio.get_running_loop(), deadline_s(context, self._default_s)
-        cursor = Place(request.after_log_index, request.position, request.skip_bytes)
+        loop, deadline = asyncio.get_running_loop(), deadline_s(context, self._default_timeout_s)
+        cursor = JournalCopyCursor(request.after_log_index, request.position, request.skip_bytes)
         while True:
             saves = self._feed.saved.count
-            path = () if cursor.log_index else self._path()
-            response = await self._feed.look(partial(_read, place=cursor, path=path))
+            path = () if cursor.log_index else self._journal_lineage()
+            response = await self._feed.run_on_journal(partial(_serialize_page, cursor=cursor, path=path))
             should_wait = response.is_empty and response.saved_log_index < request.until_log_index
             if not should_wait or loop.time() >= deadline:
                 return response.data
-            self._replica.applier.save_soon(LOOK_S)
-            await self._feed.saved.behind(saves, min(LOOK_S, deadline - loop.time()))
+            self._replica.applier.save_soon(SAVE_WAIT_S)
+            await self._feed.saved.wait_for_change(saves, min(SAVE_WAIT_S, deadline - loop.time()))
 
-    def _path(self) -> tuple[int, ...]:
-        settings, group = self._replica.machine.book.settings, self._replica.place.group
-        return (group,) if settings is None else path_to(settings.cuts, group)
+    def _journal_lineage(self) -> tuple[int, ...]:
+        settings, group = self._replica.machine.book.settings, self._replica.identity.group
+        return (group,) if settings is None else list_group_lineage(settings.cuts, group)
 
     async def NoteBackup(self, request: NoteBackupRequest, _: Context) -> NoteBackupResponse:  # noqa: N802
         """Record the time that the latest backup covers, for the metrics."""
@@ -97,7 +97,7 @@ class JournalServicer:
 
     def _require_same_cluster(self, request: _Request) -> None:
         """Raise `CallFailed` if the request is addressed to a different cluster or group."""
-        identity = self._replica.place
+        identity = self._replica.identity
         requested, own = (request.cluster_id, request.group), (identity.config.cluster_id, identity.group)
         if requested != own:
             own_description = "this is group {1} of cluster {0}".format(*own)
@@ -108,7 +108,7 @@ class JournalServicer:
             raise CallFailed(Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, message))
 
 
-class _Answer(NamedTuple):
+class _SerializedPage(NamedTuple):
     """A serialized ReadJournalResponse, with the fields needed to decide whether to wait for more data."""
 
     data: bytes
@@ -116,13 +116,13 @@ class _Answer(NamedTuple):
     saved_log_index: int
 
 
-def _read(journal: Journal, place: Place, path: tuple[int, ...]) -> _Answer:
+def _serialize_page(journal: Journal, cursor: JournalCopyCursor, path: tuple[int, ...]) -> _SerializedPage:
     """Serialize a journal page directly from the store, because each extra copy would take CPU time from posting."""
-    with open_page(journal, place, PAGE_BYTES_MAX) as page:
+    with open_page(journal, cursor, PAGE_BYTES_MAX) as page:
         other_fields = ReadJournalResponse(
             saved_log_index=page.saved_log_index, saved_position=page.saved_position, path=path
         )
         data = b"".join(
             (_BLOCKS_TAG, encode_varint(sum(map(len, page.blocks))), *page.blocks, other_fields.SerializeToString())
         )
-        return _Answer(data, not page.blocks, page.saved_log_index)
+        return _SerializedPage(data, not page.blocks, page.saved_log_index)

@@ -11,20 +11,27 @@ from engine.core.limit_zones import LimitZone
 from engine.core.records import Words
 from engine.core.roles import encode_roles
 from engine.core.settings import Settings
-from engine.core.settings_change import AwaitCut, BecomeCluster, Change, CutSlots, changed, decode_change
+from engine.core.settings_change import (
+    AwaitCutover,
+    BecomeCluster,
+    MoveSlots,
+    SettingsChange,
+    apply_settings_change,
+    decode_change,
+)
 from engine.exit_codes import EngineStopped
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.rpc.faults import CallFailed, Fault, Reason, fate_unknown, invalid, overloaded, unavailable
-from engine.service.api.callers import as_identity, require_epoch
-from engine.service.limit_days import keep_day_ends
-from engine.service.reading.atomic_reads import AS_IT_IS
+from engine.rpc.faults import CallFailed, Fault, Reason, invalid, outcome_unknown, overloaded, unavailable
+from engine.service.api.callers import require_epoch, truncate_identity
+from engine.service.limit_days import ensure_day_ends_logged
+from engine.service.reading.atomic_reads import CURRENT_STATE
 from engine.service.replica import Replica
-from engine.service.resharding.cutover_participant import await_cut, end_attempt, make_cut
+from engine.service.resharding.cutover_participant import end_attempt, log_cutover, log_cutover_announcement
 from engine.service.upgrade import upgrade_fault
 from engine.settings.ledgers import ledger_messages
 from postingengine.v1.types_pb2 import Consistency
 
-_HALF = np.uint64(0xFFFFFFFF)
+_LOW_32_BITS = np.uint64(0xFFFFFFFF)
 
 
 async def change_ledgers(
@@ -34,29 +41,33 @@ async def change_ledgers(
 
     `address` identifies the sender, `deadline_s` is in event loop time, and `epoch` is the sender's placement epoch.
     """
-    change = _read(request.change)
-    if isinstance(change, AwaitCut):
-        since_ns = await _await_cut(replica, change, epoch, _identity(request.changed_by, address), request.patience_ms)
+    change = _parse_change(request.change)
+    if isinstance(change, AwaitCutover):
+        since_ns = await _handle_cutover_announcement(
+            replica, change, epoch, _format_identity(request.changed_by, address), request.patience_ms
+        )
         return ChangeLedgersResponse(as_of=since_ns)
     if epoch is not None:
         require_epoch(epoch, replica)
-    if isinstance(change, CutSlots):
-        identity = _identity(request.changed_by, address)
-        await make_cut(replica, change, identity, request.not_before, request.attempt)
+    if isinstance(change, MoveSlots):
+        identity = _format_identity(request.changed_by, address)
+        await log_cutover(replica, change, identity, request.not_before, request.attempt)
         return ChangeLedgersResponse(as_of=replica.machine.book.last_timestamp_ns)
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
-    if change is not None and changed(settings, change) is not None:
-        await replica.chain_pause.require_settled(replica.now_ns())
+    if change is not None and apply_settings_change(settings, change) is not None:
+        await replica.cross_group_pause.require_no_recent_cutover(replica.now_ns())
         try:
             async with asyncio.timeout_at(deadline_s):
-                await replica.batcher.change(request.change, _identity(request.changed_by, address))
+                await replica.batcher.log_change(request.change, _format_identity(request.changed_by, address))
         except TimeoutError:
-            raise CallFailed(fate_unknown("no response before the deadline; retry")) from None
+            raise CallFailed(outcome_unknown("no response before the deadline; retry")) from None
         settings = await replica.read(Consistency(stale=Consistency.Stale()), deadline_s, replica.settings)
-    if has_limits := bool(replica.machine.book.allowance_count):
-        await keep_day_ends(replica, _identity(request.changed_by, address), deadline_s)
+    if has_limits := bool(replica.machine.book.velocity_row_count):
+        await ensure_day_ends_logged(replica, _format_identity(request.changed_by, address), deadline_s)
     first_record_ns = (
-        0 if settings.days.closed else await replica.read(AS_IT_IS, deadline_s, lambda: _begun_ns(replica))
+        0
+        if settings.days.closed
+        else await replica.read(CURRENT_STATE, deadline_s, lambda: _first_record_time_ns(replica))
     )
     return ChangeLedgersResponse(
         ledgers=ledger_messages(settings.ledgers),
@@ -69,7 +80,9 @@ async def change_ledgers(
     )
 
 
-async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, identity: str, patience_ms: int) -> int:
+async def _handle_cutover_announcement(
+    replica: Replica, change: AwaitCutover, epoch: int | None, identity: str, patience_ms: int
+) -> int:
     """Handle a cutover announcement and return its attempt id, or handle "the attempt is over" and return 0.
 
     Groups are added one at a time, each after all groups know of the previous one, so that an epoch means the same
@@ -78,15 +91,15 @@ async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, iden
     For the source group, `is_over` is a request to end the attempt. Success guarantees that no account has moved or
     will move without a new announcement. For other groups it is a hint to query the source group now.
     """
-    pause, new_group = replica.chain_pause, change.group
+    pause, new_group = replica.cross_group_pause, change.group
     if not replica.is_leader:
-        raise CallFailed(replica.not_leading())
-    source = pause.source_of(new_group) if change.source is None else change.source
-    if change.is_over and source not in (None, replica.place.group):
-        pause.ask_now(new_group)
+        raise CallFailed(replica.not_leader_fault())
+    source = pause.find_source_group(new_group) if change.source is None else change.source
+    if change.is_over and source not in (None, replica.identity.group):
+        pause.mark_overdue(new_group)
         return 0
-    if not change.is_over and (source is None or pause.source_of(new_group) is None):
-        message = f"cluster.yml of group {replica.place.group} has no group {new_group} yet: reload it"
+    if not change.is_over and (source is None or pause.find_source_group(new_group) is None):
+        message = f"cluster.yml of group {replica.identity.group} has no group {new_group} yet: reload it"
         raise CallFailed(unavailable(Reason.GROUP_UNKNOWN, message))
     await replica.barrier()  # an earlier leader may have logged another cutover
     own_epoch = await replica.applier.run(lambda: replica.placement_epoch)
@@ -95,34 +108,34 @@ async def _await_cut(replica: Replica, change: AwaitCut, epoch: int | None, iden
     if change.is_over or source is None:
         await end_attempt(replica, new_group, identity)
         return 0
-    pause.require_free(new_group)
-    return await await_cut(replica, new_group, source, identity, patience_ms / 1000)
+    pause.require_no_other_cutover(new_group)
+    return await log_cutover_announcement(replica, new_group, source, identity, patience_ms / 1000)
 
 
-def _begun_ns(replica: Replica) -> int:
+def _first_record_time_ns(replica: Replica) -> int:
     """Return when the group's first record was logged. On the apply thread."""
     first = replica.machine.store.journal.block_at(0)
     return 0 if first is None else first.header.timestamp_ns
 
 
-def not_in_use(settings: Settings, accounts: Words) -> list[Fault]:
+def find_inactive_ledger_faults(settings: Settings, accounts: Words) -> list[Fault]:
     """Return a fault for each new account, shape (n, 16), whose ledger is still being added and may be unknown to other
     groups.
     """
     if not settings.announced:
         return []
-    ledgers = accounts[:, 14] & _HALF
+    ledgers = accounts[:, 14] & _LOW_32_BITS
     codes = {ledger.ledger: ledger.code for ledger in settings.ledgers}
     items = np.flatnonzero(np.isin(ledgers, settings.announced)).tolist()
-    return [_not_in_use(item, codes[int(ledgers[item])]) for item in items]
+    return [_inactive_ledger_fault(item, codes[int(ledgers[item])]) for item in items]
 
 
-def _not_in_use(item: int, code: str) -> Fault:
+def _inactive_ledger_fault(item: int, code: str) -> Fault:
     message = f"ledger {code} is being added, and some group may not know it yet; if this lasts, add it again"
     return unavailable(Reason.LEDGER_NOT_IN_USE, message)._replace(item=item, field="ledger")
 
 
-def _read(change: bytes) -> Change | None:
+def _parse_change(change: bytes) -> SettingsChange | None:
     try:
         decoded = decode_change(change) if change else None
     except EngineStopped as error:
@@ -136,6 +149,6 @@ def _read(change: bytes) -> Change | None:
     return decoded
 
 
-def _identity(changed_by: str, address: str) -> str:
+def _format_identity(changed_by: str, address: str) -> str:
     """Combine a user name and an address into a caller identity that fits in a log record."""
-    return as_identity(f"{changed_by} at {address}" if changed_by else address)
+    return truncate_identity(f"{changed_by} at {address}" if changed_by else address)

@@ -4,8 +4,8 @@ changes.
 
 from typing import Final, TypeAlias
 
-from engine.core.cross_group.step_record import StepRecord, StepsDamaged, decode_steps
-from engine.core.cross_group.step_responses import encode_answers
+from engine.core.cross_group.step_record import StepRecord, StepsDecodeError, decode_steps
+from engine.core.cross_group.step_responses import encode_step_responses
 from engine.core.records import RECORD_BYTES
 from engine.peer.v1.peer_service_pb2 import (
     ChangeLedgersRequest,
@@ -23,18 +23,18 @@ from engine.peer.v1.peer_service_pb2 import (
     StepRequest,
     StepResponse,
 )
-from engine.rpc.batch import attempt_of
+from engine.rpc.batch import clamp_attempt
 from engine.rpc.faults import FAILED_PRECONDITION, CallFailed, Fault, Reason, invalid
 from engine.rpc.server import Context, deadline_s
 from engine.rpc.steps import ANY_PLACEMENT
 from engine.rpc.texts import read_texts
-from engine.service.api.buckets import Directory, make_buckets, read_buckets
-from engine.service.api.callers import identity_of, require_epoch, sender_of
+from engine.service.api.buckets import BucketIndex, make_buckets, read_buckets
+from engine.service.api.callers import caller_identity, parse_request_metadata, require_epoch
 from engine.service.api.ledgers import change_ledgers
-from engine.service.api.transaction_steps import require_sound, step
+from engine.service.api.transaction_steps import handle_steps, validate_steps
 from engine.service.replica import Replica
 from engine.service.reused_ids.worker import find_ids
-from engine.service.writing.step_queue import LoneStep, read_lone_step
+from engine.service.writing.step_queue import SingleStep, parse_single_step
 from engine.service.writing.submission import Caller
 
 _Request: TypeAlias = (
@@ -56,31 +56,33 @@ class PeerServicer:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._directory = Directory()
-        self._default_s = replica.place.config.limits.post_deadline_ms_default / 1000
+        self._directory = BucketIndex()
+        self._default_timeout_s = replica.identity.config.limits.post_deadline_ms_default / 1000
 
     async def Step(self, request: StepRequest, context: Context) -> StepResponse:  # noqa: N802 - the contract's name
         """Check the sender and its placement, then log the steps."""
         self._require_same_cluster(request)
         if request.placement_epoch != ANY_PLACEMENT:
             require_epoch(request.placement_epoch, self._replica)
-        steps: StepRecord | LoneStep | None = (
-            None if request.attempt > 1 else read_lone_step(request.rows, request.steps, request.group)
+        steps: StepRecord | SingleStep | None = (
+            None if request.attempt > 1 else parse_single_step(request.rows, request.steps, request.group)
         )
         if steps is None:
-            record = _decoded(request)
-            steps = record._replace(compact=require_sound(record, request.group))
+            record = _decode_request(request)
+            steps = record._replace(compact=validate_steps(record, request.group))
         epoch = None if request.placement_epoch == ANY_PLACEMENT else request.placement_epoch
-        caller = Caller(identity_of(context), attempt_of(request.attempt), epoch=epoch)
-        deadline = deadline_s(context, self._default_s)
-        result = await step(self._replica, steps, caller, deadline, looks_first=request.attempt > 1)
-        return StepResponse(answers=encode_answers(result.answers), log_index=result.log_index)
+        caller = Caller(caller_identity(context), clamp_attempt(request.attempt), epoch=epoch)
+        deadline = deadline_s(context, self._default_timeout_s)
+        result = await handle_steps(self._replica, steps, caller, deadline, check_stored_first=request.attempt > 1)
+        return StepResponse(answers=encode_step_responses(result.answers), log_index=result.log_index)
 
     async def MakeBuckets(self, request: MakeBucketsRequest, context: Context) -> MakeBucketsResponse:  # noqa: N802
         """Create buckets of split accounts through the log."""
         self._require_same_cluster(request)
-        caller = Caller(identity_of(context), attempt_of(request.attempt), epoch=sender_of(context).epoch)
-        deadline = deadline_s(context, self._default_s)
+        caller = Caller(
+            caller_identity(context), clamp_attempt(request.attempt), epoch=parse_request_metadata(context).epoch
+        )
+        deadline = deadline_s(context, self._default_timeout_s)
         submission = await make_buckets(self._replica, request.rows, caller, deadline, not_before_ns=request.not_before)
         # after a cutover, each row is logged twice
         results = submission.results[:: len(submission.results) * RECORD_BYTES // len(request.rows)]
@@ -89,51 +91,53 @@ class PeerServicer:
     async def ReadBuckets(self, request: ReadBucketsRequest, context: Context) -> ReadBucketsResponse:  # noqa: N802
         """Read buckets with linearizable consistency."""
         self._require_same_cluster(request)
-        deadline = deadline_s(context, self._default_s)
+        deadline = deadline_s(context, self._default_timeout_s)
         return await read_buckets(self._replica, self._directory, request, deadline)
 
     async def FindIds(self, request: FindIdsRequest, context: Context) -> FindIdsResponse:  # noqa: N802
         """Look up which ids this group has on record, with linearizable consistency and off the apply thread."""
         self._require_same_cluster(request)
-        indexes = await find_ids(self._replica, request.ids, deadline_s(context, self._default_s))
+        indexes = await find_ids(self._replica, request.ids, deadline_s(context, self._default_timeout_s))
         return FindIdsResponse(indexes=indexes.tolist())
 
     async def ReadReusedIds(self, request: ReadReusedIdsRequest, _: Context) -> ReadReusedIdsResponse:  # noqa: N802
         """Return the leader's findings about reused ids to a follower."""
         self._require_same_cluster(request)
         if not self._replica.is_leader:
-            raise CallFailed(self._replica.not_leading())
-        return self._replica.reused_ids.said
+            raise CallFailed(self._replica.not_leader_fault())
+        return self._replica.reused_ids.report
 
     async def KeepTexts(self, request: KeepTextsRequest, context: Context) -> KeepTextsResponse:  # noqa: N802
         """Log the texts that later rows will refer to."""
         self._require_same_cluster(request)
-        deadline = deadline_s(context, self._default_s)
-        await self._replica.keep_texts(read_texts(request.texts), deadline, frees=request.frees)
+        deadline = deadline_s(context, self._default_timeout_s)
+        await self._replica.log_texts(read_texts(request.texts), deadline, frees=request.frees)
         return KeepTextsResponse()
 
     async def ChangeLedgers(self, request: ChangeLedgersRequest, context: Context) -> ChangeLedgersResponse:  # noqa: N802
         """Log a change to the group's settings, such as ledgers, roles, business days or a cutover."""
         self._require_same_cluster(request)
-        epoch, deadline = sender_of(context).epoch, deadline_s(context, self._default_s)
-        return await change_ledgers(self._replica, request, identity_of(context), deadline, epoch)
+        epoch, deadline = parse_request_metadata(context).epoch, deadline_s(context, self._default_timeout_s)
+        return await change_ledgers(self._replica, request, caller_identity(context), deadline, epoch)
 
     def _require_same_cluster(self, request: _Request) -> None:
-        identity = self._replica.place
+        identity = self._replica.identity
         if request.cluster_id != identity.config.cluster_id:
             raise CallFailed(
-                _elsewhere(
+                _wrong_destination_fault(
                     f"this request is for cluster {request.cluster_id}, but this node belongs to another cluster"
                 )
             )
         if request.group != identity.group:
-            raise CallFailed(_elsewhere(f"this node serves group {identity.group}, not group {request.group}"))
+            raise CallFailed(
+                _wrong_destination_fault(f"this node serves group {identity.group}, not group {request.group}")
+            )
 
 
-def _decoded(request: StepRequest) -> StepRecord:
+def _decode_request(request: StepRequest) -> StepRecord:
     try:
         record = decode_steps(request.rows, request.steps)
-    except StepsDamaged as damaged:
+    except StepsDecodeError as damaged:
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, str(damaged), field="steps")) from damaged
     if not 1 <= len(record.steps) <= STEPS_MAX:
         message = f"a call carries 1 to {STEPS_MAX} steps, not {len(record.steps)}; split it"
@@ -141,5 +145,5 @@ def _decoded(request: StepRequest) -> StepRecord:
     return record
 
 
-def _elsewhere(message: str) -> Fault:
+def _wrong_destination_fault(message: str) -> Fault:
     return Fault(FAILED_PRECONDITION, Reason.CLUSTER_DIFFERS, f"{message}; compare the cluster.yml of both")

@@ -16,204 +16,238 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.bounds import CHAIN_GROUPS_MAX, GROUPS_MAX, LOG_RECORD_BYTES_MAX
+from engine.core.bounds import GROUPS_MAX, LOG_RECORD_BYTES_MAX, TRANSACTION_GROUPS_MAX
 from engine.core.cross_group.batched_transactions import batched_digests
-from engine.core.cross_group.plan import ChainFault, Plan, Side, chain_of, inner_originals
-from engine.core.cross_group.states import JUDGED, WHOLE, Step, lifecycle
-from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured, step_words, take_steps
-from engine.core.cross_group.step_responses import IN_DOUBT, OTHER_CHAIN, StepAnswers, join_answers, split_answers
-from engine.core.kernel.step_payload import are_batched
-from engine.core.ledger_state import Book
-from engine.core.records import LINKED_BIT, RECORD_BYTES, Flag, Words, flags_of
+from engine.core.cross_group.plan import (
+    LegGroups,
+    PlanFault,
+    TransactionPlan,
+    build_transaction,
+    originals_within_chain,
+)
+from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, VALIDATED_STEPS, Step, build_transition_table
+from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured_step_mask, select_steps, step_words
+from engine.core.cross_group.step_responses import (
+    IN_DOUBT,
+    OTHER_TRANSACTION,
+    StepResponses,
+    join_step_responses,
+    split_step_responses,
+)
+from engine.core.kernel.step_payload import are_single_transfer_steps
+from engine.core.ledger_state import LedgerState
+from engine.core.records import LINKED_BIT, RECORD_BYTES, Flag, Words, extract_flags
 from engine.core.validation import fault_text, faults_of
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, invalid
-from engine.service.account_metadata import earlier_replicas
-from engine.service.recovery.outbox import Ahead
+from engine.service.account_metadata import outdated_replicas
+from engine.service.recovery.outbox import BlockingTransaction
 from engine.service.replica import Replica
 from engine.service.upgrade import upgrade_fault
 from engine.service.writing.in_doubt import accounts_in_doubt
-from engine.service.writing.step_queue import LoneStep, judges_exempt, slice_steps
-from engine.service.writing.submission import Caller, reserved_before
-from engine.storage.cross_group.open_transactions import RESERVED_NS, OpenAt, OpenChain
+from engine.service.writing.step_queue import SingleStep, slice_steps, validates_exempt_transfer
+from engine.service.writing.submission import Caller, count_duplicate_prepares
+from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences, OpenTransaction
 
-_ACCEPTED: Final = lifecycle() != 0
+_ACCEPTED: Final = build_transition_table() != 0
 """Table of shape (states, steps) that says whether a transaction in a state accepts a step."""
 
-DOUBTS_MAX: Final = 64
+ACCOUNT_PAIRS_PER_JOB_MAX: Final = 64
 """Maximum number of account pairs for which one apply-thread job looks up blocking transactions."""
-BLOCKING_MAX: Final = 32
+BLOCKERS_MAX: Final = 32
 """Maximum number of blocking transactions examined per lookup, oldest first."""
 
-LINKED_MAX: Final = 64
+MULTI_LEG_PER_JOB_MAX: Final = 64
 """Maximum number of multi-leg transactions read per apply-thread job, which takes about 20 ms."""
 
-_LATE: Final = "the deadline passed before the stored states were read; send the same steps again"
+_DEADLINE_PASSED_MESSAGE: Final = "the deadline passed before the stored states were read; send the same steps again"
 
 
-class Stepped(NamedTuple):
+class StepBatchResult(NamedTuple):
     """The responses to a batch of steps, and the log index that they reflect."""
 
-    answers: StepAnswers
+    answers: StepResponses
     log_index: int
     """A log index at which every reported state is applied, or 0 if the responses report no state."""
 
 
-async def step(
-    replica: Replica, record: StepRecord | LoneStep, caller: Caller, deadline_s: float, *, looks_first: bool
-) -> Stepped:
+async def handle_steps(
+    replica: Replica, record: StepRecord | SingleStep, caller: Caller, deadline_s: float, *, check_stored_first: bool
+) -> StepBatchResult:
     """Apply validated steps, each at most once, and return their responses.
 
     `check_stored_first` means that some steps may already be on record, and is never set for a `SingleStep`.
     `deadline_s` is in event loop time. Raises `CallFailed` unless every step gets a response.
     """
-    await replica.accounts_come(deadline_s)
+    await replica.wait_for_accounts(deadline_s)
     if not replica.is_leader:
-        raise CallFailed(replica.not_leading())
-    if judges_exempt(record) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
+        raise CallFailed(replica.not_leader_fault())
+    if validates_exempt_transfer(record) and (version_fault := upgrade_fault(replica, "LIMIT_EXEMPT")):
         raise CallFailed(version_fault)
-    if isinstance(record, LoneStep):
-        return await _logged(replica, record, caller, deadline_s)
-    if not record.compact and measured(record.steps).any() and (earlier := earlier_replicas(replica)):
-        message = f"replica {earlier[0]} of group {replica.place.group} would stop at these steps: finish the upgrade"
+    if isinstance(record, SingleStep):
+        return await _log_unless_in_doubt(replica, record, caller, deadline_s)
+    if not record.compact and measured_step_mask(record.steps).any() and (earlier := outdated_replicas(replica)):
+        message = (
+            f"replica {earlier[0]} of group {replica.identity.group} would stop at these steps: finish the upgrade"
+        )
         raise CallFailed(invalid(Reason.STEPS_UNREADABLE, message))
-    needs_lookup = np.full(len(record.steps), looks_first) | (record.steps["step"] == Step.ASK)
+    needs_lookup = np.full(len(record.steps), check_stored_first) | (record.steps["step"] == Step.ASK)
     if not needs_lookup.any():
-        return await _logged(replica, record, caller, deadline_s)
-    queried = take_steps(record, needs_lookup)
-    stored = await _found(replica, queried, deadline_s)
+        return await _log_unless_in_doubt(replica, record, caller, deadline_s)
+    queried = select_steps(record, needs_lookup)
+    stored = await _read_stored_states(replica, queried, deadline_s)
     stored_index = replica.machine.applied_index
     is_on_record = ~_accepts(stored, queried.steps["step"])
     answered = np.zeros(len(needs_lookup), np.bool_)
     answered[needs_lookup] = is_on_record
-    replica.note_duplicates(reserved_before(queried, stored.answers, replica.place.group))
+    replica.note_duplicates(count_duplicate_prepares(queried, stored.entries, replica.identity.group))
     if answered.all():
-        return Stepped(stored, stored_index)
-    logged = await _logged(replica, take_steps(record, ~answered), caller, deadline_s)
-    return Stepped(_woven(answered, _chosen(stored, is_on_record), logged.answers), max(stored_index, logged.log_index))
+        return StepBatchResult(stored, stored_index)
+    logged = await _log_unless_in_doubt(replica, select_steps(record, ~answered), caller, deadline_s)
+    return StepBatchResult(
+        _interleave_responses(answered, _select_responses(stored, is_on_record), logged.answers),
+        max(stored_index, logged.log_index),
+    )
 
 
-async def _found(replica: Replica, asked: StepRecord, deadline_s: float) -> StepAnswers:
+async def _read_stored_states(replica: Replica, queried: StepRecord, deadline_s: float) -> StepResponses:
     """Read the stored states of the steps' transactions from applied state, after a read barrier if any step is ASK."""
     try:
         async with asyncio.timeout_at(deadline_s):
-            if (asked.steps["step"] == Step.ASK).any():
+            if (queried.steps["step"] == Step.ASK).any():
                 await replica.barrier()
-            return join_answers(
-                [await replica.applier.run(partial(replica.machine.asked, part)) for part in _in_turns(asked)]
+            return join_step_responses(
+                [
+                    await replica.applier.run(partial(replica.machine.read_stored_responses, part))
+                    for part in _split_into_jobs(queried)
+                ]
             )
     except TimeoutError:
-        raise CallFailed(deadline_passed(_LATE)) from None
+        raise CallFailed(deadline_passed(_DEADLINE_PASSED_MESSAGE)) from None
 
 
-def _in_turns(asked: StepRecord) -> list[StepRecord]:
+def _split_into_jobs(queried: StepRecord) -> list[StepRecord]:
     """Split steps into jobs with few multi-leg transactions each, so that records can be applied between the jobs."""
-    turns = np.cumsum(asked.steps["legs"] > 1) // LINKED_MAX
+    turns = np.cumsum(queried.steps["legs"] > 1) // MULTI_LEG_PER_JOB_MAX
     edges = [0, *(np.flatnonzero(np.diff(turns)) + 1).tolist(), len(turns)]
-    return [slice_steps(asked, first, last) for first, last in pairwise(edges)]
+    return [slice_steps(queried, first, last) for first, last in pairwise(edges)]
 
 
-async def _logged(replica: Replica, steps: StepRecord | LoneStep, caller: Caller, deadline_s: float) -> Stepped:
+async def _log_unless_in_doubt(
+    replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
+) -> StepBatchResult:
     """Log steps, except those that are cached as still in doubt, and return the responses to all."""
-    if not replica.steps_in_doubt.are_known:
-        return await _judged(replica, steps, caller, deadline_s)
-    record = steps.record() if isinstance(steps, LoneStep) else steps
-    still_in_doubt, cached = await replica.steps_in_doubt.still(record)
+    if not replica.steps_in_doubt.has_entries:
+        return await _log_and_apply(replica, steps, caller, deadline_s)
+    record = steps.record() if isinstance(steps, SingleStep) else steps
+    still_in_doubt, cached = await replica.steps_in_doubt.find_still_in_doubt(record)
     if not still_in_doubt.any():
-        return await _judged(replica, steps, caller, deadline_s)
-    await _attend(replica, take_steps(record, still_in_doubt), cached, caller)
+        return await _log_and_apply(replica, steps, caller, deadline_s)
+    await _handle_in_doubt(replica, select_steps(record, still_in_doubt), cached, caller)
     if still_in_doubt.all():
-        return Stepped(cached, 0)
-    result = await _judged(replica, take_steps(record, ~still_in_doubt), caller, deadline_s)
-    return Stepped(_woven(still_in_doubt, cached, result.answers), result.log_index)
+        return StepBatchResult(cached, 0)
+    result = await _log_and_apply(replica, select_steps(record, ~still_in_doubt), caller, deadline_s)
+    return StepBatchResult(_interleave_responses(still_in_doubt, cached, result.answers), result.log_index)
 
 
-async def _judged(replica: Replica, steps: StepRecord | LoneStep, caller: Caller, deadline_s: float) -> Stepped:
+async def _log_and_apply(
+    replica: Replica, steps: StepRecord | SingleStep, caller: Caller, deadline_s: float
+) -> StepBatchResult:
     submission = await replica.step(steps, caller, deadline_s)
-    answers = submission.whole_answer()
-    if answers.answers["flags"].any():
-        replica.note_duplicates(reserved_before(submission.record, answers.answers, replica.place.group))
-        if (answers.answers["flags"] & IN_DOUBT).any():
-            await replica.steps_in_doubt.note(submission.record, answers.answers)
-            await _attend(replica, submission.record, answers, caller)
-    return Stepped(answers, submission.log_index)
+    answers = submission.joined_responses()
+    if answers.entries["flags"].any():
+        replica.note_duplicates(count_duplicate_prepares(submission.record, answers.entries, replica.identity.group))
+        if (answers.entries["flags"] & IN_DOUBT).any():
+            await replica.steps_in_doubt.remember(submission.record, answers.entries)
+            await _handle_in_doubt(replica, submission.record, answers, caller)
+    return StepBatchResult(answers, submission.log_index)
 
 
-async def _attend(replica: Replica, record: StepRecord, answers: StepAnswers, caller: Caller) -> None:
+async def _handle_in_doubt(replica: Replica, record: StepRecord, answers: StepResponses, caller: Caller) -> None:
     """Start expiry of the overdue reservations that block in-doubt steps, and tell a recovery worker which transaction
     blocks each step.
     """
-    doubts = np.flatnonzero(answers.answers["flags"] & IN_DOUBT)
-    accounts, pair_indexes = np.unique(accounts_in_doubt(record, answers.answers, doubts), axis=0, return_inverse=True)
+    doubts = np.flatnonzero(answers.entries["flags"] & IN_DOUBT)
+    accounts, pair_indexes = np.unique(accounts_in_doubt(record, answers.entries, doubts), axis=0, return_inverse=True)
     await _end_overdue(replica, accounts.reshape(-1, 2))
     if caller.epoch is None and caller.attempt > 1:  # the sender is a recovery worker
-        blockers = await _ahead_on(replica, accounts)
+        blockers = await _find_greatest_blockers(replica, accounts)
         for number, pair_index in zip(doubts.tolist(), pair_indexes.reshape(-1).tolist(), strict=True):
             if (blocker := blockers[pair_index]) is not None:
-                answers.answers["digest"][number] = np.void(blocker.digest)
-                answers.answers["timestamp"][number] = blocker.hops
+                answers.entries["digest"][number] = np.void(blocker.digest)
+                answers.entries["timestamp"][number] = blocker.hops
 
 
 async def _end_overdue(replica: Replica, accounts: Words) -> None:
     """Start recovery of the overdue reservations on these accounts, ids of shape (n, 2)."""
     machine = replica.machine
 
-    def overdue() -> list[OpenChain]:
+    def overdue() -> list[OpenTransaction]:
         rows = machine.book.find_accounts(accounts)
-        return machine.opened_at(machine.overdue_on(rows[rows >= 0], replica.now_ns()), BLOCKING_MAX)
+        return machine.describe_oldest_open(machine.find_overdue_on(rows[rows >= 0], replica.now_ns()), BLOCKERS_MAX)
 
-    replica.chains_ended.drive(await replica.applier.run(overdue))
+    replica.transaction_waiter.drive(await replica.applier.run(overdue))
 
 
-async def _ahead_on(replica: Replica, accounts: Words) -> list[Ahead | None]:
+async def _find_greatest_blockers(replica: Replica, accounts: Words) -> list[BlockingTransaction | None]:
     """Return the blocking transaction with the greatest digest for each account pair, shape (n, 4).
 
     Every pair is examined, because a deadlock could otherwise stay hidden behind other waiters. See
     `engine.service.recovery.outbox`.
     """
-    machine, deadlocks, blockers = replica.machine, replica.circles, list[Ahead | None]()
+    machine, deadlocks, blockers = replica.machine, replica.deadlock_detector, list[BlockingTransaction | None]()
 
     def blocking(pairs: Words) -> list[dict[bytes, bytes]]:
-        opened = (machine.chains_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
-        return [_digests(machine.book, transactions) for transactions in opened]
+        opened = (machine.find_transactions_on(machine.book.find_accounts(pair.reshape(2, 2))) for pair in pairs)
+        return [_oldest_ids_by_digest(machine.book, transactions) for transactions in opened]
 
-    for first in range(0, len(accounts), DOUBTS_MAX):
-        for chains in await replica.applier.run(partial(blocking, accounts[first : first + DOUBTS_MAX])):
-            blockers.append(None if any(map(deadlocks.waited_for, chains.values())) else deadlocks.ahead(chains))
+    for first in range(0, len(accounts), ACCOUNT_PAIRS_PER_JOB_MAX):
+        for chains in await replica.applier.run(partial(blocking, accounts[first : first + ACCOUNT_PAIRS_PER_JOB_MAX])):
+            blockers.append(
+                None
+                if any(map(deadlocks.blocking_groups, chains.values()))
+                else deadlocks.find_greatest_blocker(chains)
+            )
     return blockers
 
 
-def _digests(book: Book, opened: OpenAt) -> dict[bytes, bytes]:
+def _oldest_ids_by_digest(book: LedgerState, opened: OpenReferences) -> dict[bytes, bytes]:
     """Map digest to id for the oldest of the given open transactions."""
-    oldest = opened[np.argsort(opened[:, RESERVED_NS], kind="stable")[:BLOCKING_MAX], 0]
-    return {chain[2:].tobytes(): chain[:2].tobytes() for chain in book.tables.chains[oldest, :4]}
+    oldest = opened[np.argsort(opened[:, RESERVED_NS_COLUMN], kind="stable")[:BLOCKERS_MAX], 0]
+    return {chain[2:].tobytes(): chain[:2].tobytes() for chain in book.tables.transactions[oldest, :4]}
 
 
-def _accepts(found: StepAnswers, steps: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:
+def _accepts(stored: StepResponses, steps: npt.NDArray[np.uint8]) -> npt.NDArray[np.bool_]:
     """Return a mask, shape (s,), of the steps that would change their transaction's stored state."""
-    same = (found.answers["flags"] & OTHER_CHAIN) == 0
-    accepted: npt.NDArray[np.bool_] = _ACCEPTED[found.answers["state"], steps] & same
+    same = (stored.entries["flags"] & OTHER_TRANSACTION) == 0
+    accepted: npt.NDArray[np.bool_] = _ACCEPTED[stored.entries["state"], steps] & same
     return accepted
 
 
-def _chosen(answers: StepAnswers, wanted: npt.NDArray[np.bool_]) -> StepAnswers:
+def _select_responses(answers: StepResponses, wanted: npt.NDArray[np.bool_]) -> StepResponses:
     """Return the answers for which `wanted`, shape (s,), is set."""
     lengths, values = _runs(wanted)
-    parts = split_answers(answers, lengths)
-    return join_answers([part for part, is_wanted in zip(parts, values, strict=True) if is_wanted])
+    parts = split_step_responses(answers, lengths)
+    return join_step_responses([part for part, is_wanted in zip(parts, values, strict=True) if is_wanted])
 
 
-def _woven(first: npt.NDArray[np.bool_], ones: StepAnswers, others: StepAnswers) -> StepAnswers:
+def _interleave_responses(
+    use_primary: npt.NDArray[np.bool_], primary: StepResponses, others: StepResponses
+) -> StepResponses:
     """Interleave two sets of responses, taking the next from `primary` where `use_primary`, shape (s,), is set and from
     `others` elsewhere.
     """
-    lengths, values = _runs(first)
+    lengths, values = _runs(use_primary)
     from_primary = iter(
-        split_answers(ones, [length for length, is_primary in zip(lengths, values, strict=True) if is_primary])
+        split_step_responses(
+            primary, [length for length, is_primary in zip(lengths, values, strict=True) if is_primary]
+        )
     )
     from_others = iter(
-        split_answers(others, [length for length, is_primary in zip(lengths, values, strict=True) if not is_primary])
+        split_step_responses(
+            others, [length for length, is_primary in zip(lengths, values, strict=True) if not is_primary]
+        )
     )
-    return join_answers([next(from_primary if is_primary else from_others) for is_primary in values])
+    return join_step_responses([next(from_primary if is_primary else from_others) for is_primary in values])
 
 
 def _runs(flags: npt.NDArray[np.bool_]) -> tuple[list[int], list[bool]]:
@@ -237,22 +271,26 @@ Every later step must fit in one log record, even with an amount for each leg.
 Flags = npt.NDArray[np.bool_]
 
 _BALANCING: Final = int(Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT)
-_KNOWN: Final = np.zeros(256, np.bool_)
-_KNOWN[[step for step in Step if step]] = True
-_WHOLE: Final = np.zeros(256, np.bool_)
-_WHOLE[list(WHOLE)] = True
+_IS_KNOWN_STEP: Final = np.zeros(256, np.bool_)
+_IS_KNOWN_STEP[[step for step in Step if step]] = True
+_CARRIES_ALL_LEGS: Final = np.zeros(256, np.bool_)
+_CARRIES_ALL_LEGS[list(STEPS_WITH_ALL_LEGS)] = True
 
 
-def require_sound(record: StepRecord, group: int) -> bool:
+def validate_steps(record: StepRecord, group: int) -> bool:
     """Raise `CallFailed` (INVALID_ARGUMENT) unless `group` may log every step; return whether all are batched."""
-    is_complete, batched = _WHOLE[record.steps["step"]], _are_batched(record, group)
-    if batched and is_complete.all() and _are_right(record):
+    is_complete, batched = _CARRIES_ALL_LEGS[record.steps["step"]], _are_batched(record, group)
+    if batched and is_complete.all() and _has_valid_rows_and_digests(record):
         return True
     if not batched:
-        _require(_KNOWN[record.steps["step"]], Reason.STEPS_UNREADABLE, "step {} is of no kind that this engine knows")
+        _require(
+            _IS_KNOWN_STEP[record.steps["step"]],
+            Reason.STEPS_UNREADABLE,
+            "step {} is of no kind that this engine knows",
+        )
         _require_plans(record, is_complete, group)
         if is_complete.any():
-            _require_bodies(record, is_complete)
+            _require_complete_chains(record, is_complete)
     if is_complete.any():
         _require_valid(record, is_complete)
         _require_digests(record, is_complete)
@@ -267,10 +305,10 @@ def _are_batched(record: StepRecord, group: int) -> bool:
     if len(record.steps) != len(record.rows):
         return False
     rows, sides = np.ascontiguousarray(record.rows), np.ascontiguousarray(record.sides)
-    return bool(are_batched(step_words(record.steps), rows, sides, np.uint64(group)))
+    return bool(are_single_transfer_steps(step_words(record.steps), rows, sides, np.uint64(group)))
 
 
-def _are_right(record: StepRecord) -> bool:
+def _has_valid_rows_and_digests(record: StepRecord) -> bool:
     """Return whether complete batched steps have valid rows and matching digests.
 
     The slower checks identify any error.
@@ -282,7 +320,7 @@ def _are_right(record: StepRecord) -> bool:
     return digests.tobytes() == step_words(record.steps)[:, 2:4].tobytes()
 
 
-def _require_plans(record: StepRecord, whole: Flags, group: int) -> None:
+def _require_plans(record: StepRecord, is_complete: Flags, group: int) -> None:
     """Raise `CallFailed` unless each step's plan is valid and gives this group the role that the step requires."""
     steps, first = record.steps, record.steps["first_row"]
     debit, credit = record.sides[:, 0], record.sides[:, 1]  # column by column: to reduce rows of two takes far longer
@@ -291,7 +329,7 @@ def _require_plans(record: StepRecord, whole: Flags, group: int) -> None:
     runs = (debit == group) | (credit == group)
     runs_some, runs_all = np.logical_or.reduceat(runs, first), np.logical_and.reduceat(runs, first)
     decides = steps["decider"] == group
-    elsewhere = ~decides & np.where(whole, runs_some, runs_all)
+    elsewhere = ~decides & np.where(is_complete, runs_some, runs_all)
     for_decider = steps["step"] == Step.DECIDE
     for_all = (steps["step"] == Step.ASK) | (steps["step"] == Step.ABORT)
     fits = np.where(for_decider, decides, elsewhere | (decides & for_all))
@@ -299,17 +337,17 @@ def _require_plans(record: StepRecord, whole: Flags, group: int) -> None:
     _require(steps["leg"] < steps["legs"], Reason.STEPS_UNREADABLE, "step {} names a leg that its chain does not have")
     reasons = (steps["reason"] != 0) == (steps["step"] == Step.ABORT)
     if not reasons.all():
-        reasons |= measured(steps) & (flags_of(record.rows[first, 15]) & _BALANCING != 0)
+        reasons |= measured_step_mask(steps) & (extract_flags(record.rows[first, 15]) & _BALANCING != 0)
     _require(reasons, Reason.STEPS_UNREADABLE, "step {} is an ABORT without a reason, or has one and is not")
 
 
-def _require_bodies(record: StepRecord, whole: Flags) -> None:
+def _require_complete_chains(record: StepRecord, is_complete: Flags) -> None:
     """Raise `CallFailed` unless each complete transaction is one properly linked chain of an allowed length."""
     steps = record.steps
-    is_within_limit = ~whole | (steps["rows"] <= STEP_ROWS_MAX)
+    is_within_limit = ~is_complete | (steps["rows"] <= STEP_ROWS_MAX)
     _require(
         is_within_limit,
-        ChainFault.CHAIN_TOO_LONG,
+        PlanFault.CHAIN_TOO_LONG,
         f"the chain of step {{}} has more than {STEP_ROWS_MAX} legs: split it",
     )
     last = np.zeros(len(record.rows), np.bool_)
@@ -319,15 +357,15 @@ def _require_bodies(record: StepRecord, whole: Flags) -> None:
     ids = _ids(steps)
     named = (record.rows[steps["first_row"], 0] == ids[:, 0]) & (record.rows[steps["first_row"], 1] == ids[:, 1])
     _require(
-        ~whole | (closed & named & (steps["legs"] == steps["rows"])),
+        ~is_complete | (closed & named & (steps["legs"] == steps["rows"])),
         Reason.STEPS_UNREADABLE,
         "the rows of step {} are not the whole chain that it names",
     )
 
 
-def _require_valid(record: StepRecord, whole: Flags) -> None:
+def _require_valid(record: StepRecord, is_complete: Flags) -> None:
     """Raise `CallFailed` if any leg of a complete transaction is an invalid transfer."""
-    steps, faults = record.steps, _faults(record, whole)
+    steps, faults = record.steps, _faults(record, is_complete)
     if faults.any():
         row = int(np.flatnonzero(faults)[0])
         reason, field, message = fault_text(int(faults[row]))
@@ -335,21 +373,21 @@ def _require_valid(record: StepRecord, whole: Flags) -> None:
         raise CallFailed(invalid(reason, message, field=field, item=step))
 
 
-def _faults(record: StepRecord, whole: Flags) -> npt.NDArray[np.uint16]:
-    if whole.all():
+def _faults(record: StepRecord, is_complete: Flags) -> npt.NDArray[np.uint16]:
+    if is_complete.all():
         return faults_of(np.ascontiguousarray(record.rows))
-    carried = np.repeat(whole, record.steps["rows"])
+    carried = np.repeat(is_complete, record.steps["rows"])
     faults = np.zeros(len(record.rows), np.uint16)
     faults[carried] = faults_of(record.rows[carried])
     return faults
 
 
-def _require_digests(record: StepRecord, whole: Flags) -> None:
-    batched = whole & (record.steps["rows"] == 1)
-    same = ~whole
+def _require_digests(record: StepRecord, is_complete: Flags) -> None:
+    batched = is_complete & (record.steps["rows"] == 1)
+    same = ~is_complete
     same[batched] = _has_batched_digests(record, batched)
-    for step in np.flatnonzero(whole & ~batched).tolist():
-        same[step] = _digest(record, step) == record.steps["digest"][step].tobytes()
+    for step in np.flatnonzero(is_complete & ~batched).tolist():
+        same[step] = _compute_digest(record, step) == record.steps["digest"][step].tobytes()
     _require(same, Reason.PLAN_DIFFERS, "the digest of step {} does not match its transfers and plan")
 
 
@@ -365,7 +403,7 @@ def _has_batched_digests(record: StepRecord, batched: Flags) -> Flags:
     return same
 
 
-def _digest(record: StepRecord, step: int) -> bytes:
+def _compute_digest(record: StepRecord, step: int) -> bytes:
     """Check one step's plan and compute its digest. Raises `CallFailed` for an invalid plan.
 
     A stored plan must still pass after a cutover, or its outcome could not be queried. It may span more groups by then,
@@ -373,12 +411,14 @@ def _digest(record: StepRecord, step: int) -> bytes:
     """
     step_entry = record.steps[step]
     first, last = int(step_entry["first_row"]), int(step_entry["first_row"]) + int(step_entry["rows"])
-    sides = tuple(Side(debit, credit) for debit, credit in record.sides[first:last].tolist())
-    chain = chain_of(np.ascontiguousarray(record.rows[first:last]).tobytes(), Plan(sides, int(step_entry["decider"])))
-    if len(chain.groups) > CHAIN_GROUPS_MAX and Step(step_entry["step"]) in JUDGED:
-        message = f"the chain of step {step} takes {len(chain.groups)} groups, more than {CHAIN_GROUPS_MAX}"
+    sides = tuple(LegGroups(debit, credit) for debit, credit in record.sides[first:last].tolist())
+    chain = build_transaction(
+        np.ascontiguousarray(record.rows[first:last]).tobytes(), TransactionPlan(sides, int(step_entry["decider"]))
+    )
+    if len(chain.groups) > TRANSACTION_GROUPS_MAX and Step(step_entry["step"]) in VALIDATED_STEPS:
+        message = f"the chain of step {step} takes {len(chain.groups)} groups, more than {TRANSACTION_GROUPS_MAX}"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
-    accounts, inner = record.rows[first:last, 2:6], inner_originals(chain.rows).items()
+    accounts, inner = record.rows[first:last, 2:6], originals_within_chain(chain.rows).items()
     if any(sides[leg] != sides[original] and (accounts[leg] == accounts[original]).all() for leg, original in inner):
         message = f"the chain of step {step} has a leg that is placed in different groups than its original transfer"
         raise CallFailed(invalid(Reason.PLAN_DIFFERS, message, item=step))
@@ -389,7 +429,7 @@ def _ids(steps: npt.NDArray[np.void]) -> Words:
     return np.ascontiguousarray(steps["chain_id"]).view(np.uint64).reshape(-1, 2)
 
 
-def _require(holds: Flags, reason: str, message: str) -> None:
-    if not holds.all():
-        step = int(np.flatnonzero(~holds)[0])
+def _require(is_valid: Flags, reason: str, message: str) -> None:
+    if not is_valid.all():
+        step = int(np.flatnonzero(~is_valid)[0])
         raise CallFailed(invalid(reason, message.format(step), field="steps", item=step))

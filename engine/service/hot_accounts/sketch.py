@@ -18,15 +18,15 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.jit import cache_folder, entries_kept_in, helper, outlined
-from engine.core.kernel.tables import find_hashed, insert
+from engine.core.jit import cache_folder, helper, make_entry_decorator, outlined
+from engine.core.kernel.tables import find_hashed, insert_entry
 from engine.core.kernel.u128 import I64, ONE, U64, ZERO
-from engine.core.placement import hash_id, slot_in
+from engine.core.placement import hash_id, slot_from_hash
 from engine.core.records import KIND_SHIFT, STEP_SHIFT, Kind, Words
-from engine.core.settings import FIRST_HASH
+from engine.core.settings import LEGACY_HASH_VERSION
 
 COUNTERS_MAX: Final = 1536
-SLOTS: Final = 4096
+HASH_TABLE_SLOTS: Final = 4096
 """Size of the hash table that indexes the counters. It stays less than half full."""
 
 ROWS_COUNTED_MAX: Final = 128
@@ -36,7 +36,7 @@ COUNTER_WORDS: Final = 8
 _WEIGHT: Final = 2
 _DEBITS: Final = 3
 _CREDITS: Final = 4
-_CROSSING: Final = 5
+_CROSS_GROUP_ENTRIES: Final = 5
 """Word indexes in a counter.
 
 Words 0 and 1 hold the account id. They are followed by the weight, the debits, the credits, and the number of entries
@@ -46,9 +46,9 @@ whose other account is in another group. The counts start when the account last 
 _COUNT: Final = 0
 _OFFSET: Final = 1
 _TRANSFERS: Final = 2
-_CROSSED: Final = 3
-_MIXED: Final = 4
-TOTALS: Final = 5
+_CROSS_GROUP_TRANSFERS: Final = 3
+_SAMPLES_DRAWN: Final = 4
+TOTALS_WORDS: Final = 5
 """Number of words in the totals array: counters in use, total weight subtracted by purges, transfers counted,
 cross-group transfers counted, and samples drawn.
 """
@@ -68,19 +68,19 @@ Later steps store the same transfer again.
 
 _HERE: Final = Path(__file__).parent
 _KERNEL: Final = _HERE.parents[1] / "core" / "kernel"
-_entry: Final = entries_kept_in(
+_entry: Final = make_entry_decorator(
     cache_folder([_KERNEL / "tables.py", _KERNEL / "arrays.py", _KERNEL / "u128.py", Path(__file__)])
 )
 
 
-class Counted(NamedTuple):
+class AccountActivity(NamedTuple):
     """The estimated activity of one account in a sketch."""
 
     account: bytes
     """The account's 16-byte id."""
     debits: int
     credits: int
-    crossing: int
+    cross_group: int
     """The number of debits and credits whose other account is in another group."""
     missed_max: int
     """Upper bound of the number of entries that the sketch missed for this account."""
@@ -105,7 +105,7 @@ def _purge(counters: Words, slots: npt.NDArray[np.uint64], totals: npt.NDArray[n
             counters[row, _WEIGHT] -= median
             for word in range(COUNTER_WORDS):
                 counters[survivors, word] = counters[row, word]
-            insert(slots, hash_id(counters[survivors, 0], counters[survivors, 1], seed), survivors)
+            insert_entry(slots, hash_id(counters[survivors, 0], counters[survivors, 1], seed), survivors)
             survivors += 1
     totals[_COUNT] = np.uint64(survivors)
 
@@ -130,7 +130,7 @@ def _median(counters: Words, count: I64) -> U64:
 
 
 @helper
-def _bump(
+def _count_entry(
     counters: Words,
     slots: npt.NDArray[np.uint64],
     totals: npt.NDArray[np.uint64],
@@ -139,7 +139,7 @@ def _bump(
     high: U64,
     side: I64,
     crossing: U64,
-    stands_for: U64,
+    sample_weight: U64,
     seed: U64,
 ) -> None:
     """Count one debit or credit of an account with the weight `sample_weight`."""
@@ -152,24 +152,24 @@ def _bump(
         counters[row, 0], counters[row, 1] = low, high
         for word in range(_WEIGHT, COUNTER_WORDS):
             counters[row, word] = ZERO
-        insert(slots, digest, row)
-    counters[row, _WEIGHT] += stands_for
-    counters[row, side] += stands_for
-    counters[row, _CROSSING] += crossing
+        insert_entry(slots, digest, row)
+    counters[row, _WEIGHT] += sample_weight
+    counters[row, side] += sample_weight
+    counters[row, _CROSS_GROUP_ENTRIES] += crossing
 
 
 @helper
-def _mixed(totals: npt.NDArray[np.uint64]) -> U64:
+def _next_random(totals: npt.NDArray[np.uint64]) -> U64:
     """Return the next number below 2^32 from a deterministic pseudo-random sequence."""
-    totals[_MIXED] += ONE
-    mixed = totals[_MIXED] * _MIX_1
+    totals[_SAMPLES_DRAWN] += ONE
+    mixed = totals[_SAMPLES_DRAWN] * _MIX_1
     mixed ^= mixed >> _SHIFT_32
     mixed *= _MIX_2
     return mixed >> _SHIFT_32
 
 
 @_entry("void(u8[:, ::1], b1[::1], u8, u8, u8[:, ::1], u8[::1], u8[::1])")
-def _note(
+def _count_rows(
     rows: Words,
     slot_is_ours: npt.NDArray[np.bool_],
     seed: U64,
@@ -184,7 +184,7 @@ def _note(
     """
     sample_weight = np.uint64(max(1, (len(rows) + ROWS_COUNTED_MAX - 1) // ROWS_COUNTED_MAX))
     for first in range(0, len(rows), np.int64(sample_weight)):
-        row = first + np.int64((_mixed(totals) * sample_weight) >> _SHIFT_32)
+        row = first + np.int64((_next_random(totals) * sample_weight) >> _SHIFT_32)
         if row >= len(rows):
             continue
         kind = (rows[row, 15] >> KIND_SHIFT) & _BYTE
@@ -193,28 +193,28 @@ def _note(
             continue
         debit = hash_id(rows[row, 2], rows[row, 3], seed)
         credit = hash_id(rows[row, 4], rows[row, 5], seed)
-        debit_here = slot_is_ours[slot_in(debit, rows[row, 2], rows[row, 3], seed, placement_hash)]
-        credit_here = slot_is_ours[slot_in(credit, rows[row, 4], rows[row, 5], seed, placement_hash)]
+        debit_here = slot_is_ours[slot_from_hash(debit, rows[row, 2], rows[row, 3], seed, placement_hash)]
+        credit_here = slot_is_ours[slot_from_hash(credit, rows[row, 4], rows[row, 5], seed, placement_hash)]
         # A row without a step ran in one group, because the other account has a bucket here.
         crossing = sample_weight if debit_here != credit_here and step != _STEP_NONE else ZERO
         totals[_TRANSFERS] += sample_weight
-        totals[_CROSSED] += crossing
+        totals[_CROSS_GROUP_TRANSFERS] += crossing
         if debit_here:
             low, high = rows[row, 2], rows[row, 3]
-            _bump(counters, slots, totals, debit, low, high, _DEBITS, crossing, sample_weight, seed)
+            _count_entry(counters, slots, totals, debit, low, high, _DEBITS, crossing, sample_weight, seed)
         if credit_here:
             low, high = rows[row, 4], rows[row, 5]
-            _bump(counters, slots, totals, credit, low, high, _CREDITS, crossing, sample_weight, seed)
+            _count_entry(counters, slots, totals, credit, low, high, _CREDITS, crossing, sample_weight, seed)
 
 
-class Sketch:
+class HeavyHitterSketch:
     """Estimates the busiest accounts since the last `clear`. It is not thread-safe."""
 
     def __init__(self, counters_max: int = COUNTERS_MAX) -> None:
         """Allocate all of the sketch's memory."""
         self._counters = np.zeros((counters_max, COUNTER_WORDS), np.uint64)
-        self._slots = np.zeros(SLOTS, np.uint64)
-        self._totals = np.zeros(TOTALS, np.uint64)
+        self._slots = np.zeros(HASH_TABLE_SLOTS, np.uint64)
+        self._totals = np.zeros(TOTALS_WORDS, np.uint64)
 
     @property
     def nbytes(self) -> int:
@@ -227,12 +227,12 @@ class Sketch:
         return int(self._totals[_TRANSFERS])
 
     @property
-    def crossing(self) -> int:
+    def cross_group_transfers(self) -> int:
         """The estimated number of transfers between an account of this group and an account of another group."""
-        return int(self._totals[_CROSSED])
+        return int(self._totals[_CROSS_GROUP_TRANSFERS])
 
-    def note(
-        self, rows: Words, slot_is_ours: npt.NDArray[np.bool_], seed: int, placement_hash: int = FIRST_HASH
+    def count_rows(
+        self, rows: Words, slot_is_ours: npt.NDArray[np.bool_], seed: int, placement_hash: int = LEGACY_HASH_VERSION
     ) -> None:
         """Count journal rows, shape (n, 16). Refused transfers count too, because they also cause load.
 
@@ -240,14 +240,14 @@ class Sketch:
         slot.
         """
         hash_arguments = np.uint64(seed), np.uint64(placement_hash)
-        _note(rows, slot_is_ours, *hash_arguments, self._counters, self._slots, self._totals)
+        _count_rows(rows, slot_is_ours, *hash_arguments, self._counters, self._slots, self._totals)
 
-    def top(self, accounts_max: int) -> tuple[Counted, ...]:
+    def top(self, accounts_max: int) -> tuple[AccountActivity, ...]:
         """Return the accounts with the most entries, in descending order. Ties are ordered by id."""
         used, offset = self._counters[: int(self._totals[_COUNT])], int(self._totals[_OFFSET])
         entries = used[:, _DEBITS] + used[:, _CREDITS]
         order = np.lexsort((used[:, 1], used[:, 0], ~entries))[:accounts_max]
-        return tuple(_counted(used[row], offset) for row in order)
+        return tuple(_build_activity(used[row], offset) for row in order)
 
     def clear(self) -> None:
         """Reset all counts."""
@@ -255,9 +255,11 @@ class Sketch:
         self._totals[:] = 0
 
 
-def _counted(counter: npt.NDArray[np.uint64], offset: int) -> Counted:
-    weight, debits, credits, crossing = (int(counter[word]) for word in (_WEIGHT, _DEBITS, _CREDITS, _CROSSING))
+def _build_activity(counter: npt.NDArray[np.uint64], offset: int) -> AccountActivity:
+    weight, debits, credits, crossing = (
+        int(counter[word]) for word in (_WEIGHT, _DEBITS, _CREDITS, _CROSS_GROUP_ENTRIES)
+    )
     # The weight that purges subtracted while the account was tracked is still in its debits and credits. The rest of
     # the offset bounds the entries that were lost when it was dropped earlier.
     missed_max = weight + offset - (debits + credits)
-    return Counted(counter[:2].tobytes(), debits, credits, crossing, missed_max)
+    return AccountActivity(counter[:2].tobytes(), debits, credits, crossing, missed_max)

@@ -8,98 +8,107 @@ from collections.abc import Callable, Mapping
 from typing import Final, NamedTuple
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy
-from engine.core.ledger_state import Book
+from engine.core.ledger_state import LedgerState
 from engine.core.records import AccountFlag, Words
 from engine.core.split.buckets import is_internal_id
-from engine.service.hot_accounts.sketch import Counted, Sketch
+from engine.service.hot_accounts.sketch import AccountActivity, HeavyHitterSketch
 
 # Measurement windows.
 
-ACCOUNTS_TOLD_MAX: Final = 100
+WINDOW_ACCOUNTS_MAX: Final = 100
 """Maximum number of accounts kept per window, which is roughly how many can each have a one percent share."""
 NS_PER_S: Final = 10**9
 
 
-class Window(NamedTuple):
+class ActivityWindow(NamedTuple):
     """The activity that a group's leader measured in one time window.
 
-    The counts are estimates (see `engine.service.hot_accounts.sketch`).
+    The counts are estimates (see `engine.service.find_hot_accounts.sketch`).
     """
 
     length_ns: int
     transfers: int
     """The number of transfers that involved an account of this group."""
-    crossing: int
+    cross_group: int
     """The number of transfers that also involved an account of another group."""
-    accounts: tuple[Counted, ...]
+    accounts: tuple[AccountActivity, ...]
     """The busiest accounts, in descending order of entries."""
 
-    def share_percent(self, counted: Counted) -> int:
+    def share_percent(self, activity: AccountActivity) -> int:
         """Return the whole percentage of the window's transfers in which an account took part."""
-        return 100 * counted.entries // self.transfers if self.transfers else 0
+        return 100 * activity.entries // self.transfers if self.transfers else 0
 
     def per_s(self, count: int) -> int:
         """Convert a count in this window to a rate per second."""
         return count * NS_PER_S // self.length_ns if self.length_ns else 0
 
 
-def read_window(sketch: Sketch, length_ns: int) -> Window:
+def read_window(sketch: HeavyHitterSketch, length_ns: int) -> ActivityWindow:
     """Return the sketch's current counts as a window of `length_ns`."""
-    return Window(length_ns, sketch.transfers, sketch.crossing, sketch.top(ACCOUNTS_TOLD_MAX))
+    return ActivityWindow(length_ns, sketch.transfers, sketch.cross_group_transfers, sketch.top(WINDOW_ACCOUNTS_MAX))
 
 
-# Split advice: pure functions that apply the `hot_accounts` section of cluster.yml to a window, and explain the result.
+# Split advice: pure functions that apply the `find_hot_accounts` section of cluster.yml to a window, and explain the
+# result.
 #
 # A split helps if many of an account's transfers cross groups, or if one group carries load that several could share.
 # Its cost is that each bucket of a limited account holds only part of the funds, and that a balance read must sum the
 # buckets. In a cluster with one group a split gains nothing, because a serial log has no lock contention.
 
-LIMITED: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
+BALANCE_LIMIT_FLAGS: Final = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS | AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS
 
 
-class Advice(NamedTuple):
+class SplitAdvice(NamedTuple):
     """The recommendation on whether to split one account."""
 
-    counted: Counted
+    activity: AccountActivity
     split: bool
     """Whether the policy recommends splitting the account."""
     reason: str
     """One sentence that explains the recommendation."""
 
 
-def hot_accounts(window: Window, policy: HotAccountsConfig) -> list[bytes]:
+def find_hot_accounts(window: ActivityWindow, policy: HotAccountsConfig) -> list[bytes]:
     """Return the ids of the accounts that reach the policy's share and rate, hottest first.
 
     There are at most 2 × 100 / `share_percent_min` of them, because each transfer has two accounts.
     """
-    return [activity.account for activity in window.accounts if _why_cool(activity, window, policy) is None]
+    return [activity.account for activity in window.accounts if _reason_not_hot(activity, window, policy) is None]
 
 
 def advise(
-    window: Window, windows_hot: Mapping[bytes, int], flags: Mapping[bytes, int], groups: int, policy: HotAccountsConfig
-) -> tuple[Advice, ...]:
+    window: ActivityWindow,
+    windows_hot: Mapping[bytes, int],
+    flags: Mapping[bytes, int],
+    groups: int,
+    policy: HotAccountsConfig,
+) -> tuple[SplitAdvice, ...]:
     """Return a split recommendation for each account in the window.
 
     `windows_hot` gives the number of consecutive windows, including this one, in which each account was hot. `flags`
     gives each account's `AccountFlag` bits. `groups` is the number of groups in the cluster.
     """
-    recommendations: list[Advice] = []
+    recommendations: list[SplitAdvice] = []
     for activity in window.accounts:
         account_flags = flags.get(activity.account, 0)
         objection = (
-            _why_cool(activity, window, policy)
-            or _why_useless(groups)
-            or _why_done(activity.account, account_flags)
-            or _why_not_yet(windows_hot.get(activity.account, 0), policy)
-            or _why_too_many(sum(advice.split for advice in recommendations), policy)
+            _reason_not_hot(activity, window, policy)
+            or _reason_single_group(groups)
+            or _reason_not_splittable(activity.account, account_flags)
+            or _reason_too_recent(windows_hot.get(activity.account, 0), policy)
+            or _reason_limit_reached(sum(advice.split for advice in recommendations), policy)
         )
-        reason = f"leave it: {objection}" if objection else _why_split(activity, window, bool(account_flags & LIMITED))
-        recommendations.append(Advice(activity, objection is None, reason))
+        reason = (
+            f"leave it: {objection}"
+            if objection
+            else _reason_to_split(activity, window, bool(account_flags & BALANCE_LIMIT_FLAGS))
+        )
+        recommendations.append(SplitAdvice(activity, objection is None, reason))
     return tuple(recommendations)
 
 
-def _why_cool(one: Counted, window: Window, policy: HotAccountsConfig) -> str | None:
-    share, rate = window.share_percent(one), window.per_s(one.entries)
+def _reason_not_hot(activity: AccountActivity, window: ActivityWindow, policy: HotAccountsConfig) -> str | None:
+    share, rate = window.share_percent(activity), window.per_s(activity.entries)
     if share < policy.share_percent_min:
         share_min = policy.share_percent_min
         return f"it takes part in {share} % of this group's transfers, less than share_percent_min {share_min}"
@@ -108,31 +117,31 @@ def _why_cool(one: Counted, window: Window, policy: HotAccountsConfig) -> str | 
     return None
 
 
-def _why_useless(groups: int) -> str | None:
+def _reason_single_group(groups: int) -> str | None:
     return "the cluster has one group, in which a hot account costs nothing extra" if groups < 2 else None
 
 
-def _why_done(account: bytes, flags: int) -> str | None:
+def _reason_not_splittable(account: bytes, flags: int) -> str | None:
     if is_internal_id(account):
         return "it is a system account, which moves money between the buckets of a split account"
     return "it is split already" if flags & AccountFlag.BUCKET else None
 
 
-def _why_not_yet(windows: int, policy: HotAccountsConfig) -> str | None:
+def _reason_too_recent(windows: int, policy: HotAccountsConfig) -> str | None:
     if windows >= policy.windows_min:
         return None
     return f"it has been hot for {windows} of the {policy.windows_min} consecutive windows that windows_min requires"
 
 
-def _why_too_many(split: int, policy: HotAccountsConfig) -> str | None:
+def _reason_limit_reached(split: int, policy: HotAccountsConfig) -> str | None:
     if split < policy.accounts_max:
         return None
     return f"{split} hotter accounts of this group already reach the limit of accounts_max {policy.accounts_max}"
 
 
-def _why_split(one: Counted, window: Window, limited: bool) -> str:
-    share, rate = window.share_percent(one), window.per_s(one.entries)
-    crossing = 100 * one.crossing // one.entries
+def _reason_to_split(activity: AccountActivity, window: ActivityWindow, limited: bool) -> str:
+    share, rate = window.share_percent(activity), window.per_s(activity.entries)
+    crossing = 100 * activity.cross_group // activity.entries
     money = (
         "; each bucket will hold a part of its money, and an underfunded bucket draws on the others" if limited else ""
     )
@@ -142,17 +151,17 @@ def _why_split(one: Counted, window: Window, limited: bool) -> str:
     )
 
 
-TOGETHER_ROWS: Final = 64
+BUFFERED_ROWS_MAX: Final = 64
 """Rows of small log records are buffered until there are this many, so that counting does not add latency to every
 record.
 """
 
 
-class Report(NamedTuple):
+class HotAccountReport(NamedTuple):
     """The statistics and advice for the last complete window, or for the current window if none is complete yet."""
 
-    window: Window
-    advice: tuple[Advice, ...]
+    window: ActivityWindow
+    advice: tuple[SplitAdvice, ...]
     """One recommendation per account of the window, in the same order."""
 
 
@@ -162,7 +171,7 @@ class HotAccountStatistics:
     def __init__(
         self,
         policy: HotAccountsConfig,
-        book: Callable[[], Book],
+        book: Callable[[], LedgerState],
         is_leader: Callable[[], bool],
         *,
         groups: int,
@@ -175,12 +184,12 @@ class HotAccountStatistics:
         """
         self.policy, self._book, self._is_leader, self.groups = policy, book, is_leader, groups
         self._clock_ns = clock_ns
-        self._sketch = Sketch()
-        self._aside: list[Words] = []
-        self._aside_rows = 0
-        self._began_ns: int | None = None
+        self._sketch = HeavyHitterSketch()
+        self._buffered: list[Words] = []
+        self._buffered_rows = 0
+        self._window_start_ns: int | None = None
         """The start of the current window, or None while this replica is not counting."""
-        self._last: Window | None = None
+        self._last_window: ActivityWindow | None = None
         self._windows_hot: dict[bytes, int] = {}
 
     @property
@@ -188,63 +197,67 @@ class HotAccountStatistics:
         """Whether the policy enables measurement."""
         return self.policy.policy is not HotAccountsPolicy.OFF
 
-    def note(self, rows: Words) -> None:
+    def record_rows(self, rows: Words) -> None:
         """Count the journal rows of one log record."""
-        if not self.is_on or not self._counts():
+        if not self.is_on or not self._update_window():
             return
-        if len(rows) < TOGETHER_ROWS:
+        if len(rows) < BUFFERED_ROWS_MAX:
             rows = rows.copy()
-        self._aside.append(rows)
-        self._aside_rows += len(rows)
-        if self._aside_rows >= TOGETHER_ROWS:
-            self._count()
+        self._buffered.append(rows)
+        self._buffered_rows += len(rows)
+        if self._buffered_rows >= BUFFERED_ROWS_MAX:
+            self._flush_buffer()
 
-    def report(self, accounts_max: int) -> Report:
+    def report(self, accounts_max: int) -> HotAccountReport:
         """Return the statistics and advice for the `accounts_max` hottest accounts."""
-        window = (self._counts() and self._last) or self._running()
+        window = (self._update_window() and self._last_window) or self._current_window()
         shown = window._replace(accounts=window.accounts[:accounts_max])
-        return Report(shown, advise(shown, self._windows_hot, self._flags(shown), self.groups, self.policy))
+        return HotAccountReport(
+            shown, advise(shown, self._windows_hot, self._read_account_flags(shown), self.groups, self.policy)
+        )
 
-    def _counts(self) -> bool:
+    def _update_window(self) -> bool:
         """Update the window state, and return whether this replica leads.
 
         On a leader, this starts the first window or closes a window that has ended. On a follower, it discards all
         counts.
         """
         if not self._is_leader():
-            if self._began_ns is not None:
-                self._aside, self._aside_rows = [], 0
+            if self._window_start_ns is not None:
+                self._buffered, self._buffered_rows = [], 0
                 self._sketch.clear()
-                self._began_ns, self._last, self._windows_hot = None, None, {}
+                self._window_start_ns, self._last_window, self._windows_hot = None, None, {}
             return False
         now_ns = self._clock_ns()
-        if self._began_ns is None:
-            self._began_ns = now_ns
-        elif now_ns - self._began_ns >= self.policy.window_s * NS_PER_S:
-            self._close(now_ns - self._began_ns)
-            self._began_ns = now_ns
+        if self._window_start_ns is None:
+            self._window_start_ns = now_ns
+        elif now_ns - self._window_start_ns >= self.policy.window_s * NS_PER_S:
+            self._close_window(now_ns - self._window_start_ns)
+            self._window_start_ns = now_ns
         return True
 
-    def _count(self) -> None:
+    def _flush_buffer(self) -> None:
         """Add the buffered rows to the sketch."""
         book = self._book()
-        for rows in self._aside:
-            self._sketch.note(rows, book.tables.slot_is_ours, book.hash_seed, book.placement_hash)
-        self._aside, self._aside_rows = [], 0
+        for rows in self._buffered:
+            self._sketch.count_rows(rows, book.tables.slot_is_ours, book.hash_seed, book.placement_hash)
+        self._buffered, self._buffered_rows = [], 0
 
-    def _close(self, length_ns: int) -> None:
-        self._count()
-        self._last = read_window(self._sketch, length_ns)
+    def _close_window(self, length_ns: int) -> None:
+        self._flush_buffer()
+        self._last_window = read_window(self._sketch, length_ns)
         self._sketch.clear()
         previous = self._windows_hot
-        self._windows_hot = {account: previous.get(account, 0) + 1 for account in hot_accounts(self._last, self.policy)}
+        self._windows_hot = {
+            account: previous.get(account, 0) + 1 for account in find_hot_accounts(self._last_window, self.policy)
+        }
 
-    def _running(self) -> Window:
+    def _current_window(self) -> ActivityWindow:
         """Return the counts of the current, incomplete window."""
-        began_ns = self._clock_ns() if self._began_ns is None else self._began_ns
-        self._count()
+        began_ns = self._clock_ns() if self._window_start_ns is None else self._window_start_ns
+        self._flush_buffer()
         return read_window(self._sketch, self._clock_ns() - began_ns)
 
-    def _flags(self, window: Window) -> dict[bytes, int]:
+    def _read_account_flags(self, window: ActivityWindow) -> dict[bytes, int]:
         account_rows = ((activity.account, self._book().account(activity.account)) for activity in window.accounts)
         return {account: int(row["flags"][0]) for account, row in account_rows if row is not None}

@@ -14,18 +14,18 @@ import numpy as np
 import numpy.typing as npt
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, Metric
 
-from engine.core.kernel.arrays import RESERVATION_HIGH
-from engine.core.ledger_state import Book
+from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
+from engine.core.ledger_state import LedgerState
 from engine.replication.interface import Role
 from engine.replication.wal.disk import Disk
 from engine.rpc.process.metrics import PREFIX, Histogram, counter, gauge, histogram_metric
 from engine.rpc.security.caller_limits import CallerRules
 from engine.service.api.admin import VERSION
-from engine.service.hot_accounts.statistics import Window
-from engine.service.metrics.tally import Sort, Tally
-from engine.service.reading.accounts import counted
+from engine.service.hot_accounts.statistics import ActivityWindow
+from engine.service.metrics.tally import ApplyCounters, JournalRowLabels
+from engine.service.reading.accounts import wait_for_account_count
 from engine.service.reading.audit import are_transit
-from engine.service.reading.statements import Statements
+from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
 from engine.service.store_size import StoreSizeWatch, is_store_limit
 
@@ -49,11 +49,11 @@ class TimedDisk(Disk):
 #
 # The scans run on the apply thread, so concurrent scrapes safely advance the same scan.
 
-PART_ROWS: Final = 1 << 17
+ROWS_PER_SCAN: Final = 1 << 17
 """Number of table rows scanned per apply-thread job, which takes one or two milliseconds."""
 # Column indexes in the row of an open reservation (`engine.core.ledger_state`).
-_RESERVED_AT: Final = 11
-_OPEN: Final = 15
+_RESERVED_AT_COLUMN: Final = 11
+_IS_OPEN_COLUMN: Final = 15
 _NEVER: Final = (1 << 64) - 1
 
 
@@ -63,47 +63,49 @@ class ReservationAges:
     def __init__(self) -> None:
         self.oldest_ns = 0
         """The creation time of the oldest open reservation, or 0 if none was open."""
-        self.stale = 0
+        self.stale_count = 0
         """The number of open reservations created before the staleness cutoff."""
         self._row, self._oldest_ns, self._stale = 0, _NEVER, 0
 
-    def look(self, book: Book, stale_ns: int) -> bool:
+    def scan_chunk(self, book: LedgerState, stale_ns: int) -> bool:
         """Scan the next chunk of reservations, and return whether the scan is complete."""
-        table = book.tables.reservations[: int(book.tables.counters[RESERVATION_HIGH])]
-        chunk = table[self._row : self._row + PART_ROWS]
-        created_ns = chunk[chunk[:, _OPEN] != 0, _RESERVED_AT]
-        self._row += PART_ROWS
+        table = book.tables.reservations[: int(book.tables.counters[RESERVATION_HIGH_WATER])]
+        chunk = table[self._row : self._row + ROWS_PER_SCAN]
+        created_ns = chunk[chunk[:, _IS_OPEN_COLUMN] != 0, _RESERVED_AT_COLUMN]
+        self._row += ROWS_PER_SCAN
         self._oldest_ns = min(self._oldest_ns, int(created_ns.min(initial=np.uint64(_NEVER))))
         self._stale += int(np.count_nonzero(created_ns < np.uint64(stale_ns)))
         if self._row < len(table):
             return False
-        self.oldest_ns, self.stale = 0 if self._oldest_ns == _NEVER else self._oldest_ns, self._stale
+        self.oldest_ns, self.stale_count = 0 if self._oldest_ns == _NEVER else self._oldest_ns, self._stale
         self._row, self._oldest_ns, self._stale = 0, _NEVER, 0
         return True
 
 
-class TransitRows:
+class TransitAccountIndex:
     """An incremental index of the transit accounts in the ledger state, which examines each account only once."""
 
     def __init__(self) -> None:
-        self._book: Book | None = None
-        self._seen = 0
-        self._found: npt.NDArray[np.int64] = np.empty(0, np.int64)
+        self._book: LedgerState | None = None
+        self._scanned_count = 0
+        self._transit_rows: npt.NDArray[np.int64] = np.empty(0, np.int64)
 
-    def look(self, book: Book) -> bool:
+    def scan_chunk(self, book: LedgerState) -> bool:
         """Scan the next chunk of new accounts, and return whether the index is complete."""
         rows = book.account_rows()
-        if book is not self._book or len(rows) < self._seen:
-            self._book, self._seen, self._found = book, 0, np.empty(0, np.int64)
-        part = rows[self._seen : self._seen + PART_ROWS]
-        self._found = np.concatenate((self._found, np.flatnonzero(are_transit(part)) + self._seen))
-        self._seen += len(part)
-        return self._seen == len(rows)
+        if book is not self._book or len(rows) < self._scanned_count:
+            self._book, self._scanned_count, self._transit_rows = book, 0, np.empty(0, np.int64)
+        part = rows[self._scanned_count : self._scanned_count + ROWS_PER_SCAN]
+        self._transit_rows = np.concatenate(
+            (self._transit_rows, np.flatnonzero(are_transit(part)) + self._scanned_count)
+        )
+        self._scanned_count += len(part)
+        return self._scanned_count == len(rows)
 
-    def balances(self, book: Book) -> npt.NDArray[np.bool_]:
+    def nonzero_balances(self, book: LedgerState) -> npt.NDArray[np.bool_]:
         """Return, for each indexed transit account, whether its posted balance is nonzero."""
-        self.look(book)
-        own = book.account_rows()[self._found]
+        self.scan_chunk(book)
+        own = book.account_rows()[self._transit_rows]
         # a transit account is removed again if the step that created it had no effect
         own = own[are_transit(own)]
         differs: npt.NDArray[np.bool_] = (own[:, 2:4] != own[:, 4:6]).any(axis=1)
@@ -112,25 +114,25 @@ class TransitRows:
 
 HOT_ACCOUNTS_MAX: Final = 5
 """Maximum number of hot accounts reported at a time, because a metrics server keeps every label value."""
-BOOK_S_MAX: Final = 4.0
-LOOK_S_MAX: Final = 1.0
+LEDGER_READ_TIMEOUT_S: Final = 4.0
+TABLE_SCAN_S_MAX: Final = 1.0
 """Time limit, per scrape, for scanning each large table."""
 NS_PER_S: Final = 10**9
 STALE_RESERVATION_S: Final = 7 * 86_400
 """Age at which an open reservation counts as stale. Most card schemes let an authorization stand for a week."""
 
 
-class BookFigures(NamedTuple):
+class LedgerMetricValues(NamedTuple):
     """The metric values read from the ledger state, all at the same log index."""
 
-    rows: dict[Sort, int]
+    rows: dict[JournalRowLabels, int]
     replays: int
     conflicts: int
     next_position: int
     accounts: int
     reservations: int
-    chains: int
-    oldest_chain_ns: int
+    open_transactions: int
+    oldest_transaction_ns: int
     """The time at which the oldest open cross-group transaction was prepared here, or 0 if none is open."""
     oldest_reservation_ns: int
     """The creation time of the oldest open reservation, or 0 if none is open."""
@@ -138,7 +140,7 @@ class BookFigures(NamedTuple):
     """The number of open reservations older than `STALE_RESERVATION_S`."""
     transit: int
     transit_not_zero: int
-    window: Window | None
+    window: ActivityWindow | None
     """The hot-account statistics of the last window, or None if this replica does not measure them."""
 
 
@@ -148,15 +150,15 @@ class NodeMetrics:
     def __init__(
         self,
         replica: Replica,
-        statements: Statements,
-        tally: Tally,
+        statements: StatementReader,
+        tally: ApplyCounters,
         disk: TimedDisk,
         rules: CallerRules,
         store_size: StoreSizeWatch,
     ) -> None:
         self._replica, self._statements, self._tally, self._disk = replica, statements, tally, disk
         self._rules, self._store_size = rules, store_size
-        self._ages, self._transit = ReservationAges(), TransitRows()
+        self._ages, self._transit = ReservationAges(), TransitAccountIndex()
 
     async def collect(self) -> Iterable[Metric]:
         """Return every metric of this replica.
@@ -166,43 +168,49 @@ class NodeMetrics:
         """
         applied_index = self._replica.machine.applied_index
         try:
-            async with asyncio.timeout(BOOK_S_MAX):
-                await counted(self._replica.machine.book)
-                await self._look_through(lambda: self._transit.look(self._replica.machine.book))
+            async with asyncio.timeout(LEDGER_READ_TIMEOUT_S):
+                await wait_for_account_count(self._replica.machine.book)
+                await self._run_scan(lambda: self._transit.scan_chunk(self._replica.machine.book))
                 stale_ns = time.time_ns() - STALE_RESERVATION_S * NS_PER_S
-                await self._look_through(lambda: self._ages.look(self._replica.machine.book, stale_ns))
-                book = await self._replica.applier.run(self._read_book)
-            ledger_metrics = [*self._of_books(book), *_of_heat(book.window)]
+                await self._run_scan(lambda: self._ages.scan_chunk(self._replica.machine.book, stale_ns))
+                book = await self._replica.applier.run(self._read_ledger_values)
+            ledger_metrics = [*self._ledger_metrics(book), *_hot_account_metrics(book.window)]
         except TimeoutError:
             if self._replica.machine.applied_index == applied_index:
                 raise
             ledger_metrics = []
-        replica_metrics = (self._of_process(), self._of_log(), self._of_store(), self._of_clocks(), self._of_queues())
-        caller_metrics = (self._rules.metrics(), self._replica.place.caller_figures.metrics())
+        replica_metrics = (
+            self._process_metrics(),
+            self._log_metrics(),
+            self._store_metrics(),
+            self._clock_metrics(),
+            self._queue_metrics(),
+        )
+        caller_metrics = (self._rules.metrics(), self._replica.identity.direct_post_metrics.metrics())
         return list(chain(*replica_metrics, ledger_metrics, *caller_metrics))
 
-    async def _look_through(self, look: Callable[[], bool]) -> None:
+    async def _run_scan(self, scan_chunk: Callable[[], bool]) -> None:
         """Run an incremental scan until it completes or times out. The next scrape continues an unfinished scan."""
         loop = asyncio.get_running_loop()
-        deadline_s = loop.time() + LOOK_S_MAX
-        while not await self._replica.applier.run(look) and loop.time() < deadline_s:
+        deadline_s = loop.time() + TABLE_SCAN_S_MAX
+        while not await self._replica.applier.run(scan_chunk) and loop.time() < deadline_s:
             pass
 
-    def _read_book(self) -> BookFigures:
+    def _read_ledger_values(self) -> LedgerMetricValues:
         """Read the ledger state's metric values. Runs on the apply thread."""
         machine, tally, hot_accounts = self._replica.machine, self._tally, self._replica.hot_accounts
-        chains_ns, transit = machine.open_ages()[:, 1], self._transit.balances(machine.book)
-        return BookFigures(
-            rows=tally.rows(),
+        chains_ns, transit = machine.list_open_transaction_ages()[:, 1], self._transit.nonzero_balances(machine.book)
+        return LedgerMetricValues(
+            rows=tally.row_counts(),
             replays=tally.replays,
             conflicts=tally.conflicts,
             next_position=machine.book.next_position,
-            accounts=machine.book.accounts_here,
+            accounts=machine.book.local_account_count,
             reservations=machine.book.open_reservation_count,
-            chains=machine.book.open_chain_count,
-            oldest_chain_ns=int(chains_ns.min()) if len(chains_ns) else 0,
+            open_transactions=machine.book.open_transaction_count,
+            oldest_transaction_ns=int(chains_ns.min()) if len(chains_ns) else 0,
             oldest_reservation_ns=self._ages.oldest_ns,
-            stale_reservations=self._ages.stale,
+            stale_reservations=self._ages.stale_count,
             transit=len(transit),
             transit_not_zero=int(np.count_nonzero(transit)),
             window=hot_accounts.report(HOT_ACCOUNTS_MAX).window
@@ -210,8 +218,8 @@ class NodeMetrics:
             else None,
         )
 
-    def _of_process(self) -> Iterator[Metric]:
-        place = self._replica.place
+    def _process_metrics(self) -> Iterator[Metric]:
+        place = self._replica.identity
         labels = {
             "cluster": place.config.cluster_id,
             "group": str(place.group),
@@ -228,7 +236,7 @@ class NodeMetrics:
             "backup_age_seconds", "Time since the latest backup's end, or since startup if none was reported.", backup_s
         )
 
-    def _of_log(self) -> Iterator[Metric]:
+    def _log_metrics(self) -> Iterator[Metric]:
         status = self._replica.log.status()
         yield gauge("is_leader", "1 if this replica is the leader of its group.", float(status.role is Role.LEADER))
         yield gauge("leader_known", "1 if this replica knows its group's leader.", float(status.leader is not None))
@@ -241,7 +249,7 @@ class NodeMetrics:
         yield gauge("log_bytes", "Total size of the log segments.", status.log_bytes)
         if (free := self._replica.disk_bytes_free) is not None:
             yield gauge("disk_free_bytes", "Free space on the data folder's disk.", free)
-        is_nearly_full = float(bool(self._replica.shortage))
+        is_nearly_full = float(bool(self._replica.space_warning))
         yield gauge("disk_nearly_full", "1 while the disk or the store has no room for writes.", is_nearly_full)
         has_damage = float(bool(self._replica.damage))
         yield gauge("damage_found", "1 if the background scrub found damage in the journal or log.", has_damage)
@@ -255,27 +263,27 @@ class NodeMetrics:
             PREFIX + "apply_seconds", "Time taken to apply each log record.", {"": self._tally.apply_times}
         )
 
-    def _of_store(self) -> Iterator[Metric]:
+    def _store_metrics(self) -> Iterator[Metric]:
         size = self._store_size.size
         yield gauge("store_used_bytes", "Size of the store's data file.", size.store_bytes)
         yield gauge("store_read_models_used_bytes", "Size of the read models' data file.", size.read_models_bytes)
         yield gauge("store_limit_bytes", "The limit on each of the two files: store_map_bytes_max.", size.limit_bytes)
-        is_full = is_store_limit(self._replica.shortage)
+        is_full = is_store_limit(self._replica.space_warning)
         yield gauge(
             "store_nearly_full", "1 while writes are refused because the store is at its limit.", float(is_full)
         )
 
-    def _of_clocks(self) -> Iterator[Metric]:
+    def _clock_metrics(self) -> Iterator[Metric]:
         clock = self._replica.clock
         ahead_s, time_ahead_s = clock.clock_ahead_ns / NS_PER_S, clock.time_ahead_ns / NS_PER_S
         yield gauge("clock_ahead_seconds", "Offset of this machine's clock from its group's clocks.", ahead_s)
         yield gauge("time_ahead_seconds", "Offset of the group's record time from its replicas' clocks.", time_ahead_s)
-        wrong = float(bool(self._replica.clock_watch.warning))
+        wrong = float(bool(self._replica.clock_monitor.warning))
         yield gauge(
             "clock_wrong", "1 if the clock or the group's time is too far off; see `posting-engine describe`.", wrong
         )
 
-    def _of_queues(self) -> Iterator[Metric]:
+    def _queue_metrics(self) -> Iterator[Metric]:
         batcher = self._replica.batcher
         yield gauge("queue_rows", "Transfers waiting to be logged.", batcher.waiting_rows)
         yield gauge("queue_age_seconds", "Age of the oldest transfer waiting to be logged.", batcher.queue_age_s)
@@ -287,14 +295,16 @@ class NodeMetrics:
         yield counter(
             "refused_by_admission", "Transfers refused for overload; nothing was logged.", batcher.refused_rows
         )
-        refuses = float(batcher.refusal is not None or bool(self._replica.shortage))
+        refuses = float(batcher.refusal is not None or bool(self._replica.space_warning))
         yield gauge(
             "writes_refused", "1 while the disk or the store is nearly full, or the replica is stopping.", refuses
         )
 
-    def _of_books(self, book: BookFigures) -> Iterator[Metric]:
+    def _ledger_metrics(self, book: LedgerMetricValues) -> Iterator[Metric]:
         rows = CounterMetricFamily(
-            PREFIX + "journal_rows", "Journal rows by kind, cross-group step and outcome.", labels=Sort._fields
+            PREFIX + "journal_rows",
+            "Journal rows by kind, cross-group step and outcome.",
+            labels=JournalRowLabels._fields,
         )
         for labels, count in book.rows.items():
             rows.add_metric(labels, count)
@@ -307,38 +317,44 @@ class NodeMetrics:
         yield gauge("oldest_open_reservation_seconds", "Age of the oldest open reservation; 0 if there is none.", age_s)
         help_text = "Open reservations older than a week."
         yield gauge("stale_reservations", help_text, book.stale_reservations)
-        yield gauge("open_chains", "Cross-group transactions awaiting their coordinator's decision.", book.chains)
-        age_s = _age_s(book.oldest_chain_ns)
+        yield gauge(
+            "open_chains", "Cross-group transactions awaiting their coordinator's decision.", book.open_transactions
+        )
+        age_s = _age_s(book.oldest_transaction_ns)
         yield gauge(
             "oldest_open_chain_seconds", "Age of the oldest open cross-group transaction; 0 if there is none.", age_s
         )
         yield gauge("transit_accounts", "Transit accounts: one for each other group and ledger.", book.transit)
         yield gauge("transit_accounts_not_zero", "Transit accounts with a nonzero balance.", book.transit_not_zero)
         yield gauge("read_models_lag_rows", "Journal rows not yet included in the read models.", self._statements.lag())
-        yield from self._of_reused_ids(book.next_position)
+        yield from self._reused_id_metrics(book.next_position)
         subscription_lag = GaugeMetricFamily(
             PREFIX + "subscription_lag_rows",
             "Journal rows that a named subscription has not processed yet.",
             labels=("subscription",),
         )
-        for cursor in self._replica.machine.book.places:
+        for cursor in self._replica.machine.book.cursors:
             subscription_lag.add_metric((cursor.subscription,), max(0, book.next_position - cursor.position))
         yield subscription_lag
 
-    def _of_reused_ids(self, next_position: int) -> Iterator[Metric]:
+    def _reused_id_metrics(self, next_position: int) -> Iterator[Metric]:
         findings = self._replica.reused_ids
         yield counter(
             "reused_ids",
             "Ids under which this group and another group posted different transfers.",
-            findings.said.found,
+            findings.report.found,
         )
         yield gauge(
-            "reused_ids_open", "Reused ids of which neither transfer has been reversed.", len(findings.said.reused_ids)
+            "reused_ids_open",
+            "Reused ids of which neither transfer has been reversed.",
+            len(findings.report.reused_ids),
         )
-        oldest_ns = min((max(pair.own.timestamp, pair.other.timestamp) for pair in findings.said.reused_ids), default=0)
+        oldest_ns = min(
+            (max(pair.own.timestamp, pair.other.timestamp) for pair in findings.report.reused_ids), default=0
+        )
         help_text = "Age of the oldest reused id that an operator has not resolved; 0 if there is none."
         yield gauge("oldest_exception_seconds", help_text, _age_s(oldest_ns))
-        lag = findings.lag(next_position, self._replica.place.other_groups)
+        lag = findings.lag(next_position, self._replica.identity.other_groups)
         yield gauge("reused_ids_lag_rows", "Journal rows whose ids are not yet compared with other groups.", lag)
 
 
@@ -347,7 +363,7 @@ def _age_s(timestamp_ns: int) -> float:
     return max(0.0, (time.time_ns() - timestamp_ns) / NS_PER_S) if timestamp_ns else 0.0
 
 
-def _of_heat(window: Window | None) -> Iterator[Metric]:
+def _hot_account_metrics(window: ActivityWindow | None) -> Iterator[Metric]:
     share = GaugeMetricFamily(
         PREFIX + "hot_account_share",
         "Fraction of this group's transfers that involve a hot account.",

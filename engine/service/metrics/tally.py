@@ -10,22 +10,22 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_responses import ANSWER, ON_RECORD
+from engine.core.cross_group.step_responses import ON_RECORD, STEP_RESPONSE
 from engine.core.outcomes import Outcome, ResultFlag, is_conflict
 from engine.core.records import Kind, Words
-from engine.rpc.process.metrics import Histogram, word_counts
+from engine.rpc.process.metrics import Histogram, count_distinct_values
 from engine.service.writing.submission import Results, words_of_results
 
-ASIDE_ROWS_MAX: Final = 1 << 14
-ASIDE_RECORDS_MAX: Final = 512
-_KIND_AND_OUTCOME: Final = np.uint64(0xE000_FFFF_00FF_0000)
+BUFFERED_ROWS_MAX: Final = 1 << 14
+BUFFERED_RECORDS_MAX: Final = 512
+_ROW_LABELS_MASK: Final = np.uint64(0xE000_FFFF_00FF_0000)
 """Mask for the step (3 bits), outcome and kind in word 15 of a journal row."""
 _OUTCOME_WORD: Final = 2
-_OUTCOME_AND_FLAGS: Final = np.uint64(0xFFFF_FFFF)
+_OUTCOME_AND_FLAGS_MASK: Final = np.uint64(0xFFFF_FFFF)
 """Mask for the outcome and flags in word `_OUTCOME_WORD` of a `RESULT`."""
 
 
-class Sort(NamedTuple):
+class JournalRowLabels(NamedTuple):
     """The metric labels by which journal rows are counted. The field names are the label names."""
 
     kind: str
@@ -34,7 +34,7 @@ class Sort(NamedTuple):
     outcome: str
 
 
-class Tally:
+class ApplyCounters:
     """Counters of the rows, replays and conflicts that this replica has applied since the process started."""
 
     def __init__(self) -> None:
@@ -45,47 +45,51 @@ class Tally:
         self.conflicts = 0
         """The number of items whose id was already used with different fields."""
         self._rows: dict[int, int] = {}
-        self._aside_meta: list[npt.NDArray[np.uint64]] = []
-        self._aside_results: list[npt.NDArray[np.uint64]] = []
-        self._aside_answers: list[npt.NDArray[np.void]] = []
-        self._aside_rows = self._aside_records = 0
+        self._buffered_meta: list[npt.NDArray[np.uint64]] = []
+        self._buffered_results: list[npt.NDArray[np.uint64]] = []
+        self._buffered_responses: list[npt.NDArray[np.void]] = []
+        self._buffered_rows = self._buffered_records = 0
 
-    def note(self, rows: Words) -> None:
+    def add_rows(self, rows: Words) -> None:
         """Buffer the journal rows of one record for counting."""
-        self._aside_meta.append(rows[:, 15].copy())
-        self._aside_rows += len(rows)
+        self._buffered_meta.append(rows[:, 15].copy())
+        self._buffered_rows += len(rows)
 
-    def applied(self, seconds: float, results: Results) -> None:
+    def add_results(self, seconds: float, results: Results) -> None:
         """Buffer one record's results for counting, and record how long it took to apply."""
         self.apply_times.observe(seconds)
         if isinstance(results, np.ndarray):
-            self._aside_results.append(words_of_results(results)[:, _OUTCOME_WORD])
+            self._buffered_results.append(words_of_results(results)[:, _OUTCOME_WORD])
         else:
-            self._aside_answers.append(results.answers)
-        self._aside_records += 1
-        if self._aside_rows >= ASIDE_ROWS_MAX or self._aside_records >= ASIDE_RECORDS_MAX:
-            self._add_up()
+            self._buffered_responses.append(results.entries)
+        self._buffered_records += 1
+        if self._buffered_rows >= BUFFERED_ROWS_MAX or self._buffered_records >= BUFFERED_RECORDS_MAX:
+            self._count_buffered()
 
-    def rows(self) -> dict[Sort, int]:
+    def row_counts(self) -> dict[JournalRowLabels, int]:
         """Return the number of journal rows for each combination of labels."""
-        self._add_up()
-        return {_sort(meta): count for meta, count in sorted(self._rows.items())}
+        self._count_buffered()
+        return {_decode_labels(meta): count for meta, count in sorted(self._rows.items())}
 
-    def _add_up(self) -> None:
-        if self._aside_meta:
-            for meta, count in word_counts(np.concatenate(self._aside_meta) & _KIND_AND_OUTCOME):
+    def _count_buffered(self) -> None:
+        if self._buffered_meta:
+            for meta, count in count_distinct_values(np.concatenate(self._buffered_meta) & _ROW_LABELS_MASK):
                 self._rows[meta] = self._rows.get(meta, 0) + count
-        if self._aside_results:
-            for word, count in word_counts(np.concatenate(self._aside_results) & _OUTCOME_AND_FLAGS):
+        if self._buffered_results:
+            for word, count in count_distinct_values(np.concatenate(self._buffered_results) & _OUTCOME_AND_FLAGS_MASK):
                 self.replays += count if word >> 16 & ResultFlag.REPLAYED else 0
                 self.conflicts += count if is_conflict(word & 0xFFFF) else 0
-        if self._aside_answers:
-            responses = np.frombuffer(b"".join([buffered.tobytes() for buffered in self._aside_answers]), ANSWER)
+        if self._buffered_responses:
+            responses = np.frombuffer(
+                b"".join([buffered.tobytes() for buffered in self._buffered_responses]), STEP_RESPONSE
+            )
             self.replays += int(np.count_nonzero(responses["flags"] & ON_RECORD))
-        self._aside_meta, self._aside_results, self._aside_answers = [], [], []
-        self._aside_rows = self._aside_records = 0
+        self._buffered_meta, self._buffered_results, self._buffered_responses = [], [], []
+        self._buffered_rows = self._buffered_records = 0
 
 
-def _sort(meta: int) -> Sort:
+def _decode_labels(meta: int) -> JournalRowLabels:
     kind, step, outcome = meta >> 16 & 0xFF, meta >> 61, meta >> 32 & 0xFFFF
-    return Sort(Kind(kind).name.lower(), Step(step).name.lower() if step else "local", Outcome(outcome).name.lower())
+    return JournalRowLabels(
+        Kind(kind).name.lower(), Step(step).name.lower() if step else "local", Outcome(outcome).name.lower()
+    )

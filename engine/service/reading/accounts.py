@@ -15,17 +15,26 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core import velocity_limits
-from engine.core.ledger_state import Book, allowances_of
+from engine.core.ledger_state import LedgerState, find_velocity_rows
 from engine.core.limit_zones import BUSINESS_DAYS
 from engine.core.record_objects import unpack
-from engine.core.records import ACCOUNT, TURN, AccountFlag, Words
+from engine.core.records import ACCOUNT_DTYPE, COUNTER_MODULUS, AccountFlag, Words
 from engine.core.split.buckets import is_share_id
-from engine.core.split.pools import Counters
+from engine.core.split.pools import AccountCounters
 from engine.rpc.batch import require_count
-from engine.rpc.faults import FAILED_PRECONDITION, NOT_FOUND, CallFailed, Fault, Reason, at_item, invalid, status_of
-from engine.rpc.message_codec import ID_BYTES, LIMIT_FIELDS, id_if_any, words_of_ids
-from engine.service.account_metadata import tell_beside
-from engine.service.reading.atomic_reads import AS_IT_IS, read_whole, tell_texts
+from engine.rpc.faults import (
+    FAILED_PRECONDITION,
+    NOT_FOUND,
+    CallFailed,
+    Fault,
+    Reason,
+    fault_to_status,
+    invalid,
+    with_item_index,
+)
+from engine.rpc.message_codec import ID_BYTES, LIMIT_FIELDS, id_or_empty, ids_to_words
+from engine.service.account_metadata import fill_account_metadata
+from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, read_atomically
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
 from postingengine.amounts import int128, uint128
@@ -38,7 +47,7 @@ IDS_PER_JOB_MAX: Final = 1024
 """Maximum ids that one job on the apply thread looks up in the journal. Log records are applied between jobs."""
 SHORT_IDS_MAX: Final = 64
 """A read of at most this many ids counts as a short job."""
-_RESERVED: Final = 6
+_RESERVED_WORD: Final = 6
 """Index of the first reserved-amount word in an account row.
 
 The order is debits low, debits high, credits low, credits high.
@@ -46,7 +55,7 @@ The order is debits low, debits high, credits low, credits high.
 _COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved")
 
 
-class Periods(NamedTuple):
+class LimitPeriods(NamedTuple):
     """The day and month that an account's velocity limits count at the time of a read. Times are nanoseconds UTC."""
 
     time_zone: str
@@ -55,25 +64,25 @@ class Periods(NamedTuple):
     month_until_ns: int
 
 
-class Read(NamedTuple):
+class AccountSnapshot(NamedTuple):
     """A copy of the mutable state of the requested accounts, taken at one log index."""
 
-    found: npt.NDArray[np.int64]
+    row_indexes: npt.NDArray[np.int64]
     """For each requested id, its index in `rows`. -1 means unknown, and -2 means that another group owns the
     account.
     """
     rows: npt.NDArray[np.void]
-    """The copied account rows, with dtype `ACCOUNT`."""
-    under_way: Words | None
+    """The copied account rows, with dtype `ACCOUNT_DTYPE`."""
+    prepared: Words | None
     """For stale reads, the amounts that undecided transactions have prepared on each account, shape (m, 4): debits low
     and high, then credits low and high.
     """
     creations: Words
     """The CREATE_ACCOUNT rows of the next chunk of accounts to be returned, shape (k, 16)."""
     read_at: ReadPoint
-    allowances: dict[int, list[velocity_limits.Allowance]]
+    limits: dict[int, list[velocity_limits.VelocityLimit]]
     """The debit and credit velocity limits, by index in `rows`, of the accounts that have any."""
-    periods: dict[int, Periods]
+    periods: dict[int, LimitPeriods]
     """The current day and month of each account that has velocity limits, by index in `rows`."""
 
 
@@ -82,27 +91,33 @@ async def get_accounts(replica: Replica, request: GetAccountsRequest, deadline_s
 
     Raises `CallFailed` if the request is invalid, or if this replica cannot provide the requested consistency.
     """
-    return await tell_accounts(replica, await read_accounts(replica, request, deadline_s), deadline_s)
+    return await build_accounts_response(replica, await read_accounts(replica, request, deadline_s), deadline_s)
 
 
-async def read_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> Read:
+async def read_accounts(replica: Replica, request: GetAccountsRequest, deadline_s: float) -> AccountSnapshot:
     """Copy the mutable state of the requested accounts in a single job on the apply thread. Raises `CallFailed`."""
     require_ids(request.ids)
-    ids, is_stale = words_of_ids(request.ids), request.consistency.WhichOneof("level") == "stale"
-    locate = partial(_places, replica, request, ids)
-    job = partial(_read, replica, locate, is_stale=is_stale)
-    return await read_whole(replica, request.consistency, deadline_s, locate, job, is_short=len(ids) <= SHORT_IDS_MAX)
+    ids, is_stale = ids_to_words(request.ids), request.consistency.WhichOneof("level") == "stale"
+    locate = partial(_locate_accounts, replica, request, ids)
+    job = partial(_copy_accounts, replica, locate, is_stale=is_stale)
+    return await read_atomically(
+        replica, request.consistency, deadline_s, locate, job, is_short=len(ids) <= SHORT_IDS_MAX
+    )
 
 
-async def tell_accounts(replica: Replica, read: Read, deadline_s: float) -> GetAccountsResponse:
+async def build_accounts_response(
+    replica: Replica, snapshot: AccountSnapshot, deadline_s: float
+) -> GetAccountsResponse:
     """Build the response from a snapshot, adding creation data, texts and account metadata. Raises `CallFailed`."""
-    response = GetAccountsResponse(accounts=_answers(read, 0, replica.place.group))
-    for first in range(IDS_PER_JOB_MAX, len(read.found), IDS_PER_JOB_MAX):
-        load_creations = partial(_creations, replica.machine, read.rows, read.found[first : first + IDS_PER_JOB_MAX])
-        read = read._replace(creations=await replica.read(AS_IT_IS, deadline_s, load_creations))
-        response.accounts.extend(_answers(read, first, replica.place.group))
-    await tell_texts(replica, (result.state.account for result in response.accounts), deadline_s)
-    await tell_beside(replica, (result.state.account for result in response.accounts), deadline_s)
+    response = GetAccountsResponse(accounts=_build_results(snapshot, 0, replica.identity.group))
+    for first in range(IDS_PER_JOB_MAX, len(snapshot.row_indexes), IDS_PER_JOB_MAX):
+        load_creations = partial(
+            _load_creation_rows, replica.machine, snapshot.rows, snapshot.row_indexes[first : first + IDS_PER_JOB_MAX]
+        )
+        snapshot = snapshot._replace(creations=await replica.read(CURRENT_STATE, deadline_s, load_creations))
+        response.accounts.extend(_build_results(snapshot, first, replica.identity.group))
+    await fill_in_texts(replica, (result.state.account for result in response.accounts), deadline_s)
+    await fill_account_metadata(replica, (result.state.account for result in response.accounts), deadline_s)
     return response
 
 
@@ -115,20 +130,20 @@ def require_ids(ids: Sequence[bytes]) -> None:
             raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="ids", item=item))
 
 
-def take_out(read: Read, at: int, by: Counters) -> None:
+def subtract_change(snapshot: AccountSnapshot, row_index: int, delta: AccountCounters) -> None:
     """Subtract one change from the balances of an account in the snapshot."""
-    for name, change in by._asdict().items():
-        high, low = divmod((_amount(read.rows[at], name) - change) % TURN, 1 << 64)
-        read.rows[name + "_high"][at], read.rows[name + "_low"][at] = high, low
+    for name, change in delta._asdict().items():
+        high, low = divmod((_read_amount(snapshot.rows[row_index], name) - change) % COUNTER_MODULUS, 1 << 64)
+        snapshot.rows[name + "_high"][row_index], snapshot.rows[name + "_low"][row_index] = high, low
 
 
-def _balances_of(row: npt.NDArray[np.void], under_way: Words | None) -> Balances:
-    """Return the balances of an account, given its row of dtype `ACCOUNT`."""
-    debits, credits, debits_reserved, credits_reserved = (_amount(row, name) for name in _COUNTERS)
-    debits_low, debits_high, credits_low, credits_high = (0, 0, 0, 0) if under_way is None else under_way.tolist()
+def _build_balances(row: npt.NDArray[np.void], prepared: Words | None) -> Balances:
+    """Return the balances of an account, given its row of dtype `ACCOUNT_DTYPE`."""
+    debits, credits, debits_reserved, credits_reserved = (_read_amount(row, name) for name in _COUNTERS)
+    debits_low, debits_high, credits_low, credits_high = (0, 0, 0, 0) if prepared is None else prepared.tolist()
     debits_prepared, credits_prepared = debits_low | debits_high << 64, credits_low | credits_high << 64
     # A share account has no overdraft. It uses the overdraft words to count the amounts that reservations returned.
-    limit = 0 if int(row["flags"]) & AccountFlag.SHARE else _amount(row, "overdraft")
+    limit = 0 if int(row["flags"]) & AccountFlag.SHARE else _read_amount(row, "overdraft")
     available = credits - debits - debits_reserved - debits_prepared + limit
     if int(row["flags"]) & AccountFlag.CREDITS_MUST_NOT_EXCEED_DEBITS:
         available = debits - credits - credits_reserved - credits_prepared + limit
@@ -139,18 +154,18 @@ def _balances_of(row: npt.NDArray[np.void], under_way: Words | None) -> Balances
         credits_reserved=uint128(credits_reserved),
         balance=int128(credits - debits),
         available=int128(available),
-        debits_under_way=None if under_way is None else uint128(debits_prepared),
-        credits_under_way=None if under_way is None else uint128(credits_prepared),
+        debits_under_way=None if prepared is None else uint128(debits_prepared),
+        credits_under_way=None if prepared is None else uint128(credits_prepared),
     )
 
 
 def account_rows_at(machine: StateMachine, positions: npt.NDArray[np.uint64]) -> Words:
     """Return the journal rows at `positions`, in the same order, shape (m, 16). Runs on the apply thread."""
     ascending, index = np.unique(positions, return_inverse=True)
-    return machine.loader.stored_at(ascending).rows[index]
+    return machine.loader.stored_rows_at(ascending).rows[index]
 
 
-def without_open_chains(book: Book, accounts: npt.NDArray[np.int64]) -> Words:
+def copy_without_prepared_funds(book: LedgerState, accounts: npt.NDArray[np.int64]) -> Words:
     """Return a copy of the given account rows whose reserved amounts exclude the funds prepared by undecided
     transactions.
 
@@ -159,20 +174,20 @@ def without_open_chains(book: Book, accounts: npt.NDArray[np.int64]) -> Words:
     rows, prepared = book.account_rows()[accounts], book.tables.in_doubt[accounts]
     if prepared.any():
         for low in (0, 2):
-            column = _RESERVED + low
+            column = _RESERVED_WORD + low
             borrow = rows[:, column] < prepared[:, low]
             rows[:, column] -= prepared[:, low]
             rows[:, column + 1] -= prepared[:, low + 1] + borrow
     return rows
 
 
-def _places(replica: Replica, request: GetAccountsRequest, ids: Words) -> npt.NDArray[np.int64]:
+def _locate_accounts(replica: Replica, request: GetAccountsRequest, ids: Words) -> npt.NDArray[np.int64]:
     """Return each id's row in the account table, or a negative number.
 
     Share accounts are visible only if the request sets `with_buckets`. Runs on the apply thread.
     """
     book = replica.machine.book
-    row_indexes = book.place_accounts(ids)
+    row_indexes = book.locate_accounts(ids)
     if request.with_buckets and (
         shares := [item for item, account_id in enumerate(request.ids) if is_share_id(account_id)]
     ):
@@ -180,84 +195,93 @@ def _places(replica: Replica, request: GetAccountsRequest, ids: Words) -> npt.ND
     return row_indexes
 
 
-def _read(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_stale: bool) -> Read:
+def _copy_accounts(replica: Replica, find: Callable[[], npt.NDArray[np.int64]], *, is_stale: bool) -> AccountSnapshot:
     """Copy the accounts that `find` locates, with their velocity limits. Runs on the apply thread."""
     machine, row_indexes = replica.machine, find()
     local_items = np.flatnonzero(row_indexes >= 0)
-    rows = without_open_chains(machine.book, row_indexes[local_items]).reshape(-1).view(ACCOUNT)
+    rows = copy_without_prepared_funds(machine.book, row_indexes[local_items]).reshape(-1).view(ACCOUNT_DTYPE)
     prepared = machine.book.tables.in_doubt[row_indexes[local_items]] if is_stale else None
     row_indexes[local_items] = np.arange(len(local_items))
     book, limits_by_row, periods = machine.book, {}, {}
-    if book.allowance_count and len(limited_rows := np.flatnonzero(rows["flags"] & sum(velocity_limits.COUNTED))):
-        limit_rows = book.tables.allowances[allowances_of(rows.view(np.uint64).reshape(len(rows), -1))]
+    if book.velocity_row_count and len(
+        limited_rows := np.flatnonzero(rows["flags"] & sum(velocity_limits.VELOCITY_FLAGS))
+    ):
+        limit_rows = book.tables.velocity_rows[find_velocity_rows(rows.view(np.uint64).reshape(len(rows), -1))]
         for row_index, sides in zip(
             limited_rows.tolist(), limit_rows.reshape(len(limited_rows), 2, -1).tolist(), strict=True
         ):
             limits_by_row[row_index] = [
-                limit if is_stale else _decided(limit) for limit in map(velocity_limits.allowance_in, sides)
+                limit if is_stale else _without_undecided(limit)
+                for limit in map(velocity_limits.decode_velocity_row, sides)
             ]
         now_ns = max(replica.now_ns(), book.last_timestamp_ns)
         zones = (rows["flags"][limited_rows] >> velocity_limits.ZONE_SHIFT).tolist()
         names = [BUSINESS_DAYS, *(zone.name for zone in book.zones)]
-        by_zone = {zone: Periods(names[zone], now_ns, *book.periods_at(now_ns, zone)) for zone in set(zones)}
+        by_zone = {zone: LimitPeriods(names[zone], now_ns, *book.find_period_ends(now_ns, zone)) for zone in set(zones)}
         periods = {row: by_zone[zone] for row, zone in zip(limited_rows.tolist(), zones, strict=True)}
-    creations = _creations(machine, rows, row_indexes[:IDS_PER_JOB_MAX])
-    return Read(row_indexes, rows, prepared, creations, replica.read_point(), limits_by_row, periods)
+    creations = _load_creation_rows(machine, rows, row_indexes[:IDS_PER_JOB_MAX])
+    return AccountSnapshot(row_indexes, rows, prepared, creations, replica.read_point(), limits_by_row, periods)
 
 
-def _decided(own: velocity_limits.Allowance) -> velocity_limits.Allowance:
+def _without_undecided(limit: velocity_limits.VelocityLimit) -> velocity_limits.VelocityLimit:
     """Return a velocity limit without the amounts of undecided transactions.
 
     These started after the read arrived, and balances exclude them too.
     """
-    return uncounted(own, own.undecided, own.day.since_ns)
+    return subtract_from_limit(limit, limit.undecided, limit.day.since_ns)
 
 
-def uncounted(own: velocity_limits.Allowance, amount: int, since_ns: int) -> velocity_limits.Allowance:
+def subtract_from_limit(
+    limit: velocity_limits.VelocityLimit, amount: int, since_ns: int
+) -> velocity_limits.VelocityLimit:
     """Return a velocity limit with `amount` removed from its day total and its month total.
 
     A period that began after `since_ns` never counted the amount, and is unchanged.
     """
     day, month = (
         period._replace(spent=max(0, period.spent - amount)) if since_ns >= period.since_ns else period
-        for period in (own.day, own.month)
+        for period in (limit.day, limit.month)
     )
-    return own._replace(day=day, month=month)
+    return limit._replace(day=day, month=month)
 
 
-def _creations(machine: StateMachine, rows: npt.NDArray[np.void], found: npt.NDArray[np.int64]) -> Words:
-    return account_rows_at(machine, rows["position"][found[found >= 0]])
+def _load_creation_rows(machine: StateMachine, rows: npt.NDArray[np.void], row_indexes: npt.NDArray[np.int64]) -> Words:
+    return account_rows_at(machine, rows["position"][row_indexes[row_indexes >= 0]])
 
 
-def _answers(read: Read, first_item: int, group: int) -> "list[AccountAnswer]":
-    results, creations = [], iter(read.creations)
-    for offset, row_index in enumerate(read.found[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
+def _build_results(snapshot: AccountSnapshot, first_item: int, group: int) -> "list[AccountAnswer]":
+    results, creations = [], iter(snapshot.creations)
+    for offset, row_index in enumerate(snapshot.row_indexes[first_item : first_item + IDS_PER_JOB_MAX].tolist()):
         if row_index >= 0:
-            prepared = None if read.under_way is None else read.under_way[row_index]
-            state = _state(read.rows[row_index], prepared, next(creations))
-            for side, limit in enumerate(read.allowances.get(row_index, ())):
-                if int(read.rows[row_index]["flags"]) & velocity_limits.COUNTED[side]:
-                    _tell_allowance(state, side, limit, read.periods[row_index])
-            results.append(AccountAnswer(state=state, read_at=read.read_at))
+            prepared = None if snapshot.prepared is None else snapshot.prepared[row_index]
+            state = _build_account_state(snapshot.rows[row_index], prepared, next(creations))
+            for side, limit in enumerate(snapshot.limits.get(row_index, ())):
+                if int(snapshot.rows[row_index]["flags"]) & velocity_limits.VELOCITY_FLAGS[side]:
+                    _add_velocity_limit(state, side, limit, snapshot.periods[row_index])
+            results.append(AccountAnswer(state=state, read_at=snapshot.read_at))
         else:
-            fault = at_item(not_here(group, "ids") if row_index < -1 else _NOT_FOUND, first_item + offset)
-            results.append(AccountAnswer(fault=status_of(fault), read_at=read.read_at))
+            fault = with_item_index(
+                placed_elsewhere_fault(group, "ids") if row_index < -1 else _NOT_FOUND, first_item + offset
+            )
+            results.append(AccountAnswer(fault=fault_to_status(fault), read_at=snapshot.read_at))
     return results
 
 
-def _tell_allowance(state: AccountState, side: int, own: velocity_limits.Allowance, periods: Periods) -> None:
+def _add_velocity_limit(
+    state: AccountState, side: int, limit: velocity_limits.VelocityLimit, periods: LimitPeriods
+) -> None:
     """Add the velocity limits of an account's debits (side 0) or credits (side 1), and their remaining amounts, to
     `state`.
     """
     limits = {
         name: maximum
-        for name, maximum in zip(LIMIT_FIELDS, own.limits, strict=True)
+        for name, maximum in zip(LIMIT_FIELDS, limit.limits, strict=True)
         if maximum != velocity_limits.NO_LIMIT
     }
     if not limits:
         return
     now_ns = periods.now_ns
-    spent = {"day_max": own.day.spent_at(now_ns), "month_max": own.month.spent_at(now_ns)}
+    spent = {"day_max": limit.day.spent_at(now_ns), "month_max": limit.month.spent_at(now_ns)}
     remaining = {name: max(0, limits[name] - spent[name]) for name in spent if name in limits}
     usage = Allowance(
         left_today=uint128(min(remaining.values())) if remaining else None,
@@ -265,8 +289,8 @@ def _tell_allowance(state: AccountState, side: int, own: velocity_limits.Allowan
         spent_today=uint128(spent["day_max"]),
         spent_this_month=uint128(spent["month_max"]),
         next_day_at=periods.day_until_ns + 1,
-        next_month_at=max(periods.month_until_ns, own.month.until_ns) + 1,
-        counts_from=own.month.since_ns if now_ns <= own.month.until_ns else now_ns,
+        next_month_at=max(periods.month_until_ns, limit.month.until_ns) + 1,
+        counts_from=limit.month.since_ns if now_ns <= limit.month.until_ns else now_ns,
     )
     account, balances = state.account, state.balances
     account.limits_time_zone = periods.time_zone
@@ -275,7 +299,7 @@ def _tell_allowance(state: AccountState, side: int, own: velocity_limits.Allowan
     (balances.credit_allowance if side else balances.debit_allowance).CopyFrom(usage)
 
 
-def _state(row: npt.NDArray[np.void], under_way: Words | None, creation: Words) -> AccountState:
+def _build_account_state(row: npt.NDArray[np.void], prepared: Words | None, creation: Words) -> AccountState:
     (created,) = unpack(creation.tobytes())
     flags = int(row["flags"])
     return AccountState(
@@ -284,23 +308,23 @@ def _state(row: npt.NDArray[np.void], under_way: Words | None, creation: Words) 
             ledger=int(row["ledger"]),
             code=int(row["code"]),
             flags=[cast("AccountFlagMessage", int(flag)) for flag in AccountFlag if flag & flags],
-            overdraft_limit=uint128(_amount(row, "overdraft")),
-            reference=id_if_any(created.reference),
+            overdraft_limit=uint128(_read_amount(row, "overdraft")),
+            reference=id_or_empty(created.reference),
         ),
         version=int(row["version"]),
         created_at=int(row["created_at"]),
-        balances=_balances_of(row, under_way),
+        balances=_build_balances(row, prepared),
     )
 
 
-def _amount(row: npt.NDArray[np.void], name: str) -> int:
+def _read_amount(row: npt.NDArray[np.void], name: str) -> int:
     return int(row[name + "_low"]) | int(row[name + "_high"]) << 64
 
 
 _NOT_FOUND: Final = Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, "there is no account with that id", field="ids")
 
 
-def not_here(group: int, field: str) -> Fault:
+def placed_elsewhere_fault(group: int, field: str) -> Fault:
     """Return the fault for an account that another group owns."""
     message = f"this account is not placed in group {group}; send the request to a router"
     return Fault(FAILED_PRECONDITION, Reason.PLACED_ELSEWHERE, message, field=field)
@@ -310,7 +334,7 @@ def not_here(group: int, field: str) -> Fault:
 # loop.
 
 
-async def counted(book: Book) -> None:
+async def wait_for_account_count(book: LedgerState) -> None:
     """Wait until the number of accounts that this group owns has been computed and cached."""
-    if not book.has_counted:
-        await asyncio.to_thread(getattr, book, "accounts_here")
+    if not book.is_local_count_cached:
+        await asyncio.to_thread(getattr, book, "local_account_count")

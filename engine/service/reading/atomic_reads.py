@@ -22,23 +22,23 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.texts import may_have_text
-from engine.rpc.texts import Worded, tell
+from engine.rpc.texts import MessageWithTexts, expand_texts
 from engine.service.replica import Replica
-from engine.storage.cross_group.open_transactions import OpenAt
+from engine.storage.cross_group.open_transactions import OpenReferences
 from postingengine.v1.types_pb2 import Consistency
 
 T = TypeVar("T")
 
-AS_IT_IS: Final = Consistency(at_least=Consistency.AtLeast())
+CURRENT_STATE: Final = Consistency(at_least=Consistency.AtLeast())
 """A consistency level that reads the replica's current state without waiting.
 
 Use it for follow-up reads after a first read has established freshness.
 """
-OVERDUE_S_MAX: Final = 1.0
+EXPIRY_WAIT_S_MAX: Final = 1.0
 """Maximum time that a read waits for overdue reservations to expire in this group."""
 
 
-async def read_whole(
+async def read_atomically(
     replica: Replica,
     consistency: Consistency,
     deadline_s: float,
@@ -52,16 +52,16 @@ async def read_whole(
     `accounts` runs on the apply thread and returns the accounts' row indexes, of which negative values are ignored. If
     no transaction is open, the only extra cost is one check. Raises `CallFailed`.
     """
-    return await read_after(
-        replica, consistency, deadline_s, lambda: under_way(replica, accounts()), job, is_short=is_short
+    return await read_after_transactions(
+        replica, consistency, deadline_s, lambda: find_undecided(replica, accounts()), job, is_short=is_short
     )
 
 
-async def read_after(
+async def read_after_transactions(
     replica: Replica,
     consistency: Consistency,
     deadline_s: float,
-    opened: Callable[[], OpenAt],
+    find_open: Callable[[], OpenReferences],
     job: Callable[[], T],
     *,
     is_short: bool = False,
@@ -73,45 +73,47 @@ async def read_after(
     if consistency.WhichOneof("level") == "stale":
         return await replica.read(consistency, deadline_s, job, is_short=is_short)
 
-    def look() -> tuple[OpenAt, T | None]:
-        open_transactions = opened()
+    def look() -> tuple[OpenReferences, T | None]:
+        open_transactions = find_open()
         return open_transactions, None if len(open_transactions) else job()
 
     open_transactions, result = await replica.read(consistency, deadline_s, look, is_short=is_short)
     if result is not None:
         return result
-    await replica.chains_ended.ended(open_transactions, deadline_s)
-    return await replica.read(AS_IT_IS, deadline_s, job, is_short=is_short)
+    await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
+    return await replica.read(CURRENT_STATE, deadline_s, job, is_short=is_short)
 
 
-def under_way(replica: Replica, accounts: npt.NDArray[np.int64]) -> OpenAt:
+def find_undecided(replica: Replica, accounts: npt.NDArray[np.int64]) -> OpenReferences:
     """Return the transactions and overdue reservations on `accounts` whose outcome another group decides.
 
     Runs on the apply thread.
     """
     # Another group may have moved the log's time ahead of this replica's clock.
     now_ns = max(replica.now_ns(), replica.machine.book.last_timestamp_ns)
-    return replica.machine.under_way(accounts[accounts >= 0], now_ns)
+    return replica.machine.find_unresolved_on(accounts[accounts >= 0], now_ns)
 
 
-async def until_expired(replica: Replica, overdue: OpenAt, deadline_s: float) -> None:
+async def wait_for_expiry(replica: Replica, overdue: OpenReferences, deadline_s: float) -> None:
     """Wait briefly for overdue reservations to expire in this group too.
 
     A timeout is not an error. A read that lists reservations can report them as still open, so it keeps working while
     their coordinator is unavailable.
     """
     now_s = asyncio.get_running_loop().time()
-    await replica.chains_ended.until_ended(overdue, now_s + min(OVERDUE_S_MAX, (deadline_s - now_s) / 2))
+    await replica.transaction_waiter.wait_until_finished(
+        overdue, now_s + min(EXPIRY_WAIT_S_MAX, (deadline_s - now_s) / 2)
+    )
 
 
 # Texts in responses are looked up last, because they never change.
 
 
-async def tell_texts(replica: Replica, messages: Iterable[Worded], deadline_s: float) -> None:
+async def fill_in_texts(replica: Replica, messages: Iterable[MessageWithTexts], deadline_s: float) -> None:
     """Replace the reference keys in response messages with their full texts. Raises `CallFailed`."""
     with_texts = [message for message in messages if message.reference and may_have_text(message.reference)]
     if with_texts:
         keys = {message.reference for message in with_texts}
-        texts = await replica.read(AS_IT_IS, deadline_s, lambda: replica.machine.store.texts.said(keys))
+        texts = await replica.read(CURRENT_STATE, deadline_s, lambda: replica.machine.store.texts.read_texts(keys))
         for message in with_texts:
-            tell(message, texts)
+            expand_texts(message, texts)

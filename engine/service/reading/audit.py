@@ -9,10 +9,10 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.required_funds import OwnLeg, own_legs, secured_by_ledger
-from engine.core.ledger_state import Book
+from engine.core.cross_group.required_funds import GroupLeg, legs_in_group, prepared_by_ledger
+from engine.core.ledger_state import LedgerState
 from engine.core.log_record import RULES_3
-from engine.core.records import TURN, Kind, Words, kinds_of, signed
+from engine.core.records import COUNTER_MODULUS, Kind, Words, extract_kinds, to_signed
 from engine.service.reading.open_list import LINEARIZABLE
 from engine.service.replica import Replica
 from engine.storage.state_machine import StateMachine
@@ -27,11 +27,11 @@ from postingengine.v1.admin_service_pb2 import (
     TransitBalance,
 )
 
-_TRANSIT: Final = np.uint64(1)
+_TRANSIT_TAG: Final = np.uint64(1)
 """The value that marks a transit account in the low 16 bits of an id's second word."""
-_ENGINES_OWN: Final = np.uint64((1 << 64) - 1)
-_ONE_OWN: Final = b"1"
-_OTHER_OWN: Final = b"2"
+_SYSTEM_ID_PREFIX: Final = np.uint64((1 << 64) - 1)
+_LOCAL_DEBIT_PLACEHOLDER: Final = b"1"
+_LOCAL_CREDIT_PLACEHOLDER: Final = b"2"
 """Placeholder ids for the local accounts of batched transactions, because the totals do not depend on the actual
 accounts.
 """
@@ -48,86 +48,92 @@ _0: Final = np.uint64(0)
 _16: Final = np.uint64(16)
 _32: Final = np.uint64(32)
 
-Pair = tuple[int, int]
+TransitKey = tuple[int, int]
 """Identifies a transit account as (other group, ledger)."""
 
 
-class _Alike(NamedTuple):
+class _LegKey(NamedTuple):
     """The fields that batched transactions must share to be summed as a single leg."""
 
     kind: int
     ledger: int
-    comes: int
+    is_incoming: int
     """1 if the debit account belongs to the other group, otherwise 0."""
-    goes: int
+    is_outgoing: int
     """1 if the credit account belongs to the other group, otherwise 0."""
     peer: int
 
 
-class OnTheWay(NamedTuple):
+class OpenTransactionTotals(NamedTuple):
     """Totals over a group's open cross-group transactions: the funds that they have prepared, and the amounts that they
     will move.
     """
 
-    chains: int
-    secured: dict[int, int]
+    transaction_count: int
+    prepared: dict[int, int]
     """By ledger, the amount that the transactions have reserved.
 
     It applies to the debit side and to the credit side alike.
     """
-    pending: dict[Pair, int]
+    pending: dict[TransitKey, int]
     """The amount by which each transit balance grows if all the transactions are posted, modulo 2^128 like the
     balances.
     """
 
 
-def on_the_way(machine: StateMachine) -> OnTheWay:
+def sum_open_transactions(machine: StateMachine) -> OpenTransactionTotals:
     """Sum all of the group's open transactions.
 
     Batched transactions are summed as arrays, because there may be many. Runs on the apply thread.
     """
-    rows = machine.book.open_chains()
+    rows = machine.book.open_transactions()
     rows = rows[np.argsort(rows[:, _POSITION])]
     is_batched = rows[:, _PLAN] & _M16 == 1
-    current_legs = batched_legs(
-        machine.book, rows[is_batched], machine.loader.stored_at(rows[is_batched, _POSITION]).rows
+    current_legs = merge_batched_legs(
+        machine.book, rows[is_batched], machine.loader.stored_rows_at(rows[is_batched, _POSITION]).rows
     )
-    legacy_legs = list[list[OwnLeg]]()
+    legacy_legs = list[list[GroupLeg]]()
     for position, rules in rows[~is_batched][:, [_POSITION, _RULES]].tolist():
-        state = machine.loader.chain_states.state_at(position)
-        legs = own_legs(state.chain, state.amounts, machine.book.group, state.given_back)
+        state = machine.loader.transaction_states.state_at(position)
+        legs = legs_in_group(state.transaction, state.amounts, machine.book.group, state.given_back)
         (current_legs if rules >= RULES_3 else legacy_legs).append(list(legs))
-    return sum_up(len(rows), current_legs, legacy_legs)
+    return sum_legs(len(rows), current_legs, legacy_legs)
 
 
-def sum_up(chains: int, legs_by_chain: Iterable[Sequence[OwnLeg]], older: Iterable[Sequence[OwnLeg]] = ()) -> OnTheWay:
+def sum_legs(
+    transaction_count: int,
+    legs_by_transaction: Iterable[Sequence[GroupLeg]],
+    legacy_legs: Iterable[Sequence[GroupLeg]] = (),
+) -> OpenTransactionTotals:
     """Sum the local legs of open transactions.
 
     `legacy_legs` holds transactions that were prepared before `log_record.RULES_3`, which reserved funds differently.
     """
-    prepared, pending = defaultdict[int, int](int), defaultdict[Pair, int](int)
-    for each, legs in (*((True, legs) for legs in legs_by_chain), *((False, legs) for legs in older)):
-        for ledger, amount in secured_by_ledger(legs, each=each).items():
+    prepared, pending = defaultdict[int, int](int), defaultdict[TransitKey, int](int)
+    for each, legs in (*((True, legs) for legs in legs_by_transaction), *((False, legs) for legs in legacy_legs)):
+        for ledger, amount in prepared_by_ledger(legs, each=each).items():
             prepared[ledger] += amount
-        for pair, amount in _moves(legs):
+        for pair, amount in _transit_changes(legs):
             pending[pair] += amount
-    return OnTheWay(chains, dict(prepared), {pair: signed(amount) for pair, amount in pending.items()})
+    return OpenTransactionTotals(
+        transaction_count, dict(prepared), {pair: to_signed(amount) for pair, amount in pending.items()}
+    )
 
 
-def batched_legs(book: Book, chains: Words, first_rows: Words) -> list[list[OwnLeg]]:
+def merge_batched_legs(book: LedgerState, transactions: Words, first_rows: Words) -> list[list[GroupLeg]]:
     """Merge batched transactions into one summed leg per combination of kind, ledger, direction and peer group.
 
     `transactions` holds the rows of open single-leg transactions, and `first_rows` holds their RESERVE rows, both with
     shape (n, 16). Summing is valid because batched transactions are never netted against each other.
     """
-    if not len(chains):
+    if not len(transactions):
         return []
-    account_rows = chains[:, _ACCOUNT_ROWS]
+    account_rows = transactions[:, _ACCOUNT_ROWS]
     debit, credit = (book.tables.accounts[side.astype(np.int64)] for side in (account_rows & _M32, account_rows >> _32))
     # Share accounts are system accounts too, but they do not stand for another group.
     is_incoming, is_outgoing = are_transit(debit), are_transit(credit)
     peers = np.where(is_incoming, debit[:, 1], credit[:, 1]) >> _16 & _M16
-    kinds = kinds_of(first_rows[:, 15])
+    kinds = extract_kinds(first_rows[:, 15])
     # One leg of a longer chain can be reversed by a separate transaction whose coordinator owns neither account.
     keys = np.stack(
         (kinds, debit[:, _LEDGER] & _M32, is_incoming, is_outgoing, np.where(is_incoming | is_outgoing, peers, _0)),
@@ -135,30 +141,33 @@ def batched_legs(book: Book, chains: Words, first_rows: Words) -> list[list[OwnL
     )
     unique_keys, key_indexes = np.unique(keys.astype(np.uint64), axis=0, return_inverse=True)
     return [
-        [_batched_leg(_Alike(*fields), _sum(chains[key_indexes.reshape(-1) == number, 4:6]))]
+        [_batched_leg(_LegKey(*fields), _sum_amounts(transactions[key_indexes.reshape(-1) == number, 4:6]))]
         for number, fields in enumerate(unique_keys.tolist())
     ]
 
 
-def _batched_leg(alike: _Alike, amount: int) -> OwnLeg:
-    debited, credited = alike.peer if alike.comes else _ONE_OWN, alike.peer if alike.goes else _OTHER_OWN
-    if alike.kind == Kind.REVERSE:
+def _batched_leg(key: _LegKey, amount: int) -> GroupLeg:
+    debited, credited = (
+        key.peer if key.is_incoming else _LOCAL_DEBIT_PLACEHOLDER,
+        key.peer if key.is_outgoing else _LOCAL_CREDIT_PLACEHOLDER,
+    )
+    if key.kind == Kind.REVERSE:
         debited, credited = credited, debited
-    return OwnLeg(alike.kind, alike.ledger, amount, debited, credited)
+    return GroupLeg(key.kind, key.ledger, amount, debited, credited)
 
 
-def _sum(amounts: Words) -> int:
+def _sum_amounts(amounts: Words) -> int:
     return sum(low | high << 64 for low, high in amounts.tolist())
 
 
-def transit_balances(machine: StateMachine, pending: dict[Pair, int]) -> list[TransitBalance]:
+def transit_balances(machine: StateMachine, pending: dict[TransitKey, int]) -> list[TransitBalance]:
     """Return the balance and pending amount of every transit account in the group, sorted by peer group and ledger.
 
     Runs on the apply thread.
     """
     rows = machine.book.account_rows()
     transit_rows = rows[are_transit(rows)]
-    balances = {(int(row[1]) >> 16 & 0xFFFF, int(row[1]) >> 32): _balance(row) for row in transit_rows}
+    balances = {(int(row[1]) >> 16 & 0xFFFF, int(row[1]) >> 32): _transit_balance(row) for row in transit_rows}
     balances.update({pair: 0 for pair in pending if pair not in balances})
     return [
         TransitBalance(
@@ -168,7 +177,7 @@ def transit_balances(machine: StateMachine, pending: dict[Pair, int]) -> list[Tr
     ]
 
 
-def _moves(legs: Iterable[OwnLeg]) -> Iterator[tuple[Pair, int]]:
+def _transit_changes(legs: Iterable[GroupLeg]) -> Iterator[tuple[TransitKey, int]]:
     """Yield the amount that each leg will add to a transit balance when it is posted."""
     for leg in legs:
         if leg.kind in (Kind.POST, Kind.COMMIT, Kind.REVERSE):
@@ -180,14 +189,14 @@ def _moves(legs: Iterable[OwnLeg]) -> Iterator[tuple[Pair, int]]:
 
 def are_transit(rows: Words) -> npt.NDArray[np.bool_]:
     """Return a mask, shape (n,), of the account rows, shape (n, 16), that are transit accounts."""
-    is_transit: npt.NDArray[np.bool_] = (rows[:, 0] == _ENGINES_OWN) & (rows[:, 1] & _M16 == _TRANSIT)
+    is_transit: npt.NDArray[np.bool_] = (rows[:, 0] == _SYSTEM_ID_PREFIX) & (rows[:, 1] & _M16 == _TRANSIT_TAG)
     return is_transit
 
 
-def _balance(row: Words) -> int:
+def _transit_balance(row: Words) -> int:
     """Return the posted credits minus the posted debits of a transit account's row."""
     debits, credits = (int(row[word]) | int(row[word + 1]) << 64 for word in (2, 4))
-    return signed(credits - debits)
+    return to_signed(credits - debits)
 
 
 # The Audit RPC: a group's trial balance per ledger, its transit balances and its state hash, all at one log index.
@@ -197,17 +206,17 @@ COUNTERS: Final = ("debits_posted", "credits_posted", "debits_reserved", "credit
 
 async def audit(replica: Replica, request: AuditRequest, deadline_s: float) -> AuditResponse:
     """Audit this replica's group with a linearizable read."""
-    if request.groups and replica.place.group not in request.groups:
+    if request.groups and replica.identity.group not in request.groups:
         return AuditResponse()
-    return AuditResponse(groups=[await replica.read(LINEARIZABLE, deadline_s, lambda: _audit(replica))])
+    return AuditResponse(groups=[await replica.read(LINEARIZABLE, deadline_s, lambda: _compute_audit(replica))])
 
 
-def _audit(replica: Replica) -> GroupAudit:
+def _compute_audit(replica: Replica) -> GroupAudit:
     """Compute the group's audit. It runs as one job on the apply thread, so all totals refer to the same log index."""
     machine = replica.machine
-    open_totals, reserved = on_the_way(machine), reserved_totals(machine.book)
+    open_totals, reserved = sum_open_transactions(machine), reserved_totals(machine.book)
     balances = {
-        trial_balance: reserved.get(trial_balance.ledger, 0) + open_totals.secured.get(trial_balance.ledger, 0)
+        trial_balance: reserved.get(trial_balance.ledger, 0) + open_totals.prepared.get(trial_balance.ledger, 0)
         for trial_balance in trial_balances(machine.book)
     }
     return GroupAudit(
@@ -217,27 +226,27 @@ def _audit(replica: Replica) -> GroupAudit:
             trial_balance_message(trial_balance, explained) for trial_balance, explained in balances.items()
         ],
         transit_balances=transit_balances(machine, open_totals.pending),
-        open_chains=open_totals.chains,
+        open_chains=open_totals.transaction_count,
         state_hash=machine.head.hash,
         balanced=all(
-            trial_balance.is_even and trial_balance.is_held_by(explained)
+            trial_balance.is_even and trial_balance.matches_reserved_total(explained)
             for trial_balance, explained in balances.items()
         ),
-        replica=replica.place.replica.id,
-        reused_ids=replica.reused_ids.said.reused_ids,
+        replica=replica.identity.replica.id,
+        reused_ids=replica.reused_ids.report.reused_ids,
     )
 
 
-def trial_balance_message(one: TrialBalance, explained: int) -> LedgerTrialBalance:
+def trial_balance_message(trial_balance: TrialBalance, explained: int) -> LedgerTrialBalance:
     """Convert a trial balance to its message. Any part of a sum above 128 bits goes into `carries`.
 
     `explained` is the total that open reservations and open transactions have reserved.
     """
-    sums = {name: getattr(one, name) for name in COUNTERS} | {"reservations_remaining": explained}
-    carries = {name: value // TURN for name, value in sums.items()}
+    sums = {name: getattr(trial_balance, name) for name in COUNTERS} | {"reservations_remaining": explained}
+    carries = {name: value // COUNTER_MODULUS for name, value in sums.items()}
     return LedgerTrialBalance(
-        ledger=one.ledger,
-        accounts=one.accounts,
-        **{name: uint128(value % TURN) for name, value in sums.items()},
+        ledger=trial_balance.ledger,
+        accounts=trial_balance.accounts,
+        **{name: uint128(value % COUNTER_MODULUS) for name, value in sums.items()},
         carries=SumCarries(**carries) if any(carries.values()) else None,
     )

@@ -9,33 +9,40 @@ from typing import Final, TypeVar, cast
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.business_days import NEVER, ClosedDay, Days, day_text
+from engine.core.business_days import NO_CLOSED_DAY, CalendarState, ClosedDay, format_day_ordinal
 from engine.core.record_objects import unpack
 from engine.core.records import Kind, Words
 from engine.core.settings import Ledger, Settings
 from engine.rpc.faults import CallFailed, Reason, refused, unavailable
-from engine.service.reading.atomic_reads import AS_IT_IS
-from engine.service.reading.statements import Statements
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.statements import StatementReader
 from engine.service.replica import Replica
-from engine.settings.days import day_of
-from engine.storage.cross_group.open_transactions import reserved_until
+from engine.settings.days import parse_day
+from engine.storage.cross_group.open_transactions import find_prepared_until
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import steps_of_rows
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.store import Store
-from engine.storage.sums.day_reservations import AGES, HOLDS_AT_ONCE, Followed, ages_at, followed_after, still_open
-from engine.storage.sums.day_totals import (
-    ACCOUNTS_AT_ONCE,
-    DECIDED,
-    ITEMS_MAX,
-    Accounts,
-    Line,
-    Window,
-    accounts_of,
-    day_books,
-    joined_accounts,
+from engine.storage.sums.day_reservations import (
+    AGE_RANGE_DAYS,
+    RESERVATIONS_PER_SCAN,
+    SettledReservations,
+    count_reservations_by_age,
+    scan_open_reservations,
+    scan_settled_reservations,
 )
-from engine.storage.sums.settings_changes import settings_behind
+from engine.storage.sums.day_totals import (
+    ACCOUNTS_PER_COPY,
+    DECIDED_STEPS,
+    LISTED_LATE_TRANSFERS_MAX,
+    AccountCodeTotals,
+    AccountTotalsCopy,
+    ReportWindow,
+    compute_day_totals,
+    concatenate_account_totals,
+    copy_account_totals,
+)
+from engine.storage.sums.settings_changes import replay_settings
 from engine.storage.views.views import Views
 from postingengine.amounts import int128, uint128
 from postingengine.v1.day_report_pb2 import (
@@ -57,43 +64,49 @@ from postingengine.v1.types_pb2 import Ledger as LedgerMessage
 
 T = TypeVar("T")
 
-NAMES_AT_ONCE: Final = 4096
+LOOKUP_IDS_MAX: Final = 4096
 """Maximum ids that one job on the apply thread looks up, because posts wait while the job runs."""
-_REPLACED: Final = "this replica is installing a snapshot: retry shortly"
+_INSTALLING_SNAPSHOT: Final = "this replica is installing a snapshot: retry shortly"
 
 
 async def reservation_ages(
     replica: Replica,
-    statements: Statements,
+    statements: StatementReader,
     still_open: npt.NDArray[np.uint64],
-    within: tuple[int, int],
+    bounds: tuple[int, int],
     deadline_s: float,
 ) -> list[tuple[int, int]]:
     """Count the reservations that this group decided and that were open at a day's cutoff, as (minimum age in days,
     count) pairs.
 
-    `bounds` is (the cutoff in ns, the journal position at which to stop reading). `still_open` holds the positions of
-    the reservations that were still open at that journal position. Raises `CallFailed`.
+    `bounds` is (the cutoff in ns, the journal position at which to stop reading). `scan_open_reservations` holds the
+    positions of the reservations that were still open at that journal position. Raises `CallFailed`.
     """
     machine = replica.machine
-    (cut_ns, end), position_chunks = within, [still_open]
-    first = await _read_journal(statements, lambda journal: journal.position_behind(cut_ns))
-    chunk: Followed | None = None
+    (cut_ns, end), position_chunks = bounds, [still_open]
+    first = await _read_journal(statements, lambda journal: journal.position_after_time(cut_ns))
+    chunk: SettledReservations | None = None
     while (
-        chunk := await _read_journal(statements, partial(followed_after, after=chunk, first=first, end=end))
+        chunk := await _read_journal(
+            statements, partial(scan_settled_reservations, previous=chunk, first=first, end=end)
+        )
     ) is not None:
-        for start in range(0, len(chunk.names), NAMES_AT_ONCE):
-            ids: Words = chunk.names[start : start + NAMES_AT_ONCE]
-            reserve_positions = await replica.read(AS_IT_IS, deadline_s, partial(machine.loader.positions_of, ids))
+        for start in range(0, len(chunk.ids), LOOKUP_IDS_MAX):
+            ids: Words = chunk.ids[start : start + LOOKUP_IDS_MAX]
+            reserve_positions = await replica.read(
+                CURRENT_STATE, deadline_s, partial(machine.loader.find_positions, ids)
+            )
             position_chunks.append(
                 reserve_positions[(reserve_positions >= 0) & (reserve_positions < first)].astype(np.uint64)
             )
     positions = np.concatenate(position_chunks)
-    counts = await _read_journal(statements, lambda journal: ages_at(journal, machine.book, positions, cut_ns))
-    return list(zip(AGES, counts, strict=True))
+    counts = await _read_journal(
+        statements, lambda journal: count_reservations_by_age(journal, machine.book, positions, cut_ns)
+    )
+    return list(zip(AGE_RANGE_DAYS, counts, strict=True))
 
 
-async def _read_journal(statements: Statements, job: Callable[[Journal], T]) -> T:
+async def _read_journal(statements: StatementReader, job: Callable[[Journal], T]) -> T:
     """Run a job that reads the journal on a worker thread. Raises `CallFailed` while a snapshot is being installed."""
 
     def read(store: Store) -> tuple[T]:
@@ -101,94 +114,105 @@ async def _read_journal(statements: Statements, job: Callable[[Journal], T]) -> 
 
     result = await asyncio.to_thread(statements.read_store, read)
     if result is None:
-        raise CallFailed(unavailable(Reason.NOT_READY, _REPLACED))
+        raise CallFailed(unavailable(Reason.NOT_READY, _INSTALLING_SNAPSHOT))
     return result[0]
 
 
 # Shared by all reads of closed business days: looking up the day, and waiting until all of its transfers are decided.
 
 
-def closed_day(days: Days, text: str, field: str) -> ClosedDay:
+def require_closed_day(days: CalendarState, text: str, field: str) -> ClosedDay:
     """Look up a closed day by its ISO date. Raises `CallFailed` if the day is not closed."""
-    ordinal = day_of(text, field)
+    ordinal = parse_day(text, field)
     for day in days.closed:
         if day.day == ordinal:
             return day
-    last = f"the last closed day is {day_text(days.closed[-1].day)}" if days.closed else "no day is closed yet"
-    message = f"{day_text(ordinal)} is not closed ({last}): see `posting-engine day list`"
+    last = (
+        f"the last closed day is {format_day_ordinal(days.closed[-1].day)}" if days.closed else "no day is closed yet"
+    )
+    message = f"{format_day_ordinal(ordinal)} is not closed ({last}): see `posting-engine day list`"
     raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field=field))
 
 
-async def until_decided(replica: Replica, until_ns: int, deadline_s: float) -> None:
+async def wait_until_decided(replica: Replica, until_ns: int, deadline_s: float) -> None:
     """Wait until every transaction that this group prepared up to `until_ns` has ended, because its coordinator may
     have decided it before that time.
 
     On a timeout, raises `CallFailed` with the group that it was waiting for.
     """
-    open_transactions = await replica.read(AS_IT_IS, deadline_s, lambda: reserved_until(replica.machine.book, until_ns))
-    await replica.chains_ended.ended(open_transactions, deadline_s)
+    open_transactions = await replica.read(
+        CURRENT_STATE, deadline_s, lambda: find_prepared_until(replica.machine.book, until_ns)
+    )
+    await replica.transaction_waiter.require_finished(open_transactions, deadline_s)
 
 
 async def report_day(
-    replica: Replica, statements: Statements, request: ReportDayRequest, deadline_s: float
+    replica: Replica, statements: StatementReader, request: ReportDayRequest, deadline_s: float
 ) -> ReportDayResponse:
     """Serve ReportDay for this group. Raises `CallFailed`, for example if this group has not closed the day."""
-    if request.groups and replica.place.group not in request.groups:
+    if request.groups and replica.identity.group not in request.groups:
         return ReportDayResponse()
     settings = await replica.read(Consistency(), deadline_s, replica.settings)
-    day = closed_day(settings.days, request.date, "date")
-    known_at = closed_day(settings.days, request.known_at, "known_at") if request.known_at else day
+    day = require_closed_day(settings.days, request.date, "date")
+    known_at = require_closed_day(settings.days, request.known_at, "known_at") if request.known_at else day
     if known_at.day < day.day:
-        message = f"{day_text(day.day)} was not over on {day_text(known_at.day)}: name a later day, or none"
+        message = (
+            f"{format_day_ordinal(day.day)} was not over on {format_day_ordinal(known_at.day)}: name a "
+            "later day, or none"
+        )
         raise CallFailed(refused(Reason.DAY_NOT_CLOSED, message)._replace(field="known_at"))
-    earlier_days = [NEVER, *(closed for closed in settings.days.closed if closed.day < day.day)]
-    window = Window(earlier_days[-1], day, known_at)
-    await until_decided(replica, known_at.cut_ns, deadline_s)
-    accounts, reserved = await _copied(replica, day, deadline_s)
-    read = partial(_read, replica=replica, settings=settings, accounts=accounts, window=window)
+    earlier_days = [NO_CLOSED_DAY, *(closed for closed in settings.days.closed if closed.day < day.day)]
+    window = ReportWindow(earlier_days[-1], day, known_at)
+    await wait_until_decided(replica, known_at.cut_ns, deadline_s)
+    accounts, reserved = await _copy_accounts_and_reservations(replica, day, deadline_s)
+    read = partial(_build_group_report, replica=replica, settings=settings, accounts=accounts, window=window)
     report: GroupDay = await statements.read_views(None, known_at.cut_ns, Consistency(), deadline_s, read)
     ages = await reservation_ages(replica, statements, reserved, (day.cut_ns, accounts.position), deadline_s)
     report.open_reservations.extend(ReservationAge(days=days, count=count) for days, count in ages if count)
     return ReportDayResponse(groups=[report])
 
 
-async def _copied(replica: Replica, day: ClosedDay, deadline_s: float) -> tuple[Accounts, npt.NDArray[np.uint64]]:
+async def _copy_accounts_and_reservations(
+    replica: Replica, day: ClosedDay, deadline_s: float
+) -> tuple[AccountTotalsCopy, npt.NDArray[np.uint64]]:
     """Copy the accounts, and the positions of the open reservations that were made before the day's cutoff.
 
     The copy is made in small jobs, because posts wait while a job runs. Changes between the jobs can be reconstructed
     from the journal, up to the position of the last account chunk.
     """
-    reserved, parts, is_last = list[npt.NDArray[np.uint64]](), list[Accounts](), False
+    reserved, parts, is_last = list[npt.NDArray[np.uint64]](), list[AccountTotalsCopy](), False
     while not is_last:
-        find_open = partial(still_open, replica.machine.book, day.cut_ns, len(reserved) * HOLDS_AT_ONCE)
-        positions, is_last = await replica.read(AS_IT_IS, deadline_s, find_open)
+        find_open = partial(
+            scan_open_reservations, replica.machine.book, day.cut_ns, len(reserved) * RESERVATIONS_PER_SCAN
+        )
+        positions, is_last = await replica.read(CURRENT_STATE, deadline_s, find_open)
         reserved.append(positions)
-    while not parts or len(parts[-1].posted) == ACCOUNTS_AT_ONCE:
-        copy = partial(accounts_of, replica.machine.book, len(parts) * ACCOUNTS_AT_ONCE)
-        parts.append(await replica.read(AS_IT_IS, deadline_s, copy))
-    return joined_accounts(parts), np.concatenate(reserved)
+    while not parts or len(parts[-1].posted) == ACCOUNTS_PER_COPY:
+        copy = partial(copy_account_totals, replica.machine.book, len(parts) * ACCOUNTS_PER_COPY)
+        parts.append(await replica.read(CURRENT_STATE, deadline_s, copy))
+    return concatenate_account_totals(parts), np.concatenate(reserved)
 
 
-def _read(
-    _: Views, _until_ns: int, replica: Replica, settings: Settings, accounts: Accounts, window: Window
+def _build_group_report(
+    _: Views, _until_ns: int, replica: Replica, settings: Settings, accounts: AccountTotalsCopy, window: ReportWindow
 ) -> GroupDay:
     """Compute the day's totals. Runs on a statement thread, while the store cannot be replaced."""
     journal = replica.machine.store.journal
     day, book = window.day, replica.machine.book
-    closing, ledgers = _closing(journal, settings, window)
+    closing, ledgers = _find_closing_block(journal, settings, window)
     ledger_numbers = [ledger.ledger for ledger in ledgers]
-    totals = day_books(journal, book, accounts, window, ledger_numbers, book.first_own_position)
-    is_own = book.tells(closing.header.first_position)
-    late, late_count = _items(journal, totals.late)
-    later, later_count = _items(journal, totals.later)
+    totals = compute_day_totals(journal, book, accounts, window, ledger_numbers, book.first_own_position)
+    is_own = book.is_own_row(closing.header.first_position)
+    late, late_count = _list_late_transfers(journal, totals.late)
+    later, later_count = _list_late_transfers(journal, totals.later)
     return GroupDay(
-        group=replica.place.group,
-        begin=window.before.cut_ns,
+        group=replica.identity.group,
+        begin=window.previous_day.cut_ns,
         cut=day.cut_ns,
         log_index=closing.header.log_index if is_own else 0,
         state_hash=closing.header.hash if is_own else b"",
-        lines=map(_line, totals.lines),
-        counts=_counts(totals.counts),
+        lines=map(_build_day_line, totals.lines),
+        counts=_build_counts(totals.counts),
         late=late,
         late_count=late_count,
         later=later,
@@ -199,7 +223,7 @@ def _read(
     )
 
 
-def _counts(found: Mapping[tuple[int, int, int], int]) -> list[DayCount]:
+def _build_counts(counts_by_key: Mapping[tuple[int, int, int], int]) -> list[DayCount]:
     """Return transfer counts by kind and outcome, each broken down by ledger."""
     return [
         DayCount(
@@ -208,15 +232,15 @@ def _counts(found: Mapping[tuple[int, int, int], int]) -> list[DayCount]:
             count=sum(counts.values()),
             ledgers=[LedgerCount(ledger=ledger, count=count) for ledger, count in counts.items() if ledger],
         )
-        for (kind, outcome), entries in groupby(sorted(found.items()), lambda entry: entry[0][:2])
+        for (kind, outcome), entries in groupby(sorted(counts_by_key.items()), lambda entry: entry[0][:2])
         for counts in [{ledger: count for (_, _, ledger), count in entries}]
     ]
 
 
-def _closing(journal: Journal, settings: Settings, window: Window) -> tuple[Block, tuple[Ledger, ...]]:
+def _find_closing_block(journal: Journal, settings: Settings, window: ReportWindow) -> tuple[Block, tuple[Ledger, ...]]:
     """Return the journal block that closed the reported day, and the ledgers as of the close of the `known_at` day."""
     closing_block = None
-    for block, settings_after in settings_behind(journal, (0, *settings.changes)):
+    for block, settings_after in replay_settings(journal, (0, *settings.changes)):
         if closing_block is None and window.day in settings_after.days.closed[-1:]:
             closing_block = block
         if closing_block is not None and window.known in settings_after.days.closed[-1:]:
@@ -226,10 +250,12 @@ def _closing(journal: Journal, settings: Settings, window: Window) -> tuple[Bloc
     )
 
 
-def _items(journal: Journal, positions: npt.NDArray[np.uint64]) -> tuple[list[LateTransfer], int]:
-    """Return the first `ITEMS_MAX` transfers at `positions` that this group decided, and the total number of them."""
+def _list_late_transfers(journal: Journal, positions: npt.NDArray[np.uint64]) -> tuple[list[LateTransfer], int]:
+    """Return the first `LISTED_LATE_TRANSFERS_MAX` transfers at `positions` that this group decided, and the total
+    number of them.
+    """
     rows = journal.rows_at(positions)
-    rows = rows[np.isin(steps_of_rows(rows), DECIDED)]
+    rows = rows[np.isin(read_row_steps(rows), DECIDED_STEPS)]
     transfers = [
         LateTransfer(
             id=event.id,
@@ -242,19 +268,19 @@ def _items(journal: Journal, positions: npt.NDArray[np.uint64]) -> tuple[list[La
             effective_at=event.effective_at,
             timestamp=event.timestamp,
         )
-        for event in unpack(rows[:ITEMS_MAX].tobytes())
+        for event in unpack(rows[:LISTED_LATE_TRANSFERS_MAX].tobytes())
     ]
     return transfers, len(rows)
 
 
-def _line(one: Line) -> DayLine:
+def _build_day_line(line: AccountCodeTotals) -> DayLine:
     return DayLine(
-        ledger=one.ledger,
-        code=one.code or 0,
-        in_transit=one.code is None,
-        opening=int128(one.opening),
-        debits=uint128(one.debits),
-        credits=uint128(one.credits),
-        closing=int128(one.closing),
-        later=int128(one.later),
+        ledger=line.ledger,
+        code=line.code or 0,
+        in_transit=line.code is None,
+        opening=int128(line.opening),
+        debits=uint128(line.debits),
+        credits=uint128(line.credits),
+        closing=int128(line.closing),
+        later=int128(line.later),
     )

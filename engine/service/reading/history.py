@@ -13,24 +13,24 @@ from typing import Final, NamedTuple, cast
 import numpy as np
 
 from engine.core.cross_group.states import Step
-from engine.core.log_record import callers_of
+from engine.core.log_record import read_callers
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import NO_ID, Event, unpack
-from engine.core.records import ID, LAST, LEG_SHIFT, TIMESTAMP, Kind, outcomes_of
-from engine.rpc.faults import CallFailed, Reason, fault_of, invalid
-from engine.rpc.message_codec import ID_BYTES, words_of_ids
-from engine.service.reading.atomic_reads import AS_IT_IS
-from engine.service.reading.search import still_listing
-from engine.service.reading.statements import Statements
-from engine.service.reading.transfers import get_transfers, given_back
+from engine.core.records import ID, LAST_WORD, LEG_SHIFT, TIMESTAMP, Kind, extract_outcomes
+from engine.rpc.faults import CallFailed, Reason, fault_from_status, invalid
+from engine.rpc.message_codec import ID_BYTES, ids_to_words
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.search import still_indexing_error
+from engine.service.reading.statements import StatementReader
+from engine.service.reading.transfers import get_transfers, read_returned_amounts
 from engine.service.replica import Replica
-from engine.storage.cross_group.open_transactions import RESERVED_NS, OpenAt
-from engine.storage.events import asker
+from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
+from engine.storage.events import read_row_caller
 from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import LATER_STEPS, booked_times, sides_of_block
+from engine.storage.journal.step_rows import LATER_STEPS, read_block_sides, read_booking_times
 from engine.storage.state_machine import StateMachine
-from engine.storage.views.query_types import TIME_MAX, Basis
-from engine.storage.views.views import StillListing, Views
+from engine.storage.views.query_types import TIME_MAX, StatementBasis
+from engine.storage.views.views import SearchIndexNotReady, Views
 from postingengine.amounts import int128, uint128
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import (
@@ -44,13 +44,13 @@ from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from postingengine.v1.types_pb2 import Int128
 
 EVENTS_MAX: Final = 1000
-UNDER_WAY_S_MAX: Final = 0.5
+UNDECIDED_WAIT_S_MAX: Final = 0.5
 """Maximum wait for open cross-group transactions that could be booked before a listed event.
 
 If a transaction is still open after this time, the balances that it could change are omitted.
 """
 _LEG_MASK: Final = np.uint64(0x1FFF)
-_BEGINNING: Final = (
+_FIRST_STEPS: Final = (
     TransferStep.TRANSFER_STEP_JUDGED,
     TransferStep.TRANSFER_STEP_RESERVED,
     TransferStep.TRANSFER_STEP_DECIDED,
@@ -67,7 +67,7 @@ _STEPS: Final = {
 }
 
 
-class _Followed(NamedTuple):
+class _TransferFamily(NamedTuple):
     """A transfer and all of its direct and indirect dependent transfers in this group."""
 
     ids: list[bytes]
@@ -75,7 +75,7 @@ class _Followed(NamedTuple):
     """The (reservation id, journal position) of each expiry."""
 
 
-class _Places(NamedTuple):
+class _StepPositions(NamedTuple):
     """The journal positions of the steps in a transfer's history, and the transactions that the history depends on."""
 
     steps: list[tuple[bytes, int]]
@@ -84,12 +84,12 @@ class _Places(NamedTuple):
     """The coordinator groups whose decision is outstanding for a transfer that this group has prepared."""
     released: dict[bytes, bytes]
     """Maps the id of each RELEASE transfer to the id of the reservation that it ended."""
-    under_way: OpenAt
+    undecided: OpenReferences
     """Other open transactions on the same accounts, which may have been decided before the last listed step."""
 
 
 async def get_history(
-    replica: Replica, statements: Statements, request: GetTransferHistoryRequest, deadline_s: float
+    replica: Replica, statements: StatementReader, request: GetTransferHistoryRequest, deadline_s: float
 ) -> GetTransferHistoryResponse:
     """Return this group's part of a transfer's history.
 
@@ -100,23 +100,27 @@ async def get_history(
         raise CallFailed(invalid(Reason.ID_LENGTH_INVALID, message, field="id"))
     lookup = GetTransfersRequest(ids=[request.id], consistency=request.consistency)
     lookup_response = await get_transfers(replica, lookup, deadline_s)
-    fault = fault_of(lookup_response.transfers[0].fault) if lookup_response.transfers[0].HasField("fault") else None
+    fault = (
+        fault_from_status(lookup_response.transfers[0].fault)
+        if lookup_response.transfers[0].HasField("fault")
+        else None
+    )
     if fault is not None:
         raise CallFailed(fault._replace(item=None))
-    read = partial(statements.read_views, None, TIME_MAX - 1, AS_IT_IS, deadline_s)
-    family: _Followed = await read(partial(_follow, transfer=request.id))
+    read = partial(statements.read_views, None, TIME_MAX - 1, CURRENT_STATE, deadline_s)
+    family: _TransferFamily = await read(partial(_collect_dependents, transfer=request.id))
     step_positions = await replica.read(
-        AS_IT_IS, deadline_s, partial(_places, replica.machine, family, lookup_response.read_at[0].as_of)
+        CURRENT_STATE, deadline_s, partial(_locate_steps, replica.machine, family, lookup_response.read_at[0].as_of)
     )
-    wait_s = 0.0 if request.consistency.WhichOneof("level") == "stale" else UNDER_WAY_S_MAX
+    wait_s = 0.0 if request.consistency.WhichOneof("level") == "stale" else UNDECIDED_WAIT_S_MAX
     until_s = min(deadline_s, asyncio.get_running_loop().time() + wait_s)
-    still_open = await replica.chains_ended.until_ended(step_positions.under_way, until_s)
-    final_ns = int(still_open[:, RESERVED_NS].min()) if len(still_open) else TIME_MAX
-    steps = [step for step in step_positions.steps if replica.machine.book.tells(step[1])]
-    events: list[TransferEvent] = await read(partial(_events, replica=replica, steps=steps, final_ns=final_ns))
+    still_open = await replica.transaction_waiter.wait_until_finished(step_positions.undecided, until_s)
+    final_ns = int(still_open[:, RESERVED_NS_COLUMN].min()) if len(still_open) else TIME_MAX
+    steps = [step for step in step_positions.steps if replica.machine.book.is_own_row(step[1])]
+    events: list[TransferEvent] = await read(partial(_read_events, replica=replica, steps=steps, final_ns=final_ns))
     if request.with_repeats:
-        events += await read(partial(_repeated, replica=replica, events=events))
-    await _tell_released(replica, events, step_positions.released, deadline_s)
+        events += await read(partial(_read_retries, replica=replica, events=events))
+    await _fill_in_released_amounts(replica, events, step_positions.released, deadline_s)
     events.sort(key=lambda event: event.position)
     return GetTransferHistoryResponse(
         transfer=lookup_response.transfers[0].stored,
@@ -126,19 +130,19 @@ async def get_history(
     )
 
 
-def _follow(views: Views, _: int, transfer: bytes) -> _Followed:
+def _collect_dependents(views: Views, _: int, transfer: bytes) -> _TransferFamily:
     """Collect a transfer and its direct and indirect dependent transfers, earliest first.
 
     Runs on a statement thread.
     """
-    family, seen, pending = _Followed([], []), {transfer}, [(0, transfer)]
+    family, seen, pending = _TransferFamily([], []), {transfer}, [(0, transfer)]
     while pending and len(family.ids) < EVENTS_MAX:
         family.ids.append(heapq.heappop(pending)[1])
         try:
             # A payment can have any number of partial reversals.
-            rows, positions = views.followers(family.ids[-1], EVENTS_MAX)
-        except StillListing as error:
-            raise still_listing(error) from error
+            rows, positions = views.find_dependents(family.ids[-1], EVENTS_MAX)
+        except SearchIndexNotReady as error:
+            raise still_indexing_error(error) from error
         for event, position in zip(unpack(rows.tobytes()), positions.tolist(), strict=True):
             if event.kind == Kind.EXPIRE:
                 family.expired.append((event.id, position))
@@ -148,30 +152,32 @@ def _follow(views: Views, _: int, transfer: bytes) -> _Followed:
     return family
 
 
-def _places(machine: StateMachine, followed: _Followed, as_of_ns: int) -> _Places:
+def _locate_steps(machine: StateMachine, family: _TransferFamily, as_of_ns: int) -> _StepPositions:
     """Find the journal positions of the transfers' steps as of `as_of_ns`, when the original transfer was read.
 
     Runs on the apply thread.
     """
-    loader, ids, end = machine.loader, followed.ids, machine.store.journal.applied_behind(as_of_ns)
-    first = loader.positions_of(words_of_ids(ids))
+    loader, ids, end = machine.loader, family.ids, machine.store.journal.applied_position_after_time(as_of_ns)
+    first = loader.find_positions(ids_to_words(ids))
     stored = np.flatnonzero((first >= 0) & (first < end))
     steps = [(ids[index], int(first[index])) for index in stored.tolist()] + [
-        expiry for expiry in followed.expired if expiry[1] < end
+        expiry for expiry in family.expired if expiry[1] < end
     ]
     positions = np.unique(first[stored].astype(np.uint64))
-    rows = loader.stored_at(positions).rows
+    rows = loader.stored_rows_at(positions).rows
     released = {event.id: event.followed for event in unpack(rows.tobytes()) if event.kind == Kind.RELEASE}
-    step_rows = loader.chain_states.step_rows(rows, positions)
-    outcomes = outcomes_of(rows[:, LAST])
+    step_rows = loader.transaction_states.read_step_details(rows, positions)
+    outcomes = extract_outcomes(rows[:, LAST_WORD])
     prepared = np.flatnonzero((step_rows.step == Step.RESERVE) & (outcomes == Outcome.SECURED))
-    undecided = machine.chains_on(machine.book.find_accounts(np.ascontiguousarray(rows[:, 2:6]).reshape(-1, 2)))
+    undecided = machine.find_transactions_on(
+        machine.book.find_accounts(np.ascontiguousarray(rows[:, 2:6]).reshape(-1, 2))
+    )
     last_ns = machine.book.last_timestamp_ns if len(prepared) else int(rows[:, TIMESTAMP].max(initial=0))
     is_own = np.isin(undecided[:, 1], positions.astype(np.int64))
-    undecided = undecided[~is_own & (undecided[:, RESERVED_NS] < last_ns)]
+    undecided = undecided[~is_own & (undecided[:, RESERVED_NS_COLUMN] < last_ns)]
     if not len(prepared):
-        return _Places(steps, set(), released, undecided)
-    later = loader.chain_states.later_positions(step_rows.chain_id[prepared])
+        return _StepPositions(steps, set(), released, undecided)
+    later = loader.transaction_states.find_later_step_positions(step_rows.transaction_id[prepared])
     later = np.where(later < end, later, -1)
     prepared_ids = np.ascontiguousarray(rows[prepared, ID : ID + 2]).tobytes()
     steps += [
@@ -179,22 +185,22 @@ def _places(machine: StateMachine, followed: _Followed, as_of_ns: int) -> _Place
         for number, position in enumerate(later.tolist())
         if position >= 0
     ]
-    return _Places(steps, set(step_rows.decider[prepared[later < 0]].tolist()), released, undecided)
+    return _StepPositions(steps, set(step_rows.coordinator[prepared[later < 0]].tolist()), released, undecided)
 
 
-async def _tell_released(
+async def _fill_in_released_amounts(
     replica: Replica, events: Iterable[TransferEvent], released: Mapping[bytes, bytes], deadline_s: float
 ) -> None:
     """Set the amount of each RELEASE event. A RELEASE row stores no amount, so it is read from the reservation."""
     effective = [event for event in events if event.transfer_id in released and took_effect(event.outcome)]
     if not effective:
         return
-    freed = await given_back(replica, (released[event.transfer_id] for event in effective), deadline_s)
+    freed = await read_returned_amounts(replica, (released[event.transfer_id] for event in effective), deadline_s)
     for event in effective:
         event.amount.CopyFrom(freed[released[event.transfer_id]])
 
 
-def _events(
+def _read_events(
     views: Views, _: int, replica: Replica, steps: Iterable[tuple[bytes, int]], final_ns: int
 ) -> list[TransferEvent]:
     """Read the event of each step from the journal. Balances are reported only up to `final_ns`.
@@ -204,29 +210,29 @@ def _events(
     events, journal = list[TransferEvent](), replica.machine.store.journal
     for transfer, position in steps:
         block = journal.block_at(position)
-        row = None if block is None else _row_of(block, transfer, position - block.header.first_position)
+        row = None if block is None else _find_row(block, transfer, position - block.header.first_position)
         if block is not None and row is not None:
-            events.append(_event(views, block, row, replica.place.group, final_ns))
-            for texts in replica.machine.store.texts.said_in(block.rows[row : row + 1]).values():
+            events.append(_build_event(views, block, row, replica.identity.group, final_ns))
+            for texts in replica.machine.store.texts.read_row_texts(block.rows[row : row + 1]).values():
                 events[-1].description = texts.description
     return events
 
 
-def _repeated(_views: Views, _log_index: int, replica: Replica, events: list[TransferEvent]) -> list[TransferEvent]:
+def _read_retries(_views: Views, _log_index: int, replica: Replica, events: list[TransferEvent]) -> list[TransferEvent]:
     """Return one event for each recorded retry of the given events.
 
     Runs on a statement thread, while the store cannot be replaced.
     """
-    events_by_position = {candidate.position: candidate for candidate in events if candidate.step in _BEGINNING}
+    events_by_position = {candidate.position: candidate for candidate in events if candidate.step in _FIRST_STEPS}
     legs = (
-        replica.machine.store.journal.rows_at(np.array([*events_by_position], np.uint64))[:, LAST] >> LEG_SHIFT
+        replica.machine.store.journal.rows_at(np.array([*events_by_position], np.uint64))[:, LAST_WORD] >> LEG_SHIFT
         & _LEG_MASK
     )
     for (position, event), leg in zip([*events_by_position.items()], legs.tolist(), strict=True):
         # A retry of a cross-group transaction is recorded under the transaction's first row.
         events_by_position.setdefault(position - leg, event)
     retries = list[TransferEvent]()
-    for position, log_index, time_ns in replica.repeats.of(np.array([*events_by_position], np.uint64)).tolist():
+    for position, log_index, time_ns in replica.repeats.read(np.array([*events_by_position], np.uint64)).tolist():
         original = events_by_position[position]
         retry = TransferEvent(
             transfer_id=original.transfer_id,
@@ -239,10 +245,10 @@ def _repeated(_views: Views, _log_index: int, replica: Replica, events: list[Tra
             position=original.position,
             description=original.description,
         )
-        block = replica.machine.store.journal.block_of(log_index) if log_index else None
+        block = replica.machine.store.journal.block_for_log_index(log_index) if log_index else None
         if block is not None:
             retry.timestamp, retry.log_index, retry.block_hash = block.header.timestamp_ns, log_index, block.header.hash
-            callers = callers_of(block.preamble)
+            callers = read_callers(block.preamble)
             # With several callers in the record, it is unknown which of them sent the retry.
             if len({caller.identity for caller in callers}) == 1:
                 retry.asked_by, retry.asked_at = callers[0].identity, min(caller.first_seen_ns for caller in callers)
@@ -251,16 +257,16 @@ def _repeated(_views: Views, _log_index: int, replica: Replica, events: list[Tra
     return retries
 
 
-def _row_of(block: Block, transfer: bytes, first: int) -> int | None:
+def _find_row(block: Block, transfer: bytes, first: int) -> int | None:
     """Return the index in `block` of a transfer's row within the step that starts at row `first`, or None."""
     low, high = np.frombuffer(transfer, np.uint64)
     matches = np.flatnonzero((block.rows[first:, 0] == low) & (block.rows[first:, 1] == high))
     return first + int(matches[0]) if len(matches) else None
 
 
-def _event(views: Views, block: Block, row: int, group: int, final_ns: int) -> TransferEvent:
+def _build_event(views: Views, block: Block, row: int, group: int, final_ns: int) -> TransferEvent:
     (event,) = unpack(block.rows[row].tobytes())
-    step, caller = Step(event.step), asker(block, row)
+    step, caller = Step(event.step), read_row_caller(block, row)
     message = TransferEvent(
         transfer_id=event.id,
         kind=cast("EventKind", event.kind),
@@ -276,26 +282,26 @@ def _event(views: Views, block: Block, row: int, group: int, final_ns: int) -> T
     if caller is not None and step not in LATER_STEPS:
         message.asked_by, message.asked_at, message.attempt = caller.identity, caller.first_seen_ns, caller.attempt
     if took_effect(event.outcome) or event.outcome == Outcome.SECURED:
-        for field, account in zip(("debit", "credit"), _accounts_here(block, row, event, group), strict=True):
-            balance = None if account is None else _balance(views, account, block, row, final_ns)
+        for field, account in zip(("debit", "credit"), _local_accounts(block, row, event, group), strict=True):
+            balance = None if account is None else _balance_after(views, account, block, row, final_ns)
             if balance is not None:
                 getattr(message, f"{field}_balance").CopyFrom(balance)
     return message
 
 
-def _accounts_here(block: Block, row: int, event: Event, group: int) -> tuple[bytes | None, bytes | None]:
+def _local_accounts(block: Block, row: int, event: Event, group: int) -> tuple[bytes | None, bytes | None]:
     """Return a row's debit and credit accounts, with None for an account that another group owns."""
-    sides = sides_of_block(block)
+    sides = read_block_sides(block)
     step_row = row - (len(block.rows) - (0 if sides is None else len(sides)))
     debit, credit = (group, group) if sides is None or step_row < 0 else sides[step_row].tolist()
     return event.debit if debit == group else None, event.credit if credit == group else None
 
 
-def _balance(views: Views, account: bytes, block: Block, row: int, final_ns: int) -> Int128 | None:
+def _balance_after(views: Views, account: bytes, block: Block, row: int, final_ns: int) -> Int128 | None:
     """Return an account's balance just after a row was booked, or None if that balance is not final yet."""
-    times = booked_times(block)
+    times = read_booking_times(block)
     booked_ns = int(block.rows[row, TIMESTAMP] if times is None else times[row])
     if booked_ns > final_ns:
         return None
-    result = views.balance_at(account, Basis.BOOKED, booked_ns, block.header.first_position + row)
+    result = views.balance_at(account, StatementBasis.BOOKED, booked_ns, block.header.first_position + row)
     return None if result is None else int128(result[0].credits - result[0].debits)

@@ -8,24 +8,24 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.plan import Side
-from engine.core.kernel.arrays import RESERVATION_HIGH
-from engine.core.ledger_state import Book
+from engine.core.cross_group.plan import LegGroups
+from engine.core.kernel.arrays import RESERVATION_HIGH_WATER
+from engine.core.ledger_state import LedgerState
 from engine.core.record_objects import Event, unpack
 from engine.core.records import RECORD_WORDS, Words
-from engine.rpc.message_codec import id_if_any
-from engine.rpc.page_tokens import PAGE_SIZE_MAX, make_token, not_ours, page_size_of, read_token
+from engine.rpc.message_codec import id_or_empty
+from engine.rpc.page_tokens import PAGE_SIZE_MAX, invalid_token_error, make_token, read_token, resolve_page_size
 from engine.service.reading.accounts import IDS_PER_JOB_MAX
-from engine.service.reading.atomic_reads import AS_IT_IS, tell_texts, until_expired
+from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts, wait_for_expiry
 from engine.service.replica import Replica
-from engine.storage.cross_group.open_transactions import OpenAt, OpenChain, holds_behind
+from engine.storage.cross_group.open_transactions import OpenReferences, OpenTransaction, list_reservations_after
 from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenRequest, ListOpenResponse, OpenLeg, OpenReservation
 from postingengine.v1.admin_service_pb2 import OpenChain as OpenChainMessage
 from postingengine.v1.transfer_pb2 import TransferKind
 from postingengine.v1.types_pb2 import Consistency, ReadPoint
 
-CHAINS: Final = 0
+TRANSACTIONS: Final = 0
 RESERVATIONS: Final = 1
 _TIMESTAMP: Final = 11
 _POSITION: Final = 12
@@ -37,110 +37,120 @@ ROWS_PER_JOB_MAX: Final = 1 << 17
 A larger table is scanned in several jobs, because posts wait while a job runs.
 """
 _OPEN: Final = 15
-DUE_NS_MAX: Final = 3 * 10**9
+EXPIRY_DELAY_NS_MAX: Final = 3 * 10**9
 """A healthy coordinator reports an expiry to the other groups within this time."""
 
 
-WaitsFor = Callable[[bytes], frozenset[int]]
+BlockingGroupsLookup = Callable[[bytes], frozenset[int]]
 """A function that maps a transaction id to the groups that did not respond to the recovery worker's latest attempt."""
 
 
-class _Page(NamedTuple):
+class _OpenItemsPage(NamedTuple):
     """One page of open transactions and reservations, as copied on the apply thread."""
 
-    chains: list[OpenChain]
+    transactions: list[OpenTransaction]
     reservations: Words
-    next: tuple[int, int] | None
+    next_cursor: tuple[int, int] | None
     """Where the next page starts, as (list, last journal position returned), or None on the last page."""
     read_at: ReadPoint
-    wanted: tuple[int, int] | None = None
+    pending_scan: tuple[int, int] | None = None
     """If the reservations still have to be scanned: the position to start after, and how many to find."""
 
 
 async def list_open(
-    replica: Replica, waits_for: WaitsFor, request: ListOpenRequest, deadline_s: float
+    replica: Replica, waits_for: BlockingGroupsLookup, request: ListOpenRequest, deadline_s: float
 ) -> ListOpenResponse:
     """Serve one page of ListOpen. Raises `CallFailed` if the page token belongs to other arguments."""
-    group, arguments = replica.place.group, tuple(sorted(request.groups))
-    size = page_size_of(request.page_size)
-    cursor = _place(read_token(request.page_token, arguments)) if request.page_token else (CHAINS, -1)
+    group, arguments = replica.identity.group, tuple(sorted(request.groups))
+    size = resolve_page_size(request.page_size)
+    cursor = _parse_cursor(read_token(request.page_token, arguments)) if request.page_token else (TRANSACTIONS, -1)
     if request.groups and group not in request.groups:
         return ListOpenResponse()
-    await until_expired(replica, await replica.read(LINEARIZABLE, deadline_s, partial(_just_due, replica)), deadline_s)
-    page = await replica.read(AS_IT_IS, deadline_s, lambda: _page(replica, *cursor, size))
-    if page.wanted is not None:
-        page = await _with_reservations(replica, page, *page.wanted, deadline_s)
-    reserve_events = await _bodies(replica, page.reservations[:, _POSITION], deadline_s)
+    await wait_for_expiry(
+        replica, await replica.read(LINEARIZABLE, deadline_s, partial(_find_just_expired, replica)), deadline_s
+    )
+    page = await replica.read(CURRENT_STATE, deadline_s, lambda: _copy_page(replica, *cursor, size))
+    if page.pending_scan is not None:
+        page = await _with_reservations(replica, page, *page.pending_scan, deadline_s)
+    reserve_events = await _read_reserve_events(replica, page.reservations[:, _POSITION], deadline_s)
     now_ns = time.time_ns()
     response = ListOpenResponse(
         reservations=[
-            _reservation(row, reserve_event, group, now_ns)
+            _build_reservation_message(row, reserve_event, group, now_ns)
             for row, reserve_event in zip(page.reservations, reserve_events, strict=True)
         ],
-        chains=[_chain(transaction, group, waits_for, now_ns) for transaction in page.chains],
-        next_page_token="" if page.next is None else make_token(arguments, page.next),
+        chains=[_build_transaction_message(transaction, group, waits_for, now_ns) for transaction in page.transactions],
+        next_page_token="" if page.next_cursor is None else make_token(arguments, page.next_cursor),
         read_at=[page.read_at],
         placement_epoch=replica.placement_epoch,
     )
     legs = (leg for open_transaction in response.chains for leg in open_transaction.legs)
-    await tell_texts(replica, (*response.reservations, *legs), deadline_s)
+    await fill_in_texts(replica, (*response.reservations, *legs), deadline_s)
     return response
 
 
-def _just_due(replica: Replica) -> OpenAt:
+def _find_just_expired(replica: Replica) -> OpenReferences:
     """Return the reservations that have just expired and that another group coordinates. Runs on the apply thread.
 
     The result is empty if some have been overdue for longer, because a group is then unavailable and waiting would not
     help.
     """
     machine, now_ns = replica.machine, replica.now_ns()
-    return machine.overdue(0 if machine.book.has_far_due(now_ns - DUE_NS_MAX) else now_ns)
+    return machine.find_overdue(
+        0 if machine.book.has_overdue_remote_reservation(now_ns - EXPIRY_DELAY_NS_MAX) else now_ns
+    )
 
 
-def _page(replica: Replica, which: int, after: int, size: int) -> _Page:
+def _copy_page(replica: Replica, list_kind: int, after: int, size: int) -> _OpenItemsPage:
     """Copy the `size` oldest open items after a cursor. Runs on the apply thread."""
-    transactions: list[OpenChain] = []
-    if which == CHAINS:
-        transactions = _within_legs(replica.machine.open_chains(after, size + 1), size)
-        if transactions and replica.machine.open_chains(transactions[-1].logged.position, 1):
-            return _Page(transactions, _NO_ROWS, (CHAINS, transactions[-1].logged.position), replica.read_point())
+    transactions: list[OpenTransaction] = []
+    if list_kind == TRANSACTIONS:
+        transactions = _limit_by_legs(replica.machine.list_open_transactions(after, size + 1), size)
+        if transactions and replica.machine.list_open_transactions(transactions[-1].stored_state.position, 1):
+            return _OpenItemsPage(
+                transactions, _NO_ROWS, (TRANSACTIONS, transactions[-1].stored_state.position), replica.read_point()
+            )
         after = -1
     room = size - len(transactions)
-    if int(replica.machine.book.tables.counters[RESERVATION_HIGH]) > ROWS_PER_JOB_MAX:
-        return _Page(transactions, _NO_ROWS, None, replica.read_point(), (after, room))
-    rows = holds_behind(replica.machine.book, after, room + 1)
+    if int(replica.machine.book.tables.counters[RESERVATION_HIGH_WATER]) > ROWS_PER_JOB_MAX:
+        return _OpenItemsPage(transactions, _NO_ROWS, None, replica.read_point(), (after, room))
+    rows = list_reservations_after(replica.machine.book, after, room + 1)
     chosen = rows[:room]
     next_cursor = (RESERVATIONS, int(chosen[-1, _POSITION]) if room else -1) if len(rows) > room else None
-    return _Page(transactions, chosen, next_cursor, replica.read_point())
+    return _OpenItemsPage(transactions, chosen, next_cursor, replica.read_point())
 
 
-async def _with_reservations(replica: Replica, page: _Page, after: int, count: int, deadline_s: float) -> _Page:
+async def _with_reservations(
+    replica: Replica, page: _OpenItemsPage, after: int, count: int, deadline_s: float
+) -> _OpenItemsPage:
     """Add the `count` oldest reservations after a journal position to the page, scanning the table in several jobs.
 
     Reservations that end during the scan are omitted.
     """
     oldest, first = np.empty((2, 0), np.int64), 0
     while True:
-        job = partial(_oldest_among, replica.machine.book, first, after, count + 1)
-        part, is_last = await replica.read(AS_IT_IS, deadline_s, job)
+        job = partial(_scan_oldest_reservations, replica.machine.book, first, after, count + 1)
+        part, is_last = await replica.read(CURRENT_STATE, deadline_s, job)
         oldest = np.concatenate((oldest, part), axis=1)
         oldest = oldest[:, np.argsort(oldest[0], kind="stable")[: count + 1]]
         first += ROWS_PER_JOB_MAX
         if is_last:
             break
     chosen = oldest[:, :count]
-    rows = await replica.read(AS_IT_IS, deadline_s, partial(_still_open, replica.machine.book, chosen))
+    rows = await replica.read(CURRENT_STATE, deadline_s, partial(_copy_if_open, replica.machine.book, chosen))
     next_cursor = (RESERVATIONS, int(chosen[0, -1]) if count else -1) if oldest.shape[1] > count else None
-    return page._replace(reservations=rows, next=next_cursor, wanted=None)
+    return page._replace(reservations=rows, next_cursor=next_cursor, pending_scan=None)
 
 
-def _oldest_among(book: Book, first: int, after: int, count: int) -> tuple[npt.NDArray[np.int64], bool]:
+def _scan_oldest_reservations(
+    book: LedgerState, first: int, after: int, count: int
+) -> tuple[npt.NDArray[np.int64], bool]:
     """Scan one chunk of the reservation table for the `count` oldest reservations after a journal position.
 
     Returns their positions and row indexes, shape (2, n), and whether this chunk was the last. Runs on the apply
     thread.
     """
-    high = int(book.tables.counters[RESERVATION_HIGH])
+    high = int(book.tables.counters[RESERVATION_HIGH_WATER])
     table = book.tables.reservations[first : min(first + ROWS_PER_JOB_MAX, high)]
     matches = np.flatnonzero((table[:, _POSITION] >= np.uint64(after + 1)) & (table[:, _OPEN] != 0))
     positions = table[matches, _POSITION].astype(np.int64)
@@ -148,17 +158,17 @@ def _oldest_among(book: Book, first: int, after: int, count: int) -> tuple[npt.N
     return np.stack((positions[oldest], matches[oldest] + first)), first + ROWS_PER_JOB_MAX >= high
 
 
-def _still_open(book: Book, found: npt.NDArray[np.int64]) -> Words:
+def _copy_if_open(book: LedgerState, candidates: npt.NDArray[np.int64]) -> Words:
     """Copy the reservations in `candidates`, given as positions and row indexes, that are still open.
 
     Runs on the apply thread.
     """
-    rows: Words = book.tables.reservations[found[1] % len(book.tables.reservations)]
-    open_rows: Words = rows[(rows[:, _POSITION].astype(np.int64) == found[0]) & (rows[:, _OPEN] != 0)]
+    rows: Words = book.tables.reservations[candidates[1] % len(book.tables.reservations)]
+    open_rows: Words = rows[(rows[:, _POSITION].astype(np.int64) == candidates[0]) & (rows[:, _OPEN] != 0)]
     return open_rows
 
 
-async def _bodies(replica: Replica, positions: Words, deadline_s: float) -> Iterator[Event]:
+async def _read_reserve_events(replica: Replica, positions: Words, deadline_s: float) -> Iterator[Event]:
     """Read the RESERVE events at ascending journal positions.
 
     This takes several jobs, so that log records can be applied in between.
@@ -166,42 +176,44 @@ async def _bodies(replica: Replica, positions: Words, deadline_s: float) -> Iter
     rows = [_NO_ROWS]
     for first in range(0, len(positions), IDS_PER_JOB_MAX):
         part = positions[first : first + IDS_PER_JOB_MAX]
-        job = partial(replica.machine.loader.stored_at, part)
-        rows.append((await replica.read(AS_IT_IS, deadline_s, job)).rows)
+        job = partial(replica.machine.loader.stored_rows_at, part)
+        rows.append((await replica.read(CURRENT_STATE, deadline_s, job)).rows)
     return unpack(np.concatenate(rows).tobytes())
 
 
-def _within_legs(chains: list[OpenChain], size: int) -> list[OpenChain]:
+def _limit_by_legs(transactions: list[OpenTransaction], size: int) -> list[OpenTransaction]:
     """Truncate a page to `size` transactions and `PAGE_SIZE_MAX` legs in total.
 
     The first transaction is kept even if it has more legs.
     """
-    legs = np.cumsum([transaction.logged.chain.legs for transaction in chains])
-    return chains[: max(1, int(np.searchsorted(legs, PAGE_SIZE_MAX, "right")))][:size]
+    legs = np.cumsum([transaction.stored_state.transaction.leg_count for transaction in transactions])
+    return transactions[: max(1, int(np.searchsorted(legs, PAGE_SIZE_MAX, "right")))][:size]
 
 
-def _chain(opened: OpenChain, group: int, waits_for: WaitsFor, now_ns: int) -> OpenChainMessage:
-    logged = opened.logged
+def _build_transaction_message(
+    transaction: OpenTransaction, group: int, waits_for: BlockingGroupsLookup, now_ns: int
+) -> OpenChainMessage:
+    logged = transaction.stored_state
     return OpenChainMessage(
-        id=logged.chain.chain_id,
+        id=logged.transaction.transaction_id,
         group=group,
-        decider=logged.chain.decider,
-        groups=logged.chain.groups,
-        waits_for=sorted(waits_for(logged.chain.chain_id)) or [logged.chain.decider],
+        decider=logged.transaction.coordinator,
+        groups=logged.transaction.groups,
+        waits_for=sorted(waits_for(logged.transaction.transaction_id)) or [logged.transaction.coordinator],
         timestamp=logged.timestamp_ns,
-        deadline=opened.deadline_ns,
+        deadline=transaction.deadline_ns,
         age_ns=max(0, now_ns - logged.timestamp_ns),
         position=logged.position,
         legs=[
-            _leg(event, side, amount)
+            _build_leg_message(event, side, amount)
             for event, side, amount in zip(
-                unpack(logged.chain.rows), logged.chain.plan.sides, logged.amounts, strict=True
+                unpack(logged.transaction.rows), logged.transaction.plan.sides, logged.amounts, strict=True
             )
         ],
     )
 
 
-def _leg(event: Event, side: Side, amount: int) -> OpenLeg:
+def _build_leg_message(event: Event, side: LegGroups, amount: int) -> OpenLeg:
     return OpenLeg(
         id=event.id,
         kind=TransferKind.Name(event.kind),
@@ -212,11 +224,11 @@ def _leg(event: Event, side: Side, amount: int) -> OpenLeg:
         debit_group=side.debit,
         credit_group=side.credit,
         code=event.code,
-        reference=id_if_any(event.reference),
+        reference=id_or_empty(event.reference),
     )
 
 
-def _reservation(row: Words, body: Event, group: int, now_ns: int) -> OpenReservation:
+def _build_reservation_message(row: Words, reserve_event: Event, group: int, now_ns: int) -> OpenReservation:
     identities = row[0:6].tobytes()
     coordinator = int(row[14]) >> 32 & 0xFFFF
     return OpenReservation(
@@ -232,14 +244,14 @@ def _reservation(row: Words, body: Event, group: int, now_ns: int) -> OpenReserv
         group=group,
         position=int(row[_POSITION]),
         decider=coordinator - 1 if coordinator else group,
-        code=body.code,
-        reference=id_if_any(body.reference),
+        code=reserve_event.code,
+        reference=id_or_empty(reserve_event.reference),
     )
 
 
-def _place(state: list[object]) -> tuple[int, int]:
+def _parse_cursor(state: list[object]) -> tuple[int, int]:
     if len(state) == 2:
         list_kind, position = state
         if isinstance(list_kind, int) and isinstance(position, int):
             return list_kind, position
-    raise not_ours()
+    raise invalid_token_error()

@@ -11,10 +11,10 @@ import numpy as np
 import numpy.typing as npt
 from numba import types
 
-from engine.core.batch_io import Ended
+from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import State
-from engine.core.jit import cache_folder, entries_kept_in, helper
-from engine.core.outcomes import EFFECT_MAX, Outcome
+from engine.core.jit import cache_folder, helper, make_entry_decorator
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.records import (
     AMOUNT,
     CREDIT,
@@ -24,7 +24,7 @@ from engine.core.records import (
     FOLLOWED,
     ID,
     KIND_SHIFT,
-    LAST,
+    LAST_WORD,
     LEDGER,
     LEG_SHIFT,
     OUTCOME_SHIFT,
@@ -39,35 +39,39 @@ from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTr
 
 Bytes = npt.NDArray[np.uint8]
 
-BYTES_MAX: Final = 256
+TRANSFER_BYTES_MAX: Final = 256
 """Maximum encoded size of one transfer, excluding the amounts that only reservations have."""
 
 _ZERO, _ONE, _SEVEN, _EIGHT = np.uint64(0), np.uint64(1), np.uint64(7), np.uint64(8)
-_LOW_7, _BYTE, _GOES_ON = np.uint64(0x7F), np.uint64(0xFF), np.uint64(0x80)
+_LOW_7, _BYTE, _CONTINUATION_BIT = np.uint64(0x7F), np.uint64(0xFF), np.uint64(0x80)
 _SIXTEEN_BITS, _LEG_MASK = np.uint64(0xFFFF), np.uint64(0x1FFF)
 _LOWER, _HALF_BITS = np.uint64(0xFFFFFFFF), np.uint64(32)
-_EFFECT_MAX, _POSTED, _CHAIN_FAILED = np.uint64(EFFECT_MAX), np.uint64(Outcome.POSTED), np.uint64(Outcome.CHAIN_FAILED)
+_EFFECT_MAX, _POSTED, _CHAIN_FAILED = (
+    np.uint64(EFFECTIVE_OUTCOME_MAX),
+    np.uint64(Outcome.POSTED),
+    np.uint64(Outcome.CHAIN_FAILED),
+)
 _POST, _RESERVE, _COMMIT = np.uint64(Kind.POST), np.uint64(Kind.RESERVE), np.uint64(Kind.COMMIT)
 _REVERSE, _LINKED = np.uint64(Kind.REVERSE), np.uint64(Flag.LINKED)
 _STATE_NONE, _STATE_HELD = np.uint8(State.NONE), np.uint8(State.HELD)
 _STATE_COMMITTED, _STATE_RELEASED = np.uint8(State.COMMITTED), np.uint8(State.RELEASED)
-_STATE_REFUSED, _STATE_BURNED = np.uint8(State.REFUSED), np.uint8(State.TOMBSTONE)
+_STATE_REFUSED, _STATE_TOMBSTONE = np.uint8(State.REFUSED), np.uint8(State.TOMBSTONE)
 _CHAIN_OPEN = np.uint64(ChainState.CHAIN_STATE_OPEN)
 _CHAIN_POSTED = np.uint64(ChainState.CHAIN_STATE_POSTED)
 _CHAIN_REFUSED = np.uint64(ChainState.CHAIN_STATE_REFUSED)
 _ENDINGS: Final = {
-    Ended.OPEN: ReservationState.RESERVATION_STATE_OPEN,
-    Ended.COMMITTED: ReservationState.RESERVATION_STATE_COMMITTED,
-    Ended.RELEASED: ReservationState.RESERVATION_STATE_RELEASED,
-    Ended.EXPIRED: ReservationState.RESERVATION_STATE_EXPIRED,
+    ReservationEnd.OPEN: ReservationState.RESERVATION_STATE_OPEN,
+    ReservationEnd.COMMITTED: ReservationState.RESERVATION_STATE_COMMITTED,
+    ReservationEnd.RELEASED: ReservationState.RESERVATION_STATE_RELEASED,
+    ReservationEnd.EXPIRED: ReservationState.RESERVATION_STATE_EXPIRED,
 }
 _RESERVATION_STATES: Final = np.array([_ENDINGS[ended] for ended in range(len(_ENDINGS))], np.uint64)
-"""The protobuf reservation state for each `Ended` value."""
+"""The protobuf reservation state for each `ReservationEnd` value."""
 
-_entry: Final = entries_kept_in(cache_folder([Path(__file__)]))
+_entry: Final = make_entry_decorator(cache_folder([Path(__file__)]))
 
 
-class Columns(NamedTuple):
+class TransferColumns(NamedTuple):
     """The data of m stored transfers, with one array per attribute."""
 
     rows: Words
@@ -77,7 +81,7 @@ class Columns(NamedTuple):
     reversed: Words
     """The amount of each transfer that has been reversed, shape (m, 2)."""
     positions: npt.NDArray[np.uint64]
-    deciders: npt.NDArray[np.uint16]
+    coordinators: npt.NDArray[np.uint16]
     """The coordinator group of each transfer, shape (m,)."""
     states: npt.NDArray[np.uint8]
     """The `State` that this group logged for each transfer's cross-group transaction, shape (m,).
@@ -87,92 +91,92 @@ class Columns(NamedTuple):
     chain_last: npt.NDArray[np.bool_]
     """Whether each transfer is the last leg of its chain or a single transfer, shape (m,)."""
     ended: npt.NDArray[np.uint8]
-    """How each reservation ended, shape (m,). See `engine.core.batch_io.Ended`."""
+    """How each reservation ended, shape (m,). See `engine.core.batch_io.ReservationEnd`."""
 
 
 # -- Protobuf encoding. A field starts with a tag: the field number, and the wire type in the lowest three bits.
 
 
 @helper
-def _varint(out: Bytes, at: int, number: np.uint64) -> int:
+def _write_varint(out: Bytes, offset: int, number: np.uint64) -> int:
     """Write a varint, seven bits per byte, and return the offset after it."""
     while number > _LOW_7:
-        out[at] = np.uint8((number & _LOW_7) | _GOES_ON)
+        out[offset] = np.uint8((number & _LOW_7) | _CONTINUATION_BIT)
         number >>= _SEVEN
-        at += 1
-    out[at] = np.uint8(number)
-    return at + 1
+        offset += 1
+    out[offset] = np.uint8(number)
+    return offset + 1
 
 
 @helper
-def _number(out: Bytes, at: int, field: int, number: np.uint64) -> int:
+def _write_varint_field(out: Bytes, offset: int, field: int, number: np.uint64) -> int:
     """Write a varint field, unless its value is 0."""
     if number == _ZERO:
-        return at
-    out[at] = np.uint8(field << 3)
-    return _varint(out, at + 1, number)
+        return offset
+    out[offset] = np.uint8(field << 3)
+    return _write_varint(out, offset + 1, number)
 
 
 @helper
-def _word(out: Bytes, at: int, word: np.uint64) -> int:
+def _write_word(out: Bytes, offset: int, word: np.uint64) -> int:
     for byte in range(8):
-        out[at + byte] = np.uint8((word >> (_EIGHT * np.uint64(byte))) & _BYTE)
-    return at + 8
+        out[offset + byte] = np.uint8((word >> (_EIGHT * np.uint64(byte))) & _BYTE)
+    return offset + 8
 
 
 @helper
-def _fixed(out: Bytes, at: int, field: int, word: np.uint64) -> int:
+def _write_fixed64_field(out: Bytes, offset: int, field: int, word: np.uint64) -> int:
     """Write a fixed64 field, unless its value is 0."""
     if word == _ZERO:
-        return at
-    out[at] = np.uint8(field << 3 | 1)
-    return _word(out, at + 1, word)
+        return offset
+    out[offset] = np.uint8(field << 3 | 1)
+    return _write_word(out, offset + 1, word)
 
 
 @helper
-def _name(out: Bytes, at: int, field: int, low: np.uint64, high: np.uint64) -> int:
+def _write_id(out: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
     """Write a 16-byte id field."""
-    out[at], out[at + 1] = np.uint8(field << 3 | 2), np.uint8(16)
-    return _word(out, _word(out, at + 2, low), high)
+    out[offset], out[offset + 1] = np.uint8(field << 3 | 2), np.uint8(16)
+    return _write_word(out, _write_word(out, offset + 2, low), high)
 
 
 @helper
-def _name_if_any(out: Bytes, at: int, field: int, low: np.uint64, high: np.uint64) -> int:
-    return at if low | high == _ZERO else _name(out, at, field, low, high)
+def _write_optional_id(out: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
+    return offset if low | high == _ZERO else _write_id(out, offset, field, low, high)
 
 
 @helper
-def _amount(out: Bytes, at: int, field: int, low: np.uint64, high: np.uint64) -> int:
+def _write_amount(out: Bytes, offset: int, field: int, low: np.uint64, high: np.uint64) -> int:
     """Write a Uint128 message field."""
-    end = _fixed(out, _fixed(out, at + 2, 1, low), 2, high)
-    out[at], out[at + 1] = np.uint8(field << 3 | 2), np.uint8(end - at - 2)
+    end = _write_fixed64_field(out, _write_fixed64_field(out, offset + 2, 1, low), 2, high)
+    out[offset], out[offset + 1] = np.uint8(field << 3 | 2), np.uint8(end - offset - 2)
     return end
 
 
 @helper
-def _close(out: Bytes, begin: int, field: int, end: int) -> int:
+def _write_message_header(out: Bytes, begin: int, field: int, end: int) -> int:
     """Write the tag and length of a nested message into the three bytes left free at `begin`.
 
     The length is always padded to two bytes.
     """
     length = np.uint64(end - begin - 3)
-    out[begin], out[begin + 1] = np.uint8(field << 3 | 2), np.uint8((length & _LOW_7) | _GOES_ON)
+    out[begin], out[begin + 1] = np.uint8(field << 3 | 2), np.uint8((length & _LOW_7) | _CONTINUATION_BIT)
     out[begin + 2] = np.uint8(length >> _SEVEN)
     return end
 
 
 @helper
-def _flags(out: Bytes, at: int, field: int, flags: np.uint64) -> int:
+def _write_flags(out: Bytes, offset: int, field: int, flags: np.uint64) -> int:
     """Write a bit mask as a packed repeated field, with one value per set bit. Only the lowest seven bits are used."""
     if flags == _ZERO:
-        return at
-    end = at + 2
+        return offset
+    end = offset + 2
     for bit in range(7):
         flag = flags & (_ONE << np.uint64(bit))
         if flag != _ZERO:
             out[end] = np.uint8(flag)
             end += 1
-    out[at], out[at + 1] = np.uint8(field << 3 | 2), np.uint8(end - at - 2)
+    out[offset], out[offset + 1] = np.uint8(field << 3 | 2), np.uint8(end - offset - 2)
     return end
 
 
@@ -180,35 +184,37 @@ def _flags(out: Bytes, at: int, field: int, flags: np.uint64) -> int:
 
 
 @helper
-def _asked(out: Bytes, at: int, row: npt.NDArray[np.uint64], low: np.uint64, high: np.uint64) -> int:
+def _write_requested_transfer(
+    out: Bytes, offset: int, row: npt.NDArray[np.uint64], low: np.uint64, high: np.uint64
+) -> int:
     """Write the Transfer message as it was requested, with the amount given by `low` and `high`."""
-    last = row[LAST]
-    kind, end = (last >> KIND_SHIFT) & _BYTE, at + 3
-    end = _name(out, end, 1, row[ID], row[ID + 1])
-    end = _name(out, end, 2, row[DEBIT], row[DEBIT + 1])
-    end = _name(out, end, 3, row[CREDIT], row[CREDIT + 1])
-    end = _amount(out, end, 4, low, high)
-    end = _number(out, end, 5, row[LEDGER] & _LOWER)
-    end = _number(out, end, 6, kind if kind <= _REVERSE else _ZERO)
-    end = _flags(out, end, 7, (last >> FLAGS_SHIFT) & _BYTE)
-    end = _name_if_any(out, end, 8, row[FOLLOWED], row[FOLLOWED + 1])
-    end = _name_if_any(out, end, 9, row[REFERENCE], row[REFERENCE + 1])
-    end = _number(out, end, 10, last & _SIXTEEN_BITS)
-    end = _number(out, end, 11, row[LEDGER] >> _HALF_BITS)
-    return _close(out, at, 1, _fixed(out, end, 12, row[EFFECTIVE_AT]))
+    last = row[LAST_WORD]
+    kind, end = (last >> KIND_SHIFT) & _BYTE, offset + 3
+    end = _write_id(out, end, 1, row[ID], row[ID + 1])
+    end = _write_id(out, end, 2, row[DEBIT], row[DEBIT + 1])
+    end = _write_id(out, end, 3, row[CREDIT], row[CREDIT + 1])
+    end = _write_amount(out, end, 4, low, high)
+    end = _write_varint_field(out, end, 5, row[LEDGER] & _LOWER)
+    end = _write_varint_field(out, end, 6, kind if kind <= _REVERSE else _ZERO)
+    end = _write_flags(out, end, 7, (last >> FLAGS_SHIFT) & _BYTE)
+    end = _write_optional_id(out, end, 8, row[FOLLOWED], row[FOLLOWED + 1])
+    end = _write_optional_id(out, end, 9, row[REFERENCE], row[REFERENCE + 1])
+    end = _write_varint_field(out, end, 10, last & _SIXTEEN_BITS)
+    end = _write_varint_field(out, end, 11, row[LEDGER] >> _HALF_BITS)
+    return _write_message_header(out, offset, 1, _write_fixed64_field(out, end, 12, row[EFFECTIVE_AT]))
 
 
 @helper
-def _outcome(stored: np.uint64, state: np.uint8, decides: bool) -> np.uint64:
+def _known_outcome(stored: np.uint64, state: np.uint8, is_coordinator: bool) -> np.uint64:
     """Return a transfer's outcome as far as this group knows it, or 0 if it is undecided.
 
     A participant reports any refusal as CHAIN_FAILED, because the coordinator may know an earlier reason.
     """
-    if decides or state == _STATE_NONE:
+    if is_coordinator or state == _STATE_NONE:
         return stored
     if state in (_STATE_COMMITTED, _STATE_HELD):
         return _POSTED
-    return _CHAIN_FAILED if state in (_STATE_RELEASED, _STATE_REFUSED, _STATE_BURNED) else _ZERO
+    return _CHAIN_FAILED if state in (_STATE_RELEASED, _STATE_REFUSED, _STATE_TOMBSTONE) else _ZERO
 
 
 @helper
@@ -231,12 +237,12 @@ def _chain_state(outcome: np.uint64, took_effect: bool | np.bool_, is_alone: boo
         *(types.uint64[::1], types.uint16, types.uint8[::1]),
     )
 )
-def _write(
+def _write_transfers(
     rows: Words,
     requested: Words,
     reversed_: Words,
     positions: npt.NDArray[np.uint64],
-    deciders: npt.NDArray[np.uint16],
+    coordinators: npt.NDArray[np.uint16],
     states: npt.NDArray[np.uint8],
     chain_last: npt.NDArray[np.bool_],
     ended: npt.NDArray[np.uint8],
@@ -249,40 +255,40 @@ def _write(
     """
     end = 0
     for index in range(len(rows)):
-        last, begin, is_coordinator = rows[index, LAST], end, deciders[index] == group
+        last, begin, is_coordinator = rows[index, LAST_WORD], end, coordinators[index] == group
         kind, leg = (last >> KIND_SHIFT) & _BYTE, (last >> LEG_SHIFT) & _LEG_MASK
-        outcome = _outcome((last >> OUTCOME_SHIFT) & _SIXTEEN_BITS, states[index], is_coordinator)
+        outcome = _known_outcome((last >> OUTCOME_SHIFT) & _SIXTEEN_BITS, states[index], is_coordinator)
         took_effect = outcome != _ZERO and outcome <= _EFFECT_MAX
         is_alone = chain_last[index] and leg == _ZERO and (last >> FLAGS_SHIFT) & _LINKED == _ZERO
         # Only the coordinator of a POST or COMMIT knows how much of it was reversed.
         is_known = is_coordinator or kind not in (_POST, _COMMIT) or (outcome != _ZERO and not took_effect)
         moved = rows[index, AMOUNT : AMOUNT + 2]
-        end = _asked(out, end + 3, rows[index], requested[index, 0], requested[index, 1])
-        end = _amount(out, end, 2, moved[0] if took_effect else _ZERO, moved[1] if took_effect else _ZERO)
-        end = _number(out, end, 3, outcome)
-        end = _fixed(out, end, 4, rows[index, TIMESTAMP])
-        end = _number(out, end, 5, np.uint64(group))
-        end = _number(out, end, 6, positions[index])
-        end = _number(out, end, 7, leg)
-        end = _number(out, end, 8, _chain_state(outcome, took_effect, is_alone))
+        end = _write_requested_transfer(out, end + 3, rows[index], requested[index, 0], requested[index, 1])
+        end = _write_amount(out, end, 2, moved[0] if took_effect else _ZERO, moved[1] if took_effect else _ZERO)
+        end = _write_varint_field(out, end, 3, outcome)
+        end = _write_fixed64_field(out, end, 4, rows[index, TIMESTAMP])
+        end = _write_varint_field(out, end, 5, np.uint64(group))
+        end = _write_varint_field(out, end, 6, positions[index])
+        end = _write_varint_field(out, end, 7, leg)
+        end = _write_varint_field(out, end, 8, _chain_state(outcome, took_effect, is_alone))
         if kind == _RESERVE and took_effect:
-            end = _number(out, end, 9, reservation_states[ended[index]])
+            end = _write_varint_field(out, end, 9, reservation_states[ended[index]])
         if is_known:
-            end = _amount(out, end, 10, reversed_[index, 0], reversed_[index, 1])
+            end = _write_amount(out, end, 10, reversed_[index, 0], reversed_[index, 1])
         out[end] = np.uint8(13 << 3)
-        end = _close(out, begin, 1, _varint(out, end + 1, np.uint64(deciders[index])))
+        end = _write_message_header(out, begin, 1, _write_varint(out, end + 1, np.uint64(coordinators[index])))
     return end
 
 
-def stored_transfers(columns: Columns, group: int) -> list[StoredTransfer]:
+def stored_transfers(columns: TransferColumns, group: int) -> list[StoredTransfer]:
     """Return the StoredTransfer messages that `group` reports for the transfers in `columns`."""
-    out = np.empty(BYTES_MAX * len(columns.rows), np.uint8)
-    end = _write(
+    out = np.empty(TRANSFER_BYTES_MAX * len(columns.rows), np.uint8)
+    end = _write_transfers(
         columns.rows,
         columns.requested,
         columns.reversed,
         columns.positions,
-        columns.deciders,
+        columns.coordinators,
         columns.states,
         columns.chain_last,
         columns.ended,

@@ -7,26 +7,44 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.account_metadata import Beside, composed
+from engine.core.account_metadata import AccountMetadata, normalize_account_name
 from engine.core.cross_group.states import Step
-from engine.core.kernel.u128 import FULL
-from engine.core.ledger_state import Book
-from engine.core.outcomes import EFFECT_MAX
-from engine.core.records import ID, LAST, LEDGER, REFERENCE, TIMESTAMP, Kind, Words, codes_of, kinds_of, outcomes_of
+from engine.core.kernel.u128 import ALL_ONES
+from engine.core.ledger_state import LedgerState
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX
+from engine.core.records import (
+    ID,
+    LAST_WORD,
+    LEDGER,
+    REFERENCE,
+    TIMESTAMP,
+    Kind,
+    Words,
+    extract_codes,
+    extract_kinds,
+    extract_outcomes,
+)
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, unavailable
-from engine.rpc.message_codec import ID_BYTES, words_of_ids
-from engine.rpc.page_tokens import arguments_of, make_token, not_ours, page_size_of, read_token
-from engine.rpc.texts import settle_reference
+from engine.rpc.message_codec import ID_BYTES, ids_to_words
+from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size, token_arguments
+from engine.rpc.texts import resolve_search_reference
 from engine.service.reading.accounts import IDS_PER_JOB_MAX, get_accounts
-from engine.service.reading.atomic_reads import AS_IT_IS
-from engine.service.reading.snapshot_reads import accounts_at, advance, transfers_at
-from engine.service.reading.statements import Statements
-from engine.service.reading.transfers import RELEASE, Known, read_transfers
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.snapshot_reads import accounts_at, advance_log_time, transfers_at
+from engine.service.reading.statements import StatementReader
+from engine.service.reading.transfers import RELEASE, PreloadedTransfers, read_transfers
 from engine.service.replica import Replica
-from engine.storage.journal.step_rows import steps_of_rows
+from engine.storage.journal.step_rows import read_row_steps
 from engine.storage.views.query_types import TIME_MAX
-from engine.storage.views.transfer_search import AMOUNT_MAX, TRANSFER_KINDS, Found, Stretch, Wanted, is_any
-from engine.storage.views.views import StillListing, Views
+from engine.storage.views.transfer_search import (
+    AMOUNT_MAX,
+    TRANSFER_KINDS,
+    SearchPageRequest,
+    TransferSearchPage,
+    TransferSearchQuery,
+    field_matches_any,
+)
+from engine.storage.views.views import SearchIndexNotReady, Views
 from postingengine.amounts import unsigned
 from postingengine.v1.finding_pb2 import (
     ListAccountsRequest,
@@ -41,49 +59,51 @@ from postingengine.v1.types_pb2 import ReadPoint
 
 CODES_MAX: Final = 1024
 CODE_MAX: Final = 0xFFFF
-NO_NAME: Final = "name an account or a reference to search for"
+NO_SEARCH_KEY_MESSAGE: Final = "name an account or a reference to search for"
 _SIDES: Final = frozenset(EntrySide.values())
-NO_ACCOUNT: Final = "side and open_holds require an account: name one"
+NO_ACCOUNT_MESSAGE: Final = "side and open_holds require an account: name one"
 
 
 async def list_transfers(
-    replica: Replica, statements: Statements, request: ListTransfersRequest, deadline_s: float, moment_ns: int = 0
+    replica: Replica, statements: StatementReader, request: ListTransfersRequest, deadline_s: float, moment_ns: int = 0
 ) -> ListTransfersResponse:
     """Serve one page of ListTransfers. Raises `CallFailed`.
 
     If the time range extends to the present, or to the router's `moment_ns`, each transfer is reported as it stood at
     that time. A transfer therefore never shows the effect of a dependent transfer that is missing from the list.
     """
-    forms = settle_reference(request)
-    criteria = wanted_of(request)._replace(reference_forms=forms)
+    forms = resolve_search_reference(request)
+    criteria = parse_transfer_criteria(request)._replace(reference_forms=forms)
     # Exclude this field from the page token, because other groups may be unavailable when the next page is requested.
     del request.in_place_of[:]
-    arguments = arguments_of(request)
-    page_range = Stretch(request.newest_first, page_size_of(request.page_size))
+    arguments = token_arguments(request)
+    page_range = SearchPageRequest(request.newest_first, resolve_page_size(request.page_size))
     if request.page_token:
-        time_ns, position = place_in(read_token(request.page_token, arguments), 2)
-        page_range = page_range._replace(behind=(time_ns, position))
+        time_ns, position = parse_integer_cursor(read_token(request.page_token, arguments), 2)
+        page_range = page_range._replace(cursor=(time_ns, position))
     account = None if criteria.is_by_reference else criteria.account
-    read = partial(_find, wanted=criteria, stretch=page_range)
+    read = partial(_find_transfer_page, criteria=criteria, page_range=page_range)
     matches, until_ns = await statements.read_views(account, criteria.to_ns - 1, request.consistency, deadline_s, read)
     covered = matches.covered
-    point = ReadPoint(group=replica.place.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
-    statements.tell_age(point, request.consistency)
+    point = ReadPoint(group=replica.identity.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
+    statements.set_staleness(point, request.consistency)
     is_now = bool(moment_ns) or until_ns < criteria.to_ns - 1  # This is never true for a stale read.
     point.as_of = until_ns if is_now else point.as_of
     return ListTransfersResponse(
-        transfers=await _stored(replica, matches, criteria, until_ns if is_now else TIME_MAX, deadline_s),
-        next_page_token="" if matches.behind is None else make_token(arguments, matches.behind),
+        transfers=await _load_matching_transfers(
+            replica, matches, criteria, until_ns if is_now else TIME_MAX, deadline_s
+        ),
+        next_page_token="" if matches.next_cursor is None else make_token(arguments, matches.next_cursor),
         read_at=[point],
     )
 
 
-def wanted_of(request: ListTransfersRequest) -> Wanted:
+def parse_transfer_criteria(request: ListTransfersRequest) -> TransferSearchQuery:
     """Validate a ListTransfers request and return its search criteria. Raises `CallFailed` (INVALID_ARGUMENT)."""
-    fault = _fault_in(request)
+    fault = _find_request_fault(request)
     if fault is not None:
         raise CallFailed(fault)
-    return Wanted(
+    return TransferSearchQuery(
         request.account or None,
         request.reference or None,
         request.ledger,
@@ -108,92 +128,97 @@ def codes_fault(codes: "list[int]") -> Fault | None:
     return None
 
 
-def name_fault(name: bytes, field: str) -> Fault | None:
+def optional_id_fault(value: bytes, field: str) -> Fault | None:
     """Return the fault for an invalid optional id, or None if the id is valid or absent."""
-    if name and (len(name) != ID_BYTES or not any(name)):
-        message = f"{field} must be omitted, or be {ID_BYTES} bytes and not all zeros; got {len(name)} bytes"
+    if value and (len(value) != ID_BYTES or not any(value)):
+        message = f"{field} must be omitted, or be {ID_BYTES} bytes and not all zeros; got {len(value)} bytes"
         return invalid(Reason.ID_LENGTH_INVALID, message, field=field)
     return None
 
 
-def place_in(state: list[object], words: int) -> list[int]:
+def parse_integer_cursor(state: list[object], length: int) -> list[int]:
     """Return the cursor in a page token's state, which must consist of `length` integers. Raises `CallFailed`."""
     numbers = [value for value in state if isinstance(value, int) and value < 1 << 64]
-    if len(numbers) == len(state) == words:
+    if len(numbers) == len(state) == length:
         return numbers
-    raise not_ours()
+    raise invalid_token_error()
 
 
-def still_listing(error: StillListing) -> CallFailed:
+def still_indexing_error(error: SearchIndexNotReady) -> CallFailed:
     """Return the error for a search that arrives while transfers stored by an earlier release are still being
     indexed.
     """
     return CallFailed(unavailable(Reason.NOT_READY, str(error)))
 
 
-def _fault_in(request: ListTransfersRequest) -> Fault | None:
+def _find_request_fault(request: ListTransfersRequest) -> Fault | None:
     if not request.account and not request.reference:
-        return invalid(Reason.REQUEST_INVALID, NO_NAME, field="account")
+        return invalid(Reason.REQUEST_INVALID, NO_SEARCH_KEY_MESSAGE, field="account")
     if not request.account and (request.side or request.open_holds):
-        return invalid(Reason.REQUEST_INVALID, NO_ACCOUNT, field="account")
+        return invalid(Reason.REQUEST_INVALID, NO_ACCOUNT_MESSAGE, field="account")
     if request.side not in _SIDES:
         return invalid(Reason.VALUE_OUT_OF_RANGE, f"side {request.side} is unknown", field="side")
     if not TRANSFER_KINDS.issuperset(request.kinds):
         return invalid(Reason.VALUE_OUT_OF_RANGE, "kinds contains a value that is not a transfer kind", field="kinds")
     return (
-        name_fault(request.account, "account")
-        or name_fault(request.reference, "reference")
+        optional_id_fault(request.account, "account")
+        or optional_id_fault(request.reference, "reference")
         or codes_fault(list(request.codes))
     )
 
 
-def _find(views: Views, moment_ns: int, wanted: Wanted, stretch: Stretch) -> tuple[Found, int] | None:
+def _find_transfer_page(
+    views: Views, final_ns: int, criteria: TransferSearchQuery, page_range: SearchPageRequest
+) -> tuple[TransferSearchPage, int] | None:
     """Find one page of transfers booked up to `final_ns`, and return it with that time.
 
     Nothing more can be booked before that time, so paging cannot skip a transfer.
     """
     try:
-        matches = views.find(wanted._replace(to_ns=min(wanted.to_ns, moment_ns + 1)), stretch)
-        return None if matches is None else (matches, moment_ns)
-    except StillListing as error:
-        raise still_listing(error) from error
+        matches = views.find_transfers(criteria._replace(to_ns=min(criteria.to_ns, final_ns + 1)), page_range)
+        return None if matches is None else (matches, final_ns)
+    except SearchIndexNotReady as error:
+        raise still_indexing_error(error) from error
 
 
-async def _stored(
-    replica: Replica, listed: Found, wanted: Wanted, moment_ns: int, deadline_s: float
+async def _load_matching_transfers(
+    replica: Replica, matches: TransferSearchPage, criteria: TransferSearchQuery, moment_ns: int, deadline_s: float
 ) -> list[StoredTransfer]:
     """Return the matching transfers as they stood at `moment_ns`, each with its booking time.
 
     A refusal is omitted if its id was already on record and was only sent again in another chain.
     """
-    rows = listed.rows
+    rows = matches.rows
     if not len(rows):
         return []
-    steps = steps_of_rows(rows)
-    preloaded = Known(np.where(steps == Step.NONE, listed.positions.astype(np.int64), -1), listed.stored)
+    steps = read_row_steps(rows)
+    preloaded = PreloadedTransfers(np.where(steps == Step.NONE, matches.positions.astype(np.int64), -1), matches.stored)
     ids = np.ascontiguousarray(rows[:, ID : ID + 2])
-    transfers, points = await read_transfers(replica, ids, AS_IT_IS, deadline_s, preloaded)
+    transfers, points = await read_transfers(replica, ids, CURRENT_STATE, deadline_s, preloaded)
     with_read_times = [
         (transfer, points[index // IDS_PER_JOB_MAX].as_of)
         for index, transfer in enumerate(transfers)
         if transfer is not None
     ]
     await transfers_at(replica, with_read_times, moment_ns, deadline_s)
-    results, reported_groups = list[StoredTransfer](), {replica.place.group, *wanted.in_place_of}
+    results, reported_groups = list[StoredTransfer](), {replica.identity.group, *criteria.substituted_groups}
     refusal_positions = np.where(
-        (outcomes_of(rows[:, LAST]) > EFFECT_MAX) & (steps != Step.RELEASE), listed.positions, 0
+        (extract_outcomes(rows[:, LAST_WORD]) > EFFECTIVE_OUTCOME_MAX) & (steps != Step.RELEASE), matches.positions, 0
     )
     for transfer, booked_ns, position in zip(
         transfers, rows[:, TIMESTAMP].tolist(), refusal_positions.tolist(), strict=True
     ):
         if transfer is None or position > transfer.position:
             continue
-        if wanted.open_holds and transfer.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
+        if criteria.only_open_reservations and transfer.reservation_state != ReservationState.RESERVATION_STATE_OPEN:
             continue
-        if transfer.transfer.kind == RELEASE and not wanted.amount_min <= unsigned(transfer.moved) <= wanted.amount_max:
+        if (
+            transfer.transfer.kind == RELEASE
+            and not criteria.amount_min <= unsigned(transfer.moved) <= criteria.amount_max
+        ):
             continue
         transfer.timestamp = booked_ns
-        if not wanted.in_place_of or transfer.coordinator in reported_groups:
+        if not criteria.substituted_groups or transfer.coordinator in reported_groups:
             results.append(transfer)
     return results
 
@@ -203,22 +228,22 @@ async def _stored(
 #
 # The matching accounts are then read as GetAccounts reads them.
 
-ROWS_MAX: Final = 1 << 20
+SCAN_ROWS_MAX: Final = 1 << 20
 """Maximum rows of the account table that are scanned for one page."""
-ROWS_PER_LOOK: Final = 1 << 14
-ANY: Final = "*"
+SCAN_CHUNK_ROWS: Final = 1 << 14
+WILDCARD: Final = "*"
 """The wildcard that ends a name to make it a prefix search."""
 _LOWER: Final = np.uint64(0xFFFFFFFF)
 _SIXTEEN_BITS: Final = np.uint64(0xFFFF)
 
 
-class _Found(NamedTuple):
+class _AccountMatches(NamedTuple):
     """The journal positions at which the matching accounts were created, and the position or row to resume after, if
     there may be more.
     """
 
     positions: npt.NDArray[np.uint64]
-    behind: int | None
+    resume_after: int | None
 
 
 class _NameCursor(NamedTuple):
@@ -231,26 +256,26 @@ class _NameCursor(NamedTuple):
 
 
 async def list_accounts(
-    replica: Replica, statements: Statements, request: ListAccountsRequest, deadline_s: float, moment_ns: int = 0
+    replica: Replica, statements: StatementReader, request: ListAccountsRequest, deadline_s: float, moment_ns: int = 0
 ) -> ListAccountsResponse:
     """Serve one page of ListAccounts. Raises `CallFailed`.
 
     If `moment_ns` is set, the page covers all accounts that existed at that time, with their balances at that time.
     """
-    forms = settle_reference(request)
-    fault = name_fault(request.reference, "reference") or codes_fault(list(request.codes))
+    forms = resolve_search_reference(request)
+    fault = optional_id_fault(request.reference, "reference") or codes_fault(list(request.codes))
     if fault is not None:
         raise CallFailed(fault)
-    arguments = arguments_of(request)
-    request.name = composed(request.name)
+    arguments = token_arguments(request)
+    request.name = normalize_account_name(request.name)
     state = read_token(request.page_token, arguments) if request.page_token else []
     job: Callable[[Views, int], tuple[list[bytes], int | _NameCursor | None]]
     if request.name and not request.reference:
-        job = partial(_find_by_name, replica, request, _name_cursor(state), page_size_of(request.page_size))
+        job = partial(_find_by_name, replica, request, _name_cursor(state), resolve_page_size(request.page_size))
     else:
-        (after,) = place_in(state, 1) if state else (-1,)
-        job = partial(_find_accounts, replica, request, forms, after, page_size_of(request.page_size))
-    await advance(replica, moment_ns, deadline_s)
+        (after,) = parse_integer_cursor(state, 1) if state else (-1,)
+        job = partial(_find_accounts, replica, request, forms, after, resolve_page_size(request.page_size))
+    await advance_log_time(replica, moment_ns, deadline_s)
     ids, next_cursor = await statements.read_views(None, TIME_MAX - 1, request.consistency, deadline_s, job)
     response = ListAccountsResponse()
     if next_cursor is not None:
@@ -259,7 +284,7 @@ async def list_accounts(
         )
     if ids:
         is_stale = request.consistency.WhichOneof("level") == "stale"
-        consistency = request.consistency if is_stale else AS_IT_IS
+        consistency = request.consistency if is_stale else CURRENT_STATE
         lookup = GetAccountsRequest(ids=ids, consistency=consistency)
         pending_response = (
             accounts_at(replica, lookup, moment_ns, deadline_s)
@@ -274,7 +299,7 @@ def _find_accounts(
     replica: Replica,
     request: ListAccountsRequest,
     forms: tuple[bytes, ...],
-    behind: int,
+    after: int,
     limit: int,
     views: Views,
     _: int,
@@ -285,19 +310,21 @@ def _find_accounts(
     """
     if request.reference:
         try:
-            matches = _Found(*views.find_accounts((request.reference, *forms), behind, limit)[:2])
-        except StillListing as error:
-            raise still_listing(error) from error
+            matches = _AccountMatches(*views.find_accounts((request.reference, *forms), after, limit)[:2])
+        except SearchIndexNotReady as error:
+            raise still_indexing_error(error) from error
     else:
         # Read the journal's end before the scan, so that accounts created from now on lie after it.
         end = replica.machine.store.journal.recent.end
-        matches = _scan(replica.machine.book, request, behind, limit, end)
+        matches = _scan_account_table(replica.machine.book, request, after, limit, end)
     rows = replica.machine.store.rows_at(matches.positions)
-    rows = np.ascontiguousarray(rows[_passes(rows, request, forms)][:, ID : ID + 2])
+    rows = np.ascontiguousarray(rows[_match_creation_rows(rows, request, forms)][:, ID : ID + 2])
     packed = rows[_are_at_home(replica.machine.book, rows)].tobytes()
     ids = [packed[offset : offset + ID_BYTES] for offset in range(0, len(packed), ID_BYTES)]
-    metadata = replica.machine.store.beside.of(ids)
-    return [account_id for account_id in ids if _fits(metadata.get(account_id), request)], matches.behind
+    metadata = replica.machine.store.account_metadata.read(ids)
+    return [
+        account_id for account_id in ids if _matches_metadata(metadata.get(account_id), request)
+    ], matches.resume_after
 
 
 def _find_by_name(
@@ -307,13 +334,13 @@ def _find_by_name(
 
     An account is returned if its name matched when the search began and still matches now.
     """
-    book, metadata_store = replica.machine.book, replica.machine.store.beside
-    name, is_prefix = request.name.removesuffix(ANY), request.name.endswith(ANY)
+    book, metadata_store = replica.machine.book, replica.machine.store.account_metadata
+    name, is_prefix = request.name.removesuffix(WILDCARD), request.name.endswith(WILDCARD)
     # `read_views` has saved every acknowledged rename, unless the read is stale.
     log_index = replica.machine.synced_log_index if cursor.log_index is None else cursor.log_index
-    ids, next_key = metadata_store.find(name, begins=is_prefix, behind=cursor.key, count=limit, log_index=log_index)
-    id_words, metadata = words_of_ids(ids), metadata_store.of(ids)
-    row_indexes = book.place_accounts(id_words)
+    ids, next_key = metadata_store.find(name, is_prefix=is_prefix, cursor=cursor.key, count=limit, log_index=log_index)
+    id_words, metadata = ids_to_words(ids), metadata_store.read(ids)
+    row_indexes = book.locate_accounts(id_words)
     is_match = (row_indexes >= 0) & _are_at_home(book, id_words)  # This also drops accounts whose creation was refused.
     rows = book.account_rows()[row_indexes]
     if request.ledger:
@@ -322,26 +349,28 @@ def _find_by_name(
         is_match &= np.isin(rows[:, 14] & _SIXTEEN_BITS, list(request.codes))
     matches = [ids[number] for number in np.flatnonzero(is_match).tolist()]
     next_cursor = _NameCursor(next_key, log_index) if next_key else None
-    return [account for account in matches if _fits(metadata.get(account), request)], next_cursor
+    return [account for account in matches if _matches_metadata(metadata.get(account), request)], next_cursor
 
 
-def _are_at_home(book: Book, ids: Words) -> npt.NDArray[np.bool_]:
+def _are_at_home(book: LedgerState, ids: Words) -> npt.NDArray[np.bool_]:
     """Return a mask of the ids whose home is this group.
 
     After resharding, the journal also holds the creation of accounts that another group owns. This group may still have
     buckets of those accounts.
     """
-    return np.ones(len(ids), np.bool_) if book.relaid is None else book.tables.slot_is_ours[book.slots_of(ids)]
+    return (
+        np.ones(len(ids), np.bool_) if book.reshard_view is None else book.tables.slot_is_ours[book.compute_slots(ids)]
+    )
 
 
-def _fits(beside: Beside | None, request: ListAccountsRequest) -> bool:
+def _matches_metadata(metadata: AccountMetadata | None, request: ListAccountsRequest) -> bool:
     """Return whether an account's metadata passes the request's name filter and its `with_kept` filter."""
-    name = "" if beside is None else beside.name
-    if request.name.endswith(ANY):
-        name_matches = name.startswith(request.name.removesuffix(ANY))
+    name = "" if metadata is None else metadata.name
+    if request.name.endswith(WILDCARD):
+        name_matches = name.startswith(request.name.removesuffix(WILDCARD))
     else:
         name_matches = not request.name or name == request.name
-    return name_matches and (beside is None or not beside.kept_by or request.with_kept or bool(request.reference))
+    return name_matches and (metadata is None or not metadata.kept_by or request.with_kept or bool(request.reference))
 
 
 def _name_cursor(state: list[object]) -> _NameCursor:
@@ -353,10 +382,12 @@ def _name_cursor(state: list[object]) -> _NameCursor:
             return _NameCursor(key)
         case [bytes(key), int(log_index)]:
             return _NameCursor(key, log_index)
-    raise not_ours()
+    raise invalid_token_error()
 
 
-def _scan(book: Book, request: ListAccountsRequest, behind: int, limit: int, end_position: int) -> _Found:
+def _scan_account_table(
+    book: LedgerState, request: ListAccountsRequest, after: int, limit: int, end_position: int
+) -> _AccountMatches:
     """Scan the account table from the row that follows `after`. This is safe off the apply thread, because a row's
     ledger and code never change.
 
@@ -365,10 +396,10 @@ def _scan(book: Book, request: ListAccountsRequest, behind: int, limit: int, end
     """
     # Read the count first. The table may grow concurrently, and the later table contains at least that many rows.
     count, tables = book.account_count, book.tables
-    position_chunks, row_index, end = list[npt.NDArray[np.uint64]](), behind + 1, min(count, behind + 1 + ROWS_MAX)
+    position_chunks, row_index, end = list[npt.NDArray[np.uint64]](), after + 1, min(count, after + 1 + SCAN_ROWS_MAX)
     while row_index < end:
-        rows = tables.accounts[row_index : min(row_index + ROWS_PER_LOOK, end)]
-        is_match = (rows[:, 0] != FULL) & (rows[:, 15] < np.uint64(end_position))  # Skip system accounts.
+        rows = tables.accounts[row_index : min(row_index + SCAN_CHUNK_ROWS, end)]
+        is_match = (rows[:, 0] != ALL_ONES) & (rows[:, 15] < np.uint64(end_position))  # Skip system accounts.
         if request.ledger:
             is_match &= rows[:, 13] & _LOWER == request.ledger
         if request.codes:
@@ -380,22 +411,22 @@ def _scan(book: Book, request: ListAccountsRequest, behind: int, limit: int, end
             row_index += int(matches[-1]) + 1
             break
         row_index += len(rows)
-    return _Found(
+    return _AccountMatches(
         np.concatenate(position_chunks) if position_chunks else np.empty(0, np.uint64),
         row_index - 1 if row_index < count else None,
     )
 
 
-def _passes(rows: Words, request: ListAccountsRequest, forms: tuple[bytes, ...]) -> npt.NDArray[np.bool_]:
+def _match_creation_rows(rows: Words, request: ListAccountsRequest, forms: tuple[bytes, ...]) -> npt.NDArray[np.bool_]:
     """Return a mask of the journal rows that create an account matching the request.
 
     Buckets of split accounts never match, because other row kinds create them.
     """
-    passes: npt.NDArray[np.bool_] = kinds_of(rows[:, LAST]) == Kind.CREATE_ACCOUNT
+    passes: npt.NDArray[np.bool_] = extract_kinds(rows[:, LAST_WORD]) == Kind.CREATE_ACCOUNT
     if request.ledger:
         passes &= rows[:, LEDGER] & _LOWER == request.ledger
     if request.codes:
-        passes &= np.isin(codes_of(rows[:, LAST]), list(request.codes))
+        passes &= np.isin(extract_codes(rows[:, LAST_WORD]), list(request.codes))
     if request.reference:
-        passes &= is_any(rows, REFERENCE, (request.reference, *forms))
+        passes &= field_matches_any(rows, REFERENCE, (request.reference, *forms))
     return passes

@@ -19,40 +19,48 @@ from engine.core.cross_group.states import Step
 from engine.core.outcomes import took_effect
 from engine.core.record_objects import Event, unpack
 from engine.core.records import CREDIT, DEBIT, TIMESTAMP, Flag, Kind
-from engine.core.split.pools import Counters
+from engine.core.split.pools import AccountCounters
 from engine.formatting import NS_PER_S
 from engine.rpc.faults import CallFailed, Reason, deadline_passed, unavailable
-from engine.rpc.message_codec import words_of_ids
-from engine.service.reading.accounts import Read, read_accounts, take_out, tell_accounts, uncounted
-from engine.service.reading.atomic_reads import AS_IT_IS
-from engine.service.reading.transfers import as_decided, joined
+from engine.rpc.message_codec import ids_to_words
+from engine.service.reading.accounts import (
+    AccountSnapshot,
+    build_accounts_response,
+    read_accounts,
+    subtract_change,
+    subtract_from_limit,
+)
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.transfers import join_words, with_decisions_applied
 from engine.service.replica import Replica
-from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX
+from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX
 from engine.storage.state_machine import StateMachine
-from engine.storage.sums.day_reservations import COMMITS_COUNTED
+from engine.storage.sums.day_reservations import COMMITTED_TOTALS_VERSION
 from postingengine.amounts import int128, uint128, unsigned
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetAccountsResponse
 from postingengine.v1.statement_pb2 import PostedBalance
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer
 from postingengine.v1.types_pb2 import ReadPoint
 
-ROWS_FIRST: Final = 64
-ROWS_MAX: Final = 4096
+FIRST_JOB_ROWS: Final = 64
+JOB_ROWS_MAX: Final = 4096
 """Maximum journal rows that one job on the apply thread examines. The first job examines `FIRST_JOB_ROWS`."""
-NEXT_NS_MAX: Final = BROUGHT_AHEAD_NS_MAX // 2
+NEXT_BOOKING_GAP_NS_MAX: Final = REMOTE_TIME_AHEAD_NS_MAX // 2
 """Maximum gap between the snapshot time and the next booking on the requested accounts.
 
 With a larger gap, the snapshot time may come from a clock that lags too far to follow this group's time, and such a
 group books its side of a transfer earlier. If the snapshot time is merely old, a retry with a newer time succeeds.
 """
-_LATE: Final = "this group's clock is behind another group's: retry with a longer deadline, and synchronize the clocks"
-_APART: Final = (
+_CLOCK_BEHIND: Final = (
+    "this group's clock is behind another group's: retry with a longer deadline, and synchronize the clocks"
+)
+_CLOCKS_APART: Final = (
     "the clocks of the groups are too far apart to read busy accounts at one point in time: synchronize the clocks"
 )
-_UPDATED: Final = "accounts were changed while they were read in several groups: retry"
+_ACCOUNTS_UPDATED: Final = "accounts were changed while they were read in several groups: retry"
 
 
-class Change(NamedTuple):
+class AccountChange(NamedTuple):
     """The effect of one journal row on one account."""
 
     stored_ns: int
@@ -60,17 +68,17 @@ class Change(NamedTuple):
     """The row's event, with its booking time and booked amount."""
     side: int
     """0 if the account is the row's debit account, and 1 if it is the credit account."""
-    by: Counters | None
+    delta: AccountCounters | None
     """The change to the account's counters, or None if the row cannot be undone.
 
     That applies to an account update, and to the end of a reservation from a release that did not record committed
     amounts.
     """
-    counts_ns: int = 0
+    counted_since_ns: int = 0
     """For an account with velocity limits, the time at which the original payment started to count against them."""
 
 
-async def advance(replica: Replica, to_ns: int, deadline_s: float) -> bool:
+async def advance_log_time(replica: Replica, to_ns: int, deadline_s: float) -> bool:
     """Advance the group's log time to `to_ns`, which another group has reached, and return whether a record was logged.
 
     Concurrent callers share one empty record. If `to_ns` is still in the future on this group's clock, the call waits,
@@ -90,9 +98,9 @@ async def advance(replica: Replica, to_ns: int, deadline_s: float) -> bool:
                 if left_ns > 0:
                     await asyncio.sleep(left_ns / NS_PER_S)
                 else:
-                    advanced |= await replica.advance(to_ns)
+                    advanced |= await replica.advance_time(to_ns)
     except TimeoutError:
-        raise CallFailed(deadline_passed(_LATE)) from None
+        raise CallFailed(deadline_passed(_CLOCK_BEHIND)) from None
     return advanced
 
 
@@ -103,32 +111,35 @@ async def accounts_at(
 
     Raises `CallFailed`, with MOMENT_UNKNOWN if their state at that time cannot be reconstructed.
     """
-    book, group = replica.machine.book, replica.place.group
-    await advance(replica, moment_ns, deadline_s)
+    book, group = replica.machine.book, replica.identity.group
+    await advance_log_time(replica, moment_ns, deadline_s)
     if book.last_timestamp_ns >= moment_ns and (book.next_deadline_ns() or 1 << 64) > moment_ns:
         # A read barrier is unnecessary, because it could only add records after the snapshot time.
-        request.consistency.CopyFrom(AS_IT_IS)
+        request.consistency.CopyFrom(CURRENT_STATE)
     snapshot = await read_accounts(replica, request, deadline_s)
-    limited = {snapshot.rows[row_index]["id"].tobytes() for row_index in snapshot.allowances}
-    later_changes, point = await booked_after(replica, request.ids, moment_ns, deadline_s, limited), snapshot.read_at
+    limited = {snapshot.rows[row_index]["id"].tobytes() for row_index in snapshot.limits}
+    later_changes, point = (
+        await find_changes_after(replica, request.ids, moment_ns, deadline_s, limited),
+        snapshot.read_at,
+    )
     next_ns = min((change.stored_ns for changes in later_changes.values() for change in changes), default=moment_ns)
-    if point.as_of < moment_ns or next_ns > moment_ns + NEXT_NS_MAX:
-        raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _APART)._replace(group=group))
-    for account, row_index in zip(request.ids, snapshot.found.tolist(), strict=True):
+    if point.as_of < moment_ns or next_ns > moment_ns + NEXT_BOOKING_GAP_NS_MAX:
+        raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _CLOCKS_APART)._replace(group=group))
+    for account, row_index in zip(request.ids, snapshot.row_indexes.tolist(), strict=True):
         for change in (
             candidate
             for candidate in later_changes.get(account, ())
             if candidate.stored_ns <= point.as_of and row_index >= 0
         ):
-            if change.by is None:
-                raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _UPDATED)._replace(group=group))
-            _take_back(snapshot, row_index, change, change.by)
+            if change.delta is None:
+                raise CallFailed(unavailable(Reason.MOMENT_UNKNOWN, _ACCOUNTS_UPDATED)._replace(group=group))
+            _undo_change(snapshot, row_index, change, change.delta)
     point.as_of = moment_ns
-    return await tell_accounts(replica, snapshot, deadline_s)
+    return await build_accounts_response(replica, snapshot, deadline_s)
 
 
 async def transfers_at(
-    replica: Replica, told: Sequence[tuple[StoredTransfer, int]], moment_ns: int, deadline_s: float
+    replica: Replica, transfers: Sequence[tuple[StoredTransfer, int]], moment_ns: int, deadline_s: float
 ) -> None:
     """Undo, in place, the effects of dependent transfers that were booked after `moment_ns`.
 
@@ -137,7 +148,7 @@ async def transfers_at(
     """
     originals = {
         stored.transfer.id: (stored, read_ns)
-        for stored, read_ns in told
+        for stored, read_ns in transfers
         if read_ns > moment_ns
         and (unsigned(stored.reversed) or unsigned(stored.committed) or stored.HasField("given_back"))
     }
@@ -146,7 +157,7 @@ async def transfers_at(
         for stored, _ in originals.values()
         for account in (stored.transfer.debit_account, stored.transfer.credit_account)
     }
-    later_changes = await booked_after(replica, accounts, moment_ns, deadline_s) if accounts else {}
+    later_changes = await find_changes_after(replica, accounts, moment_ns, deadline_s) if accounts else {}
     for event, stored_ns in {
         (change.event, change.stored_ns) for changes in later_changes.values() for change in changes
     }:
@@ -163,13 +174,15 @@ async def transfers_at(
             stored.ClearField("given_back")
 
 
-def leave_out(later: Collection[Change], until_ns: int, balance: PostedBalance, point: ReadPoint) -> None:
+def subtract_later_changes(
+    later_changes: Collection[AccountChange], until_ns: int, balance: PostedBalance, point: ReadPoint
+) -> None:
     """Subtract `later_changes` from a balance by value date up to `until_ns`, in place.
 
     `point` says when the balance was read.
     """
-    dated = (change for change in later if (change.event.effective_at or change.event.timestamp) <= until_ns)
-    deltas = [change.by for change in dated if change.by and change.stored_ns <= point.as_of]
+    dated = (change for change in later_changes if (change.event.effective_at or change.event.timestamp) <= until_ns)
+    deltas = [change.delta for change in dated if change.delta and change.stored_ns <= point.as_of]
     debits = unsigned(balance.debits_posted) - sum(delta.debits_posted for delta in deltas)
     credits = unsigned(balance.credits_posted) - sum(delta.credits_posted for delta in deltas)
     balance.CopyFrom(
@@ -177,54 +190,62 @@ def leave_out(later: Collection[Change], until_ns: int, balance: PostedBalance, 
     )
 
 
-async def booked_after(
+async def find_changes_after(
     replica: Replica, accounts: Collection[bytes], moment_ns: int, deadline_s: float, limited: Collection[bytes] = ()
-) -> dict[bytes, list[Change]]:
+) -> dict[bytes, list[AccountChange]]:
     """Return the changes booked on each account after `moment_ns`.
 
     `limited` lists the accounts that have velocity limits. Raises `CallFailed`.
     """
-    changes_by_account, account_ids = defaultdict[bytes, list[Change]](list), frozenset(accounts)
-    end, count = replica.machine.book.next_position, ROWS_FIRST
+    changes_by_account, account_ids = defaultdict[bytes, list[AccountChange]](list), frozenset(accounts)
+    end, count = replica.machine.book.next_position, FIRST_JOB_ROWS
     while end:
-        job = partial(_look, replica.machine, account_ids, limited, moment_ns, max(0, end - count), end)
-        changes, end = await replica.read(AS_IT_IS, deadline_s, job, is_short=count == ROWS_FIRST)
+        job = partial(_scan_changes, replica.machine, account_ids, limited, moment_ns, max(0, end - count), end)
+        changes, end = await replica.read(CURRENT_STATE, deadline_s, job, is_short=count == FIRST_JOB_ROWS)
         for account, change in changes:
             changes_by_account[account].append(change)
-        count = min(4 * count, ROWS_MAX)
+        count = min(4 * count, JOB_ROWS_MAX)
     return changes_by_account
 
 
-def _look(
+def _scan_changes(
     machine: StateMachine, accounts: frozenset[bytes], limited: Collection[bytes], moment_ns: int, first: int, end: int
-) -> tuple[list[tuple[bytes, Change]], int]:
+) -> tuple[list[tuple[bytes, AccountChange]], int]:
     """Return the changes in journal rows `first` to `end` that were booked after `moment_ns`. Runs on the apply thread.
 
     Also returns the position before which the scan must continue, or 0 if it is done. The scan can stop at a row stored
     before `moment_ns`, because no row is booked later than it is stored.
     """
     loader, positions = machine.loader, np.arange(first, end, dtype=np.uint64)
-    rows, id_low_words = loader.stored_at(positions).rows, words_of_ids([*accounts])[:, 0]
+    rows, id_low_words = loader.stored_rows_at(positions).rows, ids_to_words([*accounts])[:, 0]
     is_later = rows[:, TIMESTAMP] > np.uint64(moment_ns)
     matches = np.flatnonzero(is_later & np.isin(rows[:, [DEBIT, CREDIT]], id_low_words).any(axis=1))
-    changes = list[tuple[bytes, Change]]()
+    changes = list[tuple[bytes, AccountChange]]()
     if len(matches):
-        steps = loader.chain_states.step_rows(rows[matches], positions[matches])
-        booked = unpack(loader.booked_at(positions[matches]).tobytes())
-        row_fields = rows[matches, TIMESTAMP].tolist(), steps.sides.tolist(), steps.given_back.tolist()
+        steps = loader.transaction_states.read_step_details(rows[matches], positions[matches])
+        booked = unpack(loader.rows_with_booking_times(positions[matches]).tobytes())
+        row_fields = rows[matches, TIMESTAMP].tolist(), steps.sides.tolist(), steps.released_amount.tolist()
         for event, stored_ns, sides, returned in zip(booked, *row_fields, strict=True):
             has_effect = took_effect(event.outcome) and event.step != Step.RESERVE and not event.is_account_command
             if event.kind == Kind.UPDATE_ACCOUNT and took_effect(event.outcome):
-                changes.append((event.debit, Change(stored_ns, event, 0, None)))
-            elif (_deadline(machine, event) if event.kind == Kind.EXPIRE else event.timestamp * has_effect) > moment_ns:
+                changes.append((event.debit, AccountChange(stored_ns, event, 0, None)))
+            elif (
+                _reservation_deadline_ns(machine, event) if event.kind == Kind.EXPIRE else event.timestamp * has_effect
+            ) > moment_ns:
                 effects = zip(
-                    (event.debit, event.credit), *_effects(machine, event, sides, joined(returned)), strict=True
+                    (event.debit, event.credit),
+                    *_compute_effects(machine, event, sides, join_words(returned)),
+                    strict=True,
                 )
                 changes += [
                     (
                         account,
-                        Change(
-                            stored_ns, event, side, delta, _counts_since(machine, event) if account in limited else 0
+                        AccountChange(
+                            stored_ns,
+                            event,
+                            side,
+                            delta,
+                            _counted_since_ns(machine, event) if account in limited else 0,
                         ),
                     )
                     for side, (account, group, delta) in enumerate(effects)
@@ -233,18 +254,20 @@ def _look(
     return changes, first if is_later[0] else 0
 
 
-def _deadline(machine: StateMachine, expiry: Event) -> int:
+def _reservation_deadline_ns(machine: StateMachine, expiry: Event) -> int:
     """Return a reservation's deadline, measured from the time at which its coordinator decided it."""
     loader = machine.loader
-    position = loader.positions_of(words_of_ids([expiry.id])).astype(np.uint64)
-    rows = loader.stored_at(position).rows
-    steps = loader.chain_states.step_rows(rows, position)
-    decided = as_decided(loader, rows, steps, loader.chain_states.states(rows, steps), machine.book.group)
+    position = loader.find_positions(ids_to_words([expiry.id])).astype(np.uint64)
+    rows = loader.stored_rows_at(position).rows
+    steps = loader.transaction_states.read_step_details(rows, position)
+    decided = with_decisions_applied(
+        loader, rows, steps, loader.transaction_states.read_states(rows, steps), machine.book.group
+    )
     (reservation,) = unpack(decided.tobytes())
     return reservation.timestamp + reservation.timeout_s * NS_PER_S
 
 
-def _counts_since(machine: StateMachine, event: Event) -> int:
+def _counted_since_ns(machine: StateMachine, event: Event) -> int:
     """Return the time of this group's first row for the POST or RESERVE that `event` belongs to or depends on.
 
     Return 0, which is before every day and month, if that transfer is exempt from limits.
@@ -254,17 +277,17 @@ def _counts_since(machine: StateMachine, event: Event) -> int:
     if event.kind in (Kind.POST, Kind.RESERVE) and event.step in (Step.NONE, Step.DECIDE):
         return event.timestamp
     transfer_id = event.id if event.kind in (Kind.POST, Kind.RESERVE) else event.followed
-    while (position := machine.loader.positions_of(words_of_ids([transfer_id])))[0] >= 0:
-        (event,) = unpack(machine.loader.stored_at(position.astype(np.uint64)).rows.tobytes())
+    while (position := machine.loader.find_positions(ids_to_words([transfer_id])))[0] >= 0:
+        (event,) = unpack(machine.loader.stored_rows_at(position.astype(np.uint64)).rows.tobytes())
         if event.kind != Kind.COMMIT:
             break
         transfer_id = event.followed
     return 0 if event.flags & Flag.LIMIT_EXEMPT else event.timestamp
 
 
-def _effects(
-    machine: StateMachine, event: Event, sides: list[int], back: int
-) -> tuple[list[int], tuple[Counters | None, Counters | None]]:
+def _compute_effects(
+    machine: StateMachine, event: Event, sides: list[int], returned: int
+) -> tuple[list[int], tuple[AccountCounters | None, AccountCounters | None]]:
     """Return the groups that own a row's two accounts, and the row's change to each account.
 
     `returned` is the amount that a step returned from its reservation. Rows that are not steps record neither that
@@ -272,28 +295,28 @@ def _effects(
     """
     amount, kind, loader = event.amount, event.kind, machine.loader
     if kind == Kind.REVERSE:
-        return sides, (Counters(credits_posted=amount), Counters(debits_posted=amount))
+        return sides, (AccountCounters(credits_posted=amount), AccountCounters(debits_posted=amount))
     if (
         kind in (Kind.COMMIT, Kind.RELEASE, Kind.EXPIRE)
         and event.step == Step.NONE
         and not event.flags & Flag.KEEP_REST
     ):
-        reservation_id = words_of_ids([event.followed])
-        position = loader.positions_of(reservation_id).astype(np.uint64)
-        reservation = loader.stored_at(position).rows
+        reservation_id = ids_to_words([event.followed])
+        position = loader.find_positions(reservation_id).astype(np.uint64)
+        reservation = loader.stored_rows_at(position).rows
         if kind == Kind.EXPIRE:
-            sides = loader.chain_states.step_rows(reservation, position).sides[0].tolist()
-        elif loader.versions_at(position)[0] < COMMITS_COUNTED:
+            sides = loader.transaction_states.read_step_details(reservation, position).sides[0].tolist()
+        elif loader.versions_at(position)[0] < COMMITTED_TOTALS_VERSION:
             return sides, (None, None)
-        back = joined(reservation[0, 6:8]) - joined(loader.ids.committed(reservation_id)[0])
+        returned = join_words(reservation[0, 6:8]) - join_words(loader.ids.read_committed_amounts(reservation_id)[0])
     posted = amount if kind in (Kind.POST, Kind.COMMIT) else 0
-    reserved = {Kind.POST: 0, Kind.RESERVE: amount, Kind.EXPIRE: -amount}.get(Kind(kind), -posted - back)
-    return sides, (Counters(posted, 0, reserved, 0), Counters(0, posted, 0, reserved))
+    reserved = {Kind.POST: 0, Kind.RESERVE: amount, Kind.EXPIRE: -amount}.get(Kind(kind), -posted - returned)
+    return sides, (AccountCounters(posted, 0, reserved, 0), AccountCounters(0, posted, 0, reserved))
 
 
-def _take_back(read: Read, at: int, change: Change, by: Counters) -> None:
+def _undo_change(snapshot: AccountSnapshot, row_index: int, change: AccountChange, delta: AccountCounters) -> None:
     """Undo a change in an account's balances and in its velocity limit totals."""
-    take_out(read, at, by)
-    if limits := read.allowances.get(at):
-        counted = -sum(by) if change.event.kind == Kind.REVERSE else sum(by)
-        limits[change.side] = uncounted(limits[change.side], counted, change.counts_ns)
+    subtract_change(snapshot, row_index, delta)
+    if limits := snapshot.limits.get(row_index):
+        counted = -sum(delta) if change.event.kind == Kind.REVERSE else sum(delta)
+        limits[change.side] = subtract_from_limit(limits[change.side], counted, change.counted_since_ns)

@@ -35,17 +35,24 @@ from engine.rpc.faults import (
     overloaded,
     unavailable,
 )
-from engine.rpc.message_codec import ID_BYTES, id_if_any, words_of_ids
-from engine.rpc.page_tokens import make_token, not_ours, page_size_of, read_token
-from engine.service.reading.accounts import not_here
-from engine.service.reading.atomic_reads import AS_IT_IS, tell_texts
-from engine.service.reading.snapshot_reads import advance, booked_after, leave_out
+from engine.rpc.message_codec import ID_BYTES, id_or_empty, ids_to_words
+from engine.rpc.page_tokens import invalid_token_error, make_token, read_token, resolve_page_size
+from engine.service.reading.accounts import placed_elsewhere_fault
+from engine.service.reading.atomic_reads import CURRENT_STATE, fill_in_texts
+from engine.service.reading.snapshot_reads import advance_log_time, find_changes_after, subtract_later_changes
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
-from engine.storage.cross_group.open_transactions import RESERVED_NS, OpenAt
+from engine.storage.cross_group.open_transactions import RESERVED_NS_COLUMN, OpenReferences
 from engine.storage.journal.block import decode_header
 from engine.storage.store import Store
-from engine.storage.views.statements import TIME_MAX, Basis, Covered, Page, Posted, Resume
+from engine.storage.views.statements import (
+    TIME_MAX,
+    SideTotals,
+    StatementBasis,
+    StatementCursor,
+    StatementPage,
+    ViewsProgress,
+)
 from engine.storage.views.views import Views
 from postingengine.amounts import int128, uint128
 from postingengine.v1.posting_service_pb2 import (
@@ -64,46 +71,46 @@ THREADS: Final = 4
 """Number of threads that read statements. Each thread may block on the disk or wait for the read models."""
 READS_MAX: Final = 256
 """Maximum number of statement reads in progress, including those that wait for a thread."""
-SLICE_S: Final = 0.25
+WAIT_SLICE_S: Final = 0.25
 """Maximum time that a read waits for the read models in one go, so that waiting does not block the installation of a
 snapshot for longer.
 """
 NS_PER_MS: Final = 10**6
 _TOO_MANY: Final = "too many statements are being read; retry later"
-_LATE: Final = "the read models did not catch up before the deadline; retry with a longer deadline"
+_READ_MODELS_LATE: Final = "the read models did not catch up before the deadline; retry with a longer deadline"
 
 
-class _Asked(NamedTuple):
+class _ReadScope(NamedTuple):
     """The account and the time range that a read needs to be final."""
 
     account: bytes | None
     """The account to read, or None if the read is not about one account."""
-    basis: Basis
+    basis: StatementBasis
     until_ns: int
     """The inclusive end of the time range. It may be in the future."""
     reserved_ns: int = TIME_MAX - 1
     """For reads by value date: transactions prepared after this time are not waited for."""
 
 
-class _Final(NamedTuple):
+class _FinalPoint(NamedTuple):
     """A final point in time, and the log index that the read models must reach before they can be read at that time."""
 
     log_index: int
     """The log index that the read models must cover. The store has already saved it."""
-    moment_ns: int
+    time_ns: int
 
 
-class _Looked(NamedTuple):
+class _FinalityCheck(NamedTuple):
     """The result of checking whether a point in time is final for an account."""
 
-    under_way: OpenAt
+    undecided: OpenReferences
     """The open transactions that keep the time from being final."""
     reserved_ns: int
     """The check covered the transactions that were prepared up to this time."""
-    final: _Final
+    final: _FinalPoint
 
 
-class Statements:
+class StatementReader:
     """Owns the read models of one replica, and serves reads from them.
 
     Use it on the event loop, unless a method says otherwise.
@@ -122,7 +129,7 @@ class Statements:
     def resume(self) -> None:
         """Open the read models on the current store. Safe to call from any thread."""
         machine = self._replica.machine
-        map_bytes_max = self._replica.place.config.limits.store_map_bytes_max
+        map_bytes_max = self._replica.identity.config.limits.store_map_bytes_max
         views = Views(self._folder, machine.store, machine.book, map_bytes_max=map_bytes_max)
         views.start()
         self._views = views
@@ -162,27 +169,27 @@ class Statements:
 
         Returns None if the store is being replaced.
         """
-        with self._using() as views:
+        with self._use_views() as views:
             return None if views is None else job(self._replica.machine.store)
 
     # -- Reads
 
     async def list_entries(self, request: ListEntriesRequest, deadline_s: float) -> ListEntriesResponse:
         """Read one page of an account's statement. Raises `CallFailed`."""
-        account, basis = account_of(request.account), _basis_of(request.basis)
+        account, basis = require_account_id(request.account), _parse_basis(request.basis)
         arguments = (account, int(basis), request.from_time, request.to_time)
-        resume = resume_of(request.page_token, arguments)
-        size = page_size_of(request.page_size)
+        resume = parse_statement_cursor(request.page_token, arguments)
+        size = resolve_page_size(request.page_size)
 
-        scope = _Asked(account, basis, (request.to_time or TIME_MAX) - 1)
+        scope = _ReadScope(account, basis, (request.to_time or TIME_MAX) - 1)
 
-        def read(views: Views, moment_ns: int) -> ListEntriesResponse | None:
-            page = views.list_entries(account, basis, request.from_time, moment_ns + 1, size, resume)
-            return None if page is None else self._page(account, page, arguments)
+        def read(views: Views, final_ns: int) -> ListEntriesResponse | None:
+            page = views.list_entries(account, basis, request.from_time, final_ns + 1, size, resume)
+            return None if page is None else self._build_page(account, page, arguments)
 
-        response = await self._read(scope, request.consistency, deadline_s, read)
-        self.tell_age(response.read_at, request.consistency)
-        await tell_texts(self._replica, response.entries, deadline_s)
+        response = await self._read_when_final(scope, request.consistency, deadline_s, read)
+        self.set_staleness(response.read_at, request.consistency)
+        await fill_in_texts(self._replica, response.entries, deadline_s)
         return response
 
     async def balance_at(
@@ -190,26 +197,26 @@ class Statements:
     ) -> GetBalanceAtResponse:
         """Read an account's balance at a past time. Raises `CallFailed`.
 
-        If `known_ns` is set, a balance by value date excludes the entries that were booked after that time.
+        If `first_response_ns` is set, a balance by value date excludes the entries that were booked after that time.
         """
-        account, basis = account_of(request.account), _basis_of(request.basis)
+        account, basis = require_account_id(request.account), _parse_basis(request.basis)
 
-        def read(views: Views, moment_ns: int) -> GetBalanceAtResponse | None:
-            result = views.balance_at(account, basis, moment_ns)
+        def read(views: Views, final_ns: int) -> GetBalanceAtResponse | None:
+            result = views.balance_at(account, basis, final_ns)
             if result is None:
                 return None
-            wants_reserved = request.with_reserved and basis is Basis.BOOKED
-            return self._balance(*result, views.held_at(account, moment_ns) if wants_reserved else None)
+            wants_reserved = request.with_reserved and basis is StatementBasis.BOOKED
+            return self._build_balance(*result, views.reserved_at(account, final_ns) if wants_reserved else None)
 
-        scope = _Asked(account, basis, min(request.time, TIME_MAX - 1))
-        await advance(self._replica, known_ns, deadline_s)
+        scope = _ReadScope(account, basis, min(request.time, TIME_MAX - 1))
+        await advance_log_time(self._replica, known_ns, deadline_s)
         is_known = 0 < known_ns <= self._replica.machine.book.last_timestamp_ns
-        response = await self._read(scope, request.consistency, deadline_s, read)
-        if basis is Basis.VALUE and is_known:
-            later_changes = await booked_after(self._replica, [account], known_ns, deadline_s)
-            leave_out(later_changes[account], scope.until_ns, response.balance, response.read_at)
+        response = await self._read_when_final(scope, request.consistency, deadline_s, read)
+        if basis is StatementBasis.VALUE and is_known:
+            later_changes = await find_changes_after(self._replica, [account], known_ns, deadline_s)
+            subtract_later_changes(later_changes[account], scope.until_ns, response.balance, response.read_at)
             response.read_at.as_of = known_ns
-        self.tell_age(response.read_at, request.consistency)
+        self.set_staleness(response.read_at, request.consistency)
         return response
 
     async def read_views(
@@ -225,20 +232,20 @@ class Statements:
         `read` receives the read models and the final time, which is `until_ns` or the present, whichever is earlier.
         Raises `CallFailed`, for example if `read` returns None because the account does not exist.
         """
-        scope = _Asked(account, Basis.BOOKED, until_ns)
-        return await self._read(scope, consistency, deadline_s, read)
+        scope = _ReadScope(account, StatementBasis.BOOKED, until_ns)
+        return await self._read_when_final(scope, consistency, deadline_s, read)
 
-    def tell_age(self, point: ReadPoint, consistency: Consistency) -> None:
+    def set_staleness(self, point: ReadPoint, consistency: Consistency) -> None:
         """Set `stale_ms` in the read point of a stale read.
 
         The age includes the lag of the read models behind this replica.
         """
         replica = self._replica
-        since_s = replica.true_since_s(consistency)
+        since_s = replica.last_current_s(consistency)
         if since_s is None:
             return
         age_ns = int((time.monotonic() - since_s) * NS_PER_S)
-        unindexed_blocks = replica.machine.store.journal.recent.after(point.log_index)
+        unindexed_blocks = replica.machine.store.journal.recent.blocks_after(point.log_index)
         if unindexed_blocks is None or unindexed_blocks:
             first_ns = decode_header(unindexed_blocks[0].data).timestamp_ns if unindexed_blocks else point.as_of
             age_ns = max(age_ns, replica.now_ns() - first_ns)
@@ -246,9 +253,9 @@ class Statements:
 
     # -- Internals
 
-    async def _read(
+    async def _read_when_final(
         self,
-        asked: "_Asked",
+        scope: "_ReadScope",
         consistency: Consistency,
         deadline_s: float,
         read: Callable[[Views, int], T | None],
@@ -258,21 +265,23 @@ class Statements:
             raise CallFailed(overloaded(_TOO_MANY))
         self._reads += 1
         try:
-            final = _Final(0, asked.until_ns)
+            final = _FinalPoint(0, scope.until_ns)
             if consistency.WhichOneof("level") != "stale":
-                final = await self._final(asked, consistency, deadline_s)
+                final = await self._wait_until_final(scope, consistency, deadline_s)
             loop = asyncio.get_running_loop()
             until_s = time.monotonic() + max(0.0, deadline_s - loop.time())
-            result: T | None = await loop.run_in_executor(self._threads, partial(self._read_at, final, until_s, read))
+            result: T | None = await loop.run_in_executor(
+                self._threads, partial(self._read_when_covered, final, until_s, read)
+            )
         except JournalDamaged as damaged:
-            raise self._replica.found_damaged(damaged) from damaged
+            raise self._replica.handle_journal_damage(damaged) from damaged
         # A failure of the read models must not stop the replica, because posting still works.
         except EngineStopped as stopped:
             raise CallFailed(unavailable(Reason.NOT_READY, str(stopped))) from stopped
         finally:
             self._reads -= 1
-        if result is None or self._is_elsewhere(asked.account):
-            raise CallFailed(await self._unknown(asked.account or NO_ID, deadline_s))
+        if result is None or self._is_elsewhere(scope.account):
+            raise CallFailed(await self._missing_account_fault(scope.account or NO_ID, deadline_s))
         return result
 
     def _is_elsewhere(self, account: bytes | None) -> bool:
@@ -280,86 +289,92 @@ class Statements:
 
         Check this after reading, because a cutover during the read may have left the result incomplete.
         """
-        return account is not None and bool(self._replica.machine.book.place_accounts(words_of_ids([account])) < -1)
+        return account is not None and bool(self._replica.machine.book.locate_accounts(ids_to_words([account])) < -1)
 
-    async def _final(self, asked: "_Asked", consistency: Consistency, deadline_s: float) -> "_Final":
+    async def _wait_until_final(
+        self, scope: "_ReadScope", consistency: Consistency, deadline_s: float
+    ) -> "_FinalPoint":
         """Wait until the requested time is final for the account.
 
         If that time is in the future, the time of the call is used instead.
         """
         replica = self._replica
-        if await advance(replica, asked.until_ns, deadline_s):
-            consistency = AS_IT_IS  # The record that was just logged serves as a read barrier.
+        if await advance_log_time(replica, scope.until_ns, deadline_s):
+            consistency = CURRENT_STATE  # The record that was just logged serves as a read barrier.
         while True:
             machine = replica.machine
             # Otherwise the job may have to save the store, which is slow.
             is_short = machine.synced_log_index >= machine.applied_index
-            check = await replica.read(consistency, deadline_s, partial(self._look, asked), is_short=is_short)
-            if not len(check.under_way):
+            check = await replica.read(consistency, deadline_s, partial(self._check_finality, scope), is_short=is_short)
+            if not len(check.undecided):
                 return check.final
-            await replica.chains_ended.ended(check.under_way, deadline_s)
-            consistency = AS_IT_IS
-            if asked.basis is Basis.VALUE:
+            await replica.transaction_waiter.require_finished(check.undecided, deadline_s)
+            consistency = CURRENT_STATE
+            if scope.basis is StatementBasis.VALUE:
                 # Ignore transactions prepared later, or the wait on a busy account would never end.
-                asked = asked._replace(reserved_ns=check.reserved_ns)
-            elif asked.until_ns > check.final.moment_ns:
+                scope = scope._replace(reserved_ns=check.reserved_ns)
+            elif scope.until_ns > check.final.time_ns:
                 # All the awaited transactions were decided by this time.
                 decided_ns = replica.machine.book.last_timestamp_ns
-                asked = asked._replace(until_ns=min(asked.until_ns, decided_ns))
+                scope = scope._replace(until_ns=min(scope.until_ns, decided_ns))
 
-    def _look(self, asked: "_Asked") -> "_Looked":
+    def _check_finality(self, scope: "_ReadScope") -> "_FinalityCheck":
         """Find the transactions that keep the requested time from being final.
 
         If there are none, save the applied records. Runs on the apply thread.
         """
         machine = self._replica.machine
         now_ns = machine.book.last_timestamp_ns
-        final_ns, reserved_ns = asked.until_ns, min(asked.reserved_ns, now_ns)
-        if asked.basis is Basis.BOOKED:
-            final_ns = reserved_ns = min(asked.until_ns, now_ns)
-        accounts = [] if asked.account is None else [asked.account]
-        undecided = machine.chains_on(machine.book.find_accounts(words_of_ids(accounts)))
-        undecided = undecided[undecided[:, RESERVED_NS] <= reserved_ns]
+        final_ns, reserved_ns = scope.until_ns, min(scope.reserved_ns, now_ns)
+        if scope.basis is StatementBasis.BOOKED:
+            final_ns = reserved_ns = min(scope.until_ns, now_ns)
+        accounts = [] if scope.account is None else [scope.account]
+        undecided = machine.find_transactions_on(machine.book.find_accounts(ids_to_words(accounts)))
+        undecided = undecided[undecided[:, RESERVED_NS_COLUMN] <= reserved_ns]
         if not len(undecided) and machine.synced_log_index < machine.applied_index:
             # Save only if records are unsaved. Otherwise the caller would wait for merges and checkpoints for nothing.
             machine.save()
-        return _Looked(undecided, reserved_ns, _Final(machine.applied_index, final_ns))
+        return _FinalityCheck(undecided, reserved_ns, _FinalPoint(machine.applied_index, final_ns))
 
-    def _read_at(self, final: "_Final", until_s: float, read: Callable[[Views, int], T | None]) -> T | None:
+    def _read_when_covered(
+        self, final: "_FinalPoint", until_s: float, read: Callable[[Views, int], T | None]
+    ) -> T | None:
         """Wait until the read models cover `final`, then run `read`. Runs on a statement thread."""
         while True:
-            with self._using() as views:
-                if views is not None and views.wait(final.log_index, min(until_s, time.monotonic() + SLICE_S)):
-                    return read(views, final.moment_ns)
+            with self._use_views() as views:
+                if views is not None and views.wait(final.log_index, min(until_s, time.monotonic() + WAIT_SLICE_S)):
+                    return read(views, final.time_ns)
             if time.monotonic() >= until_s:
-                raise CallFailed(deadline_passed(_LATE))
+                raise CallFailed(deadline_passed(_READ_MODELS_LATE))
 
     @contextlib.contextmanager
-    def _using(self) -> Iterator[Views | None]:
+    def _use_views(self) -> Iterator[Views | None]:
         """Keep the read models open within the block.
 
         Yields None if they stay closed for longer than `WAIT_SLICE_S`.
         """
-        with self._access.reading(SLICE_S) as is_open:
+        with self._access.reading(WAIT_SLICE_S) as is_open:
             yield self._views if is_open else None
 
-    async def _unknown(self, account: bytes, deadline_s: float) -> Fault:
+    async def _missing_account_fault(self, account: bytes, deadline_s: float) -> Fault:
         """Return the fault for an account that was not found: either it does not exist, or another group owns it."""
-        replica, ids = self._replica, words_of_ids([account])
+        replica, ids = self._replica, ids_to_words([account])
         stale = Consistency(stale=Consistency.Stale())
-        row_indexes = await replica.read(stale, deadline_s, lambda: replica.machine.book.place_accounts(ids))
+        row_indexes = await replica.read(stale, deadline_s, lambda: replica.machine.book.locate_accounts(ids))
         if row_indexes[0] < -1:
-            return not_here(replica.place.group, "account")
+            return placed_elsewhere_fault(replica.identity.group, "account")
         return Fault(NOT_FOUND, Reason.ACCOUNT_NOT_FOUND, f"there is no account {UUID(bytes=account)}", field="account")
 
-    def _page(self, account: bytes, page: Page, arguments: tuple[object, ...]) -> ListEntriesResponse:
+    def _build_page(self, account: bytes, page: StatementPage, arguments: tuple[object, ...]) -> ListEntriesResponse:
         return ListEntriesResponse(
-            entries=[self._entry(account, page, line, event) for line, event in enumerate(unpack(page.rows.tobytes()))],
-            next_page_token="" if page.resume is None else make_token(arguments, (page.resume.pack(),)),
+            entries=[
+                self._build_entry(account, page, line, event) for line, event in enumerate(unpack(page.rows.tobytes()))
+            ],
+            next_page_token="" if page.next_cursor is None else make_token(arguments, (page.next_cursor.pack(),)),
             read_at=self._read_point(page.covered),
         )
 
-    def _entry(self, account: bytes, page: Page, line: int, event: Event) -> Entry:
+    def _build_entry(self, account: bytes, page: StatementPage, line: int, event: Event) -> Entry:
         position = int(page.positions[line])
         debits_low, debits_high, credits_low, credits_high = (int(word) for word in page.posted[line])
         return Entry(
@@ -371,29 +386,31 @@ class Statements:
             counter_account=event.credit if event.debit == account else event.debit,
             ledger=event.ledger,
             code=event.code,
-            reference=id_if_any(event.reference),
-            followed=id_if_any(event.followed),
+            reference=id_or_empty(event.reference),
+            followed=id_or_empty(event.followed),
             timestamp=event.timestamp,
             effective_at=event.effective_at or event.timestamp,
             group=self._replica.machine.book.group_at(position),
             position=position,
         )
 
-    def _balance(self, posted: Posted, covered: Covered, held: Posted | None) -> GetBalanceAtResponse:
+    def _build_balance(
+        self, posted: SideTotals, covered: ViewsProgress, reserved: SideTotals | None
+    ) -> GetBalanceAtResponse:
         balance = PostedBalance(
             debits_posted=uint128(posted.debits),
             credits_posted=uint128(posted.credits),
             balance=int128(posted.credits - posted.debits),
-            debits_reserved=None if held is None else uint128(held.debits),
-            credits_reserved=None if held is None else uint128(held.credits),
+            debits_reserved=None if reserved is None else uint128(reserved.debits),
+            credits_reserved=None if reserved is None else uint128(reserved.credits),
         )
         return GetBalanceAtResponse(balance=balance, read_at=self._read_point(covered))
 
-    def _read_point(self, covered: Covered) -> ReadPoint:
-        return ReadPoint(group=self._replica.place.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
+    def _read_point(self, covered: ViewsProgress) -> ReadPoint:
+        return ReadPoint(group=self._replica.identity.group, log_index=covered.log_index, as_of=covered.timestamp_ns)
 
 
-def account_of(account: bytes) -> bytes:
+def require_account_id(account: bytes) -> bytes:
     """Validate and return a required account id. Raises `CallFailed`."""
     if len(account) != ID_BYTES or account == NO_ID:
         message = f"account must be {ID_BYTES} bytes and not all zeros; got {len(account)} bytes"
@@ -401,20 +418,20 @@ def account_of(account: bytes) -> bytes:
     return account
 
 
-def _basis_of(basis: int) -> Basis:
-    if basis not in (0, Basis.BOOKED, Basis.VALUE):
+def _parse_basis(basis: int) -> StatementBasis:
+    if basis not in (0, StatementBasis.BOOKED, StatementBasis.VALUE):
         raise CallFailed(invalid(Reason.VALUE_OUT_OF_RANGE, f"basis {basis} is unknown", field="basis"))
-    return Basis(basis or Basis.BOOKED)
+    return StatementBasis(basis or StatementBasis.BOOKED)
 
 
-def resume_of(token: str, arguments: tuple[object, ...]) -> Resume | None:
+def parse_statement_cursor(token: str, arguments: tuple[object, ...]) -> StatementCursor | None:
     """Return the statement cursor in a page token, or None for the first page. Raises `CallFailed`."""
     if not token:
         return None
     state = read_token(token, arguments)
     try:
         if isinstance(state[0], bytes):
-            return Resume.unpack(state[0])
+            return StatementCursor.unpack(state[0])
     except (ValueError, IndexError):
         pass
-    raise not_ours()
+    raise invalid_token_error()

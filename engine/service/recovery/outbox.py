@@ -14,10 +14,10 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from engine import failpoints
-from engine.core.cross_group.plan import ChainDamaged
-from engine.core.cross_group.states import ChainState, Order, Step
-from engine.core.cross_group.step_record import StepRecord, steps_of
-from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, AnswersDamaged, StepAnswers, answered_states
+from engine.core.cross_group.plan import TransactionDecodeError
+from engine.core.cross_group.states import Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import StepRecord, build_steps
+from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, StepResponses, StepResponsesDecodeError, read_states
 from engine.failpoints import Failpoint
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
 
@@ -34,20 +34,20 @@ from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault, Reason
 # Waiting for an unavailable group is not a deadlock, so such a transaction keeps waiting. The same holds for a
 # transaction that waits on one of its accounts, because the money that it releases may be enough.
 
-HEARD_MAX: Final = 4096
+BLOCKER_REPORTS_MAX: Final = 4096
 """Maximum number of transactions whose blocker the deadlock detector remembers."""
-HEARD_FOR_NS: Final = 2_000_000_000
+REPORT_TTL_NS_MIN: Final = 2_000_000_000
 """Minimum lifetime of a remembered blocker. The worker retries several times within this period."""
-HEARD_TIMES: Final = 3
+REPORT_TTL_LATENCY_MULTIPLIER: Final = 3
 """Lifetime of a remembered blocker as a multiple of the response time, which applies if a group is slow."""
-CLOSED_FOR_NS: Final = 1_000_000_000
+DEADLOCK_CONFIRMATION_NS: Final = 1_000_000_000
 """How long a transaction must wait for itself before it is aborted, because a single report may be outdated."""
 HOPS_MAX: Final = 16
 """Maximum number of times that a blocker is forwarded. After more hops, it may have finished long ago."""
 DIGEST_BYTES: Final = 16
 
 
-class Ahead(NamedTuple):
+class BlockingTransaction(NamedTuple):
     """The greatest digest among the transactions that one transaction waits for, and how often it has been
     forwarded.
     """
@@ -56,132 +56,136 @@ class Ahead(NamedTuple):
     hops: int
 
 
-class _Heard(NamedTuple):
+class _BlockerReport(NamedTuple):
     """The latest blocker reported for a transaction, and the time at which that report expires."""
 
-    ahead: Ahead
-    until_ns: int
-    closed_ns: int
+    blocker: BlockingTransaction
+    expires_ns: int
+    cycle_since_ns: int
     """The time since which the transaction has been waiting for itself, or 0 if it is not."""
 
 
-class Circles:
+class DeadlockDetector:
     """Detects deadlocks from the blockers reported to one group's recovery worker. Use it only on the event loop."""
 
     def __init__(self, clock_ns: Callable[[], int]) -> None:
         """Start with no known blockers. `clock_ns` returns the group's time."""
         self._clock_ns = clock_ns
-        self._heard: dict[bytes, _Heard] = {}
-        self.waited_for: Callable[[bytes], frozenset[int]] = lambda _: frozenset()
+        self._reports: dict[bytes, _BlockerReport] = {}
+        self.blocking_groups: Callable[[bytes], frozenset[int]] = lambda _: frozenset()
         """Returns the unresponsive groups that a transaction is waiting for, given its id.
 
         The recovery worker sets this callback.
         """
 
-    def hear(self, digest: bytes, ahead: Ahead, took_ns: int = 0) -> None:
+    def record_blocker(self, digest: bytes, blocker: BlockingTransaction, latency_ns: int = 0) -> None:
         """Record the blocker of the transaction `digest`. `latency_ns` is how long the response took."""
-        now_ns, previous = self._clock_ns(), self._fresh(digest)
-        if previous is None and len(self._heard) >= HEARD_MAX:
-            self._heard = {key: report for key, report in self._heard.items() if self._is_fresh(report)}
-            if len(self._heard) >= HEARD_MAX:
+        now_ns, previous = self._clock_ns(), self._get_fresh_report(digest)
+        if previous is None and len(self._reports) >= BLOCKER_REPORTS_MAX:
+            self._reports = {key: report for key, report in self._reports.items() if self._is_fresh(report)}
+            if len(self._reports) >= BLOCKER_REPORTS_MAX:
                 return
-        cycle_since_ns = (previous.closed_ns if previous else 0) or now_ns if ahead.digest == digest else 0
-        self._heard[digest] = _Heard(ahead, now_ns + max(HEARD_FOR_NS, HEARD_TIMES * took_ns), cycle_since_ns)
+        cycle_since_ns = (previous.cycle_since_ns if previous else 0) or now_ns if blocker.digest == digest else 0
+        self._reports[digest] = _BlockerReport(
+            blocker, now_ns + max(REPORT_TTL_NS_MIN, REPORT_TTL_LATENCY_MULTIPLIER * latency_ns), cycle_since_ns
+        )
 
-    def ahead(self, blocking: Iterable[bytes]) -> Ahead | None:
+    def find_greatest_blocker(self, blocking: Iterable[bytes]) -> BlockingTransaction | None:
         """Return the greatest digest among the `blocking` transactions and the transactions that they wait for."""
-        candidates = [Ahead(digest, 0) for digest in blocking]
-        reports = (self._fresh(candidate.digest) for candidate in list(candidates))
-        indirect = (report.ahead for report in reports if report is not None)
+        candidates = [BlockingTransaction(digest, 0) for digest in blocking]
+        reports = (self._get_fresh_report(candidate.digest) for candidate in list(candidates))
+        indirect = (report.blocker for report in reports if report is not None)
         candidates += [
-            Ahead(candidate.digest, candidate.hops + 1) for candidate in indirect if candidate.hops < HOPS_MAX
+            BlockingTransaction(candidate.digest, candidate.hops + 1)
+            for candidate in indirect
+            if candidate.hops < HOPS_MAX
         ]
         return max(candidates, key=lambda candidate: (candidate.digest, -candidate.hops), default=None)
 
-    def is_closed(self, digest: bytes) -> bool:
+    def is_deadlock_victim(self, digest: bytes) -> bool:
         """Return whether a transaction is deadlocked and is the member of its cycle that must be aborted."""
-        report = self._fresh(digest)
-        return report is not None and 0 < report.closed_ns <= self._clock_ns() - CLOSED_FOR_NS
+        report = self._get_fresh_report(digest)
+        return report is not None and 0 < report.cycle_since_ns <= self._clock_ns() - DEADLOCK_CONFIRMATION_NS
 
-    def _fresh(self, digest: bytes) -> _Heard | None:
-        report = self._heard.get(digest)
+    def _get_fresh_report(self, digest: bytes) -> _BlockerReport | None:
+        report = self._reports.get(digest)
         return report if report is not None and self._is_fresh(report) else None
 
-    def _is_fresh(self, heard: _Heard) -> bool:
-        return heard.until_ns >= self._clock_ns()
+    def _is_fresh(self, report: _BlockerReport) -> bool:
+        return report.expires_ns >= self._clock_ns()
 
 
 LOG: Final = logging.getLogger(__name__)
 
-REQUEST_ORDERS_MAX: Final = 1024
+REQUEST_COMMANDS_MAX: Final = 1024
 REQUEST_ROWS_MAX: Final = 8190
 """Maximum number of rows per request. A single transaction can be this large."""
-PROBE_ORDERS_MAX: Final = 16
+PROBE_COMMANDS_MAX: Final = 16
 """Maximum number of commands per request to a group that did not respond to the previous request."""
 
-Send = Callable[[StepRecord], Awaitable[StepAnswers]]
+SendSteps = Callable[[StepRecord], Awaitable[StepResponses]]
 """Sends steps to one group and returns its responses. Raises `CallFailed`."""
 
 
-class Hindrance(NamedTuple):
+class RetryReason(NamedTuple):
     """The reason why a group could not process a step yet. The group logged nothing, so the step must be retried."""
 
-    short: bool
+    is_underfunded: bool
     """Whether the group's bucket of a split account is underfunded."""
-    ahead: Ahead | None
+    blocker: BlockingTransaction | None
     """The blocking transaction with the greatest digest, if money reserved by other transactions would cover
     the step.
     """
 
 
-class Errand(NamedTuple):
+class PendingCommand(NamedTuple):
     """A queued protocol command, with the callbacks that receive its response or failure."""
 
-    order: Order
+    command: StepCommand
     time_ns: int
     """The timestamp to send with the step. See `engine.core.cross_group.step_record.STEP`."""
-    learn: Callable[["Errand", ChainState | None, "Hindrance | None"], None]
-    fail: Callable[["Errand"], None]
+    on_response: Callable[["PendingCommand", TransactionState | None, "RetryReason | None"], None]
+    on_failure: Callable[["PendingCommand"], None]
 
 
 class Outbox:
     """Queues and batches the recovery worker's commands for one group. Use it only on the event loop."""
 
-    def __init__(self, group: int, send: Send) -> None:
+    def __init__(self, group: int, send: SendSteps) -> None:
         self.group, self._send = group, send
-        self._waiting: deque[Errand] = deque()
-        self._reserving: deque[Errand] = deque()
+        self._waiting: deque[PendingCommand] = deque()
+        self._reserving: deque[PendingCommand] = deque()
         """Commands that reserve money.
 
         They alternate with the other commands, because a slow group always has more of those waiting and would
         otherwise starve this queue.
         """
-        self._orders_max = {False: REQUEST_ORDERS_MAX, True: REQUEST_ORDERS_MAX}
+        self._commands_max = {False: REQUEST_COMMANDS_MAX, True: REQUEST_COMMANDS_MAX}
         """Size limit of the next request, keyed by whether it reserves.
 
         It halves after a rejection and doubles after a success.
         """
-        self._sending: asyncio.Task[None] | None = None
-        self.answers = True
+        self._send_task: asyncio.Task[None] | None = None
+        self.is_responsive = True
         """Whether the group responded to the last request."""
 
-    def put(self, errand: Errand) -> None:
+    def put(self, pending: PendingCommand) -> None:
         """Queue a command for the next request.
 
         It fails immediately if the group is unresponsive and enough probes are queued.
         """
-        queue = self._reserving if errand.order.step is Step.RESERVE else self._waiting
-        if not self.answers and len(queue) >= PROBE_ORDERS_MAX:
-            errand.fail(errand)
+        queue = self._reserving if pending.command.step is Step.RESERVE else self._waiting
+        if not self.is_responsive and len(queue) >= PROBE_COMMANDS_MAX:
+            pending.on_failure(pending)
             return
-        queue.append(errand)
-        if self._sending is None or self._sending.done():
-            self._sending = asyncio.create_task(self._send_all(), name=f"recovery commands for group {self.group}")
+        queue.append(pending)
+        if self._send_task is None or self._send_task.done():
+            self._send_task = asyncio.create_task(self._send_all(), name=f"recovery commands for group {self.group}")
 
     def close(self) -> None:
         """Cancel the request in flight and stop sending."""
-        if self._sending is not None:
-            self._sending.cancel()
+        if self._send_task is not None:
+            self._send_task.cancel()
 
     async def _send_all(self) -> None:
         await asyncio.sleep(0)  # let commands queued in this event loop iteration join the request
@@ -190,78 +194,89 @@ class Outbox:
             first, second = second if queue is first else first, queue
             batch, reserves = self._next_request(queue), queue is self._reserving
             try:
-                responses = await self._words(batch)
-            except (CallFailed, AnswersDamaged, ChainDamaged) as error:
+                responses = await self._send_batch(batch)
+            except (CallFailed, StepResponsesDecodeError, TransactionDecodeError) as error:
                 # The group client already logs an unresponsive group once.
                 is_unresponsive = isinstance(error, CallFailed) and error.fault.group is not None
                 level = logging.DEBUG if is_unresponsive else logging.INFO
                 LOG.log(level, "the recovery worker's request to group %d failed: %s", self.group, error)
                 if isinstance(error, CallFailed) and error.fault.reason == Reason.DISK_NEARLY_FULL:
                     self._fail(batch, queue)
-                elif isinstance(error, CallFailed) and _is_of_some(error.fault):
-                    self._halve(batch, queue)
+                elif isinstance(error, CallFailed) and _is_step_specific(error.fault):
+                    self._retry_in_halves(batch, queue)
                 else:
-                    self._give_up(batch)
+                    self._mark_unresponsive(batch)
                 continue
             except Exception:  # after any error, the transactions of this request must not stay in flight forever
                 LOG.exception("steps for group %d could not be sent", self.group)
-                self._give_up(batch)
+                self._mark_unresponsive(batch)
                 continue
-            self.answers, self._orders_max[reserves] = True, min(2 * self._orders_max[reserves], REQUEST_ORDERS_MAX)
+            self.is_responsive, self._commands_max[reserves] = (
+                True,
+                min(2 * self._commands_max[reserves], REQUEST_COMMANDS_MAX),
+            )
             for pending, (logged, blocker) in zip(batch, responses, strict=True):
-                pending.learn(pending, logged, blocker)
+                pending.on_response(pending, logged, blocker)
 
-    def _halve(self, together: list[Errand], queue: deque[Errand]) -> None:
-        self.answers, self._orders_max[queue is self._reserving] = True, max(1, len(together) // 2)
-        if len(together) > 1:
-            queue.extendleft(reversed(together))
+    def _retry_in_halves(self, batch: list[PendingCommand], queue: deque[PendingCommand]) -> None:
+        self.is_responsive, self._commands_max[queue is self._reserving] = True, max(1, len(batch) // 2)
+        if len(batch) > 1:
+            queue.extendleft(reversed(batch))
         else:
-            self._fail(together)
+            self._fail(batch)
 
-    def _give_up(self, together: list[Errand]) -> None:
+    def _mark_unresponsive(self, batch: list[PendingCommand]) -> None:
         """Mark the group as unresponsive, and fail this batch and every queued command."""
-        self.answers = False
-        self._fail(together, self._waiting, self._reserving)
+        self.is_responsive = False
+        self._fail(batch, self._waiting, self._reserving)
 
-    def _fail(self, together: list[Errand], *queues: deque[Errand]) -> None:
-        failed = [*together, *(pending for queue in queues for pending in queue)]
+    def _fail(self, batch: list[PendingCommand], *queues: deque[PendingCommand]) -> None:
+        failed = [*batch, *(pending for queue in queues for pending in queue)]
         for queue in queues:
             queue.clear()
         for pending in failed:
-            pending.fail(pending)
+            pending.on_failure(pending)
 
-    def _next_request(self, queue: deque[Errand]) -> list[Errand]:
-        commands_max = self._orders_max[queue is self._reserving] if self.answers else PROBE_ORDERS_MAX
+    def _next_request(self, queue: deque[PendingCommand]) -> list[PendingCommand]:
+        commands_max = self._commands_max[queue is self._reserving] if self.is_responsive else PROBE_COMMANDS_MAX
         batch = [queue.popleft()]
-        rows = batch[0].order.chain.legs
+        rows = batch[0].command.transaction.leg_count
         while queue and len(batch) < commands_max:
-            rows += queue[0].order.chain.legs
+            rows += queue[0].command.transaction.leg_count
             if rows > REQUEST_ROWS_MAX:
                 break
             batch.append(queue.popleft())
         return batch
 
-    async def _words(self, together: list[Errand]) -> list[tuple[ChainState | None, Hindrance | None]]:
-        commands = [pending.order for pending in together]
+    async def _send_batch(
+        self, batch: list[PendingCommand]
+    ) -> list[tuple[TransactionState | None, RetryReason | None]]:
+        commands = [pending.command for pending in batch]
         failpoints.reach(Failpoint.COURIER_BEFORE_SENT)
-        responses = await self._send(steps_of(commands, [pending.time_ns for pending in together]))
+        responses = await self._send(build_steps(commands, [pending.time_ns for pending in batch]))
         failpoints.reach(Failpoint.COURIER_AFTER_SENT)
-        if len(responses.answers) != len(commands):
-            raise AnswersDamaged(f"sent {len(commands)} steps but received {len(responses.answers)} responses")
-        blockers = map(_hindrance, responses.answers)
+        if len(responses.entries) != len(commands):
+            raise StepResponsesDecodeError(
+                f"sent {len(commands)} steps but received {len(responses.entries)} responses"
+            )
+        blockers = map(_parse_retry_reason, responses.entries)
         return list(
-            zip(answered_states(responses, [command.chain for command in commands], self.group), blockers, strict=True)
+            zip(
+                read_states(responses, [command.transaction for command in commands], self.group), blockers, strict=True
+            )
         )
 
 
-def _is_of_some(fault: Fault) -> bool:
+def _is_step_specific(fault: Fault) -> bool:
     """Return whether a fault may concern only some steps of a request, so that the group could accept the others."""
     return fault.code == INVALID_ARGUMENT or fault.reason == Reason.PLACEMENT_STALE
 
 
-def _hindrance(answer: np.void) -> Hindrance | None:
-    flags = int(answer["flags"])
+def _parse_retry_reason(response: np.void) -> RetryReason | None:
+    flags = int(response["flags"])
     if not flags & (SHORT | IN_DOUBT):
         return None
-    digest = answer["digest"].tobytes()
-    return Hindrance(bool(flags & SHORT), Ahead(digest, int(answer["timestamp"])) if any(digest) else None)
+    digest = response["digest"].tobytes()
+    return RetryReason(
+        bool(flags & SHORT), BlockingTransaction(digest, int(response["timestamp"])) if any(digest) else None
+    )

@@ -14,31 +14,38 @@ from typing import Final, NamedTuple
 
 import numpy as np
 
-from engine.core.cross_group.driver import Facts, next_steps
-from engine.core.cross_group.plan import is_followed
-from engine.core.cross_group.states import ChainState, Order, State, Step
-from engine.core.cross_group.step_record import time_carried
+from engine.core.cross_group.driver import DriverContext, next_steps
+from engine.core.cross_group.plan import contains_original
+from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import step_time_ns
 from engine.core.records import Words
 from engine.rpc.faults import MILLISECOND_NS
-from engine.service.recovery.outbox import PROBE_ORDERS_MAX, Circles, Errand, Hindrance, Outbox, Send
+from engine.service.recovery.outbox import (
+    PROBE_COMMANDS_MAX,
+    DeadlockDetector,
+    Outbox,
+    PendingCommand,
+    RetryReason,
+    SendSteps,
+)
 from engine.service.replica import Replica
-from engine.storage.cross_group.open_transactions import DECIDER, OPEN_AT_WORDS, OpenAt
-from engine.storage.cross_group.open_transactions import POSITION as OPEN_POSITION
-from engine.storage.cross_group.open_transactions import OpenChain as Found
+from engine.storage.cross_group.open_transactions import COORDINATOR_COLUMN, REFERENCE_COLUMNS, OpenReferences
+from engine.storage.cross_group.open_transactions import POSITION_COLUMN as OPEN_POSITION
+from engine.storage.cross_group.open_transactions import OpenTransaction as Found
 
 LOG: Final = logging.getLogger(__name__)
 
-SCAN_EVERY_S: Final = 0.1
+SCAN_INTERVAL_S: Final = 0.1
 """Interval between scans of the open transactions."""
-PAGE_CHAINS_MAX: Final = 512
+PAGE_TRANSACTIONS_MAX: Final = 512
 """Maximum number of transactions read per page."""
-ACTIVE_CHAINS_MAX: Final = 4096
+ACTIVE_TRANSACTIONS_MAX: Final = 4096
 """Maximum number of transactions that are recovered concurrently."""
-DRIVES_A_TURN_MAX: Final = 64
+TRANSACTIONS_PER_YIELD_MAX: Final = 64
 """Number of transactions examined before the worker yields to the event loop."""
-SHORT_AGAIN_S: Final = 0.5
+SHORTFALL_RETRY_DELAY_S: Final = 0.5
 """Delay before retrying a transaction for which a split account's bucket was underfunded."""
-SHORT_ENDS_AFTER_S: Final = 5.0
+SHORTFALL_ABORT_AFTER_S: Final = 5.0
 """How long a bucket may stay underfunded for a transaction before the worker aborts the transaction.
 
 The time counts from when the worker first saw the shortfall. The worker also waits for the transaction's own deadline,
@@ -47,13 +54,13 @@ because routers may be funding the bucket from slow groups.
 The same limit applies to an in-doubt transaction that keeps this group from logging a cutover. This group accepts no
 step that involves the new group until then, and the transaction may be waiting for exactly such a step.
 """
-NONE_BEFORE: Final = -1
+FIRST_PAGE_CURSOR: Final = -1
 _NS_PER_S: Final = 1_000_000_000
 
-_Key = tuple[Step, int, bytes, int]
+_CommandKey = tuple[Step, int, bytes, int]
 
 
-class OpenChain(NamedTuple):
+class RecoverableTransaction(NamedTuple):
     """A cross-group transaction that awaits its coordinator's decision, or that has an overdue reservation."""
 
     position: int
@@ -63,11 +70,11 @@ class OpenChain(NamedTuple):
 
     In state HELD, the reservation's deadline.
     """
-    logged: ChainState
+    logged: TransactionState
     """The transaction's state as this group has logged it."""
 
 
-ReadPage = Callable[[int, int, Set[int]], Awaitable[Sequence[OpenChain]]]
+ReadPage = Callable[[int, int, Set[int]], Awaitable[Sequence[RecoverableTransaction]]]
 """Reads a page of open transactions after a journal position, in position order, from this replica's applied state.
 
 The arguments are the position, the page size and the unresponsive groups. The page may include only a few of the
@@ -75,14 +82,14 @@ transactions that those groups coordinate.
 """
 
 
-class _Short(NamedTuple):
+class _Shortfall(NamedTuple):
     """The first and the latest time, in ns, at which a bucket was underfunded for a transaction."""
 
     since_ns: int
-    heard_ns: int
+    last_seen_ns: int
 
 
-class _Drive:
+class _RecoveryAttempt:
     """One attempt to finish a transaction: the known state of each group and the commands sent so far.
 
     Each command is sent once per attempt. The next scan may send it again.
@@ -90,37 +97,37 @@ class _Drive:
 
     __slots__ = ("begun_ns", "facts", "opened", "outstanding", "sent", "states", "unheard", "waits_for")
 
-    def __init__(self, opened: OpenChain, facts: Facts, group: int, begun_ns: int) -> None:
-        self.opened, self.facts, self.begun_ns = opened, facts, begun_ns
-        self.states: dict[int, ChainState] = {group: opened.logged}
-        self.sent: set[_Key] = set()
+    def __init__(self, opened: RecoverableTransaction, facts: DriverContext, group: int, started_ns: int) -> None:
+        self.opened, self.facts, self.begun_ns = opened, facts, started_ns
+        self.states: dict[int, TransactionState] = {group: opened.logged}
+        self.sent: set[_CommandKey] = set()
         self.outstanding = 0
         self.waits_for: set[int] = set()
         self.unheard: set[int] = set()
         """Groups whose status query must be answered or fail before any other command is sent."""
 
-    def asks_first(self) -> list[Order]:
+    def status_queries(self) -> list[StepCommand]:
         """Return the status queries to send before aborting an overdue transaction.
 
         If all participants have prepared, the transaction is decided normally instead.
         """
         logged = self.opened.logged
-        others = logged.chain.others if self.facts.overdue and logged.state is State.RESERVED else ()
-        return [Order(Step.ASK, group, logged.chain) for group in others if group not in self.states]
+        others = logged.transaction.participants if self.facts.is_overdue and logged.state is State.RESERVED else ()
+        return [StepCommand(Step.ASK, group, logged.transaction) for group in others if group not in self.states]
 
-    def new_orders(self) -> list[Order]:
+    def take_new_commands(self) -> list[StepCommand]:
         """Return the driver's next commands that this attempt has not sent yet, and mark them as sent."""
         fresh = []
-        for command in () if self.unheard else next_steps(self.opened.logged.chain, self.states, self.facts):
-            key = (command.step, command.group, command.chain.digest, command.leg)
+        for command in () if self.unheard else next_steps(self.opened.logged.transaction, self.states, self.facts):
+            key = (command.step, command.group, command.transaction.digest, command.leg)
             if key not in self.sent:
                 self.sent.add(key)
                 fresh.append(command)
         return fresh
 
-    def time_of(self, order: Order) -> int:
+    def command_timestamp(self, command: StepCommand) -> int:
         """Return the timestamp to send with a command."""
-        return time_carried(order, self.states, self.opened.deadline_ns)
+        return step_time_ns(command, self.states, self.opened.deadline_ns)
 
 
 class RecoveryWorker:
@@ -130,13 +137,13 @@ class RecoveryWorker:
         self,
         group: int,
         pages: Sequence[ReadPage],
-        senders: Callable[[int], Send],
+        senders: Callable[[int], SendSteps],
         *,
         is_leader: Callable[[], bool],
         clock_ns: Callable[[], int],
         grace_ns: int,
-        circles: Circles | None = None,
-        lacks_cut: Callable[[], bool] = lambda: False,
+        deadlocks: DeadlockDetector | None = None,
+        is_missing_cutover: Callable[[], bool] = lambda: False,
     ) -> None:
         """Set up the worker for `group`.
 
@@ -144,90 +151,94 @@ class RecoveryWorker:
         this one. `is_missing_cutover` reports whether accounts have moved in a cutover that this group has not logged
         yet.
         """
-        self._lacks_cut = lacks_cut
+        self._is_missing_cutover = is_missing_cutover
         self._group, self._pages, self._senders = group, pages, senders
         self._is_leader, self._clock_ns, self._grace_ns = is_leader, clock_ns, grace_ns
-        self._circles = circles or Circles(clock_ns)
-        self._circles.waited_for = self.waited_for
+        self._deadlocks = deadlocks or DeadlockDetector(clock_ns)
+        self._deadlocks.blocking_groups = self.blocking_groups
         self._outboxes: dict[int, Outbox] = {}
-        self._tried, self._tried_before = set[int](), set[int]()
+        self._contacted_groups, self._previously_contacted_groups = set[int](), set[int]()
         """The groups that were sent commands during the current scan and during the previous scan."""
-        self._active: dict[bytes, _Drive] = {}
-        self._moved = asyncio.Event()
-        self._scanning: asyncio.Task[None] | None = None
-        self.driven = 0
+        self._active: dict[bytes, _RecoveryAttempt] = {}
+        self._attempt_ended = asyncio.Event()
+        self._scan_task: asyncio.Task[None] | None = None
+        self.completed_attempts = 0
         """Number of recovery attempts since startup in which every contacted group responded."""
         self.waits_for: dict[bytes, frozenset[int]] = {}
         """The groups that did not respond in the last attempt, by transaction id.
 
         Holds at most `ACTIVE_TRANSACTIONS_MAX` entries.
         """
-        self._short: dict[bytes, _Short] = {}
+        self._shortfalls: dict[bytes, _Shortfall] = {}
         """Bucket shortfalls by transaction id. Holds at most `ACTIVE_TRANSACTIONS_MAX` entries."""
 
     def start(self) -> None:
         """Start the periodic scan."""
-        self._scanning = asyncio.create_task(self._scan_for_ever(), name="courier")
+        self._scan_task = asyncio.create_task(self._scan_periodically(), name="courier")
 
     def stop(self) -> None:
         """Stop scanning and sending. The next leader finishes the transactions that remain open."""
-        if self._scanning is not None:
-            self._scanning.cancel()
+        if self._scan_task is not None:
+            self._scan_task.cancel()
         for outbox in self._outboxes.values():
             outbox.close()
 
-    def waited_for(self, chain_id: bytes) -> frozenset[int]:
+    def blocking_groups(self, chain_id: bytes) -> frozenset[int]:
         """Return the groups that did not respond during the last attempt to finish a transaction."""
         return self.waits_for.get(chain_id, frozenset())
 
     async def scan(self) -> None:
         """Start recovery of every open transaction whose grace period has passed."""
         open_ids = set[bytes]()
-        self._tried, self._tried_before = set(), self._tried
+        self._contacted_groups, self._previously_contacted_groups = set(), self._contacted_groups
         for read_page in self._pages:
             await self._scan_pages(read_page, open_ids)
         for chain_id in [tracked_id for tracked_id in self.waits_for if tracked_id not in open_ids]:
             del self.waits_for[chain_id]  # the transaction has finished
-        for chain_id in [tracked_id for tracked_id in self._short if tracked_id not in open_ids]:
-            del self._short[chain_id]
+        for chain_id in [tracked_id for tracked_id in self._shortfalls if tracked_id not in open_ids]:
+            del self._shortfalls[chain_id]
 
-    async def _scan_pages(self, read_page: ReadPage, found: set[bytes]) -> None:
-        after = NONE_BEFORE
+    async def _scan_pages(self, read_page: ReadPage, open_ids: set[bytes]) -> None:
+        after = FIRST_PAGE_CURSOR
         while self._is_leader():
-            page = await read_page(after, PAGE_CHAINS_MAX, self._silent)
-            await self._begin(page)
-            found.update(opened.logged.chain.chain_id for opened in page)
-            if not page or not self._had_grace(page[-1]):
+            page = await read_page(after, PAGE_TRANSACTIONS_MAX, self._unresponsive_groups)
+            await self._recover_page(page)
+            open_ids.update(opened.logged.transaction.transaction_id for opened in page)
+            if not page or not self._is_past_grace(page[-1]):
                 return
             after = max(opened.position for opened in page)
 
     @property
-    def _silent(self) -> set[int]:
+    def _unresponsive_groups(self) -> set[int]:
         """The groups that were contacted recently and did not respond.
 
         Older failures do not count, because a group that is skipped forever would never be seen to recover.
         """
-        tried = self._tried | self._tried_before
-        return {group for group, outbox in self._outboxes.items() if not outbox.answers and group in tried}
+        tried = self._contacted_groups | self._previously_contacted_groups
+        return {group for group, outbox in self._outboxes.items() if not outbox.is_responsive and group in tried}
 
-    def drive_now(self, chains: Iterable[OpenChain]) -> None:
+    def drive_now(self, transactions: Iterable[RecoverableTransaction]) -> None:
         """Start recovery of transactions that a request is waiting for, ignoring the grace period, as capacity
         allows.
         """
-        for transaction in chains:
-            chain_id = transaction.logged.chain.chain_id
-            if chain_id not in self._active and len(self._active) < ACTIVE_CHAINS_MAX and not self._pauses(chain_id):
-                self._drive(transaction)
+        for transaction in transactions:
+            chain_id = transaction.logged.transaction.transaction_id
+            if (
+                chain_id not in self._active
+                and len(self._active) < ACTIVE_TRANSACTIONS_MAX
+                and not self._is_backing_off(chain_id)
+            ):
+                self._start_attempt(transaction)
 
-    async def at_rest(self) -> None:
+    async def wait_until_idle(self) -> None:
         """Wait until no recovery attempt is in progress."""
         while self._active:
-            self._moved.clear()
-            await self._moved.wait()
+            self._attempt_ended.clear()
+            await self._attempt_ended.wait()
 
-    async def _scan_for_ever(self) -> None:
+    async def _scan_periodically(self) -> None:
         while True:
-            await asyncio.sleep(SCAN_EVERY_S)
+            await asyncio.sleep(SCAN_INTERVAL_S)
             try:
                 await self.scan()
             except asyncio.CancelledError:
@@ -235,107 +246,125 @@ class RecoveryWorker:
             except Exception:
                 LOG.exception("the scan of open cross-group transactions failed and will be repeated")
 
-    def _had_grace(self, opened: OpenChain) -> bool:
-        return opened.logged.timestamp_ns + self._grace_ns <= self._clock_ns()
+    def _is_past_grace(self, transaction: RecoverableTransaction) -> bool:
+        return transaction.logged.timestamp_ns + self._grace_ns <= self._clock_ns()
 
-    async def _begin(self, page: Sequence[OpenChain]) -> None:
+    async def _recover_page(self, page: Sequence[RecoverableTransaction]) -> None:
         for number, transaction in enumerate(page):
-            while len(self._active) >= ACTIVE_CHAINS_MAX:
-                self._moved.clear()
-                await self._moved.wait()
-            chain_id = transaction.logged.chain.chain_id
-            if chain_id not in self._active and self._had_grace(transaction) and not self._pauses(chain_id):
-                self._drive(transaction)
-            if number % DRIVES_A_TURN_MAX == DRIVES_A_TURN_MAX - 1:
+            while len(self._active) >= ACTIVE_TRANSACTIONS_MAX:
+                self._attempt_ended.clear()
+                await self._attempt_ended.wait()
+            chain_id = transaction.logged.transaction.transaction_id
+            if chain_id not in self._active and self._is_past_grace(transaction) and not self._is_backing_off(chain_id):
+                self._start_attempt(transaction)
+            if number % TRANSACTIONS_PER_YIELD_MAX == TRANSACTIONS_PER_YIELD_MAX - 1:
                 await asyncio.sleep(0)
 
-    def _pauses(self, chain_id: bytes) -> bool:
+    def _is_backing_off(self, chain_id: bytes) -> bool:
         """Return whether a transaction recently hit an underfunded bucket.
 
         Retries are delayed because each one costs the other group a log record.
         """
-        shortfall = self._short.get(chain_id)
-        return shortfall is not None and self._clock_ns() < shortfall.heard_ns + int(SHORT_AGAIN_S * _NS_PER_S)
-
-    def _drive(self, opened: OpenChain) -> None:
-        now_ns, is_deadlocked = self._clock_ns(), self._circles.is_closed(opened.logged.chain.digest)
-        attempt = _Drive(
-            opened, Facts(self._group, 0 < opened.deadline_ns <= now_ns, is_deadlocked), self._group, now_ns
+        shortfall = self._shortfalls.get(chain_id)
+        return shortfall is not None and self._clock_ns() < shortfall.last_seen_ns + int(
+            SHORTFALL_RETRY_DELAY_S * _NS_PER_S
         )
-        self._active[opened.logged.chain.chain_id] = attempt
-        queries = attempt.asks_first()
-        attempt.unheard = {query.group for query in queries if self._outbox(query.group).answers}
+
+    def _start_attempt(self, transaction: RecoverableTransaction) -> None:
+        now_ns, is_deadlocked = (
+            self._clock_ns(),
+            self._deadlocks.is_deadlock_victim(transaction.logged.transaction.digest),
+        )
+        attempt = _RecoveryAttempt(
+            transaction,
+            DriverContext(self._group, 0 < transaction.deadline_ns <= now_ns, is_deadlocked),
+            self._group,
+            now_ns,
+        )
+        self._active[transaction.logged.transaction.transaction_id] = attempt
+        queries = attempt.status_queries()
+        attempt.unheard = {query.group for query in queries if self._outbox(query.group).is_responsive}
         self._advance(attempt, queries)
 
-    def _advance(self, drive: _Drive, asks: Sequence[Order] = ()) -> None:
-        commands = [*asks, *drive.new_orders()]
-        drive.outstanding += len(commands)
+    def _advance(self, attempt: _RecoveryAttempt, queries: Sequence[StepCommand] = ()) -> None:
+        commands = [*queries, *attempt.take_new_commands()]
+        attempt.outstanding += len(commands)
         for command in commands:
             self._outbox(command.group).put(
-                Errand(
+                PendingCommand(
                     command,
-                    drive.time_of(command),
-                    lambda pending, logged, blocker: self._learned(drive, pending, logged, blocker),
-                    lambda pending: self._failed(drive, pending),
+                    attempt.command_timestamp(command),
+                    lambda pending, logged, blocker: self._on_response(attempt, pending, logged, blocker),
+                    lambda pending: self._on_failure(attempt, pending),
                 )
             )
-        self._end_if_idle(drive)
+        self._end_if_idle(attempt)
 
-    def _learned(self, drive: _Drive, errand: Errand, logged: ChainState | None, hindrance: Hindrance | None) -> None:
+    def _on_response(
+        self,
+        attempt: _RecoveryAttempt,
+        pending: PendingCommand,
+        logged: TransactionState | None,
+        blocker: RetryReason | None,
+    ) -> None:
         # The group returned the original transfer's transaction, which has a different plan. It will never accept this
         # one.
-        has_plan_mismatch = logged is not None and is_followed(logged.chain, errand.order.chain)
-        may_stay_blocked = hindrance is not None and (hindrance.short or self._lacks_cut())
-        must_abort = may_stay_blocked and self._stays_short(errand.order.chain.chain_id, drive)
-        if must_abort or (has_plan_mismatch and drive.facts.overdue):
-            drive.facts = drive.facts._replace(short=True)
-        if hindrance is not None and hindrance.ahead is not None:
-            self._circles.hear(errand.order.chain.digest, hindrance.ahead, self._clock_ns() - drive.begun_ns)
-        drive.waits_for.discard(errand.order.group)
+        has_plan_mismatch = logged is not None and contains_original(logged.transaction, pending.command.transaction)
+        may_stay_blocked = blocker is not None and (blocker.is_underfunded or self._is_missing_cutover())
+        must_abort = may_stay_blocked and self._record_shortfall(pending.command.transaction.transaction_id, attempt)
+        if must_abort or (has_plan_mismatch and attempt.facts.is_overdue):
+            attempt.facts = attempt.facts._replace(is_underfunded=True)
+        if blocker is not None and blocker.blocker is not None:
+            self._deadlocks.record_blocker(
+                pending.command.transaction.digest, blocker.blocker, self._clock_ns() - attempt.begun_ns
+            )
+        attempt.waits_for.discard(pending.command.group)
         if logged is not None and not has_plan_mismatch:
-            drive.states[errand.order.group] = logged
-        self._go_on(drive, errand)
+            attempt.states[pending.command.group] = logged
+        self._finish_command(attempt, pending)
 
-    def _go_on(self, drive: _Drive, errand: Errand) -> None:
-        drive.outstanding -= 1
-        drive.unheard.discard(errand.order.group)
+    def _finish_command(self, attempt: _RecoveryAttempt, pending: PendingCommand) -> None:
+        attempt.outstanding -= 1
+        attempt.unheard.discard(pending.command.group)
         try:
-            self._advance(drive)
+            self._advance(attempt)
         except Exception:  # one failing transaction must not block the others in the same request
-            LOG.exception("recovery of cross-group transaction %s failed", drive.opened.logged.chain.chain_id.hex())
-            self._end_if_idle(drive)
+            LOG.exception(
+                "recovery of cross-group transaction %s failed", attempt.opened.logged.transaction.transaction_id.hex()
+            )
+            self._end_if_idle(attempt)
 
-    def _stays_short(self, chain_id: bytes, drive: _Drive) -> bool:
+    def _record_shortfall(self, chain_id: bytes, attempt: _RecoveryAttempt) -> bool:
         """Record that a bucket is underfunded for a transaction, and return whether the transaction must now be
         aborted.
         """
-        now_ns, shortfall = self._clock_ns(), self._short.get(chain_id)
+        now_ns, shortfall = self._clock_ns(), self._shortfalls.get(chain_id)
         since_ns = shortfall.since_ns if shortfall else now_ns
-        if shortfall is not None or len(self._short) < ACTIVE_CHAINS_MAX:
-            self._short[chain_id] = _Short(since_ns, now_ns)
-        return now_ns >= max(since_ns + int(SHORT_ENDS_AFTER_S * _NS_PER_S), drive.opened.deadline_ns)
+        if shortfall is not None or len(self._shortfalls) < ACTIVE_TRANSACTIONS_MAX:
+            self._shortfalls[chain_id] = _Shortfall(since_ns, now_ns)
+        return now_ns >= max(since_ns + int(SHORTFALL_ABORT_AFTER_S * _NS_PER_S), attempt.opened.deadline_ns)
 
-    def _failed(self, drive: _Drive, errand: Errand) -> None:
-        drive.waits_for.add(errand.order.group)
-        self._go_on(drive, errand)
+    def _on_failure(self, attempt: _RecoveryAttempt, pending: PendingCommand) -> None:
+        attempt.waits_for.add(pending.command.group)
+        self._finish_command(attempt, pending)
 
-    def _end_if_idle(self, drive: _Drive) -> None:
+    def _end_if_idle(self, attempt: _RecoveryAttempt) -> None:
         """End a recovery attempt that has no commands in flight.
 
         The transaction has finished, or is waiting for a group or a deadline.
         """
-        chain_id = drive.opened.logged.chain.chain_id
-        if drive.outstanding or self._active.get(chain_id) is not drive:
+        chain_id = attempt.opened.logged.transaction.transaction_id
+        if attempt.outstanding or self._active.get(chain_id) is not attempt:
             return
         del self._active[chain_id]
         self.waits_for.pop(chain_id, None)
-        if drive.waits_for and len(self.waits_for) < ACTIVE_CHAINS_MAX:
-            self.waits_for[chain_id] = frozenset(drive.waits_for)
-        self.driven += not drive.waits_for
-        self._moved.set()
+        if attempt.waits_for and len(self.waits_for) < ACTIVE_TRANSACTIONS_MAX:
+            self.waits_for[chain_id] = frozenset(attempt.waits_for)
+        self.completed_attempts += not attempt.waits_for
+        self._attempt_ended.set()
 
     def _outbox(self, group: int) -> Outbox:
-        self._tried.add(group)
+        self._contacted_groups.add(group)
         if group not in self._outboxes:
             self._outboxes[group] = Outbox(group, self._senders(group))
         return self._outboxes[group]
@@ -348,25 +377,27 @@ class RecoveryWorker:
 # is still within its grace period. If that transaction has finished by the next scan, the grace period becomes twice
 # its duration, within bounds.
 
-TIMES: Final = 2
+SLOWEST_DURATION_MULTIPLIER: Final = 2
 """The grace period as a multiple of the duration of the slowest recent transaction."""
-GRACES_MAX: Final = 2
+GRACE_MULTIPLIER_MAX: Final = 2
 """Longest grace period, as a multiple of the configured one.
 
 It bounds the recovery delay after a router crashes under load.
 """
-STANDSTILL_NS: Final = 1_000_000_000
+STALL_NS: Final = 1_000_000_000
 """How long the oldest transaction may stay open past the minimum grace period before it is presumed abandoned."""
-LOOKS_APART_NS_MAX: Final = 500_000_000
+SCAN_GAP_NS_MAX: Final = 500_000_000
 """Longest gap between two scans that still gives a usable duration.
 
 A longer gap means that nothing was open or that another replica was the leader.
 """
-REMEMBERED_NS: Final = 5_000_000_000
+SLOWEST_DURATION_TTL_NS: Final = 5_000_000_000
 """How long one slow transaction keeps the grace period extended."""
-POSITION: Final = 0
-TIMESTAMP: Final = 1
-"""Column of the timestamp in the array from `engine.storage.cross_group.open_transactions.ages_of`."""
+POSITION_COLUMN: Final = 0
+TIMESTAMP_COLUMN: Final = 1
+"""Column of the timestamp in the array from
+`engine.storage.cross_group.open_transactions.list_open_transaction_ages`.
+"""
 
 
 class GracePeriod:
@@ -374,63 +405,66 @@ class GracePeriod:
 
     def __init__(self, grace_ns: int) -> None:
         """Start at `grace_ns`, which is also the minimum grace period."""
-        self._least_ns = grace_ns
+        self._grace_ns_min = grace_ns
         self._watched: tuple[int, int] | None = None
         self._oldest, self._oldest_since_ns = -1, 0
-        self._slowest_ns, self._noted_ns, self._looked_ns = 0, 0, 0
+        self._slowest_ns, self._slowest_seen_ns, self._last_scan_ns = 0, 0, 0
         self.grace_ns = grace_ns
         """The age that a transaction must reach before the recovery worker takes it over."""
 
-    def look(self, rows: Words, now_ns: int) -> None:
+    def update(self, rows: Words, now_ns: int) -> None:
         """Update the grace period from the position and timestamp of each open transaction, shape (n, 2), in
         any order.
         """
-        if now_ns - self._looked_ns > LOOKS_APART_NS_MAX:
+        if now_ns - self._last_scan_ns > SCAN_GAP_NS_MAX:
             self._watched = None
-        self._looked_ns = now_ns
-        if self._watched is not None and not (rows[:, POSITION] == self._watched[0]).any():
-            self._took(now_ns - self._watched[1], now_ns)
-        if now_ns - self._noted_ns > REMEMBERED_NS:
+        self._last_scan_ns = now_ns
+        if self._watched is not None and not (rows[:, POSITION_COLUMN] == self._watched[0]).any():
+            self._record_duration(now_ns - self._watched[1], now_ns)
+        if now_ns - self._slowest_seen_ns > SLOWEST_DURATION_TTL_NS:
             self._slowest_ns = 0
-        self.grace_ns = max(self._least_ns, min(TIMES * self._slowest_ns, GRACES_MAX * self._least_ns))
-        if self._stands_still(rows, now_ns):
-            self.grace_ns = self._least_ns
-        self._watched = self._oldest_left(rows, now_ns)
+        self.grace_ns = max(
+            self._grace_ns_min,
+            min(SLOWEST_DURATION_MULTIPLIER * self._slowest_ns, GRACE_MULTIPLIER_MAX * self._grace_ns_min),
+        )
+        if self._is_stalled(rows, now_ns):
+            self.grace_ns = self._grace_ns_min
+        self._watched = self._oldest_within_grace(rows, now_ns)
 
-    def _stands_still(self, rows: Words, now_ns: int) -> bool:
+    def _is_stalled(self, rows: Words, now_ns: int) -> bool:
         """Return whether the same transaction has been the oldest one past the minimum grace period for `STALL_NS`."""
-        overdue = rows[rows[:, TIMESTAMP].astype(np.int64) <= now_ns - self._least_ns]
-        oldest = int(overdue[:, POSITION].min()) if len(overdue) else -1
+        overdue = rows[rows[:, TIMESTAMP_COLUMN].astype(np.int64) <= now_ns - self._grace_ns_min]
+        oldest = int(overdue[:, POSITION_COLUMN].min()) if len(overdue) else -1
         if oldest != self._oldest:
             self._oldest, self._oldest_since_ns = oldest, now_ns
-        return oldest >= 0 and now_ns - self._oldest_since_ns >= STANDSTILL_NS
+        return oldest >= 0 and now_ns - self._oldest_since_ns >= STALL_NS
 
-    def _took(self, age_ns: int, now_ns: int) -> None:
-        if age_ns >= self._slowest_ns or now_ns - self._noted_ns > REMEMBERED_NS:
-            self._slowest_ns, self._noted_ns = age_ns, now_ns
+    def _record_duration(self, age_ns: int, now_ns: int) -> None:
+        if age_ns >= self._slowest_ns or now_ns - self._slowest_seen_ns > SLOWEST_DURATION_TTL_NS:
+            self._slowest_ns, self._slowest_seen_ns = age_ns, now_ns
 
-    def _oldest_left(self, rows: Words, now_ns: int) -> tuple[int, int] | None:
+    def _oldest_within_grace(self, rows: Words, now_ns: int) -> tuple[int, int] | None:
         """Return the position and timestamp of the oldest transaction that is still within its grace period."""
-        within_grace = rows[rows[:, TIMESTAMP].astype(np.int64) > now_ns - self.grace_ns]
+        within_grace = rows[rows[:, TIMESTAMP_COLUMN].astype(np.int64) > now_ns - self.grace_ns]
         if not len(within_grace):
             return None
-        oldest = within_grace[within_grace[:, POSITION].argmin()]
-        return int(oldest[POSITION]), int(oldest[TIMESTAMP])
+        oldest = within_grace[within_grace[:, POSITION_COLUMN].argmin()]
+        return int(oldest[POSITION_COLUMN]), int(oldest[TIMESTAMP_COLUMN])
 
 
 # Paged reads of the group's open transactions, which run on the apply thread.
 
-JOB_CHAINS_MAX: Final = 64
+TRANSACTIONS_PER_JOB_MAX: Final = 64
 """Maximum number of transactions read per apply-thread job, so that records can be applied between jobs."""
-HOLDS_EVERY_S: Final = 0.5
+RESERVATION_SCAN_INTERVAL_S: Final = 0.5
 """Interval between scans for overdue reservations.
 
 It is long because there may be many reservations, and their timeouts are whole seconds.
 """
-_NOTHING: Final[OpenAt] = np.empty((0, OPEN_AT_WORDS), np.int64)
+_NO_TRANSACTIONS: Final[OpenReferences] = np.empty((0, REFERENCE_COLUMNS), np.int64)
 
 
-class OpenPages:
+class OpenTransactionPager:
     """Reads pages of transactions that await their coordinator, and of reservations that are past their deadline.
 
     The first page of a scan lists the positions of all candidates. Each page then loads the details of its own entries.
@@ -438,59 +472,72 @@ class OpenPages:
 
     def __init__(self, replica: Replica) -> None:
         self._replica = replica
-        self._grace = GracePeriod(replica.place.config.limits.courier_grace_ms * MILLISECOND_NS)
-        self._holds_again_ns = 0
-        self._waiting = self._overdue = _NOTHING
+        self._grace = GracePeriod(replica.identity.config.limits.courier_grace_ms * MILLISECOND_NS)
+        self._next_reservation_scan_ns = 0
+        self._waiting = self._overdue = _NO_TRANSACTIONS
 
-    async def chains(self, after: int, count: int, silent: Set[int]) -> Sequence[OpenChain]:
+    async def read_transactions(
+        self, after: int, count: int, unresponsive: Set[int]
+    ) -> Sequence[RecoverableTransaction]:
         """Read up to `count` transactions past their grace period, starting after the position `after`."""
-        if after == NONE_BEFORE:
-            is_any = self._replica.machine.book.open_chain_count
-            self._waiting = _probing(await self._replica.applier.run(self._look), silent) if is_any else _NOTHING
-        return await self._page(self._waiting, after, count, silent)
+        if after == FIRST_PAGE_CURSOR:
+            is_any = self._replica.machine.book.open_transaction_count
+            self._waiting = (
+                _limit_to_probes(await self._replica.applier.run(self._list_past_grace), unresponsive)
+                if is_any
+                else _NO_TRANSACTIONS
+            )
+        return await self._load_page(self._waiting, after, count, unresponsive)
 
-    async def overdue_holds(self, after: int, count: int, silent: Set[int]) -> Sequence[OpenChain]:
+    async def read_overdue_reservations(
+        self, after: int, count: int, unresponsive: Set[int]
+    ) -> Sequence[RecoverableTransaction]:
         """Read the transactions of up to `count` overdue reservations, starting after the position `after`."""
-        if after == NONE_BEFORE:
-            now_ns, machine, self._overdue = self._replica.now_ns(), self._replica.machine, _NOTHING
-            if now_ns >= self._holds_again_ns and machine.book.open_reservation_count:
-                self._holds_again_ns = now_ns + int(HOLDS_EVERY_S * 1000) * MILLISECOND_NS
-                self._overdue = _probing(await self._replica.applier.run(lambda: machine.overdue(now_ns)), silent)
-        return await self._page(self._overdue, after, count, silent)
+        if after == FIRST_PAGE_CURSOR:
+            now_ns, machine, self._overdue = self._replica.now_ns(), self._replica.machine, _NO_TRANSACTIONS
+            if now_ns >= self._next_reservation_scan_ns and machine.book.open_reservation_count:
+                self._next_reservation_scan_ns = now_ns + int(RESERVATION_SCAN_INTERVAL_S * 1000) * MILLISECOND_NS
+                self._overdue = _limit_to_probes(
+                    await self._replica.applier.run(lambda: machine.find_overdue(now_ns)), unresponsive
+                )
+        return await self._load_page(self._overdue, after, count, unresponsive)
 
-    def _look(self) -> OpenAt:
+    def _list_past_grace(self) -> OpenReferences:
         """List the open transactions that are past their grace period.
 
         While routers are healthy, nearly all are younger.
         """
         machine, now_ns = self._replica.machine, self._replica.now_ns()
-        self._grace.look(machine.open_ages(), now_ns)
-        return machine.waiting(now_ns - self._grace.grace_ns)
+        self._grace.update(machine.list_open_transaction_ages(), now_ns)
+        return machine.find_waiting(now_ns - self._grace.grace_ns)
 
-    async def _page(self, opened: OpenAt, after: int, count: int, silent: Set[int]) -> Sequence[OpenChain]:
+    async def _load_page(
+        self, opened: OpenReferences, after: int, count: int, unresponsive: Set[int]
+    ) -> Sequence[RecoverableTransaction]:
         remaining = opened[np.searchsorted(opened[:, OPEN_POSITION], after, "right") :]
-        if after != NONE_BEFORE and silent:
-            remaining = remaining[~np.isin(remaining[:, DECIDER], list(silent))]
+        if after != FIRST_PAGE_CURSOR and unresponsive:
+            remaining = remaining[~np.isin(remaining[:, COORDINATOR_COLUMN], list(unresponsive))]
         transactions: list[Found] = []
         while len(transactions) < count and len(remaining):
-            part, remaining = np.split(remaining, [min(JOB_CHAINS_MAX, count - len(transactions))])
-            transactions += await self._replica.applier.run(partial(self._replica.machine.told, part))
+            part, remaining = np.split(remaining, [min(TRANSACTIONS_PER_JOB_MAX, count - len(transactions))])
+            transactions += await self._replica.applier.run(partial(self._replica.machine.describe_open, part))
         return [
-            OpenChain(transaction.position, transaction.deadline_ns, transaction.logged) for transaction in transactions
+            RecoverableTransaction(transaction.position, transaction.deadline_ns, transaction.stored_state)
+            for transaction in transactions
         ]
 
 
-def _probing(opened: OpenAt, silent: Set[int]) -> OpenAt:
+def _limit_to_probes(opened: OpenReferences, unresponsive: Set[int]) -> OpenReferences:
     """Keep only a few transactions per unresponsive coordinator, as probes that detect its return.
 
     There may be a hundred thousand such transactions, and none can finish until the coordinator responds.
     """
-    for group in silent:
-        opened = np.delete(opened, np.flatnonzero(opened[:, DECIDER] == group)[PROBE_ORDERS_MAX:], axis=0)
+    for group in unresponsive:
+        opened = np.delete(opened, np.flatnonzero(opened[:, COORDINATOR_COLUMN] == group)[PROBE_COMMANDS_MAX:], axis=0)
     return opened
 
 
-def pages_of(replica: Replica) -> tuple[ReadPage, ReadPage]:
+def build_page_readers(replica: Replica) -> tuple[ReadPage, ReadPage]:
     """Return a replica's page readers for open transactions and for overdue reservations."""
-    pages = OpenPages(replica)
-    return pages.chains, pages.overdue_holds
+    pages = OpenTransactionPager(replica)
+    return pages.read_transactions, pages.read_overdue_reservations

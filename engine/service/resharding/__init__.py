@@ -12,19 +12,19 @@ The steps
 1. Copy. Each replica of the new group copies the source group's whole journal and replays it (`journal_copy`). The new
    group serves nothing yet. After the copy has nearly caught up, its leader drives steps 2 to 7 (`cutover_driver`), and
    the leaders of the existing groups respond (`cutover_participant`).
-2. Probe. The driver sends "the attempt is over" (`AwaitCut` with `is_over=True`) to every existing group, twice. This
-   message doubles as a latency probe: it clears any earlier attempt, pauses no traffic, and shows that every group is
-   reachable. The driver derives the timeout for steps 3 to 5 from the faster of the two rounds. It then checks that the
-   copy is close to the log of the source group's leader.
-3. Announce to the source group. The source group logs `AwaitCut`. The timestamp of that record is the attempt id.
-4. Announce to the other groups. Each group pauses new cross-group transactions, logs `AwaitCut`, and responds after its
-   open transactions have finished. The pause is short, but the group starts no transaction with the source group until
-   it learns how the attempt ended.
-5. Cut over. The driver sends `CutSlots` with the attempt id to the source group. If that attempt is still current, the
+2. Probe. The driver sends "the attempt is over" (`AwaitCutover` with `is_over=True`) to every existing group, twice.
+   This message doubles as a latency probe: it clears any earlier attempt, pauses no traffic, and shows that every group
+   is reachable. The driver derives the timeout for steps 3 to 5 from the faster of the two rounds. It then checks that
+   the copy is close to the log of the source group's leader.
+3. Announce to the source group. The source group logs `AwaitCutover`. The timestamp of that record is the attempt id.
+4. Announce to the other groups. Each group pauses new cross-group transactions, logs `AwaitCutover`, and responds after
+   its open transactions have finished. The pause is short, but the group starts no transaction with the source group
+   until it learns how the attempt ended.
+5. Cut over. The driver sends `MoveSlots` with the attempt id to the source group. If that attempt is still current, the
    source group waits for its own open transactions and logs the *cutover record*. This record is the commit point.
 6. Take over. The cutover record reaches the new group through the copy. Each replica applies the record, keeps only the
    moved accounts, stops copying and starts to apply the new group's own log.
-7. Notify. Concurrently with step 6, the driver sends `CutSlots` to the other groups. Each logs the new placement and
+7. Notify. Concurrently with step 6, the driver sends `MoveSlots` to the other groups. Each logs the new placement and
    resumes. A router that still uses the old placement gets PLACEMENT_STALE, refreshes the placement and retries.
 
 The invariant
@@ -38,7 +38,7 @@ After a crash
 * In step 1 or 2, nothing has moved and no group is paused. A restarted replica resumes from the end of its saved copy.
 * In step 3 or 4, the announcement survives because it is in the log. If the driver crashed, each group that has waited
   too long sends "the attempt is over" to the source group, this time as a question. The source group logs the end of
-  the attempt before it confirms, so a delayed `CutSlots` for that attempt is rejected. The waiting group then resumes,
+  the attempt before it confirms, so a delayed `MoveSlots` for that attempt is rejected. The waiting group then resumes,
   and the new group's next leader starts again at step 2.
 * In step 5, the cutover record is either committed or not. If it is not, the previous case applies. If it is, the
   source group refuses to confirm that the attempt is over, so the other groups keep waiting for step 7.

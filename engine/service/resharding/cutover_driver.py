@@ -13,63 +13,68 @@ from typing import Final
 import numpy as np
 
 from engine.core.records import AccountFlag
-from engine.core.reshard_history import has_slots
-from engine.core.settings import Cut, Settings, group_of_slots
-from engine.core.settings_change import AwaitCut, Change, CutSlots
+from engine.core.reshard_history import build_moved_slot_mask
+from engine.core.settings import Settings, SlotCutover, list_slot_owners
+from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange
 from engine.rpc.faults import CallFailed, Fault
 from engine.service.replica import Replica
-from engine.service.resharding.journal_copy import Copying
-from engine.service.writing.cross_group_pause import ASKED_S
+from engine.service.resharding.journal_copy import JournalCopier
+from engine.service.writing.cross_group_pause import BASE_CUTOVER_TIMEOUT_S
 
 LOG: Final = logging.getLogger(__name__)
-LOOK_S: Final = 0.01
-SPREAD_PAUSE_S: Final = 0.05
-FOLLOWS_PAUSE_S: Final = 0.2
+POLL_INTERVAL_S: Final = 0.01
+NOTIFY_RETRY_INTERVAL_S: Final = 0.05
+FOLLOWER_POLL_INTERVAL_S: Final = 0.2
 """Polling interval of a follower, which notifies other groups of the cutover only if it becomes leader."""
-AGAIN_S: Final = (1.0, 30.0)
+RETRY_BACKOFF_RANGE_S: Final = (1.0, 30.0)
 """Initial and maximum backoff after a failed cutover attempt."""
 
-BEHIND_RECORDS_MAX: Final = 1 << 8
+COPY_LAG_RECORDS_MAX: Final = 1 << 8
 """Number of source log records by which the copy may lag at cutover.
 
 It covers records that arrive while earlier ones are being saved and sent.
 """
-ANSWER_S_MAX: Final = 20.0
+BACKGROUND_TIMEOUT_S: Final = 20.0
 """Timeout for cutover requests that do not block client traffic."""
-ROUNDS: Final = 10
+PROBE_LATENCY_MULTIPLIER: Final = 10
 """Timeout for cutover requests that block client traffic, as a multiple of the slowest group's probe latency.
 
 The timeout is at least `BASE_CUTOVER_TIMEOUT_S`.
 """
-REPEATED_S_MAX: Final = 8.0
+TIMEOUT_FLOOR_S_MAX: Final = 8.0
 """Upper bound of the minimum cutover timeout, which doubles after each attempt in which all groups answered the
 probe.
 """
 
-Tell = Callable[[int, Change, float], Awaitable[Fault | None]]
+SendChange = Callable[[int, SettingsChange, float], Awaitable[Fault | None]]
 """Sends a settings change to a group's leader with a timeout in seconds. Returns the fault, or None on success."""
-Newest = Callable[[], Awaitable[int]]
+FetchSourceIndex = Callable[[], Awaitable[int]]
 """Fetches the latest log index from the source group's leader. Raises `CallFailed`."""
 
 
-class Taking:
+class CutoverDriver:
     """Runs the cutover protocol for a new group.
 
     Every replica has a driver, but only the leader's driver sends requests.
     """
 
     def __init__(
-        self, replica: Replica, source: int, copying: Copying | None, tell: Tell, newest: Newest | None = None
+        self,
+        replica: Replica,
+        source: int,
+        copier: JournalCopier | None,
+        send_change: SendChange,
+        fetch_source_index: FetchSourceIndex | None = None,
     ) -> None:
         """Prepare to take accounts from the group `source`.
 
         If `copier` is None, the cutover has already happened and only the other groups remain to be notified. If
         `fetch_source_index` is None, the driver trusts the copier's own estimate of its lag.
         """
-        self._replica, self._source, self._copying, self._tell = replica, source, copying, tell
-        self._newest, self._least_s = newest, ASKED_S
+        self._replica, self._source, self._copier, self._send_change = replica, source, copier, send_change
+        self._fetch_source_index, self._timeout_floor_s = fetch_source_index, BASE_CUTOVER_TIMEOUT_S
         self._task: asyncio.Task[None] | None = None
-        self._telling: asyncio.Task[bool] | None = None
+        self._notify_task: asyncio.Task[bool] | None = None
 
     def start(self) -> None:
         """Start the background task that waits for the copy and then drives the cutover."""
@@ -77,128 +82,130 @@ class Taking:
 
     async def stop(self) -> None:
         """Cancel the driver's tasks and wait for them to exit."""
-        tasks = [task for task in (self._task, self._telling) if task is not None]
+        tasks = [task for task in (self._task, self._notify_task) if task is not None]
         for task in tasks:
             task.cancel()
         if tasks:
             await asyncio.wait(tasks)
 
     async def _run(self) -> None:
-        now_s, backoff_s, next_attempt_s = asyncio.get_running_loop().time, AGAIN_S[0], 0.0
-        while self._copying is not None and not self._copying.is_done:
-            if self._replica.leads_log and self._copying.is_near and now_s() >= next_attempt_s:
-                self._copying.hurries = await self._cut()
+        now_s, backoff_s, next_attempt_s = asyncio.get_running_loop().time, RETRY_BACKOFF_RANGE_S[0], 0.0
+        while self._copier is not None and not self._copier.is_done:
+            if self._replica.leads_log and self._copier.is_caught_up and now_s() >= next_attempt_s:
+                self._copier.is_urgent = await self._attempt_cutover()
                 # the copy will soon reach the cutover; another attempt would pause clients
-                if self._copying.hurries:
-                    backoff_s = AGAIN_S[1]
-                next_attempt_s, backoff_s = now_s() + backoff_s, min(2 * backoff_s, AGAIN_S[1])
-            await asyncio.sleep(LOOK_S)
-        while not await self._spread():
-            await asyncio.sleep(SPREAD_PAUSE_S if self._replica.is_leader else FOLLOWS_PAUSE_S)
+                if self._copier.is_urgent:
+                    backoff_s = RETRY_BACKOFF_RANGE_S[1]
+                next_attempt_s, backoff_s = now_s() + backoff_s, min(2 * backoff_s, RETRY_BACKOFF_RANGE_S[1])
+            await asyncio.sleep(POLL_INTERVAL_S)
+        while not await self._notify_if_leader():
+            await asyncio.sleep(NOTIFY_RETRY_INTERVAL_S if self._replica.is_leader else FOLLOWER_POLL_INTERVAL_S)
 
-    async def _cut(self) -> bool:
+    async def _attempt_cutover(self) -> bool:
         """Make one cutover attempt. Return whether the source group confirmed that it logged the cutover."""
         settings = self._replica.machine.book.settings
-        cutover = None if settings is None else await self._replica.applier.run(self._proposal)
+        cutover = None if settings is None else await self._replica.applier.run(self._plan_cutover)
         if settings is None or cutover is None:
             return False
         other_groups = sorted({slot_range.group for slot_range in settings.slots} - {self._source})
         announcement, attempt_over = (
-            AwaitCut(cutover.group, is_over=is_over, source=self._source) for is_over in (False, True)
+            AwaitCutover(cutover.group, is_over=is_over, source=self._source) for is_over in (False, True)
         )
         now_s, probe_latency_s = asyncio.get_running_loop().time, math.inf
         for _ in range(2):  # Probe twice, so that one brief outage does not lengthen the clients' pause.
             started_s = now_s()
             # "The attempt is over" doubles as a latency probe, because it pauses no client traffic.
-            if fault := await self._tell_all((self._source, *other_groups), attempt_over, ANSWER_S_MAX):
+            if fault := await self._send_to_groups((self._source, *other_groups), attempt_over, BACKGROUND_TIMEOUT_S):
                 LOG.warning("group %d cannot take over its accounts yet: %s", cutover.group, fault.message)
                 return False
             probe_latency_s = min(probe_latency_s, now_s() - started_s)
-        timeout_s = max(self._least_s, ROUNDS * probe_latency_s)
-        self._least_s = min(2 * self._least_s, REPEATED_S_MAX)
-        if not await self._has_nearly_all(timeout_s / 4):
+        timeout_s = max(self._timeout_floor_s, PROBE_LATENCY_MULTIPLIER * probe_latency_s)
+        self._timeout_floor_s = min(2 * self._timeout_floor_s, TIMEOUT_FLOOR_S_MAX)
+        if not await self._wait_for_catch_up(timeout_s / 4):
             return False
         fault = (
             # The source group goes first, or it could report to the others that no attempt is in progress.
-            await self._tell(self._source, announcement, timeout_s)
-            or await self._tell_all(other_groups, announcement, timeout_s)
-            or await self._tell(self._source, CutSlots(cutover), timeout_s)
+            await self._send_change(self._source, announcement, timeout_s)
+            or await self._send_to_groups(other_groups, announcement, timeout_s)
+            or await self._send_change(self._source, MoveSlots(cutover), timeout_s)
         )
         if fault is None:
-            self._telling = asyncio.create_task(self._tell_others(settings, cutover), name="announce cutover")
+            self._notify_task = asyncio.create_task(
+                self._notify_other_groups(settings, cutover), name="announce cutover"
+            )
             return True
         LOG.warning("group %d cannot take over its accounts yet: %s", cutover.group, fault.message)
         # Without this confirmation the source group may still log the cutover, so the others must query it later.
-        if await self._tell(self._source, attempt_over, timeout_s) is None:
-            await self._tell_all(other_groups, attempt_over, timeout_s)
+        if await self._send_change(self._source, attempt_over, timeout_s) is None:
+            await self._send_to_groups(other_groups, attempt_over, timeout_s)
         return False
 
-    async def _tell_all(self, groups: Iterable[int], change: Change, within_s: float) -> Fault | None:
+    async def _send_to_groups(self, groups: Iterable[int], change: SettingsChange, timeout_s: float) -> Fault | None:
         """Send a change to several groups concurrently. Return the first fault, or None if all succeeded."""
-        faults = await asyncio.gather(*(self._tell(group, change, within_s) for group in groups))
+        faults = await asyncio.gather(*(self._send_change(group, change, timeout_s) for group in groups))
         return next(filter(None, faults), None)
 
-    async def _has_nearly_all(self, within_s: float) -> bool:
+    async def _wait_for_catch_up(self, timeout_s: float) -> bool:
         """Wait for the copy to get close to the log of the source group's leader, and return whether it did in time.
 
         The replica that serves the copy may lag far behind its leader. After a cutover, clients of the moved accounts
         would have to wait until all of that lag was copied.
         """
         try:
-            source_index = 0 if self._newest is None else await self._newest()
-            async with asyncio.timeout(within_s):
-                while source_index - self._replica.machine.applied_index > BEHIND_RECORDS_MAX:
-                    await asyncio.sleep(LOOK_S)
+            source_index = 0 if self._fetch_source_index is None else await self._fetch_source_index()
+            async with asyncio.timeout(timeout_s):
+                while source_index - self._replica.machine.applied_index > COPY_LAG_RECORDS_MAX:
+                    await asyncio.sleep(POLL_INTERVAL_S)
         except (CallFailed, TimeoutError) as error:
             LOG.info("postponing the cutover because the copy may lag far behind group %d: %r", self._source, error)
             return False
         return True
 
-    def _proposal(self) -> Cut | None:
+    def _plan_cutover(self) -> SlotCutover | None:
         """Choose the upper half of the source group's slots, except slots that hold split accounts.
 
         Returns None if there is nothing to move. Runs on the apply thread.
         """
         book = self._replica.machine.book
         settings, rows = book.settings, book.account_rows()
-        if settings is None or not book.is_copied:
+        if settings is None or not book.is_source_copy:
             return None
-        source_slots = np.array(group_of_slots(settings)) == self._source
+        source_slots = np.array(list_slot_owners(settings)) == self._source
         bucket_ids = rows[rows[:, 14] & np.uint64(AccountFlag.BUCKET << 16) != 0, :2]
         moving_slots = source_slots.copy()
         moving_slots[np.flatnonzero(source_slots)[: (int(source_slots.sum()) + 1) // 2]] = False
-        moving_slots[book.slots_of(bucket_ids)] = False
-        cutover = Cut(self._source, self._replica.place.group, _ranges(moving_slots))
-        return cutover if cutover.slots and has_slots(cutover).any() else None
+        moving_slots[book.compute_slots(bucket_ids)] = False
+        cutover = SlotCutover(self._source, self._replica.identity.group, _mask_to_ranges(moving_slots))
+        return cutover if cutover.slots and build_moved_slot_mask(cutover).any() else None
 
-    async def _spread(self) -> bool:
+    async def _notify_if_leader(self) -> bool:
         """Notify the other groups of this group's cutover, if this replica is the leader.
 
         Returns True if all groups have confirmed or there is no cutover to report. A follower returns False.
         """
         settings = self._replica.machine.book.settings
-        cutover = None if settings is None else own_cut(settings, self._replica.place.group)
+        cutover = None if settings is None else find_own_cutover(settings, self._replica.identity.group)
         if settings is None or cutover is None:
             return True
         if not self._replica.is_leader:
             return False
-        return await self._tell_others(settings, cutover)
+        return await self._notify_other_groups(settings, cutover)
 
-    async def _tell_others(self, settings: Settings, cut: Cut) -> bool:
+    async def _notify_other_groups(self, settings: Settings, cutover: SlotCutover) -> bool:
         """Send the cutover to every group except the source group and the new group.
 
         Return whether all confirmed it.
         """
-        groups = {slot_range.group for slot_range in settings.slots} - {self._source, cut.group}
-        return await self._tell_all(sorted(groups), CutSlots(cut), ANSWER_S_MAX) is None
+        groups = {slot_range.group for slot_range in settings.slots} - {self._source, cutover.group}
+        return await self._send_to_groups(sorted(groups), MoveSlots(cutover), BACKGROUND_TIMEOUT_S) is None
 
 
-def own_cut(settings: Settings, group: int) -> Cut | None:
+def find_own_cutover(settings: Settings, group: int) -> SlotCutover | None:
     """Return the cutover that created `group`, or None if the group has existed since the cluster was created."""
     return next((cutover for cutover in settings.cuts if cutover.group == group), None)
 
 
-def _ranges(slots: "np.typing.NDArray[np.bool_]") -> tuple[tuple[int, int], ...]:
+def _mask_to_ranges(slots: "np.typing.NDArray[np.bool_]") -> tuple[tuple[int, int], ...]:
     """Convert a boolean mask of slots to inclusive (first, last) ranges."""
     edges: Sequence[int] = np.flatnonzero(np.diff(slots, prepend=False, append=False)).tolist()
     return tuple((first, end - 1) for first, end in zip(edges[::2], edges[1::2], strict=True))

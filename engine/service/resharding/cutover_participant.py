@@ -10,66 +10,75 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Final
 
-from engine.core.settings_change import AwaitCut, Awaited, Change, CutSlots, changed, encode_change
+from engine.core.settings_change import (
+    AwaitCutover,
+    MoveSlots,
+    PendingCutover,
+    SettingsChange,
+    apply_settings_change,
+    encode_change,
+)
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import CallFailed, Fault, overloaded
-from engine.service.background_tasks import begun, ended
+from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.replica import Replica
 
 
-async def await_cut(replica: Replica, new: int, source: int, identity: str, patience_s: float) -> int:
+async def log_cutover_announcement(
+    replica: Replica, new_group: int, source: int, identity: str, timeout_s: float
+) -> int:
     """Log that accounts are about to move to a new group, and return that record's timestamp, which is the attempt id.
 
     A group other than the source group first waits for its open cross-group transactions to finish. The source group
     does that later, when it logs the cutover. Raises `CallFailed`.
     """
-    pause, is_source = replica.chain_pause, source == replica.place.group
-    async with pause.logging:
-        pause.await_anew(patience_s)
+    pause, is_source = replica.cross_group_pause, source == replica.identity.group
+    async with pause.log_lock:
+        pause.restart_overdue_timer(timeout_s)
         if not is_source:
-            await pause.begin(new)
-        await replica.batcher.change(encode_change(AwaitCut(new, source=source)), identity)
-        awaited = replica.machine.book.awaited
+            await pause.pause_and_drain(new_group)
+        await replica.batcher.log_change(encode_change(AwaitCutover(new_group, source=source)), identity)
+        awaited = replica.machine.book.pending_cutover
         if not is_source:
-            await pause.begin(new)  # a transaction whose caller has given up may have been logged first
-    if awaited is None or awaited.group != new:
+            await pause.pause_and_drain(new_group)  # a transaction whose caller has given up may have been logged first
+    if awaited is None or awaited.group != new_group:
         raise CallFailed(
             overloaded(
-                f"group {new} already has its accounts, or the attempt has ended; refresh the placement and retry"
+                f"group {new_group} already has its accounts, or the attempt has ended; refresh the placement and retry"
             )
         )
     return awaited.since_ns
 
 
-async def give_up(replica: Replica, awaited: Awaited, identity: str) -> None:
+async def log_attempt_abandoned(replica: Replica, awaited: PendingCutover, identity: str) -> None:
     """Log that a cutover attempt has ended without moving accounts, unless a newer attempt has been announced since.
 
     Raises `CallFailed`.
     """
-    async with replica.chain_pause.logging:
-        if replica.machine.book.awaited == awaited:
-            change = encode_change(AwaitCut(awaited.group, is_over=True, source=awaited.source))
-            await replica.batcher.change(change, identity, frees=True)
-    replica.chain_pause.end(awaited.group)
+    async with replica.cross_group_pause.log_lock:
+        if replica.machine.book.pending_cutover == awaited:
+            change = encode_change(AwaitCutover(awaited.group, is_over=True, source=awaited.source))
+            await replica.batcher.log_change(change, identity, frees=True)
+    replica.cross_group_pause.end(awaited.group)
 
 
-async def end_attempt(replica: Replica, new: int, identity: str) -> None:
+async def end_attempt(replica: Replica, new_group: int, identity: str) -> None:
     """On the source group, end the current cutover attempt so that no delayed request can complete it.
 
     A normal return guarantees that no accounts have moved to the new group, and that none will without a new
     announcement. Raises `CallFailed` if the cutover is being logged or has happened.
     """
-    if replica.chain_pause.is_making:
+    if replica.cross_group_pause.is_logging_cutover:
         raise CallFailed(overloaded("accounts are moving to a new group; retry shortly"))
-    awaited = replica.machine.book.awaited
-    if awaited is not None and awaited.group == new:
-        await give_up(replica, awaited, identity)
-    if replica.machine.book.has_slots_of(new):
+    awaited = replica.machine.book.pending_cutover
+    if awaited is not None and awaited.group == new_group:
+        await log_attempt_abandoned(replica, awaited, identity)
+    if replica.machine.book.group_has_slots(new_group):
         raise CallFailed(overloaded("accounts have moved: refresh the placement"))
 
 
-async def make_cut(
-    replica: Replica, change: CutSlots, identity: str, not_before_ns: int = 0, attempt_ns: int = 0
+async def log_cutover(
+    replica: Replica, change: MoveSlots, identity: str, not_before_ns: int = 0, attempt_ns: int = 0
 ) -> None:
     """Log a cutover in this group, and return after it has been applied.
 
@@ -81,27 +90,29 @@ async def make_cut(
     cross-group transactions do not finish in time.
     """
     if not replica.is_leader:
-        raise CallFailed(replica.not_leading())
+        raise CallFailed(replica.not_leader_fault())
     settings = replica.settings()
-    pause, new_group = replica.chain_pause, change.cut.group
+    pause, new_group = replica.cross_group_pause, change.cut.group
     if any(cutover.group == new_group for cutover in settings.cuts):
         pause.end(new_group)
-        return _require_made(replica, change)
-    if changed(settings, change) is None:
+        return _require_same_cutover(replica, change)
+    if apply_settings_change(settings, change) is None:
         pause.end(new_group)
         raise CallFailed(overloaded("this group has not yet learned of a group that was added earlier; retry shortly"))
-    if change.cut.source != replica.place.group:
-        pause.told_of = new_group
-    if pause.making is None or pause.making.done():
-        pause.making = asyncio.create_task(_make(replica, change, identity, not_before_ns, attempt_ns))
-        pause.makes_for = new_group
-    elif pause.makes_for != new_group:
+    if change.cut.source != replica.identity.group:
+        pause.reported_new_group = new_group
+    if pause.cutover_task is None or pause.cutover_task.done():
+        pause.cutover_task = asyncio.create_task(
+            _drain_and_log_cutover(replica, change, identity, not_before_ns, attempt_ns)
+        )
+        pause.cutover_group = new_group
+    elif pause.cutover_group != new_group:
         raise CallFailed(overloaded("accounts are moving to a different new group; retry shortly"))
-    await asyncio.shield(pause.making)
-    return _require_made(replica, change)
+    await asyncio.shield(pause.cutover_task)
+    return _require_same_cutover(replica, change)
 
 
-def _require_made(replica: Replica, change: CutSlots) -> None:
+def _require_same_cutover(replica: Replica, change: MoveSlots) -> None:
     """Raise `CallFailed` if the logged cutover moved different slots than the requested one.
 
     An earlier leader of the new group may have requested other slots. After a success, the caller would pass its own
@@ -115,76 +126,80 @@ def _require_made(replica: Replica, change: CutSlots) -> None:
         )
 
 
-async def _make(replica: Replica, change: CutSlots, identity: str, not_before_ns: int, attempt_ns: int) -> None:
+async def _drain_and_log_cutover(
+    replica: Replica, change: MoveSlots, identity: str, not_before_ns: int, attempt_ns: int
+) -> None:
     """Wait for open cross-group transactions to finish, then log the cutover record."""
-    pause, new_group = replica.chain_pause, change.cut.group
-    async with pause.logging:
-        if change.cut.source == replica.place.group:
+    pause, new_group = replica.cross_group_pause, change.cut.group
+    async with pause.log_lock:
+        if change.cut.source == replica.identity.group:
             _require_attempt(replica, new_group, attempt_ns)
-        await pause.begin(new_group)
+        await pause.pause_and_drain(new_group)
         try:
             if not_before_ns > replica.now_ns():
-                await replica.batcher.advance(not_before_ns)
+                await replica.batcher.advance_time(not_before_ns)
             await replica.batcher.replace_placement(encode_change(change), identity)
         finally:
             pause.resume()
-    if changed(replica.settings(), change) is not None:
+    if apply_settings_change(replica.settings(), change) is not None:
         raise CallFailed(overloaded("a cross-group transaction started before the cutover was logged; retry"))
-    pause.end(new_group, is_cut=True)
+    pause.end(new_group, is_cutover=True)
     # The new group copies from a follower, so the barrier sends followers the commit index immediately.
     with suppress(NotProposed):
         replica.log.barrier(lambda _: None)
 
 
-def _require_attempt(replica: Replica, new: int, attempt_ns: int) -> None:
+def _require_attempt(replica: Replica, new_group: int, attempt_ns: int) -> None:
     """Raise `CallFailed` unless the source group is still waiting for this cutover attempt."""
-    awaited = replica.machine.book.awaited
-    if awaited is None or awaited.group != new or attempt_ns not in (0, awaited.since_ns):
+    awaited = replica.machine.book.pending_cutover
+    if awaited is None or awaited.group != new_group or attempt_ns not in (0, awaited.since_ns):
         raise CallFailed(overloaded("this cutover attempt has ended; announce a new attempt to all groups"))
 
 
 LOG: Final = logging.getLogger(__name__)
-AGAIN_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 
-Ask = Callable[[int, Change], Awaitable[Fault | None]]
+QuerySourceGroup = Callable[[int, SettingsChange], Awaitable[Fault | None]]
 """Sends a change to a group's leader under this group's placement epoch.
 
 Returns None if the leader confirms that no accounts have moved, and the fault otherwise.
 """
 
 
-class Asking:
+class StalledCutoverMonitor:
     """Ends cutover attempts that have stalled, for example because the new group's leader crashed.
 
     If this replica leads and an announced cutover is overdue, the monitor asks the source group to end the attempt.
     """
 
-    def __init__(self, replica: Replica, ask: Ask) -> None:
-        self._replica, self._ask = replica, ask
+    def __init__(self, replica: Replica, query_source: QuerySourceGroup) -> None:
+        self._replica, self._query_source = replica, query_source
         self._task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Start polling for overdue cutover attempts."""
-        self._task = begun(self._run(), "checking for stalled cutovers")
+        self._task = start_background_task(self._run(), "checking for stalled cutovers")
 
     async def stop(self) -> None:
         """Stop polling and wait for the task to exit."""
-        await ended(self._task)
+        await cancel_and_wait(self._task)
 
     async def _run(self) -> None:
-        pause = self._replica.chain_pause
+        pause = self._replica.cross_group_pause
         while True:
-            await asyncio.sleep(AGAIN_S)
-            if self._replica.is_leader and (awaited := pause.due()) is not None:
-                await self.settle(awaited)
+            await asyncio.sleep(POLL_INTERVAL_S)
+            if self._replica.is_leader and (awaited := pause.overdue_attempt()) is not None:
+                await self.resolve_attempt(awaited)
 
-    async def settle(self, awaited: Awaited) -> None:
+    async def resolve_attempt(self, awaited: PendingCutover) -> None:
         """End this group's wait for a cutover if the source group confirms that no accounts have moved."""
         fault = None
-        if awaited.source != self._replica.place.group:
-            fault = await self._ask(awaited.source, AwaitCut(awaited.group, is_over=True, source=awaited.source))
+        if awaited.source != self._replica.identity.group:
+            fault = await self._query_source(
+                awaited.source, AwaitCutover(awaited.group, is_over=True, source=awaited.source)
+            )
         if fault is None:
             try:
-                await give_up(self._replica, awaited, f"group {self._replica.place.group}")
+                await log_attempt_abandoned(self._replica, awaited, f"group {self._replica.identity.group}")
             except CallFailed as error:
                 LOG.info("could not end the cutover attempt of group %d: %s", awaited.group, error)

@@ -12,41 +12,41 @@ from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
 from engine.config import group_config
-from engine.core.reshard_history import INDEX_SHIFT
+from engine.core.reshard_history import LOG_INDEX_SHIFT
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.new_group_log import BehindCopy
+from engine.replication.new_group_log import NewGroupLog
 from engine.service.replica import Replica
-from engine.service.snapshots import take_over
+from engine.service.snapshots import apply_journal_blocks
 from engine.storage.journal.block import HEADER_BYTES, BlockDamaged, peek_length
-from engine.storage.journal.pages import Place
-from engine.threads import step_aside, step_back
+from engine.storage.journal.pages import JournalCopyCursor
+from engine.threads import deprioritize_process, restore_process_priority
 
 LOG: Final = logging.getLogger(__name__)
-PAUSE_S: Final = 0.2
+READ_RETRY_DELAY_S: Final = 0.2
 """Delay before retrying a journal read that failed."""
-SHARE_FIRST: Final = 0.1
+INITIAL_DUTY_CYCLE: Final = 0.1
 """Initial fraction of time spent copying while the copy lags far behind, because clients need CPU and disk too.
 
 The fraction doubles whenever the source journal grows by more than half of the amount copied in the same period, so the
 copy catches up under any load.
 """
-REST_S_MAX: Final = 0.2
+THROTTLE_SLEEP_S_MAX: Final = 0.2
 """Longest throttling sleep after a chunk. On a busy machine a chunk is slow because other work already runs first."""
-NEAR_BYTES: Final = 1 << 20
+UNTHROTTLED_PAGE_BYTES_MAX: Final = 1 << 20
 """Size of a read response at or below which the copy counts as close to the source and runs unthrottled."""
-NEAR_S: Final = 0.03
+READ_INTERVAL_S: Final = 0.03
 """Delay between reads. It lets records accumulate, so that the copy does not sync each record separately."""
-NEAR_RECORDS: Final = 64
+CAUGHT_UP_LAG_RECORDS_MAX: Final = 64
 """Largest lag, in log records, at which the copy is ready for a cutover."""
-PART_BYTES: Final = 256 << 10
+CHUNK_BYTES_TARGET: Final = 256 << 10
 """Target size of a chunk that a throttled copy saves at once. It is small because other syncs wait for the save."""
-PART_BLOCKS: Final = 64
+CHUNK_BLOCKS_MAX: Final = 64
 """Maximum number of blocks in a throttled chunk, which matters when blocks have few rows."""
-BLOCK_ROWS: Final = 100
+BLOCK_COST_ROWS: Final = 100
 """Fixed CPU cost of copying one block, expressed as an equivalent number of rows."""
 
 
-class Copied(NamedTuple):
+class SourceJournalPage(NamedTuple):
     """A page of journal data received from the source group."""
 
     data: bytes
@@ -60,45 +60,45 @@ class Copied(NamedTuple):
     saved_position: int = 0
 
 
-ReadJournal = Callable[[Place], Awaitable[Copied | None]]
+ReadJournal = Callable[[JournalCopyCursor], Awaitable[SourceJournalPage | None]]
 """Reads the source journal after a cursor, waiting briefly for new data.
 
 Returns None if no replica responded. A repeated read of the same cursor goes to a different replica.
 """
 
 
-class Copying:
+class JournalCopier:
     """Copies and replays the source group's journal on one replica of a new group. Use it only on the event loop."""
 
-    def __init__(self, replica: Replica, log: BehindCopy, read: ReadJournal) -> None:
+    def __init__(self, replica: Replica, log: NewGroupLog, read: ReadJournal) -> None:
         """Set up the copy. `log` is the new group's own log, which delivers no records until the copy is complete."""
         self._replica, self._log, self._read = replica, log, read
         self._task: asyncio.Task[None] | None = None
-        self._rest, self._share = b"", SHARE_FIRST
-        self._before: tuple[int, int] | None = None
+        self._partial_block, self._duty_cycle = b"", INITIAL_DUTY_CYCLE
+        self._previous_work: tuple[int, int] | None = None
         """The copied and the available work (see `_estimate_work`) at the previous read, or None if the copy
         was close.
         """
-        self.is_near = False
+        self.is_caught_up = False
         """Whether the copy has nearly everything that the source replica had saved at the last read."""
-        self.hurries = False
+        self.is_urgent = False
         """Whether the cutover has been logged, so that clients are waiting for the copy to finish."""
-        self._records, self._begun_s = 0, time.monotonic()
+        self._copied_records, self._started_s = 0, time.monotonic()
         """The number of records copied so far, and the monotonic time at which copying started."""
 
     @property
     def is_done(self) -> bool:
         """Whether the cutover record has been applied, so that the new group owns its accounts."""
-        return not self._replica.machine.book.is_copied
+        return not self._replica.machine.book.is_source_copy
 
     def start(self) -> None:
         """Resume the copy in the background, or release the group's own log if the copy is already complete."""
         if self.is_done:
-            step_back()
+            restore_process_priority()
             self._log.release()
         else:
-            self._log.copying = self._sentence()
-            step_aside()
+            self._log.copy_progress = self._format_progress()
+            deprioritize_process()
             self._task = asyncio.create_task(self._run(), name="copy")
 
     async def stop(self) -> None:
@@ -111,129 +111,132 @@ class Copying:
         machine = self._replica.machine
         while not self.is_done:
             try:
-                await self._step()
+                await self._copy_next_page()
             except EngineStopped as stopped:
                 if stopped.code is not ExitCode.DATA_DAMAGED:
                     self._replica.fail(stopped)
                     return
                 # Another replica may have an intact block, and a repeated read of the same cursor goes there.
                 LOG.warning("the journal copy received damaged data and will retry: %s", stopped)
-                self._rest = b""
-                await asyncio.sleep(PAUSE_S)
+                self._partial_block = b""
+                await asyncio.sleep(READ_RETRY_DELAY_S)
             except Exception as error:
                 LOG.exception("the journal copy failed")
                 message = f"copying another group's journal failed, which is a bug: {error!r}; restart the node"
                 self._replica.fail(EngineStopped(ExitCode.APPLY_FAILED, message))
                 return
         LOG.info("this group has taken over its accounts", extra={"log_index": machine.head.log_index})
-        step_back()
-        self._replica.applier.jumped_to(machine.head.log_index)
-        self._replica.begin_own()
+        restore_process_priority()
+        self._replica.applier.skip_to(machine.head.log_index)
+        self._replica.start_serving_accounts()
         self._log.release()
 
-    async def _step(self) -> None:
+    async def _copy_next_page(self) -> None:
         """Read the next page of the source journal and apply its complete blocks, throttling if the copy lags far
         behind.
         """
         machine = self._replica.machine
         head = machine.head
-        page = await self._read(Place(head.log_index, head.next_position, len(self._rest)))
+        page = await self._read(JournalCopyCursor(head.log_index, head.next_position, len(self._partial_block)))
         if page is None:
-            self.is_near = False
-            await asyncio.sleep(PAUSE_S)
+            self.is_caught_up = False
+            await asyncio.sleep(READ_RETRY_DELAY_S)
             return
         if page.path and not head.log_index:
-            path = (*page.path, self._replica.place.group)
-            await asyncio.shield(self._replica.applier.run(lambda: machine.begin_as(path)))
-        if not self._records:  # the wait for the first response would distort the time estimate
-            self._begun_s = time.monotonic()
-        new_blocks = self._cut_off(page.data)
-        is_far = len(page.data) > NEAR_BYTES or len(new_blocks) > PART_BLOCKS
-        copied, saved = _work(head.log_index, head.next_position), _work(page.saved_log_index, page.saved_position)
-        duty_cycle = self._share_at(copied, saved, is_far=is_far and not self.hurries)
-        for blocks in self._parts(new_blocks, rests=duty_cycle < 1):
+            path = (*page.path, self._replica.identity.group)
+            await asyncio.shield(self._replica.applier.run(lambda: machine.set_origin(path)))
+        if not self._copied_records:  # the wait for the first response would distort the time estimate
+            self._started_s = time.monotonic()
+        new_blocks = self._extract_blocks(page.data)
+        is_far = len(page.data) > UNTHROTTLED_PAGE_BYTES_MAX or len(new_blocks) > CHUNK_BLOCKS_MAX
+        copied, saved = (
+            _estimate_work(head.log_index, head.next_position),
+            _estimate_work(page.saved_log_index, page.saved_position),
+        )
+        duty_cycle = self._update_duty_cycle(copied, saved, is_far=is_far and not self.is_urgent)
+        for blocks in self._split_into_chunks(new_blocks, is_throttled=duty_cycle < 1):
             started_s = time.monotonic()
             # Stop at the cutover record, because later records belong to the source group alone.
-            await take_over(self._replica, blocks, lambda: self.is_done, saves=not self.hurries)
-            self._note(head.log_index, page.saved_log_index)
+            await apply_journal_blocks(self._replica, blocks, lambda: self.is_done, saves=not self.is_urgent)
+            self._record_progress(head.log_index, page.saved_log_index)
             head = machine.head
             if duty_cycle < 1:
-                await asyncio.sleep(min((time.monotonic() - started_s) * (1 / duty_cycle - 1), REST_S_MAX))
-        lag_records = self._note(head.log_index, page.saved_log_index)
-        self.is_near = duty_cycle == 1 and lag_records <= NEAR_RECORDS
-        if not self.is_done and not self.hurries:
-            await asyncio.sleep(NEAR_S)
+                await asyncio.sleep(min((time.monotonic() - started_s) * (1 / duty_cycle - 1), THROTTLE_SLEEP_S_MAX))
+        lag_records = self._record_progress(head.log_index, page.saved_log_index)
+        self.is_caught_up = duty_cycle == 1 and lag_records <= CAUGHT_UP_LAG_RECORDS_MAX
+        if not self.is_done and not self.is_urgent:
+            await asyncio.sleep(READ_INTERVAL_S)
 
-    def _share_at(self, copied: int, saved: int, *, is_far: bool) -> float:
+    def _update_duty_cycle(self, copied: int, saved: int, *, is_far: bool) -> float:
         """Return the fraction of time to spend copying, given the `copied` and `saved` amounts of work."""
-        previous, self._before = self._before, (copied, saved) if is_far else None
+        previous, self._previous_work = self._previous_work, (copied, saved) if is_far else None
         if previous is not None and 2 * (saved - previous[1]) > copied - previous[0] > 0:
-            self._share = min(1.0, 2 * self._share)
-        return self._share if is_far else 1.0
+            self._duty_cycle = min(1.0, 2 * self._duty_cycle)
+        return self._duty_cycle if is_far else 1.0
 
     @staticmethod
-    def _parts(blocks: list[bytes], *, rests: bool) -> list[list[bytes]]:
+    def _split_into_chunks(blocks: list[bytes], *, is_throttled: bool) -> list[list[bytes]]:
         """Split blocks into chunks that are saved together.
 
         A throttled copy uses small chunks, because other syncs wait for each save.
         """
-        if not rests:
+        if not is_throttled:
             return [blocks] if blocks else []
         chunks, size = [list[bytes]()], 0
         for block in blocks:
-            if size and (size + len(block) > PART_BYTES or len(chunks[-1]) == PART_BLOCKS):
+            if size and (size + len(block) > CHUNK_BYTES_TARGET or len(chunks[-1]) == CHUNK_BLOCKS_MAX):
                 chunks.append([])
                 size = 0
             chunks[-1].append(block)
             size += len(block)
         return chunks if blocks else []
 
-    def _note(self, before: int, saved: int) -> int:
+    def _record_progress(self, previous_index: int, source_index: int) -> int:
         """Update the progress that operators see, and return the number of records left to copy.
 
         `previous_index` is the log index before the last chunk, and `source_index` is the source replica's saved log
         index.
         """
         log_index = self._replica.machine.head.log_index
-        self._records += log_index - before
-        self._log.copying = self._sentence(remaining := max(0, saved - log_index))
+        self._copied_records += log_index - previous_index
+        self._log.copy_progress = self._format_progress(remaining := max(0, source_index - log_index))
         return remaining
 
-    def _sentence(self, behind: int | None = None) -> str:
+    def _format_progress(self, lag_records: int | None = None) -> str:
         """Format the copy's status for operators, with the remaining records and time if they are known."""
-        identity, elapsed_s = self._replica.place, time.monotonic() - self._begun_s
+        identity, elapsed_s = self._replica.identity, time.monotonic() - self._started_s
         status = f"copies group {group_config(identity.config, identity.group).splits}'s journal"
         # log indexes jump if the source journal itself began as a copy
-        if behind is None or behind >> INDEX_SHIFT:
+        if lag_records is None or lag_records >> LOG_INDEX_SHIFT:
             return status
-        remaining_s = behind * elapsed_s / max(self._records, 1)
-        return f"{status}: {behind} log records are left, for about {remaining_s:.0f} s"
+        remaining_s = lag_records * elapsed_s / max(self._copied_records, 1)
+        return f"{status}: {lag_records} log records are left, for about {remaining_s:.0f} s"
 
-    def _cut_off(self, data: bytes) -> list[bytes]:
+    def _extract_blocks(self, data: bytes) -> list[bytes]:
         """Return the complete blocks received so far, and buffer a trailing partial block.
 
         Stops before a damaged block. Raises `EngineStopped` if the first block is damaged.
         """
-        blocks, buffer, offset = list[bytes](), self._rest + data, 0
+        blocks, buffer, offset = list[bytes](), self._partial_block + data, 0
         while len(buffer) - offset >= HEADER_BYTES:
             try:
                 end = offset + peek_length(buffer[offset : offset + HEADER_BYTES])
             except BlockDamaged as error:
                 if blocks:  # the next read starts at the damaged block
-                    self._rest = b""
+                    self._partial_block = b""
                     return blocks
                 raise EngineStopped(ExitCode.DATA_DAMAGED, f"the source group sent a damaged block: {error}") from error
             if end > len(buffer):
                 break
             blocks.append(buffer[offset:end])
             offset = end
-        self._rest = buffer[offset:]
+        self._partial_block = buffer[offset:]
         return blocks
 
 
-def _work(log_index: int, position: int) -> int:
+def _estimate_work(log_index: int, position: int) -> int:
     """Estimate the cost of copying a journal up to a log index and position, in rows.
 
     Counting only records would make a stream of single transfers appear to outrun the copy of large batches.
     """
-    return position + BLOCK_ROWS * log_index
+    return position + BLOCK_COST_ROWS * log_index

@@ -8,18 +8,24 @@ from typing import Final
 import grpc
 
 from engine.config import group_config
-from engine.core.settings_change import AwaitCut, Change, CutSlots, encode_change
+from engine.core.settings_change import AwaitCutover, MoveSlots, SettingsChange, encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.replication.new_group_log import BehindCopy
+from engine.replication.new_group_log import NewGroupLog
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
-from engine.rpc.group_client import by_epoch
-from engine.service.recovery.group_clients import Neighbours
+from engine.rpc.group_client import epoch_metadata as by_epoch
+from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.replica import Replica
-from engine.service.resharding.cutover_driver import ANSWER_S_MAX, Newest, Taking, Tell, own_cut
-from engine.service.resharding.cutover_participant import Asking
-from engine.service.resharding.journal_copy import Copied, Copying, ReadJournal
+from engine.service.resharding.cutover_driver import (
+    BACKGROUND_TIMEOUT_S,
+    CutoverDriver,
+    FetchSourceIndex,
+    SendChange,
+    find_own_cutover,
+)
+from engine.service.resharding.cutover_participant import StalledCutoverMonitor
+from engine.service.resharding.journal_copy import JournalCopier, ReadJournal, SourceJournalPage
 from engine.settings.ledgers import CHANGE_LEDGERS
-from engine.storage.journal.pages import Place
+from engine.storage.journal.pages import JournalCopyCursor
 from postingengine.v1.admin_service_pb2 import (
     MarkTimeRequest,
     MarkTimeResponse,
@@ -29,93 +35,97 @@ from postingengine.v1.admin_service_pb2 import (
 
 MARK_TIME: Final = "/postingengine.v1.AdminService/MarkTime"
 READ_JOURNAL: Final = "/postingengine.v1.AdminService/ReadJournal"
-LOOK_S_MAX: Final = 0.3
-READ_S_MAX: Final = 5.0
+VERSION_CHECK_TIMEOUT_S: Final = 0.3
+READ_TIMEOUT_S_MIN: Final = 5.0
 """Minimum timeout for reading a journal page.
 
 After a slow read the timeout is twice that read's duration, up to `BACKGROUND_TIMEOUT_S`.
 """
 
 
-def takers_of(
-    replica: Replica, neighbours: Neighbours, read: ReadJournal | None = None
-) -> tuple[Copying | Taking | Asking, ...]:
+def build_resharding_tasks(
+    replica: Replica, group_clients: PeerGroupClients, read: ReadJournal | None = None
+) -> tuple[JournalCopier | CutoverDriver | StalledCutoverMonitor, ...]:
     """Build the resharding tasks that this replica needs.
 
     Every replica gets a monitor for stalled cutovers. A replica of a new group also gets a copier and a driver. `read`
     replaces the RPC that reads the source journal.
     """
-    send_change = _teller(replica, neighbours)
-    monitor = Asking(replica, lambda group, change: send_change(group, change, ANSWER_S_MAX))
-    identity, settings, log = replica.place, replica.machine.book.settings, replica.log
+    send_change = _build_change_sender(replica, group_clients)
+    monitor = StalledCutoverMonitor(replica, lambda group, change: send_change(group, change, BACKGROUND_TIMEOUT_S))
+    identity, settings, log = replica.identity, replica.machine.book.settings, replica.log
     source = group_config(identity.config, identity.group).splits
-    if source is None or not isinstance(log, BehindCopy):
+    if source is None or not isinstance(log, NewGroupLog):
         # After a restore, the other groups may not have logged this group's cutover yet.
-        cutover = None if settings is None else own_cut(settings, identity.group)
+        cutover = None if settings is None else find_own_cutover(settings, identity.group)
         return (
             (monitor,)
             if cutover is None
-            else (monitor, Taking(replica, cutover.source, None, _teller(replica, neighbours)))
+            else (monitor, CutoverDriver(replica, cutover.source, None, _build_change_sender(replica, group_clients)))
         )
-    copier = Copying(replica, log, read or _reader(replica, neighbours, source))
-    fetch_source_index = None if read else _newest(replica, neighbours, source)
-    return monitor, copier, Taking(replica, source, copier, _teller(replica, neighbours), fetch_source_index)
+    copier = JournalCopier(replica, log, read or _build_journal_reader(replica, group_clients, source))
+    fetch_source_index = None if read else _build_index_fetcher(replica, group_clients, source)
+    return (
+        monitor,
+        copier,
+        CutoverDriver(replica, source, copier, _build_change_sender(replica, group_clients), fetch_source_index),
+    )
 
 
-def _reader(replica: Replica, neighbours: Neighbours, source: int) -> ReadJournal:
+def _build_journal_reader(replica: Replica, group_clients: PeerGroupClients, source: int) -> ReadJournal:
     """Build a function that reads the source journal, and switches replicas after a failed, empty or repeated read."""
-    config = replica.place.config
+    config = replica.identity.config
     # Start with the last replica, because replica `a` is usually the leader.
     addresses = cycle([member.grpc for member in reversed(group_config(config, source).replicas)])
-    address, last_served, timeout_s = next(addresses), Place(-1), READ_S_MAX
+    address, last_served, timeout_s = next(addresses), JournalCopyCursor(-1), READ_TIMEOUT_S_MIN
 
-    async def read(place: Place) -> Copied | None:
+    async def read(cursor: JournalCopyCursor) -> SourceJournalPage | None:
         nonlocal address, last_served, timeout_s
-        if place == last_served:  # the previous response for this cursor was unusable
+        if cursor == last_served:  # the previous response for this cursor was unusable
             address = next(addresses)
         request = ReadJournalRequest(
             cluster_id=config.cluster_id,
             group=source,
-            after_log_index=place.log_index,
-            position=place.position,
-            skip_bytes=place.skip_bytes,
-            until_log_index=place.log_index + 1,
+            after_log_index=cursor.log_index,
+            position=cursor.position,
+            skip_bytes=cursor.skip_bytes,
+            until_log_index=cursor.log_index + 1,
         )
         data, sent_s = request.SerializeToString(), time.monotonic()
         try:
-            response = await neighbours.client(source).call_replica(address, READ_JOURNAL, data, timeout_s)
+            response = await group_clients.client(source).call_replica(address, READ_JOURNAL, data, timeout_s)
         except grpc.aio.AioRpcError:
             address = next(addresses)
             return None
         finally:
-            timeout_s = min(max(READ_S_MAX, 2 * (time.monotonic() - sent_s)), ANSWER_S_MAX)
+            timeout_s = min(max(READ_TIMEOUT_S_MIN, 2 * (time.monotonic() - sent_s)), BACKGROUND_TIMEOUT_S)
         page = ReadJournalResponse.FromString(response)
-        if page.blocks and not place.skip_bytes:
-            last_served = place
+        if page.blocks and not cursor.skip_bytes:
+            last_served = cursor
         if not page.blocks:  # this replica had nothing new, so it may be partitioned from its leader
             address = next(addresses)
-        return Copied(page.blocks, page.saved_log_index, tuple(page.path), page.saved_position)
+        return SourceJournalPage(page.blocks, page.saved_log_index, tuple(page.path), page.saved_position)
 
     return read
 
 
-def _newest(replica: Replica, neighbours: Neighbours, source: int) -> Newest:
+def _build_index_fetcher(replica: Replica, group_clients: PeerGroupClients, source: int) -> FetchSourceIndex:
     """Build a function that fetches the latest log index from the source group's leader."""
-    request = MarkTimeRequest(cluster_id=replica.place.config.cluster_id, group=source).SerializeToString()
+    request = MarkTimeRequest(cluster_id=replica.identity.config.cluster_id, group=source).SerializeToString()
 
     async def newest() -> int:
-        response = await neighbours.client(source).call(MARK_TIME, request, time.monotonic() + ANSWER_S_MAX)
+        response = await group_clients.client(source).call(MARK_TIME, request, time.monotonic() + BACKGROUND_TIMEOUT_S)
         return MarkTimeResponse.FromString(response).log_index
 
     return newest
 
 
-def _teller(replica: Replica, neighbours: Neighbours) -> Tell:
+def _build_change_sender(replica: Replica, group_clients: PeerGroupClients) -> SendChange:
     """Build a function that sends cutover changes to groups and remembers the attempt id that each group returned."""
-    identity, cutover_ns, attempts = replica.place, 0, dict[int, int]()
+    identity, cutover_ns, attempts = replica.identity, 0, dict[int, int]()
 
-    def message(group: int, change: Change, within_s: float = 0.0) -> bytes:
-        is_cutover = isinstance(change, CutSlots)
+    def message(group: int, change: SettingsChange, timeout_s: float = 0.0) -> bytes:
+        is_cutover = isinstance(change, MoveSlots)
         return ChangeLedgersRequest(
             cluster_id=identity.config.cluster_id,
             group=group,
@@ -123,33 +133,38 @@ def _teller(replica: Replica, neighbours: Neighbours) -> Tell:
             changed_by=f"group {identity.group}, which is new",
             not_before=max(cutover_ns, replica.machine.book.last_timestamp_ns) if is_cutover else 0,
             attempt=attempts.get(group, 0) if is_cutover else 0,
-            patience_ms=int(1000 * within_s),
+            patience_ms=int(1000 * timeout_s),
         ).SerializeToString()
 
-    async def older_in(group: int, change: AwaitCut) -> str:
+    async def older_in(group: int, change: AwaitCutover) -> str:
         """Return the address of a follower too old to decode the cutover records, or an empty string.
 
         An unreachable old replica is not detected. It stops at the first such record until it is upgraded.
         """
-        client, data = neighbours.client(group), message(group, AwaitCut(change.group, True, change.source))
+        client, data = group_clients.client(group), message(group, AwaitCutover(change.group, True, change.source))
         others = [address for address in client.addresses if address != client.leader]
-        calls = (client.call_replica(address, CHANGE_LEDGERS, data, LOOK_S_MAX) for address in others)
+        calls = (client.call_replica(address, CHANGE_LEDGERS, data, VERSION_CHECK_TIMEOUT_S) for address in others)
         responses = await asyncio.gather(*calls, return_exceptions=True)
-        outdated = (address for address, response in zip(others, responses, strict=True) if _is_unread(response))
+        outdated = (
+            address for address, response in zip(others, responses, strict=True) if _is_undecodable_error(response)
+        )
         return next(outdated, "")
 
-    async def tell(group: int, change: Change, within_s: float) -> Fault | None:
+    async def tell(group: int, change: SettingsChange, timeout_s: float) -> Fault | None:
         nonlocal cutover_ns
-        is_cutover, is_announcement = isinstance(change, CutSlots), isinstance(change, AwaitCut) and not change.is_over
-        if isinstance(change, AwaitCut) and is_announcement and (outdated_address := await older_in(group, change)):
-            return unavailable(Reason.CALL_UNKNOWN, _OLDER.format(group, outdated_address))
+        is_cutover, is_announcement = (
+            isinstance(change, MoveSlots),
+            isinstance(change, AwaitCutover) and not change.is_over,
+        )
+        if isinstance(change, AwaitCutover) and is_announcement and (outdated_address := await older_in(group, change)):
+            return unavailable(Reason.CALL_UNKNOWN, _OUTDATED_REPLICA_MESSAGE.format(group, outdated_address))
         epoch_metadata, deadline_s = (
             () if is_cutover else by_epoch(replica.placement_epoch),
-            time.monotonic() + within_s,
+            time.monotonic() + timeout_s,
         )
-        data = message(group, change, within_s)
+        data = message(group, change, timeout_s)
         try:
-            response = await neighbours.client(group).call(CHANGE_LEDGERS, data, deadline_s, epoch_metadata)
+            response = await group_clients.client(group).call(CHANGE_LEDGERS, data, deadline_s, epoch_metadata)
         except CallFailed as error:
             return error.fault
         as_of = ChangeLedgersResponse.FromString(response).as_of
@@ -161,9 +176,11 @@ def _teller(replica: Replica, neighbours: Neighbours) -> Tell:
     return tell
 
 
-def _is_unread(answer: object) -> bool:
+def _is_undecodable_error(response: object) -> bool:
     """Return whether a replica rejected the request as invalid, which means that its release cannot decode it."""
-    return isinstance(answer, grpc.aio.AioRpcError) and answer.code() is grpc.StatusCode.INVALID_ARGUMENT
+    return isinstance(response, grpc.aio.AioRpcError) and response.code() is grpc.StatusCode.INVALID_ARGUMENT
 
 
-_OLDER: Final = "the replica of group {} at {} is of an earlier release: upgrade all of them before a group is added"
+_OUTDATED_REPLICA_MESSAGE: Final = (
+    "the replica of group {} at {} is of an earlier release: upgrade all of them before a group is added"
+)

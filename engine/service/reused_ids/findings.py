@@ -9,14 +9,14 @@ from postingengine.amounts import unsigned
 from postingengine.v1.admin_service_pb2 import ReusedId
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, TransferKind
 
-KEPT_MAX: Final = 256
+LISTED_PAIRS_MAX: Final = 256
 """Maximum number of reused-id pairs that are listed. Further pairs are only counted."""
 
 RELEASE: Final = TransferKind.TRANSFER_KIND_RELEASE
-_GIVEN_BACK: Final = (ReservationState.RESERVATION_STATE_RELEASED, ReservationState.RESERVATION_STATE_EXPIRED)
+_RELEASED_OR_EXPIRED: Final = (ReservationState.RESERVATION_STATE_RELEASED, ReservationState.RESERVATION_STATE_EXPIRED)
 
 
-class Reached(NamedTuple):
+class ComparisonCursor(NamedTuple):
     """How far a group's journal has been compared with another group.
 
     The cursor is valid on all of the group's replicas.
@@ -26,62 +26,62 @@ class Reached(NamedTuple):
     log_index: int = 0
 
 
-class Findings:
+class ReusedIdFindings:
     """The reused-id pairs found so far, and the progress of the comparison with each other group."""
 
     def __init__(self) -> None:
-        self.said = ReadReusedIdsResponse()
+        self.report = ReadReusedIdsResponse()
         """The findings as the protobuf message that is sent to followers and saved in the data folder."""
 
-    def reached(self, other: int) -> Reached:
+    def get_cursor(self, other: int) -> ComparisonCursor:
         """Return how far the journal has been compared with the group `other`."""
         return next(
             (
-                Reached(progress.position, progress.log_index)
-                for progress in self.said.compared
+                ComparisonCursor(progress.position, progress.log_index)
+                for progress in self.report.compared
                 if progress.group == other
             ),
-            Reached(),
+            ComparisonCursor(),
         )
 
-    def advance(self, other: int, reached: Reached) -> None:
+    def advance(self, other: int, cursor: ComparisonCursor) -> None:
         """Record how far the journal has been compared with the group `other`."""
-        unchanged = [progress for progress in self.said.compared if progress.group != other]
-        updated = ComparedIds(group=other, position=reached.position, log_index=reached.log_index)
-        del self.said.compared[:]
-        self.said.compared.extend(sorted((*unchanged, updated), key=lambda progress: progress.group))
+        unchanged = [progress for progress in self.report.compared if progress.group != other]
+        updated = ComparedIds(group=other, position=cursor.position, log_index=cursor.log_index)
+        del self.report.compared[:]
+        self.report.compared.extend(sorted((*unchanged, updated), key=lambda progress: progress.group))
 
-    def note(self, pairs: Iterable[ReusedId]) -> list[ReusedId]:
+    def add_pairs(self, pairs: Iterable[ReusedId]) -> list[ReusedId]:
         """Count the pairs that are new, and list as many as fit. Return the newly listed pairs."""
-        known_keys = {_key(pair) for pair in self.said.reused_ids}
-        new_pairs = [pair for pair in pairs if _key(pair) not in known_keys]
-        listed = new_pairs[: max(0, KEPT_MAX - len(known_keys))]
-        self.said.found += len(new_pairs)
-        self.said.reused_ids.extend(listed)
+        known_keys = {_pair_key(pair) for pair in self.report.reused_ids}
+        new_pairs = [pair for pair in pairs if _pair_key(pair) not in known_keys]
+        listed = new_pairs[: max(0, LISTED_PAIRS_MAX - len(known_keys))]
+        self.report.found += len(new_pairs)
+        self.report.reused_ids.extend(listed)
         return listed
 
-    def replace(self, other: int, pairs: Collection[ReusedId]) -> None:
+    def refresh_pairs(self, other: int, pairs: Collection[ReusedId]) -> None:
         """Refresh the listed pairs with the group `other` from `pairs`, and drop those that are no longer in it."""
-        refreshed = {_key(pair): pair for pair in pairs}
-        remaining = [refreshed.get(_key(pair), pair) for pair in self.said.reused_ids]
-        remaining = [pair for pair in remaining if pair.other.group != other or _key(pair) in refreshed]
-        del self.said.reused_ids[:]
-        self.said.reused_ids.extend(remaining)
+        refreshed = {_pair_key(pair): pair for pair in pairs}
+        remaining = [refreshed.get(_pair_key(pair), pair) for pair in self.report.reused_ids]
+        remaining = [pair for pair in remaining if pair.other.group != other or _pair_key(pair) in refreshed]
+        del self.report.reused_ids[:]
+        self.report.reused_ids.extend(remaining)
 
     def lag(self, next_position: int, others: Collection[int]) -> int:
         """Return the largest number of journal positions not yet compared with any one of the groups in `others`."""
-        return max((max(0, next_position - self.reached(other).position) for other in others), default=0)
+        return max((max(0, next_position - self.get_cursor(other).position) for other in others), default=0)
 
 
-def stands(one: StoredTransfer) -> bool:
+def is_in_effect(stored: StoredTransfer) -> bool:
     """Return whether a transfer took effect in its coordinator's record and has not been fully undone.
 
     A RELEASE never counts, because it moves no money.
     """
-    if one.group != one.coordinator or not took_effect(one.outcome) or one.transfer.kind == RELEASE:
+    if stored.group != stored.coordinator or not took_effect(stored.outcome) or stored.transfer.kind == RELEASE:
         return False
-    return one.reservation_state not in _GIVEN_BACK and unsigned(one.reversed) < unsigned(one.moved)
+    return stored.reservation_state not in _RELEASED_OR_EXPIRED and unsigned(stored.reversed) < unsigned(stored.moved)
 
 
-def _key(pair: ReusedId) -> tuple[bytes, int]:
+def _pair_key(pair: ReusedId) -> tuple[bytes, int]:
     return pair.own.transfer.id, pair.other.group

@@ -11,18 +11,18 @@ import numpy.typing as npt
 from engine import threads
 from engine.exit_codes import JournalDamaged
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.service.reading.atomic_reads import AS_IT_IS
-from engine.service.reading.settings import SettingsTold, with_limits_told
+from engine.service.reading.atomic_reads import CURRENT_STATE
+from engine.service.reading.settings import SettingsEventDescriber, describe_limit_updates
 from engine.service.replica import Replica
 from engine.service.store_access import StoreAccess
-from engine.storage.events import Events, Place, Reader, with_texts
+from engine.storage.events import EventReader, JournalEventCursor, JournalEvents, attach_texts
 from engine.storage.journal.journal import Journal
-from engine.storage.sums.day_reservations import ended_in, reserved_by, with_holds
+from engine.storage.sums.day_reservations import complete_ending_events, find_ending_events, read_ended_reservations
 
 # Waking tasks on the event loop when another thread has new data.
 
 
-class News:
+class ChangeNotifier:
     """A change counter that tasks can wait on without missing a change between their check and their wait.
 
     Use it only on the event loop, except for `notify`.
@@ -35,19 +35,19 @@ class News:
         self.count = 0
         """The number of changes so far. Read it before reading the data that may change."""
 
-    def tell(self) -> None:
+    def notify(self) -> None:
         """Count a change and wake the waiters, without blocking. Any thread may call this, but only one at a time."""
         self.count += 1
         if self._waiting:
             self._loop.call_soon_threadsafe(self._wake)
 
-    async def behind(self, count: int, within_s: float) -> None:
+    async def wait_for_change(self, count: int, timeout_s: float) -> None:
         """Wait until the change count differs from `count`, for at most `timeout_s` seconds."""
         woken: asyncio.Future[None] = self._loop.create_future()
         self._waiting.add(woken)
         try:
             if self.count == count:  # checked after registering, so that no change is missed
-                await asyncio.wait((woken,), timeout=within_s)
+                await asyncio.wait((woken,), timeout=timeout_s)
         finally:
             self._waiting.discard(woken)
 
@@ -59,14 +59,16 @@ class News:
 
 T = TypeVar("T")
 
-THREADS: Final = 2
+READER_THREADS: Final = 2
 """Size of the thread pool that all subscribers share. It is small so that posting keeps its share of the CPUs."""
-HOLDS_S_MAX: Final = 5.0
+RESERVATION_LOOKUP_TIMEOUT_S: Final = 5.0
 """Timeout for looking up the reservations that a page of events has ended."""
-_AWAY: Final = "this replica is installing a snapshot or stopping; retry on another replica, or here later"
+_STORE_UNAVAILABLE_MESSAGE: Final = (
+    "this replica is installing a snapshot or stopping; retry on another replica, or here later"
+)
 
 
-class Feed:
+class JournalFeed:
     """Reads events from the journal and signals new ones.
 
     Use it only on the event loop, except for `suspend` and `resume`.
@@ -78,11 +80,11 @@ class Feed:
         self._loop = asyncio.get_running_loop()
         self._access = StoreAccess()
         self._access.open()
-        self._threads = threads.pool("events", THREADS)
-        self._followers, self._settings = 0, SettingsTold()
-        self.applied, self.saved = News(), News()
-        replica.applier.on_apply.append(lambda *_: self.applied.tell())
-        replica.applier.on_save.append(self.saved.tell)
+        self._threads = threads.create_thread_pool("events", READER_THREADS)
+        self._subscriber_count, self._settings = 0, SettingsEventDescriber()
+        self.applied, self.saved = ChangeNotifier(), ChangeNotifier()
+        replica.applier.on_apply.append(lambda *_: self.applied.notify())
+        replica.applier.on_save.append(self.saved.notify)
 
     # Methods for the owner of the store.
 
@@ -102,89 +104,89 @@ class Feed:
     # Methods for subscribers.
 
     @contextmanager
-    def followed(self) -> Iterator[None]:
+    def track_subscriber(self) -> Iterator[None]:
         """Count an active subscriber for the duration of the block, so that a follower applies records promptly."""
-        self._followers += 1
-        self._replica.applier.is_followed = True
+        self._subscriber_count += 1
+        self._replica.applier.has_subscribers = True
         try:
             yield
         finally:
-            self._followers -= 1
-            self._replica.applier.is_followed = self._followers > 0
+            self._subscriber_count -= 1
+            self._replica.applier.has_subscribers = self._subscriber_count > 0
 
-    async def read(self, reader: Reader, place: Place) -> Events:
+    async def read(self, reader: EventReader, cursor: JournalEventCursor) -> JournalEvents:
         """Return the applied events from a cursor onwards. Raises `CallFailed` while the store is being replaced."""
-        events, ended = await self._on_thread(self._read, reader, place)
+        events, ended = await self._on_thread(self._read, reader, cursor)
         if not len(ended):
             return events
-        replica, deadline_s = self._replica, self._loop.time() + HOLDS_S_MAX
+        replica, deadline_s = self._replica, self._loop.time() + RESERVATION_LOOKUP_TIMEOUT_S
         reservations = await replica.read(
-            AS_IT_IS, deadline_s, lambda: reserved_by(replica.machine.loader, events, ended)
+            CURRENT_STATE, deadline_s, lambda: read_ended_reservations(replica.machine.loader, events, ended)
         )
-        completed = with_holds(events, ended, reservations, reader.codes)
+        completed = complete_ending_events(events, ended, reservations, reader.codes)
         return await self._on_thread(self._with_texts, completed)
 
-    async def look(self, job: Callable[[Journal], T]) -> T:
+    async def run_on_journal(self, job: Callable[[Journal], T]) -> T:
         """Run a short job on the journal in the thread pool. Raises `CallFailed` while the store is being replaced."""
-        return await self._on_thread(self._look, job)
+        return await self._on_thread(self._run_on_journal, job)
 
-    async def place_at(self, time_ns: int) -> Place:
+    async def cursor_at_time(self, time_ns: int) -> JournalEventCursor:
         """Return the cursor of the first row booked at or after `time_ns`.
 
         Raises `CallFailed` while the store is being replaced.
         """
-        return await self._on_thread(self._place_at, time_ns)
+        return await self._on_thread(self._cursor_at_time, time_ns)
 
-    async def place_of(self, position: int) -> Place:
+    async def cursor_at_position(self, position: int) -> JournalEventCursor:
         """Return the cursor for an applied journal position. Raises `CallFailed` while the store is being replaced."""
-        return await self._on_thread(self._place_of, position)
+        return await self._on_thread(self._cursor_at_position, position)
 
-    async def _on_thread(self, read: Callable[..., T], *asked: object) -> T:
+    async def _on_thread(self, read: Callable[..., T], *args: object) -> T:
         try:
-            return await self._loop.run_in_executor(self._threads, read, *asked)
+            return await self._loop.run_in_executor(self._threads, read, *args)
         except JournalDamaged as damaged:
-            raise self._replica.found_damaged(damaged) from damaged
+            raise self._replica.handle_journal_damage(damaged) from damaged
 
     # These methods run in the thread pool.
 
-    def _read(self, reader: Reader, place: Place) -> tuple[Events, npt.NDArray[np.int64]]:
+    def _read(self, reader: EventReader, cursor: JournalEventCursor) -> tuple[JournalEvents, npt.NDArray[np.int64]]:
         """Return a page of events, and the indexes of those that still need their reservation's details.
 
         If there are any, texts are added later.
         """
-        with self._journal() as journal:
-            events = reader.read(journal, place)
-            ended = ended_in(events)
-            return (events if len(ended) else self._worded(events, journal)), ended
+        with self._open_journal() as journal:
+            events = reader.read(journal, cursor)
+            ended = find_ending_events(events)
+            return (events if len(ended) else self._add_details(events, journal)), ended
 
-    def _with_texts(self, found: Events) -> Events:
-        with self._journal() as journal:
-            return self._worded(found, journal)
+    def _with_texts(self, events: JournalEvents) -> JournalEvents:
+        with self._open_journal() as journal:
+            return self._add_details(events, journal)
 
-    def _worded(self, found: Events, journal: Journal) -> Events:
+    def _add_details(self, events: JournalEvents, journal: Journal) -> JournalEvents:
         machine = self._replica.machine
-        found = with_limits_told(with_texts(found, machine.store.texts), machine.book.settings)
-        return self._settings.add(found, journal, machine.book.settings)
+        events = describe_limit_updates(attach_texts(events, machine.store.texts), machine.book.settings)
+        return self._settings.add_descriptions(events, journal, machine.book.settings)
 
-    def _look(self, job: Callable[[Journal], T]) -> T:
-        with self._journal() as journal:
+    def _run_on_journal(self, job: Callable[[Journal], T]) -> T:
+        with self._open_journal() as journal:
             return job(journal)
 
-    def _place_at(self, time_ns: int) -> Place:
-        with self._journal() as journal:
-            position = journal.applied_behind(time_ns - 1) if time_ns else 0
-        return self._place_of(position)
+    def _cursor_at_time(self, time_ns: int) -> JournalEventCursor:
+        with self._open_journal() as journal:
+            position = journal.applied_position_after_time(time_ns - 1) if time_ns else 0
+        return self._cursor_at_position(position)
 
-    def _place_of(self, position: int) -> Place:
+    def _cursor_at_position(self, position: int) -> JournalEventCursor:
         if not position:
-            return Place(0)
-        with self._journal() as journal:
+            return JournalEventCursor(0)
+        with self._open_journal() as journal:
             (previous_row,) = journal.rows_at(np.array([position - 1], np.uint64))
-        return Place(position, before_ns=int(previous_row[13]))
+        return JournalEventCursor(position, before_ns=int(previous_row[13]))
 
     @contextmanager
-    def _journal(self) -> Iterator[Journal]:
+    def _open_journal(self) -> Iterator[Journal]:
         with self._access.reading() as is_open:
             if not is_open:
-                raise CallFailed(unavailable(Reason.NOT_READY, _AWAY))
+                raise CallFailed(unavailable(Reason.NOT_READY, _STORE_UNAVAILABLE_MESSAGE))
             yield self._replica.machine.store.journal

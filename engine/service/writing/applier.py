@@ -25,17 +25,17 @@ from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 from engine import threads
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import ReplicatedLog
-from engine.service.writing.submission import Answer, Results
+from engine.service.writing.submission import RecordResults, Results
 
 # No caller waits for a follower's results, so a follower delays small records and applies them together.
 
 DELAY_S_MAX: Final = 0.1
 """Longest time for which a follower delays applying a small record."""
-SOON_S_MAX: Final = 0.005
+SUBSCRIBER_DELAY_S_MAX: Final = 0.005
 """Longest time for which a follower delays applying a record while a subscriber is waiting."""
 DELAYED_BYTES_MAX: Final = 64 << 10
 """Amount of delayed data above which `BULK_DELAY_S_MAX` applies, or no delay if a subscriber is waiting."""
-BULK_S_MAX: Final = 0.012
+BULK_DELAY_S_MAX: Final = 0.012
 """Delay for bulk records on a follower.
 
 It lets a leader on the same machine apply them first, because its caller is waiting.
@@ -44,7 +44,7 @@ BULK_BYTES_MAX: Final = 2 << 20
 """Amount of delayed data above which a follower applies it immediately."""
 
 
-class Sized(Protocol):
+class HasRecord(Protocol):
     """Any object that carries the bytes of a committed log record."""
 
     @property
@@ -52,7 +52,7 @@ class Sized(Protocol):
         """The encoded log record."""
 
 
-Record = TypeVar("Record", bound=Sized)
+Record = TypeVar("Record", bound=HasRecord)
 
 
 class DelayedRecords(Generic[Record]):
@@ -65,18 +65,20 @@ class DelayedRecords(Generic[Record]):
         self._bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
-    def add(self, record: Record, *, is_followed: bool = False) -> None:
+    def add(self, record: Record, *, has_subscribers: bool = False) -> None:
         """Queue a record, which may release the queue immediately. `has_subscribers` shortens the delay."""
         self._records.append(record)
         previous, self._bytes = self._bytes, self._bytes + len(record.record)
-        if self._bytes > (DELAYED_BYTES_MAX if is_followed else BULK_BYTES_MAX):
+        if self._bytes > (DELAYED_BYTES_MAX if has_subscribers else BULK_BYTES_MAX):
             self.release()
         elif previous <= DELAYED_BYTES_MAX < self._bytes:
             if self._timer is not None:
                 self._timer.cancel()
-            self._timer = self._loop.call_later(BULK_S_MAX, self.release)
+            self._timer = self._loop.call_later(BULK_DELAY_S_MAX, self.release)
         elif self._timer is None:
-            self._timer = self._loop.call_later(SOON_S_MAX if is_followed else DELAY_S_MAX, self.release)
+            self._timer = self._loop.call_later(
+                SUBSCRIBER_DELAY_S_MAX if has_subscribers else DELAY_S_MAX, self.release
+            )
 
     def release(self) -> None:
         """Release all delayed records now."""
@@ -91,7 +93,7 @@ class DelayedRecords(Generic[Record]):
 # Tracking of how far the log has delivered committed records.
 
 
-class Delivery:
+class DeliveryTracker:
     """Tracks the last log index delivered for applying, and wakes tasks that wait for an index.
 
     Use it only on the event loop.
@@ -103,13 +105,13 @@ class Delivery:
         """The index of the last record that the log delivered or a snapshot covered."""
         self._waiting: list[tuple[int, asyncio.Future[None]]] = []
 
-    def reached(self, log_index: int) -> None:
+    def advance_to(self, log_index: int) -> None:
         """Record that everything up to `log_index` has been delivered or is covered by a snapshot."""
         self.log_index = max(self.log_index, log_index)
         if self._waiting:
             self._wake()
 
-    async def until(self, log_index: int) -> None:
+    async def wait_for(self, log_index: int) -> None:
         """Wait until all records up to `log_index` have been delivered."""
         if log_index > self.log_index:
             done: asyncio.Future[None] = self._loop.create_future()
@@ -128,7 +130,7 @@ class Delivery:
 # Committed records, and the state machine that they are applied to.
 
 
-class Committed(NamedTuple):
+class CommittedRecord(NamedTuple):
     """A committed log record with its index and term."""
 
     log_index: int
@@ -136,7 +138,7 @@ class Committed(NamedTuple):
     record: bytes | memoryview
 
 
-class Machine(Protocol):
+class AppliedStateMachine(Protocol):
     """The state machine interface that the apply thread drives: the group's ledger state and its store."""
 
     @property
@@ -153,16 +155,16 @@ class Machine(Protocol):
     def prepare(self, record: bytes | memoryview) -> None:
         """Preload the data that a proposed record needs, without changing any state."""
 
-    def judge(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
+    def begin_apply(self, log_index: int, term: int, record: bytes | memoryview) -> Results:
         """Run the first half of `apply`, which computes the results. `pack` must be called next."""
 
-    def pack(self) -> None:
+    def finish_apply(self) -> None:
         """Run the second half of `apply`, which packs the record's rows for the journal."""
 
     def save(self) -> None:
         """Save everything applied since the last call, in one synced transaction."""
 
-    def begin_save(self, written: Callable[[], None]) -> bool:
+    def begin_save(self, on_done: Callable[[], None]) -> bool:
         """Start a save or idle-time maintenance in another thread. Return False if there is nothing to do.
 
         `written` is called when the work completes, and `end_save` must be called after that.
@@ -180,38 +182,38 @@ class Machine(Protocol):
 
 T = TypeVar("T")
 
-HERE_BYTES_MAX: Final = 64 << 10
+INLINE_RECORD_BYTES_MAX: Final = 64 << 10
 """Largest record that is applied on the event loop: about 500 transfers, or a quarter of a millisecond."""
-HERE_S_MAX: Final = 0.002
+INLINE_DURATION_S_MAX: Final = 0.002
 """Duration above which work on the event loop counts as slow, if it also read from disk."""
-HERE_AGAIN_RECORDS: Final = 16
+INLINE_BACKOFF_RECORDS: Final = 16
 """Number of small records or reads sent to the apply thread after slow work on the event loop."""
-UNPACKED_S_MAX: Final = 0.001
+PACK_DELAY_S_MAX: Final = 0.001
 """Longest delay before a record whose results were returned is packed."""
 
 
-class _Unpacked(NamedTuple):
+class _UnpackedRecord(NamedTuple):
     """A record whose results are computed, and which must be packed before the state machine is used again."""
 
-    committed: Committed
+    committed: CommittedRecord
     results: Results
     took_s: float
 
 
-class SmallRecords:
+class InlineApplier:
     """Applies small records and runs short reads on the event loop while the apply thread is idle."""
 
     def __init__(
         self,
-        machine: Machine,
+        machine: AppliedStateMachine,
         loop: asyncio.AbstractEventLoop,
         turn_lock: threading.Lock,
         *,
         is_idle: Callable[[], bool],
-        answered: Callable[[Iterable[Answer]], None],
+        answered: Callable[[Iterable[RecordResults]], None],
         failed: Callable[[Exception], None],
-        count: Callable[[Committed, Results, float], None],
-        applied: Callable[[Committed], None],
+        count: Callable[[CommittedRecord, Results, float], None],
+        applied: Callable[[CommittedRecord], None],
     ) -> None:
         """Set up inline application.
 
@@ -220,19 +222,19 @@ class SmallRecords:
         is called after the lock is released.
         """
         self._machine, self._loop, self._turn_lock, self._is_idle = machine, loop, turn_lock, is_idle
-        self._answered, self._failed, self._count, self._applied = answered, failed, count, applied
-        self._unpacked: _Unpacked | None = None
-        self._packs_later: asyncio.TimerHandle | None = None
-        self._slow_for = self._disk_reads = 0
+        self._on_results, self._on_failure, self._count, self._on_applied = answered, failed, count, applied
+        self._unpacked: _UnpackedRecord | None = None
+        self._pack_timer: asyncio.TimerHandle | None = None
+        self._backoff_records = self._disk_reads = 0
 
     def prepare(self, record: bytes) -> None:
         """Preload the data for the only record in flight while it replicates.
 
         If it commits, `apply` receives the same object.
         """
-        if self._packs_later is not None:  # the previous record's results have been sent
+        if self._pack_timer is not None:  # the previous record's results have been sent
             self.pack()
-        if len(record) > HERE_BYTES_MAX or not self._is_idle() or self._slow_for:
+        if len(record) > INLINE_RECORD_BYTES_MAX or not self._is_idle() or self._backoff_records:
             return
         if not self._turn_lock.acquire(blocking=False):
             return
@@ -240,26 +242,26 @@ class SmallRecords:
         try:
             self._machine.prepare(record)
         except Exception as error:
-            self._failed(error)
+            self._on_failure(error)
         finally:
             self._turn_lock.release()
         self._note_slowness(time.perf_counter() - started_s)
 
-    def apply(self, committed: Committed) -> bool:
+    def apply(self, committed: CommittedRecord) -> bool:
         """Apply a small record immediately if the apply thread is idle and recent work was fast.
 
         Return whether it did.
         """
         self.pack()
-        if len(committed.record) > HERE_BYTES_MAX or not self._takes_turn():
+        if len(committed.record) > INLINE_RECORD_BYTES_MAX or not self._try_lock():
             return False
-        self._judge(committed)
+        self._compute_results(committed)
         return True
 
     def read(self, job: Callable[[], T]) -> tuple[T] | None:
         """Run a short job inline and return its result in a 1-tuple. Return None if the apply thread must run it."""
         self.pack()
-        if not self._takes_turn():
+        if not self._try_lock():
             return None
         started_s = time.perf_counter()
         try:
@@ -268,65 +270,65 @@ class SmallRecords:
             self._turn_lock.release()
             self._note_slowness(time.perf_counter() - started_s)
 
-    def _takes_turn(self) -> bool:
+    def _try_lock(self) -> bool:
         """Try to lock the state machine.
 
         Fails if the apply thread is busy or recent inline work waited for the disk.
         """
         if not self._is_idle():
             return False
-        if self._slow_for:
-            self._slow_for -= 1
+        if self._backoff_records:
+            self._backoff_records -= 1
             return False
         return self._turn_lock.acquire(blocking=False)  # the apply thread may be saving
 
-    def _judge(self, committed: Committed) -> None:
+    def _compute_results(self, committed: CommittedRecord) -> None:
         """Compute a record's results and schedule their delivery before packing, which cannot change them."""
         started_s = time.perf_counter()
         try:
-            results = self._machine.judge(*committed)
+            results = self._machine.begin_apply(*committed)
         except Exception as error:
             self._turn_lock.release()
-            self._loop.call_soon(self._failed, error)
+            self._loop.call_soon(self._on_failure, error)
             return
-        self._unpacked = _Unpacked(committed, results, time.perf_counter() - started_s)
+        self._unpacked = _UnpackedRecord(committed, results, time.perf_counter() - started_s)
         # Deferred, because a receiver may propose the next record while the log is still delivering this one.
-        self._loop.call_soon(self._tell, Answer(committed.log_index, committed.term, results))
+        self._loop.call_soon(self._deliver_result, RecordResults(committed.log_index, committed.term, results))
 
-    def _tell(self, answer: Answer) -> None:
+    def _deliver_result(self, answer: RecordResults) -> None:
         try:
-            self._answered((answer,))
+            self._on_results((answer,))
         finally:
-            if self._unpacked is not None and self._packs_later is None:
-                self._packs_later = self._loop.call_later(UNPACKED_S_MAX, self.pack)
+            if self._unpacked is not None and self._pack_timer is None:
+                self._pack_timer = self._loop.call_later(PACK_DELAY_S_MAX, self.pack)
 
     def pack(self) -> None:
         """Pack the record that was applied inline, if there is one, and unlock the state machine."""
-        if self._packs_later is not None:
-            self._packs_later.cancel()
-            self._packs_later = None
+        if self._pack_timer is not None:
+            self._pack_timer.cancel()
+            self._pack_timer = None
         if self._unpacked is None:
             return
         (committed, results, judging_s), self._unpacked = self._unpacked, None
         started_s = time.perf_counter()
         try:
-            self._machine.pack()
+            self._machine.finish_apply()
             duration_s = judging_s + time.perf_counter() - started_s
             self._count(committed, results, duration_s)
         except Exception as error:
-            self._loop.call_soon(self._failed, error)
+            self._loop.call_soon(self._on_failure, error)
             return
         finally:
             self._turn_lock.release()
         self._note_slowness(duration_s)
-        self._applied(committed)
+        self._on_applied(committed)
 
-    def _note_slowness(self, took_s: float) -> None:
-        if took_s > HERE_S_MAX:
+    def _note_slowness(self, duration_s: float) -> None:
+        if duration_s > INLINE_DURATION_S_MAX:
             previous, self._disk_reads = self._disk_reads, disk_reads()
             # Without a disk read the delay was CPU contention, which would slow the apply thread equally.
             if self._disk_reads > previous:
-                self._slow_for = HERE_AGAIN_RECORDS
+                self._backoff_records = INLINE_BACKOFF_RECORDS
 
 
 def disk_reads() -> int:
@@ -337,7 +339,7 @@ def disk_reads() -> int:
 
 LOG: Final = logging.getLogger(__name__)
 
-ANSWERS_PER_GROUP_MAX: Final = 8
+RECORDS_PER_DELIVERY_MAX: Final = 8
 """Maximum number of applied records whose results are delivered together. An empty queue delivers them sooner."""
 QUEUE_BYTES_MAX: Final = 64 << 20
 """Size of the apply queue above which the log pauses delivery. Delivery resumes below half of this size."""
@@ -348,21 +350,21 @@ Batching is safe because the log holds the records, and it spares the disk that 
 """
 SAVE_BYTES_MIN: Final = 1 << 20
 """Amount of unsaved data below which a save may wait for `SAVE_DELAY_S_MAX`, because the log can replay it quickly."""
-SAVE_S_MAX: Final = 0.25
+SAVE_DELAY_S_MAX: Final = 0.25
 """Longest delay before a small amount of applied data is saved. Each save takes CPU and disk time from requests."""
-SAVE_SOON_S: Final = 0.02
+URGENT_SAVE_DELAY_S: Final = 0.02
 """Longest delay before a save while a reader is waiting for saved data."""
-LONE_BYTES_MAX: Final = 400
+SINGLE_POST_BYTES_MAX: Final = 400
 """Largest record that counts as a single post.
 
 A follower pauses between such records so that new posts are not delayed.
 """
-LONE_BEHIND_MAX: Final = 256
+SINGLE_POST_BACKLOG_MAX: Final = 256
 """Backlog of single-post records above which a follower stops pausing between them."""
-IDLE_S: Final = 0.25
+IDLE_MAINTENANCE_INTERVAL_S: Final = 0.25
 """Interval at which an idle apply thread runs the state machine's background maintenance."""
 _let_others_run: Final[Callable[[], None]] = getattr(os, "sched_yield", lambda: None)
-_FAILED: Final = (
+_APPLY_FAILED_MESSAGE: Final = (
     "the records after log index {} could not be applied or saved ({!r}); report this, and restore or "
     "replace the replica"
 )
@@ -371,7 +373,7 @@ _FAILED: Final = (
 Job = Callable[[], None]
 
 
-class _Sign(Enum):
+class _QueueSignal(Enum):
     """Control signals for the apply thread, which do not count as queued work."""
 
     NOTHING = "nothing"
@@ -380,8 +382,8 @@ class _Sign(Enum):
     """A background save has completed."""
 
 
-_NOTHING: Final = _Sign.NOTHING
-_WRITTEN: Final = _Sign.WRITTEN
+_NOTHING: Final = _QueueSignal.NOTHING
+_WRITTEN: Final = _QueueSignal.WRITTEN
 
 
 class Applier:
@@ -389,53 +391,53 @@ class Applier:
 
     def __init__(
         self,
-        machine: Machine,
+        machine: AppliedStateMachine,
         log: ReplicatedLog,
         loop: asyncio.AbstractEventLoop,
         *,
-        answered: Callable[[Iterable[Answer]], None],
+        answered: Callable[[Iterable[RecordResults]], None],
         failed: Callable[[EngineStopped], None],
         group_records_max: int,
     ) -> None:
         self._machine, self._log, self._loop = machine, log, loop
-        self._answered, self._failed = answered, failed
+        self._on_results, self._on_failure = answered, failed
         self._group_records_max = group_records_max
-        self._queue: SimpleQueue[Committed | Job | _Sign | None] = SimpleQueue()
+        self._queue: SimpleQueue[CommittedRecord | Job | _QueueSignal | None] = SimpleQueue()
         self._queued, self._done = 0, 0
         """The number of items queued, counted on the event loop, and the number finished, counted by the apply
         thread.
         """
-        self._urged = 0
+        self._urgent_through = 0
         """The value of `_queued` at the last item that was not a single post.
 
         The thread does not pause before that item.
         """
         self._turn_lock = threading.Lock()
         """Held by the thread that is using the state machine. The event loop holds it until its record is packed."""
-        self._small = SmallRecords(
+        self._inline = InlineApplier(
             machine,
             loop,
             self._turn_lock,
             is_idle=lambda: self._queued == self._done,
             answered=answered,
-            failed=lambda error: failed(self._ended_by(error)),
+            failed=lambda error: failed(self._to_fatal_error(error)),
             count=self._count,
             applied=self._note_small,
         )
-        self._delayed = DelayedRecords[Committed](loop, self._hand_over)
-        self._hurries = self._gives_way = False
+        self._delayed = DelayedRecords[CommittedRecord](loop, self._enqueue)
+        self._is_leader = self._is_low_priority = False
         self._queued_bytes = 0
         self._paused = False
         self._unsaved, self._unsaved_bytes, self._handled_bytes = 0, 0, 0
         self._unsaved_since_s = self._save_at_s = 0.0
         self._saves = 0
         """Number of saves that have started and whose completion has not been processed."""
-        self._delivery = Delivery(machine.applied_index, loop)
+        self._delivery = DeliveryTracker(machine.applied_index, loop)
         self._applied_before = 0
         """The log index before the latest record that arrived while nothing was left to apply."""
-        self._thread = threads.thread("apply", self._run)
+        self._thread = threads.create_thread("apply", self._run)
         self._saves_soon_until_s = 0.0
-        self.is_followed = False
+        self.has_subscribers = False
         """Whether a subscriber is waiting for applied records, in which case a follower delays them less."""
         self.on_save: list[Callable[[], None]] = []
         """Called on the apply thread after each save."""
@@ -449,7 +451,7 @@ class Applier:
     async def stop(self) -> None:
         """Apply and save what is queued, then end the thread."""
         self._delayed.release()
-        self._hand_over(None)
+        self._enqueue(None)
         await self._loop.run_in_executor(None, self._thread.join)
 
     def put(self, log_index: int, term: int, record: bytes | memoryview) -> None:
@@ -457,24 +459,24 @@ class Applier:
         if self._machine.applied_index >= self._delivery.log_index:
             self._applied_before = log_index - 1
         self._queued_bytes += len(record)
-        committed = Committed(log_index, term, record)
-        if not self._hurries:
-            self._delayed.add(committed, is_followed=self.is_followed or self._saves_soon())
-        elif not self._small.apply(committed):
-            self._hand_over(committed)
-        self._delivery.reached(log_index)
+        committed = CommittedRecord(log_index, term, record)
+        if not self._is_leader:
+            self._delayed.add(committed, has_subscribers=self.has_subscribers or self._saves_soon())
+        elif not self._inline.apply(committed):
+            self._enqueue(committed)
+        self._delivery.advance_to(log_index)
         if self._queued_bytes > QUEUE_BYTES_MAX and not self._paused:
             self._paused = True
             self._log.pause_applying()
 
     def prepare(self, record: bytes) -> None:
         """Preload the data for the only record in flight. See `InlineApplier.prepare`."""
-        self._small.prepare(record)
+        self._inline.prepare(record)
 
-    def hurry(self, hurries: bool) -> None:
+    def set_leading(self, is_leader: bool) -> None:
         """Set whether this replica is the leader, which applies records without delay because callers are waiting."""
         self._delayed.release()
-        self._hurries = hurries
+        self._is_leader = is_leader
 
     def save_soon(self, for_s: float) -> None:
         """Save promptly for the next `for_s` seconds, because a reader is waiting for saved data."""
@@ -483,9 +485,9 @@ class Applier:
     def _saves_soon(self) -> bool:
         return time.monotonic() < self._saves_soon_until_s
 
-    def jumped_to(self, log_index: int) -> None:
+    def skip_to(self, log_index: int) -> None:
         """Record that a snapshot advanced the state to `log_index`, so that earlier records will not be delivered."""
-        self._delivery.reached(log_index)
+        self._delivery.advance_to(log_index)
 
     async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
         """Run a job on the apply thread after all records queued so far, and return its result or raise its exception.
@@ -495,77 +497,77 @@ class Applier:
         self._delayed.release()
         if is_short:
             await asyncio.sleep(0)  # yield, so that a tight read loop cannot starve other tasks
-            if (result := self._read_here(job)) is not None:
+            if (result := self._read_inline(job)) is not None:
                 return result[0]
         future: Future[T] = Future()
-        self._hand_over(partial(_run_job, job, future))
+        self._enqueue(partial(_run_job, job, future))
         return await asyncio.wrap_future(future)
 
-    async def handed_over(self, log_index: int) -> None:
+    async def wait_until_delivered(self, log_index: int) -> None:
         """Wait until all records up to `log_index` are queued, so that any later job sees them."""
-        await self._delivery.until(log_index)
+        await self._delivery.wait_for(log_index)
 
     def applied_through(self, handed_index: int) -> int:
         """Return the log index up to which nothing is left to apply, given that the log has delivered up to
-        `handed_index`.
+        `delivered_index`.
 
         This can exceed the state machine's index, because the log's no-op entries never reach the applier.
         """
-        self._small.pack()
+        self._inline.pack()
         applied = self._machine.applied_index
         return max(applied, handed_index if applied >= self._delivery.log_index else self._applied_before)
 
-    def _read_here(self, job: Callable[[], T]) -> tuple[T] | None:
+    def _read_inline(self, job: Callable[[], T]) -> tuple[T] | None:
         try:
-            return self._small.read(job)
+            return self._inline.read(job)
         except EngineStopped as stopped:
-            self._failed(stopped)
+            self._on_failure(stopped)
             raise
 
-    def _hand_over(self, item: "Committed | Job | None") -> None:
-        self._small.pack()
+    def _enqueue(self, item: "CommittedRecord | Job | None") -> None:
+        self._inline.pack()
         self._queued += 1
-        if not isinstance(item, Committed) or len(item.record) > LONE_BYTES_MAX:
-            self._urged = self._queued
+        if not isinstance(item, CommittedRecord) or len(item.record) > SINGLE_POST_BYTES_MAX:
+            self._urgent_through = self._queued
         self._queue.put(item)
 
-    def _note_small(self, committed: Committed) -> None:
+    def _note_small(self, committed: CommittedRecord) -> None:
         """Update the bookkeeping after a small record was applied on the event loop."""
-        self._note(((self._machine.applied_index, self._machine.state_hash),), len(committed.record))
+        self._record_progress(((self._machine.applied_index, self._machine.state_hash),), len(committed.record))
         if self._unsaved >= self._group_records_max:
-            self._hand_over(_nobody)
+            self._enqueue(_no_op)
 
     # These methods run on the apply thread.
 
     def _run(self) -> None:
         try:
-            while self._turn():
+            while self._run_once():
                 pass
         except Exception as error:
-            self._loop.call_soon_threadsafe(self._failed, self._ended_by(error))
+            self._loop.call_soon_threadsafe(self._on_failure, self._to_fatal_error(error))
 
-    def _turn(self) -> bool:
+    def _run_once(self) -> bool:
         """Process the next queued records or job, and save if a save is due. Return False if the thread must stop."""
         item = self._next()
-        if self._gives_way == self._hurries:
-            self._gives_way = not self._gives_way
-            threads.give_way(self._gives_way)
+        if self._is_low_priority == self._is_leader:
+            self._is_low_priority = not self._is_low_priority
+            threads.set_batch_scheduling(self._is_low_priority)
         with self._turn_lock:
-            return self._work_on(item)
+            return self._process(item)
 
-    def _work_on(self, item: "Committed | Job | _Sign | None") -> bool:
-        done, pieces = 0, threads.Pieces()
-        answers: list[Answer] = []
+    def _process(self, item: "CommittedRecord | Job | _QueueSignal | None") -> bool:
+        done, pieces = 0, threads.TimeSlicer()
+        answers: list[RecordResults] = []
         hashes: list[tuple[int, bytes]] = []
-        while isinstance(item, Committed):
-            answers.append(Answer(item.log_index, item.term, self._apply(item)))
+        while isinstance(item, CommittedRecord):
+            answers.append(RecordResults(item.log_index, item.term, self._apply(item)))
             hashes.append((self._machine.applied_index, self._machine.state_hash))
             done += 1
-            if not self._hurries:  # on a follower, logging the next record matters more than applying
-                self._give_way(pieces, self._done + done)
-            if len(answers) >= ANSWERS_PER_GROUP_MAX or self._unsaved >= self._group_records_max:
+            if not self._is_leader:  # on a follower, logging the next record matters more than applying
+                self._yield_cpu(pieces, self._done + done)
+            if len(answers) >= RECORDS_PER_DELIVERY_MAX or self._unsaved >= self._group_records_max:
                 break
-            item = self._at_once()
+            item = self._next_nowait()
         if answers:
             handled_bytes, self._handled_bytes = self._handled_bytes, 0
             self._loop.call_soon_threadsafe(self._deliver, answers, hashes, handled_bytes)
@@ -575,28 +577,28 @@ class Applier:
         if item is _WRITTEN:
             self._saves -= 1
             self._machine.end_save()
-            self._tell_saved()
+            self._notify_saved()
         if item is None:
             self._machine.save()
-            self._tell_saved()
+            self._notify_saved()
         elif self._save_is_due() or (item is _NOTHING and not (done or self._unsaved or self._saves)):
             self._unsaved = 0
             self._saves += self._machine.begin_save(lambda: self._queue.put(_WRITTEN))
         self._done += done
         return item is not None
 
-    def _give_way(self, pieces: threads.Pieces, done: int) -> None:
+    def _yield_cpu(self, pieces: threads.TimeSlicer, done: int) -> None:
         """Yield the CPU on a follower after `done` items.
 
         Sleep only between single posts, because sleeping after other records costs a busy machine a tenth of its
         throughput.
         """
-        if done <= self._urged or self._queued - done > LONE_BEHIND_MAX:
+        if done <= self._urgent_through or self._queued - done > SINGLE_POST_BACKLOG_MAX:
             _let_others_run()
         elif done < self._queued:
-            pieces.rest()
+            pieces.pause_if_due()
 
-    def _tell_saved(self) -> None:
+    def _notify_saved(self) -> None:
         for callback in self.on_save:
             callback()
 
@@ -609,53 +611,53 @@ class Applier:
     def _waits_for_save(self) -> bool:
         return self._unsaved > 0 and not self._saves
 
-    def _next(self) -> "Committed | Job | _Sign | None":
+    def _next(self) -> "CommittedRecord | Job | _QueueSignal | None":
         """Return the next queued item, waiting no longer than until the next save is due."""
-        wait_s = max(0.0, self._save_at_s - time.monotonic()) if self._waits_for_save else IDLE_S
+        wait_s = max(0.0, self._save_at_s - time.monotonic()) if self._waits_for_save else IDLE_MAINTENANCE_INTERVAL_S
         try:
             return self._queue.get(timeout=wait_s)
         except Empty:
             return _NOTHING
 
-    def _at_once(self) -> "Committed | Job | _Sign | None":
+    def _next_nowait(self) -> "CommittedRecord | Job | _QueueSignal | None":
         try:
             return self._queue.get_nowait()
         except Empty:
             return _NOTHING
 
-    def _ended_by(self, error: Exception) -> EngineStopped:
+    def _to_fatal_error(self, error: Exception) -> EngineStopped:
         """Convert an error to the `EngineStopped` that ends the process."""
         if isinstance(error, EngineStopped):
             return error
         LOG.exception("apply or save failed", extra={"log_index": self._machine.applied_index}, exc_info=error)
-        return EngineStopped(ExitCode.APPLY_FAILED, _FAILED.format(self._machine.applied_index, error))
+        return EngineStopped(ExitCode.APPLY_FAILED, _APPLY_FAILED_MESSAGE.format(self._machine.applied_index, error))
 
-    def _apply(self, committed: Committed) -> Results:
+    def _apply(self, committed: CommittedRecord) -> Results:
         started_s = time.perf_counter()
         results = self._machine.apply(*committed)
         self._count(committed, results, time.perf_counter() - started_s)
         self._handled_bytes += len(committed.record)
         return results
 
-    def _count(self, committed: Committed, results: Results, took_s: float) -> None:
+    def _count(self, committed: CommittedRecord, results: Results, duration_s: float) -> None:
         """Count an applied record and schedule its save. Runs on the thread that holds the state machine."""
         if not self._unsaved:
             self._unsaved_since_s, self._unsaved_bytes = time.monotonic(), 0
-            self._save_at_s = self._unsaved_since_s + (SAVE_SOON_S if self._saves_soon() else SAVE_S_MAX)
+            self._save_at_s = self._unsaved_since_s + (URGENT_SAVE_DELAY_S if self._saves_soon() else SAVE_DELAY_S_MAX)
         self._unsaved += 1
         previous, self._unsaved_bytes = self._unsaved_bytes, self._unsaved_bytes + len(committed.record)
         if previous < SAVE_BYTES_MIN <= self._unsaved_bytes:
             self._save_at_s = min(self._save_at_s, self._unsaved_since_s + SAVE_EVERY_S)
         for callback in self.on_apply:
-            callback(took_s, results)
+            callback(duration_s, results)
 
     # These methods run on the event loop.
 
-    def _deliver(self, answers: list[Answer], hashes: list[tuple[int, bytes]], handled_bytes: int) -> None:
-        self._note(hashes, handled_bytes)
-        self._answered(answers)
+    def _deliver(self, answers: list[RecordResults], hashes: list[tuple[int, bytes]], handled_bytes: int) -> None:
+        self._record_progress(hashes, handled_bytes)
+        self._on_results(answers)
 
-    def _note(self, hashes: Iterable[tuple[int, bytes]], handled_bytes: int) -> None:
+    def _record_progress(self, hashes: Iterable[tuple[int, bytes]], handled_bytes: int) -> None:
         for log_index, state_hash in hashes:
             self._log.note_state_hash(log_index, state_hash)
         self._queued_bytes -= handled_bytes
@@ -664,7 +666,7 @@ class Applier:
             self._log.resume_applying()
 
 
-def _nobody() -> None:
+def _no_op() -> None:
     """Do nothing. Queuing this job wakes the apply thread so that it checks for a due save."""
 
 

@@ -22,16 +22,16 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement, unavailable
 from engine.rpc.texts import NO_TEXTS, Texts
-from engine.service.writing.clock import StampNs
+from engine.service.writing.clock import TimestampSource
 from engine.service.writing.step_queue import StepQueue, StepSubmission
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
-    Answer,
     Caller,
     DuplicateTally,
-    Flight,
+    Proposal,
+    ProposalTracker,
+    RecordResults,
     Submission,
-    Ticket,
     ends_in_open_chain,
 )
 from engine.service.writing.text_queue import TextQueue
@@ -39,7 +39,7 @@ from engine.service.writing.transfer_queue import TransferQueue
 
 LOG: Final = logging.getLogger(__name__)
 
-AGAIN_S: Final = 0.1
+APPLY_CHECK_RETRY_S: Final = 0.1
 """Delay before checking again whether a record with an unknown outcome has been applied."""
 
 
@@ -51,7 +51,7 @@ class Batcher:
         log: ReplicatedLog,
         limits: LimitsConfig,
         *,
-        clock_ns: StampNs,
+        clock_ns: TimestampSource,
         loop: asyncio.AbstractEventLoop,
         address_of: Callable[[str], str],
         failed: Callable[[EngineStopped], None],
@@ -61,9 +61,9 @@ class Batcher:
         `clock_ns` timestamps records, `address_of` maps a replica id to its API address, and `failed` receives errors
         that must end the process.
         """
-        self._failed = failed
+        self._on_fatal_error = failed
         self._limits, self._clock_ns, self._loop, self._address_of = limits, clock_ns, loop, address_of
-        self._flight = Flight(log, loop, self._pump_soon)
+        self._proposals = ProposalTracker(log, loop, self._pump_soon)
         self.duplicates = DuplicateTally()
         self.steps = StepQueue(limits, clock_ns=clock_ns, loop=loop, duplicates=self.duplicates)
         self._transfers = TransferQueue(
@@ -74,25 +74,25 @@ class Batcher:
             wake=self._pump_soon,
             keeps_order=self._keeps_order,
         )
-        self.keeps_order: Callable[[bool], bool] = lambda _: False
+        self.needs_ordered_record: Callable[[bool], bool] = lambda _: False
         """Callback that decides whether the next record keeps each call's rows in order, given whether steps are in
         flight.
         """
         self._texts = TextQueue(clock_ns)
-        self._held: deque[Ticket] = deque()
+        self._ready_proposals: deque[Proposal] = deque()
         """Records to propose next: one that the log had no room for, or those queued after a text record."""
         self._pump_due = False
         self.refusal: Fault | None = None
         """The fault with which new writes are refused, or None if writes are admitted."""
         self.placement_epoch: Callable[[], int] = lambda: 0
         """Returns the placement epoch of the group's applied settings."""
-        self._replaces = False
+        self._is_replacing_placement = False
         """Whether a record that changes the placement is in flight."""
 
     @property
     def in_flight(self) -> int:
         """The number of log records that are proposed but not yet applied."""
-        return self._flight.records
+        return self._proposals.records
 
     @property
     def waiting_rows(self) -> int:
@@ -109,11 +109,11 @@ class Batcher:
         """The age, in seconds, of the oldest queued transfer submission."""
         return self._transfers.age_s
 
-    def prepare_with(self, prepare: Callable[[bytes], None]) -> None:
+    def set_preloader(self, prepare: Callable[[bytes], None]) -> None:
         """Register a callback that preloads the data of a record while it is the only one in flight."""
-        self._flight.alone = prepare
+        self._proposals.preload = prepare
 
-    async def post(self, words: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
+    async def post(self, rows: Words, caller: Caller, deadline_s: float, texts: Texts = NO_TEXTS) -> Submission:
         """Log and apply valid rows, shape (n, 16), after the texts that they refer to.
 
         Returns after each row has an outcome or a fault. Raises `CallFailed` if the rows were not admitted, or if some
@@ -121,12 +121,12 @@ class Batcher:
         """
         if self.refusal is not None:
             raise CallFailed(self.refusal)
-        self._require_placed(caller)
-        if ends_in_open_chain(words):  # The log record would link the last row to the next caller's first row.
+        self._require_current_placement(caller)
+        if ends_in_open_chain(rows):  # The log record would link the last row to the next caller's first row.
             raise CallFailed(_CHAIN_OPEN)
         if texts:
             self._texts.put(texts)
-        submission = self._transfers.admit(words, caller, deadline_s)
+        submission = self._transfers.admit(rows, caller, deadline_s)
         self._pump_soon()
         # `asyncio.timeout_at` would cost several times as much.
         expiry = self._loop.call_at(deadline_s, self._transfers.expire, submission)
@@ -140,23 +140,27 @@ class Batcher:
 
         With a nearly full disk, steps that reserve money are refused and all other steps are accepted.
         """
-        if submission.caller.epoch is None and self._replaces:
-            raise CallFailed(_REPLACES)
-        self._require_placed(submission.caller)
-        if self.refusal is not None and (submission.begins or self.refusal.reason != Reason.DISK_NEARLY_FULL):
+        if submission.caller.epoch is None and self._is_replacing_placement:
+            raise CallFailed(_PLACEMENT_CHANGING_FAULT)
+        self._require_current_placement(submission.caller)
+        if self.refusal is not None and (
+            submission.starts_transaction or self.refusal.reason != Reason.DISK_NEARLY_FULL
+        ):
             raise CallFailed(self.refusal)
         self.steps.admit(submission)
         self._pump_soon()
         return await submission.done
 
-    async def advance(self, to_ns: int) -> None:
+    async def advance_time(self, to_ns: int) -> None:
         """Advance group time to `to_ns` by logging an empty record, and wait until it is applied.
 
         A time that is too far ahead is ignored. Raises `CallFailed`.
         """
-        await self._applied(encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=self._clock_ns(to_ns), callers=[]))
+        await self._propose_and_wait(
+            encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=self._clock_ns(to_ns), callers=[])
+        )
 
-    async def change(self, extra: bytes, identity: str, *, frees: bool = False) -> None:
+    async def log_change(self, extra: bytes, identity: str, *, frees: bool = False) -> None:
         """Log a settings change requested by `identity`, and wait until it is applied. Raises `CallFailed`.
 
         With `frees`, the change is accepted even with a nearly full disk, because other work is waiting for it.
@@ -165,7 +169,7 @@ class Batcher:
             raise CallFailed(self.refusal)
         now_ns = self._clock_ns()
         callers, duplicate_summary = [LoggedCaller(0, 0, identity, now_ns)], self.duplicates.take()
-        await self._applied(
+        await self._propose_and_wait(
             encode_log_record(
                 RecordKind.CHANGE, b"", timestamp_ns=now_ns, callers=callers, extra=extra, duplicates=duplicate_summary
             )
@@ -177,43 +181,43 @@ class Batcher:
 
         Queued callers get a fault that tells them to refresh the placement or retry.
         """
-        self._replaces = True
+        self._is_replacing_placement = True
         try:
-            self._transfers.give_up_waiting(stale_placement(_MOVING))
-            self.give_up_waiting(_REPLACES)
+            self._transfers.fail_queued(stale_placement(_MOVING_MESSAGE))
+            self.fail_queued(_PLACEMENT_CHANGING_FAULT)
             try:
-                await self.change(extra, identity)
+                await self.log_change(extra, identity)
             except CallFailed as failed:
                 if failed.fault.logged is Logged.NO:
                     raise
-                await self._all_applied()
+                await self._wait_until_all_applied()
         finally:
-            self._replaces = False
+            self._is_replacing_placement = False
 
-    async def _all_applied(self) -> None:
+    async def _wait_until_all_applied(self) -> None:
         """Wait until everything that this leader has proposed is applied.
 
         Raises `CallFailed` if it loses leadership.
         """
         while True:
             try:
-                await self.advance(0)
+                await self.advance_time(0)
             except CallFailed as failed:
                 # the next leader applies the whole log before admitting writes
                 if failed.fault.reason == Reason.NOT_LEADER:
                     raise
-                await asyncio.sleep(AGAIN_S)
+                await asyncio.sleep(APPLY_CHECK_RETRY_S)
             else:
                 return
 
-    def _require_placed(self, caller: Caller) -> None:
+    def _require_current_placement(self, caller: Caller) -> None:
         """Raise `CallFailed` if a request was routed by an outdated placement, or if the placement is being
         replaced.
         """
-        if self._replaces or (caller.epoch is not None and caller.epoch < self.placement_epoch()):
-            raise CallFailed(stale_placement(_MOVING))
+        if self._is_replacing_placement or (caller.epoch is not None and caller.epoch < self.placement_epoch()):
+            raise CallFailed(stale_placement(_MOVING_MESSAGE))
 
-    async def keep(self, texts: Texts, *, frees: bool) -> None:
+    async def log_texts(self, texts: Texts, *, frees: bool) -> None:
         """Log texts and wait until they are applied. Raises `CallFailed`.
 
         `frees` marks texts for steps that release money. A nearly full disk accepts only those, because refused callers
@@ -222,12 +226,12 @@ class Batcher:
         if self.refusal is not None and not (frees and self.refusal.reason == Reason.DISK_NEARLY_FULL):
             raise CallFailed(self.refusal)
         self._texts.put(texts)
-        if self._texts.are_on_their_way(texts):
-            applied = self._texts.ask()
+        if self._texts.any_pending(texts):
+            applied = self._texts.add_waiter()
             self._pump_soon()
             await applied
 
-    async def _applied(self, record: bytes) -> None:
+    async def _propose_and_wait(self, record: bytes) -> None:
         """Propose a record without rows, and return once it is applied; raises `CallFailed`."""
         applied: asyncio.Future[None] = self._loop.create_future()
 
@@ -240,46 +244,52 @@ class Batcher:
                 applied.set_exception(CallFailed(fault))
 
         try:
-            self._flight.propose(Ticket(record, answered, failed))
+            self._proposals.propose(Proposal(record, answered, failed))
         except NotProposed as error:
-            raise CallFailed(self._not_proposed(error)) from error
+            raise CallFailed(self._to_fault(error)) from error
         await applied
 
-    def propose_alone(self, kind: RecordKind, extra: bytes = b"") -> bool:
+    def propose_without_rows(self, kind: RecordKind, extra: bytes = b"") -> bool:
         """Propose a tick or settings record, which has no rows. Return whether the log accepted it."""
         record = encode_log_record(kind, b"", timestamp_ns=self._clock_ns(), callers=[], extra=extra)
         try:
-            self._flight.propose(Ticket(record, _nobody_asked, _nobody_asked))
+            self._proposals.propose(Proposal(record, _ignore_result, _ignore_result))
         except NotProposed as error:
             LOG.info("an empty record was not proposed: %s", error)
             return False
         return True
 
-    def answered(self, answers: Iterable[Answer]) -> None:
+    def deliver_results(self, answers: Iterable[RecordResults]) -> None:
         """Deliver the results of applied records to their callers, ignoring records that other leaders proposed."""
         try:
-            self._flight.answered(answers)
+            self._proposals.deliver_results(answers)
         except Exception as error:
-            self._broke(error)
+            self._stop_on_error(error)
         self._pump()
 
-    def give_up_waiting(self, fault: Fault) -> None:
+    def fail_queued(self, fault: Fault) -> None:
         """Fail every request that is not yet proposed with `fault`, on shutdown or loss of leadership."""
-        held, self._held = self._held, deque()
+        held, self._ready_proposals = self._ready_proposals, deque()
         for proposal in held:
-            proposal.failed(fault)
-        self._texts.give_up_waiting(fault)
-        self.steps.give_up_waiting(fault)
-        self._transfers.give_up_waiting(fault)
+            proposal.on_failure(fault)
+        self._texts.fail_queued(fault)
+        self.steps.fail_queued(fault)
+        self._transfers.fail_queued(fault)
 
-    def give_up_overdue(self, wait_s: float = RECORD_WAIT_S_MAX) -> None:
+    def fail_overdue(self, wait_s: float = RECORD_WAIT_S_MAX) -> None:
         """Fail in-flight records that have had no result for `wait_s` seconds, which frees their capacity."""
-        self._flight.give_up_overdue(wait_s)
+        self._proposals.fail_overdue(wait_s)
 
-    async def drained(self, within_s: float) -> bool:
+    async def wait_until_drained(self, within_s: float) -> bool:
         """Wait until no request is queued or in flight. Return False if that takes longer than `within_s` seconds."""
         deadline_s = self._loop.time() + within_s
-        while self.steps.waits or self._transfers.waits or self._texts.goes_alone or self._held or self.in_flight:
+        while (
+            self.steps.has_pending
+            or self._transfers.has_pending
+            or self._texts.needs_flush
+            or self._ready_proposals
+            or self.in_flight
+        ):
             if self._loop.time() > deadline_s:
                 return False
             await asyncio.sleep(0.005)
@@ -295,53 +305,55 @@ class Batcher:
     def _pump(self) -> None:
         self._pump_due = False
         try:
-            while self._flight.records < self._limits.log_records_in_flight_max:
+            while self._proposals.records < self._limits.log_records_in_flight_max:
                 proposal = self._next_record()
-                if proposal is None or not self._proposed(proposal):
+                if proposal is None or not self._try_propose(proposal):
                     return
         except Exception as error:
-            self._broke(error)
+            self._stop_on_error(error)
 
-    def _broke(self, error: Exception) -> None:
+    def _stop_on_error(self, error: Exception) -> None:
         """End the process after an internal error, so that another replica replaces this broken leader."""
         LOG.exception("the batcher failed")
-        self._failed(EngineStopped(ExitCode.FAILED, f"the batcher failed, which is a bug: {error!r}; restart the node"))
+        self._on_fatal_error(
+            EngineStopped(ExitCode.FAILED, f"the batcher failed, which is a bug: {error!r}; restart the node")
+        )
 
-    def _next_record(self) -> Ticket | None:
+    def _next_record(self) -> Proposal | None:
         """Return the next record to propose: a held-back one, or else a new one.
 
         Texts go first, then steps, then transfers.
         """
-        if not self._held:
+        if not self._ready_proposals:
             proposal = self.steps.next_record() or self._transfers.next_record()
-            if self._texts.waits and (proposal is not None or self._texts.goes_alone):
-                self._held.extend(self._texts.records())
+            if self._texts.has_pending and (proposal is not None or self._texts.needs_flush):
+                self._ready_proposals.extend(self._texts.take_records())
             if proposal is not None:
-                self._held.append(proposal)
-        return self._held.popleft() if self._held else None
+                self._ready_proposals.append(proposal)
+        return self._ready_proposals.popleft() if self._ready_proposals else None
 
     def _keeps_order(self) -> bool:
-        return self.keeps_order(self.steps.are_in_flight)
+        return self.needs_ordered_record(self.steps.are_in_flight)
 
-    def _proposed(self, ticket: Ticket) -> bool:
+    def _try_propose(self, proposal: Proposal) -> bool:
         """Propose a record, and return whether the log accepted it."""
         try:
-            self._flight.propose(ticket)
+            self._proposals.propose(proposal)
         except NotProposed as error:
             if error.full and self.in_flight:
-                self._held.appendleft(ticket)  # retried when the next record completes
+                self._ready_proposals.appendleft(proposal)  # retried when the next record completes
                 return False
-            fault = self._not_proposed(error)
-            ticket.failed(fault)
-            self.give_up_waiting(fault)
+            fault = self._to_fault(error)
+            proposal.on_failure(fault)
+            self.fail_queued(fault)
             return False
         return True
 
-    def _not_proposed(self, refused: NotProposed) -> Fault:
-        if refused.full:
-            return overloaded(str(refused))
-        leader = self._address_of(refused.leader) if refused.leader else ""
-        return unavailable(Reason.NOT_LEADER, str(refused), leader=leader)
+    def _to_fault(self, error: NotProposed) -> Fault:
+        if error.full:
+            return overloaded(str(error))
+        leader = self._address_of(error.leader) if error.leader else ""
+        return unavailable(Reason.NOT_LEADER, str(error), leader=leader)
 
 
 _CHAIN_OPEN: Final = invalid(
@@ -349,9 +361,9 @@ _CHAIN_OPEN: Final = invalid(
     "the last transfer of the batch has the LINKED flag, so its chain has no end: remove the flag",
     field="flags",
 )
-_MOVING: Final = "some accounts are moving to another group; refresh the placement and retry"
-_REPLACES: Final = unavailable(Reason.NOT_READY, "some accounts are moving to another group; retry now")
+_MOVING_MESSAGE: Final = "some accounts are moving to another group; refresh the placement and retry"
+_PLACEMENT_CHANGING_FAULT: Final = unavailable(Reason.NOT_READY, "some accounts are moving to another group; retry now")
 
 
-def _nobody_asked(*_: object) -> None:
+def _ignore_result(*_: object) -> None:
     """Ignore the result of a record that no caller is waiting for."""

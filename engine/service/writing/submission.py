@@ -10,18 +10,18 @@ import msgspec
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.cross_group.step_responses import ON_RECORD, OTHER_CHAIN, StepAnswers
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, StepResponses
 from engine.core.log_record import DUPLICATES, NO_DUPLICATES
 from engine.core.outcomes import ResultFlag
-from engine.core.records import LINKED_BIT, Kind, Words, kinds_of
+from engine.core.records import LINKED_BIT, Kind, Words, extract_kinds
 from engine.replication.interface import ReplicatedLog
-from engine.rpc.faults import Fault, fate_unknown
+from engine.rpc.faults import Fault, outcome_unknown
 
-_FLAGS_AT: Final = 18
-"""Offset of the low byte of the flags in a packed result (`engine.core.batch_io.RESULT`)."""
+_RESULT_FLAGS_OFFSET: Final = 18
+"""Offset of the low byte of the flags in a packed result (`engine.core.batch_io.RESULT_DTYPE`)."""
 _KIND_MASK: Final = np.uint64(0xFF << 16)
 _ACCOUNT_KINDS: Final = np.uint64(Kind.CREATE_ACCOUNT << 16)
 """The lowest record kind that is an account command. Account commands are never linked into chains."""
@@ -67,8 +67,8 @@ class Submission:
     """
 
     __slots__ = (
-        "_cuts",
-        "_words",
+        "_rows",
+        "_split_points",
         "arrived_s",
         "caller",
         "count",
@@ -84,7 +84,7 @@ class Submission:
 
     def __init__(
         self,
-        words: Words,
+        rows: Words,
         caller: Caller,
         done: "asyncio.Future[Submission]",
         *,
@@ -92,15 +92,15 @@ class Submission:
         arrived_s: float,
         deadline_s: float,
     ) -> None:
-        self._words = words
-        self._cuts: npt.NDArray[np.int64] | None = None
-        self.count = len(words)
+        self._rows = rows
+        self._split_points: npt.NDArray[np.int64] | None = None
+        self.count = len(rows)
         self.caller = caller
         self.done = done
         self.first_seen_ns = first_seen_ns
         self.arrived_s = arrived_s
         self.deadline_s = deadline_s
-        self.packed_results = bytearray(self.count * RESULT.itemsize)
+        self.packed_results = bytearray(self.count * RESULT_DTYPE.itemsize)
         """The buffer behind `results`. It holds bytes because NumPy copies a structured dtype field by field."""
         self.missing: list[MissingRows] = []
         self.next_row = 0
@@ -114,22 +114,24 @@ class Submission:
 
     @property
     def results(self) -> npt.NDArray[np.void]:
-        """One `RESULT` per row, shape (n,). Rows without a result are all zeros."""
-        return np.frombuffer(self.packed_results, RESULT)
+        """One `RESULT_DTYPE` per row, shape (n,). Rows without a result are all zeros."""
+        return np.frombuffer(self.packed_results, RESULT_DTYPE)
 
     @property
-    def is_plain(self) -> bool:
+    def has_no_flags(self) -> bool:
         """Whether no result is flagged as in doubt, duplicate or decided by another group. This is the common case."""
         if self.count == 1:
-            return not self.packed_results[_FLAGS_AT]
-        return self.packed_results[_FLAGS_AT :: RESULT.itemsize].count(0) == self.count  # quicker than an array
+            return not self.packed_results[_RESULT_FLAGS_OFFSET]
+        return (
+            self.packed_results[_RESULT_FLAGS_OFFSET :: RESULT_DTYPE.itemsize].count(0) == self.count
+        )  # quicker than an array
 
     @property
-    def has_order(self) -> bool:
+    def needs_ordering(self) -> bool:
         """Whether a row may have to wait for an earlier in-doubt row. Account creation and shared batches never do."""
         if self.count == 1 or self.caller.is_shared:
             return False
-        return int(self._words[0, 15] & _KIND_MASK) >> 16 not in (Kind.CREATE_ACCOUNT, Kind.BUCKET)
+        return int(self._rows[0, 15] & _KIND_MASK) >> 16 not in (Kind.CREATE_ACCOUNT, Kind.BUCKET)
 
     def take(self, rows_max: int) -> tuple[int, int]:
         """Take up to `rows_max` rows for a log record without splitting a chain, and return (first, count).
@@ -137,87 +139,87 @@ class Submission:
         The count is 0 if the next chain does not fit.
         """
         first, last = self.next_row, self.next_row + rows_max
-        self.next_row = self.count if last >= self.count else self._last_cut(last)
+        self.next_row = self.count if last >= self.count else self._last_split_point(last)
         return first, self.next_row - first
 
     def first_chain_rows(self) -> int:
         """Return how many rows the next chain (or single transfer) has."""
-        split_points = self._where_to_cut()
+        split_points = self._get_split_points()
         return int(split_points[np.searchsorted(split_points, self.next_row, "right")]) - self.next_row
 
     def rows_bytes(self, first: int, count: int) -> memoryview:
         """Return the bytes of `count` rows starting at index `first`, without copying."""
-        return self._words[first : first + count].data.cast("B")
+        return self._rows[first : first + count].data.cast("B")
 
-    def give_up(self, fault: Fault) -> int:
+    def fail_unlogged_rows(self, fault: Fault) -> int:
         """Give the rows that are not yet logged a fault, and return their number."""
         rows = self.waiting_rows
         if rows:
             self.missing.append(MissingRows(self.next_row, rows, fault))
             self.next_row = self.count
-        self.settle()
+        self.complete_if_done()
         return rows
 
-    def settle(self) -> None:
+    def complete_if_done(self) -> None:
         """Resolve `done` if no row is queued or in flight."""
         if not self.in_flight and self.next_row == self.count and not self.done.done():
             self.done.set_result(self)
 
-    def take_results(self, first: int, packed: bytes, log_index: int) -> None:
+    def store_results(self, first: int, packed: bytes, log_index: int) -> None:
         """Store the packed results of consecutive rows that were applied at `log_index`."""
-        offset = first * RESULT.itemsize
+        offset = first * RESULT_DTYPE.itemsize
         self.packed_results[offset : offset + len(packed)] = packed
         self.log_index = max(self.log_index, log_index)
         self.in_flight -= 1
-        self.settle()
+        self.complete_if_done()
 
-    def take_over(self, rows: npt.NDArray[np.int64], again: "Submission") -> None:
+    def merge_retry(self, rows: npt.NDArray[np.int64], retry: "Submission") -> None:
         """Copy in the results of `retry`, which resubmitted the rows with these ascending indexes."""
-        self.results[rows] = again.results
+        self.results[rows] = retry.results
         self.missing += [
             MissingRows(int(row), 1, part.fault)
-            for part in again.missing
+            for part in retry.missing
             for row in rows[part.first : part.first + part.rows]
         ]
-        self.log_index = max(self.log_index, again.log_index)
+        self.log_index = max(self.log_index, retry.log_index)
 
-    def miss(self, rows: npt.NDArray[np.int64], fault: Fault) -> None:
+    def fail_rows(self, rows: npt.NDArray[np.int64], fault: Fault) -> None:
         """Replace the results of the rows with these indexes by a fault."""
-        self.results[rows] = np.zeros(1, RESULT)
+        self.results[rows] = np.zeros(1, RESULT_DTYPE)
         self.missing += [MissingRows(int(row), 1, fault) for row in rows]
 
-    def _last_cut(self, row_max: int) -> int:
-        split_points = self._where_to_cut()
+    def _last_split_point(self, row_max: int) -> int:
+        split_points = self._get_split_points()
         offset = int(np.searchsorted(split_points, row_max, "right")) - 1
         return max(self.next_row, int(split_points[offset])) if offset >= 0 else self.next_row
 
-    def _where_to_cut(self) -> npt.NDArray[np.int64]:
+    def _get_split_points(self) -> npt.NDArray[np.int64]:
         """Return the ascending row counts at which a record may end without splitting a chain.
 
         Computed lazily, because most submissions fit in one record.
         """
-        if self._cuts is None:
-            meta, self._cuts = self._words[:, 15], np.arange(1, self.count + 1)
+        if self._split_points is None:
+            meta, self._split_points = self._rows[:, 15], np.arange(1, self.count + 1)
             if np.bitwise_or.reduce(meta) & LINKED_BIT:
                 # In an account command, the same bit is a balance limit flag.
                 linked = (meta & LINKED_BIT) * (meta & _KIND_MASK < _ACCOUNT_KINDS)
-                self._cuts = self._cuts[linked == 0]
-        return self._cuts
+                self._split_points = self._split_points[linked == 0]
+        return self._split_points
 
 
-def ends_in_open_chain(words: Words) -> bool:
+def ends_in_open_chain(rows: Words) -> bool:
     """Return whether the last of the rows, shape (n, 16), is a transfer with the LINKED flag."""
-    meta = words.item(-1, 15)
+    meta = rows.item(-1, 15)
     return bool(meta & int(LINKED_BIT)) and meta & int(_KIND_MASK) < int(_ACCOUNT_KINDS)
 
 
-if RESULT.fields is None or RESULT.fields["flags"][1] != _FLAGS_AT:
+if RESULT_DTYPE.fields is None or RESULT_DTYPE.fields["flags"][1] != _RESULT_FLAGS_OFFSET:
     raise AssertionError("a result's flags have moved")
 
 
 def words_of_results(results: npt.NDArray[np.void]) -> Words:
-    """View results, dtype `RESULT`, shape (n,), as words of shape (n, 3)."""
-    return results.view(np.uint64).reshape(-1, RESULT.itemsize // 8)
+    """View results, dtype `RESULT_DTYPE`, shape (n,), as words of shape (n, 3)."""
+    return results.view(np.uint64).reshape(-1, RESULT_DTYPE.itemsize // 8)
 
 
 # Proposals: log records that are proposed but not yet applied, with the callbacks for their results.
@@ -226,13 +228,13 @@ RECORD_WAIT_S_MAX: Final = 60.0
 """Timeout after which a proposed record without a result is reported as having an unknown outcome."""
 SMALL_RECORDS_IN_FLIGHT_MAX: Final = 1
 """Number of in-flight records from one queue at which a record less than half full must wait."""
-FATE_UNKNOWN: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
+OUTCOME_UNKNOWN_MESSAGE: Final = "the outcome is unknown because the log did not confirm the record; retry the same ids"
 
-Results: TypeAlias = "npt.NDArray[np.void] | StepAnswers"
-"""The results of applying a record: one `RESULT` per row for EVENTS, or one response per step for STEPS."""
+Results: TypeAlias = "npt.NDArray[np.void] | StepResponses"
+"""The results of applying a record: one `RESULT_DTYPE` per row for EVENTS, or one response per step for STEPS."""
 
 
-def goes_now(in_flight: int, waiting: int, target: int) -> bool:
+def should_propose_now(in_flight: int, waiting: int, target: int) -> bool:
     """Return whether a queue should propose a record now: if it is idle, or if the record would be at least half full.
 
     `in_flight` counts the queue's records. `waiting` and `target` must use the same unit.
@@ -243,7 +245,7 @@ def goes_now(in_flight: int, waiting: int, target: int) -> bool:
 NOT_LOGGED: Final = (0, 0)
 
 
-class Answer(NamedTuple):
+class RecordResults(NamedTuple):
     """The results of one applied log record, with its log index and term."""
 
     log_index: int
@@ -251,10 +253,10 @@ class Answer(NamedTuple):
     results: Results
 
 
-class Ticket:
+class Proposal:
     """A log record to propose, with the callbacks for its results or failure."""
 
-    __slots__ = ("answered", "entry", "failed", "proposed_s", "record", "settled")
+    __slots__ = ("entry", "on_applied", "on_failure", "proposed_s", "record", "settled")
 
     def __init__(
         self, record: bytes, answered: Callable[[int, Results], None], failed: Callable[[Fault], None]
@@ -267,70 +269,72 @@ class Ticket:
         """The encoded record. It is cleared after the log has accepted it."""
         self.entry = NOT_LOGGED
         """Log index and term, once the log has taken it."""
-        self.answered = answered
-        self.failed = failed
+        self.on_applied = answered
+        self.on_failure = failed
         self.proposed_s = 0.0
         self.settled = False
 
 
-class Flight:
+class ProposalTracker:
     """Tracks a leader's proposed records until each is applied or lost. Use it only on the event loop."""
 
-    def __init__(self, log: ReplicatedLog, loop: asyncio.AbstractEventLoop, landed: Callable[[], None]) -> None:
+    def __init__(
+        self, log: ReplicatedLog, loop: asyncio.AbstractEventLoop, on_capacity_freed: Callable[[], None]
+    ) -> None:
         """Start empty. `on_capacity_freed` is called after a record was lost or timed out."""
-        self._log, self._loop, self._landed = log, loop, landed
-        self._tickets: deque[Ticket] = deque()
-        self._by_entry: dict[tuple[int, int], Ticket] = {}
+        self._log, self._loop, self._on_capacity_freed = log, loop, on_capacity_freed
+        self._proposals: deque[Proposal] = deque()
+        self._by_entry: dict[tuple[int, int], Proposal] = {}
         self.records = 0
         """The number of records that are proposed but not yet applied."""
-        self.alone: Callable[[bytes], None] = _nobody
+        self.preload: Callable[[bytes], None] = _skip_preload
         """Callback that receives a record that is the only one in flight, after the log has sent and written it."""
 
-    def propose(self, ticket: Ticket) -> None:
+    def propose(self, proposal: Proposal) -> None:
         """Hand a record to the log; raises `NotProposed`."""
 
         def proposed(log_index: int | None) -> None:
-            if log_index is None and not ticket.settled:
-                self._settle(ticket)
-                ticket.failed(fate_unknown(FATE_UNKNOWN))
-                self._landed()
+            if log_index is None and not proposal.settled:
+                self._settle(proposal)
+                proposal.on_failure(outcome_unknown(OUTCOME_UNKNOWN_MESSAGE))
+                self._on_capacity_freed()
 
-        ticket.proposed_s = self._loop.time()
-        ticket.entry = self._log.propose(ticket.record, proposed)
-        self._by_entry[ticket.entry] = ticket
+        proposal.proposed_s = self._loop.time()
+        proposal.entry = self._log.propose(proposal.record, proposed)
+        self._by_entry[proposal.entry] = proposal
         self.records += 1
-        self._tickets.append(ticket)
-        while self._tickets[0].settled:
-            self._tickets.popleft()
+        self._proposals.append(proposal)
+        while self._proposals[0].settled:
+            self._proposals.popleft()
         if self.records == 1:
-            self._loop.call_soon(self.alone, ticket.record)
-        ticket.record = b""  # the log has it
+            self._loop.call_soon(self.preload, proposal.record)
+        proposal.record = b""  # the log has it
 
-    def answered(self, answers: Iterable[Answer]) -> None:
+    def deliver_results(self, answers: Iterable[RecordResults]) -> None:
         """Pass the results of applied records to their proposals, ignoring records that other leaders proposed."""
         for log_index, term, results in answers:
             proposal = self._by_entry.get((log_index, term))
             if proposal is not None:
                 self._settle(proposal)
-                proposal.answered(log_index, results)
+                proposal.on_applied(log_index, results)
 
-    def give_up_overdue(self, wait_s: float) -> None:
+    def fail_overdue(self, wait_s: float) -> None:
         """Fail proposals that have had no result for `wait_s` seconds, with an unknown outcome."""
         overdue_s = self._loop.time() - wait_s
-        while self._tickets and (self._tickets[0].settled or self._tickets[0].proposed_s < overdue_s):
-            proposal = self._tickets.popleft()
+        while self._proposals and (self._proposals[0].settled or self._proposals[0].proposed_s < overdue_s):
+            proposal = self._proposals.popleft()
             if not proposal.settled:
                 self._settle(proposal)
-                proposal.failed(fate_unknown(FATE_UNKNOWN))
-                self._landed()
+                proposal.on_failure(outcome_unknown(OUTCOME_UNKNOWN_MESSAGE))
+                self._on_capacity_freed()
 
-    def _settle(self, ticket: Ticket) -> None:
-        ticket.settled = True
-        del self._by_entry[ticket.entry]
+    def _settle(self, proposal: Proposal) -> None:
+        proposal.settled = True
+        del self._by_entry[proposal.entry]
         self.records -= 1
 
 
-def _nobody(_: bytes) -> None:
+def _skip_preload(_: bytes) -> None:
     """Do nothing. This is the default preload callback."""
 
 
@@ -348,7 +352,7 @@ class DuplicateTally:
     def __init__(self) -> None:
         self._since_ns = self._count = 0
 
-    def answered(self, count: int, now_ns: int) -> None:
+    def add(self, count: int, now_ns: int) -> None:
         """Add `count` duplicates answered at `now_ns`, which must not precede any applied record."""
         if count and not self._count:
             self._since_ns = now_ns
@@ -362,27 +366,27 @@ class DuplicateTally:
         return summary
 
 
-def duplicates_among(words: Words, results: npt.NDArray[np.void]) -> int:
+def count_duplicate_transfers(rows: Words, results: npt.NDArray[np.void]) -> int:
     """Count the transfers in a batch, shape (n, 16), whose results are replays of stored outcomes."""
     is_replayed = results["flags"] & ResultFlag.REPLAYED != 0
-    return int(np.count_nonzero(is_replayed & (kinds_of(words[:, 15]) < Kind.CREATE_ACCOUNT)))
+    return int(np.count_nonzero(is_replayed & (extract_kinds(rows[:, 15]) < Kind.CREATE_ACCOUNT)))
 
 
-def reserved_before(record: StepRecord, answers: npt.NDArray[np.void], group: int) -> int:
+def count_duplicate_prepares(record: StepRecord, answers: npt.NDArray[np.void], group: int) -> int:
     """Count the duplicate cross-group transfers among a record's steps, given their responses.
 
     Every participant except the coordinator receives a RESERVE step, and the lowest-numbered one counts the transfer. A
     retried dependent transfer may have a different plan, and is then not counted.
     """
-    steps, same = record.steps, answers["flags"] & (ON_RECORD | OTHER_CHAIN) == ON_RECORD
+    steps, same = record.steps, answers["flags"] & (ON_RECORD | OTHER_TRANSACTION) == ON_RECORD
     repeated = steps[same & (steps["step"] == Step.RESERVE) & (answers["state"] != State.NONE)]
     return sum(
         int(step_entry["legs"])
         for step_entry in repeated
-        if step_entry["legs"] == 1 or _first_other(record, step_entry) == group
+        if step_entry["legs"] == 1 or _first_participant(record, step_entry) == group
     )
 
 
-def _first_other(record: StepRecord, step: np.void) -> int:
+def _first_participant(record: StepRecord, step: np.void) -> int:
     sides = record.sides[step["first_row"] : step["first_row"] + step["rows"]]
     return int(sides[sides != step["decider"]].min())

@@ -21,23 +21,23 @@ from engine.core.log_record import (
     HEADER_BYTES,
     RULES_6,
     RULES_7,
-    WITH_LIMITS,
+    VELOCITY_LIMITS_VERSION,
     RecordKind,
     encode_log_record,
 )
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.records import RECORD_BYTES, Words, as_words
 from engine.core.velocity_limits import has_exempt_row
-from engine.rpc.faults import CallFailed, Fault, deadline_passed, fate_unknown, overloaded
+from engine.rpc.faults import CallFailed, Fault, deadline_passed, outcome_unknown, overloaded
 from engine.service.writing.submission import (
     Caller,
     DuplicateTally,
     MissingRows,
     Priority,
+    Proposal,
     Results,
     Submission,
-    Ticket,
-    goes_now,
+    should_propose_now,
 )
 
 # Admission control: one queue for live posts and one for bulk, with a shared size limit.
@@ -60,7 +60,7 @@ class AdmissionQueue:
         self._bytes_max = bytes_max
         self._age_s_max = age_s_max
         self._live_rows_max = live_rows_max
-        self._live_firsts = 0
+        self._live_first_streak = 0
         self.waiting_rows = 0
         self.refused_rows = 0
         """The total number of rows in submissions that were refused at admission."""
@@ -97,10 +97,10 @@ class AdmissionQueue:
     def queues_in_turn(self) -> "tuple[deque[Submission], deque[Submission]]":
         """Return the queues in the order in which the next log record is filled from them."""
         if self.live and self.bulk:
-            if self._live_firsts >= LIVE_RECORDS_PER_BULK_RECORD:
-                self._live_firsts = 0
+            if self._live_first_streak >= LIVE_RECORDS_PER_BULK_RECORD:
+                self._live_first_streak = 0
                 return self.bulk, self.live
-            self._live_firsts += 1
+            self._live_first_streak += 1
         return self.live, self.bulk
 
     def drain(self) -> list[Submission]:
@@ -117,19 +117,19 @@ class AdmissionQueue:
 # Without a delay, callers would split into two alternating sets and need twice as many records. If callers usually
 # return quickly, queued rows therefore wait briefly to share a record with them.
 
-WAIT_SHARE: Final = 0.5
+WAIT_FRACTION: Final = 0.5
 """Longest wait for returning callers, as a fraction of the previous record's duration."""
 WAIT_S_MIN: Final = 0.001
 """Shortest useful wait for returning callers, because event loop timers are no more precise."""
 WAIT_S_MAX: Final = 0.02
 """Upper bound on the wait for returning callers."""
-RETURN_SHARE_MIN: Final = 0.5
+RETURN_RATE_MIN: Final = 0.5
 """Fraction of answered rows that must usually be followed by new rows in time for the wait to be worthwhile."""
-USUAL_RECORDS: Final = 8
+AVERAGING_WINDOW_RECORDS: Final = 8
 """Approximate number of records over which the return rate is averaged."""
 
 
-class Returning:
+class ReturningCallerPredictor:
     """Predicts whether just-answered callers will soon post again, using row counts as a proxy.
 
     Use it only on the event loop.
@@ -138,42 +138,44 @@ class Returning:
     def __init__(self, loop: asyncio.AbstractEventLoop, wake: Callable[[], None]) -> None:
         """Start with no history. `wake` is called when a wait for returning callers times out."""
         self._loop, self._wake = loop, wake
-        self._usual = 0.0
+        self._return_rate = 0.0
         """Moving average of the fraction of answered rows that are followed by new rows in time."""
-        self._answered = self._came = 0
+        self._answered_rows = self._arrived_rows = 0
         self._until_s = 0.0
         self._timer: asyncio.TimerHandle | None = None
 
-    def answered(self, rows: int, took_s: float) -> None:
+    def record_answered(self, rows: int, duration_s: float) -> None:
         """Start a new observation window after the only record in flight was answered."""
-        if self._answered:
-            self._usual += (min(self._came / self._answered, 1.0) - self._usual) / USUAL_RECORDS
-        wait_s = min(WAIT_SHARE * took_s, WAIT_S_MAX)
-        self._answered, self._came = (rows if wait_s >= WAIT_S_MIN else 0), 0
+        if self._answered_rows:
+            self._return_rate += (
+                min(self._arrived_rows / self._answered_rows, 1.0) - self._return_rate
+            ) / AVERAGING_WINDOW_RECORDS
+        wait_s = min(WAIT_FRACTION * duration_s, WAIT_S_MAX)
+        self._answered_rows, self._arrived_rows = (rows if wait_s >= WAIT_S_MIN else 0), 0
         self._until_s = self._loop.time() + wait_s
 
-    def came(self, rows: int) -> None:
+    def record_arrival(self, rows: int) -> None:
         """Count newly queued rows if they arrived within the observation window."""
-        if self._answered and self._loop.time() <= self._until_s:
-            self._came += rows
+        if self._answered_rows and self._loop.time() <= self._until_s:
+            self._arrived_rows += rows
 
-    def are_due(self) -> bool:
+    def should_wait(self) -> bool:
         """Return whether queued rows should wait for returning callers, and set a wake-up timer if so."""
-        if self._usual < RETURN_SHARE_MIN or self._came >= self._usual * self._answered:
+        if self._return_rate < RETURN_RATE_MIN or self._arrived_rows >= self._return_rate * self._answered_rows:
             return False
         left_s = self._until_s - self._loop.time()
         if left_s <= 0.0:
             return False
         if self._timer is None:
-            self._timer = self._loop.call_later(left_s, self._is_over)
+            self._timer = self._loop.call_later(left_s, self._on_timeout)
         return True
 
-    def _is_over(self) -> None:
+    def _on_timeout(self) -> None:
         self._timer = None
         self._wake()
 
 
-BULK_RECORDS_TOGETHER: Final = 4
+BULK_TARGET_MULTIPLIER: Final = 4
 """Size of a record under a bulk-only backlog, as a multiple of the normal target.
 
 Larger records cost less per row, and no live post is waiting.
@@ -191,7 +193,7 @@ _DEADLINE_PASSED: Final = "the deadline passed while the request waited to be lo
 _NOT_ANSWERED: Final = "no answer before the deadline; retry the same ids"
 
 
-class Part(msgspec.Struct, frozen=True):
+class SubmissionSlice(msgspec.Struct, frozen=True):
     """A run of a submission's rows within one log record."""
 
     submission: Submission
@@ -217,8 +219,8 @@ class TransferQueue:
     ) -> None:
         """Set up empty queues.
 
-        `clock_ns` is the leader's clock (UTC). `wake` is called when a timer may have made a record due. `keeps_order`
-        reports whether the next record must keep each call's rows in order.
+        `clock_ns` is the leader's clock (UTC). `wake` is called when a timer may have made a record due.
+        `needs_ordered_record` reports whether the next record must keep each call's rows in order.
         """
         self._keeps_order = keeps_order
         self._clock_ns, self._loop, self._duplicates = clock_ns, loop, duplicates
@@ -228,11 +230,11 @@ class TransferQueue:
             live_rows_max=limits.live_batch_transfers_max,
         )
         self._rows_target = max(1, limits.log_record_bytes_target // RECORD_BYTES)
-        bulk_rows = min(BULK_RECORDS_TOGETHER * self._rows_target, LOG_RECORD_ROWS_MAX // 2)
+        bulk_rows = min(BULK_TARGET_MULTIPLIER * self._rows_target, LOG_RECORD_ROWS_MAX // 2)
         self._backlog_rows_target = max(self._rows_target, bulk_rows)
         self._rows_in_flight_max = limits.log_records_in_flight_max * self._rows_target
         self._in_flight = self._rows_in_flight = 0
-        self._returning = Returning(loop, wake)
+        self._returning = ReturningCallerPredictor(loop, wake)
         self._alone_since_s = 0.0
         """The time at which a record was last filled while no other record was in flight."""
         self._is_in_order: bool | None = None
@@ -254,19 +256,19 @@ class TransferQueue:
         return self._queue.refused_rows
 
     @property
-    def waits(self) -> bool:
+    def has_pending(self) -> bool:
         """Whether any submission is waiting to be logged."""
         return bool(self._queue)
 
-    def admit(self, words: Words, caller: Caller, deadline_s: float) -> Submission:
+    def admit(self, rows: Words, caller: Caller, deadline_s: float) -> Submission:
         """Queue rows as a submission. Raises `CallFailed` (RESOURCE_EXHAUSTED) if the queue is too large or too old."""
         done: asyncio.Future[Submission] = self._loop.create_future()
         now_s = self._loop.time()
         submission = Submission(
-            words, caller, done, first_seen_ns=self._clock_ns(), arrived_s=now_s, deadline_s=deadline_s
+            rows, caller, done, first_seen_ns=self._clock_ns(), arrived_s=now_s, deadline_s=deadline_s
         )
         self._queue.admit(submission, now_s)
-        self._returning.came(submission.count)
+        self._returning.record_arrival(submission.count)
         return submission
 
     def expire(self, submission: Submission) -> None:
@@ -274,16 +276,16 @@ class TransferQueue:
         if submission.done.done():
             return
         if submission.waiting_rows == submission.count:
-            self._queue.waiting_rows -= submission.give_up(deadline_passed(_DEADLINE_PASSED))
+            self._queue.waiting_rows -= submission.fail_unlogged_rows(deadline_passed(_DEADLINE_PASSED))
         else:
-            submission.done.set_exception(CallFailed(fate_unknown(_NOT_ANSWERED)))
+            submission.done.set_exception(CallFailed(outcome_unknown(_NOT_ANSWERED)))
 
-    def next_record(self) -> Ticket | None:
+    def next_record(self) -> Proposal | None:
         """Build the next record, or return None if no record is due."""
         queue = self._queue
         while (queue.live or queue.bulk) and self._is_ready():
-            parts: list[Part] = []
-            rows, target, self._is_in_order = 0, self._rows_of_next(), None
+            parts: list[SubmissionSlice] = []
+            rows, target, self._is_in_order = 0, self._next_rows_target(), None
             for submissions in queue.queues_in_turn():
                 rows = self._fill(submissions, parts, rows, target) if submissions else rows
             if parts:  # empty if every queued submission had expired
@@ -291,15 +293,15 @@ class TransferQueue:
                     self._alone_since_s = self._loop.time()
                 self._in_flight += 1
                 self._rows_in_flight += rows
-                return Ticket(
-                    self._encode(parts), partial(self._answered, parts, rows), partial(self._lost, parts, rows)
+                return Proposal(
+                    self._encode(parts), partial(self._on_applied, parts, rows), partial(self._on_lost, parts, rows)
                 )
         return None
 
-    def give_up_waiting(self, fault: Fault) -> None:
+    def fail_queued(self, fault: Fault) -> None:
         """Fail the unlogged rows of every queued submission with `fault`."""
         for submission in self._queue.drain():
-            submission.give_up(fault)
+            submission.fail_unlogged_rows(fault)
 
     def _is_ready(self) -> bool:
         """Return whether a record should be proposed now.
@@ -309,16 +311,16 @@ class TransferQueue:
         if not self._queue.live and self._rows_in_flight >= self._rows_in_flight_max:
             return False
         waiting = self._queue.waiting_rows
-        if not self._in_flight and waiting < self._rows_target and self._returning.are_due():
+        if not self._in_flight and waiting < self._rows_target and self._returning.should_wait():
             return False
-        return goes_now(self._in_flight, waiting, self._rows_target)
+        return should_propose_now(self._in_flight, waiting, self._rows_target)
 
-    def _rows_of_next(self) -> int:
+    def _next_rows_target(self) -> int:
         """Return how many rows make the next record full."""
         is_backlog = self._queue.waiting_rows >= BACKLOG_RECORDS * self._rows_target and not self._queue.live
         return self._backlog_rows_target if is_backlog else self._rows_target
 
-    def _fill(self, submissions: "deque[Submission]", parts: list[Part], rows: int, target: int) -> int:
+    def _fill(self, submissions: "deque[Submission]", parts: list[SubmissionSlice], rows: int, target: int) -> int:
         """Move rows from one queue into `parts` until the record is full, and return the record's row count."""
         now_s = self._loop.time()
         while submissions and rows < target and len(parts) < LOG_RECORD_CALLERS_MAX:
@@ -326,13 +328,13 @@ class TransferQueue:
             if now_s >= submission.deadline_s or submission.done.done():
                 # Expired work is not logged. Check `done` too, because the expiry timer may fire slightly before the
                 # deadline.
-                self._queue.waiting_rows -= submission.give_up(deadline_passed(_DEADLINE_PASSED))
+                self._queue.waiting_rows -= submission.fail_unlogged_rows(deadline_passed(_DEADLINE_PASSED))
                 submissions.popleft()
                 continue
             rows_max = _rows_max(len(parts) + 1)
             if rows >= rows_max:
                 return target
-            room, is_in_order = min(target, rows_max) - rows, self._goes_in_order(submission)
+            room, is_in_order = min(target, rows_max) - rows, self._must_keep_order(submission)
             if is_in_order and (room := submission.waiting_rows) > min(target, rows_max - rows) and rows:
                 return target  # start a new record, or the rows in this one would wait for the whole call
             first, taken = submission.take(room)
@@ -340,7 +342,7 @@ class TransferQueue:
                 if rows and rows + submission.first_chain_rows() > rows_max:
                     return target
                 first, taken = submission.take(submission.first_chain_rows())
-            parts.append(Part(submission, first, rows, taken, is_in_order))
+            parts.append(SubmissionSlice(submission, first, rows, taken, is_in_order))
             submission.in_flight += 1
             self._queue.waiting_rows -= taken
             rows += taken
@@ -348,14 +350,14 @@ class TransferQueue:
                 submissions.popleft()
         return rows
 
-    def _goes_in_order(self, submission: Submission) -> bool:
-        if not submission.has_order:
+    def _must_keep_order(self, submission: Submission) -> bool:
+        if not submission.needs_ordering:
             return False
         if self._is_in_order is None:
             self._is_in_order = self._keeps_order()
         return self._is_in_order
 
-    def _encode(self, parts: list[Part]) -> bytes:
+    def _encode(self, parts: list[SubmissionSlice]) -> bytes:
         pieces = [part.submission.rows_bytes(part.first_row, part.rows) for part in parts]
         callers = [
             RecordCaller(
@@ -370,7 +372,9 @@ class TransferQueue:
         ]
         rows = pieces[0] if len(pieces) == 1 else b"".join(pieces)
         duplicate_summary = self._duplicates.take()
-        version = WITH_LIMITS if any(part.submission.caller.names_limits for part in parts) else FORMAT_VERSION
+        version = (
+            VELOCITY_LIMITS_VERSION if any(part.submission.caller.names_limits for part in parts) else FORMAT_VERSION
+        )
         if self._is_in_order and any(part.is_in_order for part in parts):
             version = RULES_6
         if has_exempt_row(as_words(rows)):
@@ -386,24 +390,24 @@ class TransferQueue:
 
     # Callbacks for applied and lost records.
 
-    def _answered(self, parts: list[Part], rows: int, log_index: int, results: Results) -> None:
-        self._landed(rows)
+    def _on_applied(self, parts: list[SubmissionSlice], rows: int, log_index: int, results: Results) -> None:
+        self._release_capacity(rows)
         if not self._in_flight:
-            self._returning.answered(rows, self._loop.time() - self._alone_since_s)
+            self._returning.record_answered(rows, self._loop.time() - self._alone_since_s)
         if isinstance(results, np.ndarray):
             for part in parts:
                 packed = results[part.record_row : part.record_row + part.rows].tobytes()
-                part.submission.take_results(part.first_row, packed, log_index)
+                part.submission.store_results(part.first_row, packed, log_index)
 
-    def _lost(self, parts: list[Part], rows: int, fault: Fault) -> None:
-        self._landed(rows)
+    def _on_lost(self, parts: list[SubmissionSlice], rows: int, fault: Fault) -> None:
+        self._release_capacity(rows)
         for part in parts:
             submission = part.submission
             submission.missing.append(MissingRows(part.first_row, part.rows, fault))
             submission.in_flight -= 1
-            submission.settle()
+            submission.complete_if_done()
 
-    def _landed(self, rows: int) -> None:
+    def _release_capacity(self, rows: int) -> None:
         self._in_flight -= 1
         self._rows_in_flight -= rows
 

@@ -32,7 +32,7 @@ SECURE_FILE: Final = "secure"
 MANIFEST_VERSION: Final = 1
 
 
-class Part(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class BlockFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """One file of journal blocks in an archive."""
 
     name: str
@@ -44,7 +44,7 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """The manifest's description of one group's archived journal, which is complete from the first block."""
 
     group: int
-    parts: tuple[Part, ...] = ()
+    parts: tuple[BlockFile, ...] = ()
     log_index: int = 0
     """The log index of the last archived block. `term`, `position` and `hash` describe the same block."""
     term: int = 0
@@ -68,7 +68,7 @@ class ArchivedGroup(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omi
     """For a group that resharding added, the time of the cutover that gave it accounts."""
 
 
-class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class ArchiveManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The list of an archive's contents: the cluster id and the archived journal of each group."""
 
     cluster_id: str
@@ -86,22 +86,22 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         """The latest time up to which every group's journal is archived."""
         return min((group.last_ns for group in self.groups), default=0)
 
-    def serving_at(self, time_ns: int) -> "Manifest":
+    def with_groups_serving_at(self, time_ns: int) -> "ArchiveManifest":
         """Return a copy of the manifest without the groups that had no accounts yet at `time_ns`."""
-        return self.of([group.group for group in self.groups if group.own_ns <= time_ns])
+        return self.with_groups([group.group for group in self.groups if group.own_ns <= time_ns])
 
-    def of(self, groups: Collection[int]) -> "Manifest":
+    def with_groups(self, groups: Collection[int]) -> "ArchiveManifest":
         """Return a copy of the manifest that lists only the given groups."""
         return msgspec.structs.replace(self, groups=tuple(group for group in self.groups if group.group in groups))
 
-    def added_to(self, known: Collection[int]) -> ArchivedGroup | None:
+    def first_unknown_group(self, known_groups: Collection[int]) -> ArchivedGroup | None:
         """Return the earliest group that resharding added and that is not in `known_groups`, or None if there
         is none.
         """
-        added = [group for group in self.groups if group.path and group.group not in known]
+        added = [group for group in self.groups if group.path and group.group not in known_groups]
         return min(added, key=lambda group: group.own_ns, default=None)
 
-    def whole_at(self, time_ns: int) -> int:
+    def last_consistent_time(self, time_ns: int) -> int:
         """Return the latest time up to `time_ns` at which no group had applied a step that another group had not logged
         yet.
 
@@ -115,7 +115,7 @@ class Manifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             time_ns = first_ns - 1
 
 
-class _Sealed(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class _SealedManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The contents of the manifest file: the encoded manifest and its BLAKE3 digest."""
 
     blake3: str
@@ -132,39 +132,41 @@ def is_secure(folder: Path) -> bool:
     return (folder / SECURE_FILE).exists()
 
 
-def read_manifest(folder: Path) -> Manifest:
+def read_manifest(folder: Path) -> ArchiveManifest:
     """Read and verify an archive's manifest. Raises `EngineStopped`."""
     path = folder / MANIFEST_FILE
     require(path.is_file(), ExitCode.DATA_MISSING, f"{folder} holds no archive: name the folder given to `backup`")
     try:
-        sealed = msgspec.json.decode(path.read_bytes(), type=_Sealed)
+        sealed = msgspec.json.decode(path.read_bytes(), type=_SealedManifest)
         if sealed.blake3 == blake3(sealed.archive).hexdigest():
-            return msgspec.json.decode(sealed.archive, type=Manifest)
+            return msgspec.json.decode(sealed.archive, type=ArchiveManifest)
         reason = "its digest does not match"
     except (msgspec.MsgspecError, UnicodeDecodeError, OSError) as error:
         reason = str(error)
     raise EngineStopped(ExitCode.DATA_DAMAGED, f"{path} is damaged or of a later version ({reason}): use another copy")
 
 
-def write_manifest(folder: Path, manifest: Manifest) -> None:
+def write_manifest(folder: Path, manifest: ArchiveManifest) -> None:
     """Replace an archive's manifest atomically and durably."""
     data = msgspec.json.encode(manifest)
-    write_durably(folder / MANIFEST_FILE, msgspec.json.encode(_Sealed(blake3(data).hexdigest(), msgspec.Raw(data))))
+    write_durably(
+        folder / MANIFEST_FILE, msgspec.json.encode(_SealedManifest(blake3(data).hexdigest(), msgspec.Raw(data)))
+    )
 
 
-def joined(spans: tuple[tuple[int, int], ...], new: tuple[int, int] | None) -> tuple[tuple[int, int], ...]:
+def append_span(spans: tuple[tuple[int, int], ...], new_span: tuple[int, int] | None) -> tuple[tuple[int, int], ...]:
     """Append a time span to ascending spans, merging it with the last if they overlap.
 
     It must not start before them.
     """
-    if new is None:
+    if new_span is None:
         return spans
-    if spans and new[0] <= spans[-1][1]:
-        return (*spans[:-1], (spans[-1][0], max(spans[-1][1], new[1])))
-    return (*spans, new)
+    if spans and new_span[0] <= spans[-1][1]:
+        return (*spans[:-1], (spans[-1][0], max(spans[-1][1], new_span[1])))
+    return (*spans, new_span)
 
 
-def folder_of(archive: Path, group: int) -> Path:
+def group_folder(archive: Path, group: int) -> Path:
     """Return the folder that holds one group's files within an archive."""
     return archive / f"group-{group}"
 
@@ -175,15 +177,15 @@ def folder_of(archive: Path, group: int) -> Path:
 # additional points in time, only an independent copy.
 
 NS_PER_S: Final = 10**9
-NAME: Final = "%Y-%m-%dT%H%M%SZ"
+ARCHIVE_NAME_FORMAT: Final = "%Y-%m-%dT%H%M%SZ"
 
 
-def archives_in(folder: Path) -> dict[Path, int]:
+def list_archives(folder: Path) -> dict[Path, int]:
     """Return the archives inside a folder, oldest first, each with its start time in ns UTC."""
     archives = {}
     for path in sorted(folder.iterdir()) if folder.is_dir() else ():
         try:
-            started_at = time.strptime(path.name, NAME)
+            started_at = time.strptime(path.name, ARCHIVE_NAME_FORMAT)
         except ValueError:
             continue
         if is_archive(path):
@@ -198,4 +200,4 @@ def newest_archive(folder: Path) -> Path:
     """
     if is_archive(folder):
         return folder
-    return next((archive for archive in reversed(archives_in(folder)) if read_manifest(archive).groups), folder)
+    return next((archive for archive in reversed(list_archives(folder)) if read_manifest(archive).groups), folder)

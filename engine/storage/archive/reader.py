@@ -11,12 +11,12 @@ import numpy.typing as npt
 from engine.core.bounds import GROUPS_MAX
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.log_record import RecordKind, kind_of
-from engine.core.records import LAST, Kind, Words, kinds_of
+from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.records import LAST_WORD, Kind, Words, extract_kinds
 from engine.exit_codes import EngineStopped, ExitCode, require
-from engine.formatting import time_text
-from engine.storage.archive.manifest import ArchivedGroup, Manifest, Part, folder_of
-from engine.storage.archive.tail import Logged, Tails, cut_by, read_tail, record_of
+from engine.formatting import format_timestamp
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, BlockFile, group_folder
+from engine.storage.archive.tail import TailRecord, Tails, decode_cutover, decode_tail_record, read_tail
 from engine.storage.journal.block import (
     HEADER_BYTES,
     BlockDamaged,
@@ -26,106 +26,108 @@ from engine.storage.journal.block import (
     peek_header,
     peek_length,
 )
-from engine.storage.journal.journal import Head
-from engine.storage.journal.step_rows import brings_time, steps_of_block, times_brought
+from engine.storage.journal.journal import JournalHead
+from engine.storage.journal.step_rows import carries_remote_time, decode_block_steps, read_remote_times
 
-Blocks: TypeAlias = Iterator[tuple[BlockHeader, bytes]]
-_USE_ANOTHER: Final = "use another copy of the archive"
+BlockIterator: TypeAlias = Iterator[tuple[BlockHeader, bytes]]
+_USE_ANOTHER_COPY: Final = "use another copy of the archive"
 
 
-def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> Blocks:
+def read_blocks(archive: Path, group: ArchivedGroup, until_ns: int | None = None) -> BlockIterator:
     """Yield a group's verified blocks up to `until_ns`, or all if it is None. Raises `EngineStopped(DATA_DAMAGED)`."""
-    previous_head, previous_ns = Head(), 0
+    previous_head, previous_ns = JournalHead(), 0
     for part in group.parts:
-        path = folder_of(archive, group.group) / part.name
+        path = group_folder(archive, group.group) / part.name
         try:
-            for data in _pieces(path, part, previous_head):
-                header = follows(data, previous_head, path)
+            for data in _read_file_blocks(path, part, previous_head):
+                header = verify_next_block(data, previous_head, path)
                 if until_ns is not None and header.timestamp_ns > until_ns:
                     return
-                previous_head = head_behind(header)
+                previous_head = head_after_block(header)
                 previous_ns = header.timestamp_ns
                 yield header, data
         except EngineStopped as error:
-            raise with_moment(error, previous_ns) from error
-    expected_head = Head(group.log_index, group.term, group.position, bytes.fromhex(group.hash))
+            raise add_restore_hint(error, previous_ns) from error
+    expected_head = JournalHead(group.log_index, group.term, group.position, bytes.fromhex(group.hash))
     require(
         previous_head == expected_head,
         ExitCode.DATA_DAMAGED,
         f"the archived journal of group {group.group} ends at log index {previous_head.log_index}, the manifest says "
-        f"{expected_head.log_index}: {_USE_ANOTHER}",
+        f"{expected_head.log_index}: {_USE_ANOTHER_COPY}",
     )
 
 
-def follows(data: bytes | memoryview, before: Head, place: object) -> BlockHeader:
+def verify_next_block(data: bytes | memoryview, previous_head: JournalHead, location: object) -> BlockHeader:
     """Verify that a block is intact and directly follows `previous_head`, and return its header.
 
     Raises `EngineStopped(DATA_DAMAGED)`, whose message names `location`.
     """
     try:
-        header = check_block(data, before.hash)
-        if header.first_position != before.next_position or header.log_index <= before.log_index:
+        header = check_block(data, previous_head.hash)
+        if header.first_position != previous_head.next_position or header.log_index <= previous_head.log_index:
             raise BlockDamaged("its position or its log index does not follow the one before")
     except BlockDamaged as error:
-        raise _damaged(place, before, str(error)) from error
+        raise _build_damaged_error(location, previous_head, str(error)) from error
     return header
 
 
-def head_behind(header: BlockHeader) -> Head:
+def head_after_block(header: BlockHeader) -> JournalHead:
     """Return the head of a journal whose last block has this header."""
-    return Head(header.log_index, header.term, header.end_position, header.hash)
+    return JournalHead(header.log_index, header.term, header.end_position, header.hash)
 
 
-def _pieces(path: Path, part: Part, before: Head) -> Iterator[bytes]:
+def _read_file_blocks(path: Path, part: BlockFile, previous_head: JournalHead) -> Iterator[bytes]:
     """Yield the encoded blocks of one archive file, without verifying their hashes."""
     bytes_left = part.bytes
     try:
         with path.open("rb") as file:
             while bytes_left:
-                data = _next_block(file, bytes_left)
+                data = _read_next_block(file, bytes_left)
                 bytes_left -= len(data)
                 yield data
     except OSError as error:
-        raise _damaged(path, before, f"it cannot be read: {error.strerror or error}") from error
+        raise _build_damaged_error(path, previous_head, f"it cannot be read: {error.strerror or error}") from error
     except BlockDamaged as error:
-        raise _damaged(path, before, f"{part.bytes - bytes_left} bytes are intact, and then {error}") from error
+        raise _build_damaged_error(
+            path, previous_head, f"{part.bytes - bytes_left} bytes are intact, and then {error}"
+        ) from error
 
 
-def _next_block(file: IO[bytes], left: int) -> bytes:
+def _read_next_block(file: IO[bytes], bytes_left: int) -> bytes:
     header_bytes = file.read(HEADER_BYTES)
     size = peek_header(header_bytes).block_bytes
-    if size > left:
-        raise BlockDamaged(f"a block claims {size} bytes, but only {left} are left")
+    if size > bytes_left:
+        raise BlockDamaged(f"a block claims {size} bytes, but only {bytes_left} are left")
     data = header_bytes + file.read(size - HEADER_BYTES)
     if len(data) < size:
         raise BlockDamaged("the file ends within a block")
     return data
 
 
-def with_moment(damaged: EngineStopped, before_ns: int) -> EngineStopped:
+def add_restore_hint(error: EngineStopped, last_intact_ns: int) -> EngineStopped:
     """Add to a damage error the latest time that can still be restored, which is just before the last intact block."""
-    if not before_ns:
-        return damaged
-    return EngineStopped(damaged.code, f"{damaged}, or `restore --at {time_text(before_ns - 1)}` or earlier")
+    if not last_intact_ns:
+        return error
+    return EngineStopped(error.code, f"{error}, or `restore --at {format_timestamp(last_intact_ns - 1)}` or earlier")
 
 
-def _damaged(place: object, before: Head, why: str) -> EngineStopped:
-    message = f"{place} is damaged after log index {before.log_index} ({why})"
-    return EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: {_USE_ANOTHER}")
+def _build_damaged_error(location: object, previous_head: JournalHead, reason: str) -> EngineStopped:
+    message = f"{location} is damaged after log index {previous_head.log_index} ({reason})"
+    return EngineStopped(ExitCode.DATA_DAMAGED, f"{message}: {_USE_ANOTHER_COPY}")
 
 
 # Incremental reading of a growing archive, as a standby does.
 
-PORTION_BYTES: Final = 4 << 20
+READ_BATCH_BYTES: Final = 4 << 20
 
 
-class ArchivedJournal:
+class ArchivedJournalReader:
     """Reads one group's journal incrementally from a growing archive. The caller must verify the blocks."""
 
     def __init__(self, archive: Path, group: int, log_index: int) -> None:
         """Start reading after the block with `log_index`."""
-        self._folder, self._log_index = folder_of(archive, group), log_index
-        self._part = self._offset = 0
+        self._folder, self._log_index = group_folder(archive, group), log_index
+        self._file_index = self._offset = 0
 
     def next_blocks(self, archived: ArchivedGroup, until_ns: int) -> list[bytes]:
         """Return the next few megabytes of blocks up to `until_ns`, or an empty list at the end.
@@ -134,17 +136,17 @@ class ArchivedJournal:
         """
         blocks: list[bytes] = []
         size = 0
-        while size < PORTION_BYTES and self._part < len(archived.parts):
-            part = archived.parts[self._part]
+        while size < READ_BATCH_BYTES and self._file_index < len(archived.parts):
+            part = archived.parts[self._file_index]
             if self._offset >= part.bytes:
-                if self._part + 1 == len(archived.parts):
+                if self._file_index + 1 == len(archived.parts):
                     break
-                self._part, self._offset = self._part + 1, 0
+                self._file_index, self._offset = self._file_index + 1, 0
                 continue
-            if not self._offset and self._has_all_of(archived, self._part):
-                self._part += 1
+            if not self._offset and self._can_skip_file(archived, self._file_index):
+                self._file_index += 1
                 continue
-            data = self._block(part, until_ns)
+            data = self._read_unread_block(part, until_ns)
             if data is None:
                 break
             if data:
@@ -152,20 +154,20 @@ class ArchivedJournal:
                 size += len(data)
         return blocks
 
-    def _has_all_of(self, archived: ArchivedGroup, number: int) -> bool:
+    def _can_skip_file(self, archived: ArchivedGroup, file_index: int) -> bool:
         """Return whether a whole file can be skipped, because the next file starts with a block that was
         already read.
         """
-        if number + 1 == len(archived.parts) or not archived.parts[number + 1].bytes:
+        if file_index + 1 == len(archived.parts) or not archived.parts[file_index + 1].bytes:
             return False
-        with self._reading(archived.parts[number + 1]) as file:
+        with self._open_file(archived.parts[file_index + 1]) as file:
             return peek_header(file.read(HEADER_BYTES)).log_index <= self._log_index
 
-    def _block(self, part: Part, until_ns: int) -> bytes | None:
+    def _read_unread_block(self, part: BlockFile, until_ns: int) -> bytes | None:
         """Return the next unread block of a file, b"" at the end of the file, or None if the block is later than
         `until_ns`.
         """
-        with self._reading(part) as file:
+        with self._open_file(part) as file:
             while self._offset < part.bytes:
                 file.seek(self._offset)
                 header = peek_header(header_bytes := file.read(HEADER_BYTES))
@@ -179,7 +181,7 @@ class ArchivedJournal:
         return b""
 
     @contextmanager
-    def _reading(self, part: Part) -> Iterator[IO[bytes]]:
+    def _open_file(self, part: BlockFile) -> Iterator[IO[bytes]]:
         path = self._folder / part.name
         try:
             with path.open("rb", buffering=0) as file:
@@ -192,7 +194,7 @@ class ArchivedJournal:
 # Scrubbing rereads an archive, so that damage is found before the archive is needed.
 
 
-def reread(archive: Path, manifest: Manifest) -> Iterator[int]:
+def scrub_archive(archive: Path, manifest: ArchiveManifest) -> Iterator[int]:
     """Verify every committed block and tail of an archive, yielding each block's size.
 
     Raises `EngineStopped(DATA_DAMAGED)`.
@@ -212,7 +214,7 @@ def reread(archive: Path, manifest: Manifest) -> Iterator[int]:
 
 I64Array = npt.NDArray[np.int64]
 
-NOBODY: Final = -1
+UNSATISFIABLE_SOURCE: Final = -1
 """The source of a dependency that can never be met.
 
 Restoring stops before a cutover, because the new group had no accounts at the common time. It also stops before a new
@@ -220,10 +222,10 @@ bucket, because the account's home group may not know of the split.
 """
 
 
-class _Needs(NamedTuple):
+class _GroupDependencies(NamedTuple):
     """The dependencies on other groups of one group's records after the common point in time."""
 
-    reach_ns: int
+    archived_until_ns: int
     """The time up to which the group's own records are archived."""
     logged_ns: I64Array
     """Shape (n,): the ascending times of the records that have a dependency."""
@@ -233,20 +235,20 @@ class _Needs(NamedTuple):
     """Shape (n,): the time up to which that other group must be restored."""
 
 
-def ends_beyond(archive: Path, manifest: Manifest, tails: Tails, moment_ns: int) -> dict[int, int]:
+def compute_restore_limits(archive: Path, manifest: ArchiveManifest, tails: Tails, moment_ns: int) -> dict[int, int]:
     """Return, for each group, the latest time to which it can be restored without depending on a lost record.
 
     `moment_ns` is the last time that all groups have. Raises `EngineStopped(DATA_DAMAGED)`.
     """
     needs = {
-        archived.group: _needs_of(archive, archived, tails.get(archived.group, ()), moment_ns)
+        archived.group: _collect_group_dependencies(archive, archived, tails.get(archived.group, ()), moment_ns)
         for archived in manifest.groups
     }
     # Also covers groups that are not archived. The last element is for `UNSATISFIABLE_SOURCE`.
     ends = np.full(GROUPS_MAX + 1, moment_ns)
     for group, group_needs in needs.items():
-        ends[group] = group_needs.reach_ns
-    ends[NOBODY] = -1
+        ends[group] = group_needs.archived_until_ns
+    ends[UNSATISFIABLE_SOURCE] = -1
     is_settled = False
     while not is_settled:
         is_settled = True
@@ -259,48 +261,58 @@ def ends_beyond(archive: Path, manifest: Manifest, tails: Tails, moment_ns: int)
     return {group: int(ends[group]) for group in needs}
 
 
-def _needs_of(archive: Path, group: ArchivedGroup, tail: Iterable[Logged], moment_ns: int) -> _Needs:
+def _collect_group_dependencies(
+    archive: Path, group: ArchivedGroup, tail: Iterable[TailRecord], moment_ns: int
+) -> _GroupDependencies:
     dependencies, reach_ns = [np.empty((0, 3), np.int64)], moment_ns
-    for logged_ns, row_count, needs in _records(archive, group, tail, moment_ns):
+    for logged_ns, row_count, needs in _scan_records(archive, group, tail, moment_ns):
         reach_ns = logged_ns + max(0, row_count - 1)  # Each row is booked one nanosecond after the previous row.
         if len(needs):
             dependencies.append(np.column_stack((np.full(len(needs), logged_ns), needs)))
     logged, sources, needed = np.concatenate(dependencies).T
-    return _Needs(reach_ns, logged, sources, needed)
+    return _GroupDependencies(reach_ns, logged, sources, needed)
 
 
-def _records(
-    archive: Path, group: ArchivedGroup, tail: Iterable[Logged], moment_ns: int
+def _scan_records(
+    archive: Path, group: ArchivedGroup, tail: Iterable[TailRecord], moment_ns: int
 ) -> Iterator[tuple[int, int, I64Array]]:
     """Yield the time, the row count and the dependencies of each of a group's records after `moment_ns`."""
     for header, data in read_blocks(archive, group):
         if header.timestamp_ns > moment_ns:
             block = decode_block(data)
-            steps, kind = steps_of_block(block), kind_of(block.preamble)
-            yield header.timestamp_ns, header.rows, _needs(kind, block.extra, block.rows, steps, group.group)
+            steps, kind = decode_block_steps(block), read_record_kind(block.preamble)
+            yield (
+                header.timestamp_ns,
+                header.row_count,
+                _record_dependencies(kind, block.extra, block.rows, steps, group.group),
+            )
     for logged in tail:
-        record, steps = record_of(logged)
+        record, steps = decode_tail_record(logged)
         if record.timestamp_ns > moment_ns:
             rows = record.rows
-            yield record.timestamp_ns, len(rows), _needs(record.kind, record.extra, rows, steps, group.group)
+            yield (
+                record.timestamp_ns,
+                len(rows),
+                _record_dependencies(record.kind, record.extra, rows, steps, group.group),
+            )
 
 
-def _needs(kind: RecordKind, extra: bytes, rows: Words, steps: StepRecord | None, group: int) -> I64Array:
+def _record_dependencies(kind: RecordKind, extra: bytes, rows: Words, steps: StepRecord | None, group: int) -> I64Array:
     """Return a record's dependencies as pairs of (group, time up to which it is needed), shape (n, 2)."""
-    if cut_by(kind, extra) is not None or (kinds_of(rows[:, LAST]) == Kind.BUCKET).any():
-        return np.array([[NOBODY, 0]])
+    if decode_cutover(kind, extra) is not None or (extract_kinds(rows[:, LAST_WORD]) == Kind.BUCKET).any():
+        return np.array([[UNSATISFIABLE_SOURCE, 0]])
     if steps is None:
         return np.empty((0, 2), np.int64)
-    return _needs_of_steps(steps, group)
+    return _step_dependencies(steps, group)
 
 
-def _needs_of_steps(record: StepRecord, group: int) -> I64Array:
+def _step_dependencies(record: StepRecord, group: int) -> I64Array:
     """Return the latest time that a record's steps need from each other group, as pairs of (group, time)."""
-    steps, remote_times = record.steps, times_brought(record)
+    steps, remote_times = record.steps, read_remote_times(record)
     if not remote_times.any():
         return np.empty((0, 2), np.int64)
     times = np.zeros(len(steps), np.uint64)
-    times[brings_time(steps)] = remote_times
+    times[carries_remote_time(steps)] = remote_times
     needed = np.zeros(GROUPS_MAX, np.uint64)
     is_participant_step = steps["step"] != Step.DECIDE
     np.maximum.at(needed, steps["decider"][is_participant_step], times[is_participant_step])

@@ -6,14 +6,21 @@ from typing import Final, NamedTuple
 from engine.core.business_days import CloseDay, SetCalendar
 from engine.core.log_record import Caller, RecordKind, encode_log_record
 from engine.core.settings import Settings
-from engine.core.settings_change import AnnounceLedger, BecomeCluster, Change, OpenLedger, SetRoles, encode_change
+from engine.core.settings_change import (
+    AnnounceLedger,
+    BecomeCluster,
+    OpenLedger,
+    SetRoles,
+    SettingsChange,
+    encode_change,
+)
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import ArchivedGroup
-from engine.storage.archive.reader import Blocks, head_behind
-from engine.storage.archive.tail import Logged
-from engine.storage.environment import address_space_bytes_max, writing
+from engine.storage.archive.reader import BlockIterator, head_after_block
+from engine.storage.archive.tail import TailRecord
+from engine.storage.environment import address_space_bytes_max, write_transaction
 from engine.storage.folder import DataFolder
-from engine.storage.journal.journal import Begun, Head, write_head
+from engine.storage.journal.journal import JournalHead, StoreOrigin, write_head
 from engine.storage.journal.rows import PackedBlock
 from engine.storage.recovery import DEFAULT_LIMITS, StoreLimits, open_state_machine
 from engine.storage.state_machine import StateMachine
@@ -21,7 +28,7 @@ from engine.storage.store import Store
 
 TRANSACTION_BYTES: Final = 64 << 20
 """Size of the blocks written to the store in one transaction."""
-PORTION_BYTES: Final = 2 << 30
+REBUILD_PORTION_BYTES: Final = 2 << 30
 """A rebuild writes a checkpoint after this many bytes of blocks, which bounds the memory that recovery needs."""
 
 
@@ -39,30 +46,30 @@ def _open_machine(folder: DataFolder, group: int, limits: StoreLimits) -> StateM
     return machine
 
 
-def rebuild(
+def rebuild_store(
     folder: DataFolder,
     group: int,
-    blocks: Blocks,
+    blocks: BlockIterator,
     limits: StoreLimits = DEFAULT_LIMITS,
-    path: tuple[int, ...] = (),
+    lineage: tuple[int, ...] = (),
 ) -> Settings:
     """Build a new data folder's store from a group's blocks, and return the settings in effect at the end.
 
     `lineage` is `ArchivedGroup.path`. Raises `EngineStopped`.
     """
-    if path:
+    if lineage:
         with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
-            store.begin_as(Begun(path, copies=False))
-    while _put_portion(folder, blocks, limits):
+            store.set_origin(StoreOrigin(lineage, is_live_copy=False))
+    while _write_portion(folder, blocks, limits):
         machine = _open_machine(folder, group, limits)
         machine.close()
     machine = _open_machine(folder, group, limits)
     settings = machine.book.settings
     machine.close()
-    return _existing(settings, group)
+    return _require_settings(settings, group)
 
 
-def _put_portion(folder: DataFolder, blocks: Blocks, limits: StoreLimits) -> bool:
+def _write_portion(folder: DataFolder, blocks: BlockIterator, limits: StoreLimits) -> bool:
     """Write up to `REBUILD_PORTION_BYTES` of blocks to the store, and return whether more may follow."""
     with Store(folder.store, map_bytes_max=_map_bytes(limits)) as store:
         batch: list[PackedBlock] = []
@@ -71,42 +78,44 @@ def _put_portion(folder: DataFolder, blocks: Blocks, limits: StoreLimits) -> boo
         for header, data in blocks:
             batch.append(PackedBlock(header.first_position, header.log_index, data))
             batch_bytes += len(data)
-            head = head_behind(header)
+            head = head_after_block(header)
             if batch_bytes >= TRANSACTION_BYTES:
-                _put(store, batch, head)
+                _write_blocks(store, batch, head)
                 written_bytes, batch_bytes = written_bytes + batch_bytes, 0
                 batch.clear()
-            if written_bytes >= PORTION_BYTES:
+            if written_bytes >= REBUILD_PORTION_BYTES:
                 return True
-        _put(store, batch, head)
+        _write_blocks(store, batch, head)
         return False
 
 
-def _put(store: Store, blocks: Sequence[PackedBlock], head: Head) -> None:
-    with writing(store.environment, store.folder) as transaction:
+def _write_blocks(store: Store, blocks: Sequence[PackedBlock], head: JournalHead) -> None:
+    with write_transaction(store.environment, store.folder) as transaction:
         store.append(transaction, blocks)
         write_head(transaction, store.state, head)
 
 
-class Standing(NamedTuple):
+class StoreProgress(NamedTuple):
     """The journal head, time and settings that a store has reached."""
 
-    head: Head
+    head: JournalHead
     time_ns: int
     """The timestamp of the store's last block, or 0 if it has none."""
     settings: Settings
 
 
-def standing(folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS) -> Standing:
+def read_store_progress(folder: DataFolder, group: int, limits: StoreLimits = DEFAULT_LIMITS) -> StoreProgress:
     """Open a store and return the head, time and settings that it has reached. Raises `EngineStopped`."""
     machine = _open_machine(folder, group, limits)
     head, last_header, settings = machine.head, machine.store.journal.last_header(), machine.book.settings
     machine.close()
-    return Standing(head, 0 if last_header is None else last_header.timestamp_ns, _existing(settings, group))
+    return StoreProgress(
+        head, 0 if last_header is None else last_header.timestamp_ns, _require_settings(settings, group)
+    )
 
 
 def apply_tail(
-    folder: DataFolder, archived: ArchivedGroup, records: Sequence[Logged], limits: StoreLimits = DEFAULT_LIMITS
+    folder: DataFolder, archived: ArchivedGroup, records: Sequence[TailRecord], limits: StoreLimits = DEFAULT_LIMITS
 ) -> Settings:
     """Apply a group's tail records as the surviving replica would have, and return the resulting settings.
 
@@ -118,37 +127,43 @@ def apply_tail(
             machine.apply(*logged)
     settings = machine.book.settings
     machine.close()
-    return _existing(settings, archived.group)
+    return _require_settings(settings, archived.group)
 
 
-def make_own(
-    folder: DataFolder, group: int, changes: Sequence[Change], asked: Caller, limits: StoreLimits = DEFAULT_LIMITS
-) -> tuple[Head, Settings]:
+def append_settings_changes(
+    folder: DataFolder,
+    group: int,
+    changes: Sequence[SettingsChange],
+    caller: Caller,
+    limits: StoreLimits = DEFAULT_LIMITS,
+) -> tuple[JournalHead, Settings]:
     """Append settings changes to a restored store, and return its new head and settings. Raises `EngineStopped`."""
     machine = _open_machine(folder, group, limits)
     for change in changes:
         record = encode_log_record(
-            RecordKind.CHANGE, b"", timestamp_ns=asked.first_seen_ns, callers=[asked], extra=encode_change(change)
+            RecordKind.CHANGE, b"", timestamp_ns=caller.first_seen_ns, callers=[caller], extra=encode_change(change)
         )
         machine.apply(machine.applied_index + 1, machine.head.term, record)
     head, settings = machine.head, machine.book.settings
     machine.close()
-    return head, _existing(settings, group)
+    return head, _require_settings(settings, group)
 
 
-def _existing(settings: Settings | None, group: int) -> Settings:
+def _require_settings(settings: Settings | None, group: int) -> Settings:
     """Return `settings`, or raise `EngineStopped` if the restored group has none."""
     if settings is None:
         raise EngineStopped(ExitCode.DATA_DAMAGED, f"the archive has no settings of group {group}: use another copy")
     return settings
 
 
-def changes_to(cluster_id: str, own: Settings, all_settings: Sequence[Settings]) -> list[Change]:
+def plan_settings_changes(
+    cluster_id: str, group_settings: Settings, all_settings: Sequence[Settings]
+) -> list[SettingsChange]:
     """Return the changes that move a restored group to a new cluster id and bring it level with all other groups.
 
     The restored time may fall in the middle of a settings change that only some groups had applied.
     """
-    changes: list[Change] = []
+    changes: list[SettingsChange] = []
     ledgers = {ledger.ledger: ledger for settings in all_settings for ledger in settings.ledgers}
     open_ledgers = {
         ledger.ledger
@@ -156,18 +171,18 @@ def changes_to(cluster_id: str, own: Settings, all_settings: Sequence[Settings])
         for ledger in settings.ledgers
         if ledger.ledger not in settings.announced
     }
-    known_ledgers = {ledger.ledger for ledger in own.ledgers}
+    known_ledgers = {ledger.ledger for ledger in group_settings.ledgers}
     for number, ledger in sorted(ledgers.items()):
         if number not in known_ledgers:
             changes.append(AnnounceLedger(number, ledger.code, ledger.scale))
-        if number in open_ledgers and (number not in known_ledgers or number in own.announced):
+        if number in open_ledgers and (number not in known_ledgers or number in group_settings.announced):
             changes.append(OpenLedger(number))
     newest_roles = max((settings.roles for settings in all_settings), key=lambda roles: roles.version)
-    if newest_roles.version > own.roles.version:
+    if newest_roles.version > group_settings.roles.version:
         changes.append(SetRoles(newest_roles))
     calendar = max((candidate.days.calendar for candidate in all_settings), key=lambda candidate: candidate.version)
-    if calendar.version > own.days.calendar.version:
+    if calendar.version > group_settings.days.calendar.version:
         changes.append(SetCalendar(calendar))
     closed_days = max((settings.days.closed for settings in all_settings), key=len)
-    changes += map(CloseDay, closed_days[len(own.days.closed) :])
+    changes += map(CloseDay, closed_days[len(group_settings.days.closed) :])
     return [*changes, BecomeCluster(cluster_id)]

@@ -3,19 +3,19 @@
 from pathlib import Path
 from typing import NamedTuple
 
-from engine.core.ledger_state import Book
+from engine.core.ledger_state import LedgerState
 from engine.storage.archive.manifest import ArchivedGroup, read_manifest
 from engine.storage.archive.reader import read_blocks
-from engine.storage.archive.tail import read_tails, with_tails
+from engine.storage.archive.tail import extend_with_tails, read_tails
 from engine.storage.journal.block import decode_block
 from engine.storage.state_machine import replay_block
-from engine.storage.store import Role
+from engine.storage.store import StoreRole
 from engine.storage.sums.audit import trial_balances
-from engine.storage.verify.outcomes import Outcomes
+from engine.storage.verify.outcomes import OutcomeChecker
 from engine.storage.verify.report import expect
 
 
-class GroupReport(NamedTuple):
+class ArchivedGroupReport(NamedTuple):
     """The summary of one group whose archived journal passed verification."""
 
     group: int
@@ -25,7 +25,7 @@ class GroupReport(NamedTuple):
     accounts: int
     outcomes_judged: bool
 
-    def sentence(self) -> str:
+    def format_summary(self) -> str:
         """Format the summary as one line of output."""
         checked = (
             "all outcomes checked against the rules" if self.outcomes_judged else "replayed (outcomes not checked)"
@@ -36,32 +36,32 @@ class GroupReport(NamedTuple):
         )
 
 
-def verify_archive(archive: Path, *, outcomes: bool = True) -> list[GroupReport]:
+def verify_archive(archive: Path, *, outcomes: bool = True) -> list[ArchivedGroupReport]:
     """Verify an archive's committed bytes, hash chains and trial balances.
 
     If `outcomes` is true, the reference model must also reproduce every row. Raises `EngineStopped`, with DATA_DAMAGED
     for corruption or CHECK_FAILED for a result that breaks the rules.
     """
     manifest = read_manifest(archive)
-    reports = [_verify(archive, group, outcomes) for group in manifest.groups]
+    reports = [_verify_group(archive, group, outcomes) for group in manifest.groups]
     # Check that the tails can be decoded, because a restore applies them.
-    with_tails(manifest, read_tails(archive, manifest))
+    extend_with_tails(manifest, read_tails(archive, manifest))
     return reports
 
 
-def _verify(archive: Path, archived: ArchivedGroup, outcomes: bool) -> GroupReport:
+def _verify_group(archive: Path, archived: ArchivedGroup, outcomes: bool) -> ArchivedGroupReport:
     lineage = archived.path or (archived.group,)
-    role = Role(lineage[0], lineage[1:])
-    book, outcome_checker = Book(role.group, becomes=role.becomes), Outcomes(*role)
+    role = StoreRole(lineage[0], lineage[1:])
+    book, outcome_checker = LedgerState(role.group, future_groups=role.becomes), OutcomeChecker(*role)
     for _, data in read_blocks(archive, archived):
         block = decode_block(data)
         if outcomes:
-            outcome_checker.judge(block)
+            outcome_checker.check_block(block)
         replay_block(book, block)
     if outcomes:
-        outcome_checker.compare(book)
+        outcome_checker.compare_final_state(book)
     for balance in trial_balances(book):
         expect(balance.is_even, f"ledger {balance.ledger} of group {archived.group} does not balance: {balance}")
-    return GroupReport(
-        archived.group, archived.log_index, archived.position, archived.hash, book.accounts_here, outcomes
+    return ArchivedGroupReport(
+        archived.group, archived.log_index, archived.position, archived.hash, book.local_account_count, outcomes
     )

@@ -15,38 +15,38 @@ from typing import IO, Final
 
 import msgspec
 
-from engine.core.log_record import kind_of
-from engine.core.reshard_history import path_to
-from engine.core.settings import Cut
+from engine.core.log_record import read_record_kind
+from engine.core.reshard_history import list_group_lineage
+from engine.core.settings import SlotCutover
 from engine.exit_codes import EngineStopped, ExitCode, require
 from engine.storage.archive.manifest import (
     MANIFEST_FILE,
     SECURE_FILE,
     ArchivedGroup,
-    Manifest,
-    Part,
-    folder_of,
+    ArchiveManifest,
+    BlockFile,
+    append_span,
+    group_folder,
     is_archive,
     is_secure,
-    joined,
     read_manifest,
     write_manifest,
 )
-from engine.storage.archive.reader import follows, read_blocks
-from engine.storage.archive.tail import Logged, cut_by, write_tail
+from engine.storage.archive.reader import read_blocks, verify_next_block
+from engine.storage.archive.tail import TailRecord, decode_cutover, write_tail
 from engine.storage.files import folder_contents, sync_descriptor, sync_folder, sync_parent, write_durably
 from engine.storage.journal.block import (
     HEADER_BYTES,
     BlockDamaged,
     BlockHeader,
+    compute_block_hash,
     decode_block,
-    hash_of,
     peek_header,
     peek_length,
 )
-from engine.storage.journal.journal import Head
-from engine.storage.journal.pages import Place
-from engine.storage.journal.step_rows import steps_of_block, times_brought
+from engine.storage.journal.journal import JournalHead
+from engine.storage.journal.pages import JournalCopyCursor
+from engine.storage.journal.step_rows import decode_block_steps, read_remote_times
 
 # Block files are written with direct I/O if the file system supports it.
 #
@@ -58,7 +58,7 @@ SECTOR_BYTES: Final = 4096
 """Alignment of the offsets, sizes and buffers of direct writes. It satisfies all disks."""
 
 
-class GrowingFile:
+class DirectAppendFile:
     """An append-only file that bypasses the page cache if possible. It is not thread-safe."""
 
     def __init__(self, path: Path, size: int) -> None:
@@ -66,51 +66,51 @@ class GrowingFile:
         self._descriptor = os.open(path, os.O_RDWR | os.O_CREAT, 0o666)
         os.truncate(self._descriptor, size)
         self._buffer = memoryview(mmap.mmap(-1, BUFFER_BYTES))
-        self._filled = size % SECTOR_BYTES
-        self._at = size - self._filled
+        self._buffered_bytes = size % SECTOR_BYTES
+        self._buffer_offset = size - self._buffered_bytes
         """The file offset at which the buffer starts."""
-        os.preadv(self._descriptor, [self._buffer[: self._filled]], self._at)
-        self._go_past_cache(os.O_DIRECT)
+        os.preadv(self._descriptor, [self._buffer[: self._buffered_bytes]], self._buffer_offset)
+        self._set_direct_io(os.O_DIRECT)
 
     def write(self, data: memoryview) -> None:
         """Append bytes through the buffer. Raises `OSError`."""
         while data:
-            part = data[: BUFFER_BYTES - self._filled]
-            self._buffer[self._filled : self._filled + len(part)] = part
-            self._filled += len(part)
+            part = data[: BUFFER_BYTES - self._buffered_bytes]
+            self._buffer[self._buffered_bytes : self._buffered_bytes + len(part)] = part
+            self._buffered_bytes += len(part)
             data = data[len(part) :]
-            if self._filled == BUFFER_BYTES:
-                self._put(BUFFER_BYTES)
-                self._at, self._filled = self._at + BUFFER_BYTES, 0
+            if self._buffered_bytes == BUFFER_BYTES:
+                self._write_buffer(BUFFER_BYTES)
+                self._buffer_offset, self._buffered_bytes = self._buffer_offset + BUFFER_BYTES, 0
 
     def flush(self) -> int:
         """Write all buffered bytes, and return the descriptor for the caller to sync. Raises `OSError`."""
-        partial_sector_bytes = self._filled % SECTOR_BYTES
-        full_sector_bytes = self._filled - partial_sector_bytes
-        self._put(full_sector_bytes + (SECTOR_BYTES if partial_sector_bytes else 0))
-        os.truncate(self._descriptor, self._at + self._filled)
-        self._buffer[:partial_sector_bytes] = bytes(self._buffer[full_sector_bytes : self._filled])
-        self._at, self._filled = self._at + full_sector_bytes, partial_sector_bytes
+        partial_sector_bytes = self._buffered_bytes % SECTOR_BYTES
+        full_sector_bytes = self._buffered_bytes - partial_sector_bytes
+        self._write_buffer(full_sector_bytes + (SECTOR_BYTES if partial_sector_bytes else 0))
+        os.truncate(self._descriptor, self._buffer_offset + self._buffered_bytes)
+        self._buffer[:partial_sector_bytes] = bytes(self._buffer[full_sector_bytes : self._buffered_bytes])
+        self._buffer_offset, self._buffered_bytes = self._buffer_offset + full_sector_bytes, partial_sector_bytes
         return self._descriptor
 
     def close(self) -> None:
         """Close the file, discarding bytes that were not flushed. Raises `OSError`."""
         os.close(self._descriptor)
 
-    def _put(self, size: int) -> None:
+    def _write_buffer(self, size: int) -> None:
         """Write the first `size` bytes of the buffer to the file."""
         written = 0
         while written < size:
             try:
-                written += os.pwrite(self._descriptor, self._buffer[written:size], self._at + written)
+                written += os.pwrite(self._descriptor, self._buffer[written:size], self._buffer_offset + written)
             except OSError as error:
-                if error.errno != errno.EINVAL or not self._go_past_cache(0):
+                if error.errno != errno.EINVAL or not self._set_direct_io(0):
                     raise
             # A short write means a full disk or a size limit. The next write reports which.
             if written % SECTOR_BYTES:
-                self._go_past_cache(0)
+                self._set_direct_io(0)
 
-    def _go_past_cache(self, direct: int) -> bool:
+    def _set_direct_io(self, direct: int) -> bool:
         """Turn direct I/O on (`os.O_DIRECT`) or off (0), and return whether the setting changed."""
         previous_flags = fcntl.fcntl(self._descriptor, fcntl.F_GETFL)
         try:
@@ -120,48 +120,48 @@ class GrowingFile:
         return previous_flags & os.O_DIRECT != direct
 
 
-PART_BYTES: Final = 256 << 20
+BLOCK_FILE_BYTES: Final = 256 << 20
 """Once a block file reaches this size, the next block starts a new file."""
 LOCK_FILE: Final = "lock"
-_FULL: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
+_DISK_FULL_ERRNOS: Final = frozenset({errno.ENOSPC, errno.EDQUOT, errno.EFBIG})
 
 
-class GroupWriter:
+class GroupArchiveWriter:
     """Appends blocks to one group's journal in an archive."""
 
     def __init__(self, archive: Path, start: ArchivedGroup, part_bytes: int) -> None:
         """Continue after the committed state `start`. Uncommitted bytes are discarded on the first write."""
         self.archived = start
-        self.folder, self._part_bytes = folder_of(archive, start.group), part_bytes
-        self._rest = b""
+        self.folder, self._part_bytes = group_folder(archive, start.group), part_bytes
+        self._partial_block = b""
         """The start of a block that has not been received completely."""
-        self._file: GrowingFile | None = None
-        self.cuts: list[Cut] = []
+        self._file: DirectAppendFile | None = None
+        self.cutovers: list[SlotCutover] = []
         """The cutovers in the blocks added so far.
 
         For a new group this is its whole history, because its journal is added in one go up to its own cutover.
         """
 
     @property
-    def place(self) -> Place:
+    def cursor(self) -> JournalCopyCursor:
         """The cursor that marks how much of the journal was received. The next data must continue from it."""
-        return Place(self.archived.log_index, self.archived.position, len(self._rest))
+        return JournalCopyCursor(self.archived.log_index, self.archived.position, len(self._partial_block))
 
     def add(self, data: bytes | memoryview) -> None:
         """Append a piece of the journal, which may end within a block.
 
         Raises `EngineStopped` if it does not continue the journal or cannot be written.
         """
-        view = memoryview(b"".join((self._rest, data)) if self._rest else data)
-        with explained(self.folder):
-            while (size := self._size_of(view)) <= len(view):
+        view = memoryview(b"".join((self._partial_block, data)) if self._partial_block else data)
+        with translate_archive_errors(self.folder):
+            while (size := self._peek_block_size(view)) <= len(view):
                 self._add_block(view[:size])
                 view = view[size:]
-        self._rest = bytes(view)
+        self._partial_block = bytes(view)
 
-    def forget_rest(self) -> None:
+    def discard_partial_block(self) -> None:
         """Discard the partly received block, so that the next data must start at a block boundary."""
-        self._rest = b""
+        self._partial_block = b""
 
     def sync(self) -> None:
         """Make all completely received blocks durable."""
@@ -176,7 +176,7 @@ class GroupWriter:
                 self._file.close()
             self._file = None
 
-    def _size_of(self, view: memoryview) -> int:
+    def _peek_block_size(self, view: memoryview) -> int:
         """Return the length of the first block in `view`, or a length greater than the view's if its header is
         incomplete.
         """
@@ -190,33 +190,33 @@ class GroupWriter:
 
     def _add_block(self, data: memoryview) -> None:
         previous = self.archived
-        header = _followed(data, previous)
-        self._open_part().write(data)
+        header = _verify_received_block(data, previous)
+        self._open_block_file().write(data)
         *earlier_files, last_file = self.archived.parts
         self.archived = msgspec.structs.replace(
             self.archived,
-            parts=(*earlier_files, Part(last_file.name, last_file.bytes + len(data))),
+            parts=(*earlier_files, BlockFile(last_file.name, last_file.bytes + len(data))),
             log_index=header.log_index,
             term=header.term,
             position=header.end_position,
             hash=header.hash.hex(),
             first_ns=previous.first_ns or header.timestamp_ns,
             last_ns=header.timestamp_ns,
-            ahead=joined(previous.ahead, _span_ahead(data, header)),
+            ahead=append_span(previous.ahead, _find_inconsistent_span(data, header)),
         )
-        cutover = _cut_in(data, header)
+        cutover = _find_cutover(data, header)
         if cutover is not None:
-            self.cuts.append(cutover)
+            self.cutovers.append(cutover)
         if cutover is not None and cutover.group == previous.group:
-            lineage = path_to(self.cuts, previous.group)
+            lineage = list_group_lineage(self.cutovers, previous.group)
             self.archived = msgspec.structs.replace(self.archived, path=lineage, own_ns=header.timestamp_ns)
 
-    def _open_part(self) -> GrowingFile:
+    def _open_block_file(self) -> DirectAppendFile:
         """Return the block file to append to, starting a new file if the last one is full."""
         parts = self.archived.parts
         if parts and parts[-1].bytes < self._part_bytes:
             if self._file is None:
-                self._file = GrowingFile(self.folder / parts[-1].name, parts[-1].bytes)
+                self._file = DirectAppendFile(self.folder / parts[-1].name, parts[-1].bytes)
             return self._file
         if self._file is not None:
             self.sync()
@@ -224,20 +224,20 @@ class GroupWriter:
         name = f"blocks-{len(parts) + 1:06}"
         self.folder.mkdir(exist_ok=True)
         sync_folder(self.folder.parent)
-        self._file = GrowingFile(self.folder / name, 0)
-        self.archived = msgspec.structs.replace(self.archived, parts=(*parts, Part(name, 0)))
+        self._file = DirectAppendFile(self.folder / name, 0)
+        self.archived = msgspec.structs.replace(self.archived, parts=(*parts, BlockFile(name, 0)))
         return self._file
 
 
-def _followed(data: memoryview, archived: ArchivedGroup) -> BlockHeader:
+def _verify_received_block(data: memoryview, archived: ArchivedGroup) -> BlockHeader:
     """Verify that a received block is intact and continues the archived journal. Raises `EngineStopped`."""
     group, log_index = archived.group, archived.log_index
-    previous_head = Head(log_index, archived.term, archived.position, bytes.fromhex(archived.hash))
+    previous_head = JournalHead(log_index, archived.term, archived.position, bytes.fromhex(archived.hash))
     try:
-        return follows(data, previous_head, f"the data that group {group} sent")
+        return verify_next_block(data, previous_head, f"the data that group {group} sent")
     except EngineStopped as error:
-        if hash_of(data) == peek_header(data).hash:
-            raise set_back(
+        if compute_block_hash(data) == peek_header(data).hash:
+            raise build_diverged_error(
                 f"group {group} has logged something else after log index {log_index} than its archive holds"
             ) from error
         message = (
@@ -247,82 +247,84 @@ def _followed(data: memoryview, archived: ArchivedGroup) -> BlockHeader:
         raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
 
 
-def set_back(words: str) -> EngineStopped:
+def build_diverged_error(problem: str) -> EngineStopped:
     """Build the error for an archive that holds records that are no longer in the cluster's history."""
-    message = f"{words}: the cluster was set back, begin a new archive in another folder"
+    message = f"{problem}: the cluster was set back, begin a new archive in another folder"
     return EngineStopped(ExitCode.CLUSTER_MISMATCH, message)
 
 
-def _span_ahead(data: memoryview, header: BlockHeader) -> tuple[int, int] | None:
+def _find_inconsistent_span(data: memoryview, header: BlockHeader) -> tuple[int, int] | None:
     """Return the span from a block's time to the later time of another group's record that it depends on.
 
     Returns None if there is no such span, as is always the case if the groups' clocks are within seconds of each other
     (`engine.service.writing.clock`).
     """
-    steps = steps_of_block(decode_block(data)) if header.extra_bytes else None
-    remote_ns = 0 if steps is None else int(times_brought(steps).max(initial=0))
+    steps = decode_block_steps(decode_block(data)) if header.extra_bytes else None
+    remote_ns = 0 if steps is None else int(read_remote_times(steps).max(initial=0))
     return (header.timestamp_ns, remote_ns) if remote_ns > header.timestamp_ns else None
 
 
-def _cut_in(data: memoryview, header: BlockHeader) -> Cut | None:
+def _find_cutover(data: memoryview, header: BlockHeader) -> SlotCutover | None:
     """Return the cutover that a block performs, or None."""
-    if header.rows != 1 or not header.extra_bytes:
+    if header.row_count != 1 or not header.extra_bytes:
         return None
     block = decode_block(data)
-    return cut_by(kind_of(block.preamble), block.extra)
+    return decode_cutover(read_record_kind(block.preamble), block.extra)
 
 
 class ArchiveWriter:
     """An archive that is open for writing and locked against other backups. Use it as a context manager."""
 
-    def __init__(self, folder: Path, manifest: Manifest, lock: IO[bytes], part_bytes: int) -> None:
+    def __init__(self, folder: Path, manifest: ArchiveManifest, lock: IO[bytes], part_bytes: int) -> None:
         """Wrap a locked archive. Call `open_archive` instead of constructing this directly."""
         self.folder, self.manifest = folder, manifest
         self._lock, self._part_bytes = lock, part_bytes
-        self._groups = {archived.group: GroupWriter(folder, archived, part_bytes) for archived in manifest.groups}
+        self._groups = {
+            archived.group: GroupArchiveWriter(folder, archived, part_bytes) for archived in manifest.groups
+        }
 
-    def group(self, number: int) -> GroupWriter:
+    def group_writer(self, number: int) -> GroupArchiveWriter:
         """Return the writer for a group's journal, creating it if needed."""
         if number not in self._groups:
-            self._groups[number] = GroupWriter(self.folder, ArchivedGroup(number), self._part_bytes)
+            self._groups[number] = GroupArchiveWriter(self.folder, ArchivedGroup(number), self._part_bytes)
         return self._groups[number]
 
     @property
     def groups(self) -> set[int]:
         """All groups that are known to have accounts. The archive is incomplete if any of them is missing."""
-        return self._groups.keys() | self._cuts.keys()
+        return self._groups.keys() | self._cutovers.keys()
 
-    def has(self, group: int) -> bool:
+    def has_group(self, group: int) -> bool:
         """Return whether a group's journal is archived up to a time at which the group had its accounts."""
         committed_groups = {archived.group for archived in self.manifest.groups}
         return group in committed_groups or (group in self._groups and self._groups[group].archived.own_ns > 0)
 
-    def begin_added(self) -> Iterator[int]:
+    def seed_new_groups(self) -> Iterator[int]:
         """Start the journal of each new group that has received accounts, and yield the size of each block copied.
 
         A new group's journal equals its source group's journal up to the cutover, so it is copied within the archive.
         The backup therefore need not wait for the new group's replicas.
         """
-        for group, cutover in self._cuts.items():
+        for group, cutover in self._cutovers.items():
             source = self._groups.get(cutover.source)
             # Skip a cutover that so far appears only in the journal of a group other than the source.
             if (
                 source is not None
-                and not self.has(group)
-                and any(source_cutover.group == group for source_cutover in source.cuts)
+                and not self.has_group(group)
+                and any(source_cutover.group == group for source_cutover in source.cutovers)
             ):
-                yield from self._begin(group, source)
+                yield from self._copy_from_source(group, source)
 
-    def leave_out(self, group: int) -> None:
+    def discard_group(self, group: int) -> None:
         """Discard a new group's uncommitted journal, because it may end before the group received its accounts."""
         if group in self._groups:
             self._groups.pop(group).close()
 
-    def _begin(self, group: int, source: GroupWriter) -> Iterator[int]:
+    def _copy_from_source(self, group: int, source: GroupArchiveWriter) -> Iterator[int]:
         source.sync()
         if group in self._groups:
             self._groups.pop(group).close()
-        writer = GroupWriter(self.folder, ArchivedGroup(group), self._part_bytes)
+        writer = GroupArchiveWriter(self.folder, ArchivedGroup(group), self._part_bytes)
         try:
             for _, data in read_blocks(self.folder, source.archived):
                 writer.add(data)
@@ -335,20 +337,20 @@ class ArchiveWriter:
                 writer.close()
 
     @property
-    def _cuts(self) -> dict[int, Cut]:
+    def _cutovers(self) -> dict[int, SlotCutover]:
         """The cutovers seen in any group's new blocks, keyed by the group that received the accounts."""
-        return {cutover.group: cutover for writer in self._groups.values() for cutover in writer.cuts}
+        return {cutover.group: cutover for writer in self._groups.values() for cutover in writer.cutovers}
 
-    def commit(self, tails: Mapping[int, Sequence[Logged]] | None = None) -> Manifest:
+    def commit(self, tails: Mapping[int, Sequence[TailRecord]] | None = None) -> ArchiveManifest:
         """Sync the added blocks and write the manifest that lists them. Raises `EngineStopped`.
 
         `tails` holds, for each leaderless group, the log records that follow its journal.
         """
         groups = tuple(self._groups[number].archived for number in sorted(self._groups))
-        with explained(self.folder):
+        with translate_archive_errors(self.folder):
             for writer in self._groups.values():
                 writer.sync()
-            self.manifest = Manifest(self.manifest.cluster_id, groups)
+            self.manifest = ArchiveManifest(self.manifest.cluster_id, groups)
             write_manifest(self.folder, self.manifest)
             for group in groups:
                 write_tail(self.folder, group, (tails or {}).get(group.group))
@@ -365,18 +367,20 @@ class ArchiveWriter:
         self._lock.close()
 
 
-def note_secure(folder: Path) -> None:
+def mark_secure(folder: Path) -> None:
     """Mark an archive as belonging to a cluster that uses TLS. Raises `EngineStopped`."""
-    with explained(folder):
+    with translate_archive_errors(folder):
         write_durably(folder / SECURE_FILE, b"")
 
 
-def open_archive(folder: Path, cluster_id: str, part_bytes: int = PART_BYTES, *, secure: bool = False) -> ArchiveWriter:
+def open_archive(
+    folder: Path, cluster_id: str, part_bytes: int = BLOCK_FILE_BYTES, *, secure: bool = False
+) -> ArchiveWriter:
     """Open a cluster's archive for writing, or create one in a new or empty folder.
 
     Pass `secure` if the cluster uses TLS. Raises `EngineStopped`.
     """
-    with explained(folder):
+    with translate_archive_errors(folder):
         folder.mkdir(parents=True, exist_ok=True)
         sync_parent(folder)
         other_files = [
@@ -387,20 +391,20 @@ def open_archive(folder: Path, cluster_id: str, part_bytes: int = PART_BYTES, *,
             ExitCode.REFUSED,
             f"{folder} holds other files, and no archive: name a new or empty folder",
         )
-        lock = _locked(folder)
+        lock = _lock_archive(folder)
         try:
-            manifest = _manifest_for(folder, cluster_id)
+            manifest = _load_or_create_manifest(folder, cluster_id)
             if secure and not is_secure(folder):
-                note_secure(folder)
+                mark_secure(folder)
             return ArchiveWriter(folder, manifest, lock, part_bytes)
         except BaseException:
             lock.close()
             raise
 
 
-def _manifest_for(folder: Path, cluster_id: str) -> Manifest:
+def _load_or_create_manifest(folder: Path, cluster_id: str) -> ArchiveManifest:
     if not is_archive(folder):
-        write_manifest(folder, Manifest(cluster_id))
+        write_manifest(folder, ArchiveManifest(cluster_id))
     manifest = read_manifest(folder)
     require(
         manifest.cluster_id == cluster_id,
@@ -409,7 +413,7 @@ def _manifest_for(folder: Path, cluster_id: str) -> Manifest:
     )
     for group in manifest.groups:
         for part in group.parts:
-            path = folder_of(folder, group.group) / part.name
+            path = group_folder(folder, group.group) / part.name
             is_complete = path.is_file() and path.stat().st_size >= part.bytes
             require(
                 is_complete,
@@ -419,7 +423,7 @@ def _manifest_for(folder: Path, cluster_id: str) -> Manifest:
     return manifest
 
 
-def is_written(folder: Path) -> bool:
+def is_being_written(folder: Path) -> bool:
     """Return whether a backup currently has the archive open."""
     with contextlib.suppress(OSError), (folder / LOCK_FILE).open("rb") as lock:
         try:
@@ -429,7 +433,7 @@ def is_written(folder: Path) -> bool:
     return False
 
 
-def _locked(folder: Path) -> IO[bytes]:
+def _lock_archive(folder: Path) -> IO[bytes]:
     lock = (folder / LOCK_FILE).open("ab")
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
@@ -443,12 +447,12 @@ def _locked(folder: Path) -> IO[bytes]:
 
 
 @contextlib.contextmanager
-def explained(folder: Path) -> Iterator[None]:
+def translate_archive_errors(folder: Path) -> Iterator[None]:
     """Convert an `OSError` from writing an archive into `EngineStopped`."""
     try:
         yield
     except OSError as error:
-        if error.errno in _FULL:
+        if error.errno in _DISK_FULL_ERRNOS:
             message = (
                 f"no space is left for {folder}: free some, then start again; earlier backups in the archive are intact"
             )

@@ -12,30 +12,30 @@ from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import sparse_amounts
 from engine.core.cross_group.step_responses import (
-    ANSWER,
     IN_DOUBT,
     ON_RECORD,
     SHORT,
-    STEP_HOLD,
-    AnsweredState,
-    StepAnswers,
-    answers_of,
-    blank_answers,
+    STEP_RESERVATION,
+    STEP_RESPONSE,
+    ReportedState,
+    StepResponses,
+    blank_step_responses,
+    build_step_responses,
 )
 from engine.core.outcomes import Outcome
-from engine.core.records import Words, outcomes_of
-from engine.storage.cross_group.transaction_states import StateReader
+from engine.core.records import Words, extract_outcomes
+from engine.storage.cross_group.transaction_states import TransactionStateReader
 from engine.storage.journal.journal import Journal
 from engine.storage.journal.rows import StoredRows
-from engine.storage.journal.step_rows import FIRST_STEPS, StepRows, words_of_ids
+from engine.storage.journal.step_rows import FIRST_STEPS, StepRows, ids_to_words
 
 _FIRST_STEPS: Final = np.array(sorted(FIRST_STEPS), np.uint8)
-_REFUSED: Final = np.array([State.REFUSED, State.TOMBSTONE], np.uint8)
-_NOWHERE: Final = np.uint64(NO_POSITION)
+_REFUSED_STATES: Final = np.array([State.REFUSED, State.TOMBSTONE], np.uint8)
+_NO_POSITION: Final = np.uint64(NO_POSITION)
 Entries: TypeAlias = npt.NDArray[Any]
 
 
-def are_complete(changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
+def are_responses_complete(changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
     """Return whether the kernel's responses are final, so that no stored state must be read.
 
     That holds if every step `changed` state, shape (s,), and `kinds` has no EXPIRE, whose response reports what remains
@@ -44,156 +44,164 @@ def are_complete(changed: npt.NDArray[np.bool_], kinds: frozenset[int]) -> bool:
     return Step.EXPIRE not in kinds and bool(changed.all())
 
 
-class Answering:
+class StoredStateResponder:
     """Builds responses to cross-group steps from stored transaction states. Use it only on the apply thread."""
 
-    def __init__(self, chain_states: StateReader, journal: Journal) -> None:
+    def __init__(self, state_reader: TransactionStateReader, journal: Journal) -> None:
         """Keep references to the transaction state reader and the journal."""
-        self._chain_states, self._journal = chain_states, journal
+        self._state_reader, self._journal = state_reader, journal
 
-    def asked(self, steps: npt.NDArray[np.void]) -> StepAnswers:
+    def respond_by_id(self, steps: npt.NDArray[np.void]) -> StepResponses:
         """Respond to each of `steps`, shape (s,), dtype `STEP`, with the state stored under its transaction id."""
-        return self.on_record(steps, self._first(steps))
+        return self.respond_by_position(steps, self._find_first_positions(steps))
 
-    def _first(self, steps: npt.NDArray[np.void]) -> npt.NDArray[np.uint64]:
+    def _find_first_positions(self, steps: npt.NDArray[np.void]) -> npt.NDArray[np.uint64]:
         """Return the position of the first row stored under each step's transaction id."""
         # -1 becomes NO_POSITION.
-        return self._chain_states.first_positions(words_of_ids(steps["chain_id"])).astype(np.uint64)
+        return self._state_reader.find_first_positions(ids_to_words(steps["chain_id"])).astype(np.uint64)
 
-    def complete(
+    def complete_responses(
         self,
         steps: npt.NDArray[np.void],
-        answers: StepAnswers,
+        responses: StepResponses,
         changed: npt.NDArray[np.bool_],
         kinds: frozenset[int],
-    ) -> StepAnswers:
+    ) -> StepResponses:
         """Replace the responses of EXPIRE steps and of steps that changed nothing with responses from stored state.
 
         `changed` has shape (s,), and `kinds` is the set of steps in the record. The kernel's response to such a step
         holds the position of a row of the transaction to report.
         """
-        if are_complete(changed, kinds):
-            return answers
+        if are_responses_complete(changed, kinds):
+            return responses
         # These responses are final, whatever is stored.
-        is_final = (answers.answers["flags"] & (SHORT | IN_DOUBT)) != 0
+        is_final = (responses.entries["flags"] & (SHORT | IN_DOUBT)) != 0
         incomplete = np.flatnonzero(~(changed | is_final) | (steps["step"] == Step.EXPIRE))
         if not len(incomplete):
-            return answers
-        positions = answers.answers["position"][incomplete].copy()
+            return responses
+        positions = responses.entries["position"][incomplete].copy()
         # A step in the same record may have closed the transaction.
-        unlocated = np.flatnonzero(positions == _NOWHERE)
+        unlocated = np.flatnonzero(positions == _NO_POSITION)
         if len(unlocated):
-            positions[unlocated] = self._first(steps[incomplete[unlocated]])
-        recorded = self.on_record(steps[incomplete], positions)
-        recorded.answers["flags"] &= ~np.where(changed[incomplete], np.uint8(ON_RECORD), np.uint8(0))
-        return merge_answers(answers, incomplete, recorded)
+            positions[unlocated] = self._find_first_positions(steps[incomplete[unlocated]])
+        recorded = self.respond_by_position(steps[incomplete], positions)
+        recorded.entries["flags"] &= ~np.where(changed[incomplete], np.uint8(ON_RECORD), np.uint8(0))
+        return merge_responses(responses, incomplete, recorded)
 
-    def on_record(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepAnswers:
+    def respond_by_position(self, steps: npt.NDArray[np.void], positions: npt.NDArray[np.uint64]) -> StepResponses:
         """Respond to each of `steps`, shape (s,), with the state of the transaction that has a row at its position."""
-        blank = blank_answers(len(steps))
-        blank.answers["flags"] = ON_RECORD
-        located = np.flatnonzero(positions != _NOWHERE)
+        blank = blank_step_responses(len(steps))
+        blank.entries["flags"] = ON_RECORD
+        located = np.flatnonzero(positions != _NO_POSITION)
         if not len(located):
             return blank
         distinct_positions, index = np.unique(positions[located], return_inverse=True)
-        stored = self._journal.stored_at(distinct_positions)
-        step_details = self._chain_states.step_rows(stored.rows, distinct_positions)
-        is_single_leg = np.isin(step_details.step, _FIRST_STEPS) & (step_details.legs == 1)
-        states = self._chain_states.states(stored.rows, step_details)
-        if self._chain_states.is_relaid:  # Resharding may have changed a reservation's plan.
+        stored = self._journal.stored_rows_at(distinct_positions)
+        step_details = self._state_reader.read_step_details(stored.rows, distinct_positions)
+        is_single_leg = np.isin(step_details.step, _FIRST_STEPS) & (step_details.leg_count == 1)
+        states = self._state_reader.read_states(stored.rows, step_details)
+        if self._state_reader.is_resharded:  # Resharding may have changed a reservation's plan.
             is_single_leg &= states != State.HELD
-        is_same_digest = (step_details.digest[index] == words_of_ids(steps["digest"][located])).all(axis=1)
+        is_same_digest = (step_details.digest[index] == ids_to_words(steps["digest"][located])).all(axis=1)
         is_vectorized = is_single_leg[index] & is_same_digest
-        responses = merge_answers(
+        responses = merge_responses(
             blank,
             located[is_vectorized],
-            self._batched(stored, step_details, states, distinct_positions, index[is_vectorized])
+            self._respond_single_leg(stored, step_details, states, distinct_positions, index[is_vectorized])
             if is_vectorized.any()
             else blank,
         )
         individual_states = [
-            AnsweredState(
-                self._chain_states.state_at(int(positions[step_index])),
+            ReportedState(
+                self._state_reader.state_at(int(positions[step_index])),
                 ON_RECORD,
                 steps["digest"][step_index].tobytes(),
             )
             for step_index in located[~is_vectorized]
         ]
         return (
-            merge_answers(responses, located[~is_vectorized], answers_of(individual_states))
+            merge_responses(responses, located[~is_vectorized], build_step_responses(individual_states))
             if individual_states
             else responses
         )
 
-    def _batched(
+    def _respond_single_leg(
         self,
         stored: StoredRows,
-        found: StepRows,
+        step_details: StepRows,
         states: npt.NDArray[np.uint8],
-        places: npt.NDArray[np.uint64],
-        which: npt.NDArray[np.int64],
-    ) -> StepAnswers:
+        positions: npt.NDArray[np.uint64],
+        indexes: npt.NDArray[np.int64],
+    ) -> StepResponses:
         """Build the responses for the single-leg transactions at `indexes`, shape (k,), of the stored rows."""
-        state = states[which]
-        responses = np.zeros(len(which), ANSWER)
+        state = states[indexes]
+        responses = np.zeros(len(indexes), STEP_RESPONSE)
         responses["state"], responses["flags"] = state, ON_RECORD
-        refused = np.isin(state, _REFUSED)
-        outcomes = outcomes_of(stored.rows[which, 15])
+        refused = np.isin(state, _REFUSED_STATES)
+        outcomes = extract_outcomes(stored.rows[indexes, 15])
         responses["reason"] = np.where(refused, outcomes, int(Outcome.UNSPECIFIED))
-        responses["position"], responses["timestamp"] = places[which], stored.rows[which, 13]
-        responses["digest"] = np.ascontiguousarray(found.digest[which]).view("V16").reshape(-1)
-        moved, released = stored.rows[which, 6:8].copy(), found.given_back[which].copy()
+        responses["position"], responses["timestamp"] = positions[indexes], stored.rows[indexes, 13]
+        responses["digest"] = np.ascontiguousarray(step_details.digest[indexes]).view("V16").reshape(-1)
+        moved, released = stored.rows[indexes, 6:8].copy(), step_details.released_amount[indexes].copy()
         is_held = state == State.HELD
         responses["holds"][is_held] = 1
         reservations = (
-            self._chain_states.holds_of(stored.rows[which[is_held]]) if is_held.any() else np.empty(0, STEP_HOLD)
+            self._state_reader.read_reservation_states(stored.rows[indexes[is_held]])
+            if is_held.any()
+            else np.empty(0, STEP_RESERVATION)
         )
         has_decision_row = (state == State.COMMITTED) | is_held
         has_decision_row &= (
-            found.step[which] == Step.RESERVE
+            step_details.step[indexes] == Step.RESERVE
         )  # Otherwise this group decided it, possibly before a cutover.
-        self._overlay(found.chain_id[which], np.flatnonzero(has_decision_row), moved, released)
-        requested = stored.requested[which]
+        self._overlay_decided_amounts(
+            step_details.transaction_id[indexes], np.flatnonzero(has_decision_row), moved, released
+        )
+        requested = stored.requested[indexes]
         moved_nothing = refused | (state == State.RELEASED)
         moved[moved_nothing], released[moved_nothing] = requested[moved_nothing], np.uint64(0)
         amounts = sparse_amounts(requested, moved, released)
         np.add.at(responses["amounts"], amounts["row"], 1)
         amounts["row"] = 0
-        return StepAnswers(responses, amounts, reservations, b"")
+        return StepResponses(responses, amounts, reservations, b"")
 
-    def _overlay(self, chain_ids: Words, committed: npt.NDArray[np.int64], moved: Words, back: Words) -> None:
+    def _overlay_decided_amounts(
+        self, transaction_ids: Words, committed: npt.NDArray[np.int64], moved: Words, released: Words
+    ) -> None:
         """Overwrite the prepared amounts in `moved` and `released` with the amounts that the coordinator decided."""
         if not len(committed):
             return
-        decision_positions = self._chain_states.later_positions(chain_ids[committed])
+        decision_positions = self._state_reader.find_later_step_positions(transaction_ids[committed])
         distinct_positions, index = np.unique(decision_positions.astype(np.uint64), return_inverse=True)
-        rows = self._journal.stored_at(distinct_positions).rows
-        step_details = self._chain_states.step_rows(rows, distinct_positions)
-        moved[committed], back[committed] = rows[index, 6:8], step_details.given_back[index]
+        rows = self._journal.stored_rows_at(distinct_positions).rows
+        step_details = self._state_reader.read_step_details(rows, distinct_positions)
+        moved[committed], released[committed] = rows[index, 6:8], step_details.released_amount[index]
 
 
-def merge_answers(answers: StepAnswers, which: npt.NDArray[np.int64], others: StepAnswers) -> StepAnswers:
+def merge_responses(
+    responses: StepResponses, indexes: npt.NDArray[np.int64], replacements: StepResponses
+) -> StepResponses:
     """Return `responses` with the k entries at the ascending `indexes` replaced by the k `replacements`."""
-    if not len(which):
-        return answers
-    merged = answers.answers.copy()
-    merged[which] = others.answers
+    if not len(indexes):
+        return responses
+    merged = responses.entries.copy()
+    merged[indexes] = replacements.entries
     is_replaced = np.zeros(len(merged), np.bool_)
-    is_replaced[which] = True
+    is_replaced[indexes] = True
 
-    def interleaved(field: str, mine: Entries, other: Entries) -> Entries:
+    def interleaved(field: str, original_entries: Entries, replacement_entries: Entries) -> Entries:
         is_replacement = np.repeat(is_replaced, merged[field])
-        entries = np.empty(len(is_replacement), mine.dtype)
-        entries[is_replacement] = other
-        entries[~is_replacement] = mine[np.repeat(~is_replaced, answers.answers[field])]
+        entries = np.empty(len(is_replacement), original_entries.dtype)
+        entries[is_replacement] = replacement_entries
+        entries[~is_replacement] = original_entries[np.repeat(~is_replaced, responses.entries[field])]
         return entries
 
     encoded_transactions = interleaved(
-        "chain_bytes", *(np.frombuffer(source.chains, np.uint8) for source in (answers, others))
+        "chain_bytes", *(np.frombuffer(source.transactions, np.uint8) for source in (responses, replacements))
     )
-    return StepAnswers(
+    return StepResponses(
         merged,
-        interleaved("amounts", answers.amounts, others.amounts),
-        interleaved("holds", answers.holds, others.holds),
+        interleaved("amounts", responses.amounts, replacements.amounts),
+        interleaved("holds", responses.reservations, replacements.reservations),
         encoded_transactions.tobytes(),
     )

@@ -10,32 +10,32 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply_batch import plain
+from engine.core.apply_batch import as_kernel_array
 from engine.core.kernel.constants import OUTCOME_SECURED, STEP_RESERVE
-from engine.core.records import CREDIT, ID, LAST, LINKED_BIT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP, Words
-from engine.storage.jit import SIXTEEN_BITS, entry
+from engine.core.records import CREDIT, ID, LAST_WORD, LINKED_BIT, OUTCOME_SHIFT, STEP_SHIFT, TIMESTAMP, Words
+from engine.storage.jit import LOW_16_MASK, entry
 from engine.storage.journal.journal import Journal
 
-KEPT_MAX: Final = 1 << 16
+REFUSALS_MAX: Final = 1 << 16
 """Capacity of the ring buffer of refusals, about 4 MB. A new refusal overwrites the oldest."""
-READ_ROWS: Final = 1 << 13
+STARTUP_SCAN_ROWS: Final = 1 << 13
 """Number of rows at the end of the journal that startup scans, to recover refusals that were in flight during a total
 power failure.
 """
-WORDS: Final = 6
-POSITION: Final = 4
+ENTRY_WORDS: Final = 6
+POSITION_WORD: Final = 4
 """Index of the entry word that holds the last leg's journal position.
 
 The words before it hold that leg's id and its credit account's id.
 """
-DECIDER: Final = 5
+COORDINATOR_WORD: Final = 5
 """Index of the entry word that holds the coordinator's group plus 1, or 0 if it has not been looked up."""
 _STEP_SHIFT: Final = int(STEP_SHIFT)
-_NONE: Final = np.uint64(0)
-Places = npt.NDArray[np.int64]
+_ZERO: Final = np.uint64(0)
+RefusalSlots = npt.NDArray[np.int64]
 
 
-class RefusedSteps:
+class UnreportedRefusals:
     """A ring buffer of refused prepare steps that their coordinators may not know about.
 
     Use it only on the state machine's thread.
@@ -43,55 +43,57 @@ class RefusedSteps:
 
     def __init__(self) -> None:
         """Allocate an empty ring buffer."""
-        self._entries, self._times = np.zeros((KEPT_MAX, WORDS), np.uint64), np.zeros(KEPT_MAX, np.uint64)
+        self._entries, self._times = np.zeros((REFUSALS_MAX, ENTRY_WORDS), np.uint64), np.zeros(REFUSALS_MAX, np.uint64)
         """The time of each refusal in ns, or 0 if the slot is empty or the coordinator has been informed."""
         self._count = 0
         """The number of refusals recorded since the process started."""
 
-    def note(self, rows: Words, first_position: int) -> None:
+    def record_rows(self, rows: Words, first_position: int) -> None:
         """Record the refused prepare steps among one log record's journal rows, shape (k, 16)."""
         # Otherwise all rows are local, which is the usual case.
-        if len(rows) and rows.item(-1, LAST) >> _STEP_SHIFT:
-            rows, position = plain(rows, np.uint64), np.uint64(first_position)
-            self._count = _note(rows, position, self._entries, self._times, self._count)
+        if len(rows) and rows.item(-1, LAST_WORD) >> _STEP_SHIFT:
+            rows, position = as_kernel_array(rows, np.uint64), np.uint64(first_position)
+            self._count = _append_refusals(rows, position, self._entries, self._times, self._count)
 
-    def read_end(self, journal: Journal, end: int) -> None:
+    def scan_journal_end(self, journal: Journal, end: int) -> None:
         """Record the refused prepare steps among the last journal rows before position `end`."""
-        with closing(journal.blocks_from(max(0, end - READ_ROWS))) as blocks:
+        with closing(journal.blocks_from(max(0, end - STARTUP_SCAN_ROWS))) as blocks:
             for block in blocks:
-                self.note(block.rows, block.header.first_position)
+                self.record_rows(block.rows, block.header.first_position)
 
-    def since(self, first_position: int, until_ns: int) -> tuple[Places, Words]:
+    def list_refusals(self, first_position: int, until_ns: int) -> tuple[RefusalSlots, Words]:
         """Return the slots, shape (n,), and the entries of the refusals from `first_position` on and up to
         `until_ns`.
         """
         times = self._times[: self._count]
-        slots = np.flatnonzero((times != _NONE) & (times <= np.uint64(until_ns)))
-        slots = slots[self._entries[slots, POSITION] >= np.uint64(first_position)]
+        slots = np.flatnonzero((times != _ZERO) & (times <= np.uint64(until_ns)))
+        slots = slots[self._entries[slots, POSITION_WORD] >= np.uint64(first_position)]
         return slots, self._entries[slots]
 
-    def forget(self, places: Places, entries: Words) -> None:
+    def remove(self, slots: RefusalSlots, entries: Words) -> None:
         """Remove the given refusals, skipping slots that have been overwritten since they were read."""
-        self._times[places[self._entries[places, POSITION] == entries[:, POSITION]]] = _NONE
+        self._times[slots[self._entries[slots, POSITION_WORD] == entries[:, POSITION_WORD]]] = _ZERO
 
-    def is_decided_by(self, place: int, entry: npt.NDArray[np.uint64], group: int) -> None:
+    def set_coordinator(self, slot: int, entry: npt.NDArray[np.uint64], group: int) -> None:
         """Store the coordinator of one refusal, unless its slot has been overwritten since it was read."""
-        if self._entries[place, POSITION] == entry[POSITION]:
-            self._entries[place, DECIDER] = group + 1
+        if self._entries[slot, POSITION_WORD] == entry[POSITION_WORD]:
+            self._entries[slot, COORDINATOR_WORD] = group + 1
 
 
 @entry("i8(u8[:, ::1], u8, u8[:, ::1], u8[::1], i8)")
-def _note(rows: Words, position: np.uint64, entries: Words, times: npt.NDArray[np.uint64], count: int) -> int:
+def _append_refusals(
+    rows: Words, position: np.uint64, entries: Words, times: npt.NDArray[np.uint64], count: int
+) -> int:
     """Append the last leg of each refused prepare step to the ring buffer, and return the new total count."""
     for row in range(len(rows)):
-        last_word = rows[row, LAST]
-        if last_word >> STEP_SHIFT != STEP_RESERVE or last_word & LINKED_BIT != _NONE:
+        last_word = rows[row, LAST_WORD]
+        if last_word >> STEP_SHIFT != STEP_RESERVE or last_word & LINKED_BIT != _ZERO:
             continue
-        if (last_word >> OUTCOME_SHIFT) & SIXTEEN_BITS != OUTCOME_SECURED:
+        if (last_word >> OUTCOME_SHIFT) & LOW_16_MASK != OUTCOME_SECURED:
             slot = count % len(entries)
             for word in range(2):
                 entries[slot, word], entries[slot, 2 + word] = rows[row, ID + word], rows[row, CREDIT + word]
-            entries[slot, POSITION], entries[slot, DECIDER] = position + np.uint64(row), _NONE
+            entries[slot, POSITION_WORD], entries[slot, COORDINATOR_WORD] = position + np.uint64(row), _ZERO
             times[slot] = rows[row, TIMESTAMP]
             count += 1
     return count

@@ -10,7 +10,8 @@ family      words    meaning
 `FOLLOWED`  0        fingerprint of the original transfer's id
             1,2      the original transfer's id
             3,4      total amount reversed; for a reservation, the amount that its expiry released
-            5        position of the latest dependent transfer << 8 | the resulting `Ended` value (0 for a REVERSE)
+            5        position of the latest dependent transfer << 8 | the resulting `ReservationEnd` value (0 for a
+            REVERSE)
 `FOLLOWED`  0        fingerprint of a reservation's id plus `COMMITTED_KEY_OFFSET`, modulo 2^64
             1,2      the reservation's id
             3,4      total amount that the reservation's COMMITs posted
@@ -20,8 +21,8 @@ family      words    meaning
 Each transfer has one permanent `IDS` entry. A cross-group transaction that was prepared in this group has a second
 entry under the transaction id, which points to the first row of its COMMIT, HOLD or RELEASE step.
 
-An id may have any number of `FOLLOWED` entries. Their amounts add up, and the greatest `Ended` value says how a
-reservation ended. The order of the entries does not matter, because a reservation has at most one RELEASED or EXPIRED
+An id may have any number of `FOLLOWED` entries. Their amounts add up, and the greatest `ReservationEnd` value says how
+a reservation ended. The order of the entries does not matter, because a reservation has at most one RELEASED or EXPIRED
 entry, and that entry overrides its COMMITs. Committed amounts have separate entries, which early releases did not
 write.
 
@@ -35,7 +36,7 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.batch_io import Ended
+from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
 from engine.core.kernel.constants import (
     KIND_CREATE_ACCOUNT,
@@ -49,21 +50,21 @@ from engine.core.kernel.constants import (
 )
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.placement import hash_id
-from engine.core.records import FOLLOWERS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
-from engine.storage.jit import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
+from engine.core.records import DEPENDENT_KINDS, KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Kind, Words
+from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, entry, helper
 
 
-class Family(IntEnum):
+class EntryFamily(IntEnum):
     """The kinds of entry in the id index. The values are stored, so append new members and never renumber."""
 
     IDS = 1
     FOLLOWED = 2
 
 
-WIDTH: Final = {Family.IDS: 2, Family.FOLLOWED: 6}
+ENTRY_WORDS: Final = {EntryFamily.IDS: 2, EntryFamily.FOLLOWED: 6}
 """Number of u64 words in an entry of each family."""
 
-COMMITTED: Final = np.uint64(0x9E3779B97F4A7C15)
+COMMITTED_KEY_OFFSET: Final = np.uint64(0x9E3779B97F4A7C15)
 """Offset that turns a reservation's fingerprint into the key of its committed total.
 
 It is odd and far from 0, so the two keys of one id always differ.
@@ -71,15 +72,15 @@ It is odd and far from 0, so the two keys of one id always differ.
 POSITION_SHIFT: Final = np.uint64(8)
 ENDED_MASK: Final = np.uint64(0xFF)
 
-_FIRST_FOLLOWER: Final = np.uint64(Kind.COMMIT)
-_LAST_FOLLOWER: Final = np.uint64(Kind.REVERSE)
-_COMMITTED: Final = np.uint64(Ended.COMMITTED)
-_RELEASED: Final = np.uint64(Ended.RELEASED)
-_EXPIRED: Final = np.uint64(Ended.EXPIRED)
-_FIRST_CALLER: Final = np.uint64(Kind.POST)
+_FIRST_DEPENDENT_KIND: Final = np.uint64(Kind.COMMIT)
+_LAST_DEPENDENT_KIND: Final = np.uint64(Kind.REVERSE)
+_COMMITTED: Final = np.uint64(ReservationEnd.COMMITTED)
+_RELEASED: Final = np.uint64(ReservationEnd.RELEASED)
+_EXPIRED: Final = np.uint64(ReservationEnd.EXPIRED)
+_FIRST_TRANSFER_KIND: Final = np.uint64(Kind.POST)
 _STEP_NONE: Final = np.uint64(Step.NONE)
 
-if frozenset(range(Kind.COMMIT, Kind.REVERSE + 1)) != FOLLOWERS or min(FOLLOWERS) != Kind.RESERVE + 1:
+if frozenset(range(Kind.COMMIT, Kind.REVERSE + 1)) != DEPENDENT_KINDS or min(DEPENDENT_KINDS) != Kind.RESERVE + 1:
     raise AssertionError("the dependent kinds must be COMMIT to REVERSE, directly after POST and RESERVE")
 
 
@@ -93,25 +94,25 @@ def fingerprint(low: np.uint64, high: np.uint64, seed: np.uint64) -> np.uint64:
 @helper
 def committed_key(key: np.uint64) -> np.uint64:
     """Return the index key of a reservation's committed total, given its fingerprint. The result is never 0."""
-    shifted_key = key + COMMITTED
+    shifted_key = key + COMMITTED_KEY_OFFSET
     return shifted_key if shifted_key != ZERO else ONE
 
 
 @helper
 def _has_own_id(kind: np.uint64) -> bool:
-    return bool((kind >= _FIRST_CALLER and kind <= _LAST_FOLLOWER) or kind == KIND_UPDATE_ACCOUNT)
+    return bool((kind >= _FIRST_TRANSFER_KIND and kind <= _LAST_DEPENDENT_KIND) or kind == KIND_UPDATE_ACCOUNT)
 
 
 @helper
-def _is_first(meta: np.uint64) -> bool:
+def _is_local_or_first_step(last_word: np.uint64) -> bool:
     """Return whether a row is a local transfer, or belongs to a step that can start a cross-group transaction here."""
-    step = meta >> STEP_SHIFT
+    step = last_word >> STEP_SHIFT
     return bool(step in (_STEP_NONE, STEP_RESERVE, STEP_DECIDE, STEP_ABORT))
 
 
 @entry("UniTuple(i8, 2)(u8[:, ::1], u8, u8[::1], u8[::1])")
-def fingerprints(
-    batch: Words, seed: np.uint64, own: npt.NDArray[np.uint64], followed: npt.NDArray[np.uint64]
+def fingerprint_batch(
+    batch: Words, seed: np.uint64, own_keys: npt.NDArray[np.uint64], original_keys: npt.NDArray[np.uint64]
 ) -> tuple[int, int]:
     """Compute the fingerprints of each row's own id and of its original transfer's id into two arrays of shape (n,).
 
@@ -119,29 +120,29 @@ def fingerprints(
     """
     dependent_count, create_count = 0, 0
     for row in range(len(batch)):
-        kind = (batch[row, 15] >> KIND_SHIFT) & BYTE
-        own[row] = fingerprint(batch[row, 0], batch[row, 1], seed) if _has_own_id(kind) else ZERO
-        followed[row] = ZERO
-        if kind >= _FIRST_FOLLOWER and kind <= _LAST_FOLLOWER:
-            followed[row] = fingerprint(batch[row, 8], batch[row, 9], seed)
+        kind = (batch[row, 15] >> KIND_SHIFT) & BYTE_MASK
+        own_keys[row] = fingerprint(batch[row, 0], batch[row, 1], seed) if _has_own_id(kind) else ZERO
+        original_keys[row] = ZERO
+        if kind >= _FIRST_DEPENDENT_KIND and kind <= _LAST_DEPENDENT_KIND:
+            original_keys[row] = fingerprint(batch[row, 8], batch[row, 9], seed)
             dependent_count += 1
         create_count += int(kind == KIND_CREATE_ACCOUNT)
     return dependent_count, create_count
 
 
 @entry("void(u8[:, ::1], u8, u8[::1])")
-def fingerprints_of(ids: Words, seed: np.uint64, keys: npt.NDArray[np.uint64]) -> None:
+def fingerprint_ids(ids: Words, seed: np.uint64, keys: npt.NDArray[np.uint64]) -> None:
     """Fill `keys`, shape (n,), with the fingerprints of `ids`, shape (n, 2)."""
     for index in range(len(ids)):
         keys[index] = fingerprint(ids[index, 0], ids[index, 1], seed)
 
 
 @entry("i8(u8[:, ::1], u8, u8, u8[:, ::1])")
-def id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
+def build_id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
     """Write the `IDS` entries for a block's k rows into `entries`, shape (>= k, 2), and return their count."""
     count = 0
     for row in range(len(rows)):
-        if _has_own_id((rows[row, 15] >> KIND_SHIFT) & BYTE) and _is_first(rows[row, 15]):
+        if _has_own_id((rows[row, 15] >> KIND_SHIFT) & BYTE_MASK) and _is_local_or_first_step(rows[row, 15]):
             entries[count, 0] = fingerprint(rows[row, 0], rows[row, 1], seed)
             entries[count, 1] = first_position + np.uint64(row)
             count += 1
@@ -149,7 +150,7 @@ def id_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries:
 
 
 @entry("i8(u8[:, ::1], u8, u8, u8[:, ::1])")
-def followed_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
+def build_dependent_entries(rows: Words, first_position: np.uint64, seed: np.uint64, entries: Words) -> int:
     """Write the `FOLLOWED` entries for a block's k rows into `entries`, shape (>= 2k, 6), and return their count.
 
     Each EXPIRE and each dependent transfer that took effect gets one entry. A COMMIT gets a second entry for its
@@ -157,12 +158,15 @@ def followed_entries(rows: Words, first_position: np.uint64, seed: np.uint64, en
     """
     count = 0
     for row in range(len(rows)):
-        kind = (rows[row, 15] >> KIND_SHIFT) & BYTE
-        outcome = (rows[row, 15] >> OUTCOME_SHIFT) & SIXTEEN_BITS
+        kind = (rows[row, 15] >> KIND_SHIFT) & BYTE_MASK
+        outcome = (rows[row, 15] >> OUTCOME_SHIFT) & LOW_16_MASK
         step = rows[row, 15] >> STEP_SHIFT
         is_expiry = kind == KIND_EXPIRE
         is_dependent = (
-            kind >= _FIRST_FOLLOWER and kind <= _LAST_FOLLOWER and outcome >= ONE and outcome <= LAST_EFFECTIVE
+            kind >= _FIRST_DEPENDENT_KIND
+            and kind <= _LAST_DEPENDENT_KIND
+            and outcome >= ONE
+            and outcome <= LAST_EFFECTIVE_OUTCOME
         )
         if step == STEP_RESERVE or (kind == KIND_REVERSE and step not in (_STEP_NONE, STEP_DECIDE)):
             is_dependent = False

@@ -25,93 +25,95 @@ FIRST_SEGMENT_KEYS: Final = 1 << 22
 Five segments hold 130 million ids.
 """
 
-_WORDS: Final = 8
-_MIX: Final = np.uint64(0x9FB21C651E98DF25)
-_BITS: Final = np.uint64(6)
+_WORDS_PER_BLOCK: Final = 8
+_MIX_MULTIPLIER: Final = np.uint64(0x9FB21C651E98DF25)
+_BITS_PER_WORD_INDEX: Final = np.uint64(6)
 _BIT_MASK: Final = np.uint64(63)
-_FIRST_BITS: Final = np.uint64(16)
-_NONE: Final = np.uint64(0)
-_NEVER: Final = np.uint64(0x5DEECE66D1CE4E5B)
-_AHEAD: Final = 32
+_DISCARDED_LOW_BITS: Final = np.uint64(16)
+_ZERO: Final = np.uint64(0)
+_IMPROBABLE_WORD: Final = np.uint64(0x5DEECE66D1CE4E5B)
+_PRELOAD_KEYS: Final = 32
 _WORD_BYTES: Final = 8
 _HUGE_PAGE_BYTES: Final = 2 << 20
 
-_BLOCKS_A_PAGE: Final = mmap.PAGESIZE // (_WORDS * _WORD_BYTES)
-_PREPARED_ONE_IN: Final = 8
+_BLOCKS_PER_PAGE: Final = mmap.PAGESIZE // (_WORDS_PER_BLOCK * _WORD_BYTES)
+_PREFAULT_FREE_DIVISOR: Final = 8
 """The next segment's memory is faulted in gradually once less than 1/8 of the current segment is free.
 
 Otherwise the first record to use the new segment would stall all replicas at once, for 2 ms per MiB.
 """
 
-_SEGMENT: Final = "u8[:, ::1]"
-_KEYS: Final = "u8[::1]"
+_SEGMENT_TYPE: Final = "u8[:, ::1]"
+_KEYS_TYPE: Final = "u8[::1]"
 
 
-@entry(f"void({_SEGMENT}, {_KEYS})")
+@entry(f"void({_SEGMENT_TYPE}, {_KEYS_TYPE})")
 def _insert(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64]) -> None:
     blocks = np.uint64(len(segment))
-    preloaded = _NONE
-    for start in range(0, len(keys), _AHEAD):
-        end = min(start + _AHEAD, len(keys))
+    preloaded = _ZERO
+    for start in range(0, len(keys), _PRELOAD_KEYS):
+        end = min(start + _PRELOAD_KEYS, len(keys))
         for index in range(start, end):  # Preload the cache lines, as `_probe` does.
             preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for index in range(start, end):
             key = keys[index]
             block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
-            bits = (key * _MIX) >> _FIRST_BITS
-            for word in range(_WORDS):
+            bits = (key * _MIX_MULTIPLIER) >> _DISCARDED_LOW_BITS
+            for word in range(_WORDS_PER_BLOCK):
                 segment[block, word] |= ONE << (bits & _BIT_MASK)
-                bits >>= _BITS
-    if preloaded == _NEVER:  # Keeps the compiler from dropping the loads. An extra bit is harmless.
+                bits >>= _BITS_PER_WORD_INDEX
+    if preloaded == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads. An extra bit is harmless.
         segment[0, 0] |= ONE
 
 
-@entry(f"void({_SEGMENT}, {_KEYS}, b1[::1])")
-def _probe(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], maybe: npt.NDArray[np.bool_]) -> None:
+@entry(f"void({_SEGMENT_TYPE}, {_KEYS_TYPE}, b1[::1])")
+def _probe(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], may_contain: npt.NDArray[np.bool_]) -> None:
     blocks = np.uint64(len(segment))
-    preloaded = _NONE
-    for start in range(0, len(keys), _AHEAD):
-        end = min(start + _AHEAD, len(keys))
+    preloaded = _ZERO
+    for start in range(0, len(keys), _PRELOAD_KEYS):
+        end = min(start + _PRELOAD_KEYS, len(keys))
         # Preload the cache lines. Independent loads overlap in the processor, which halves the cost of a probe.
         for index in range(start, end):
             preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for index in range(start, end):
             key = keys[index]
             block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
-            bits = (key * _MIX) >> _FIRST_BITS
-            missing_bits = _NONE
-            for word in range(_WORDS):
+            bits = (key * _MIX_MULTIPLIER) >> _DISCARDED_LOW_BITS
+            missing_bits = _ZERO
+            for word in range(_WORDS_PER_BLOCK):
                 missing_bits |= ~(segment[block, word] >> (bits & _BIT_MASK)) & ONE
-                bits >>= _BITS
-            maybe[index] |= (missing_bits == _NONE) & (key != _NONE)
-    if preloaded == _NEVER:  # Keeps the compiler from dropping the loads. A false positive is harmless.
-        maybe[0] = True
+                bits >>= _BITS_PER_WORD_INDEX
+            may_contain[index] |= (missing_bits == _ZERO) & (key != _ZERO)
+    if preloaded == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads. A false positive is harmless.
+        may_contain[0] = True
 
 
-@entry(f"i8({_SEGMENT}, {_KEYS}, b1[::1])")
-def _meet(segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], maybe: npt.NDArray[np.bool_]) -> int:
+@entry(f"i8({_SEGMENT_TYPE}, {_KEYS_TYPE}, b1[::1])")
+def _probe_and_insert(
+    segment: npt.NDArray[np.uint64], keys: npt.NDArray[np.uint64], may_contain: npt.NDArray[np.bool_]
+) -> int:
     """Mark the keys that may be in the segment and insert all keys in the same pass. Return how many keys were new."""
     blocks = np.uint64(len(segment))
-    preloaded, inserted = _NONE, 0
-    for start in range(0, len(keys), _AHEAD):
-        end = min(start + _AHEAD, len(keys))
+    preloaded, inserted = _ZERO, 0
+    for start in range(0, len(keys), _PRELOAD_KEYS):
+        end = min(start + _PRELOAD_KEYS, len(keys))
         for index in range(start, end):  # Preload the cache lines, as `_probe` does.
             preloaded |= segment[((keys[index] >> SHIFT_32) * blocks) >> SHIFT_32, 0]
         for index in range(start, end):
             key = keys[index]
-            if key == _NONE:
+            if key == _ZERO:
                 continue
             block = ((key >> SHIFT_32) * blocks) >> SHIFT_32
-            bits = (key * _MIX) >> _FIRST_BITS
-            missing_bits = _NONE
-            for word in range(_WORDS):
+            bits = (key * _MIX_MULTIPLIER) >> _DISCARDED_LOW_BITS
+            missing_bits = _ZERO
+            for word in range(_WORDS_PER_BLOCK):
                 bit = ONE << (bits & _BIT_MASK)
                 missing_bits |= ~segment[block, word] & bit
                 segment[block, word] |= bit
-                bits >>= _BITS
-            inserted += int(missing_bits != _NONE and not maybe[index])
-            maybe[index] |= missing_bits == _NONE
-    if preloaded == _NEVER:  # Keeps the compiler from dropping the loads.
+                bits >>= _BITS_PER_WORD_INDEX
+            inserted += int(missing_bits != _ZERO and not may_contain[index])
+            may_contain[index] |= missing_bits == _ZERO
+    if preloaded == _IMPROBABLE_WORD:  # Keeps the compiler from dropping the loads.
         segment[0, 0] |= ONE
     return inserted
 
@@ -123,77 +125,77 @@ class IdFilter:
         """Allocate a first segment with room for at least 1.5 times `expected_keys`."""
         self._capacity = max(first_segment_keys, expected_keys + expected_keys // 2)
         self._segments = [_new_segment(self._capacity)]
-        self._free = self._capacity
-        self._next: npt.NDArray[np.uint64] | None = None
-        self._prepared = 0
+        self._free_keys = self._capacity
+        self._next_segment: npt.NDArray[np.uint64] | None = None
+        self._prefaulted_blocks = 0
         """Number of blocks of the next segment that have already been faulted into memory."""
 
     @property
-    def segments(self) -> int:
+    def segment_count(self) -> int:
         """The number of segments in the filter, which is also the number of cache misses per lookup."""
         return len(self._segments)
 
     def insert(self, keys: npt.NDArray[np.uint64]) -> None:
         """Add `keys`, shape (n,), to the filter, and grow the filter if it is full."""
-        while len(keys) > self._free:
-            _insert(self._segments[-1], keys[: self._free])
-            keys = keys[self._free :]
-            self._segments.append(self._following())
+        while len(keys) > self._free_keys:
+            _insert(self._segments[-1], keys[: self._free_keys])
+            keys = keys[self._free_keys :]
+            self._segments.append(self._ensure_next_segment())
             self._capacity *= 2
-            self._free, self._next, self._prepared = self._capacity, None, 0
+            self._free_keys, self._next_segment, self._prefaulted_blocks = self._capacity, None, 0
         _insert(self._segments[-1], keys)
-        self._take(len(keys))
+        self._consume_capacity(len(keys))
 
-    def maybe(self, keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
+    def find_candidates(self, keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         """Return the indexes of the `keys`, shape (n,), that may be in the filter. The key 0 never matches."""
         may_contain = np.zeros(len(keys), np.bool_)
         for segment in self._segments:
             _probe(segment, keys, may_contain)
         return may_contain.nonzero()[0]
 
-    def meet(self, keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
+    def find_and_insert(self, keys: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         """Return the indexes of the keys that may already be in the filter, and insert the other keys in the
         same pass.
         """
-        if len(keys) > self._free:
-            candidates = self.maybe(keys)
+        if len(keys) > self._free_keys:
+            candidates = self.find_candidates(keys)
             new_keys = np.delete(keys, candidates)
-            self.insert(new_keys[new_keys != _NONE])
+            self.insert(new_keys[new_keys != _ZERO])
             return candidates
         may_contain = np.zeros(len(keys), np.bool_)
         for segment in self._segments[:-1]:
             _probe(segment, keys, may_contain)
-        self._take(_meet(self._segments[-1], keys, may_contain))
+        self._consume_capacity(_probe_and_insert(self._segments[-1], keys, may_contain))
         return may_contain.nonzero()[0]
 
-    def _take(self, keys: int) -> None:
+    def _consume_capacity(self, key_count: int) -> None:
         """Account for newly inserted keys, and fault in part of the next segment if the current one is nearly full."""
-        self._free -= keys
-        if self._free < (prefault_threshold := self._capacity // _PREPARED_ONE_IN):
-            next_segment = self._following()
-            blocks_due = len(next_segment) * (prefault_threshold - self._free) // prefault_threshold
-            if blocks_due > self._prepared:
-                pages = next_segment[self._prepared : blocks_due : _BLOCKS_A_PAGE, 0]
-                pages[:] = _NONE
-                self._prepared += len(pages) * _BLOCKS_A_PAGE
+        self._free_keys -= key_count
+        if self._free_keys < (prefault_threshold := self._capacity // _PREFAULT_FREE_DIVISOR):
+            next_segment = self._ensure_next_segment()
+            blocks_due = len(next_segment) * (prefault_threshold - self._free_keys) // prefault_threshold
+            if blocks_due > self._prefaulted_blocks:
+                pages = next_segment[self._prefaulted_blocks : blocks_due : _BLOCKS_PER_PAGE, 0]
+                pages[:] = _ZERO
+                self._prefaulted_blocks += len(pages) * _BLOCKS_PER_PAGE
 
-    def _following(self) -> npt.NDArray[np.uint64]:
-        if self._next is None:
-            self._next = _new_segment(2 * self._capacity)
-        return self._next
+    def _ensure_next_segment(self) -> npt.NDArray[np.uint64]:
+        if self._next_segment is None:
+            self._next_segment = _new_segment(2 * self._capacity)
+        return self._next_segment
 
 
-def _new_segment(keys: int) -> npt.NDArray[np.uint64]:
+def _new_segment(key_capacity: int) -> npt.NDArray[np.uint64]:
     """Allocate an empty filter segment, in huge pages if it is large enough.
 
     Keys are spread over all pages, so with small pages nearly every probe walks the page tables and takes twice as
     long. A virtual machine walks two sets of page tables.
     """
-    word_count = -(-keys // KEYS_PER_BLOCK) * _WORDS
+    word_count = -(-key_capacity // KEYS_PER_BLOCK) * _WORDS_PER_BLOCK
     memory = mmap.mmap(-1, word_count * _WORD_BYTES + _HUGE_PAGE_BYTES, mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS)
     if hasattr(mmap, "MADV_HUGEPAGE") and word_count * _WORD_BYTES >= _HUGE_PAGE_BYTES:
         with suppress(OSError):  # A kernel without transparent huge pages rejects the hint with EINVAL.
             memory.madvise(mmap.MADV_HUGEPAGE)
     all_words: npt.NDArray[np.uint64] = np.frombuffer(memory, np.uint64)
     aligned_start = -int(all_words.ctypes.data) % _HUGE_PAGE_BYTES // _WORD_BYTES
-    return all_words[aligned_start : aligned_start + word_count].reshape(-1, _WORDS)
+    return all_words[aligned_start : aligned_start + word_count].reshape(-1, _WORDS_PER_BLOCK)

@@ -9,86 +9,86 @@ from typing import Final, NamedTuple, TypeAlias
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply_batch import plain
-from engine.core.batch_io import Ended
+from engine.core.apply_batch import as_kernel_array
+from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import step_words
 from engine.core.kernel.constants import STEP_COMMIT, STEP_HOLD, STEP_RELEASE
-from engine.core.records import LAST, LEG_SHIFT, STEP_SHIFT, Kind, Words
+from engine.core.records import LAST_WORD, LEG_SHIFT, STEP_SHIFT, Kind, Words
 from engine.storage.ids.entries import (
     ENDED_MASK,
-    WIDTH,
-    Family,
+    ENTRY_WORDS,
+    EntryFamily,
+    build_dependent_entries,
+    build_id_entries,
     committed_key,
-    fingerprints,
-    fingerprints_of,
-    followed_entries,
-    id_entries,
+    fingerprint_batch,
+    fingerprint_ids,
 )
 from engine.storage.ids.filter import FIRST_SEGMENT_KEYS, IdFilter
-from engine.storage.ids.memtable import NEWEST_ENTRIES, NewestEntries, combine
-from engine.storage.ids.run_store import RunStore
-from engine.storage.ids.runs import PART_BYTES, find_entries, is_altered, keys_in, part_entries
-from engine.storage.ids.stored_runs import UNMERGED_RUNS_MAX, StoredRuns, index_damaged
-from engine.storage.jit import BYTE, SHIFT_32, SHIFT_48, SIXTEEN_BITS, MappedWords, entry
+from engine.storage.ids.memtable import MEMTABLE_ENTRIES, Memtable, combine_entries
+from engine.storage.ids.run_store import IdRunStore
+from engine.storage.ids.runs import PART_BYTES, entries_per_part, find_entries, is_search_path_damaged, read_part_keys
+from engine.storage.ids.stored_runs import UNMERGED_RUNS_MAX, StoredRuns, build_index_damaged_error
+from engine.storage.jit import BYTE_MASK, LOW_16_MASK, SHIFT_32, SHIFT_48, MappedWords, entry
 from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import steps_of_block
+from engine.storage.journal.step_rows import decode_block_steps
 
-_ROOM: Final = 64
-_ROWS_TOGETHER: Final = 512
-_NEWEST_AT_START: Final = 16
+_SPARE_MATCH_SLOTS: Final = 64
+_REPLAY_BATCH_ROWS: Final = 512
+_STARTUP_RUN_SIZE_FACTOR: Final = 16
 """Factor by which runs built during startup are larger than usual, so that fewer runs need searching and merging."""
 _NO_KEY: Final = np.uint64(0)
 _NO_KEYS: Final = np.empty(0, np.uint64)
 _LEG_MASK: Final = np.uint64((1 << int(STEP_SHIFT - LEG_SHIFT)) - 1)
-_STEP_BEHIND_LEG: Final = STEP_SHIFT - LEG_SHIFT
-_IS_FIRST: Final = np.isin(np.arange(len(Step)), [Step.RESERVE, Step.DECIDE, Step.ABORT])
+_STEP_SHIFT_FROM_LEG: Final = STEP_SHIFT - LEG_SHIFT
+_IS_FIRST_STEP: Final = np.isin(np.arange(len(Step)), [Step.RESERVE, Step.DECIDE, Step.ABORT])
 """Lookup table by `Step` value: whether that step can start a cross-group transaction in this group."""
 
 
-class IdLimits(NamedTuple):
+class IdIndexLimits(NamedTuple):
     """Size limits of the id index. Tests make them tiny to force runs and merges."""
 
-    newest_entries: int = NEWEST_ENTRIES
+    newest_entries: int = MEMTABLE_ENTRIES
     part_bytes: int = PART_BYTES
     filter_keys: int = FIRST_SEGMENT_KEYS
     unmerged_runs_max: int = UNMERGED_RUNS_MAX
 
 
-class Found(NamedTuple):
+class IndexMatches(NamedTuple):
     """The r index entries that matched the keys of one lookup."""
 
-    numbers: npt.NDArray[np.int64]
+    key_indexes: npt.NDArray[np.int64]
     """Shape (r,): the index of the key that each entry matched."""
     entries: Words
     """Shape (r, width): the matching entries."""
 
 
-class Named(NamedTuple):
+class BatchLookup(NamedTuple):
     """The result of looking up the ids of a batch of n rows in the id index."""
 
-    own: Found
+    own_matches: IndexMatches
     """The `IDS` entries that match the rows' own ids. `key_indexes` are row numbers in the batch."""
-    followed: npt.NDArray[np.uint64]
+    original_keys: npt.NDArray[np.uint64]
     """Shape (n,): the fingerprint of each row's original transfer. Empty if the batch has no dependent transfer."""
-    creates: int
+    create_count: int
     """Number of CREATE_ACCOUNT rows in the batch. Their ids are account ids, which the index does not hold."""
     keys: npt.NDArray[np.uint64]
     """Shape (n,): the fingerprint of each row's own id, or 0 for a kind of row that has no transfer id."""
-    followers: int
+    dependent_count: int
     """Number of dependent transfers (COMMIT, RELEASE or REVERSE) in the batch."""
 
 
-class Later(NamedTuple):
+class LaterSteps(NamedTuple):
     """The s COMMIT, HOLD and RELEASE steps in a block, which continue cross-group transactions prepared earlier."""
 
-    chain_ids: Words
+    transaction_ids: Words
     """Shape (s, 2): the id of each step's transaction."""
     positions: npt.NDArray[np.uint64]
     """Shape (s,): the journal position of each step's first row."""
 
 
-class Followed(NamedTuple):
+class DependentTotals(NamedTuple):
     """The combined effect of reversals, commits, releases and expiries on n original transfers."""
 
     reversed: Words
@@ -96,73 +96,81 @@ class Followed(NamedTuple):
     expired: Words
     """Shape (n, 2): the amount that a reservation's expiry released. Zero for other transfers."""
     ended: npt.NDArray[np.uint8]
-    """Shape (n,): the `Ended` value set by a reservation's COMMIT, RELEASE or EXPIRE rows, or 0 if there are none."""
+    """Shape (n,): the `ReservationEnd` value set by a reservation's COMMIT, RELEASE or EXPIRE rows, or 0 if there are
+    none.
+    """
 
 
-RowsAt: TypeAlias = Callable[[npt.NDArray[np.uint64]], Words]
+RowReader: TypeAlias = Callable[[npt.NDArray[np.uint64]], Words]
 """A function that returns the journal rows at the given ascending positions."""
-NOTHING_FOUND: Final = Found(np.empty(0, np.int64), np.empty((0, WIDTH[Family.IDS]), np.uint64))
+NO_MATCHES: Final = IndexMatches(np.empty(0, np.int64), np.empty((0, ENTRY_WORDS[EntryFamily.IDS]), np.uint64))
 
 
 class IdempotencyIndex:
     """Maps every transfer id in one journal to its position. Use it only on the apply thread."""
 
-    def __init__(self, store: RunStore, limits: IdLimits | None = None, rows_at: RowsAt | None = None) -> None:
+    def __init__(
+        self, store: IdRunStore, limits: IdIndexLimits | None = None, rows_at: RowReader | None = None
+    ) -> None:
         """Open the saved runs. The caller must then pass the journal from `covered_position` on to `add_blocks`.
 
         `rows_at` reads journal rows. Without it, an id that is stored a second time gets a second entry.
         """
-        limits, self._rows_at = limits or IdLimits(), rows_at
-        ids_max = store.parts_of(Family.IDS) * part_entries(Family.IDS, limits.part_bytes)
+        limits, self._rows_at = limits or IdIndexLimits(), rows_at
+        ids_max = store.count_parts(EntryFamily.IDS) * entries_per_part(EntryFamily.IDS, limits.part_bytes)
         self._filter = IdFilter(ids_max, limits.filter_keys)
-        self.stored = StoredRuns(store, limits.part_bytes, limits.unmerged_runs_max, self._know)
-        self._seed = np.uint64(self.stored.seed)
-        self._newest = {family: NewestEntries(family, limits.newest_entries) for family in Family}
+        self.stored_runs = StoredRuns(store, limits.part_bytes, limits.unmerged_runs_max, self._add_part_to_filter)
+        self._seed = np.uint64(self.stored_runs.seed)
+        self._memtables = {family: Memtable(family, limits.newest_entries) for family in EntryFamily}
         self._entries_max = limits.newest_entries
-        self._end_position = self.stored.covered_position
-        self._scratch = {family: np.empty((0, width), np.uint64) for family, width in WIDTH.items()}
+        self._end_position = self.stored_runs.covered_position
+        self._scratch = {family: np.empty((0, width), np.uint64) for family, width in ENTRY_WORDS.items()}
 
     @property
     def covered_position(self) -> int:
         """The journal position below which every row is indexed in a saved run."""
-        return self.stored.covered_position
+        return self.stored_runs.covered_position
 
     def close(self) -> None:
         """Stop the background merge thread."""
-        self.stored.close()
+        self.stored_runs.close()
 
-    def add(self, rows: Words, first_position: int, later: Later | None = None, met: Named | None = None) -> None:
+    def add(
+        self, rows: Words, first_position: int, later_steps: LaterSteps | None = None, lookup: BatchLookup | None = None
+    ) -> None:
         """Index the rows of one block, shape (k, 16). Blocks must be added in journal order.
 
         `lookup` is the result of `find_and_register` for the batch that produced the rows, which come after any EXPIRE
         rows. `later_steps` may be omitted if the rows are exactly the rows of that batch.
         """
-        largest_count = max(self._newest[Family.IDS].count, self._newest[Family.FOLLOWED].count)
+        largest_count = max(self._memtables[EntryFamily.IDS].count, self._memtables[EntryFamily.FOLLOWED].count)
         if largest_count and largest_count + len(rows) > self._entries_max:
-            self.stored.queue({family: memtable.take() for family, memtable in self._newest.items()}, first_position)
+            self.stored_runs.queue(
+                {family: memtable.drain() for family, memtable in self._memtables.items()}, first_position
+            )
         self._end_position = first_position + len(rows)
-        if met is not None and is_whole(rows, met):
-            self._newest[Family.IDS].insert_ids(met.keys, first_position)
-            if not met.followers:
+        if lookup is not None and is_entire_batch(rows, lookup):
+            self._memtables[EntryFamily.IDS].insert_ids(lookup.keys, first_position)
+            if not lookup.dependent_count:
                 return
         else:
-            self._add_ids(rows, first_position, met)
-            self._add_later(later)
-        dependent_entries = self._room(Family.FOLLOWED, 2 * len(rows))
-        count = followed_entries(rows, np.uint64(first_position), self._seed, dependent_entries)
+            self._add_ids(rows, first_position, lookup)
+            self._add_later_steps(later_steps)
+        dependent_entries = self._get_scratch_array(EntryFamily.FOLLOWED, 2 * len(rows))
+        count = build_dependent_entries(rows, np.uint64(first_position), self._seed, dependent_entries)
         if count:
-            self._newest[Family.FOLLOWED].insert(dependent_entries, count)
+            self._memtables[EntryFamily.FOLLOWED].insert(dependent_entries, count)
 
     def add_blocks(self, blocks: Iterable[Block]) -> None:
         """Index the journal from `covered_position` on during startup.
 
         Without saved runs, that is the whole journal.
         """
-        entries_max, self._entries_max = self._entries_max, _NEWEST_AT_START * self._entries_max
+        entries_max, self._entries_max = self._entries_max, _STARTUP_RUN_SIZE_FACTOR * self._entries_max
         for block in blocks:
             if block.header.end_position > self._end_position:
-                self.add(np.array(block.rows), block.header.first_position, later_of_block(block))
-                self.stored.spill()
+                self.add(np.array(block.rows), block.header.first_position, read_later_steps(block))
+                self.stored_runs.spill()
         self._entries_max = entries_max
 
     def add_replayed(self, blocks: Iterable[Block]) -> None:
@@ -170,32 +178,34 @@ class IdempotencyIndex:
 
         Small blocks are combined, because the overhead of one call exceeds the cost of a hundred rows.
         """
-        rows, later_steps, first_position = list[Words](), list[Later](), 0
+        rows, later_steps, first_position = list[Words](), list[LaterSteps](), 0
         for block in blocks:
             if not rows:
                 first_position = block.header.first_position
             rows.append(block.rows)
-            if (block_steps := later_of_block(block)) is not None:
+            if (block_steps := read_later_steps(block)) is not None:
                 later_steps.append(block_steps)
-            if block.header.end_position - first_position >= _ROWS_TOGETHER:
-                self.add(np.concatenate(rows), first_position, _joined(later_steps))
+            if block.header.end_position - first_position >= _REPLAY_BATCH_ROWS:
+                self.add(np.concatenate(rows), first_position, _concatenate_later_steps(later_steps))
                 rows, later_steps = [], []
         if rows:
-            self.add(np.concatenate(rows), first_position, _joined(later_steps))
+            self.add(np.concatenate(rows), first_position, _concatenate_later_steps(later_steps))
 
-    def find(self, batch: Words, spared: npt.NDArray[np.bool_] | None = None) -> Named:
+    def find(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> BatchLookup:
         """Look up the ids of a batch, shape (n, 16), without changing the index.
 
         Two ids can share a fingerprint, so the caller must compare the ids of the matching rows. `skipped_rows`, shape
         (n,), marks rows whose own id needs no lookup. It is ignored if the batch has a dependent transfer.
         """
         own_keys, original_keys = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
-        dependent_count, create_count = fingerprints(batch, self._seed, own_keys, original_keys)
-        if spared is not None and not dependent_count:
-            own_keys[spared] = 0  # A key of 0 never matches.
-        return self._named(own_keys, original_keys, self._filter.maybe(own_keys), create_count, dependent_count)
+        dependent_count, create_count = fingerprint_batch(batch, self._seed, own_keys, original_keys)
+        if skipped_rows is not None and not dependent_count:
+            own_keys[skipped_rows] = 0  # A key of 0 never matches.
+        return self._build_lookup(
+            own_keys, original_keys, self._filter.find_candidates(own_keys), create_count, dependent_count
+        )
 
-    def meet(self, batch: Words, spared: npt.NDArray[np.bool_] | None = None) -> Named:
+    def find_and_register(self, batch: Words, skipped_rows: npt.NDArray[np.bool_] | None = None) -> BatchLookup:
         """Look up the ids of the batch that is applied next, and add them to the Bloom filter in the same pass.
 
         The ids of `skipped_rows` must already be in the filter, and `BatchLookup.keys` still includes them. In a batch
@@ -203,113 +213,121 @@ class IdempotencyIndex:
         RESERVE, DECIDE, ABORT, COMMIT, HOLD or RELEASE.
         """
         own_keys, original_keys = np.empty(len(batch), np.uint64), np.empty(len(batch), np.uint64)
-        dependent_count, create_count = fingerprints(batch, self._seed, own_keys, original_keys)
-        lookup_keys = own_keys if spared is None or dependent_count else np.where(spared, _NO_KEY, own_keys)
-        return self._named(own_keys, original_keys, self._filter.meet(lookup_keys), create_count, dependent_count)
+        dependent_count, create_count = fingerprint_batch(batch, self._seed, own_keys, original_keys)
+        lookup_keys = own_keys if skipped_rows is None or dependent_count else np.where(skipped_rows, _NO_KEY, own_keys)
+        return self._build_lookup(
+            own_keys, original_keys, self._filter.find_and_insert(lookup_keys), create_count, dependent_count
+        )
 
-    def met(self, found: Named) -> None:
+    def register(self, lookup: BatchLookup) -> None:
         """Add the ids of an earlier `find` to the Bloom filter.
 
         Call this before `add`, and only if `find` skipped no rows.
         """
-        self._filter.meet(found.keys)
+        self._filter.find_and_insert(lookup.keys)
 
-    def find_keys(self, keys: npt.NDArray[np.uint64]) -> Found:
+    def find_keys(self, keys: npt.NDArray[np.uint64]) -> IndexMatches:
         """Return the `IDS` entries that match fingerprints, shape (n,). A fingerprint of 0 matches nothing."""
-        return self._find_known(keys, self._filter.maybe(keys))
+        return self._search_candidates(keys, self._filter.find_candidates(keys))
 
-    def find_ids(self, ids: Words) -> Found:
+    def find_ids(self, ids: Words) -> IndexMatches:
         """Return the `IDS` entries that match `ids`, shape (n, 2).
 
         The caller must compare the ids of the matching rows.
         """
-        return self.find_keys(self._keys_of(ids))
+        return self.find_keys(self._fingerprint_ids(ids))
 
-    def followed(self, ids: Words) -> Followed:
+    def read_dependent_totals(self, ids: Words) -> DependentTotals:
         """Return the reversed amount, expired amount and end state of the transfers with `ids`, shape (n, 2)."""
-        keys = self._keys_of(ids)
-        matches = self._find_in(Family.FOLLOWED, keys)
-        self.require_sound(keys, Family.FOLLOWED)
-        totals = np.zeros((len(ids), WIDTH[Family.FOLLOWED]), np.uint64)
-        _add_up(ids, matches.numbers, matches.entries, totals)
+        keys = self._fingerprint_ids(ids)
+        matches = self._search_family(EntryFamily.FOLLOWED, keys)
+        self.require_undamaged(keys, EntryFamily.FOLLOWED)
+        totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
+        _sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
         ended = (totals[:, 5] & ENDED_MASK).astype(np.uint8)
-        is_reservation, amounts = (ended != Ended.OPEN)[:, None], totals[:, 3:5]
+        is_reservation, amounts = (ended != ReservationEnd.OPEN)[:, None], totals[:, 3:5]
         zero = np.uint64(0)
-        return Followed(np.where(is_reservation, zero, amounts), np.where(is_reservation, amounts, zero), ended)
+        return DependentTotals(np.where(is_reservation, zero, amounts), np.where(is_reservation, amounts, zero), ended)
 
-    def committed(self, ids: Words) -> Words:
+    def read_committed_amounts(self, ids: Words) -> Words:
         """Return the total committed amount, shape (n, 2), of each reservation in `ids`, shape (n, 2).
 
         Commits that an early release indexed are not included.
         """
-        keys = self._keys_of(ids)
-        _to_committed(keys)
-        matches = self._find_in(Family.FOLLOWED, keys)
-        self.require_sound(keys, Family.FOLLOWED)
-        totals = np.zeros((len(ids), WIDTH[Family.FOLLOWED]), np.uint64)
-        _add_up(ids, matches.numbers, matches.entries, totals)
+        keys = self._fingerprint_ids(ids)
+        _convert_to_committed_keys(keys)
+        matches = self._search_family(EntryFamily.FOLLOWED, keys)
+        self.require_undamaged(keys, EntryFamily.FOLLOWED)
+        totals = np.zeros((len(ids), ENTRY_WORDS[EntryFamily.FOLLOWED]), np.uint64)
+        _sum_dependent_entries(ids, matches.key_indexes, matches.entries, totals)
         return totals[:, 3:5]
 
-    def require_sound(self, keys: npt.NDArray[np.uint64], family: Family = Family.IDS) -> None:
+    def require_undamaged(self, keys: npt.NDArray[np.uint64], family: EntryFamily = EntryFamily.IDS) -> None:
         """Verify the checksums of the run pages that a search for `keys`, shape (k,), reads.
 
         Call this before trusting a miss, because a damaged entry would let a transfer be posted twice. Raises
         `EngineStopped(INDEX_DAMAGED)` on a mismatch.
         """
-        if is_altered(self.stored.directory(family), keys, family):
-            raise index_damaged()
+        if is_search_path_damaged(self.stored_runs.directory(family), keys, family):
+            raise build_index_damaged_error()
 
-    def _know(self, family: int, part: MappedWords) -> None:
+    def _add_part_to_filter(self, family: int, part: MappedWords) -> None:
         """Add the keys of a saved run part to the filter while the part is still cached.
 
         Reading the part later could fetch it from the disk page by page.
         """
-        if family == Family.IDS:
-            self._filter.insert(keys_in(part))
+        if family == EntryFamily.IDS:
+            self._filter.insert(read_part_keys(part))
 
-    def _keys_of(self, ids: Words) -> npt.NDArray[np.uint64]:
+    def _fingerprint_ids(self, ids: Words) -> npt.NDArray[np.uint64]:
         keys = np.empty(len(ids), np.uint64)
-        fingerprints_of(ids, self._seed, keys)
+        fingerprint_ids(ids, self._seed, keys)
         return keys
 
-    def _named(
+    def _build_lookup(
         self,
-        own: npt.NDArray[np.uint64],
-        followed: npt.NDArray[np.uint64],
-        maybe: npt.NDArray[np.int64],
-        creates: int,
-        followers: int,
-    ) -> Named:
-        return Named(self._find_known(own, maybe), followed if followers else _NO_KEYS, creates, own, followers)
+        own_keys: npt.NDArray[np.uint64],
+        original_keys: npt.NDArray[np.uint64],
+        candidates: npt.NDArray[np.int64],
+        create_count: int,
+        dependent_count: int,
+    ) -> BatchLookup:
+        return BatchLookup(
+            self._search_candidates(own_keys, candidates),
+            original_keys if dependent_count else _NO_KEYS,
+            create_count,
+            own_keys,
+            dependent_count,
+        )
 
-    def _add_ids(self, rows: Words, first_position: int, met: Named | None) -> None:
-        entries = self._room(Family.IDS, len(rows))
-        count = id_entries(rows, np.uint64(first_position), self._seed, entries)
-        if len(duplicate_rows := self._stored_again(rows)):
+    def _add_ids(self, rows: Words, first_position: int, lookup: BatchLookup | None) -> None:
+        entries = self._get_scratch_array(EntryFamily.IDS, len(rows))
+        count = build_id_entries(rows, np.uint64(first_position), self._seed, entries)
+        if len(duplicate_rows := self._find_duplicate_rows(rows)):
             unique_entries = entries[:count][
                 ~np.isin(entries[:count, 1], duplicate_rows.astype(np.uint64) + np.uint64(first_position))
             ]
             entries, count = unique_entries, len(unique_entries)
-        if met is None:
+        if lookup is None:
             self._filter.insert(np.ascontiguousarray(entries[:count, 0]))
-        self._newest[Family.IDS].insert(entries, count)
+        self._memtables[EntryFamily.IDS].insert(entries, count)
 
-    def _stored_again(self, rows: Words) -> npt.NDArray[np.int64]:
+    def _find_duplicate_rows(self, rows: Words) -> npt.NDArray[np.int64]:
         """Return the indexes of the rows whose id is already indexed or occurs earlier in `rows`.
 
         Such rows get no entry. Otherwise an id that a caller reuses as a leg of many transactions would gain an entry
         each time, and every lookup of that id would read all of them.
         """
-        leg_rows = legs_behind_first(rows)
+        leg_rows = find_non_first_legs(rows)
         if not len(leg_rows) or self._rows_at is None:
             return leg_rows[:0]
         ids, first_occurrence, id_index = np.unique(rows[leg_rows, :2], axis=0, return_index=True, return_inverse=True)
         is_duplicate = first_occurrence[id_index.reshape(-1)] != np.arange(
             len(leg_rows)
         )  # Duplicates within these rows.
-        keys = self._keys_of(np.ascontiguousarray(ids))
-        candidates = self._filter.maybe(keys)
-        key_indexes, entries = self._find_in(Family.IDS, keys[candidates])
+        keys = self._fingerprint_ids(np.ascontiguousarray(ids))
+        candidates = self._filter.find_candidates(keys)
+        key_indexes, entries = self._search_family(EntryFamily.IDS, keys[candidates])
         key_indexes = candidates[key_indexes]
         order = np.lexsort((entries[:, 1], key_indexes))
         matched_ids, oldest = np.unique(key_indexes[order], return_index=True)
@@ -320,140 +338,142 @@ class IdempotencyIndex:
         duplicate_rows: npt.NDArray[np.int64] = leg_rows[is_duplicate]
         return duplicate_rows
 
-    def _add_later(self, later: Later | None) -> None:
+    def _add_later_steps(self, later_steps: LaterSteps | None) -> None:
         """Index later steps under their transaction ids. The filter has held those ids since the prepare step."""
-        if later is not None and len(later.positions):
-            entries = np.stack((self._keys_of(later.chain_ids), later.positions), axis=1)
-            self._newest[Family.IDS].insert(entries, len(entries))
+        if later_steps is not None and len(later_steps.positions):
+            entries = np.stack((self._fingerprint_ids(later_steps.transaction_ids), later_steps.positions), axis=1)
+            self._memtables[EntryFamily.IDS].insert(entries, len(entries))
 
-    def _find_known(self, keys: npt.NDArray[np.uint64], maybe: npt.NDArray[np.int64]) -> Found:
+    def _search_candidates(self, keys: npt.NDArray[np.uint64], candidates: npt.NDArray[np.int64]) -> IndexMatches:
         """Search the memtable and the runs for the `candidates`, which are the keys that passed the filter."""
-        if not len(maybe):
-            return NOTHING_FOUND
-        key_indexes, entries = self._find_in(Family.IDS, keys[maybe])
-        missed = np.ones(len(maybe), np.bool_)
-        if _strike_out(key_indexes, entries, np.uint64(self._end_position), missed):
+        if not len(candidates):
+            return NO_MATCHES
+        key_indexes, entries = self._search_family(EntryFamily.IDS, keys[candidates])
+        missed = np.ones(len(candidates), np.bool_)
+        if _clear_found_keys(key_indexes, entries, np.uint64(self._end_position), missed):
             # Misses are rare: a false positive of the filter, or an id that occurs twice in one batch.
-            self.require_sound(np.unique(keys[maybe[missed]]))
-        return Found(maybe[key_indexes], entries)
+            self.require_undamaged(np.unique(keys[candidates[missed]]))
+        return IndexMatches(candidates[key_indexes], entries)
 
-    def _find_in(self, family: Family, keys: npt.NDArray[np.uint64]) -> Found:
-        capacity = len(keys) + _ROOM
+    def _search_family(self, family: EntryFamily, keys: npt.NDArray[np.uint64]) -> IndexMatches:
+        capacity = len(keys) + _SPARE_MATCH_SLOTS
         while True:
-            key_indexes, entries = np.empty(capacity, np.int64), np.empty((capacity, WIDTH[family]), np.uint64)
-            end = self._newest[family].find(keys, key_indexes, entries, 0)
-            end = find_entries(self.stored.directory(family), keys, key_indexes, entries, end)
+            key_indexes, entries = np.empty(capacity, np.int64), np.empty((capacity, ENTRY_WORDS[family]), np.uint64)
+            end = self._memtables[family].find(keys, key_indexes, entries, 0)
+            end = find_entries(self.stored_runs.directory(family), keys, key_indexes, entries, end)
             if end <= capacity:
-                return Found(key_indexes[:end], entries[:end])
+                return IndexMatches(key_indexes[:end], entries[:end])
             capacity = end
 
-    def _room(self, family: Family, rows: int) -> Words:
-        if len(self._scratch[family]) < rows:
-            self._scratch[family] = np.empty((2 * rows, WIDTH[family]), np.uint64)
+    def _get_scratch_array(self, family: EntryFamily, row_count: int) -> Words:
+        if len(self._scratch[family]) < row_count:
+            self._scratch[family] = np.empty((2 * row_count, ENTRY_WORDS[family]), np.uint64)
         return self._scratch[family]
 
 
-def _joined(later: Sequence[Later]) -> Later | None:
-    return Later(*map(np.concatenate, zip(*later, strict=True))) if later else None
+def _concatenate_later_steps(later_steps: Sequence[LaterSteps]) -> LaterSteps | None:
+    return LaterSteps(*map(np.concatenate, zip(*later_steps, strict=True))) if later_steps else None
 
 
-def legs_behind_first(rows: Words) -> npt.NDArray[np.int64]:
+def find_non_first_legs(rows: Words) -> npt.NDArray[np.int64]:
     """Return the indexes of the rows, shape (k, 16), that are second or later legs of a cross-group transaction's first
     step.
 
     These are the only rows that can repeat a stored id, because a transaction is stored with all its legs even if it is
     refused for reusing an id.
     """
-    steps_and_legs = rows[:, LAST] >> LEG_SHIFT
+    steps_and_legs = rows[:, LAST_WORD] >> LEG_SHIFT
     leg_rows = np.flatnonzero((steps_and_legs > _LEG_MASK) & (steps_and_legs & _LEG_MASK != _NO_KEY))
     return (
-        leg_rows[_IS_FIRST[(steps_and_legs[leg_rows] >> _STEP_BEHIND_LEG).astype(np.int64)]]
+        leg_rows[_IS_FIRST_STEP[(steps_and_legs[leg_rows] >> _STEP_SHIFT_FROM_LEG).astype(np.int64)]]
         if len(leg_rows)
         else leg_rows
     )
 
 
-def is_whole(rows: Words, met: Named) -> bool:
+def is_entire_batch(rows: Words, lookup: BatchLookup) -> bool:
     """Return whether `rows` are exactly the rows of the looked-up batch: all were stored, and no EXPIRE row precedes
     them.
     """
-    return len(rows) == len(met.keys) > 0 and (int(rows[0, 15]) >> 16) & 0xFF != Kind.EXPIRE
+    return len(rows) == len(lookup.keys) > 0 and (int(rows[0, 15]) >> 16) & 0xFF != Kind.EXPIRE
 
 
-def later_of_block(block: Block) -> Later | None:
+def read_later_steps(block: Block) -> LaterSteps | None:
     """Return the COMMIT, HOLD and RELEASE steps of a block, or None if the block has no cross-group steps."""
-    record = steps_of_block(block)
-    return None if record is None else later_of(record.steps, block.header.end_position)
+    record = decode_block_steps(block)
+    return None if record is None else select_later_steps(record.steps, block.header.end_position)
 
 
-def later_of(changed: npt.NDArray[np.void], end_position: int) -> Later:
+def select_later_steps(changed_steps: npt.NDArray[np.void], end_position: int) -> LaterSteps:
     """Return the COMMIT, HOLD and RELEASE steps among `changed_steps`, dtype `STEP`, whose rows end at
     `end_position`.
     """
-    steps = plain(step_words(changed), np.uint64)
+    steps = as_kernel_array(step_words(changed_steps), np.uint64)
     transaction_ids, positions = np.empty((len(steps), 2), np.uint64), np.empty(len(steps), np.uint64)
-    count = _list_later(steps, np.uint64(end_position), transaction_ids, positions)
-    return Later(transaction_ids[:count], positions[:count])
+    count = _list_later_steps(steps, np.uint64(end_position), transaction_ids, positions)
+    return LaterSteps(transaction_ids[:count], positions[:count])
 
 
 @entry("i8(u8[:, ::1], u8, u8[:, ::1], u8[::1])")
-def _list_later(steps: Words, end_position: np.uint64, chain_ids: Words, positions: npt.NDArray[np.uint64]) -> int:
+def _list_later_steps(
+    steps: Words, end_position: np.uint64, transaction_ids: Words, positions: npt.NDArray[np.uint64]
+) -> int:
     """Write the transaction id and first position of each COMMIT, HOLD and RELEASE step, and return their count.
 
     `steps` has shape (s, 8), and its rows end at `end_position`.
     """
     count, position = 0, end_position
     for index in range(len(steps)):
-        position -= (steps[index, 5] >> SHIFT_32) & SIXTEEN_BITS
+        position -= (steps[index, 5] >> SHIFT_32) & LOW_16_MASK
     for index in range(len(steps)):
-        step = (steps[index, 6] >> SHIFT_48) & BYTE
+        step = (steps[index, 6] >> SHIFT_48) & BYTE_MASK
         if step in (STEP_COMMIT, STEP_RELEASE, STEP_HOLD):
-            chain_ids[count, 0], chain_ids[count, 1] = steps[index, 0], steps[index, 1]
+            transaction_ids[count, 0], transaction_ids[count, 1] = steps[index, 0], steps[index, 1]
             positions[count] = position
             count += 1
-        position += (steps[index, 5] >> SHIFT_32) & SIXTEEN_BITS
+        position += (steps[index, 5] >> SHIFT_32) & LOW_16_MASK
     return count
 
 
 @entry("i8(i8[::1], u8[:, ::1], u8, b1[::1])")
-def _strike_out(
-    numbers: npt.NDArray[np.int64], entries: Words, end_position: np.uint64, missed: npt.NDArray[np.bool_]
+def _clear_found_keys(
+    key_indexes: npt.NDArray[np.int64], entries: Words, end_position: np.uint64, missed: npt.NDArray[np.bool_]
 ) -> int:
     """Clear `missed` for each key whose `IDS` entry has a plausible position.
 
     Return the number of keys still missed.
     """
     missed_count = len(missed)
-    for match in range(len(numbers)):
-        if missed[numbers[match]] and entries[match, 1] < end_position:
-            missed[numbers[match]] = False
+    for match in range(len(key_indexes)):
+        if missed[key_indexes[match]] and entries[match, 1] < end_position:
+            missed[key_indexes[match]] = False
             missed_count -= 1
     return missed_count
 
 
 @entry("void(u8[::1])")
-def _to_committed(keys: npt.NDArray[np.uint64]) -> None:
+def _convert_to_committed_keys(keys: npt.NDArray[np.uint64]) -> None:
     """Replace each reservation's fingerprint with the index key of its committed total."""
     for index in range(len(keys)):
         keys[index] = committed_key(keys[index])
 
 
 @entry("void(u8[:, ::1], i8[::1], u8[:, ::1], u8[:, ::1])")
-def _add_up(ids: Words, numbers: npt.NDArray[np.int64], entries: Words, totals: Words) -> None:
+def _sum_dependent_entries(ids: Words, key_indexes: npt.NDArray[np.int64], entries: Words, totals: Words) -> None:
     """Add each `FOLLOWED` entry to its id's total, skipping entries of other ids that share the fingerprint."""
-    for match in range(len(numbers)):
-        id_index = numbers[match]
+    for match in range(len(key_indexes)):
+        id_index = key_indexes[match]
         if entries[match, 1] == ids[id_index, 0] and entries[match, 2] == ids[id_index, 1]:
-            combine(totals[id_index], entries[match])
+            combine_entries(totals[id_index], entries[match])
 
 
 # Lookups that do not need the apply thread.
 
 
-def maybe_known(known: IdempotencyIndex, ids: Words) -> npt.NDArray[np.int64]:
+def find_possibly_stored(id_index: IdempotencyIndex, ids: Words) -> npt.NDArray[np.int64]:
     """Return the indexes of the `ids`, shape (n, 2), that may be stored, using only the Bloom filter.
 
     The result includes every id added earlier, and fewer than one in a thousand of the others. Any thread may call
     this, because the filter only gains bits and never drops a segment.
     """
-    return known._filter.maybe(known._keys_of(ids))
+    return id_index._filter.find_candidates(id_index._fingerprint_ids(ids))

@@ -12,22 +12,22 @@ import numpy.typing as npt
 from engine.core.kernel.tables import prefetch
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.records import Words
-from engine.storage.ids.entries import WIDTH, Family
+from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.jit import copy_row, entry, outlined
 
-NEWEST_ENTRIES: Final = 1 << 17
+MEMTABLE_ENTRIES: Final = 1 << 17
 """Entries in a memtable before it becomes a sorted run, which is 2 MiB of `IDS` entries."""
-_AHEAD: Final = 16
+_PREFETCH_DISTANCE: Final = 16
 """Number of entries by which the prefetch of a slot runs ahead of the insert."""
-_SLACK_SLOTS: Final = 4096
+_OVERFLOW_SLOTS: Final = 4096
 """Extra slots after the last home slot, needed because probing never wraps around."""
 
-_WORDS: Final = "u8[:, ::1]"
-_ENDED: Final = np.uint64(0xFF)
+_WORDS_TYPE: Final = "u8[:, ::1]"
+_ENDED_MASK: Final = np.uint64(0xFF)
 
 
 @outlined
-def combine(into: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None:
+def combine_entries(into: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None:
     """Merge a `FOLLOWED` entry into another entry for the same id, adding the amounts and keeping the greater `Ended`.
 
     The two amounts always mean the same thing, because a reservation is never reversed and a POST can only be reversed.
@@ -35,43 +35,43 @@ def combine(into: npt.NDArray[np.uint64], entry: npt.NDArray[np.uint64]) -> None
     low = into[3] + entry[3]
     carry = ONE if low < entry[3] else ZERO
     into[3], into[4] = low, into[4] + entry[4] + carry
-    ended = max(into[5] & _ENDED, entry[5] & _ENDED)
-    into[5] = max(into[5] & ~_ENDED, entry[5] & ~_ENDED) | ended
+    ended = max(into[5] & _ENDED_MASK, entry[5] & _ENDED_MASK)
+    into[5] = max(into[5] & ~_ENDED_MASK, entry[5] & ~_ENDED_MASK) | ended
 
 
 @outlined
-def same_followed(a: npt.NDArray[np.uint64], b: npt.NDArray[np.uint64]) -> bool:
+def is_same_original(a: npt.NDArray[np.uint64], b: npt.NDArray[np.uint64]) -> bool:
     """Return whether two `FOLLOWED` entries belong to the same original transfer."""
     return bool(a[0] == b[0] and a[1] == b[1] and a[2] == b[2])
 
 
-@entry(f"i8({_WORDS}, u8, {_WORDS}, i8)")
+@entry(f"i8({_WORDS_TYPE}, u8, {_WORDS_TYPE}, i8)")
 def _insert(slots: Words, shift: np.uint64, entries: Words, count: int) -> int:
     """Insert the first `count` entries into the hash table, and return how many new slots they used."""
     width, slots_used = slots.shape[1], 0
     for index in range(count):
-        if index + _AHEAD < count:
-            prefetch_slot = np.int64(entries[index + _AHEAD, 0] >> shift)
+        if index + _PREFETCH_DISTANCE < count:
+            prefetch_slot = np.int64(entries[index + _PREFETCH_DISTANCE, 0] >> shift)
             prefetch(slots, prefetch_slot, 0)
             prefetch(slots, prefetch_slot, width - 1)
         slot = entries[index, 0] >> shift
-        while slots[slot, 0] != ZERO and not (width > 2 and same_followed(slots[slot], entries[index])):
+        while slots[slot, 0] != ZERO and not (width > 2 and is_same_original(slots[slot], entries[index])):
             slot += ONE
         if slots[slot, 0] != ZERO:
-            combine(slots[slot], entries[index])
+            combine_entries(slots[slot], entries[index])
             continue
         copy_row(slots, slot, entries, index)
         slots_used += 1
     return slots_used
 
 
-@entry(f"i8({_WORDS}, u8, u8[::1], u8)")
+@entry(f"i8({_WORDS_TYPE}, u8, u8[::1], u8)")
 def _insert_ids(slots: Words, shift: np.uint64, keys: npt.NDArray[np.uint64], first_position: np.uint64) -> int:
     """Insert `IDS` entries for consecutive journal positions, skipping keys that are 0. Return the number inserted."""
     slots_used = 0
     for index in range(len(keys)):
-        if index + _AHEAD < len(keys):
-            prefetch(slots, np.int64(keys[index + _AHEAD] >> shift), 0)
+        if index + _PREFETCH_DISTANCE < len(keys):
+            prefetch(slots, np.int64(keys[index + _PREFETCH_DISTANCE] >> shift), 0)
         key = keys[index]
         if key == ZERO:
             continue
@@ -83,9 +83,14 @@ def _insert_ids(slots: Words, shift: np.uint64, keys: npt.NDArray[np.uint64], fi
     return slots_used
 
 
-@entry(f"i8({_WORDS}, u8, u8[::1], i8[::1], {_WORDS}, i8)")
+@entry(f"i8({_WORDS_TYPE}, u8, u8[::1], i8[::1], {_WORDS_TYPE}, i8)")
 def _find(
-    slots: Words, shift: np.uint64, keys: npt.NDArray[np.uint64], numbers: npt.NDArray[np.int64], found: Words, at: int
+    slots: Words,
+    shift: np.uint64,
+    keys: npt.NDArray[np.uint64],
+    key_indexes: npt.NDArray[np.int64],
+    matches: Words,
+    match_count: int,
 ) -> int:
     """Append each entry that matches one of `keys` to `matches`, and its key's index to `key_indexes`.
 
@@ -96,16 +101,16 @@ def _find(
         slot = keys[index] >> shift
         while slots[slot, 0] != ZERO:
             if slots[slot, 0] == keys[index]:
-                if at < len(found):
-                    numbers[at] = index
-                    copy_row(found, at, slots, slot)
-                at += 1
+                if match_count < len(matches):
+                    key_indexes[match_count] = index
+                    copy_row(matches, match_count, slots, slot)
+                match_count += 1
             slot += ONE
-    return at
+    return match_count
 
 
-@entry(f"void({_WORDS}, {_WORDS})")
-def _extract(slots: Words, entries: Words) -> None:
+@entry(f"void({_WORDS_TYPE}, {_WORDS_TYPE})")
+def _extract_sorted(slots: Words, entries: Words) -> None:
     """Copy the table's entries into `entries`, sorted by key. `entries` must have one spare row.
 
     Every slot is copied and only the used ones are counted, because the processor cannot predict a branch on whether a
@@ -125,20 +130,20 @@ def _extract(slots: Words, entries: Words) -> None:
             target -= 1
 
 
-class NewestEntries:
+class Memtable:
     """A hash table that holds the newest id index entries of one family until they become a sorted run."""
 
-    def __init__(self, family: Family, entries_max: int = NEWEST_ENTRIES) -> None:
+    def __init__(self, family: EntryFamily, entries_max: int = MEMTABLE_ENTRIES) -> None:
         """Allocate room for `entries_max` entries, a power of two. The table grows if a single block needs more."""
         self.entries_max = entries_max
         self.count = 0
-        self._width = WIDTH[family]
+        self._width = ENTRY_WORDS[family]
         self._home_slots = 2 * entries_max
-        self._slots = self._empty()
+        self._slots = self._allocate_slots()
 
     def insert(self, entries: Words, count: int) -> None:
         """Add the first `count` rows of `entries`, shape (>= count, width), to the table."""
-        self._ensure_room(count)
+        self._ensure_capacity(count)
         self.count += _insert(self._slots, self._shift, entries, count)
 
     def insert_ids(self, keys: npt.NDArray[np.uint64], first_position: int) -> None:
@@ -146,23 +151,25 @@ class NewestEntries:
 
         The keys belong to consecutive rows from `first_position`.
         """
-        self._ensure_room(len(keys))
+        self._ensure_capacity(len(keys))
         self.count += _insert_ids(self._slots, self._shift, keys, np.uint64(first_position))
 
-    def find(self, keys: npt.NDArray[np.uint64], numbers: npt.NDArray[np.int64], found: Words, at: int) -> int:
+    def find(
+        self, keys: npt.NDArray[np.uint64], key_indexes: npt.NDArray[np.int64], matches: Words, match_count: int
+    ) -> int:
         """Append the entries that match `keys` to `matches`, with the same contract as `runs.find_entries`."""
-        return int(_find(self._slots, self._shift, keys, numbers, found, at))
+        return int(_find(self._slots, self._shift, keys, key_indexes, matches, match_count))
 
-    def take(self) -> Words:
+    def drain(self) -> Words:
         """Empty the table and return its entries sorted by key, shape (count, width)."""
         if not self.count:
             return np.empty((0, self._width), np.uint64)
-        entries = self._in_order()
+        entries = self._sorted_entries()
         self._home_slots = 2 * self.entries_max
-        if len(self._slots) == self._home_slots + _SLACK_SLOTS:
+        if len(self._slots) == self._home_slots + _OVERFLOW_SLOTS:
             self._slots.fill(0)
         else:
-            self._slots = self._empty()
+            self._slots = self._allocate_slots()
         self.count = 0
         return entries
 
@@ -170,20 +177,20 @@ class NewestEntries:
     def _shift(self) -> np.uint64:
         return np.uint64(64 - (self._home_slots.bit_length() - 1))
 
-    def _empty(self) -> Words:
-        return np.zeros((self._home_slots + _SLACK_SLOTS, self._width), np.uint64)
+    def _allocate_slots(self) -> Words:
+        return np.zeros((self._home_slots + _OVERFLOW_SLOTS, self._width), np.uint64)
 
-    def _in_order(self) -> Words:
+    def _sorted_entries(self) -> Words:
         entries = np.empty((self.count + 1, self._width), np.uint64)
-        _extract(self._slots, entries)
+        _extract_sorted(self._slots, entries)
         return entries[: self.count]
 
-    def _ensure_room(self, count: int) -> None:
+    def _ensure_capacity(self, count: int) -> None:
         while (self.count + count) * 4 > self._home_slots * 3:
             self._grow()
 
     def _grow(self) -> None:
-        entries = self._in_order()
+        entries = self._sorted_entries()
         self._home_slots *= 2
-        self._slots = self._empty()
+        self._slots = self._allocate_slots()
         _insert(self._slots, self._shift, entries, len(entries))

@@ -15,11 +15,11 @@ import numpy.typing as npt
 from engine.core.kernel.u128 import ONE
 from engine.core.records import Words
 from engine.exit_codes import ExitCode, require
-from engine.storage.environment import CHECKSUM_BYTES, has_checksum
-from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.memtable import combine, same_followed
-from engine.storage.ids.runs import Run, directory_of
-from engine.storage.jit import entry, helper, outlined, state_at
+from engine.storage.environment import CHECKSUM_BYTES, has_valid_checksum
+from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
+from engine.storage.ids.memtable import combine_entries, is_same_original
+from engine.storage.ids.runs import IdRun, build_directory
+from engine.storage.jit import entry, helper, load_word, outlined
 from engine.storage.read_ahead import read_ahead
 
 RUNS_PER_MERGE: Final = 8
@@ -27,43 +27,43 @@ RUNS_PER_MERGE: Final = 8
 
 More would be slower, because each output entry is chosen by scanning all input runs.
 """
-PARTS_AHEAD: Final = 8
+PRECOMPUTED_PARTS_MAX: Final = 8
 """Number of merged parts that may be computed before they are written, which is 4 MiB."""
 
-_DAMAGED: Final = "part {} of id run {} is damaged on this replica's disk: restore or replace this replica"
+_DAMAGED_MESSAGE: Final = "part {} of id run {} is damaged on this replica's disk: restore or replace this replica"
 
 _U64: Final = "u8[::1]"
 _I64: Final = "i8[::1]"
-_NONE: Final = np.uint64(0)
+_ZERO: Final = np.uint64(0)
 _ENTRY_BYTES: Final = np.uint64(16)
 
 
 @outlined
-def _same_id(out: Words, count: int, entry: npt.NDArray[np.uint64]) -> int:
+def _find_same_id(out: Words, count: int, entry: npt.NDArray[np.uint64]) -> int:
     """Return the index of the output entry that has the same id as `entry`, or -1.
 
     Only the trailing entries with the same fingerprint are searched.
     """
     index = count - 1
     while index >= 0 and out[index, 0] == entry[0]:
-        if same_followed(out[index], entry):
+        if is_same_original(out[index], entry):
             return index
         index -= 1
     return -1
 
 
 @helper
-def _take(address: np.uint64, at: int, entry: npt.NDArray[np.uint64], out: Words, count: int) -> int:
+def _append_entry(address: np.uint64, offset: int, entry: npt.NDArray[np.uint64], out: Words, count: int) -> int:
     """Append the entry at word `offset` to `out`, or combine it with the entry for the same id.
 
     Returns the new entry count, or -1 if `out` is full.
     """
     width = out.shape[1]
     for word in range(width):
-        entry[word] = state_at(address, at + word)
-    same_id_index = _same_id(out, count, entry)
+        entry[word] = load_word(address, offset + word)
+    same_id_index = _find_same_id(out, count, entry)
     if same_id_index >= 0:
-        combine(out[same_id_index], entry)
+        combine_entries(out[same_id_index], entry)
         return count
     if count == len(out):
         return -1
@@ -73,20 +73,20 @@ def _take(address: np.uint64, at: int, entry: npt.NDArray[np.uint64], out: Words
 
 
 @helper
-def _look(
+def _load_next_key(
     run: int,
     run_starts: npt.NDArray[np.int64],
     addresses: npt.NDArray[np.uint64],
     entries: npt.NDArray[np.int64],
-    part_at: npt.NDArray[np.int64],
-    entry_at: npt.NDArray[np.int64],
+    part_cursors: npt.NDArray[np.int64],
+    entry_cursors: npt.NDArray[np.int64],
     heads: Words,
     width: int,
 ) -> None:
     """Load a run's next key into `heads`, or mark the run as exhausted."""
-    if part_at[run] < run_starts[run + 1]:
-        heads[run, 0] = state_at(addresses[part_at[run]], entry_at[run] * width)
-        heads[run, 1] = _NONE
+    if part_cursors[run] < run_starts[run + 1]:
+        heads[run, 0] = load_word(addresses[part_cursors[run]], entry_cursors[run] * width)
+        heads[run, 1] = _ZERO
     else:
         heads[run, 1] = ONE
 
@@ -96,10 +96,10 @@ def _merge(
     run_starts: npt.NDArray[np.int64],
     addresses: npt.NDArray[np.uint64],
     entries: npt.NDArray[np.int64],
-    part_at: npt.NDArray[np.int64],
-    entry_at: npt.NDArray[np.int64],
+    part_cursors: npt.NDArray[np.int64],
+    entry_cursors: npt.NDArray[np.int64],
     heads: Words,
-    least_entry: npt.NDArray[np.uint64],
+    scratch_entry: npt.NDArray[np.uint64],
     out: Words,
 ) -> int:
     """Merge entries from the runs into `out` until it is full, and return the number written.
@@ -107,9 +107,9 @@ def _merge(
     `part_cursors` and `entry_cursors` hold each run's read position and are advanced. `heads`, shape (runs, 2), is
     scratch space for each run's next key and a flag that is 1 once the run is exhausted.
     """
-    width, count, runs = out.shape[1], 0, len(part_at)
+    width, count, runs = out.shape[1], 0, len(part_cursors)
     for run in range(runs):
-        _look(run, run_starts, addresses, entries, part_at, entry_at, heads, width)
+        _load_next_key(run, run_starts, addresses, entries, part_cursors, entry_cursors, heads, width)
     while True:
         smallest_run, key, is_exhausted = 0, heads[0, 0], heads[0, 1]
         for run in range(1, runs):
@@ -117,18 +117,18 @@ def _merge(
             smallest_run = run if comes_first else smallest_run
             key = heads[run, 0] if comes_first else key
             is_exhausted = heads[run, 1] if comes_first else is_exhausted
-        if is_exhausted != _NONE:
+        if is_exhausted != _ZERO:
             return count
-        address, offset = addresses[part_at[smallest_run]], entry_at[smallest_run] * width
-        end = _take(address, offset, least_entry, out, count)
+        address, offset = addresses[part_cursors[smallest_run]], entry_cursors[smallest_run] * width
+        end = _append_entry(address, offset, scratch_entry, out, count)
         if end < 0:
             return count
         count = end
-        entry_at[smallest_run] += 1
-        if entry_at[smallest_run] == entries[part_at[smallest_run]]:
-            part_at[smallest_run] += 1
-            entry_at[smallest_run] = 0
-        _look(smallest_run, run_starts, addresses, entries, part_at, entry_at, heads, width)
+        entry_cursors[smallest_run] += 1
+        if entry_cursors[smallest_run] == entries[part_cursors[smallest_run]]:
+            part_cursors[smallest_run] += 1
+            entry_cursors[smallest_run] = 0
+        _load_next_key(smallest_run, run_starts, addresses, entries, part_cursors, entry_cursors, heads, width)
 
 
 @entry(f"i8({_I64}, {_U64}, {_I64}, {_I64}, {_I64}, u8[:, ::1], u8[:, ::1])")
@@ -136,8 +136,8 @@ def _merge_ids(
     run_starts: npt.NDArray[np.int64],
     addresses: npt.NDArray[np.uint64],
     entries: npt.NDArray[np.int64],
-    part_at: npt.NDArray[np.int64],
-    entry_at: npt.NDArray[np.int64],
+    part_cursors: npt.NDArray[np.int64],
+    entry_cursors: npt.NDArray[np.int64],
     heads: Words,
     out: Words,
 ) -> int:
@@ -148,12 +148,12 @@ def _merge_ids(
     """
     keys, read_addresses, ends, runs = heads[0], heads[1], heads[2], heads[3]
     active_runs, count = 0, 0
-    for run in range(len(part_at)):
-        if part_at[run] < run_starts[run + 1]:
-            part_address = addresses[part_at[run]]
-            read_addresses[active_runs] = part_address + np.uint64(entry_at[run]) * _ENTRY_BYTES
-            ends[active_runs] = part_address + np.uint64(entries[part_at[run]]) * _ENTRY_BYTES
-            keys[active_runs], runs[active_runs] = state_at(read_addresses[active_runs], 0), np.uint64(run)
+    for run in range(len(part_cursors)):
+        if part_cursors[run] < run_starts[run + 1]:
+            part_address = addresses[part_cursors[run]]
+            read_addresses[active_runs] = part_address + np.uint64(entry_cursors[run]) * _ENTRY_BYTES
+            ends[active_runs] = part_address + np.uint64(entries[part_cursors[run]]) * _ENTRY_BYTES
+            keys[active_runs], runs[active_runs] = load_word(read_addresses[active_runs], 0), np.uint64(run)
             active_runs += 1
     while active_runs > 0 and count < len(out):
         smallest, key = 0, keys[0]
@@ -161,13 +161,13 @@ def _merge_ids(
             is_less = keys[index] < key
             smallest = index if is_less else smallest
             key = keys[index] if is_less else key
-        out[count, 0], out[count, 1] = key, state_at(read_addresses[smallest], 1)
+        out[count, 0], out[count, 1] = key, load_word(read_addresses[smallest], 1)
         count += 1
         read_addresses[smallest] += _ENTRY_BYTES
         if read_addresses[smallest] == ends[smallest]:
             run = int(runs[smallest])
-            part_at[run] += 1
-            if part_at[run] == run_starts[run + 1]:
+            part_cursors[run] += 1
+            if part_cursors[run] == run_starts[run + 1]:
                 active_runs -= 1
                 keys[smallest], read_addresses[smallest], ends[smallest], runs[smallest] = (
                     keys[active_runs],
@@ -176,79 +176,83 @@ def _merge_ids(
                     runs[active_runs],
                 )
                 continue
-            read_addresses[smallest] = addresses[part_at[run]]
-            ends[smallest] = read_addresses[smallest] + np.uint64(entries[part_at[run]]) * _ENTRY_BYTES
-        keys[smallest] = state_at(read_addresses[smallest], 0)
+            read_addresses[smallest] = addresses[part_cursors[run]]
+            ends[smallest] = read_addresses[smallest] + np.uint64(entries[part_cursors[run]]) * _ENTRY_BYTES
+        keys[smallest] = load_word(read_addresses[smallest], 0)
     for index in range(active_runs):
         run = int(runs[index])
-        entry_at[run] = np.int64((read_addresses[index] - addresses[part_at[run]]) // _ENTRY_BYTES)
+        entry_cursors[run] = np.int64((read_addresses[index] - addresses[part_cursors[run]]) // _ENTRY_BYTES)
     return count
 
 
-class Merge:
+class RunMerge:
     """A merge of sorted runs in progress. `next_part` returns the merged run one part at a time."""
 
-    def __init__(self, family: Family, number: int, runs: list[Run], part_entries: int, executor: Executor) -> None:
+    def __init__(
+        self, family: EntryFamily, number: int, runs: list[IdRun], part_entries: int, executor: Executor
+    ) -> None:
         """Start merging `runs`, which share one level, into run `number` of the next level."""
         self.family, self.number, self.runs = family, number, runs
         self.level = runs[0].level + 1
         self.written_parts = 0
         """Number of merged parts handed to a save so far. The caller of `next_part` maintains it."""
-        self._directory = directory_of(runs)
-        self._part_at = self._directory.run_starts[:-1].copy()
-        self._entry_at = np.zeros(len(runs), np.int64)
+        self._directory = build_directory(runs)
+        self._part_cursors = self._directory.run_starts[:-1].copy()
+        self._entry_cursors = np.zeros(len(runs), np.int64)
         self._part_entries = part_entries
         self._executor = executor
-        self._checked = self._part_at.tolist()
+        self._first_unchecked_parts = self._part_cursors.tolist()
         """For each input run, the index of the first part whose checksum has not been verified."""
-        self._next: deque[Future[Words]] = deque(executor.submit(self._compute) for _ in range(PARTS_AHEAD))
+        self._pending_parts: deque[Future[Words]] = deque(
+            executor.submit(self._compute_part) for _ in range(PRECOMPUTED_PARTS_MAX)
+        )
 
-    def part(self, *, wait: bool) -> Words | None:
+    def next_part(self, *, wait: bool) -> Words | None:
         """Return the next merged part, or an empty array at the end.
 
         Returns None if `wait` is false and no part is ready.
         """
-        if not wait and not self._next[0].done():
+        if not wait and not self._pending_parts[0].done():
             return None
-        part = self._next.popleft().result()
+        part = self._pending_parts.popleft().result()
         if len(part):
-            self._next.append(self._executor.submit(self._compute))
+            self._pending_parts.append(self._executor.submit(self._compute_part))
         return part
 
-    def _compute(self) -> Words:
-        width, runs = WIDTH[self.family], len(self._part_at)
+    def _compute_part(self) -> Words:
+        width, runs = ENTRY_WORDS[self.family], len(self._part_cursors)
         out = np.empty((self._part_entries, width), np.uint64)
         starts, _, addresses, entries, _ = self._directory
-        for run, part in enumerate(self._part_at.tolist()):
+        for run, part in enumerate(self._part_cursors.tolist()):
             upcoming_parts = range(part, min(part + 2, int(starts[run + 1])))
             for part_index in upcoming_parts:
                 read_ahead(int(addresses[part_index]), int(entries[part_index]) * width * 8)
-            self._check(run, upcoming_parts)
-        merge_arguments = starts, addresses, entries, self._part_at, self._entry_at
-        if self.family == Family.IDS:
+            self._verify_parts(run, upcoming_parts)
+        merge_arguments = starts, addresses, entries, self._part_cursors, self._entry_cursors
+        if self.family == EntryFamily.IDS:
             return out[: _merge_ids(*merge_arguments, np.empty((4, runs), np.uint64), out)]
         return out[: _merge(*merge_arguments, np.zeros((runs, 2), np.uint64), np.empty(width, np.uint64), out)]
 
-    def _check(self, run: int, near: range) -> None:
+    def _verify_parts(self, run: int, upcoming_parts: range) -> None:
         """Verify the checksums of the input parts that are read next. Raises `EngineStopped(DATA_DAMAGED)`.
 
         Merging would give a damaged part a fresh checksum, and an id lost from that part could then be posted twice.
         """
         first_part = int(self._directory.run_starts[run])
-        for part_index in range(self._checked[run], near.stop):
+        for part_index in range(self._first_unchecked_parts[run], upcoming_parts.stop):
             part = self.runs[run].parts[part_index - first_part]
             if part.owner is None:
-                size = part.entries * WIDTH[self.family] * 8 + CHECKSUM_BYTES
+                size = part.entries * ENTRY_WORDS[self.family] * 8 + CHECKSUM_BYTES
                 value = memoryview((ctypes.c_char * size).from_address(part.address)).cast("B")
                 require(
-                    has_checksum(value),
+                    has_valid_checksum(value),
                     ExitCode.DATA_DAMAGED,
-                    _DAMAGED.format(part_index - first_part, self.runs[run].number),
+                    _DAMAGED_MESSAGE.format(part_index - first_part, self.runs[run].number),
                 )
-        self._checked[run] = max(self._checked[run], near.stop)
+        self._first_unchecked_parts[run] = max(self._first_unchecked_parts[run], upcoming_parts.stop)
 
 
-def due(runs: list[Run]) -> list[Run]:
+def choose_runs_to_merge(runs: list[IdRun]) -> list[IdRun]:
     """Return the oldest runs of the lowest level that has enough runs to merge, or an empty list."""
     for level in sorted({run.level for run in runs}):
         level_runs = [run for run in runs if run.level == level]

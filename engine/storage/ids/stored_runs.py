@@ -12,11 +12,11 @@ import lmdb
 from engine import threads
 from engine.core.records import Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.run_merger import Merge, due
-from engine.storage.ids.run_store import Manifest, Read, RunEntry, RunStore
-from engine.storage.ids.runs import PART_BYTES, Directory, Run, directory_of, part_entries
-from engine.storage.jit import mapped
+from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
+from engine.storage.ids.run_merger import RunMerge, choose_runs_to_merge
+from engine.storage.ids.run_store import IdRunManifest, IdRunStore, PartCallback, RunEntry
+from engine.storage.ids.runs import PART_BYTES, IdRun, RunDirectory, build_directory, entries_per_part
+from engine.storage.jit import pin_words
 
 PARTS_PER_SAVE: Final = 2
 """Number of new run parts, and also of merged parts, that one save writes along with its journal blocks (1 MiB
@@ -24,35 +24,35 @@ each).
 """
 PARTS_PER_SAVE_MAX: Final = 8
 """Number of merged parts that one save writes while merging lags."""
-RUNS_AT_REST: Final = 24
+MERGE_LAG_RUNS: Final = 24
 """Merging counts as lagging if a family has more runs than this. A lookup of a stored id searches every run."""
 WAITING_RUNS_MAX: Final = 4
 """If more new runs than this wait in memory, the next save writes all of them."""
 UNMERGED_RUNS_MAX: Final = 32
 """If a family has more runs than this, a save waits for the merge thread."""
-_ALL: Final = 1 << 30
+_UNLIMITED: Final = 1 << 30
 
 
-def index_damaged() -> EngineStopped:
+def build_index_damaged_error() -> EngineStopped:
     """Build the error for an id run that was damaged on disk after startup had verified it."""
     message = "the id index is damaged on disk: restart this replica, which rebuilds the index from the journal"
     return EngineStopped(ExitCode.INDEX_DAMAGED, message)
 
 
-class NewRun(NamedTuple):
+class UnsavedRun(NamedTuple):
     """The sorted contents of both memtables up to a journal position, waiting to be saved."""
 
     end_position: int
-    entries: dict[Family, Words]
-    numbers: dict[Family, int]
+    entries: dict[EntryFamily, Words]
+    run_numbers: dict[EntryFamily, int]
 
 
-class DueWrites(NamedTuple):
+class PendingRunWrites(NamedTuple):
     """The id index writes that the store's next save must perform."""
 
     writes: tuple[Callable[[lmdb.Transaction], None], ...]
     """The writes, which must run in order. Any thread may run them."""
-    has_changed: bool
+    changes_manifest: bool
     """Whether the writes change the set of live runs. If so, call `StoredRuns.load_live_runs` after the commit."""
 
     def write(self, transaction: lmdb.Transaction) -> None:
@@ -66,27 +66,27 @@ class StoredRuns:
 
     def __init__(
         self,
-        store: RunStore,
+        store: IdRunStore,
         part_bytes: int = PART_BYTES,
         unmerged_runs_max: int = UNMERGED_RUNS_MAX,
-        read: Read = lambda _, __: None,
+        on_part: PartCallback = lambda _, __: None,
     ) -> None:
         """Map the saved runs, and pass each of their parts to `on_part`."""
         self._store, self._part_bytes, self._unmerged_runs_max = store, part_bytes, unmerged_runs_max
-        self._manifest = store.manifest()
+        self._manifest = store.read_manifest()
         self._next_number = 1 + max((entry.number for entry in self._manifest.runs), default=0)
-        self._runs: dict[Family, list[Run]] = {family: [] for family in Family}
-        self._waiting: list[NewRun] = []
-        self._leaving: list[NewRun] = []
+        self._runs: dict[EntryFamily, list[IdRun]] = {family: [] for family in EntryFamily}
+        self._unsaved_runs: list[UnsavedRun] = []
+        self._committing_runs: list[UnsavedRun] = []
         """Runs whose save has not committed yet. Lookups search them in memory until it does."""
         self._writes: list[Callable[[lmdb.Transaction], None]] = []
         self._written_parts = 0
-        self._merges: list[Merge] = []
+        self._merges: list[RunMerge] = []
         """Merges in progress, lowest level first, so that short merges do not wait for merges of millions of
         entries.
         """
-        self._executor = threads.pool("merge-ids", gives_way=True)
-        self.written(read)
+        self._executor = threads.create_thread_pool("merge-ids", gives_way=True)
+        self.load_live_runs(on_part)
 
     @property
     def seed(self) -> int:
@@ -99,16 +99,20 @@ class StoredRuns:
         return self._manifest.covered_position
 
     @property
-    def runs(self) -> dict[Family, list[Run]]:
+    def runs(self) -> dict[EntryFamily, list[IdRun]]:
         """The saved runs of each family, oldest first."""
         return self._runs
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether no run is waiting to be saved or merged."""
-        return not self._waiting and not self._merges and not any(due(runs) for runs in self._runs.values())
+        return (
+            not self._unsaved_runs
+            and not self._merges
+            and not any(choose_runs_to_merge(runs) for runs in self._runs.values())
+        )
 
-    def directory(self, family: Family) -> Directory:
+    def directory(self, family: EntryFamily) -> RunDirectory:
         """Return the directory of all runs of a family, including runs that are not saved yet."""
         return self._directories[family]
 
@@ -117,25 +121,27 @@ class StoredRuns:
         self._executor.shutdown(wait=True, cancel_futures=True)
         self._merges.clear()
 
-    def queue(self, entries: dict[Family, Words], end_position: int) -> None:
+    def queue(self, entries: dict[EntryFamily, Words], end_position: int) -> None:
         """Queue sorted entries as new runs.
 
         They must cover all rows between the previous call's end and `end_position`.
         """
         entries = {family: family_entries for family, family_entries in entries.items() if len(family_entries)}
-        self._waiting.append(NewRun(end_position, entries, {family: self._take_number() for family in entries}))
-        self._lay_out()
+        self._unsaved_runs.append(
+            UnsavedRun(end_position, entries, {family: self._allocate_run_number() for family in entries})
+        )
+        self._rebuild_directories()
 
-    def due_writes(self, *, merge: bool = True) -> DueWrites:
+    def take_pending_writes(self, *, merge: bool = True) -> PendingRunWrites:
         """Return a bounded set of writes for the store's next save. If `merge` is false, merges make no progress."""
         previous_manifest = self._manifest
-        for _ in range(PARTS_PER_SAVE if len(self._waiting) <= WAITING_RUNS_MAX else _ALL):
-            if not self._waiting:
+        for _ in range(PARTS_PER_SAVE if len(self._unsaved_runs) <= WAITING_RUNS_MAX else _UNLIMITED):
+            if not self._unsaved_runs:
                 break
             self._write_new_part()
         if merge:
             self._begin_merges()
-            is_lagging = any(len(runs) > RUNS_AT_REST for runs in self._runs.values())
+            is_lagging = any(len(runs) > MERGE_LAG_RUNS for runs in self._runs.values())
             for _ in range(PARTS_PER_SAVE_MAX if is_lagging else PARTS_PER_SAVE):
                 if not any(self._write_merged_part(merge) for merge in tuple(self._merges)):
                     break
@@ -143,95 +149,98 @@ class StoredRuns:
         if self._manifest is not previous_manifest or not previous_manifest.runs:
             self._writes.append(partial(self._store.put_manifest, manifest=self._manifest))
         writes, self._writes = tuple(self._writes), []
-        return DueWrites(writes, self._manifest is not previous_manifest)
+        return PendingRunWrites(writes, self._manifest is not previous_manifest)
 
-    def written(self, read: Read = lambda _, __: None) -> None:
+    def load_live_runs(self, on_part: PartCallback = lambda _, __: None) -> None:
         """Map the runs that are now live. Call this after committing `PendingRunWrites` that changed the manifest."""
-        self._leaving.clear()
-        for family in Family:
+        self._committing_runs.clear()
+        for family in EntryFamily:
             mapped_already = {run.number: run for run in self._runs[family]}
             entries = [entry for entry in self._manifest.runs if entry.family == family]
             self._runs[family] = [
-                mapped_already.get(entry.number) or self._store.load(entry, read) for entry in entries
+                mapped_already.get(entry.number) or self._store.load(entry, on_part) for entry in entries
             ]
-        self._lay_out()
+        self._rebuild_directories()
 
     def spill(self) -> None:
         """Save the waiting runs during startup if there are many, because a full rebuild could otherwise exhaust
         memory.
         """
-        if len(self._waiting) <= WAITING_RUNS_MAX or self._store.is_readonly:
+        if len(self._unsaved_runs) <= WAITING_RUNS_MAX or self._store.is_readonly:
             return
         # Do not merge, because the open read transaction on the journal keeps LMDB from reusing the pages that merges
         # free.
-        pending = self.due_writes(merge=False)
-        with self._store.writing() as transaction:
+        pending = self.take_pending_writes(merge=False)
+        with self._store.write_transaction() as transaction:
             pending.write(transaction)
         self._store.map_written()
-        if pending.has_changed:
-            self.written()
+        if pending.changes_manifest:
+            self.load_live_runs()
 
-    def _take_number(self) -> int:
+    def _allocate_run_number(self) -> int:
         self._next_number += 1
         return self._next_number - 1
 
-    def _lay_out(self) -> None:
-        self._directories: dict[Family, Directory] = {
-            family: directory_of([*self._waiting_runs(family), *runs]) for family, runs in self._runs.items()
+    def _rebuild_directories(self) -> None:
+        self._directories: dict[EntryFamily, RunDirectory] = {
+            family: build_directory([*self._list_unsaved_runs(family), *runs]) for family, runs in self._runs.items()
         }
 
-    def _waiting_runs(self, family: Family) -> list[Run]:
+    def _list_unsaved_runs(self, family: EntryFamily) -> list[IdRun]:
         return [
-            Run(new_run.numbers[family], 0, (mapped(new_run.entries[family], WIDTH[family]),))
-            for new_run in (*self._leaving, *self._waiting)
+            IdRun(new_run.run_numbers[family], 0, (pin_words(new_run.entries[family], ENTRY_WORDS[family]),))
+            for new_run in (*self._committing_runs, *self._unsaved_runs)
             if family in new_run.entries
         ]
 
     def _write_new_part(self) -> None:
         """Queue the write of the oldest waiting run's next part. After its last part, add the run to the manifest."""
-        new_run = self._waiting[0]
-        parts = [(family, part) for family in new_run.entries for part in range(self._parts(new_run, family))]
+        new_run = self._unsaved_runs[0]
+        parts = [(family, part) for family in new_run.entries for part in range(self._count_parts(new_run, family))]
         if self._written_parts < len(parts):
             self._put_new_part(new_run, *parts[self._written_parts])
             self._written_parts += 1
         if self._written_parts >= len(parts):
-            self._leaving.append(self._waiting.pop(0))
+            self._committing_runs.append(self._unsaved_runs.pop(0))
             self._written_parts = 0
             added = (
-                RunEntry(family, new_run.numbers[family], 0, self._parts(new_run, family)) for family in new_run.entries
+                RunEntry(family, new_run.run_numbers[family], 0, self._count_parts(new_run, family))
+                for family in new_run.entries
             )
             runs = (*self._manifest.runs, *added)
-            self._manifest = Manifest(self.seed, new_run.end_position, runs)
+            self._manifest = IdRunManifest(self.seed, new_run.end_position, runs)
 
-    def _put_new_part(self, new: NewRun, family: Family, part: int) -> None:
-        part_capacity = part_entries(family, self._part_bytes)
-        entries = new.entries[family][part * part_capacity : (part + 1) * part_capacity]
-        self._put_part(family, new.numbers[family], part, entries)
+    def _put_new_part(self, new_run: UnsavedRun, family: EntryFamily, part: int) -> None:
+        part_capacity = entries_per_part(family, self._part_bytes)
+        entries = new_run.entries[family][part * part_capacity : (part + 1) * part_capacity]
+        self._put_part(family, new_run.run_numbers[family], part, entries)
 
-    def _put_part(self, family: Family, number: int, part: int, entries: Words) -> None:
+    def _put_part(self, family: EntryFamily, number: int, part: int, entries: Words) -> None:
         put = partial(self._store.put_part, family=family, number=number, part=part, entries=entries)
         self._writes.append(put)
 
-    def _parts(self, new: NewRun, family: Family) -> int:
-        return -(-len(new.entries[family]) // part_entries(family, self._part_bytes))
+    def _count_parts(self, new_run: UnsavedRun, family: EntryFamily) -> int:
+        return -(-len(new_run.entries[family]) // entries_per_part(family, self._part_bytes))
 
     def _begin_merges(self) -> None:
         """Start a merge for each family that needs one, if its level is below that of the family's running merges."""
         for family, runs in self._runs.items():
             running = [merge for merge in self._merges if merge.family == family]
             merging_runs = {run.number for merge in running for run in merge.runs}
-            chosen = due([run for run in runs if run.number not in merging_runs])
+            chosen = choose_runs_to_merge([run for run in runs if run.number not in merging_runs])
             if chosen and all(merge.level > chosen[0].level + 1 for merge in running):
-                part_capacity = part_entries(family, self._part_bytes)
-                self._merges.append(Merge(family, self._take_number(), chosen, part_capacity, self._executor))
+                part_capacity = entries_per_part(family, self._part_bytes)
+                self._merges.append(
+                    RunMerge(family, self._allocate_run_number(), chosen, part_capacity, self._executor)
+                )
         self._merges.sort(key=lambda merge: merge.level)
 
-    def _write_merged_part(self, merge: Merge) -> bool:
+    def _write_merged_part(self, merge: RunMerge) -> bool:
         """Queue the write of a merge's next part. Return False if no part is ready or the merge has finished."""
         try:
-            part = merge.part(wait=len(self._runs[merge.family]) > self._unmerged_runs_max)
+            part = merge.next_part(wait=len(self._runs[merge.family]) > self._unmerged_runs_max)
         except EngineStopped as error:
-            raise index_damaged() from error
+            raise build_index_damaged_error() from error
         if part is None:
             return False
         if not len(part):
@@ -241,7 +250,7 @@ class StoredRuns:
         merge.written_parts += 1
         return True
 
-    def _end_merge(self, merge: Merge) -> None:
+    def _end_merge(self, merge: RunMerge) -> None:
         """Replace a finished merge's input runs with the merged run in the manifest."""
         sources = {(merge.family, run.number) for run in merge.runs}
         remaining = [entry for entry in self._manifest.runs if (entry.family, entry.number) not in sources]
@@ -249,5 +258,5 @@ class StoredRuns:
             if entry not in remaining:
                 self._writes.append(partial(self._store.delete, entry=entry))
         merged = RunEntry(merge.family, merge.number, merge.level, merge.written_parts)
-        self._manifest = Manifest(self.seed, self.covered_position, (*remaining, merged))
+        self._manifest = IdRunManifest(self.seed, self.covered_position, (*remaining, merged))
         self._merges.remove(merge)

@@ -35,16 +35,16 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from engine.core.batch_io import NO_ORIGINS, Applied, AppliedSteps
+from engine.core.batch_io import NO_ORIGINS, BatchResult, StepBatchResult
 from engine.core.bounds import EXPIRIES_PER_RECORD_MAX, LOG_RECORD_BYTES_MAX
 from engine.core.records import RECORD_BYTES, RECORD_WORDS, Words
 
 FORMAT_VERSION: Final = 1
-WITH_ORIGINS: Final = 2
+FORMAT_VERSION_WITH_ORIGINS: Final = 2
 MAGIC: Final = b"pe-block"
 HEADER: Final = struct.Struct("<8sHHIQQQQIIII32s32s")
 HEADER_BYTES: Final = 128
-HASH_AT: Final = 96
+HASH_OFFSET: Final = 96
 HASH_BYTES: Final = 32
 GENESIS_HASH: Final = bytes(HASH_BYTES)
 """The value that the first block stores as the hash of its predecessor."""
@@ -64,47 +64,47 @@ class BlockHeader(NamedTuple):
     term: int
     timestamp_ns: int
     first_position: int
-    rows: int
-    requested: int
+    row_count: int
+    requested_count: int
     extra_bytes: int
     previous_hash: bytes
     hash: bytes
-    origins: int = 0
+    origin_count: int = 0
 
     @property
     def end_position(self) -> int:
         """The journal position after the block's last row."""
-        return self.first_position + self.rows
+        return self.first_position + self.row_count
 
     @property
-    def rows_at(self) -> int:
+    def rows_offset(self) -> int:
         """The byte offset of the rows within the block."""
         return HEADER_BYTES + self.preamble_bytes
 
     @property
-    def requested_at(self) -> int:
+    def requested_offset(self) -> int:
         """The byte offset of the indexes of rows whose requested amount differs from the amount moved."""
-        return self.rows_at + self.rows * RECORD_BYTES
+        return self.rows_offset + self.row_count * RECORD_BYTES
 
     @property
-    def amounts_at(self) -> int:
+    def amounts_offset(self) -> int:
         """The byte offset of the requested amounts within the block."""
-        return self.requested_at + self.requested * 4 + _padding(self.requested * 4)
+        return self.requested_offset + self.requested_count * 4 + _padding_bytes(self.requested_count * 4)
 
     @property
-    def origins_at(self) -> int:
+    def origins_offset(self) -> int:
         """The byte offset of the origins section within the block."""
-        return self.amounts_at + self.requested * 16
+        return self.amounts_offset + self.requested_count * 16
 
     @property
-    def extra_at(self) -> int:
+    def extra_offset(self) -> int:
         """The byte offset of the extra section within the block."""
-        return self.origins_at + self.origins * 16
+        return self.origins_offset + self.origin_count * 16
 
     @property
     def block_bytes(self) -> int:
         """The length of the whole block in bytes."""
-        return self.extra_at + self.extra_bytes
+        return self.extra_offset + self.extra_bytes
 
 
 class Block(NamedTuple):
@@ -124,14 +124,14 @@ class Block(NamedTuple):
     toward.
     """
 
-    def requested(self) -> Words:
+    def requested_amounts(self) -> Words:
         """Return the amount that each row requested, as a writable array of shape (k, 2)."""
         amounts = self.rows[:, 6:8].copy()
         amounts[self.requested_index] = self.requested_amount
         return amounts
 
 
-class Place(NamedTuple):
+class BlockLayout(NamedTuple):
     """The header fields that locate a block's rows.
 
     Lookups use this instead of the full header, because they read only a row or two from each of many blocks.
@@ -139,38 +139,38 @@ class Place(NamedTuple):
 
     preamble_bytes: int
     first_position: int
-    rows: int
-    requested: int
+    row_count: int
+    requested_count: int
 
     @property
     def end_position(self) -> int:
         """The journal position after the block's last row."""
-        return self.first_position + self.rows
+        return self.first_position + self.row_count
 
     @property
-    def rows_at(self) -> int:
+    def rows_offset(self) -> int:
         """The byte offset of the rows within the block."""
         return HEADER_BYTES + self.preamble_bytes
 
     @property
-    def requested_at(self) -> int:
+    def requested_offset(self) -> int:
         """The byte offset at which the rows end and the section of requested amounts starts."""
-        return self.rows_at + self.rows * RECORD_BYTES
+        return self.rows_offset + self.row_count * RECORD_BYTES
 
 
-def place_of(data: bytes | memoryview) -> Place:
+def read_block_layout(data: bytes | memoryview) -> BlockLayout:
     """Read the location of a stored block's rows, without validating the rest of the header."""
-    return Place._make(_PLACE.unpack_from(data))
+    return BlockLayout._make(_LAYOUT_STRUCT.unpack_from(data))
 
 
-_PLACE: Final = struct.Struct("<12xI24xQII")
+_LAYOUT_STRUCT: Final = struct.Struct("<12xI24xQII")
 
 
 class BlockDamaged(ValueError):
     """Raised if bytes are not an intact journal block of a known version. The message gives the reason."""
 
 
-class Room(NamedTuple):
+class BlockBuffer(NamedTuple):
     """A buffer for one journal block. The kernel applies rows in place in the buffer, so they need not be copied."""
 
     data: npt.NDArray[np.uint8]
@@ -179,24 +179,24 @@ class Room(NamedTuple):
     """Shape (n, 16): a writable view of the rows within `data`."""
 
 
-def room_for(preamble_bytes: int, rows: int, extra_bytes: int = 0) -> Room:
+def allocate_block_buffer(preamble_bytes: int, row_count: int, extra_bytes: int = 0) -> BlockBuffer:
     """Allocate a buffer for a block with up to `row_count` rows and `extra_bytes` of extra section."""
     rows_offset = HEADER_BYTES + preamble_bytes
-    end = rows_offset + rows * RECORD_BYTES
+    end = rows_offset + row_count * RECORD_BYTES
     data = np.empty(end + extra_bytes, np.uint8)
-    return Room(data, data[rows_offset:end].view(np.uint64).reshape(-1, RECORD_WORDS))
+    return BlockBuffer(data, data[rows_offset:end].view(np.uint64).reshape(-1, RECORD_WORDS))
 
 
 def encode_block(
-    applied: Applied | AppliedSteps,
+    applied: BatchResult | StepBatchResult,
     *,
     preamble: bytes,
     extra: bytes,
     log_index: int,
     term: int,
     first_position: int,
-    previous: bytes,
-    room: Room | None = None,
+    previous_hash: bytes,
+    buffer: BlockBuffer | None = None,
 ) -> tuple[bytes | memoryview, bytes]:
     """Encode the effects of a log record as a journal block, and return the block's bytes and hash.
 
@@ -207,7 +207,7 @@ def encode_block(
     preamble_bytes, extra_bytes, origin_count = len(preamble), len(extra), len(applied.origins)
     header_prefix = HEADER.pack(
         MAGIC,
-        WITH_ORIGINS if origin_count else FORMAT_VERSION,
+        FORMAT_VERSION_WITH_ORIGINS if origin_count else FORMAT_VERSION,
         0,
         preamble_bytes,
         log_index,
@@ -218,25 +218,25 @@ def encode_block(
         len(applied.requested_index),
         extra_bytes,
         origin_count,
-        previous,
+        previous_hash,
         GENESIS_HASH,
-    )[:HASH_AT]
+    )[:HASH_OFFSET]
     end = HEADER_BYTES + preamble_bytes + rows.nbytes + extra_bytes
     if (
-        room is not None
+        buffer is not None
         and not requested_indexes
         and not origin_count
-        and end <= room.data.nbytes
-        and _fills(room, rows)
+        and end <= buffer.data.nbytes
+        and _fills_buffer(buffer, rows)
     ):
-        return _finished(room.data[:end].data, header_prefix, preamble, extra)
+        return _finish_in_place(buffer.data[:end].data, header_prefix, preamble, extra)
     pieces = (
         preamble,
-        _bytes_of(rows),
+        _as_bytes(rows),
         requested_indexes,
-        bytes(_padding(len(requested_indexes))),
-        _bytes_of(applied.requested_amount),
-        _bytes_of(applied.origins),
+        bytes(_padding_bytes(len(requested_indexes))),
+        _as_bytes(applied.requested_amount),
+        _as_bytes(applied.origins),
         extra,
     )
     hasher = blake3(header_prefix)
@@ -246,14 +246,14 @@ def encode_block(
     return b"".join((header_prefix, digest, *pieces)), digest
 
 
-def _fills(room: Room, rows: Words) -> bool:
+def _fills_buffer(buffer: BlockBuffer, rows: Words) -> bool:
     """Return whether `rows` start at the buffer's first row and fill at least 7/8 of it, so that little memory is
     wasted.
     """
-    return 8 * rows.nbytes >= 7 * room.rows.nbytes and np.may_share_memory(rows[:1], room.rows[:1])
+    return 8 * rows.nbytes >= 7 * buffer.rows.nbytes and np.may_share_memory(rows[:1], buffer.rows[:1])
 
 
-def _finished(data: memoryview, start: bytes, preamble: bytes, extra: bytes) -> tuple[memoryview, bytes]:
+def _finish_in_place(data: memoryview, header_prefix: bytes, preamble: bytes, extra: bytes) -> tuple[memoryview, bytes]:
     """Write the header, preamble and extra section around rows already in `data`.
 
     Return the read-only block and its hash.
@@ -261,8 +261,8 @@ def _finished(data: memoryview, start: bytes, preamble: bytes, extra: bytes) -> 
     data[HEADER_BYTES : HEADER_BYTES + len(preamble)] = preamble
     if extra:
         data[-len(extra) :] = extra
-    digest = blake3(start).update(data[HEADER_BYTES:]).digest()
-    data[:HEADER_BYTES] = start + digest
+    digest = blake3(header_prefix).update(data[HEADER_BYTES:]).digest()
+    data[:HEADER_BYTES] = header_prefix + digest
     return data.toreadonly(), digest
 
 
@@ -282,9 +282,9 @@ def peek_header(data: bytes | memoryview) -> BlockHeader:
     fields.append(origins := fields.pop(-3))
     if magic != MAGIC or reserved or (origins and version == FORMAT_VERSION):
         raise BlockDamaged("a journal block has an invalid header")
-    if version not in (FORMAT_VERSION, WITH_ORIGINS):
+    if version not in (FORMAT_VERSION, FORMAT_VERSION_WITH_ORIGINS):
         raise BlockDamaged(
-            f"journal block format {version} is unknown to this engine, which reads up to {WITH_ORIGINS}"
+            f"journal block format {version} is unknown to this engine, which reads up to {FORMAT_VERSION_WITH_ORIGINS}"
         )
     return BlockHeader._make(fields)
 
@@ -307,42 +307,42 @@ def decode_block(data: bytes | memoryview) -> Block:
     view = memoryview(data)
     return Block(
         header,
-        bytes(view[HEADER_BYTES : header.rows_at]),
-        rows_of(view, header),
-        np.frombuffer(view[header.requested_at : header.requested_at + header.requested * 4], "<u4"),
-        np.frombuffer(view[header.amounts_at : header.origins_at], "<u8").reshape(-1, 2),
-        bytes(view[header.extra_at :]),
-        np.frombuffer(view[header.origins_at : header.extra_at], "<u8").reshape(-1, 2)
-        if header.origins
+        bytes(view[HEADER_BYTES : header.rows_offset]),
+        view_block_rows(view, header),
+        np.frombuffer(view[header.requested_offset : header.requested_offset + header.requested_count * 4], "<u4"),
+        np.frombuffer(view[header.amounts_offset : header.origins_offset], "<u8").reshape(-1, 2),
+        bytes(view[header.extra_offset :]),
+        np.frombuffer(view[header.origins_offset : header.extra_offset], "<u8").reshape(-1, 2)
+        if header.origin_count
         else NO_ORIGINS,
     )
 
 
-def rows_of(data: memoryview, header: BlockHeader) -> Words:
+def view_block_rows(data: memoryview, header: BlockHeader) -> Words:
     """Return a read-only view of a block's rows, shape (k, 16)."""
-    return np.frombuffer(data[header.rows_at : header.requested_at], "<u8").reshape(-1, RECORD_WORDS)
+    return np.frombuffer(data[header.rows_offset : header.requested_offset], "<u8").reshape(-1, RECORD_WORDS)
 
 
-def hash_of(data: bytes | memoryview) -> bytes:
+def compute_block_hash(data: bytes | memoryview) -> bytes:
     """Compute the hash of an encoded block, ignoring the hash that is stored in its header."""
     view = memoryview(data)
-    return blake3(view[:HASH_AT]).update(view[HEADER_BYTES:]).digest()
+    return blake3(view[:HASH_OFFSET]).update(view[HEADER_BYTES:]).digest()
 
 
-def check_block(data: bytes | memoryview, previous: bytes) -> BlockHeader:
+def check_block(data: bytes | memoryview, previous_hash: bytes) -> BlockHeader:
     """Verify a block's hash and its link to `previous_hash`, and return its header. Raises `BlockDamaged`."""
     header = decode_header(data)
-    if header.hash != hash_of(data):
+    if header.hash != compute_block_hash(data):
         raise BlockDamaged("the block's hash does not match its contents")
-    if header.previous_hash != previous:
+    if header.previous_hash != previous_hash:
         raise BlockDamaged("the block does not follow the one before it: their hashes differ")
     return header
 
 
-def _bytes_of(words: Words) -> memoryview:
+def _as_bytes(words: Words) -> memoryview:
     """Return an array's contents as bytes. Only a non-contiguous array is copied."""
     return words.reshape(-1).view(np.uint8).data
 
 
-def _padding(length: int) -> int:
+def _padding_bytes(length: int) -> int:
     return -length % _ALIGNMENT

@@ -17,10 +17,10 @@ import numpy as np
 import numpy.typing as npt
 import xxhash
 
-from engine.core.log_record import version_of
+from engine.core.log_record import read_format_version
 from engine.core.records import RECORD_BYTES, Words
 from engine.exit_codes import ExitCode, JournalDamaged, require
-from engine.storage.environment import database_if_any
+from engine.storage.environment import open_optional_database
 from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.block import (
     GENESIS_HASH,
@@ -28,25 +28,31 @@ from engine.storage.journal.block import (
     Block,
     BlockDamaged,
     BlockHeader,
-    Place,
+    BlockLayout,
     check_block,
     decode_block,
     decode_header,
-    place_of,
-    rows_of,
+    read_block_layout,
+    view_block_rows,
 )
 from engine.storage.journal.rows import (
-    Holding,
+    BlockLocator,
     PackedBlock,
     RecentBlocks,
     StoredRows,
-    by_block,
-    decode_held,
-    empty_rows,
+    allocate_stored_rows,
+    decode_block_at,
+    group_by_block,
     read_rows,
 )
-from engine.storage.journal.step_rows import TELLING, StepRows, fill_booked, fill_steps, steps_of_rows
-from engine.storage.read_ahead import ValuesAhead, fetch
+from engine.storage.journal.step_rows import (
+    DECISION_DELIVERY_STEPS,
+    StepRows,
+    fill_booking_times,
+    fill_steps,
+    read_row_steps,
+)
+from engine.storage.read_ahead import ValuePrefetcher, load_pages
 
 if TYPE_CHECKING:
     from lmdb import _Database
@@ -58,58 +64,62 @@ if TYPE_CHECKING:
 # block's bytes on one LMDB page. Blocks written by earlier releases have none, so damage to those blocks is detected
 # only when they are read in full.
 
-SUMS_DATABASE: Final = b"page-sums"
+PAGE_CHECKSUMS_DATABASE: Final = b"page-sums"
 PAGE_BYTES: Final = 4096
-HEAD_BYTES: Final = 16
+PAGE_HEADER_BYTES: Final = 16
 """Size of LMDB's page header, which precedes a large value on its first page."""
-SUM_BYTES: Final = 8
-KNOWN_MAX: Final = 1 << 14
+PAGE_CHECKSUM_BYTES: Final = 8
+CACHED_CHECKSUM_BLOCKS_MAX: Final = 1 << 14
 """Maximum number of blocks whose page checksums are cached, which takes about 40 MB."""
 
 
-class PageSums:
+class PageChecksums:
     """Stores and verifies the per-page checksums of one journal's large blocks. Any thread may read."""
 
     def __init__(self, environment: lmdb.Environment) -> None:
         """Open the checksum database. A read-only store from an earlier release may not have one."""
         self._environment = environment
-        self._database = database_if_any(environment, SUMS_DATABASE)
-        self._known: dict[bytes, tuple[bytes, bytearray]] = {}
+        self._database = open_optional_database(environment, PAGE_CHECKSUMS_DATABASE)
+        self._cache: dict[bytes, tuple[bytes, bytearray]] = {}
         """Cache by block key: the block's checksums, and a flag for each page that has been verified."""
 
     def append(self, transaction: lmdb.Transaction, key: bytes, data: memoryview) -> None:
         """Write the page checksums of a block that is being appended in `transaction`."""
         later_pages = [
-            data[offset : offset + PAGE_BYTES] for offset in range(PAGE_BYTES - HEAD_BYTES, len(data), PAGE_BYTES)
+            data[offset : offset + PAGE_BYTES]
+            for offset in range(PAGE_BYTES - PAGE_HEADER_BYTES, len(data), PAGE_BYTES)
         ]
-        checksums = _sum_of(data, 0) + b"".join(map(xxhash.xxh3_64_digest, later_pages))
+        checksums = _checksum_page(data, 0) + b"".join(map(xxhash.xxh3_64_digest, later_pages))
         transaction.put(key, checksums, db=self._database, append=True)
 
-    def check_again(self) -> None:
+    def reset_verified_pages(self) -> None:
         """Forget which pages were verified, so that each page is verified again on its next read."""
-        self._known.clear()
+        self._cache.clear()
 
-    def are_altered(self, key: bytes, data: memoryview, pages: Iterable[int]) -> bool:
+    def has_damaged_page(self, key: bytes, data: memoryview, pages: Iterable[int]) -> bool:
         """Return whether any of the given pages of a block fails its checksum. Pages without a checksum pass."""
-        if (cached := self._known.get(key)) is None:
-            if len(self._known) >= KNOWN_MAX:
-                self._known.clear()
+        if (cached := self._cache.get(key)) is None:
+            if len(self._cache) >= CACHED_CHECKSUM_BLOCKS_MAX:
+                self._cache.clear()
             checksums = self._read(key)
-            cached = self._known[key] = checksums, bytearray(len(checksums) // SUM_BYTES)
+            cached = self._cache[key] = checksums, bytearray(len(checksums) // PAGE_CHECKSUM_BYTES)
         checksums, is_verified = cached
         for page in pages:
             if page < len(is_verified) and not is_verified[page]:
-                if _sum_of(data, page) != checksums[SUM_BYTES * page : SUM_BYTES * (page + 1)]:
+                if (
+                    _checksum_page(data, page)
+                    != checksums[PAGE_CHECKSUM_BYTES * page : PAGE_CHECKSUM_BYTES * (page + 1)]
+                ):
                     return True
                 is_verified[page] = True
         return False
 
-    def forget(self, key: bytes) -> None:
+    def ignore_checksums(self, key: bytes) -> None:
         """Stop using a block's page checksums.
 
         Call this if the block's hash is correct, so the checksums must be damaged.
         """
-        self._known[key] = b"", bytearray()
+        self._cache[key] = b"", bytearray()
 
     def _read(self, key: bytes) -> bytes:
         if self._database is None:
@@ -118,38 +128,38 @@ class PageSums:
             return transaction.get(key) or b""
 
 
-def page_at(offset: int) -> int:
+def page_of_offset(offset: int) -> int:
     """Return the number of the LMDB page, within a block, that holds the byte at `offset`."""
-    return (HEAD_BYTES + offset) // PAGE_BYTES
+    return (PAGE_HEADER_BYTES + offset) // PAGE_BYTES
 
 
 def pages_between(first: int, end: int) -> range:
     """Return the pages of a block that hold the bytes from `first` up to `end`."""
-    return range(page_at(first), page_at(end - 1) + 1) if first < end else range(0)
+    return range(page_of_offset(first), page_of_offset(end - 1) + 1) if first < end else range(0)
 
 
-def pages_with(offsets: npt.NDArray[np.int64], size: int, end: int) -> list[int]:
+def pages_covering(offsets: npt.NDArray[np.int64], size: int, end: int) -> list[int]:
     """Return the pages that hold `size` bytes at each of `offsets`, shape (n,).
 
     `size` must be less than a page, and bytes from `end` on are ignored.
     """
     last = np.minimum(offsets + (size - 1), end - 1)
-    pages: list[int] = np.unique((np.concatenate((offsets, last)) + HEAD_BYTES) // PAGE_BYTES).tolist()
+    pages: list[int] = np.unique((np.concatenate((offsets, last)) + PAGE_HEADER_BYTES) // PAGE_BYTES).tolist()
     return pages
 
 
-def _sum_of(data: memoryview, page: int) -> bytes:
-    begin = page * PAGE_BYTES - HEAD_BYTES
+def _checksum_page(data: memoryview, page: int) -> bytes:
+    begin = page * PAGE_BYTES - PAGE_HEADER_BYTES
     return xxhash.xxh3_64_digest(data[max(0, begin) : begin + PAGE_BYTES])
 
 
 DATABASE: Final = b"journal"
-BLOCKS_AT_ONCE: Final = 1024
+BLOCKS_PER_READ_TRANSACTION: Final = 1024
 """Maximum number of blocks that a long scan reads per transaction, because a reader keeps LMDB from reusing pages."""
 KEY: Final = struct.Struct(">QQ")
-KNOWN_BLOCKS_MAX: Final = 1 << 16
+CACHED_BLOCK_ADDRESSES_MAX: Final = 1 << 16
 """Maximum number of large blocks whose addresses are cached, which takes about 20 MB."""
-FEW_ROWS: Final = 8
+SPARSE_READ_ROWS_MAX: Final = 8
 """A read of up to this many rows fetches only the pages that hold them.
 
 A larger read prefetches whole blocks, because its rows are likely to be close together.
@@ -169,20 +179,20 @@ class Journal:
         self._environment = environment
         self._folder = folder
         self._database = environment.open_db(DATABASE, create=not environment.flags()["readonly"])
-        self._ahead = ValuesAhead(environment)
-        self._known: dict[bytes, memoryview] = {}
-        self._untouched: dict[bytes, tuple[memoryview, int]] = {}
+        self._prefetcher = ValuePrefetcher(environment)
+        self._block_views: dict[bytes, memoryview] = {}
+        self._lazy_block_views: dict[bytes, tuple[memoryview, int]] = {}
         """Cache of large blocks that were located without reading all their pages, each with its address."""
-        self._page_sums = PageSums(environment)
+        self._page_checksums = PageChecksums(environment)
         self.recent = RecentBlocks(1 << 63, 1 << 63)
         """The in-memory cache of the newest blocks. It stays empty unless a state machine appends to this journal."""
 
-    def check_again(self) -> None:
+    def reset_verified_pages(self) -> None:
         """Make later reads verify each page again, because the disk may have damaged it since.
 
         Any thread may call this.
         """
-        self._page_sums.check_again()
+        self._page_checksums.reset_verified_pages()
 
     def append(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Append blocks in order, within the caller's transaction."""
@@ -190,7 +200,7 @@ class Journal:
             key = KEY.pack(block.first_position, block.log_index)
             transaction.put(key, block.data, db=self._database, append=True)
             if len(data := memoryview(block.data)) > COPIED_BYTES_MAX:
-                self._page_sums.append(transaction, key, data)
+                self._page_checksums.append(transaction, key, data)
 
     def blocks_from(self, position: int) -> Generator[Block, None, None]:
         """Yield the saved block that holds `position` and all later saved blocks, from a single read transaction.
@@ -200,7 +210,7 @@ class Journal:
         for _, data in self.raw_blocks(lambda cursor: _seek(cursor, position)):
             yield self._decode(data)
 
-    def sound_from(self, position: int) -> Generator[Block, None, None]:
+    def verified_blocks_from(self, position: int) -> Generator[Block, None, None]:
         """Yield the saved blocks from `position` on, verifying each block's hash and its link to the previous block."""
         previous_hash = b""
         for (first_position, log_index), data in self.raw_blocks(lambda cursor: _seek(cursor, position)):
@@ -209,16 +219,16 @@ class Journal:
                 block = decode_block(data)
             except BlockDamaged as error:
                 message = f"the journal block at position {first_position} (log index {log_index}) is damaged ({error})"
-                raise self._damaged(message) from error
+                raise self._build_damaged_error(message) from error
             yield block
 
     def blocks_after(self, position: int, log_index: int) -> Generator[Block, None, None]:
         """Yield the saved blocks after `log_index`. `position` is the end of the journal as of that log index."""
-        recent = self.recent.saved_after(log_index)
+        recent = self.recent.saved_blocks_after(log_index)
         if recent is not None:
             yield from (decode_block(block.data) for block in recent)
             return
-        for _, data in self.raw_after(position, log_index):
+        for _, data in self.raw_blocks_after(position, log_index):
             yield self._decode(data)
 
     def blocks_within(self, position: int, end: int) -> Generator[Block, None, None]:
@@ -227,7 +237,7 @@ class Journal:
         while True:
             last_header = None
             with closing(blocks):
-                for block in islice(blocks, BLOCKS_AT_ONCE):
+                for block in islice(blocks, BLOCKS_PER_READ_TRANSACTION):
                     last_header = block.header
                     if last_header.first_position >= end:
                         return
@@ -236,7 +246,7 @@ class Journal:
                 return
             blocks = self.blocks_after(last_header.end_position, last_header.log_index)
 
-    def applied_from(self, position: int) -> Generator[Block, None, None]:
+    def applied_blocks_from(self, position: int) -> Generator[Block, None, None]:
         """Yield the blocks from `position` on, including applied blocks that are not saved yet.
 
         Those are safe to expose, because a majority has their records in its logs.
@@ -245,25 +255,25 @@ class Journal:
         for block in self.blocks_from(position):
             end, log_index = block.header.end_position, block.header.log_index
             yield block
-        yield from self.applied_after(end, log_index)
+        yield from self.applied_blocks_after(end, log_index)
 
-    def applied_behind(self, time_ns: int) -> int:
+    def applied_position_after_time(self, time_ns: int) -> int:
         """Return the position after the last applied row, saved or not, whose timestamp is at or before `time_ns`."""
-        position = self.position_behind(time_ns)
-        for block in self.applied_from(position):
+        position = self.position_after_time(time_ns)
+        for block in self.applied_blocks_from(position):
             earlier_rows = int((block.rows[:, 13] <= np.uint64(time_ns)).sum())
             position = block.header.first_position + earlier_rows
             if earlier_rows < len(block.rows):
                 break
         return position
 
-    def applied_after(self, position: int, log_index: int) -> Generator[Block, None, None]:
+    def applied_blocks_after(self, position: int, log_index: int) -> Generator[Block, None, None]:
         """Yield the applied blocks after `log_index`, saved or not.
 
         `position` is the end of the journal as of that log index.
         """
         # Repeat if the cache has dropped more blocks in the meantime.
-        while (unsaved := self.recent.after(log_index)) is None:
+        while (unsaved := self.recent.blocks_after(log_index)) is None:
             start_index = log_index
             for block in self.blocks_after(position, log_index):
                 position, log_index = block.header.end_position, block.header.log_index
@@ -272,7 +282,7 @@ class Journal:
                 return  # No state machine appends to this journal.
         yield from (decode_block(block.data) for block in unsaved)
 
-    def raw_after(self, position: int, log_index: int) -> RawBlocks:
+    def raw_blocks_after(self, position: int, log_index: int) -> RawBlocks:
         """Yield the encoded, unverified blocks after `log_index`.
 
         `position` is the end of the journal as of that log index.
@@ -280,20 +290,20 @@ class Journal:
         first_key = KEY.pack(position, log_index + 1)
         return self.raw_blocks(lambda cursor: bool(cursor.set_range(first_key)))
 
-    def raw_blocks(self, stand: Callable[[lmdb.Cursor], bool]) -> RawBlocks:
+    def raw_blocks(self, seek: Callable[[lmdb.Cursor], bool]) -> RawBlocks:
         """Yield ((first position, log index), bytes) for each block from where `seek` puts the cursor, without
         verifying.
         """
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
-            has_block = stand(cursor)
+            has_block = seek(cursor)
             if has_block:
-                self._ahead.read(cursor)
+                self._prefetcher.prefetch(cursor)
             while has_block:
                 key, value = KEY.unpack(cursor.key()), memoryview(cursor.value())
                 has_block = cursor.next()
                 if has_block:
-                    self._ahead.read(cursor)  # Prefetch the next block while the caller works on this one.
+                    self._prefetcher.prefetch(cursor)  # Prefetch the next block while the caller works on this one.
                 yield key, value
 
     def block_at(self, position: int) -> Block | None:
@@ -301,26 +311,26 @@ class Journal:
 
         The block stays valid after the call.
         """
-        cached = self.recent.kept
+        cached = self.recent.cached
         if cached.start <= position < self.recent.end:
-            return decode_held(cached.holding, position)
+            return decode_block_at(cached.locate_block, position)
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
             if not _seek(cursor, position):
                 return None
-            block = self._decode(memoryview(bytes(self._data(cursor))))
+            block = self._decode(memoryview(bytes(self._read_block_bytes(cursor))))
         return block if position < block.header.end_position else None
 
-    def check_at(self, positions: npt.NDArray[np.uint64]) -> None:
+    def verify_blocks_at(self, positions: npt.NDArray[np.uint64]) -> None:
         """Verify the hashes of the saved blocks that hold the rows at `positions`. Raises `JournalDamaged`."""
-        saved = positions[positions < np.uint64(self.recent.kept.start)]
+        saved = positions[positions < np.uint64(self.recent.cached.start)]
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
             for position in saved.tolist():
                 _seek(cursor, position)
-                self._check(memoryview(cursor.value()))
+                self._verify_hash(memoryview(cursor.value()))
 
-    def block_of(self, log_index: int) -> Block | None:
+    def block_for_log_index(self, log_index: int) -> Block | None:
         """Return a copy of the saved block for log record `log_index`, or None if that record has no block.
 
         The binary search runs over positions, which works because log indexes increase with positions.
@@ -337,15 +347,15 @@ class Journal:
                     low = KEY.unpack(cursor.key())[0]
                 else:
                     high = middle
-            return self._scan_for(cursor, low, log_index)
+            return self._read_exact_block(cursor, low, log_index)
 
-    def _scan_for(self, cursor: lmdb.Cursor, first_position: int, log_index: int) -> Block | None:
+    def _read_exact_block(self, cursor: lmdb.Cursor, first_position: int, log_index: int) -> Block | None:
         found = cursor.set_range(KEY.pack(first_position, log_index))
         if not found or KEY.unpack(cursor.key()) != (first_position, log_index):
             return None
         return self._decode(memoryview(bytes(cursor.value())))
 
-    def position_behind(self, time_ns: int) -> int:
+    def position_after_time(self, time_ns: int) -> int:
         """Return the position after the last saved row whose timestamp is at or before `time_ns`.
 
         This is a binary search, which works because timestamps increase with positions.
@@ -358,44 +368,46 @@ class Journal:
             while low < high:
                 middle = (low + high + 1) // 2
                 _seek(cursor, middle)
-                header = self._header(self._lying(cursor)[0])
+                header = self._decode_header(self._map_block_lazily(cursor)[0])
                 if header.timestamp_ns <= time_ns:
                     low = max(middle, header.first_position)
                 else:
                     high = header.first_position - 1
             _seek(cursor, low)
-            data = self._data(cursor)
-            header = self._header(data)
-            return header.first_position + int((rows_of(data, header)[:, 13] <= np.uint64(time_ns)).sum())
+            data = self._read_block_bytes(cursor)
+            header = self._decode_header(data)
+            return header.first_position + int((view_block_rows(data, header)[:, 13] <= np.uint64(time_ns)).sum())
 
     def last_header(self) -> BlockHeader | None:
         """Return the header of the last saved block, or None if the journal is empty."""
         with self._environment.begin(db=self._database, buffers=True) as transaction:
             cursor = transaction.cursor()
-            return self._header(cursor.value()) if cursor.last() else None
+            return self._decode_header(cursor.value()) if cursor.last() else None
 
-    def read(self, positions: npt.NDArray[np.uint64], into: StoredRows, where: npt.NDArray[np.int64]) -> None:
+    def read(self, positions: npt.NDArray[np.uint64], into: StoredRows, targets: npt.NDArray[np.int64]) -> None:
         """Copy the rows at `positions`, shape (m,), into `into` at the indexes `targets`, shape (m,).
 
         Rows that are not saved yet are also found. Raises `EngineStopped(DATA_DAMAGED)` if no block holds a position.
         """
-        ascending, sorted_targets = positions, where
+        ascending, sorted_targets = positions, targets
         if (positions[1:] < positions[:-1]).any():
             order = np.argsort(positions, kind="stable")
-            ascending, sorted_targets = positions[order], where[order]
-        locate_block = self._holding_few if len(ascending) <= FEW_ROWS else self._holding
+            ascending, sorted_targets = positions[order], targets[order]
+        locate_block = self._locate_block_sparse if len(ascending) <= SPARSE_READ_ROWS_MAX else self._locate_block
         self._visit(
             ascending,
             lambda locator, part: read_rows(locator, ascending[part], sorted_targets[part], into),
             locate_block,
         )
 
-    def fill_steps(self, positions: npt.NDArray[np.uint64], places: npt.NDArray[np.int64], into: StepRows) -> None:
+    def fill_steps(self, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StepRows) -> None:
         """Fill `into` at the indexes `targets` with the cross-group details of the rows at the ascending `positions`.
 
         Both arrays have shape (k,).
         """
-        self._visit(positions, lambda locate_block, part: fill_steps(locate_block, positions[part], places[part], into))
+        self._visit(
+            positions, lambda locate_block, part: fill_steps(locate_block, positions[part], targets[part], into)
+        )
 
     def versions_at(self, positions: npt.NDArray[np.uint64]) -> npt.NDArray[np.int64]:
         """Return the format version of the log record that produced each row at the ascending `positions`,
@@ -403,26 +415,29 @@ class Journal:
         """
         versions = np.empty(len(positions), np.int64)
 
-        def read(holding: Holding, part: slice) -> None:
-            for data, block_slice in by_block(holding, positions[part]):
-                versions[part][block_slice] = version_of(data[HEADER_BYTES:])
+        def read(locate_block: BlockLocator, part: slice) -> None:
+            for data, block_slice in group_by_block(locate_block, positions[part]):
+                versions[part][block_slice] = read_format_version(data[HEADER_BYTES:])
 
         self._visit(positions, read)
         return versions
 
-    def booked_at(self, positions: npt.NDArray[np.uint64]) -> Words:
+    def rows_with_booking_times(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the rows at `positions`, shape (m,), with each timestamp replaced by the row's booking time.
 
-        The two differ for rows that another group decided (`engine.storage.journal.step_rows.read_booking_times`).
+        The two differ for rows that another group decided
+        (`engine.storage.journal.read_step_details.read_booking_times`).
         """
         rows = self.rows_at(positions)
-        decided_elsewhere = np.flatnonzero(np.isin(steps_of_rows(rows), TELLING))
+        decided_elsewhere = np.flatnonzero(np.isin(read_row_steps(rows), DECISION_DELIVERY_STEPS))
         if len(decided_elsewhere):
             decided_elsewhere = decided_elsewhere[np.argsort(positions[decided_elsewhere], kind="stable")]
             times, ascending = rows[:, 13].copy(), positions[decided_elsewhere]
             self._visit(
                 ascending,
-                lambda locate_block, part: fill_booked(locate_block, ascending[part], decided_elsewhere[part], times),
+                lambda locate_block, part: fill_booking_times(
+                    locate_block, ascending[part], decided_elsewhere[part], times
+                ),
             )
             rows[:, 13] = times
         return rows
@@ -430,106 +445,112 @@ class Journal:
     def _visit(
         self,
         ascending: npt.NDArray[np.uint64],
-        visit: Callable[[Holding, slice], None],
-        holding: "Callable[[lmdb.Cursor, int, npt.NDArray[np.uint64]], tuple[Place, memoryview]] | None" = None,
+        visit: Callable[[BlockLocator, slice], None],
+        locate_block: Callable[["lmdb.Cursor", int, npt.NDArray[np.uint64]], tuple[BlockLayout, memoryview]]
+        | None = None,
     ) -> None:
         """Call `visit` for the positions that are only in LMDB, and then for the positions in the cache of recent
         blocks.
 
         `locate_block` overrides how blocks are located in LMDB.
         """
-        holding = holding or self._holding
-        cached = self.recent.kept
+        locate_block = locate_block or self._locate_block
+        cached = self.recent.cached
         uncached_count, count = int(np.searchsorted(ascending, np.uint64(cached.start))), len(ascending)
         if uncached_count:
             with self._environment.begin(db=self._database, buffers=True) as transaction:
                 cursor = transaction.cursor()
-                visit(lambda position: holding(cursor, position, ascending[:uncached_count]), slice(0, uncached_count))
+                visit(
+                    lambda position: locate_block(cursor, position, ascending[:uncached_count]),
+                    slice(0, uncached_count),
+                )
         if uncached_count < count:
-            self._require_held(int(ascending[-1]), self.recent.end)
-            visit(cached.holding, slice(uncached_count, count))
+            self._require_position_exists(int(ascending[-1]), self.recent.end)
+            visit(cached.locate_block, slice(uncached_count, count))
 
     def rows_at(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the rows at `positions`, shape (m,), as an array of shape (m, 16) in the same order."""
-        return self.stored_at(positions).rows
+        return self.stored_rows_at(positions).rows
 
-    def requested_at(self, positions: npt.NDArray[np.uint64]) -> Words:
+    def requested_amounts_at(self, positions: npt.NDArray[np.uint64]) -> Words:
         """Return the amounts, shape (m, 2), that the rows at `positions`, shape (m,), requested."""
-        return self.stored_at(positions).requested
+        return self.stored_rows_at(positions).requested
 
-    def stored_at(self, positions: npt.NDArray[np.uint64]) -> StoredRows:
+    def stored_rows_at(self, positions: npt.NDArray[np.uint64]) -> StoredRows:
         """Return the rows at `positions`, shape (m,), with their requested amounts and end-of-chain flags, in the same
         order.
         """
-        into = empty_rows(len(positions))
+        into = allocate_stored_rows(len(positions))
         self.read(positions, into, np.arange(len(positions)))
         return into
 
-    def _holding(
+    def _locate_block(
         self, cursor: lmdb.Cursor, position: int, ascending: npt.NDArray[np.uint64]
-    ) -> tuple[Place, memoryview]:
+    ) -> tuple[BlockLayout, memoryview]:
         if not _seek(cursor, position):
-            self._require_held(position, 0)
-        data = self._data(cursor)
-        layout = place_of(data)
-        self._require_held(position, layout.end_position)
-        self._require_whole(bytes(cursor.key()), data, layout, ascending, len(data))
+            self._require_position_exists(position, 0)
+        data = self._read_block_bytes(cursor)
+        layout = read_block_layout(data)
+        self._require_position_exists(position, layout.end_position)
+        self._verify_pages(bytes(cursor.key()), data, layout, ascending, len(data))
         return layout, data
 
-    def _holding_few(
+    def _locate_block_sparse(
         self, cursor: lmdb.Cursor, position: int, ascending: npt.NDArray[np.uint64]
-    ) -> tuple[Place, memoryview]:
+    ) -> tuple[BlockLayout, memoryview]:
         """Locate and verify the block that holds `position`, fetching only the pages of the wanted rows and their
         successors.
         """
         if not _seek(cursor, position):
-            self._require_held(position, 0)
-        data, address = self._lying(cursor)
-        layout = place_of(data)
-        self._require_held(position, layout.end_position)
-        used_bytes = len(data) if layout.requested else layout.requested_at
+            self._require_position_exists(position, 0)
+        data, address = self._map_block_lazily(cursor)
+        layout = read_block_layout(data)
+        self._require_position_exists(position, layout.end_position)
+        used_bytes = len(data) if layout.requested_count else layout.requested_offset
         if len(data) > COPIED_BYTES_MAX:
             for wanted_position in ascending.tolist():
                 if position <= wanted_position < layout.end_position:
                     row = wanted_position - layout.first_position
-                    fetch(address + layout.rows_at + row * RECORD_BYTES, min(2, layout.rows - row) * RECORD_BYTES)
-            if used_bytes > layout.requested_at:
-                fetch(address + layout.requested_at, used_bytes - layout.requested_at)
-        self._require_whole(bytes(cursor.key()), data, layout, ascending, used_bytes)
+                    load_pages(
+                        address + layout.rows_offset + row * RECORD_BYTES, min(2, layout.row_count - row) * RECORD_BYTES
+                    )
+            if used_bytes > layout.requested_offset:
+                load_pages(address + layout.requested_offset, used_bytes - layout.requested_offset)
+        self._verify_pages(bytes(cursor.key()), data, layout, ascending, used_bytes)
         return layout, data
 
-    def _data(self, cursor: lmdb.Cursor) -> memoryview:
+    def _read_block_bytes(self, cursor: lmdb.Cursor) -> memoryview:
         """Return the encoded block under the cursor.
 
         The LMDB binding touches every page of a value that it returns, which takes longer than reading a row. A large
         block never moves (`engine.storage.jit`) and is never deleted, so it is fetched once and its view is cached.
         """
         key = bytes(cursor.key())
-        data = self._known.get(key)
+        data = self._block_views.get(key)
         if data is None:
-            self._ahead.read(cursor)
+            self._prefetcher.prefetch(cursor)
             data = memoryview(cursor.value())
             if len(data) > COPIED_BYTES_MAX:
-                if len(self._known) >= KNOWN_BLOCKS_MAX:
-                    self._known.clear()
-                self._known[key] = data
+                if len(self._block_views) >= CACHED_BLOCK_ADDRESSES_MAX:
+                    self._block_views.clear()
+                self._block_views[key] = data
         return data
 
-    def _lying(self, cursor: lmdb.Cursor) -> tuple[memoryview, int]:
+    def _map_block_lazily(self, cursor: lmdb.Cursor) -> tuple[memoryview, int]:
         """Return the encoded block under the cursor and its address, reading only the block's first page."""
         key = bytes(cursor.key())
-        located = self._untouched.get(key)
+        located = self._lazy_block_views.get(key)
         if located is None:
-            data = self._ahead.value(cursor)
+            data = self._prefetcher.lazy_value(cursor)
             located = data, np.frombuffer(data, np.uint8).ctypes.data
             if len(data) > COPIED_BYTES_MAX:
-                if len(self._untouched) >= KNOWN_BLOCKS_MAX:
-                    self._untouched.clear()
-                self._untouched[key] = located
+                if len(self._lazy_block_views) >= CACHED_BLOCK_ADDRESSES_MAX:
+                    self._lazy_block_views.clear()
+                self._lazy_block_views[key] = located
         return located
 
-    def _require_whole(
-        self, key: bytes, data: memoryview, place: Place, ascending: npt.NDArray[np.uint64], end: int
+    def _verify_pages(
+        self, key: bytes, data: memoryview, layout: BlockLayout, ascending: npt.NDArray[np.uint64], end: int
     ) -> None:
         """Verify the parts of a block that a read of the rows at `ascending` uses. Raises `JournalDamaged`.
 
@@ -537,45 +558,45 @@ class Journal:
         flipped bit could otherwise change an amount or a payment's id.
         """
         if len(data) <= COPIED_BYTES_MAX:
-            self._check(data)
+            self._verify_hash(data)
             return
-        first, last = ascending.searchsorted(np.array([place.first_position, place.end_position], np.uint64))
-        rows = (ascending[first:last] - np.uint64(place.first_position)).astype(np.int64)
-        pages = pages_with(place.rows_at + rows * RECORD_BYTES, 2 * RECORD_BYTES, place.requested_at)
-        other_pages = chain(pages_between(0, place.rows_at), pages_between(place.requested_at, end))
-        if self._page_sums.are_altered(key, data, chain(pages, other_pages)):
-            self._check(data)
-            self._page_sums.forget(key)
+        first, last = ascending.searchsorted(np.array([layout.first_position, layout.end_position], np.uint64))
+        rows = (ascending[first:last] - np.uint64(layout.first_position)).astype(np.int64)
+        pages = pages_covering(layout.rows_offset + rows * RECORD_BYTES, 2 * RECORD_BYTES, layout.requested_offset)
+        other_pages = chain(pages_between(0, layout.rows_offset), pages_between(layout.requested_offset, end))
+        if self._page_checksums.has_damaged_page(key, data, chain(pages, other_pages)):
+            self._verify_hash(data)
+            self._page_checksums.ignore_checksums(key)
 
-    def _check(self, data: memoryview) -> None:
-        header = self._header(data)
+    def _verify_hash(self, data: memoryview) -> None:
+        header = self._decode_header(data)
         try:
             check_block(data, header.previous_hash)
         except BlockDamaged as error:
             message = f"the journal block at position {header.first_position} is damaged ({error})"
-            raise self._damaged(message) from error
+            raise self._build_damaged_error(message) from error
 
-    def _require_held(self, position: int, end: int) -> None:
+    def _require_position_exists(self, position: int, end: int) -> None:
         require(
             position < end,
             ExitCode.DATA_DAMAGED,
             f"{self._folder} has no journal block for position {position}: replace this replica or restore its folder",
         )
 
-    def _header(self, data: memoryview) -> BlockHeader:
+    def _decode_header(self, data: memoryview) -> BlockHeader:
         try:
             return decode_header(data)
         except BlockDamaged as error:
-            raise self._damaged(error) from error
+            raise self._build_damaged_error(error) from error
 
     def _decode(self, data: memoryview) -> Block:
-        self._check(data)
+        self._verify_hash(data)
         try:
             return decode_block(data)
         except BlockDamaged as error:
-            raise self._damaged(error) from error
+            raise self._build_damaged_error(error) from error
 
-    def _damaged(self, error: BlockDamaged | str) -> JournalDamaged:
+    def _build_damaged_error(self, error: BlockDamaged | str) -> JournalDamaged:
         return JournalDamaged(f"{self._folder}: {error}; replace this replica or restore its folder")
 
 
@@ -589,11 +610,11 @@ def _seek(cursor: lmdb.Cursor, position: int) -> bool:
 # The head marks the end of the journal. It is written in the same transaction as the blocks.
 
 HEAD_KEY: Final = b"head"
-BEGUN_KEY: Final = b"begun as"
-_LAYOUT: Final = struct.Struct("<QQQ32s")
+ORIGIN_KEY: Final = b"begun as"
+_HEAD_STRUCT: Final = struct.Struct("<QQQ32s")
 
 
-class Head(NamedTuple):
+class JournalHead(NamedTuple):
     """The end of the journal: the last applied log record, the next row position and the state hash."""
 
     log_index: int = 0
@@ -604,35 +625,35 @@ class Head(NamedTuple):
     """The state hash, which is the hash of the last block."""
 
 
-def read_head(transaction: lmdb.Transaction, state: "_Database") -> Head:
+def read_head(transaction: lmdb.Transaction, state: "_Database") -> JournalHead:
     """Return the saved journal head, or the head of an empty journal for a new store."""
     value = transaction.get(HEAD_KEY, db=state)
-    return Head() if value is None else Head._make(_LAYOUT.unpack(value))
+    return JournalHead() if value is None else JournalHead._make(_HEAD_STRUCT.unpack(value))
 
 
-def write_head(transaction: lmdb.Transaction, state: "_Database", head: Head) -> None:
+def write_head(transaction: lmdb.Transaction, state: "_Database", head: JournalHead) -> None:
     """Write the journal head in the caller's transaction."""
-    transaction.put(HEAD_KEY, _LAYOUT.pack(*head), db=state)
+    transaction.put(HEAD_KEY, _HEAD_STRUCT.pack(*head), db=state)
 
 
-class Begun(NamedTuple):
+class StoreOrigin(NamedTuple):
     """Records which groups' journals a resharded group's journal starts with (`engine.core.reshard_history`)."""
 
-    path: tuple[int, ...]
+    lineage: tuple[int, ...]
     """The groups whose journals make up this journal, oldest first, ending with this group."""
-    copies: bool
+    is_live_copy: bool
     """True if the replicas copied the source journal while running their own Raft log.
 
     False if the store was built from an archive, in which case the log continues after the archive's last index.
     """
 
 
-def read_begun(transaction: lmdb.Transaction, state: "_Database") -> Begun | None:
+def read_origin(transaction: lmdb.Transaction, state: "_Database") -> StoreOrigin | None:
     """Return the origin of a resharded group's store, or None if the store holds only the group's own journal."""
-    value = transaction.get(BEGUN_KEY, db=state)
-    return None if value is None else Begun(tuple(np.frombuffer(value, "<u2", offset=1).tolist()), bool(value[0]))
+    value = transaction.get(ORIGIN_KEY, db=state)
+    return None if value is None else StoreOrigin(tuple(np.frombuffer(value, "<u2", offset=1).tolist()), bool(value[0]))
 
 
-def write_begun(transaction: lmdb.Transaction, state: "_Database", begun: Begun) -> None:
+def write_origin(transaction: lmdb.Transaction, state: "_Database", origin: StoreOrigin) -> None:
     """Record the store's origin. The journal must still be empty."""
-    transaction.put(BEGUN_KEY, bytes([begun.copies]) + np.array(begun.path, "<u2").tobytes(), db=state)
+    transaction.put(ORIGIN_KEY, bytes([origin.is_live_copy]) + np.array(origin.lineage, "<u2").tobytes(), db=state)

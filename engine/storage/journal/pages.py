@@ -6,12 +6,12 @@ from pathlib import Path
 from typing import NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import explained
+from engine.storage.environment import translate_storage_errors
 from engine.storage.journal.block import BlockDamaged, check_block, decode_header
 from engine.storage.journal.journal import Journal
 
 
-class Place(NamedTuple):
+class JournalCopyCursor(NamedTuple):
     """Marks how much of a journal a copying reader has received."""
 
     log_index: int = 0
@@ -22,7 +22,7 @@ class Place(NamedTuple):
     """The number of bytes already received after the last complete block."""
 
 
-class Page(NamedTuple):
+class JournalPage(NamedTuple):
     """A bounded piece of the saved journal, together with the journal's end at the time of the read."""
 
     blocks: list[memoryview]
@@ -34,13 +34,13 @@ class Page(NamedTuple):
 
 
 @contextmanager
-def open_page(journal: Journal, place: Place, bytes_max: int) -> Iterator[Page]:
+def open_page(journal: Journal, cursor: JournalCopyCursor, bytes_max: int) -> Iterator[JournalPage]:
     """Yield up to `bytes_max` of encoded journal after `cursor`: either complete blocks, or part of one larger
     block.
     """
-    last_header, skip_bytes, bytes_left = journal.last_header(), place.skip_bytes, bytes_max
+    last_header, skip_bytes, bytes_left = journal.last_header(), cursor.skip_bytes, bytes_max
     parts: list[memoryview] = []
-    with closing(journal.raw_after(place.position, place.log_index)) as blocks:
+    with closing(journal.raw_blocks_after(cursor.position, cursor.log_index)) as blocks:
         for _, block in blocks:
             part = block[skip_bytes:]
             skip_bytes = max(0, skip_bytes - len(block))
@@ -50,13 +50,17 @@ def open_page(journal: Journal, place: Place, bytes_max: int) -> Iterator[Page]:
             if part:
                 parts.append(part)
                 bytes_left -= len(part)
-        yield Page(parts, 0, 0) if last_header is None else Page(parts, last_header.log_index, last_header.end_position)
+        yield (
+            JournalPage(parts, 0, 0)
+            if last_header is None
+            else JournalPage(parts, last_header.log_index, last_header.end_position)
+        )
 
 
 # Scrubbing rereads the saved journal a little at a time, so that damage is found before the data is needed.
 
 
-class At(NamedTuple):
+class ScrubCursor(NamedTuple):
     """The progress of a journal scrub, which is always a point between two blocks."""
 
     position: int
@@ -70,20 +74,20 @@ class At(NamedTuple):
     """Whether the scrub has reached the end of the saved journal."""
 
 
-def read_again(journal: Journal, folder: Path, after: At, bytes_max: int) -> At:
+def scrub_journal(journal: Journal, folder: Path, after: ScrubCursor, bytes_max: int) -> ScrubCursor:
     """Verify about `bytes_max` of blocks after the cursor `after`, and return the cursor to continue from.
 
     `folder` is the store's folder. Raises `EngineStopped(DATA_DAMAGED)` with the log index of a damaged block.
     """
     cursor = after
-    with explained(folder), closing(journal.raw_after(after.position, after.log_index)) as blocks:
+    with translate_storage_errors(folder), closing(journal.raw_blocks_after(after.position, after.log_index)) as blocks:
         for (_, log_index), data in blocks:
             try:
                 header = check_block(data, cursor.hash or decode_header(data).previous_hash)
             except BlockDamaged as error:
                 message = f"the journal in {folder} is damaged at log index {log_index} ({error})"
                 raise EngineStopped(ExitCode.DATA_DAMAGED, message) from error
-            cursor = At(header.end_position, log_index, header.hash, cursor.read_bytes + len(data))
+            cursor = ScrubCursor(header.end_position, log_index, header.hash, cursor.read_bytes + len(data))
             if cursor.read_bytes - after.read_bytes >= bytes_max:
                 return cursor
     return cursor._replace(is_end=True)

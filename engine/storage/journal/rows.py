@@ -8,13 +8,13 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.records import RECORD_WORDS, Words
-from engine.storage.journal.block import Block, Place, decode_block, place_of
+from engine.storage.journal.block import Block, BlockLayout, decode_block, read_block_layout
 
 _LEG_SHIFT: Final = np.uint64(48)
 _STEP_SHIFT: Final = np.uint64(13)
-_NUMBER: Final = np.uint64(0x1FFF)
+_LEG_MASK: Final = np.uint64(0x1FFF)
 
-Holding: TypeAlias = Callable[[int], tuple[Place, memoryview]]
+BlockLocator: TypeAlias = Callable[[int], tuple[BlockLayout, memoryview]]
 """A function that returns the layout and the bytes of the block that holds a journal position."""
 
 
@@ -25,19 +25,19 @@ class StoredRows(NamedTuple):
     """Shape (m, 16): the rows as stored."""
     requested: Words
     """Shape (m, 2): the amount that each row requested, which may differ from the amount that moved."""
-    chain_last: npt.NDArray[np.bool_]
+    is_last_leg: npt.NDArray[np.bool_]
     """Shape (m,): whether the row is a single transfer or the last leg of its chain or step."""
 
-    def chosen(self, which: npt.NDArray[np.int64]) -> "StoredRows":
+    def select(self, indexes: npt.NDArray[np.int64]) -> "StoredRows":
         """Return the subset of the rows at the given indexes."""
-        return StoredRows(self.rows[which], self.requested[which], self.chain_last[which])
+        return StoredRows(self.rows[indexes], self.requested[indexes], self.is_last_leg[indexes])
 
-    def followed_by(self, others: "StoredRows") -> "StoredRows":
+    def concatenate(self, others: "StoredRows") -> "StoredRows":
         """Return these rows with `others` appended."""
         return StoredRows._make(map(np.concatenate, zip(self, others, strict=True)))
 
 
-def empty_rows(count: int) -> StoredRows:
+def allocate_stored_rows(count: int) -> StoredRows:
     """Allocate an uninitialized `StoredRows` for `count` rows."""
     return StoredRows(
         np.empty((count, RECORD_WORDS), np.uint64), np.empty((count, 2), np.uint64), np.empty(count, np.bool_)
@@ -45,7 +45,7 @@ def empty_rows(count: int) -> StoredRows:
 
 
 def read_rows(
-    holding: Holding, positions: npt.NDArray[np.uint64], places: npt.NDArray[np.int64], into: StoredRows
+    locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StoredRows
 ) -> None:
     """Copy the rows at the ascending `positions`, shape (m,), into `into` at the indexes `targets`, shape (m,).
 
@@ -54,91 +54,96 @@ def read_rows(
     start, last_words, next_last_words = 0, np.empty(len(positions), np.uint64), np.empty(len(positions), np.uint64)
     blocks_with_requested = list[tuple[Block, slice]]()
     while start < len(positions):
-        layout, data = holding(int(positions[start]))
-        part = _copy_block(layout, data, positions, places, start, into, last_words, next_last_words)
-        if layout.requested:
+        layout, data = locate_block(int(positions[start]))
+        part = _copy_block_rows(layout, data, positions, targets, start, into, last_words, next_last_words)
+        if layout.requested_count:
             blocks_with_requested.append((decode_block(data), part))
         start = part.stop
-    into.chain_last[places] = ~goes_on(last_words, next_last_words)
+    into.is_last_leg[targets] = ~has_next_leg(last_words, next_last_words)
     for block, part in blocks_with_requested:
         row_indexes = (positions[part] - np.uint64(block.header.first_position)).astype(np.int64)
-        _overlay(block, row_indexes, places[part], into.requested)
+        _overlay_requested_amounts(block, row_indexes, targets[part], into.requested)
 
 
-def by_block(holding: Holding, positions: npt.NDArray[np.uint64]) -> Iterator[tuple[memoryview, slice]]:
+def group_by_block(locate_block: BlockLocator, positions: npt.NDArray[np.uint64]) -> Iterator[tuple[memoryview, slice]]:
     """Yield each block that holds any of the ascending `positions`, shape (m,), with the slice of positions it
     holds.
     """
     start = 0
     while start < len(positions):
-        layout, data = holding(int(positions[start]))
+        layout, data = locate_block(int(positions[start]))
         end = max(start + 1, int(positions.searchsorted(np.uint64(layout.end_position))))
         yield data, slice(start, end)
         start = end
 
 
-def decode_held(holding: Holding, position: int) -> Block:
+def decode_block_at(locate_block: BlockLocator, position: int) -> Block:
     """Locate and decode the block that holds `position`."""
-    return decode_block(holding(position)[1])
+    return decode_block(locate_block(position)[1])
 
 
-def _copy_block(
-    place: Place,
+def _copy_block_rows(
+    layout: BlockLayout,
     data: memoryview,
     positions: npt.NDArray[np.uint64],
-    places: npt.NDArray[np.int64],
+    target_indexes: npt.NDArray[np.int64],
     start: int,
     into: StoredRows,
-    last: npt.NDArray[np.uint64],
-    behind: npt.NDArray[np.uint64],
+    last_words: npt.NDArray[np.uint64],
+    next_last_words: npt.NDArray[np.uint64],
 ) -> slice:
     """Copy the rows of one block that `positions` selects from index `start` on, and return the slice of positions
     copied.
 
-    `last_words` receives the last word of each row. `next_last_words` receives the last word of the row after it, or
-    the row's own at the end of the block.
+    `read_last_log_line` receives the last word of each row. `next_last_words` receives the last word of the row after
+    it, or the row's own at the end of the block.
     """
     end = start + 1
-    if end < len(positions) and positions[end] < place.end_position:
-        end = int(positions.searchsorted(np.uint64(place.end_position)))
-    rows = np.frombuffer(data, np.uint64, place.rows * RECORD_WORDS, place.rows_at)
+    if end < len(positions) and positions[end] < layout.end_position:
+        end = int(positions.searchsorted(np.uint64(layout.end_position)))
+    rows = np.frombuffer(data, np.uint64, layout.row_count * RECORD_WORDS, layout.rows_offset)
     rows = rows.reshape(-1, RECORD_WORDS)
     if end == start + 1:
-        row_index, target = int(positions[start]) - place.first_position, places[start]
+        row_index, target = int(positions[start]) - layout.first_position, target_indexes[start]
         row = rows[row_index]
         into.rows[target], into.requested[target] = row, row[6:8]
-        last[start], behind[start] = row[15], rows[min(row_index + 1, place.rows - 1), 15]
+        last_words[start], next_last_words[start] = row[15], rows[min(row_index + 1, layout.row_count - 1), 15]
     else:
         row_indexes, block_targets = (
-            (positions[start:end] - np.uint64(place.first_position)).astype(np.int64),
-            places[start:end],
+            (positions[start:end] - np.uint64(layout.first_position)).astype(np.int64),
+            target_indexes[start:end],
         )
         selected_rows = rows[row_indexes]
         into.rows[block_targets], into.requested[block_targets] = selected_rows, selected_rows[:, 6:8]
-        last[start:end], behind[start:end] = selected_rows[:, 15], rows[np.minimum(row_indexes + 1, place.rows - 1), 15]
+        last_words[start:end], next_last_words[start:end] = (
+            selected_rows[:, 15],
+            rows[np.minimum(row_indexes + 1, layout.row_count - 1), 15],
+        )
     return slice(start, end)
 
 
-def goes_on(meta: npt.NDArray[np.uint64], following: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
+def has_next_leg(last_words: npt.NDArray[np.uint64], next_last_words: npt.NDArray[np.uint64]) -> npt.NDArray[np.bool_]:
     """Return, for each row, whether the next row is a later leg of the same chain.
 
     Rows are given by their last words.
     """
-    step_and_leg, next_step_and_leg = meta >> _LEG_SHIFT, following >> _LEG_SHIFT
+    step_and_leg, next_step_and_leg = last_words >> _LEG_SHIFT, next_last_words >> _LEG_SHIFT
     continues: npt.NDArray[np.bool_] = (step_and_leg >> _STEP_SHIFT == next_step_and_leg >> _STEP_SHIFT) & (
-        next_step_and_leg & _NUMBER > step_and_leg & _NUMBER
+        next_step_and_leg & _LEG_MASK > step_and_leg & _LEG_MASK
     )
     return continues
 
 
-def _overlay(block: Block, numbers: npt.NDArray[np.int64], places: npt.NDArray[np.int64], requested: Words) -> None:
+def _overlay_requested_amounts(
+    block: Block, row_indexes: npt.NDArray[np.int64], targets: npt.NDArray[np.int64], requested: Words
+) -> None:
     """Overwrite `requested` for those of the block's `row_indexes` whose requested amount differs from the amount
     moved.
     """
-    slots = np.searchsorted(block.requested_index, numbers)
+    slots = np.searchsorted(block.requested_index, row_indexes)
     slots[slots == len(block.requested_index)] = 0
-    differs = block.requested_index[slots] == numbers
-    requested[places[differs]] = block.requested_amount[slots[differs]]
+    differs = block.requested_index[slots] == row_indexes
+    requested[targets[differs]] = block.requested_amount[slots[differs]]
 
 
 # The cache of recent blocks holds all unsaved blocks and the newest saved ones.
@@ -154,7 +159,7 @@ lag.
 
 Unsaved blocks are kept even beyond this limit.
 """
-ROWS_PER_BLOCK: Final = 4
+BLOCK_OVERHEAD_ROWS: Final = 4
 """The memory overhead of one cached block, expressed in rows, so that blocks without rows also count."""
 
 
@@ -167,25 +172,25 @@ class PackedBlock(NamedTuple):
     """The block's bytes, which must not be modified."""
 
 
-class Kept(NamedTuple):
+class CachedBlocks(NamedTuple):
     """The contents of the cache of recent blocks.
 
     Dropping blocks replaces this object, so readers are not disturbed.
     """
 
     blocks: list[PackedBlock]
-    firsts: list[int]
+    first_positions: list[int]
     """The first position of each block. A block without rows has the same value as its successor."""
     weights: list[int]
-    behind_index: int
+    preceding_log_index: int
     """The log index of the block that precedes the first cached block."""
     start: int
     """The first journal position in the cache."""
 
-    def holding(self, position: int) -> tuple[Place, memoryview]:
+    def locate_block(self, position: int) -> tuple[BlockLayout, memoryview]:
         """Return the layout and bytes of the cached block that holds `position`, which must be in the cache."""
-        data = memoryview(self.blocks[bisect_right(self.firsts, position) - 1].data)
-        return place_of(data), data
+        data = memoryview(self.blocks[bisect_right(self.first_positions, position) - 1].data)
+        return read_block_layout(data), data
 
 
 class RecentBlocks:
@@ -196,7 +201,7 @@ class RecentBlocks:
 
     def __init__(self, position: int, log_index: int, capacity: int = RECENT_ROWS) -> None:
         """Create an empty cache that starts after `log_index`, where the journal ends at `position`."""
-        self.kept = Kept([], [], [], log_index, position)
+        self.cached = CachedBlocks([], [], [], log_index, position)
         self._weight = 0
         self._capacity = capacity
         self.end = position
@@ -205,28 +210,28 @@ class RecentBlocks:
     @property
     def start(self) -> int:
         """The first journal position that is still cached."""
-        return self.kept.start
+        return self.cached.start
 
-    def append(self, block: PackedBlock, rows: int) -> None:
+    def append(self, block: PackedBlock, row_count: int) -> None:
         """Add the journal's next block, which has `row_count` rows."""
-        cached, weight = self.kept, rows + ROWS_PER_BLOCK
+        cached, weight = self.cached, row_count + BLOCK_OVERHEAD_ROWS
         cached.blocks.append(block)
-        cached.firsts.append(block.first_position)
+        cached.first_positions.append(block.first_position)
         cached.weights.append(weight)
         self._weight += weight
-        self.end = block.first_position + rows
+        self.end = block.first_position + row_count
 
-    def unsaved(self) -> list[PackedBlock]:
+    def unsaved_blocks(self) -> list[PackedBlock]:
         """Return the blocks that are not saved yet, in order."""
-        blocks, first = self.kept.blocks, len(self.kept.blocks)
+        blocks, first = self.cached.blocks, len(self.cached.blocks)
         while first and blocks[first - 1].log_index > self.saved_index:
             first -= 1
         return blocks[first:]
 
-    def saved(self, log_index: int) -> None:
+    def mark_saved(self, log_index: int) -> None:
         """Record that all blocks up to `log_index` are saved, and evict the oldest saved blocks beyond the capacity."""
         self.saved_index = log_index
-        cached, dropped = self.kept, 0
+        cached, dropped = self.cached, 0
         while dropped < len(cached.blocks) and cached.blocks[dropped].log_index <= log_index:
             if self._weight - cached.weights[dropped] < self._capacity:
                 break
@@ -234,24 +239,24 @@ class RecentBlocks:
             dropped += 1
         if dropped:
             remaining = cached.blocks[dropped:]
-            self.kept = Kept(
+            self.cached = CachedBlocks(
                 remaining,
-                cached.firsts[dropped:],
+                cached.first_positions[dropped:],
                 cached.weights[dropped:],
                 cached.blocks[dropped - 1].log_index,
                 remaining[0].first_position if remaining else self.end,
             )
 
-    def saved_after(self, log_index: int) -> list[PackedBlock] | None:
+    def saved_blocks_after(self, log_index: int) -> list[PackedBlock] | None:
         """Return the saved blocks after `log_index`, or None if some of them have been evicted."""
         saved_index = self.saved_index
-        blocks = self.after(log_index)
+        blocks = self.blocks_after(log_index)
         return None if blocks is None else blocks[: bisect_right(blocks, saved_index, key=_log_index)]
 
-    def after(self, log_index: int) -> list[PackedBlock] | None:
+    def blocks_after(self, log_index: int) -> list[PackedBlock] | None:
         """Return all blocks after `log_index`, saved or not, or None if some of them have been evicted."""
-        cached = self.kept
-        if log_index < cached.behind_index:
+        cached = self.cached
+        if log_index < cached.preceding_log_index:
             return None
         return cached.blocks[bisect_right(cached.blocks, log_index, key=_log_index) :]
 

@@ -21,29 +21,37 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.apply_batch import plain
+from engine.core.apply_batch import as_kernel_array
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import Sides, StepRecord, StepsDamaged, decode_steps, dense_amounts, step_words
-from engine.core.cross_group.step_summary import decided_times, sides_of_payload
+from engine.core.cross_group.step_record import (
+    Sides,
+    StepRecord,
+    StepsDecodeError,
+    decode_steps,
+    dense_amounts,
+    step_words,
+)
+from engine.core.cross_group.step_summary import decision_times as decided_times
+from engine.core.cross_group.step_summary import sides_of_payload
 from engine.core.kernel.constants import STEP_HOLD
-from engine.core.log_record import RULES_2, RecordKind, kind_of, version_of
+from engine.core.log_record import RULES_2, RecordKind, read_format_version, read_record_kind
 from engine.core.records import KIND_SHIFT, LEG_SHIFT, STEP_SHIFT, Kind, Words
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.jit import BYTE, SHIFT_32, SHIFT_48, SIXTEEN_BITS, entry
+from engine.storage.jit import BYTE_MASK, LOW_16_MASK, SHIFT_32, SHIFT_48, entry
 from engine.storage.journal.block import Block, decode_block
-from engine.storage.journal.rows import Holding, by_block
+from engine.storage.journal.rows import BlockLocator, group_by_block
 
 LEG_MASK: Final = np.uint64(0x1FFF)
 LATER_STEPS: Final = frozenset({int(step) for step in (Step.COMMIT, Step.RELEASE, Step.HOLD)})
 """The steps that continue a cross-group transaction that this group has already recorded under its id."""
 FIRST_STEPS: Final = frozenset({int(step) for step in (Step.RESERVE, Step.DECIDE, Step.ABORT)})
 """The steps through which a group can first learn of a cross-group transaction."""
-IS_LATER: Final = np.isin(np.arange(256), list(LATER_STEPS))
+IS_LATER_STEP: Final = np.isin(np.arange(256), list(LATER_STEPS))
 """Lookup table by `Step` value, shape (256,): whether the step is in `LATER_STEPS`."""
-TELLING: Final = np.array([Step.COMMIT, Step.HOLD], np.uint8)
+DECISION_DELIVERY_STEPS: Final = np.array([Step.COMMIT, Step.HOLD], np.uint8)
 """The steps that deliver the coordinator's decision to post, and its time, to a participant."""
-_FIRST_ROW: Final = np.uint64(0xFFFFFFFF)
-_ROWS_AT: Final = 8
+_FIRST_ROW_MASK: Final = np.uint64(0xFFFFFFFF)
+_ROW_COUNT_OFFSET: Final = 8
 """The byte offset of the row count within a STEPS payload."""
 
 
@@ -52,72 +60,72 @@ class StepRows(NamedTuple):
 
     step: npt.NDArray[np.uint8]
     """Shape (m,): the `Step` that stored the row, or NONE for a local row."""
-    first: npt.NDArray[np.int64]
+    first_position: npt.NDArray[np.int64]
     """Shape (m,): the position of the step's first row. For a local row, the position of its chain's first leg."""
-    chain_id: Words
+    transaction_id: Words
     """Shape (m, 2): the id of the row's cross-group transaction, or zeros for a local row."""
     digest: Words
     """Shape (m, 2): the digest of the row's cross-group transaction, or zeros for a local row."""
     sides: npt.NDArray[np.uint16]
     """Shape (m, 2): the groups that own the row's debit account and credit account."""
-    decider: npt.NDArray[np.uint16]
+    coordinator: npt.NDArray[np.uint16]
     """Shape (m,): the group that coordinates the row's transaction."""
-    legs: npt.NDArray[np.uint16]
+    leg_count: npt.NDArray[np.uint16]
     """Shape (m,): the number of legs in the whole transaction, or 0 for a local row."""
-    holds: npt.NDArray[np.bool_]
+    has_reservation: npt.NDArray[np.bool_]
     """Shape (m,): whether any row of the same step is a reservation."""
-    given_back: Words
+    released_amount: Words
     """Shape (m, 2): the amount that the row released from a reservation."""
 
 
-def steps_of_rows(rows: Words) -> npt.NDArray[np.uint8]:
+def read_row_steps(rows: Words) -> npt.NDArray[np.uint8]:
     """Return the `Step` that stored each of the rows, shape (m, 16)."""
     return (rows[:, 15] >> STEP_SHIFT).astype(np.uint8)
 
 
-def steps_of_block(block: Block) -> StepRecord | None:
+def decode_block_steps(block: Block) -> StepRecord | None:
     """Decode the cross-group steps recorded in a block, or return None if it has none.
 
     The steps' rows are views of the block's last rows. Raises `EngineStopped(DATA_DAMAGED)`.
     """
-    if not block.extra or kind_of(block.preamble) != RecordKind.STEPS:
+    if not block.extra or read_record_kind(block.preamble) != RecordKind.STEPS:
         return None
     try:
-        return decode_steps(_rows_of_steps(block), block.extra)
-    except StepsDamaged as error:
-        raise _damaged(block, error) from error
+        return decode_steps(_slice_step_rows(block), block.extra)
+    except StepsDecodeError as error:
+        raise _build_damaged_error(block, error) from error
 
 
-def sides_of_block(block: Block) -> Sides | None:
+def read_block_sides(block: Block) -> Sides | None:
     """Return the debit and credit groups, shape (n, 2), of a block's step rows, which are its last n rows.
 
     Returns None if the block has no steps. Raises `EngineStopped(DATA_DAMAGED)`.
     """
-    if not block.extra or kind_of(block.preamble) != RecordKind.STEPS:
+    if not block.extra or read_record_kind(block.preamble) != RecordKind.STEPS:
         return None
     try:
-        return sides_of_payload(_rows_of_steps(block), block.extra)
-    except StepsDamaged as error:
-        raise _damaged(block, error) from error
+        return sides_of_payload(_slice_step_rows(block), block.extra)
+    except StepsDecodeError as error:
+        raise _build_damaged_error(block, error) from error
 
 
-def booked_times(block: Block) -> npt.NDArray[np.uint64] | None:
+def read_booking_times(block: Block) -> npt.NDArray[np.uint64] | None:
     """Return the booking time of each row of a block, shape (k,), or None if every row is booked at its own timestamp.
 
     A row that another group decided is booked at the time of that decision, however late this group learned of it. The
     exception is a decision so far ahead of this group's clock that the log record's time did not catch up with it
     (`engine.service.writing.clock`). Raises `EngineStopped(DATA_DAMAGED)`.
     """
-    if not block.extra or kind_of(block.preamble) != RecordKind.STEPS:
+    if not block.extra or read_record_kind(block.preamble) != RecordKind.STEPS:
         return None
-    rows = _rows_of_steps(block)
+    rows = _slice_step_rows(block)
     try:
         decision_times = decided_times(rows, block.extra)
-    except StepsDamaged as error:
-        raise _damaged(block, error) from error
+    except StepsDecodeError as error:
+        raise _build_damaged_error(block, error) from error
     if decision_times is None:
         return None
-    if version_of(block.preamble) < RULES_2:
+    if read_format_version(block.preamble) < RULES_2:
         decision_times[rows[:, 15] >> STEP_SHIFT == STEP_HOLD] = 0
     uses_decision_time = (decision_times != 0) & (decision_times <= np.uint64(block.header.timestamp_ns))
     if not uses_decision_time.any():
@@ -128,17 +136,17 @@ def booked_times(block: Block) -> npt.NDArray[np.uint64] | None:
     return booking_times
 
 
-def _rows_of_steps(block: Block) -> Words:
-    row_count = int.from_bytes(block.extra[_ROWS_AT : _ROWS_AT + 4], "little")
+def _slice_step_rows(block: Block) -> Words:
+    row_count = int.from_bytes(block.extra[_ROW_COUNT_OFFSET : _ROW_COUNT_OFFSET + 4], "little")
     return block.rows[max(0, len(block.rows) - row_count) :]
 
 
-def _damaged(block: Block, error: StepsDamaged) -> EngineStopped:
+def _build_damaged_error(block: Block, error: StepsDecodeError) -> EngineStopped:
     location = f"the block at position {block.header.first_position}"
     return EngineStopped(ExitCode.DATA_DAMAGED, f"{location}: {error}; restore or replace this replica")
 
 
-def local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: int) -> StepRows:
+def describe_local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: int) -> StepRows:
     """Return the `StepRows` that describe all `rows` as local. The caller may then overwrite the cross-group rows."""
     count = len(rows)
     leg = (rows[:, 15] >> LEG_SHIFT) & LEG_MASK
@@ -156,35 +164,37 @@ def local_rows(rows: Words, positions: npt.NDArray[np.uint64], group: int) -> St
 
 
 def fill_steps(
-    holding: Holding, positions: npt.NDArray[np.uint64], places: npt.NDArray[np.int64], into: StepRows
+    locate_block: BlockLocator, positions: npt.NDArray[np.uint64], targets: npt.NDArray[np.int64], into: StepRows
 ) -> None:
     """Fill `into` at the indexes `targets` with the details of the step rows at the ascending `positions`.
 
     Both arrays have shape (k,).
     """
-    for data, part in by_block(holding, positions):
-        _fill(decode_block(data), positions[part].astype(np.int64), places[part], into)
+    for data, part in group_by_block(locate_block, positions):
+        _fill_from_block(decode_block(data), positions[part].astype(np.int64), targets[part], into)
 
 
-def fill_booked(
-    holding: Holding,
+def fill_booking_times(
+    locate_block: BlockLocator,
     positions: npt.NDArray[np.uint64],
-    places: npt.NDArray[np.int64],
+    targets: npt.NDArray[np.int64],
     into: npt.NDArray[np.uint64],
 ) -> None:
     """Write the booking times of the rows at the ascending `positions` to `into` at the indexes `targets`.
 
     Both arrays have shape (k,). Blocks whose rows are all booked at their own timestamps are skipped.
     """
-    for data, part in by_block(holding, positions):
+    for data, part in group_by_block(locate_block, positions):
         block = decode_block(data)
-        booking_times = booked_times(block)
+        booking_times = read_booking_times(block)
         if booking_times is not None:
-            into[places[part]] = booking_times[positions[part].astype(np.int64) - block.header.first_position]
+            into[targets[part]] = booking_times[positions[part].astype(np.int64) - block.header.first_position]
 
 
-def _fill(block: Block, positions: npt.NDArray[np.int64], places: npt.NDArray[np.int64], into: StepRows) -> None:
-    record = steps_of_block(block)
+def _fill_from_block(
+    block: Block, positions: npt.NDArray[np.int64], targets: npt.NDArray[np.int64], into: StepRows
+) -> None:
+    record = decode_block_steps(block)
     if record is None:
         raise EngineStopped(
             ExitCode.DATA_DAMAGED,
@@ -193,63 +203,63 @@ def _fill(block: Block, positions: npt.NDArray[np.int64], places: npt.NDArray[np
         )
     first_position = block.header.end_position - len(record.rows)
     row_indexes = positions - first_position
-    _place(
-        plain(step_words(record.steps), np.uint64),
-        steps_with_holds(record),
+    _copy_step_details(
+        as_kernel_array(step_words(record.steps), np.uint64),
+        steps_with_reservations(record),
         np.array(record.sides),
         row_indexes,
         first_position,
-        places,
+        targets,
         *into[:-1],
     )
     if len(record.amounts):
-        into.given_back[places] = dense_amounts(record.rows[:, 6:8], record.amounts)[1][row_indexes]
+        into.released_amount[targets] = dense_amounts(record.rows[:, 6:8], record.amounts)[1][row_indexes]
 
 
 @entry(
     "void(u8[:, ::1], b1[::1], u2[:, ::1], i8[::1], i8, i8[::1], u1[::1], i8[::1], u8[:, ::1], u8[:, ::1], "
     "u2[:, ::1], u2[::1], u2[::1], b1[::1])"
 )
-def _place(
+def _copy_step_details(
     steps: Words,
-    with_holds: npt.NDArray[np.bool_],
+    step_has_reservation: npt.NDArray[np.bool_],
     row_sides: Sides,
-    numbers: npt.NDArray[np.int64],
+    row_indexes: npt.NDArray[np.int64],
     first_position: int,
-    places: npt.NDArray[np.int64],
+    targets: npt.NDArray[np.int64],
     step: npt.NDArray[np.uint8],
-    first: npt.NDArray[np.int64],
-    chain_id: Words,
+    first_positions: npt.NDArray[np.int64],
+    transaction_id: Words,
     digest: Words,
     sides: Sides,
-    decider: npt.NDArray[np.uint16],
+    coordinator: npt.NDArray[np.uint16],
     legs: npt.NDArray[np.uint16],
-    holds: npt.NDArray[np.bool_],
+    has_reservation: npt.NDArray[np.bool_],
 ) -> None:
     """Copy the details of the ascending `row_indexes` from a block's `steps`, shape (s, 8), into the `StepRows`
     arrays.
     """
     step_index = 0
-    for index in range(len(numbers)):
-        row_index, target = numbers[index], places[index]
+    for index in range(len(row_indexes)):
+        row_index, target = row_indexes[index], targets[index]
         if len(steps) == len(row_sides):
             step_index = row_index  # Each step has exactly one row.
-        while step_index + 1 < len(steps) and np.int64(steps[step_index + 1, 5] & _FIRST_ROW) <= row_index:
+        while step_index + 1 < len(steps) and np.int64(steps[step_index + 1, 5] & _FIRST_ROW_MASK) <= row_index:
             step_index += 1
-        row_first, step_word = np.int64(steps[step_index, 5] & _FIRST_ROW), steps[step_index, 6]
-        step[target] = np.uint8((step_word >> SHIFT_48) & BYTE)
-        first[target] = first_position + row_first
+        row_first, step_word = np.int64(steps[step_index, 5] & _FIRST_ROW_MASK), steps[step_index, 6]
+        step[target] = np.uint8((step_word >> SHIFT_48) & BYTE_MASK)
+        first_positions[target] = first_position + row_first
         for word in range(2):
-            chain_id[target, word], digest[target, word] = steps[step_index, word], steps[step_index, 2 + word]
+            transaction_id[target, word], digest[target, word] = steps[step_index, word], steps[step_index, 2 + word]
             sides[target, word] = row_sides[row_index, word]
-        decider[target] = np.uint16(steps[step_index, 5] >> SHIFT_48)
-        legs[target] = np.uint16((step_word >> SHIFT_32) & SIXTEEN_BITS)
-        holds[target] = with_holds[step_index]
+        coordinator[target] = np.uint16(steps[step_index, 5] >> SHIFT_48)
+        legs[target] = np.uint16((step_word >> SHIFT_32) & LOW_16_MASK)
+        has_reservation[target] = step_has_reservation[step_index]
 
 
-def steps_with_holds(record: StepRecord) -> npt.NDArray[np.bool_]:
+def steps_with_reservations(record: StepRecord) -> npt.NDArray[np.bool_]:
     """Return, for each step, whether any of its rows is a reservation. The shape is (s,)."""
-    is_reservation = (record.rows[:, 15] >> KIND_SHIFT) & BYTE == Kind.RESERVE
+    is_reservation = (record.rows[:, 15] >> KIND_SHIFT) & BYTE_MASK == Kind.RESERVE
     if not is_reservation.any():
         return np.zeros(len(record.steps), np.bool_)
     has_reservation: npt.NDArray[np.bool_] = np.logical_or.reduceat(
@@ -258,31 +268,31 @@ def steps_with_holds(record: StepRecord) -> npt.NDArray[np.bool_]:
     return has_reservation
 
 
-def words_of_ids(ids: npt.NDArray[np.void]) -> Words:
+def ids_to_words(ids: npt.NDArray[np.void]) -> Words:
     """Convert ids or digests of dtype V16, shape (s,), to a new u64 array of shape (s, 2)."""
     return np.array(ids, order="C").view(np.uint64).reshape(-1, 2)
 
 
 # Some steps carry a timestamp from another group. Those timestamps put the records of all groups in one order.
 
-_BRINGS: Final = np.isin(np.arange(256), [int(step) for step in (Step.DECIDE, Step.COMMIT, Step.HOLD)])
+_CARRIES_TIME: Final = np.isin(np.arange(256), [int(step) for step in (Step.DECIDE, Step.COMMIT, Step.HOLD)])
 """Lookup table by `Step` value, shape (256,): whether the step carries another group's timestamp."""
 _NO_TIMES: Final = np.empty(0, np.uint64)
 
 
-def brings_time(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
+def carries_remote_time(steps: npt.NDArray[np.void]) -> npt.NDArray[np.bool_]:
     """Return, for each of the steps, shape (s,), whether it carries another group's timestamp."""
-    carries_time: npt.NDArray[np.bool_] = _BRINGS[steps["step"]]
+    carries_time: npt.NDArray[np.bool_] = _CARRIES_TIME[steps["step"]]
     return carries_time
 
 
-def times_brought(record: StepRecord) -> npt.NDArray[np.uint64]:
+def read_remote_times(record: StepRecord) -> npt.NDArray[np.uint64]:
     """Return the other groups' timestamps that this record's time must not precede.
 
     For a coordinator, that is when the transaction was prepared. For a participant, it is when the last leg was
     decided.
     """
-    carries_time = brings_time(record.steps)
+    carries_time = carries_remote_time(record.steps)
     if not carries_time.any():
         return _NO_TIMES
     steps = record.steps  # Work field by field, because selecting whole steps takes seven times as long.

@@ -12,66 +12,75 @@ from typing import Final
 import lmdb
 import numpy as np
 
-from engine.core.log_record import RecordKind, kind_of
+from engine.core.log_record import RecordKind, read_record_kind
 from engine.core.record_objects import NO_ID
 from engine.core.records import REFERENCE, Words
-from engine.core.texts import Said, Sort, TextsDamaged, beside, decode_texts, may_have_texts, names_in, said_by
+from engine.core.texts import (
+    ResolvedReference,
+    TextKind,
+    TextsDamaged,
+    decode_texts,
+    extract_reference,
+    list_text_keys,
+    may_have_texts,
+    resolve_reference,
+)
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import Brought
+from engine.storage.environment import RecordPayloadStore
 from engine.storage.journal.block import HEADER_BYTES, Block, peek_header
 from engine.storage.journal.rows import PackedBlock
 
 DATABASE: Final = b"texts"
 
 
-class StoredTexts(Brought[bytes]):
+class StoredTexts(RecordPayloadStore[bytes]):
     """Looks up the descriptions and text references of one group's transfers."""
 
     def __init__(self, environment: lmdb.Environment, folder: Path) -> None:
         super().__init__(environment, DATABASE, folder)
 
-    def take(self, payload: bytes) -> None:
+    def add_payload(self, payload: bytes) -> None:
         """Add the texts of a log record that is being applied. Raises `EngineStopped(DATA_DAMAGED)`."""
-        self._unsaved.update(self._decoded(payload))
+        self._unsaved.update(self._decode_payload(payload))
         self.has_any = True
 
     def save(self, transaction: lmdb.Transaction, blocks: Sequence[PackedBlock]) -> None:
         """Write the texts of the blocks that are being appended, in the caller's transaction."""
-        items = [item for block in blocks for item in self._texts_of(block.data)]
+        items = [item for block in blocks for item in self._extract_texts(block.data)]
         if items:
             self.has_any = True
             with transaction.cursor(db=self._database) as cursor:
                 cursor.putmulti(sorted(items))
 
-    def kept(self, references: Collection[bytes]) -> dict[bytes, bytes]:
+    def read_stored_values(self, references: Collection[bytes]) -> dict[bytes, bytes]:
         """Return the stored values for `references`, keyed by reference.
 
         If a description was stored with a caller's reference, the result also includes the value for that reference.
         """
-        values = self._values(references)
-        linked_references = {beside(value) for value in values.values()} - {NO_ID} - values.keys()
-        return values | self._values(linked_references) if linked_references else values
+        values = self._read_values(references)
+        linked_references = {extract_reference(value) for value in values.values()} - {NO_ID} - values.keys()
+        return values | self._read_values(linked_references) if linked_references else values
 
-    def said(self, references: Iterable[bytes]) -> dict[bytes, Said]:
+    def read_texts(self, references: Iterable[bytes]) -> dict[bytes, ResolvedReference]:
         """Return the decoded texts for `references`, keyed by reference. References without a text are omitted."""
         requested = set(references)
-        values = self.kept(requested)
-        return {reference: said_by(reference, values) for reference in values.keys() & requested}
+        values = self.read_stored_values(requested)
+        return {reference: resolve_reference(reference, values) for reference in values.keys() & requested}
 
-    def said_in(self, rows: Words) -> dict[bytes, Said]:
+    def read_row_texts(self, rows: Words) -> dict[bytes, ResolvedReference]:
         """Return the decoded texts for the references in `rows`, shape (n, 16), keyed by reference."""
-        text_keys = names_in(rows) if self.has_any else []
-        return self.said(text_keys) if text_keys else {}
+        text_keys = list_text_keys(rows) if self.has_any else []
+        return self.read_texts(text_keys) if text_keys else {}
 
-    def as_found(self, rows: Words) -> Words:
+    def restore_references(self, rows: Words) -> Words:
         """Return `rows`, shape (n, 16), with the references that callers supplied and that searches use.
 
         A row with a description stores the key of that description in its reference field, so this looks up the
         original.
         """
-        values = self._values(names_in(rows)) if self.has_any else {}
+        values = self._read_values(list_text_keys(rows)) if self.has_any else {}
         caller_references = {
-            text_key: beside(value) for text_key, value in values.items() if value[0] != Sort.REFERENCE
+            text_key: extract_reference(value) for text_key, value in values.items() if value[0] != TextKind.REFERENCE
         }
         if not caller_references:
             return rows
@@ -82,29 +91,29 @@ class StoredTexts(Brought[bytes]):
                 restored_rows[row, REFERENCE : REFERENCE + 2] = np.frombuffer(caller_references[text_key], np.uint64)
         return restored_rows
 
-    def block_as_found(self, block: Block) -> Block:
+    def restore_block_references(self, block: Block) -> Block:
         """Return the block with the callers' own references restored in its rows."""
-        rows = self.as_found(block.rows)
+        rows = self.restore_references(block.rows)
         return block if rows is block.rows else block._replace(rows=rows)
 
-    def has(self, block: Block) -> bool:
+    def has_block_texts(self, block: Block) -> bool:
         """Return whether every text that a block introduced is stored here unchanged."""
-        if kind_of(block.preamble) != RecordKind.TEXTS:
+        if read_record_kind(block.preamble) != RecordKind.TEXTS:
             return True
-        block_texts = dict(self._decoded(block.extra))
-        return self._values(block_texts) == block_texts
+        block_texts = dict(self._decode_payload(block.extra))
+        return self._read_values(block_texts) == block_texts
 
-    def _values(self, names: Collection[bytes]) -> dict[bytes, bytes]:
-        values, saved = self._look_up(names)
+    def _read_values(self, text_keys: Collection[bytes]) -> dict[bytes, bytes]:
+        values, saved = self._look_up(text_keys)
         values.update(saved)
         return values
 
-    def _texts_of(self, block: bytes | memoryview) -> list[tuple[bytes, bytes]]:
-        if kind_of(memoryview(block)[HEADER_BYTES:]) != RecordKind.TEXTS:
+    def _extract_texts(self, block: bytes | memoryview) -> list[tuple[bytes, bytes]]:
+        if read_record_kind(memoryview(block)[HEADER_BYTES:]) != RecordKind.TEXTS:
             return []
-        return self._decoded(bytes(memoryview(block)[peek_header(block).extra_at :]))
+        return self._decode_payload(bytes(memoryview(block)[peek_header(block).extra_offset :]))
 
-    def _decoded(self, payload: bytes) -> list[tuple[bytes, bytes]]:
+    def _decode_payload(self, payload: bytes) -> list[tuple[bytes, bytes]]:
         try:
             return decode_texts(payload)
         except TextsDamaged as error:

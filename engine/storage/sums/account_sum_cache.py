@@ -15,46 +15,46 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
-from engine.core.ledger_state import Book
+from engine.core.ledger_state import LedgerState
 from engine.core.records import RECORD_WORDS, TIMESTAMP, Words
 from engine.storage.journal.journal import Journal
-from engine.storage.sums.date_sum_cache import Kept, read_kept, write_kept
+from engine.storage.sums.date_sum_cache import SumCacheFile, read_cache_file, write_cache_file
 from engine.storage.sums.entry_sums import (
     SUM_WORDS,
-    Calendar,
-    Entries,
-    Sums,
-    Weighing,
+    ClosedDayArrays,
+    EntrySums,
+    EntryWeighting,
+    MovementExtractor,
     add_entries,
-    add_stretch,
-    no_sums,
-    own_blocks,
-    weigh_more,
+    add_position_range,
+    allocate_sums,
+    increase_weights,
+    read_own_blocks,
 )
 from engine.storage.views.tail import Movements
 
-FILE: Final = "account-sums"
+CACHE_FILE_PREFIX: Final = "account-sums"
 """Prefix of the cache files' names in the data folder. The ledger and the account code follow it."""
-VERSION: Final = 2
+CACHE_VERSION: Final = 2
 """Format version of the cache file. Version 1 did not move a non-business date to the next business day."""
-LATER_MAX: Final = 1 << 20
+DEFERRED_ENTRIES_MAX: Final = 1 << 20
 """Maximum number of future-dated entries in the cache. With more, the cache file is not written."""
-_WORDS: Final = RECORD_WORDS + 7
+_DEFERRED_ENTRY_WORDS: Final = RECORD_WORDS + 7
 """Number of words in a cached future-dated entry: its journal row and seven words of its `Movements` fields."""
 
 
-class Asked(NamedTuple):
+class AccountSumQuery(NamedTuple):
     """Specifies which accounts to sum, up to which closed day and with which weights."""
 
     label: int
     """The ledger and account code, packed as `ledger << 16 | code`."""
     accounts: npt.NDArray[np.uint64]
     """Shape (n, 2): the ids of the accounts with that ledger and code, in account table order."""
-    calendar: Calendar
-    weighing: Weighing
+    calendar: ClosedDayArrays
+    weighing: EntryWeighting
 
 
-class _Stored(Kept, frozen=True):
+class _AccountSumFile(SumCacheFile, frozen=True):
     """The contents of an account sum cache file."""
 
     first_date: int
@@ -69,19 +69,19 @@ class _Stored(Kept, frozen=True):
     """The three arrays of `EntrySums` (weighted, paid and unweighted), concatenated."""
     later: bytes
     """The future-dated entries that the sums do not include, `_DEFERRED_ENTRY_WORDS` words each."""
-    version: int = VERSION
+    version: int = CACHE_VERSION
 
 
-class _State(NamedTuple):
+class _AccountSumState(NamedTuple):
     """The decoded sums and future-dated entries for the journal up to position `end`."""
 
     end: int
     hash: bytes
-    sums: Sums
-    later: Words
+    sums: EntrySums
+    deferred: Words
 
 
-class KeptAccounts:
+class AccountSumCache:
     """Computes per-account interest sums using one replica's cache files.
 
     Any thread that may read the store can use it.
@@ -91,34 +91,45 @@ class KeptAccounts:
         """Keep the cache files in `folder`, the replica's data folder."""
         self._folder, self._lock = folder, threading.Lock()
 
-    def until(self, journal: Journal, book: Book, end: int, asked: Asked) -> Sums:
+    def compute_sums(self, journal: Journal, book: LedgerState, end: int, query: AccountSumQuery) -> EntrySums:
         """Return the per-account sums of all entries before position `end`, and update the cache.
 
         Raises `SumsTooLarge`.
         """
-        path = self._folder / f"{FILE}-{asked.label >> 16}-{asked.label & 0xFFFF}"
+        path = self._folder / f"{CACHE_FILE_PREFIX}-{query.label >> 16}-{query.label & 0xFFFF}"
         with self._lock:
-            stored = read_kept(path, _Stored, journal)
-            cached_state = None if stored is None else _state_of(stored, asked)
-            state = _grown(cached_state or _nothing(asked), journal, book, end, asked)
-            is_newer = stored is None or len(stored.weights) <= asked.weighing.weights.nbytes
-            if is_newer and (cached_state is None or state.end > cached_state.end) and len(state.later) <= LATER_MAX:
-                write_kept(path, _stored(state, asked))
-        sums = state.sums._replace(held=no_sums(0).held)
-        add_entries(*_entries(state.later), asked.calendar, asked.weighing, sums)
-        add_stretch(journal, book, (state.end, end), asked.calendar, asked.weighing, sums)
+            stored = read_cache_file(path, _AccountSumFile, journal)
+            cached_state = None if stored is None else _load_state(stored, query)
+            state = _advance_state(cached_state or _empty_state(query), journal, book, end, query)
+            is_newer = stored is None or len(stored.weights) <= query.weighing.weights.nbytes
+            if (
+                is_newer
+                and (cached_state is None or state.end > cached_state.end)
+                and len(state.deferred) <= DEFERRED_ENTRIES_MAX
+            ):
+                write_cache_file(path, _encode_state(state, query))
+        sums = state.sums._replace(held=allocate_sums(0).held)
+        add_entries(*_unpack_entries(state.deferred), query.calendar, query.weighing, sums)
+        add_position_range(journal, book, (state.end, end), query.calendar, query.weighing, sums)
         return sums
 
 
-def _nothing(asked: Asked) -> _State:
-    zero_sums = no_sums(len(asked.accounts))
-    return _State(0, b"", zero_sums._replace(held=np.zeros_like(zero_sums.paid)), np.empty((0, _WORDS), np.uint64))
+def _empty_state(query: AccountSumQuery) -> _AccountSumState:
+    zero_sums = allocate_sums(len(query.accounts))
+    return _AccountSumState(
+        0, b"", zero_sums._replace(held=np.zeros_like(zero_sums.paid)), np.empty((0, _DEFERRED_ENTRY_WORDS), np.uint64)
+    )
 
 
-def _state_of(stored: _Stored, asked: Asked) -> _State | None:
+def _load_state(stored: _AccountSumFile, query: AccountSumQuery) -> _AccountSumState | None:
     """Convert a cache file to the state for the requested day, or return None if the file cannot be reused."""
-    weighing, cached_weights = asked.weighing, np.frombuffer(stored.weights, np.uint64)
-    expected_key = (VERSION, weighing.first_date, weighing.paid_by.tobytes(), _digest(asked, stored.accounts))
+    weighing, cached_weights = query.weighing, np.frombuffer(stored.weights, np.uint64)
+    expected_key = (
+        CACHE_VERSION,
+        weighing.first_date,
+        weighing.paid_by.tobytes(),
+        _digest_account_ids(query, stored.accounts),
+    )
     if (stored.version, stored.first_date, stored.paid_by, stored.digest) != expected_key or len(cached_weights) > len(
         weighing.weights
     ):
@@ -126,74 +137,78 @@ def _state_of(stored: _Stored, asked: Asked) -> _State | None:
     weight_increase = weighing.weights[: len(cached_weights)] - cached_weights
     if (weight_increase != weight_increase[0]).any() or weighing.weights[0] < cached_weights[0]:
         return None  # The weights did not all grow equally, as with 30/360 on a 31st.
-    state = _nothing(asked)
-    parts = np.frombuffer(stored.sums, np.uint64).reshape(len(Sums._fields), stored.accounts, SUM_WORDS)
+    state = _empty_state(query)
+    parts = np.frombuffer(stored.sums, np.uint64).reshape(len(EntrySums._fields), stored.accounts, SUM_WORDS)
     for sums, part in zip(state.sums, parts, strict=True):
         sums[: stored.accounts] = part
-    weigh_more(state.sums, int(weight_increase[0]))
-    return _State(stored.end, stored.hash, state.sums, np.frombuffer(stored.later, np.uint64).reshape(-1, _WORDS))
+    increase_weights(state.sums, int(weight_increase[0]))
+    return _AccountSumState(
+        stored.end, stored.hash, state.sums, np.frombuffer(stored.later, np.uint64).reshape(-1, _DEFERRED_ENTRY_WORDS)
+    )
 
 
-def _grown(state: _State, journal: Journal, book: Book, end: int, asked: Asked) -> _State:
+def _advance_state(
+    state: _AccountSumState, journal: Journal, book: LedgerState, end: int, query: AccountSumQuery
+) -> _AccountSumState:
     """Return `state` advanced by its future-dated entries and by the blocks that lie entirely within closed days."""
-    entries, last_ns = Entries(book), int(asked.calendar.cuts_ns[-1])
+    entries, last_ns = MovementExtractor(book), int(query.calendar.cutoffs_ns[-1])
     end_position, hash_ = state.end, state.hash
 
     def batches() -> Iterator[tuple[Words, Movements]]:
         nonlocal end_position, hash_
-        yield _entries(state.later)
-        for block in own_blocks(journal, book, state.end, end):
+        yield _unpack_entries(state.deferred)
+        for block in read_own_blocks(journal, book, state.end, end):
             if not len(block.rows):
                 continue
             if int(block.rows[-1, TIMESTAMP]) > last_ns:
                 return
-            yield block.rows, entries.of(block)
+            yield block.rows, entries.extract(block)
             end_position, hash_ = block.header.end_position, block.header.hash
 
-    deferred = [np.empty((0, _WORDS), np.uint64)]
+    deferred = [np.empty((0, _DEFERRED_ENTRY_WORDS), np.uint64)]
     for rows, movements in batches():
-        is_deferred = add_entries(rows, movements, asked.calendar, asked.weighing, state.sums, is_final=False)
+        is_deferred = add_entries(rows, movements, query.calendar, query.weighing, state.sums, is_final=False)
         if is_deferred.any():
-            deferred.append(_packed(rows, movements, is_deferred))
-    return _State(end_position, hash_, state.sums, np.concatenate(deferred))
+            deferred.append(_pack_entries(rows, movements, is_deferred))
+    return _AccountSumState(end_position, hash_, state.sums, np.concatenate(deferred))
 
 
-def _packed(rows: Words, found: Movements, which: npt.NDArray[np.bool_]) -> Words:
+def _pack_entries(rows: Words, movements: Movements, is_selected: npt.NDArray[np.bool_]) -> Words:
     """Pack the selected entries with their journal rows, for storing in the cache."""
-    offsets, debited, credited, amounts, *times, _ = (values[which] for values in found)
+    offsets, debited, credited, amounts, *times, _ = (values[is_selected] for values in movements)
     return np.column_stack((rows[offsets], debited, credited, amounts, *times)).astype(np.uint64)
 
 
-def _entries(later: Words) -> tuple[Words, Movements]:
+def _unpack_entries(deferred: Words) -> tuple[Words, Movements]:
     """Unpack cached future-dated entries into journal rows and their movements."""
-    debited, credited, low, high, value_ns, booked_ns, dated = later[:, RECORD_WORDS:].T.copy()
+    debited, credited, low, high, value_ns, booked_ns, dated = deferred[:, RECORD_WORDS:].T.copy()
     movements = Movements(
-        np.arange(len(later), dtype=np.uint32),
+        np.arange(len(deferred), dtype=np.uint32),
         debited.astype(np.uint32),
         credited.astype(np.uint32),
         np.column_stack((low, high)),
         value_ns,
         booked_ns,
         dated != 0,
-        np.zeros(len(later), np.bool_),
+        np.zeros(len(deferred), np.bool_),
     )
-    return np.ascontiguousarray(later[:, :RECORD_WORDS]), movements
+    return np.ascontiguousarray(deferred[:, :RECORD_WORDS]), movements
 
 
-def _stored(state: _State, asked: Asked) -> _Stored:
-    weighing, count = asked.weighing, len(asked.accounts)
-    return _Stored(
+def _encode_state(state: _AccountSumState, query: AccountSumQuery) -> _AccountSumFile:
+    weighing, count = query.weighing, len(query.accounts)
+    return _AccountSumFile(
         state.end,
         state.hash,
         weighing.first_date,
         weighing.paid_by.tobytes(),
         weighing.weights.tobytes(),
         count,
-        _digest(asked, count),
+        _digest_account_ids(query, count),
         b"".join(sums.tobytes() for sums in state.sums),
-        state.later.tobytes(),
+        state.deferred.tobytes(),
     )
 
 
-def _digest(asked: Asked, accounts: int) -> bytes:
-    return blake3(np.ascontiguousarray(asked.accounts[:accounts]).tobytes()).digest()
+def _digest_account_ids(query: AccountSumQuery, account_count: int) -> bytes:
+    return blake3(np.ascontiguousarray(query.accounts[:account_count]).tobytes()).digest()

@@ -11,32 +11,40 @@ from typing import Final, NamedTuple
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.required_funds import own_legs, secured_by_ledger
-from engine.core.cross_group.states import ChainState
-from engine.core.kernel.arrays import I64_NUMBER, RESERVATION_HIGH, TABLES_TYPE, U64_TYPE, WORDS_TYPE, Tables, U64Array
-from engine.core.kernel.tables import is_ours
-from engine.core.kernel.u128 import FULL, I64, ONE, U64, ZERO
-from engine.core.ledger_state import Book
-from engine.core.records import AccountFlag, Words, evened, signed
-from engine.storage.jit import HALF, SHIFT_32, entry, helper
+from engine.core.cross_group.required_funds import legs_in_group, prepared_by_ledger
+from engine.core.cross_group.states import TransactionState
+from engine.core.kernel.arrays import (
+    I64_NUMBER,
+    RESERVATION_HIGH_WATER,
+    TABLES_TYPE,
+    U64_TYPE,
+    WORDS_TYPE,
+    LedgerTables,
+    U64Array,
+)
+from engine.core.kernel.tables import is_home_group
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, U64, ZERO
+from engine.core.ledger_state import LedgerState
+from engine.core.records import AccountFlag, Words, to_signed, unwrap_totals
+from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
 
 _FLAGS_SHIFT: Final = np.uint64(16)
-_OTHER_SHIFT: Final = np.uint64(16)
+_OTHER_GROUP_SHIFT: Final = np.uint64(16)
 """Bit offset of the other group's number within the high word of a transit account's id."""
 _FLAGS_MASK: Final = np.uint64(0xFFFF)
 # Word indexes in an account's row and in an open reservation's row (`engine.core.ledger_state`).
-_COUNTERS: Final = 2
-_LEDGER: Final = 13
-_META: Final = 14
-_BUCKET: Final = np.uint64(AccountFlag.BUCKET << 16)
-_LEFT: Final = 6
-_ACCOUNT_ROWS: Final = 13
-_RESERVED_IN: Final = 14
-_OPEN: Final = 15
+_COUNTERS_WORD: Final = 2
+_LEDGER_WORD: Final = 13
+_CODE_AND_FLAGS_WORD: Final = 14
+_BUCKET_BIT: Final = np.uint64(AccountFlag.BUCKET << 16)
+_REMAINING_WORD: Final = 6
+_ACCOUNT_ROWS_WORD: Final = 13
+_RESERVATION_LEDGER_WORD: Final = 14
+_OPEN_WORD: Final = 15
 
-_ROWS: Final = 16
-_CUSTOMERS: Final = 17
-_SUMS: Final = 18
+_ROW_COUNT_WORD: Final = 16
+_CUSTOMER_COUNT_WORD: Final = 17
+_ACCUMULATOR_WORDS: Final = 18
 """Number of accumulator words per ledger.
 
 The first 16 hold four 128-bit totals in 32-bit pieces, so that no carry is lost. The last two count all rows and
@@ -67,11 +75,11 @@ class TrialBalance(NamedTuple):
         """Whether debits equal credits, for both posted and reserved amounts (I1)."""
         return self.debits_posted == self.credits_posted and self.debits_reserved == self.credits_reserved
 
-    def is_held_by(self, explained: int) -> bool:
+    def matches_reserved_total(self, explained: int) -> bool:
         """Return whether the reserved total equals `explained`, the sum of `reserved_totals` and `prepared_totals`
         (I7).
         """
-        return self.debits_reserved == self.credits_reserved and not signed(self.debits_reserved - explained)
+        return self.debits_reserved == self.credits_reserved and not to_signed(self.debits_reserved - explained)
 
 
 class TransitBalance(NamedTuple):
@@ -91,17 +99,17 @@ class TransitBalance(NamedTuple):
     @property
     def balance(self) -> int:
         """The net amount that this group has sent to the other group."""
-        return signed(self.credits_posted - self.debits_posted)
+        return to_signed(self.credits_posted - self.debits_posted)
 
 
 @helper
-def _place_of(ledgers: U64Array, ledger: U64, before: I64) -> I64:
+def _find_ledger_index(ledgers: U64Array, ledger: U64, hint: I64) -> I64:
     """Return the index of `ledger` in `ledgers`, or -1.
 
     `hint` is tried first, because adjacent rows usually share a ledger.
     """
-    if before < len(ledgers) and ledgers[before] == ledger:
-        return before
+    if hint < len(ledgers) and ledgers[hint] == ledger:
+        return hint
     for index in range(len(ledgers)):
         if ledgers[index] == ledger:
             return np.int64(index)
@@ -109,13 +117,13 @@ def _place_of(ledgers: U64Array, ledger: U64, before: I64) -> I64:
 
 
 @helper
-def _add(sums: Words, at: I64, word: I64, value: U64) -> None:
-    sums[at, 2 * word] += value & HALF
-    sums[at, 2 * word + 1] += value >> SHIFT_32
+def _accumulate(sums: Words, index: I64, word: I64, value: U64) -> None:
+    sums[index, 2 * word] += value & LOW_32_MASK
+    sums[index, 2 * word + 1] += value >> SHIFT_32
 
 
 @entry((TABLES_TYPE, I64_NUMBER, I64_NUMBER, U64_TYPE, WORDS_TYPE))
-def _add_accounts(tables: Tables, count: int, is_cut: int, ledgers: U64Array, sums: Words) -> bool:
+def _add_accounts(tables: LedgerTables, count: int, is_resharded: int, ledgers: U64Array, sums: Words) -> bool:
     """Add the first `count` accounts to their ledgers' sums. Return False if a ledger is missing from `ledgers`.
 
     If `is_resharded` is set, accounts that moved to another group are skipped.
@@ -123,55 +131,60 @@ def _add_accounts(tables: Tables, count: int, is_cut: int, ledgers: U64Array, su
     rows, index = tables.accounts, np.int64(0)
     for row in range(count):
         low = rows[row, 0]
-        if is_cut and low != FULL and rows[row, _META] & _BUCKET == ZERO and not is_ours(tables, low, rows[row, 1]):
+        if (
+            is_resharded
+            and low != ALL_ONES
+            and rows[row, _CODE_AND_FLAGS_WORD] & _BUCKET_BIT == ZERO
+            and not is_home_group(tables, low, rows[row, 1])
+        ):
             continue
-        index = _place_of(ledgers, rows[row, _LEDGER] & HALF, index)
+        index = _find_ledger_index(ledgers, rows[row, _LEDGER_WORD] & LOW_32_MASK, index)
         if index < 0:
             return False
         for word in range(8):
-            _add(sums, index, np.int64(word), rows[row, _COUNTERS + word])
-        sums[index, _ROWS] += ONE
-        if low != FULL:
-            sums[index, _CUSTOMERS] += ONE
+            _accumulate(sums, index, np.int64(word), rows[row, _COUNTERS_WORD + word])
+        sums[index, _ROW_COUNT_WORD] += ONE
+        if low != ALL_ONES:
+            sums[index, _CUSTOMER_COUNT_WORD] += ONE
     return True
 
 
 @entry((TABLES_TYPE, I64_NUMBER, I64_NUMBER, U64_TYPE, WORDS_TYPE))
-def _add_reservations(tables: Tables, count: int, _: int, ledgers: U64Array, sums: Words) -> bool:
+def _add_reservations(tables: LedgerTables, count: int, _: int, ledgers: U64Array, sums: Words) -> bool:
     """Add the remaining amounts of the open reservations on this group's accounts to their ledgers' sums.
 
     Only the first `count` rows are read. Returns False if a ledger is missing from `ledgers`.
     """
     rows, index = tables.reservations, np.int64(0)
     for row in range(count):
-        if rows[row, _OPEN] == ZERO or rows[row, _ACCOUNT_ROWS] == FULL:
+        if rows[row, _OPEN_WORD] == ZERO or rows[row, _ACCOUNT_ROWS_WORD] == ALL_ONES:
             continue
-        index = _place_of(ledgers, rows[row, _RESERVED_IN] & HALF, index)
+        index = _find_ledger_index(ledgers, rows[row, _RESERVATION_LEDGER_WORD] & LOW_32_MASK, index)
         if index < 0:
             return False
         for word in range(2):
-            _add(sums, index, np.int64(word), rows[row, _LEFT + word])
-        sums[index, _ROWS] += ONE
+            _accumulate(sums, index, np.int64(word), rows[row, _REMAINING_WORD + word])
+        sums[index, _ROW_COUNT_WORD] += ONE
     return True
 
 
-def trial_balances(book: Book) -> list[TrialBalance]:
+def trial_balances(book: LedgerState) -> list[TrialBalance]:
     """Return the trial balance of every ledger that has accounts. The ledger state must not change during the call."""
-    sums_by_ledger = _summed(
-        _add_accounts, book, book.account_count, book.tables.accounts[: book.account_count, _LEDGER]
+    sums_by_ledger = _sum_by_ledger(
+        _add_accounts, book, book.account_count, book.tables.accounts[: book.account_count, _LEDGER_WORD]
     )
     return [
         TrialBalance(
             ledger,
-            ledger_sums[_CUSTOMERS],
-            *evened(_whole(ledger_sums, 0), _whole(ledger_sums, 1)),
-            *evened(_whole(ledger_sums, 2), _whole(ledger_sums, 3)),
+            ledger_sums[_CUSTOMER_COUNT_WORD],
+            *unwrap_totals(_assemble_total(ledger_sums, 0), _assemble_total(ledger_sums, 1)),
+            *unwrap_totals(_assemble_total(ledger_sums, 2), _assemble_total(ledger_sums, 3)),
         )
         for ledger, ledger_sums in sums_by_ledger.items()
     ]
 
 
-def transit_balances(book: Book) -> list[TransitBalance]:
+def transit_balances(book: LedgerState) -> list[TransitBalance]:
     """Return all transit accounts, sorted by other group and ledger.
 
     The ledger state must not change during the call.
@@ -179,8 +192,8 @@ def transit_balances(book: Book) -> list[TransitBalance]:
     rows = book.account_rows()
     balances = [
         TransitBalance(
-            *(int(row[1] >> _OTHER_SHIFT & _FLAGS_MASK), int(row[_LEDGER] & HALF)),
-            *(_number(row, word) for word in (2, 4, 6, 8)),
+            *(int(row[1] >> _OTHER_GROUP_SHIFT & _FLAGS_MASK), int(row[_LEDGER_WORD] & LOW_32_MASK)),
+            *(_read_amount(row, word) for word in (2, 4, 6, 8)),
         )
         for row in rows[_are_transit(rows)]
     ]
@@ -188,27 +201,31 @@ def transit_balances(book: Book) -> list[TransitBalance]:
 
 
 def _are_transit(rows: Words) -> npt.NDArray[np.bool_]:
-    flags = (rows[:, _META] >> _FLAGS_SHIFT) & _FLAGS_MASK
+    flags = (rows[:, _CODE_AND_FLAGS_WORD] >> _FLAGS_SHIFT) & _FLAGS_MASK
     is_transit: npt.NDArray[np.bool_] = (flags & np.uint64(AccountFlag.TRANSIT)) != 0
     return is_transit
 
 
-def _number(row: npt.NDArray[np.uint64], word: int) -> int:
+def _read_amount(row: npt.NDArray[np.uint64], word: int) -> int:
     return int(row[word]) | int(row[word + 1]) << 64
 
 
-def reserved_totals(book: Book) -> dict[int, int]:
+def reserved_totals(book: LedgerState) -> dict[int, int]:
     """Return the total remaining amount of open reservations on this group's accounts, by ledger.
 
     Together with `prepared_totals`, this equals the accounts' reserved amounts on each side (I7). The ledger state must
     not change during the call.
     """
-    count = int(book.tables.counters[RESERVATION_HIGH])
-    sums_by_ledger = _summed(_add_reservations, book, count, book.tables.reservations[:count, _RESERVED_IN])
-    return {ledger: _whole(ledger_sums, 0) for ledger, ledger_sums in sums_by_ledger.items()}
+    count = int(book.tables.counters[RESERVATION_HIGH_WATER])
+    sums_by_ledger = _sum_by_ledger(
+        _add_reservations, book, count, book.tables.reservations[:count, _RESERVATION_LEDGER_WORD]
+    )
+    return {ledger: _assemble_total(ledger_sums, 0) for ledger, ledger_sums in sums_by_ledger.items()}
 
 
-def secured_totals(group: int, states: Iterable[ChainState], older: Iterable[ChainState] = ()) -> dict[int, int]:
+def prepared_totals(
+    group: int, states: Iterable[TransactionState], older: Iterable[TransactionState] = ()
+) -> dict[int, int]:
     """Return the total amount that prepared cross-group transactions reserve in this group, by ledger.
 
     `older` holds the transactions that log records before version 3 prepared, which reserved by different rules.
@@ -218,32 +235,35 @@ def secured_totals(group: int, states: Iterable[ChainState], older: Iterable[Cha
         *((True, transaction) for transaction in states),
         *((False, transaction) for transaction in older),
     ):
-        legs = own_legs(state.chain, state.amounts, group, state.given_back)
-        for ledger, amount in secured_by_ledger(legs, each=uses_peak).items():
+        legs = legs_in_group(state.transaction, state.amounts, group, state.given_back)
+        for ledger, amount in prepared_by_ledger(legs, each=uses_peak).items():
             totals[ledger] += amount
     return dict(totals)
 
 
-def _summed(
-    add: Callable[[Tables, int, int, U64Array, Words], bool], book: Book, count: int, words: npt.NDArray[np.uint64]
+def _sum_by_ledger(
+    add: Callable[[LedgerTables, int, int, U64Array, Words], bool],
+    book: LedgerState,
+    count: int,
+    ledger_words: npt.NDArray[np.uint64],
 ) -> dict[int, list[int]]:
     """Run an accumulating loop and return the sums of each ledger that has rows.
 
     `ledger_words` holds each row's ledger, and is used if the settings do not list every ledger.
     """
-    is_resharded, ledgers = int(book.relaid is not None), book.tables.ledgers
-    sums = np.zeros((len(ledgers), _SUMS), np.uint64)
+    is_resharded, ledgers = int(book.reshard_view is not None), book.tables.ledgers
+    sums = np.zeros((len(ledgers), _ACCUMULATOR_WORDS), np.uint64)
     if not add(book.tables, count, is_resharded, ledgers, sums):
-        ledgers = np.unique(words & HALF)
-        sums = np.zeros((len(ledgers), _SUMS), np.uint64)
+        ledgers = np.unique(ledger_words & LOW_32_MASK)
+        sums = np.zeros((len(ledgers), _ACCUMULATOR_WORDS), np.uint64)
         add(book.tables, count, is_resharded, ledgers, sums)
     return {
         ledger: ledger_sums
         for ledger, ledger_sums in zip(ledgers.tolist(), sums.tolist(), strict=True)
-        if ledger_sums[_ROWS]
+        if ledger_sums[_ROW_COUNT_WORD]
     }
 
 
-def _whole(sums: list[int], number: int) -> int:
+def _assemble_total(sums: list[int], total_index: int) -> int:
     """Assemble one of a ledger's four totals from its four 32-bit pieces."""
-    return sum(piece << (32 * index) for index, piece in enumerate(sums[4 * number : 4 * number + 4]))
+    return sum(piece << (32 * index) for index, piece in enumerate(sums[4 * total_index : 4 * total_index + 4]))

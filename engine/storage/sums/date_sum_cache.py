@@ -15,17 +15,17 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.business_days import DAY_NS
-from engine.core.ledger_state import Book
+from engine.core.ledger_state import LedgerState
 from engine.core.records import CREDIT, DEBIT, TIMESTAMP, AccountFlag
 from engine.exit_codes import EngineStopped
-from engine.formatting import EARLY_DAYS
+from engine.formatting import EARLY_DATE_ORDINAL_MAX
 from engine.storage.environment import seal, unseal
 from engine.storage.files import write_durably
-from engine.storage.jit import HALF, SHIFT_16, SHIFT_32
+from engine.storage.jit import LOW_32_MASK, SHIFT_16, SHIFT_32
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.sums.day_totals import Gathering
-from engine.storage.sums.entry_sums import SUM_WORDS, Calendar, Entries, Weighing
+from engine.storage.sums.day_totals import MovementBatcher
+from engine.storage.sums.entry_sums import SUM_WORDS, ClosedDayArrays, EntryWeighting, MovementExtractor
 from engine.storage.views.tail import Movements
 
 # Shared code for the files that cache sums of the journal.
@@ -36,7 +36,7 @@ from engine.storage.views.tail import Movements
 LOG: Final = logging.getLogger(__name__)
 
 
-class Kept(msgspec.Struct, frozen=True):
+class SumCacheFile(msgspec.Struct, frozen=True):
     """The fields that every sum cache file starts with, which say how much of the journal it covers."""
 
     end: int
@@ -45,13 +45,13 @@ class Kept(msgspec.Struct, frozen=True):
     """The hash of the block that ends at `end`, which ties the file to one journal."""
 
 
-K = TypeVar("K", bound=Kept)
+CacheFileT = TypeVar("CacheFileT", bound=SumCacheFile)
 
 
-def read_kept(path: Path, kind: type[K], journal: Journal) -> K | None:
+def read_cache_file(path: Path, file_type: type[CacheFileT], journal: Journal) -> CacheFileT | None:
     """Read a sum cache file. Return None if it is missing, damaged or was computed from another journal."""
     try:
-        stored = unseal(path.read_bytes(), kind, path.parent)
+        stored = unseal(path.read_bytes(), file_type, path.parent)
     except (OSError, EngineStopped):
         return None
     with closing(journal.blocks_from(stored.end - 1)) as blocks:
@@ -63,7 +63,7 @@ def read_kept(path: Path, kind: type[K], journal: Journal) -> K | None:
     return stored if is_same else None
 
 
-def write_kept(path: Path, stored: Kept) -> None:
+def write_cache_file(path: Path, stored: SumCacheFile) -> None:
     """Write a sum cache file. A failure is only logged, because the cache is optional."""
     try:
         write_durably(path, seal(stored))
@@ -73,21 +73,21 @@ def write_kept(path: Path, stored: Kept) -> None:
         )
 
 
-FILE: Final = "dated-sums"
+CACHE_FILE: Final = "dated-sums"
 """Name of the date sum cache file in the data folder."""
-VERSION: Final = 2
+CACHE_VERSION: Final = 2
 """Format version of the cache file. Version 1 assigned everything before the first closed day to that day."""
-_BYTES: Final = 8 * SUM_WORDS
-_DATES: Final = np.uint64(1 << 20)
+_SUM_BYTES: Final = 8 * SUM_WORDS
+_DATE_LIMIT: Final = np.uint64(1 << 20)
 """Upper bound on dates in days since 1970. A larger value is a time in ns whose business day was not closed yet."""
-_BITS: Final = np.uint64(20)
-_CODE: Final = np.uint64(0xFFFF)
-_OWN: Final = np.uint64((AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
+_DATE_BITS: Final = np.uint64(20)
+_CODE_MASK: Final = np.uint64(0xFFFF)
+_SYSTEM_ACCOUNT_BITS: Final = np.uint64((AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
 
 U64s = npt.NDArray[np.uint64]
 
 
-class Key(NamedTuple):
+class DateSumKey(NamedTuple):
     """Identifies one cached sum by ledger, account code, booking day and value date."""
 
     label: int
@@ -98,17 +98,17 @@ class Key(NamedTuple):
     """The value date, encoded like `booked`. A date that the caller gave is kept even if it is not a business day."""
 
 
-class _Stored(Kept, frozen=True):
+class _DateSumFile(SumCacheFile, frozen=True):
     """The contents of a date sum cache file."""
 
     keys: bytes
     """The n keys, three u64 words each."""
     sums: bytes
     """The n sums of credits minus debits, each a signed 192-bit integer."""
-    version: int = VERSION
+    version: int = CACHE_VERSION
 
 
-class KeptSums:
+class DateSumCache:
     """Computes sums by account code and date using one replica's cache file.
 
     Any thread that may read the store can use it.
@@ -119,12 +119,12 @@ class KeptSums:
 
         If the account id `paid_by`, shape (2,), is given, only that account's transfers are summed.
         """
-        name = FILE if paid_by is None else f"{FILE}-{paid_by.tobytes().hex()}"
+        name = CACHE_FILE if paid_by is None else f"{CACHE_FILE}-{paid_by.tobytes().hex()}"
         self._path, self._paid_by, self._lock = folder / name, paid_by, threading.Lock()
 
-    def until(
-        self, journal: Journal, book: Book, accounts: int, end: int, calendar: Calendar
-    ) -> tuple[dict[Key, int], int]:
+    def compute_sums(
+        self, journal: Journal, book: LedgerState, account_count: int, end: int, calendar: ClosedDayArrays
+    ) -> tuple[dict[DateSumKey, int], int]:
         """Return the sums of the entries booked in closed days, and the position from which further entries may follow.
 
         `calendar` must list all closed days. Only blocks that are not cached yet are read, up to position `end`, for
@@ -132,41 +132,52 @@ class KeptSums:
         """
         with self._lock:
             stored = self._load(journal)
-            accumulator = _Adding(book, accounts, calendar, stored, self._paid_by)
-            if accumulator.read(journal, max(stored.end, book.first_own_position), end):
-                write_kept(self._path, accumulator.stored())
+            accumulator = _DateSumAccumulator(book, account_count, calendar, stored, self._paid_by)
+            if accumulator.add_blocks(journal, max(stored.end, book.first_own_position), end):
+                write_cache_file(self._path, accumulator.to_cache_file())
             return accumulator.sums, accumulator.end
 
-    def _load(self, journal: Journal) -> _Stored:
-        stored = read_kept(self._path, _Stored, journal)
-        return _Stored(0, b"", b"", b"") if stored is None or stored.version != VERSION else stored
+    def _load(self, journal: Journal) -> _DateSumFile:
+        stored = read_cache_file(self._path, _DateSumFile, journal)
+        return _DateSumFile(0, b"", b"", b"") if stored is None or stored.version != CACHE_VERSION else stored
 
 
-class _Adding:
+class _DateSumAccumulator:
     """Extends cached date sums with newer journal blocks."""
 
-    def __init__(self, book: Book, accounts: int, calendar: Calendar, stored: _Stored, paid_by: U64s | None) -> None:
+    def __init__(
+        self,
+        book: LedgerState,
+        account_count: int,
+        calendar: ClosedDayArrays,
+        stored: _DateSumFile,
+        paid_by: U64s | None,
+    ) -> None:
         self._book, self._calendar, self._paid_by = book, calendar, paid_by
         self.end, self._hash = stored.end, stored.hash
-        keys = np.frombuffer(stored.keys, np.uint64).reshape(-1, len(Key._fields)).tolist()
-        parts = (stored.sums[offset : offset + _BYTES] for offset in range(0, len(stored.sums), _BYTES))
+        keys = np.frombuffer(stored.keys, np.uint64).reshape(-1, len(DateSumKey._fields)).tolist()
+        parts = (stored.sums[offset : offset + _SUM_BYTES] for offset in range(0, len(stored.sums), _SUM_BYTES))
         self.sums = {
-            Key(*key): int.from_bytes(part, "little", signed=True) for key, part in zip(keys, parts, strict=True)
+            DateSumKey(*key): int.from_bytes(part, "little", signed=True) for key, part in zip(keys, parts, strict=True)
         }
-        rows = book.tables.accounts[:accounts]
-        labels = (rows[:, 13] & HALF) << SHIFT_16 | rows[:, 14] & _CODE
+        rows = book.tables.accounts[:account_count]
+        labels = (rows[:, 13] & LOW_32_MASK) << SHIFT_16 | rows[:, 14] & _CODE_MASK
         # System-owned accounts have no customer entries. No ledger is 0, so label 0 is free.
-        labels[rows[:, 14] & _OWN != 0] = 0
+        labels[rows[:, 14] & _SYSTEM_ACCOUNT_BITS != 0] = 0
         self._labels, label_indexes = np.unique(labels, return_inverse=True)
-        self._numbers = label_indexes.reshape(-1).astype(np.uint64)
+        self._label_indexes = label_indexes.reshape(-1).astype(np.uint64)
 
-    def read(self, journal: Journal, first: int, end: int) -> bool:
+    def add_blocks(self, journal: Journal, first: int, end: int) -> bool:
         """Add the blocks from position `first` on that lie entirely within closed days.
 
         Return whether there were any.
         """
-        batcher, entries, previous_end = Gathering(self._book, self._add), Entries(self._book), self.end
-        last_ns = int(self._calendar.cuts_ns[-1])
+        batcher, entries, previous_end = (
+            MovementBatcher(self._book, self._add_movements),
+            MovementExtractor(self._book),
+            self.end,
+        )
+        last_ns = int(self._calendar.cutoffs_ns[-1])
         with closing(journal.blocks_within(first, end)) as blocks:
             for block in blocks:
                 if not len(block.rows) or block.header.end_position <= first:
@@ -181,70 +192,77 @@ class _Adding:
         batcher.finish()
         return self.end > previous_end
 
-    def stored(self) -> _Stored:
+    def to_cache_file(self) -> _DateSumFile:
         """Return the sums in the form of the cache file."""
-        sums = b"".join(total.to_bytes(_BYTES, "little", signed=True) for total in self.sums.values())
-        return _Stored(self.end, self._hash, np.array([*self.sums], np.uint64).tobytes(), sums)
+        sums = b"".join(total.to_bytes(_SUM_BYTES, "little", signed=True) for total in self.sums.values())
+        return _DateSumFile(self.end, self._hash, np.array([*self.sums], np.uint64).tobytes(), sums)
 
-    def _add_paid(self, block: Block, entries: Entries, paid_by: U64s) -> None:
+    def _add_paid(self, block: Block, entries: MovementExtractor, paid_by: U64s) -> None:
         """Add those of a block's transfers that debit or credit the account `paid_by`."""
         side_matches = [(block.rows[:, side : side + 2] == paid_by).all(axis=1) for side in (DEBIT, CREDIT)]
         if (is_paid := side_matches[0] | side_matches[1]).any():
-            movements = entries.of(block)
+            movements = entries.extract(block)
             is_selected = is_paid[movements.offsets]
-            self._add(Movements._make(values[is_selected] for values in movements), 0)
+            self._add_movements(Movements._make(values[is_selected] for values in movements), 0)
 
-    def _add(self, found: Movements, _first: int) -> None:
-        booked, dated = self._days(found.booked_ns), self._days(found.value_ns)
-        is_date = found.dated & (found.value_ns % np.uint64(DAY_NS) == 0)
-        dated[is_date] = found.value_ns[is_date] // np.uint64(DAY_NS)
-        dated[found.value_ns <= np.uint64(EARLY_DAYS)] = 0
-        is_in_closed_days = (booked < _DATES) & (dated < _DATES)
-        for rows, sign in ((found.debited, -1), (found.credited, 1)):
-            label_indexes = self._numbers[rows]
+    def _add_movements(self, movements: Movements, _first: int) -> None:
+        booked, dated = self._map_to_business_days(movements.booked_ns), self._map_to_business_days(movements.value_ns)
+        is_date = movements.dated & (movements.value_ns % np.uint64(DAY_NS) == 0)
+        dated[is_date] = movements.value_ns[is_date] // np.uint64(DAY_NS)
+        dated[movements.value_ns <= np.uint64(EARLY_DATE_ORDINAL_MAX)] = 0
+        is_in_closed_days = (booked < _DATE_LIMIT) & (dated < _DATE_LIMIT)
+        for rows, sign in ((movements.debited, -1), (movements.credited, 1)):
+            label_indexes = self._label_indexes[rows]
             keys, key_indexes = np.unique(
-                (label_indexes << _BITS | booked)[is_in_closed_days] << _BITS | dated[is_in_closed_days],
+                (label_indexes << _DATE_BITS | booked)[is_in_closed_days] << _DATE_BITS | dated[is_in_closed_days],
                 return_inverse=True,
             )
-            totals = _totals(found.amounts[is_in_closed_days], key_indexes.reshape(-1), len(keys))
+            totals = _sum_by_key(movements.amounts[is_in_closed_days], key_indexes.reshape(-1), len(keys))
             for key, total in zip(keys.tolist(), totals, strict=True):
-                self._grow(key >> 40, key >> 20 & 0xFFFFF, key & 0xFFFFF, sign * total)
+                self._add_to_key(key >> 40, key >> 20 & 0xFFFFF, key & 0xFFFFF, sign * total)
             for index in np.flatnonzero(~is_in_closed_days).tolist():
-                low, high = found.amounts[index].tolist()
-                self._grow(int(label_indexes[index]), int(booked[index]), int(dated[index]), sign * (low | high << 64))
+                low, high = movements.amounts[index].tolist()
+                self._add_to_key(
+                    int(label_indexes[index]), int(booked[index]), int(dated[index]), sign * (low | high << 64)
+                )
 
-    def _grow(self, number: int, booked: int, dated: int, amount: int) -> None:
-        label = int(self._labels[number])
+    def _add_to_key(self, label_index: int, booked: int, dated: int, amount: int) -> None:
+        label = int(self._labels[label_index])
         if label:
-            key = Key(label, booked, dated)
+            key = DateSumKey(label, booked, dated)
             self.sums[key] = self.sums.get(key, 0) + amount
 
-    def _days(self, times_ns: U64s) -> U64s:
+    def _map_to_business_days(self, times_ns: U64s) -> U64s:
         """Map each time to the date of its closed business day.
 
         A time whose day is not closed yet is returned unchanged.
         """
-        day_indexes = np.searchsorted(self._calendar.cuts_ns, times_ns)
+        day_indexes = np.searchsorted(self._calendar.cutoffs_ns, times_ns)
         dates = np.append(self._calendar.dates, 0).astype(np.uint64)
         return np.where(day_indexes < len(self._calendar.dates), dates[day_indexes], times_ns)
 
 
-def _totals(amounts: U64s, places: npt.NDArray[np.intp], count: int) -> list[int]:
+def _sum_by_key(amounts: U64s, key_indexes: npt.NDArray[np.intp], count: int) -> list[int]:
     """Sum `amounts`, shape (n, 2), grouped by `key_indexes`.
 
     The amounts are split into 32-bit pieces, whose sums are exact in floating point.
     """
-    halves = (amounts[:, 0] & HALF, amounts[:, 0] >> SHIFT_32, amounts[:, 1] & HALF, amounts[:, 1] >> SHIFT_32)
-    sums = [np.bincount(places, half, count).astype(np.int64).tolist() for half in halves]
+    halves = (
+        amounts[:, 0] & LOW_32_MASK,
+        amounts[:, 0] >> SHIFT_32,
+        amounts[:, 1] & LOW_32_MASK,
+        amounts[:, 1] >> SHIFT_32,
+    )
+    sums = [np.bincount(key_indexes, half, count).astype(np.int64).tolist() for half in halves]
     return [sum(part << 32 * number for number, part in enumerate(parts)) for parts in zip(*sums, strict=True)]
 
 
-def add_kept(
-    sums: dict[Key, int],
+def add_cached_sums(
+    sums: dict[DateSumKey, int],
     label: int,
-    calendar: Calendar,
-    weighing: Weighing,
-    weighed: U64s,
+    calendar: ClosedDayArrays,
+    weighing: EntryWeighting,
+    weighted: U64s,
     *,
     keeps_dates: bool = False,
 ) -> None:
@@ -256,24 +274,24 @@ def add_kept(
     for key, total in sums.items():
         if key.label != label:
             continue
-        day = _day_of(key.booked, calendar)
+        day = _find_day_index(key.booked, calendar)
         date = key.dated
-        if date >= _DATES or (date and not keeps_dates):
-            day_index = _day_of(date, calendar)
+        if date >= _DATE_LIMIT or (date and not keeps_dates):
+            day_index = _find_day_index(date, calendar)
             if day_index == day_count:
                 continue
             date = int(calendar.dates[day_index])
         column = max(date - weighing.first_date, 0)
         if day < day_count and column < len(weighing.weights):
-            cell = weighing.of_dates[column] + weighing.of_days[day]
-            cell_total = int.from_bytes(weighed[cell].tobytes(), "little", signed=True) + total
-            weighed[cell] = np.frombuffer(cell_total.to_bytes(_BYTES, "little", signed=True), np.uint64)
+            cell = weighing.date_cells[column] + weighing.day_cells[day]
+            cell_total = int.from_bytes(weighted[cell].tobytes(), "little", signed=True) + total
+            weighted[cell] = np.frombuffer(cell_total.to_bytes(_SUM_BYTES, "little", signed=True), np.uint64)
 
 
-def _day_of(booked: int, calendar: Calendar) -> int:
+def _find_day_index(booked: int, calendar: ClosedDayArrays) -> int:
     """Return the index of the closed day that a date or time belongs to, or the number of days if it is after all of
     them.
     """
-    if booked < _DATES:
+    if booked < _DATE_LIMIT:
         return int(np.searchsorted(calendar.dates, booked))
-    return int(np.searchsorted(calendar.cuts_ns, np.uint64(booked)))
+    return int(np.searchsorted(calendar.cutoffs_ns, np.uint64(booked)))

@@ -16,57 +16,57 @@ import numpy.typing as npt
 from numba import types
 
 from engine.core.business_days import DAY_NS, ClosedDay
-from engine.core.kernel.u128 import FULL, I64, ONE, TOP_BIT, U64, ZERO
-from engine.core.ledger_state import Book
+from engine.core.kernel.u128 import ALL_ONES, I64, ONE, TOP_BIT, U64, ZERO
+from engine.core.ledger_state import LedgerState
 from engine.core.records import CREDIT, DEBIT, AccountFlag, Words
 from engine.exit_codes import ExitCode, require
-from engine.formatting import EARLY_DAYS
-from engine.storage.jit import HALF, SHIFT_32, entry, helper
+from engine.formatting import EARLY_DATE_ORDINAL_MAX
+from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import booked_times, sides_of_block
-from engine.storage.views.tail import Movements, collect, room_for
+from engine.storage.journal.step_rows import read_block_sides, read_booking_times
+from engine.storage.views.tail import Movements, allocate_movements, collect_movements
 
 SUM_WORDS: Final = 3
 WEIGHT_MAX: Final = (1 << 63) - 1
-_DAY: Final = np.uint64(DAY_NS)
-_EARLY: Final = np.uint64(EARLY_DAYS)
-_LABEL: Final = np.uint64(0xFFFF | (AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
+_DAY_NS: Final = np.uint64(DAY_NS)
+_EARLY_DAYS: Final = np.uint64(EARLY_DATE_ORDINAL_MAX)
+_LABEL_MASK: Final = np.uint64(0xFFFF | (AccountFlag.TRANSIT | AccountFlag.SHARE) << 16)
 """Mask for an account's code and its system-owned flags, so that system-owned accounts never match a customer's
 code.
 """
-_ROWS: Final = 1 << 13
+_INITIAL_BUFFER_ROWS: Final = 1 << 13
 _TOO_LARGE: Final = -1
 
-Cells = npt.NDArray[np.int64]
-Flags = npt.NDArray[np.bool_]
+CellArray = npt.NDArray[np.int64]
+BoolArray = npt.NDArray[np.bool_]
 
 
 class SumsTooLarge(Exception):
     """Raised if a weighted sum does not fit in 192 bits."""
 
 
-class Calendar(NamedTuple):
+class ClosedDayArrays(NamedTuple):
     """The n closed business days in ascending order. Entries count up to the end of the last day."""
 
-    cuts_ns: npt.NDArray[np.uint64]
+    cutoffs_ns: npt.NDArray[np.uint64]
     """Shape (n,): the cutoff time of each closed day."""
-    dates: Cells
+    dates: CellArray
     """Shape (n,): the date of each closed day, in days since 1970."""
 
 
-class Weighing(NamedTuple):
+class EntryWeighting(NamedTuple):
     """Specifies the weight of each entry and the cell that it adds to. The cell is the sum of three offsets."""
 
     first_date: int
     """The first weighted date, in days since 1970. Earlier entries count as if they had this date."""
     weights: npt.NDArray[np.uint64]
     """Shape (m,): the weight of each consecutive date from `first_date`."""
-    of_dates: Cells
+    date_cells: CellArray
     """Shape (m,): the cell offset for each of those dates."""
-    of_days: Cells
+    day_cells: CellArray
     """Shape (n,): the cell offset for each closed day of booking."""
-    of_accounts: Cells
+    account_cells: CellArray
     """Shape (accounts,): the cell offset for each account row, or a negative number to exclude the account."""
     paid_by: npt.NDArray[np.uint64]
     """Shape (2,): the id of the account that pays interest, or zeros.
@@ -75,7 +75,7 @@ class Weighing(NamedTuple):
     """
 
 
-class Sums(NamedTuple):
+class EntrySums(NamedTuple):
     """The sums per cell. Each array has shape (cells, 3), and holds signed 192-bit integers as little-endian words."""
 
     weighed: Words
@@ -85,51 +85,63 @@ class Sums(NamedTuple):
     """The unweighted sum per account of the entries in `weighted`. The shape is (0, 3) if it is not needed."""
 
 
-def calendar_of(days: Sequence[ClosedDay], epoch: int) -> Calendar:
+def build_closed_day_arrays(days: Sequence[ClosedDay], epoch: int) -> ClosedDayArrays:
     """Convert closed days to arrays for the compiled loop. `epoch` is the ordinal of 1970-01-01."""
-    return Calendar(
+    return ClosedDayArrays(
         np.array([day.cut_ns for day in days], np.uint64), np.array([day.day - epoch for day in days], np.int64)
     )
 
 
-def accounts_of_code(book: Book, count: int, ledger: int, code: int) -> Cells:
+def find_accounts_with_code(book: LedgerState, count: int, ledger: int, code: int) -> CellArray:
     """Return the rows of the accounts with this ledger and code, among the first `count` accounts.
 
     Any thread may call this, because an account's ledger and code never change.
     """
     rows = book.tables.accounts[:count]
-    return np.flatnonzero((rows[:, 13] & HALF == np.uint64(ledger)) & (rows[:, 14] & _LABEL == np.uint64(code)))
+    return np.flatnonzero(
+        (rows[:, 13] & LOW_32_MASK == np.uint64(ledger)) & (rows[:, 14] & _LABEL_MASK == np.uint64(code))
+    )
 
 
 def sum_entries(
-    journal: Journal, book: Book, stretch: tuple[int, int], cells: int, calendar: Calendar, weighing: Weighing
-) -> Sums:
+    journal: Journal,
+    book: LedgerState,
+    position_range: tuple[int, int],
+    cells: int,
+    calendar: ClosedDayArrays,
+    weighing: EntryWeighting,
+) -> EntrySums:
     """Sum the entries of the group's own rows in the half-open `position_range`.
 
     The range must reach far enough that everything booked up to the calendar's end has been decided. Any thread that
     may read the store can call this. Raises `SumsTooLarge`.
     """
-    sums = no_sums(cells)
-    add_stretch(journal, book, stretch, calendar, weighing, sums)
+    sums = allocate_sums(cells)
+    add_position_range(journal, book, position_range, calendar, weighing, sums)
     return sums
 
 
-def no_sums(cells: int) -> Sums:
+def allocate_sums(cells: int) -> EntrySums:
     """Return zeroed sums with the given number of cells."""
-    return Sums(np.zeros((cells, SUM_WORDS), np.uint64), np.zeros((cells, SUM_WORDS), np.uint64))
+    return EntrySums(np.zeros((cells, SUM_WORDS), np.uint64), np.zeros((cells, SUM_WORDS), np.uint64))
 
 
-def add_stretch(
-    journal: Journal, book: Book, stretch: tuple[int, int], calendar: Calendar, weighing: Weighing, sums: Sums
+def add_position_range(
+    journal: Journal,
+    book: LedgerState,
+    position_range: tuple[int, int],
+    calendar: ClosedDayArrays,
+    weighing: EntryWeighting,
+    sums: EntrySums,
 ) -> None:
     """Add the entries of the group's own rows in the half-open `position_range` to existing sums."""
-    entries = Entries(book)
-    for block in own_blocks(journal, book, *stretch):
-        movements = entries.of(block)
+    entries = MovementExtractor(book)
+    for block in read_own_blocks(journal, book, *position_range):
+        movements = entries.extract(block)
         add_entries(block.rows, movements, calendar, weighing, sums)
 
 
-def own_blocks(journal: Journal, book: Book, position: int, end: int) -> Iterator[Block]:
+def read_own_blocks(journal: Journal, book: LedgerState, position: int, end: int) -> Iterator[Block]:
     """Yield the blocks from `position` up to `end`, skipping those that were copied from a source group."""
     first = max(position, book.first_own_position)
     for block in journal.blocks_within(first, end):
@@ -137,74 +149,87 @@ def own_blocks(journal: Journal, book: Book, position: int, end: int) -> Iterato
             yield block
 
 
-class Entries:
+class MovementExtractor:
     """Extracts the movements of one block at a time into a reusable buffer."""
 
-    def __init__(self, book: Book) -> None:
-        self._book, self._room = book, room_for(_ROWS)
+    def __init__(self, book: LedgerState) -> None:
+        self._book, self._buffer = book, allocate_movements(_INITIAL_BUFFER_ROWS)
 
-    def of(self, block: Block) -> Movements:
+    def extract(self, block: Block) -> Movements:
         """Return a block's movements. The arrays are valid until the next call."""
-        if len(block.rows) > len(self._room.offsets):
-            self._room = room_for(len(block.rows))
-        count = collect(block.rows, booked_times(block), sides_of_block(block), 0, self._book, self._room, 0)
+        if len(block.rows) > len(self._buffer.offsets):
+            self._buffer = allocate_movements(len(block.rows))
+        count = collect_movements(
+            block.rows, read_booking_times(block), read_block_sides(block), 0, self._book, self._buffer, 0
+        )
         first_position = block.header.first_position
         require(count >= 0, ExitCode.DATA_DAMAGED, f"the block at position {first_position} names unknown accounts")
-        return self._room.first(count)
+        return self._buffer.first(count)
 
 
 def add_entries(
-    rows: Words, found: Movements, calendar: Calendar, weighing: Weighing, sums: Sums, *, is_final: bool = True
-) -> Flags:
+    rows: Words,
+    movements: Movements,
+    calendar: ClosedDayArrays,
+    weighing: EntryWeighting,
+    sums: EntrySums,
+    *,
+    is_final: bool = True,
+) -> BoolArray:
     """Add movements to `sums`. Each movement's journal row is in `rows` at its offset. Raises `SumsTooLarge`.
 
     If `is_final` is false, entries that count fully only for a later day are skipped, and the returned mask marks them.
     """
-    is_deferred = np.zeros(0 if is_final else len(found.offsets), np.bool_)
-    if not len(found.offsets):
+    is_deferred = np.zeros(0 if is_final else len(movements.offsets), np.bool_)
+    if not len(movements.offsets):
         return is_deferred
-    entries = (found.offsets, found.debited, found.credited, found.amounts)
-    times = (found.value_ns, found.booked_ns, found.dated)
+    entries = (movements.offsets, movements.debited, movements.credited, movements.amounts)
+    times = (movements.value_ns, movements.booked_ns, movements.dated)
     loop_arguments: tuple[Any, ...] = (*calendar, *weighing, *sums, is_deferred)
-    if _add(rows if rows.flags.aligned else np.array(rows), *entries, *times, len(found.offsets), *loop_arguments) < 0:
+    if (
+        _add_movements(
+            rows if rows.flags.aligned else np.array(rows), *entries, *times, len(movements.offsets), *loop_arguments
+        )
+        < 0
+    ):
         raise SumsTooLarge
     return is_deferred
 
 
-def weigh_more(sums: Sums, more: int) -> None:
+def increase_weights(sums: EntrySums, extra_weight: int) -> None:
     """Increase the weight of every entry already in `sums` by `extra_weight`. Raises `SumsTooLarge`."""
-    if more and _weigh_more(sums.held, np.uint64(more), sums.weighed) < 0:
+    if extra_weight and _increase_weights(sums.held, np.uint64(extra_weight), sums.weighed) < 0:
         raise SumsTooLarge
 
 
 @helper
-def _product(a: U64, b: U64) -> tuple[U64, U64]:
+def _multiply_words(a: U64, b: U64) -> tuple[U64, U64]:
     """Return the 128-bit product of two u64 values as (low, high)."""
-    low, high = (a & HALF) * (b & HALF), (a >> SHIFT_32) * (b >> SHIFT_32)
-    high_low, low_high = (a >> SHIFT_32) * (b & HALF), (a & HALF) * (b >> SHIFT_32)
-    middle = (low >> SHIFT_32) + (high_low & HALF) + (low_high & HALF)
-    return (middle << SHIFT_32) | (low & HALF), high + (high_low >> SHIFT_32) + (low_high >> SHIFT_32) + (
+    low, high = (a & LOW_32_MASK) * (b & LOW_32_MASK), (a >> SHIFT_32) * (b >> SHIFT_32)
+    high_low, low_high = (a >> SHIFT_32) * (b & LOW_32_MASK), (a & LOW_32_MASK) * (b >> SHIFT_32)
+    middle = (low >> SHIFT_32) + (high_low & LOW_32_MASK) + (low_high & LOW_32_MASK)
+    return (middle << SHIFT_32) | (low & LOW_32_MASK), high + (high_low >> SHIFT_32) + (low_high >> SHIFT_32) + (
         middle >> SHIFT_32
     )
 
 
 @helper
-def _times(low: U64, high: U64, weight: U64) -> tuple[U64, U64, U64]:
+def _multiply_amount(low: U64, high: U64, weight: U64) -> tuple[U64, U64, U64]:
     """Return the 192-bit product of a 128-bit amount and a weight, as three words with the lowest first."""
-    first, second = _product(low, weight)
+    first, second = _multiply_words(low, weight)
     if high == ZERO:
         return first, second, ZERO
-    carry_word, third = _product(high, weight)
+    carry_word, third = _multiply_words(high, weight)
     second += carry_word
     return first, second, third + (ONE if second < carry_word else ZERO)
 
 
 @helper
-def _grow(sums: Words, cell: I64, low: U64, middle: U64, high: U64, is_debit: bool) -> bool:
+def _add_to_cell(sums: Words, cell: I64, low: U64, middle: U64, high: U64, is_debit: bool) -> bool:
     """Add a value below 2^191 to a cell's sum, or subtract it for a debit. Return False on overflow."""
     carry = ZERO
     if is_debit:
-        low, middle, high, carry = low ^ FULL, middle ^ FULL, high ^ FULL, ONE
+        low, middle, high, carry = low ^ ALL_ONES, middle ^ ALL_ONES, high ^ ALL_ONES, ONE
     sign = sums[cell, 2] & TOP_BIT
     for word, addend in enumerate((low, middle, high)):
         before = sums[cell, word]
@@ -218,29 +243,29 @@ def _grow(sums: Words, cell: I64, low: U64, middle: U64, high: U64, is_debit: bo
 
 
 @helper
-def _both(sums: Words, cell: I64, debit: I64, credit: I64, low: U64, middle: U64, high: U64) -> bool:
+def _add_to_both_sides(sums: Words, cell: I64, debit: I64, credit: I64, low: U64, middle: U64, high: U64) -> bool:
     """Subtract a value from the debited account's cell and add it to the credited account's cell.
 
     A negative offset excludes that account. Returns False on overflow.
     """
-    fits = debit < 0 or _grow(sums, cell + debit, low, middle, high, True)
-    return (credit < 0 or _grow(sums, cell + credit, low, middle, high, False)) and fits
+    fits = debit < 0 or _add_to_cell(sums, cell + debit, low, middle, high, True)
+    return (credit < 0 or _add_to_cell(sums, cell + credit, low, middle, high, False)) and fits
 
 
 @helper
-def _names(row: npt.NDArray[np.uint64], account: npt.NDArray[np.uint64]) -> bool:
+def _involves_account(row: npt.NDArray[np.uint64], account: npt.NDArray[np.uint64]) -> bool:
     """Return whether a row debits or credits `account`."""
     is_debited = row[DEBIT] == account[0] and row[DEBIT + 1] == account[1]
     return bool(is_debited or (row[CREDIT] == account[0] and row[CREDIT + 1] == account[1]))
 
 
 @helper
-def _day_at(ends: npt.NDArray[np.uint64] | Cells, one: U64 | I64) -> int:
+def _find_day_index(ends: npt.NDArray[np.uint64] | CellArray, value: U64 | I64) -> int:
     """Return the index of the first closed day whose cutoff or date is at least `value`, or the number of days."""
     low, high = 0, len(ends)
     while low < high:
         middle = (low + high) >> 1
-        if ends[middle] < one:
+        if ends[middle] < value:
             low = middle + 1
         else:
             high = middle
@@ -248,17 +273,19 @@ def _day_at(ends: npt.NDArray[np.uint64] | Cells, one: U64 | I64) -> int:
 
 
 @helper
-def _date_of(value_ns: U64, is_dated: bool, keeps_date: bool, cuts_ns: npt.NDArray[np.uint64], dates: Cells) -> I64:
+def _resolve_entry_date(
+    value_ns: U64, is_dated: bool, keeps_date: bool, cuts_ns: npt.NDArray[np.uint64], dates: CellArray
+) -> I64:
     """Return the date on which an entry counts, in days since 1970, or -1 if that is after all closed days."""
-    if value_ns <= _EARLY:
+    if value_ns <= _EARLY_DAYS:
         return 0
-    if is_dated and value_ns % _DAY == ZERO:
-        date = np.int64(value_ns // _DAY)
+    if is_dated and value_ns % _DAY_NS == ZERO:
+        date = np.int64(value_ns // _DAY_NS)
         if keeps_date:
             return date
-        day = _day_at(dates, date)
+        day = _find_day_index(dates, date)
     else:
-        day = _day_at(cuts_ns, value_ns)
+        day = _find_day_index(cuts_ns, value_ns)
     return dates[day] if day < len(dates) else -1
 
 
@@ -272,7 +299,7 @@ def _date_of(value_ns: U64, is_dated: bool, keeps_date: bool, cuts_ns: npt.NDArr
         *(types.uint64[:, ::1], types.uint64[:, ::1], types.uint64[:, ::1], types.boolean[::1]),
     )
 )
-def _add(
+def _add_movements(
     rows: Words,
     offsets: npt.NDArray[np.uint32],
     debited: npt.NDArray[np.uint32],
@@ -283,60 +310,60 @@ def _add(
     dated: npt.NDArray[np.bool_],
     count: int,
     cuts_ns: npt.NDArray[np.uint64],
-    dates: Cells,
+    dates: CellArray,
     first_date: int,
     weights: npt.NDArray[np.uint64],
-    of_dates: Cells,
-    of_days: Cells,
-    of_accounts: Cells,
+    date_cells: CellArray,
+    day_cells: CellArray,
+    account_cells: CellArray,
     paid_by: npt.NDArray[np.uint64],
-    weighed: Words,
+    weighted: Words,
     paid: Words,
-    held: Words,
-    later: Flags,
+    unweighted: Words,
+    is_deferred: BoolArray,
 ) -> int:
     """Add movements to the sums, as `add_entries` describes. Return their count, or `_TOO_LARGE` on overflow."""
     has_payer = paid_by[0] != ZERO or paid_by[1] != ZERO
     for index in range(count):
-        debit, credit = of_accounts[debited[index]], of_accounts[credited[index]]
+        debit, credit = account_cells[debited[index]], account_cells[credited[index]]
         if debit < 0 and credit < 0:
             continue
-        is_paid = has_payer and _names(rows[offsets[index]], paid_by)
-        date = _date_of(value_ns[index], dated[index], is_paid, cuts_ns, dates)
-        column, day = max(date - first_date, 0), _day_at(cuts_ns, booked_ns[index])
+        is_paid = has_payer and _involves_account(rows[offsets[index]], paid_by)
+        date = _resolve_entry_date(value_ns[index], dated[index], is_paid, cuts_ns, dates)
+        column, day = max(date - first_date, 0), _find_day_index(cuts_ns, booked_ns[index])
         is_after_last_day = date < 0 or column >= len(weights)
-        if len(later) and (is_after_last_day or day >= len(cuts_ns)):
-            later[index] = True
+        if len(is_deferred) and (is_after_last_day or day >= len(cuts_ns)):
+            is_deferred[index] = True
             continue
         if is_after_last_day:
             continue
         low, high, fits = amounts[index, 0], amounts[index, 1], True
         if day < len(cuts_ns):
-            cell = of_dates[column] + of_days[day]
-            fits = _both(weighed, cell, debit, credit, *_times(low, high, weights[column]))
-            if len(held):
-                fits = _both(held, 0, debit, credit, low, high, ZERO) and fits
+            cell = date_cells[column] + day_cells[day]
+            fits = _add_to_both_sides(weighted, cell, debit, credit, *_multiply_amount(low, high, weights[column]))
+            if len(unweighted):
+                fits = _add_to_both_sides(unweighted, 0, debit, credit, low, high, ZERO) and fits
         if is_paid:
-            fits = _both(paid, 0, debit, credit, low, high, ZERO) and fits
+            fits = _add_to_both_sides(paid, 0, debit, credit, low, high, ZERO) and fits
         if not fits:
             return _TOO_LARGE
     return count
 
 
 @entry(types.int64(types.uint64[:, ::1], types.uint64, types.uint64[:, ::1]))
-def _weigh_more(held: Words, more: U64, weighed: Words) -> int:
+def _increase_weights(unweighted: Words, extra_weight: U64, weighted: Words) -> int:
     """Add each unweighted sum times `extra_weight` to the weighted sum.
 
     Return the number of accounts, or `_TOO_LARGE`.
     """
-    for index in range(len(held)):
-        low, middle, high = held[index, 0], held[index, 1], held[index, 2]
+    for index in range(len(unweighted)):
+        low, middle, high = unweighted[index, 0], unweighted[index, 1], unweighted[index, 2]
         is_debit = high & TOP_BIT != ZERO
         if is_debit:
             low, middle, high = ~low + ONE, ~middle, ~high
             if low == ZERO:
                 middle += ONE
                 high += ONE if middle == ZERO else ZERO
-        if high != ZERO or not _grow(weighed, index, *_times(low, middle, more), is_debit):
+        if high != ZERO or not _add_to_cell(weighted, index, *_multiply_amount(low, middle, extra_weight), is_debit):
             return _TOO_LARGE
-    return len(held)
+    return len(unweighted)

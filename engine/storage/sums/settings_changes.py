@@ -4,39 +4,39 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from engine.core.business_days import Calendar
-from engine.core.log_record import RecordKind, kind_of
-from engine.core.reshard_history import noting_cuts
+from engine.core.log_record import RecordKind, read_record_kind
+from engine.core.reshard_history import extend_cutover_positions
 from engine.core.settings import Settings, decode_settings
-from engine.core.settings_change import changed, decode_change, described
+from engine.core.settings_change import apply_settings_change, decode_change, describe_settings
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
 
 
-class SettingsChanged(NamedTuple):
+class SettingsChange(NamedTuple):
     """A journal block that changed the settings, with the differences that it made."""
 
     block: Block
-    behind: Settings
+    settings_after: Settings
     """The settings after the block."""
-    lines: list[tuple[str, str, str]]
+    differences: list[tuple[str, str, str]]
     """(name, old value, new value) for each setting that changed."""
 
 
-def settings_changed(
+def read_settings_changes(
     journal: Journal, positions: Sequence[int], before: Settings | None = None
-) -> Iterator[SettingsChanged]:
+) -> Iterator[SettingsChange]:
     """Yield the settings change made by the block at each of `positions`. `before` is the settings before the first."""
-    old_values = {} if before is None else described(before)
-    for block, settings in settings_behind(journal, positions, before):
-        new_values = described(settings)
+    old_values = {} if before is None else describe_settings(before)
+    for block, settings in replay_settings(journal, positions, before):
+        new_values = describe_settings(settings)
         names = (name for name in {**old_values, **new_values} if old_values.get(name) != new_values.get(name))
-        yield SettingsChanged(
+        yield SettingsChange(
             block, settings, [(name, old_values.get(name, ""), new_values.get(name, "")) for name in names]
         )
         old_values = new_values
 
 
-def settings_behind(
+def replay_settings(
     journal: Journal, positions: Iterable[int], before: Settings | None = None
 ) -> Iterator[tuple[Block, Settings]]:
     """Yield the block at each of `positions` with the settings after it. `before` is the settings before the first."""
@@ -44,30 +44,30 @@ def settings_behind(
         block = journal.block_at(position)
         if block is None:
             return
-        before = _behind(block, before)
+        before = _apply_settings_block(block, before)
         yield block, before
 
 
-def first_closed_by(journal: Journal, settings: Settings) -> Calendar:
+def find_first_calendar(journal: Journal, settings: Settings) -> Calendar:
     """Return the calendar under which the first business day was closed. Later calendars do not affect earlier days."""
-    for _, settings_after in settings_behind(journal, (0, *settings.changes)):
+    for _, settings_after in replay_settings(journal, (0, *settings.changes)):
         if settings_after.days.closed:
             return settings_after.days.calendar
     return settings.days.calendar
 
 
-def cuts_noted(journal: Journal, settings: Settings | None) -> tuple[int, ...]:
+def find_cutover_positions(journal: Journal, settings: Settings | None) -> tuple[int, ...]:
     """Return the journal position at which this group recorded each cutover in its settings."""
     cutover_positions: tuple[int, ...] = ()
     if settings is not None and settings.cuts:
         positions = (0, *settings.changes)
-        for position, (_, settings_after) in zip(positions, settings_behind(journal, positions), strict=False):
-            cutover_positions = noting_cuts(cutover_positions, settings_after, position)
+        for position, (_, settings_after) in zip(positions, replay_settings(journal, positions), strict=False):
+            cutover_positions = extend_cutover_positions(cutover_positions, settings_after, position)
     return cutover_positions
 
 
-def _behind(block: Block, before: Settings | None) -> Settings:
+def _apply_settings_block(block: Block, before: Settings | None) -> Settings:
     """Return the settings after a block that changed them."""
-    if before is None or kind_of(block.preamble) != RecordKind.CHANGE:
+    if before is None or read_record_kind(block.preamble) != RecordKind.CHANGE:
         return decode_settings(block.extra)
-    return changed(before, decode_change(block.extra)) or before
+    return apply_settings_change(before, decode_change(block.extra)) or before

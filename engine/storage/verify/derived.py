@@ -9,40 +9,40 @@ import numpy as np
 import numpy.typing as npt
 from msgspec import structs
 
-from engine.core.batch_io import Ended
+from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import Step
-from engine.core.kernel.open_transactions import BODY
-from engine.core.ledger_state import Book
+from engine.core.kernel.open_transactions import FIELD_HASH
+from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
-from engine.core.records import FOLLOWERS, Kind, Words, as_records
+from engine.core.records import DEPENDENT_KINDS, Kind, Words, as_records
 from engine.storage.checkpoint import Checkpoints
-from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.index import IdempotencyIndex, later_of_block, legs_behind_first
+from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
+from engine.storage.ids.index import IdempotencyIndex, find_non_first_legs, read_later_steps
 from engine.storage.jit import MappedWords
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.step_rows import IS_LATER, steps_of_rows
+from engine.storage.journal.step_rows import IS_LATER_STEP, read_row_steps
 from engine.storage.store import Store
-from engine.storage.verify.report import differs, expect
-from engine.storage.views.run import Section
-from engine.storage.views.run_store import NOT_NOTED, Manifest, RunInfo, RunReader, ViewStore
-from engine.storage.views.tail import Tail
-from engine.storage.views.transfer_search import is_listed
+from engine.storage.verify.report import build_mismatch_error, expect
+from engine.storage.views.run import RunSection
+from engine.storage.views.run_store import NOT_RECORDED, ViewRunInfo, ViewRunReader, ViewsManifest, ViewStore
+from engine.storage.views.tail import ViewsTail
+from engine.storage.views.transfer_search import has_search_index
 from engine.storage.views.views import make_run
 
-_WITH_ID: Final = np.array([*range(Kind.POST, Kind.REVERSE + 1), Kind.UPDATE_ACCOUNT])
-_ENDINGS: Final = {
-    Kind.COMMIT: Ended.COMMITTED,
-    Kind.RELEASE: Ended.RELEASED,
-    Kind.EXPIRE: Ended.EXPIRED,
-    Kind.REVERSE: Ended.OPEN,
+_KINDS_WITH_ID: Final = np.array([*range(Kind.POST, Kind.REVERSE + 1), Kind.UPDATE_ACCOUNT])
+_ENDED_BY_KIND: Final = {
+    Kind.COMMIT: ReservationEnd.COMMITTED,
+    Kind.RELEASE: ReservationEnd.RELEASED,
+    Kind.EXPIRE: ReservationEnd.EXPIRED,
+    Kind.REVERSE: ReservationEnd.OPEN,
 }
-_IDS_PER_LOOK: Final = 1 << 16
-_NONE: Final = np.empty(0, np.uint64)
-_NOT_FIRST: Final = np.array([*np.flatnonzero(IS_LATER), Step.EXPIRE], np.uint8)
+_IDS_PER_LOOKUP: Final = 1 << 16
+_EMPTY_SECTION: Final = np.empty(0, np.uint64)
+_NON_FIRST_STEPS: Final = np.array([*np.flatnonzero(IS_LATER_STEP), Step.EXPIRE], np.uint8)
 
 
-class IdCheck:
+class IdIndexChecker:
     """Checks that the id index maps every stored id to its row, and that its dependent totals match the journal."""
 
     def __init__(self, ids: IdempotencyIndex, journal: Journal) -> None:
@@ -50,8 +50,8 @@ class IdCheck:
         self._ids, self._journal = ids, journal
         self._covered = ids.covered_position
         ids.add_blocks(journal.blocks_from(self._covered))
-        self._in_runs = 0
-        self._followed: dict[bytes, tuple[int, int]] = {}
+        self._expected_run_entries = 0
+        self._dependent_totals: dict[bytes, tuple[int, int]] = {}
         self._committed: dict[bytes, list[int]] = {}
         """The amounts of each reservation's COMMITs in journal order, keyed by the reservation's id."""
 
@@ -65,59 +65,64 @@ class IdCheck:
 
         Raises `EngineStopped(CHECK_FAILED)` with the position of a mismatch.
         """
-        records, steps = as_records(block.rows), steps_of_rows(block.rows)
-        indexed_rows = np.flatnonzero(np.isin(records["kind"], _WITH_ID) & ~np.isin(steps, _NOT_FIRST))
-        entry_count = self._look_up(
+        records, steps = as_records(block.rows), read_row_steps(block.rows)
+        indexed_rows = np.flatnonzero(np.isin(records["kind"], _KINDS_WITH_ID) & ~np.isin(steps, _NON_FIRST_STEPS))
+        entry_count = self._check_lookups(
             block.rows[indexed_rows, 0:2],
             indexed_rows + block.header.first_position,
-            np.isin(indexed_rows, legs_behind_first(block.rows)),
+            np.isin(indexed_rows, find_non_first_legs(block.rows)),
         )
-        later_steps = later_of_block(block)
+        later_steps = read_later_steps(block)
         if later_steps is not None:
             positions = later_steps.positions.astype(np.int64)
-            entry_count += self._look_up(later_steps.chain_ids, positions, np.zeros(len(positions), np.bool_))
+            entry_count += self._check_lookups(
+                later_steps.transaction_ids, positions, np.zeros(len(positions), np.bool_)
+            )
         if block.header.end_position <= self._covered:
-            self._in_runs += entry_count
-        is_participant_reversal = (records["kind"] == Kind.REVERSE) & np.isin(steps, _NOT_FIRST)
+            self._expected_run_entries += entry_count
+        is_participant_reversal = (records["kind"] == Kind.REVERSE) & np.isin(steps, _NON_FIRST_STEPS)
         is_dependent = (
-            np.isin(records["kind"], [*FOLLOWERS, Kind.EXPIRE]) & (steps != Step.RESERVE) & ~is_participant_reversal
+            np.isin(records["kind"], [*DEPENDENT_KINDS, Kind.EXPIRE])
+            & (steps != Step.RESERVE)
+            & ~is_participant_reversal
         )
         for row in records[is_dependent]:
             if took_effect(int(row["outcome"])):
-                self._note(row)
+                self._add_dependent(row)
 
     def finish(self) -> None:
         """Compare the dependent totals with the journal, and check that the runs have no extra entries."""
-        stored_count = sum(run.entries for run in self._ids.stored.runs[Family.IDS])
+        stored_count = sum(run.entry_count for run in self._ids.stored_runs.runs[EntryFamily.IDS])
         expect(
-            stored_count == self._in_runs, f"the id runs hold {stored_count} ids, the journal has {self._in_runs} there"
+            stored_count == self._expected_run_entries,
+            f"the id runs hold {stored_count} ids, the journal has {self._expected_run_entries} there",
         )
-        for run in self._ids.stored.runs[Family.FOLLOWED]:
+        for run in self._ids.stored_runs.runs[EntryFamily.FOLLOWED]:
             for run_part in run.parts:
-                is_known = all(transfer_id in self._followed for transfer_id in _names_in(run_part))
+                is_known = all(transfer_id in self._dependent_totals for transfer_id in _read_original_ids(run_part))
                 expect(
                     is_known,
                     f"id run {run.number} has totals for transfers that have no dependent transfer in the journal",
                 )
-        items = list(self._followed.items())
-        for first in range(0, len(items), _IDS_PER_LOOK):
-            batch = items[first : first + _IDS_PER_LOOK]
+        items = list(self._dependent_totals.items())
+        for first in range(0, len(items), _IDS_PER_LOOKUP):
+            batch = items[first : first + _IDS_PER_LOOKUP]
             transfer_ids = np.frombuffer(b"".join(transfer_id for transfer_id, _ in batch), np.uint64).reshape(-1, 2)
             totals, committed = (
-                self._ids.followed(np.array(transfer_ids)),
-                self._ids.committed(np.array(transfer_ids)).tolist(),
+                self._ids.read_dependent_totals(np.array(transfer_ids)),
+                self._ids.read_committed_amounts(np.array(transfer_ids)).tolist(),
             )
             for index, (transfer_id, (reversed_sum, ended)) in enumerate(batch):
                 low, high = (totals.reversed[index] | totals.expired[index]).tolist()
                 same = (low | high << 64, int(totals.ended[index])) == (reversed_sum, ended)
-                same &= self._may_be_committed(transfer_id, committed[index][0] | committed[index][1] << 64)
+                same &= self._is_valid_committed_total(transfer_id, committed[index][0] | committed[index][1] << 64)
                 expect(
                     same,
                     f"the id index's totals for transfer {transfer_id.hex()} do not match its dependent transfers in "
                     "the journal",
                 )
 
-    def _look_up(self, ids: Words, positions: npt.NDArray[np.int64], repeats: npt.NDArray[np.bool_]) -> int:
+    def _check_lookups(self, ids: Words, positions: npt.NDArray[np.int64], may_repeat: npt.NDArray[np.bool_]) -> int:
         """Check that the index finds each id at its position exactly once, and return the number of matching entries.
 
         `may_repeat` marks rows whose id may belong to an earlier row, which then has the only entry.
@@ -126,8 +131,8 @@ class IdCheck:
         indexed_positions = entries[:, 1].astype(np.int64)
         hits = key_indexes[indexed_positions == positions[key_indexes]]
         hit_counts = np.bincount(hits, minlength=len(ids))
-        if (repeats & (hit_counts == 0)).any():
-            earlier = (repeats & (hit_counts == 0))[key_indexes] & (indexed_positions < positions[key_indexes])
+        if (may_repeat & (hit_counts == 0)).any():
+            earlier = (may_repeat & (hit_counts == 0))[key_indexes] & (indexed_positions < positions[key_indexes])
             earlier_positions, index = np.unique(entries[earlier, 1], return_inverse=True)
             same = (self._journal.rows_at(earlier_positions)[index.reshape(-1), :2] == ids[key_indexes[earlier]]).all(
                 axis=1
@@ -135,74 +140,77 @@ class IdCheck:
             hit_counts[key_indexes[earlier][same]] = 1
         if (hit_counts != 1).any():
             position = int(positions[np.flatnonzero(hit_counts != 1)[0]])
-            raise differs(f"the id index does not lead to the journal row at position {position}")
+            raise build_mismatch_error(f"the id index does not lead to the journal row at position {position}")
         return len(hits)
 
-    def _may_be_committed(self, name: bytes, told: int) -> bool:
+    def _is_valid_committed_total(self, reservation_id: bytes, indexed_total: int) -> bool:
         """Return whether `indexed_total` is the sum of a reservation's last few COMMITs.
 
         Early releases did not index committed amounts, so the first COMMITs may be missing.
         """
-        amounts = self._committed.get(name, [])
-        return told in (sum(amounts[first:]) for first in range(len(amounts) + 1))
+        amounts = self._committed.get(reservation_id, [])
+        return indexed_total in (sum(amounts[first:]) for first in range(len(amounts) + 1))
 
-    def _note(self, row: np.void) -> None:
+    def _add_dependent(self, row: np.void) -> None:
         original_id = row["id" if row["kind"] == Kind.EXPIRE else "followed"].tobytes()
-        amount, ended = self._followed.get(original_id, (0, 0))
+        amount, ended = self._dependent_totals.get(original_id, (0, 0))
         moved = int(row["amount_low"]) | int(row["amount_high"]) << 64
         if row["kind"] in (Kind.REVERSE, Kind.EXPIRE):
             amount += moved
         elif row["kind"] == Kind.COMMIT:
             self._committed.setdefault(original_id, []).append(moved)
-        self._followed[original_id] = (amount, max(ended, _ENDINGS[Kind(row["kind"])]))
+        self._dependent_totals[original_id] = (amount, max(ended, _ENDED_BY_KIND[Kind(row["kind"])]))
 
 
-def _names_in(part: MappedWords) -> list[bytes]:
+def _read_original_ids(part: MappedWords) -> list[bytes]:
     """Return the original transfer ids in one part of a `FOLLOWED` run."""
-    width = WIDTH[Family.FOLLOWED]
+    width = ENTRY_WORDS[EntryFamily.FOLLOWED]
     words = np.ctypeslib.as_array((ctypes.c_uint64 * (part.entries * width)).from_address(part.address))
     return [transfer_id.tobytes() for transfer_id in words.reshape(-1, width)[:, 1:3]]
 
 
-def check_checkpoint(checkpoints: Checkpoints, group: int, book: Book) -> None:
+def check_checkpoint(checkpoints: Checkpoints, group: int, book: LedgerState) -> None:
     """Compare the saved checkpoint with a ledger state that was replayed to the checkpoint's position."""
     saved, subject = checkpoints.load(group), f"the checkpoint at position {checkpoints.manifest.next_position}"
     expect(saved.scalars() == book.scalars(), f"{subject} has {saved.scalars()}, the journal gives {book.scalars()}")
     expect(saved.settings == book.settings, f"{subject} has other settings than the journal")
-    expect(saved.places == book.places, f"{subject} has other subscription cursors than the journal")
-    expect(saved.awaited == book.awaited, f"{subject} has another pending cutover than the journal")
+    expect(saved.cursors == book.cursors, f"{subject} has other subscription cursors than the journal")
+    expect(saved.pending_cutover == book.pending_cutover, f"{subject} has another pending cutover than the journal")
     differing = np.flatnonzero((saved.account_rows() != book.account_rows()).any(axis=1))
     if len(differing):
         account_id = book.account_rows()[differing[0], 0:2].tobytes().hex()
-        raise differs(
+        raise build_mismatch_error(
             f"{subject} has another account {account_id} than the journal gives, and {len(differing) - 1} others"
         )
     same_days = (saved.day_ends, saved.zones) == (book.day_ends, book.zones)
-    same = same_days and np.array_equal(saved.allowance_rows(), book.allowance_rows())
+    same = same_days and np.array_equal(saved.velocity_rows(), book.velocity_rows())
     expect(same, f"{subject} has other velocity limits, or other usage of them, than the journal gives")
-    same = np.array_equal(_by_word(saved.open_reservations(), 12), _by_word(book.open_reservations(), 12))
+    same = np.array_equal(_sort_by_word(saved.open_reservations(), 12), _sort_by_word(book.open_reservations(), 12))
     expect(same, f"{subject} has other open reservations than the journal gives")
-    saved_transactions, replayed_transactions = _by_word(saved.open_chains(), 6), _by_word(book.open_chains(), 6)
+    saved_transactions, replayed_transactions = (
+        _sort_by_word(saved.open_transactions(), 6),
+        _sort_by_word(book.open_transactions(), 6),
+    )
     # Earlier releases saved open transactions without their transfer fields, which is also valid.
     if len(saved_transactions) == len(replayed_transactions):
-        replayed_transactions[saved_transactions[:, BODY] == 0, BODY] = 0
+        replayed_transactions[saved_transactions[:, FIELD_HASH] == 0, FIELD_HASH] = 0
     expect(
         np.array_equal(saved_transactions, replayed_transactions),
         f"{subject} has other open cross-group transactions than the journal gives",
     )
 
 
-def _by_word(rows: Words, position_word: int) -> Words:
+def _sort_by_word(rows: Words, position_word: int) -> Words:
     ordered: Words = rows[np.argsort(rows[:, position_word])]
     return ordered
 
 
-def check_views(views: ViewStore, store: Store, book: Book) -> int:
+def check_views(views: ViewStore, store: Store, book: LedgerState) -> int:
     """Rebuild every run of the views and compare it with the stored run. Return the position that the views cover."""
-    manifest = views.manifest()
+    manifest = views.read_manifest()
     _check_origin(manifest, store.journal)
     expected_first = 0
-    with views.reading() as reader:
+    with views.open_reader() as reader:
         for run in manifest.runs:
             expect(run.first_position == expected_first, f"the views have a gap at position {expected_first}")
             _check_run(reader, run, store, book)
@@ -210,30 +218,35 @@ def check_views(views: ViewStore, store: Store, book: Book) -> int:
     return manifest.end_position
 
 
-def _check_origin(manifest: Manifest, journal: Journal) -> None:
+def _check_origin(manifest: ViewsManifest, journal: Journal) -> None:
     if manifest.runs:
-        block = journal.block_of(manifest.log_index)
+        block = journal.block_for_log_index(manifest.log_index)
         same = block is not None and block.header.hash == manifest.hash
         expect(same, "the views were built from another journal (delete them: they are rebuilt automatically)")
 
 
-def _check_run(reader: RunReader, run: RunInfo, store: Store, book: Book) -> None:
+def _check_run(reader: ViewRunReader, run: ViewRunInfo, store: Store, book: LedgerState) -> None:
     subject = f"the views of positions {run.first_position} to {run.end_position - 1}"
-    tail, last_ns = Tail(run.first_position), 0
+    tail, last_ns = ViewsTail(run.first_position), 0
     for block in store.journal.blocks_from(run.first_position):
         if block.header.first_position >= run.end_position:
             break
-        if block.header.rows:
-            expect(tail.append(store.texts.block_as_found(block), book), f"{subject} name an account that is not there")
+        if block.header.row_count:
+            expect(
+                tail.append(store.texts.restore_block_references(block), book),
+                f"{subject} name an account that is not there",
+            )
             last_ns = int(block.rows[-1, 13])
     info, sections = make_run(tail, last_ns)
-    if run.first_booked_ns == NOT_NOTED:
-        info = structs.replace(info, first_booked_ns=NOT_NOTED, last_booked_ns=NOT_NOTED)
-        sections |= dict.fromkeys((section for section in Section if section.name.startswith("BOOKED")), _NONE)
-    if not is_listed(run):
+    if run.first_booked_ns == NOT_RECORDED:
+        info = structs.replace(info, first_booked_ns=NOT_RECORDED, last_booked_ns=NOT_RECORDED)
+        sections |= dict.fromkeys(
+            (section for section in RunSection if section.name.startswith("BOOKED")), _EMPTY_SECTION
+        )
+    if not has_search_index(run):
         info = structs.replace(info, mentions=run.mentions, first_mentioned_ns=run.first_mentioned_ns)
-        sections[Section.MENTIONS] = sections[Section.MENTION_TIMES] = _NONE
+        sections[RunSection.MENTIONS] = sections[RunSection.MENTION_TIMES] = _EMPTY_SECTION
     expect(info == run, f"{subject} are noted as {run}, the journal gives {info}")
     stored = reader.sections(run)
-    for section in Section:
+    for section in RunSection:
         expect(np.array_equal(stored[section], sections[section]), f"{subject} differ in {section.name.lower()}")

@@ -6,19 +6,19 @@ from typing import Final
 import numpy as np
 import numpy.typing as npt
 
-from engine.core.cross_group.states import WHOLE, Judged, State, Step
-from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured
-from engine.core.cross_group.step_responses import AnsweredState
-from engine.core.ledger_state import Book
-from engine.core.log_record import RecordKind, kind_of, version_of
-from engine.core.model.apply_cutover import CutModel
-from engine.core.model.model import Answer
-from engine.core.model.state import Account
-from engine.core.model.steps import Received, StepAnswer, rank_of
-from engine.core.outcomes import EFFECT_MAX, Outcome
+from engine.core.cross_group.states import STEPS_WITH_ALL_LEGS, LegValidation, State, Step
+from engine.core.cross_group.step_record import STEP_AMOUNT, StepRecord, measured_step_mask
+from engine.core.cross_group.step_responses import ReportedState
+from engine.core.ledger_state import LedgerState
+from engine.core.log_record import RecordKind, read_format_version, read_record_kind
+from engine.core.model.apply_cutover import CutoverModel
+from engine.core.model.model import ModelBatchResult
+from engine.core.model.state import ModelAccount
+from engine.core.model.steps import DecodedStep, ModelStepResult, find_precedence_rank
+from engine.core.outcomes import EFFECTIVE_OUTCOME_MAX, Outcome
 from engine.core.record_objects import Event, unpack
 from engine.core.records import (
-    ACCOUNT,
+    ACCOUNT_DTYPE,
     AMOUNT_ALL,
     LEG_SHIFT,
     RECORD_BYTES,
@@ -26,23 +26,23 @@ from engine.core.records import (
     Flag,
     Kind,
     Words,
-    outcomes_of,
+    extract_outcomes,
 )
 from engine.core.settings import decode_settings
 from engine.core.settings_change import decode_change
 from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import LEG_MASK, steps_of_block
-from engine.storage.verify.report import differs, expect
+from engine.storage.journal.step_rows import LEG_MASK, decode_block_steps
+from engine.storage.verify.report import build_mismatch_error, expect
 
 _AMOUNT_BITS: Final = 64
-_LOW: Final = (1 << _AMOUNT_BITS) - 1
-_SHORT_ELSEWHERE: Final = np.array([Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED], np.uint64)
-_BALANCES: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
-_SENT: Final = np.uint64(0xFFFFFFFF)
+_LOW_WORD_MASK: Final = (1 << _AMOUNT_BITS) - 1
+_UNDERFUNDED_OUTCOMES: Final = np.array([Outcome.INSUFFICIENT_FUNDS, Outcome.CREDIT_LIMIT_EXCEEDED], np.uint64)
+_BALANCING_FLAGS: Final = (Flag.BALANCING_DEBIT, Flag.BALANCING_CREDIT)
+_CALLER_BITS_MASK: Final = np.uint64(0xFFFFFFFF)
 """Mask for the bits of a row's last word that the caller supplies: code, kind and flags."""
 
 
-class _Rules(CutModel):
+class _VerificationModel(CutoverModel):
     """The reference model, extended to check refusals of balancing transfers whose amount another group determined.
 
     For such a refusal, the journal keeps only the requested amount. The refusal is accepted if some amount up to the
@@ -52,52 +52,57 @@ class _Rules(CutModel):
     refusals: Mapping[bytes, int] = {}
     """The stored refusal outcomes of the block being checked, keyed by transfer id."""
 
-    def _judge(self, received: Received) -> Judged | AnsweredState:
-        validate, leg = super()._judge, received.legs[0]
-        validation, stored_outcome = validate(received), self.refusals.get(leg.event.id, 0)
-        remote_flags = (flag for flag, group in zip(_BALANCES, leg.side, strict=True) if group != self.group)
+    def _check_legs(self, decoded_step: DecodedStep) -> LegValidation | ReportedState:
+        validate, leg = super()._check_legs, decoded_step.legs[0]
+        validation, stored_outcome = validate(decoded_step), self.refusals.get(leg.event.id, 0)
+        remote_flags = (flag for flag, group in zip(_BALANCING_FLAGS, leg.side, strict=True) if group != self.group)
         is_amount_unknown = leg.event.kind == Kind.POST and any(leg.event.flags & flag for flag in remote_flags)
-        if received.step is not Step.DECIDE or not is_amount_unknown or not stored_outcome:
+        if decoded_step.step is not Step.DECIDE or not is_amount_unknown or not stored_outcome:
             return validation
 
-        def comes_earlier(one: Judged | AnsweredState) -> bool:
-            return isinstance(one, Judged) and one.reason != 0 and rank_of(one.reason) < rank_of(stored_outcome)
+        def comes_earlier(candidate: LegValidation | ReportedState) -> bool:
+            return (
+                isinstance(candidate, LegValidation)
+                and candidate.reason != 0
+                and find_precedence_rank(candidate.reason) < find_precedence_rank(stored_outcome)
+            )
 
         low, high = 0, leg.amount if comes_earlier(validation) else 0
         while high - low > 1:
             middle = (low + high) // 2
-            tried = validate(received._replace(legs=[leg._replace(amount=middle)]))
+            tried = validate(decoded_step._replace(legs=[leg._replace(amount=middle)]))
             low, high, validation = (low, middle, validation) if comes_earlier(tried) else (middle, high, tried)
         return validation
 
 
-class Outcomes:
+class OutcomeChecker:
     """Replays journal blocks through the reference model, and finally compares the model's state with the
     ledger state.
     """
 
-    def __init__(self, group: int, becomes: tuple[int, ...] = ()) -> None:
+    def __init__(self, group: int, later_groups: tuple[int, ...] = ()) -> None:
         """Start with an empty model. `later_groups` has the meaning of `StoreRole.becomes`."""
-        self._model = _Rules(group, becomes=becomes)
+        self._model = _VerificationModel(group, future_groups=later_groups)
 
-    def judge(self, block: Block) -> None:
+    def check_block(self, block: Block) -> None:
         """Check one block against the model. Raises `EngineStopped(CHECK_FAILED)` for the first row that differs."""
-        expected, extra = self._answer(block)
+        expected, extra = self._apply_to_model(block)
         header = block.header
         if expected.timestamp_ns != header.timestamp_ns:
-            raise differs(
+            raise build_mismatch_error(
                 f"the block at position {header.first_position} was applied at another time than its rows say"
             )
         packed = block.rows.tobytes()
         if b"".join(expected.rows) != packed:
-            _explain(block, expected, packed)
-        requested = dict(zip(block.requested_index.tolist(), _amounts(block), strict=True))
+            _raise_first_difference(block, expected, packed)
+        requested = dict(zip(block.requested_index.tolist(), _read_requested_amounts(block), strict=True))
         expect(
-            requested == expected.asked, f"the block at position {header.first_position} keeps other requested amounts"
+            requested == expected.requested_amounts,
+            f"the block at position {header.first_position} keeps other requested amounts",
         )
         expect(extra == block.extra, f"the block at position {header.first_position} keeps other steps than the rules")
 
-    def compare(self, book: Book) -> None:
+    def compare_final_state(self, book: LedgerState) -> None:
         """Compare the model's accounts, velocity limits, open reservations and open transactions with the
         ledger state.
         """
@@ -106,68 +111,70 @@ class Outcomes:
             len(model.accounts) == book.account_count,
             "the ledger state has another number of accounts than the rules give",
         )
-        rows = book.account_rows().reshape(-1).view(ACCOUNT)
+        rows = book.account_rows().reshape(-1).view(ACCOUNT_DTYPE)
         row_by_id = {stored_id: number for number, stored_id in enumerate(model.accounts)}
         for number, (row, (stored_id, account)) in enumerate(zip(rows, model.accounts.items(), strict=True)):
-            partner = row_by_id[account.partner] + 1 if account.partner else account.pair
+            partner = row_by_id[account.partner] + 1 if account.partner else account.velocity_pair_number
             expect(
                 _account_fields(row) == _model_fields(stored_id, account, partner),
                 f"account {stored_id.hex()}, row {number}, differs",
             )
-        same = book.allowance_rows().tolist() == model.allowance_rows()
+        same = book.velocity_rows().tolist() == model.velocity_rows()
         expect(same, "the velocity limits, or their usage, differ from what the rules give")
         expected_reservations = {
             stored.event.id: stored.remaining for stored in model.history.values() if stored.is_open
         }
-        actual_reservations = {row[0:2].tobytes(): _amount(row[6], row[7]) for row in book.open_reservations()}
+        actual_reservations = {row[0:2].tobytes(): _words_to_amount(row[6], row[7]) for row in book.open_reservations()}
         expect(
             expected_reservations == actual_reservations, "the open reservations differ from those that the rules give"
         )
         prepared = {stored_id: state for stored_id, state in model.states.items() if state.state is State.RESERVED}
-        actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in book.open_chains()}
-        digests = {stored_id: state.chain.digest for stored_id, state in prepared.items()}
+        actual_digests = {row[0:2].tobytes(): row[2:4].tobytes() for row in book.open_transactions()}
+        digests = {stored_id: state.transaction.digest for stored_id, state in prepared.items()}
         expect(digests == actual_digests, "the open cross-group transactions differ from those that the rules give")
 
-    def _answer(self, block: Block) -> tuple[Answer | StepAnswer, bytes]:
+    def _apply_to_model(self, block: Block) -> tuple[ModelBatchResult | ModelStepResult, bytes]:
         """Apply a block's requests to the model, and return its result and the extra section that the block should
         have.
         """
-        time_ns, self._model.rules = block.header.timestamp_ns, version_of(block.preamble)
-        if block.extra and kind_of(block.preamble) == RecordKind.SETTINGS:
+        time_ns, self._model.rules = block.header.timestamp_ns, read_format_version(block.preamble)
+        if block.extra and read_record_kind(block.preamble) == RecordKind.SETTINGS:
             return self._model.apply_settings(decode_settings(block.extra), time_ns), block.extra
-        if kind_of(block.preamble) == RecordKind.CHANGE:
+        if read_record_kind(block.preamble) == RecordKind.CHANGE:
             return self._model.apply_change(decode_change(block.extra), time_ns), block.extra
-        if kind_of(block.preamble) == RecordKind.TEXTS:
-            return self._model.pass_time(time_ns), block.extra
-        steps = steps_of_block(block)
+        if read_record_kind(block.preamble) == RecordKind.TEXTS:
+            return self._model.advance_time(time_ns), block.extra
+        steps = decode_block_steps(block)
         if steps is not None:
-            refused = steps.rows[outcomes_of(steps.rows[:, 15]) > EFFECT_MAX]
+            refused = steps.rows[extract_outcomes(steps.rows[:, 15]) > EFFECTIVE_OUTCOME_MAX]
             self._model.refusals = {event.id: event.outcome for event in unpack(refused.tobytes())}
-            step_result = self._model.apply_steps(self._with_buckets(_as_sent(block, steps), block), time_ns)
+            step_result = self._model.apply_steps(
+                self._add_bucket_amounts(_restore_logged_steps(block, steps), block), time_ns
+            )
             _check_digests(block, steps, step_result)
             return step_result, step_result.extra
-        chains, conflicting_chains = _units(block)
-        return self._model.apply_units(chains, time_ns, conflicting_chains), b""
+        chains, conflicting_chains = _group_into_chains(block)
+        return self._model.apply_chains(chains, time_ns, conflicting_chains), b""
 
-    def _with_buckets(self, steps: StepRecord, block: Block) -> StepRecord:
+    def _add_bucket_amounts(self, steps: StepRecord, block: Block) -> StepRecord:
         """Return the steps with the amounts added that refused balancing transfers found in this group's buckets.
 
         The journal keeps only the requested amount, for which the bucket would be underfunded. The engine validated the
         transfer anyway once no other bucket had funds, using the amount that was available here.
         """
-        outcomes = outcomes_of(block.rows[len(block.rows) - len(steps.rows) :, 15])
+        outcomes = extract_outcomes(block.rows[len(block.rows) - len(steps.rows) :, 15])
         has_reported_amount = np.repeat(
-            (steps.steps["step"] == Step.DECIDE) | measured(steps.steps), steps.steps["rows"]
+            (steps.steps["step"] == Step.DECIDE) | measured_step_mask(steps.steps), steps.steps["rows"]
         )
         rows_with_amounts, available_by_row = set(steps.amounts["row"].tolist()), dict[int, int]()
-        for row in np.flatnonzero(has_reported_amount & (outcomes > EFFECT_MAX)).tolist():
+        for row in np.flatnonzero(has_reported_amount & (outcomes > EFFECTIVE_OUTCOME_MAX)).tolist():
             (event,) = unpack(steps.rows[row].tobytes())
-            available = self._left_in_buckets(event, steps.sides[row].tolist())
+            available = self._available_in_buckets(event, steps.sides[row].tolist())
             if row not in rows_with_amounts and available is not None and available < event.amount:
                 available_by_row[row] = available
-        return steps._replace(amounts=_with_amounts(steps.amounts, available_by_row))
+        return steps._replace(amounts=_add_amounts(steps.amounts, available_by_row))
 
-    def _left_in_buckets(self, event: Event, side: list[int]) -> int | None:
+    def _available_in_buckets(self, event: Event, side: list[int]) -> int | None:
         """Return the amount that a balancing transfer can move in this group's split accounts, or None for other
         transfers.
         """
@@ -183,10 +190,10 @@ class Outcomes:
         return min(available, default=None)
 
 
-def _check_digests(block: Block, steps: StepRecord, judged: StepAnswer) -> None:
+def _check_digests(block: Block, steps: StepRecord, expected: ModelStepResult) -> None:
     """Check that each step's digest matches its transfers and plan, because participants trust that digest."""
-    for step, response in zip(steps.steps, judged.answers, strict=True):
-        digest = b"" if response.logged is None else response.logged.chain.digest
+    for step, response in zip(steps.steps, expected.responses, strict=True):
+        digest = b"" if response.logged is None else response.logged.transaction.digest
         transaction_id = step["chain_id"].tobytes().hex()
         subject = f"the block at position {block.header.first_position}"
         expect(
@@ -195,48 +202,50 @@ def _check_digests(block: Block, steps: StepRecord, judged: StepAnswer) -> None:
         )
 
 
-def _as_sent(block: Block, steps: StepRecord) -> StepRecord:
+def _restore_logged_steps(block: Block, steps: StepRecord) -> StepRecord:
     """Return the steps as they were in the log: with the requested amounts, and without timestamps or outcomes."""
     rows = steps.rows.copy()
-    rows[:, 6:8] = block.requested()[len(block.rows) - len(rows) :]
+    rows[:, 6:8] = block.requested_amounts()[len(block.rows) - len(rows) :]
     rows[:, 13] = 0
-    has_all_legs = np.repeat(np.isin(steps.steps["step"], [int(step) for step in WHOLE]), steps.steps["rows"])
+    has_all_legs = np.repeat(
+        np.isin(steps.steps["step"], [int(step) for step in STEPS_WITH_ALL_LEGS]), steps.steps["rows"]
+    )
     leg = np.where(has_all_legs, np.uint64(0), (rows[:, 15] >> LEG_SHIFT) & LEG_MASK)
-    outcomes = outcomes_of(rows[:, 15])
-    rows[:, 15] = (rows[:, 15] & _SENT) | leg << LEG_SHIFT
-    return steps._replace(rows=rows, amounts=_amounts_sent(steps, rows, outcomes))
+    outcomes = extract_outcomes(rows[:, 15])
+    rows[:, 15] = (rows[:, 15] & _CALLER_BITS_MASK) | leg << LEG_SHIFT
+    return steps._replace(rows=rows, amounts=_restore_logged_amounts(steps, rows, outcomes))
 
 
-def _amounts_sent(steps: StepRecord, rows: Words, outcomes: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
+def _restore_logged_amounts(steps: StepRecord, rows: Words, outcomes: npt.NDArray[np.uint64]) -> npt.NDArray[np.void]:
     """Return the amounts that were sent along with the steps' rows.
 
     If a transfer was refused because another group had prepared too little, the journal does not keep that amount. Zero
     is substituted, because it produces the same refusal.
     """
     is_decide_row = np.repeat(steps.steps["step"] == Step.DECIDE, steps.steps["rows"])
-    underfunded_rows = np.flatnonzero(is_decide_row & np.isin(outcomes, _SHORT_ELSEWHERE))
+    underfunded_rows = np.flatnonzero(is_decide_row & np.isin(outcomes, _UNDERFUNDED_OUTCOMES))
     coordinators = np.repeat(steps.steps["decider"], steps.steps["rows"])
     zeroed_rows = [
         row
         for row in underfunded_rows.tolist()
         if _is_measured_elsewhere(rows[row], steps.sides[row].tolist(), coordinators[row])
     ]
-    return _with_amounts(steps.amounts, dict.fromkeys(zeroed_rows, 0))
+    return _add_amounts(steps.amounts, dict.fromkeys(zeroed_rows, 0))
 
 
-def _with_amounts(amounts: npt.NDArray[np.void], told: Mapping[int, int]) -> npt.NDArray[np.void]:
+def _add_amounts(amounts: npt.NDArray[np.void], amount_by_row: Mapping[int, int]) -> npt.NDArray[np.void]:
     """Return the steps' amounts with entries added for more rows, sorted by row."""
-    if not told:
+    if not amount_by_row:
         return amounts
-    added = np.zeros(len(told), STEP_AMOUNT)
-    added["row"] = list(told)
-    added["amount_low"] = [amount & _LOW for amount in told.values()]
-    added["amount_high"] = [amount >> _AMOUNT_BITS for amount in told.values()]
+    added = np.zeros(len(amount_by_row), STEP_AMOUNT)
+    added["row"] = list(amount_by_row)
+    added["amount_low"] = [amount & _LOW_WORD_MASK for amount in amount_by_row.values()]
+    added["amount_high"] = [amount >> _AMOUNT_BITS for amount in amount_by_row.values()]
     joined = np.concatenate((amounts, added))
     return joined[np.argsort(joined["row"], kind="stable")]
 
 
-def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], decider: int) -> bool:
+def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], coordinator: int) -> bool:
     """Return whether the coordinator decides a transfer's amount while another group determines how much is
     available.
     """
@@ -244,17 +253,17 @@ def _is_measured_elsewhere(row: npt.NDArray[np.uint64], side: list[int], decider
     if event.kind == Kind.REVERSE:
         return event.amount == AMOUNT_ALL
     is_balancing_credit = event.flags & (Flag.BALANCING_DEBIT | Flag.BALANCING_CREDIT) == Flag.BALANCING_CREDIT
-    return event.kind == Kind.POST and is_balancing_credit and side[0] != side[1] == decider
+    return event.kind == Kind.POST and is_balancing_credit and side[0] != side[1] == coordinator
 
 
-def _units(block: Block) -> tuple[list[list[Event]], set[int]]:
+def _group_into_chains(block: Block) -> tuple[list[list[Event]], set[int]]:
     """Return a block's requests grouped into chains, and the indexes of the chains that reused a stored id.
 
     A chain that reused an id is recognized by having only CHAIN_FAILED legs.
     """
     chains: list[list[Event]] = []
     conflicting_chains: set[int] = set()
-    for row, requested in zip(unpack(block.rows.tobytes()), block.requested().tolist(), strict=True):
+    for row, requested in zip(unpack(block.rows.tobytes()), block.requested_amounts().tolist(), strict=True):
         if row.kind == Kind.EXPIRE:
             continue
         if row.leg == 0:
@@ -267,45 +276,46 @@ def _units(block: Block) -> tuple[list[list[Event]], set[int]]:
     return chains, conflicting_chains
 
 
-def _explain(block: Block, answer: Answer | StepAnswer, packed: bytes) -> None:
+def _raise_first_difference(block: Block, expected: ModelBatchResult | ModelStepResult, packed: bytes) -> None:
     """Raise `EngineStopped(CHECK_FAILED)` describing the first row that differs from the model's result."""
     stored = [packed[offset : offset + RECORD_BYTES] for offset in range(0, len(packed), RECORD_BYTES)]
-    for number, (stored_row, expected_row) in enumerate(zip(stored, answer.rows, strict=False)):
+    for number, (stored_row, expected_row) in enumerate(zip(stored, expected.rows, strict=False)):
         if stored_row != expected_row:
             position = block.header.first_position + number
             ((row), (expected_event)) = (*unpack(stored_row), *unpack(expected_row))
             field = next(name for name in Event._fields if getattr(row, name) != getattr(expected_event, name))
-            raise differs(
+            raise build_mismatch_error(
                 f"the journal row at position {position} has {field} {getattr(row, field)!r}, the rules give "
                 f"{getattr(expected_event, field)!r}"
             )
-    raise differs(
-        f"the block at position {block.header.first_position} has {len(stored)} rows, the rules give {len(answer.rows)}"
+    raise build_mismatch_error(
+        f"the block at position {block.header.first_position} has {len(stored)} rows, the rules give "
+        f"{len(expected.rows)}"
     )
 
 
-def _amounts(block: Block) -> list[int]:
+def _read_requested_amounts(block: Block) -> list[int]:
     return [low | high << _AMOUNT_BITS for low, high in block.requested_amount.tolist()]
 
 
-def _amount(low: np.uint64, high: np.uint64) -> int:
+def _words_to_amount(low: np.uint64, high: np.uint64) -> int:
     return int(low) | int(high) << _AMOUNT_BITS
 
 
 def _account_fields(row: np.void) -> tuple[object, ...]:
     """Return the fields of an account row in the order that `_model_fields` uses."""
     sides = ("debits_posted", "credits_posted", "debits_reserved", "credits_reserved", "overdraft")
-    amounts = (_amount(row[f"{side}_low"], row[f"{side}_high"]) for side in sides)
+    amounts = (_words_to_amount(row[f"{side}_low"], row[f"{side}_high"]) for side in sides)
     names = ("created_at", "ledger", "version", "code", "flags", "partner", "position")
     numbers = (int(row[name]) for name in names)
     return (row["id"].tobytes(), *amounts, *numbers)
 
 
-def _model_fields(name: bytes, account: Account, partner: int) -> tuple[object, ...]:
-    limit = account.given_back if account.flags & AccountFlag.SHARE else account.overdraft
+def _model_fields(account_id: bytes, account: ModelAccount, partner: int) -> tuple[object, ...]:
+    limit = account.returned_total if account.flags & AccountFlag.SHARE else account.overdraft
     created = account.created
     return (
-        name,
+        account_id,
         *(*account.counters, limit),
         *(created.timestamp, account.ledger, account.version, account.code, account.flags, partner, created.position),
     )

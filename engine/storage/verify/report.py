@@ -3,21 +3,21 @@
 from typing import NamedTuple
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.journal.journal import Head
+from engine.storage.journal.journal import JournalHead
 from engine.storage.sums.audit import TransitBalance, TrialBalance
 
 
-class Noted(NamedTuple):
+class AuditedHead(NamedTuple):
     """A log index and state hash that an auditor recorded earlier. The journal must still contain them."""
 
     log_index: int
     hash: bytes
 
 
-class Report(NamedTuple):
+class VerificationReport(NamedTuple):
     """The summary of a data folder that passed verification. A failed verification raises an error instead."""
 
-    head: Head
+    head: JournalHead
     blocks: int
     accounts: int
     open_reservations: int
@@ -39,7 +39,7 @@ class Report(NamedTuple):
     """
     elapsed_s: float
 
-    def sentence(self) -> str:
+    def format_summary(self) -> str:
         """Format the summary as one line of output."""
         checked = (
             "all outcomes checked against the rules" if self.outcomes_judged else "replayed (outcomes not checked)"
@@ -52,12 +52,12 @@ class Report(NamedTuple):
         )
 
 
-def differs(what: str) -> EngineStopped:
+def build_mismatch_error(problem: str) -> EngineStopped:
     """Build the `CHECK_FAILED` error for data that is intact but contradicts the rules or the journal."""
-    return EngineStopped(ExitCode.CHECK_FAILED, f"{what}: keep this folder for the inquiry and replace the replica")
+    return EngineStopped(ExitCode.CHECK_FAILED, f"{problem}: keep this folder for the inquiry and replace the replica")
 
 
-def expect(condition: bool, what: str) -> None:
+def expect(condition: bool, problem: str) -> None:
     """Raise `EngineStopped(CHECK_FAILED)` describing `problem`, unless `condition` holds."""
     if not condition:
-        raise differs(what)
+        raise build_mismatch_error(problem)

@@ -9,14 +9,14 @@ import numpy.typing as npt
 
 from engine.core.records import Words
 from engine.storage.views.run import U64Array
-from engine.storage.views.run_store import RunInfo
-from engine.storage.views.search_index import Mentions
+from engine.storage.views.run_store import ViewRunInfo
+from engine.storage.views.search_index import SearchEntries
 from engine.storage.views.tail import Movements
 
 TIME_MAX: Final = (1 << 64) - 1
 
 
-class Basis(IntEnum):
+class StatementBasis(IntEnum):
     """Selects the time that orders and bounds a statement. The values match the protobuf API."""
 
     BOOKED = 1
@@ -25,7 +25,7 @@ class Basis(IntEnum):
     """Order by `effective_at`, the value date, or by `timestamp` for a transfer without one."""
 
 
-class Covered(NamedTuple):
+class ViewsProgress(NamedTuple):
     """Marks how much of the journal the views have indexed."""
 
     log_index: int = 0
@@ -35,14 +35,14 @@ class Covered(NamedTuple):
     """The timestamp of the last indexed row."""
 
 
-class Posted(NamedTuple):
+class SideTotals(NamedTuple):
     """An account's total debits and credits, in minor units."""
 
     debits: int = 0
     credits: int = 0
 
 
-class Resume(NamedTuple):
+class StatementCursor(NamedTuple):
     """The cursor for a statement's next page: the last line returned and the running totals after it.
 
     Pages have no gaps or repeats, whatever is booked between two requests.
@@ -55,23 +55,25 @@ class Resume(NamedTuple):
 
     They were booked after the first page, and might sort before it.
     """
-    posted: Posted
+    posted: SideTotals
 
     def pack(self) -> bytes:
         """Encode the cursor for a page token, which the service seals."""
         sums = (self.posted.debits.to_bytes(16, "little"), self.posted.credits.to_bytes(16, "little"))
-        return _RESUME.pack(self.time_ns, self.position, self.end_position, *sums)
+        return _CURSOR_STRUCT.pack(self.time_ns, self.position, self.end_position, *sums)
 
     @classmethod
-    def unpack(cls, data: bytes) -> "Resume":
+    def unpack(cls, data: bytes) -> "StatementCursor":
         """Decode a cursor that `pack` encoded. Raises `ValueError` if the length is wrong."""
-        if len(data) != _RESUME.size:
-            raise ValueError(f"a statement cursor must have {_RESUME.size} bytes; got {len(data)}")
-        time_ns, position, end, debits, credits_ = _RESUME.unpack(data)
-        return cls(time_ns, position, end, Posted(int.from_bytes(debits, "little"), int.from_bytes(credits_, "little")))
+        if len(data) != _CURSOR_STRUCT.size:
+            raise ValueError(f"a statement cursor must have {_CURSOR_STRUCT.size} bytes; got {len(data)}")
+        time_ns, position, end, debits, credits_ = _CURSOR_STRUCT.unpack(data)
+        return cls(
+            time_ns, position, end, SideTotals(int.from_bytes(debits, "little"), int.from_bytes(credits_, "little"))
+        )
 
 
-class Page(NamedTuple):
+class StatementPage(NamedTuple):
     """One page of a statement, with n lines ordered by the basis's time and then by journal position."""
 
     rows: Words
@@ -82,24 +84,24 @@ class Page(NamedTuple):
     """Shape (n,): whether the line debits the account. A REVERSE debits the account that its original credited."""
     posted: Words
     """Shape (n, 4): the account's total debits and credits after each line, each as a low and a high word."""
-    resume: Resume | None
+    next_cursor: StatementCursor | None
     """The cursor for the next page, or None if this is the last page."""
-    covered: Covered
+    covered: ViewsProgress
 
 
-class Seen(NamedTuple):
+class ViewsSnapshot(NamedTuple):
     """A consistent snapshot of the views' runs and tail, for answering one query."""
 
-    runs: tuple[RunInfo, ...]
+    runs: tuple[ViewRunInfo, ...]
     tail: Movements
-    mentions: Mentions
+    search_entries: SearchEntries
     """The search index entries of the tail."""
     tail_position: int
     tail_first_ns: int
     """A lower bound on the booking times in the tail."""
-    covered: Covered
+    covered: ViewsProgress
 
-    def told_from(self, position: int) -> "Seen":
+    def from_position(self, position: int) -> "ViewsSnapshot":
         """Return the part of the snapshot from `position` on, which must be the position of a cutover.
 
         No run spans a cutover, and neither does the tail once the views have passed it.
@@ -107,26 +109,26 @@ class Seen(NamedTuple):
         runs = tuple(run for run in self.runs if run.first_position >= position)
         if self.tail_position >= position:
             return self._replace(runs=runs)
-        mentions = Mentions._make(column[:0] for column in self.mentions)
-        return self._replace(runs=runs, tail=self.tail.first(0), mentions=mentions)
+        mentions = SearchEntries._make(column[:0] for column in self.search_entries)
+        return self._replace(runs=runs, tail=self.tail.first(0), search_entries=mentions)
 
 
-class Asked(NamedTuple):
+class StatementQuery(NamedTuple):
     """A request for one page of an account's statement, covering times from `from_ns` up to but excluding `to_ns`."""
 
     account: int
     """The account's row in the account table."""
-    basis: Basis
+    basis: StatementBasis
     from_ns: int
     to_ns: int
     limit: int
-    resume: Resume | None
+    cursor: StatementCursor | None
 
 
-_RESUME: Final = struct.Struct("<QQQ16s16s")
+_CURSOR_STRUCT: Final = struct.Struct("<QQQ16s16s")
 
 
-def posted_of(words: U64Array) -> Posted:
+def decode_side_totals(words: U64Array) -> SideTotals:
     """Decode stored totals, which are debits and credits as a low and a high word each."""
     low, high, credits_low, credits_high = (int(word) for word in words)
-    return Posted(low + (high << 64), credits_low + (credits_high << 64))
+    return SideTotals(low + (high << 64), credits_low + (credits_high << 64))

@@ -25,8 +25,8 @@ import numpy.typing as npt
 from engine.core.kernel.tables import prefetch
 from engine.core.kernel.u128 import ONE, ZERO
 from engine.core.records import Words
-from engine.storage.jit import HALF, SHIFT_32, entry, helper
-from engine.storage.read_ahead import fetched
+from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry, helper
+from engine.storage.read_ahead import preload_if_small
 from engine.storage.views.tail import Movements
 
 SUMMED_ENTRIES_MIN: Final = 16
@@ -36,7 +36,7 @@ U32Array = npt.NDArray[np.uint32]
 U64Array = npt.NDArray[np.uint64]
 
 
-class Section(IntEnum):
+class RunSection(IntEnum):
     """The arrays that make up a view run, each one LMDB value.
 
     The values are stored, so append members and never renumber.
@@ -67,13 +67,13 @@ class Section(IntEnum):
     MENTION_TIMES = 32
 
 
-JOURNAL: Final = 0
-VALUE: Final = Section.VALUE_ACCOUNTS - Section.ACCOUNTS
-BOOKED: Final = Section.BOOKED_ACCOUNTS - Section.ACCOUNTS
+JOURNAL_ORDER: Final = 0
+VALUE_ORDER: Final = RunSection.VALUE_ACCOUNTS - RunSection.ACCOUNTS
+BOOKED_ORDER: Final = RunSection.BOOKED_ACCOUNTS - RunSection.ACCOUNTS
 """Offset that turns one of the first six sections into its counterpart in booked order."""
-_TIMES: Final = Section.VALUE_TIMES - VALUE
+_TIMES_SECTION: Final = RunSection.VALUE_TIMES - VALUE_ORDER
 
-Sections: TypeAlias = dict[Section, npt.NDArray[Any]]
+RunSections: TypeAlias = dict[RunSection, npt.NDArray[Any]]
 """The arrays of one run by section. Sums, times and the search index are u64, and the other sections are u32."""
 
 
@@ -90,58 +90,60 @@ class AccountEntries(NamedTuple):
     """Shape (c,): the ascending booking or value times of the entries. Empty for journal order."""
 
 
-def build_run(movements: Movements, rest: Callable[[], None] = lambda: None) -> Sections:
+def build_run(movements: Movements, pause: Callable[[], None] = lambda: None) -> RunSections:
     """Build a run's entry and sum sections from its movements.
 
     `pause` is called between steps to yield the processor.
     """
-    keys = _by_account(movements, rest)
-    sections = _sections(keys, movements, JOURNAL)
-    rest()
+    keys = _sort_by_account(movements, pause)
+    sections = _build_sections(keys, movements, JOURNAL_ORDER)
+    pause()
     for order, order_times, is_reordered in (
-        (VALUE, movements.value_ns, movements.dated),
-        (BOOKED, movements.booked_ns, movements.late),
+        (VALUE_ORDER, movements.value_ns, movements.dated),
+        (BOOKED_ORDER, movements.booked_ns, movements.late),
     ):
-        selected_keys = keys[_of_accounts_with(is_reordered, keys, movements)] if is_reordered.any() else keys[:0]
-        in_order, times = _by_time(selected_keys, order_times[_movement_of(selected_keys)])
-        sections |= _sections(in_order, movements, order)
-        sections[Section(_TIMES + order)] = times
+        selected_keys = (
+            keys[_select_reordered_accounts(is_reordered, keys, movements)] if is_reordered.any() else keys[:0]
+        )
+        in_order, times = _sort_by_time(selected_keys, order_times[_movement_indexes(selected_keys)])
+        sections |= _build_sections(in_order, movements, order)
+        sections[RunSection(_TIMES_SECTION + order)] = times
     return sections
 
 
-def entries_of(sections: Sections, account: int, order: int) -> AccountEntries:
+def find_account_entries(sections: RunSections, account: int, order: int) -> AccountEntries:
     """Return views of one account's entries in one order.
 
     The result is empty if the account has no list in that order.
     """
-    start, end = _range_of(sections, Section.ACCOUNTS + order, account)
-    first, last = _range_of(sections, Section.SUM_ACCOUNTS + order, account)
-    times = sections[Section(_TIMES + order)][start:end] if order != JOURNAL else _NO_TIMES
-    sums = sections[Section(Section.SUMS + order)].reshape(-1, 4)[first:last]
-    return AccountEntries(sections[Section(Section.ENTRIES + order)][start:end], sums, times)
+    start, end = _find_account_range(sections, RunSection.ACCOUNTS + order, account)
+    first, last = _find_account_range(sections, RunSection.SUM_ACCOUNTS + order, account)
+    times = sections[RunSection(_TIMES_SECTION + order)][start:end] if order != JOURNAL_ORDER else _NO_TIMES
+    sums = sections[RunSection(RunSection.SUMS + order)].reshape(-1, 4)[first:last]
+    return AccountEntries(sections[RunSection(RunSection.ENTRIES + order)][start:end], sums, times)
 
 
-def _range_of(sections: Sections, accounts_section: int, account: int) -> tuple[int, int]:
-    accounts, starts = sections[Section(accounts_section)], sections[Section(accounts_section + 1)]
+def _find_account_range(sections: RunSections, accounts_section: int, account: int) -> tuple[int, int]:
+    accounts, starts = sections[RunSection(accounts_section)], sections[RunSection(accounts_section + 1)]
     index = int(accounts.searchsorted(np.uint32(account)))
     if index == len(accounts) or accounts[index] != account:
         return 0, 0
-    start, end = fetched(starts[index : index + 2]).tolist()
+    start, end = preload_if_small(starts[index : index + 2]).tolist()
     return start, end
 
 
-_AHEAD: Final = 24
+_PREFETCH_DISTANCE: Final = 24
 """Number of entries by which the prefetch of an amount runs ahead of the summing."""
 _DIGIT_BITS: Final = 11
 _DIGIT_MASK: Final = np.uint64((1 << _DIGIT_BITS) - 1)
 _NO_TIMES: Final = np.empty(0, np.uint64)
-_MOVES_AN_ENTRY: Final = 8
+_MOVES_PER_ENTRY: Final = 8
 _MOVES_MIN: Final = 64
-_SORTED_APART_MAX: Final = 1024
+_INDIVIDUALLY_SORTED_MAX: Final = 1024
 """Maximum number of accounts in a run that are sorted individually. With more, all entries are sorted at once."""
 
 
-def _by_account(movements: Movements, rest: Callable[[], None]) -> U64Array:
+def _sort_by_account(movements: Movements, pause: Callable[[], None]) -> U64Array:
     """Return one sort key per entry, shape (2n,), ordered by account and then by position.
 
     `_build_sections` describes the key.
@@ -151,13 +153,13 @@ def _by_account(movements: Movements, rest: Callable[[], None]) -> U64Array:
     _make_keys(movements.debited, movements.credited, keys)
     account_row_limit = 1 + int(max(movements.debited.max(), movements.credited.max())) if count else 0
     for digit in range(-(-account_row_limit.bit_length() // _DIGIT_BITS)):
-        rest()
+        pause()
         _sort_by_digit(keys, np.uint64(32 + digit * _DIGIT_BITS), np.zeros(1 << _DIGIT_BITS, np.int64), spare)
         keys, spare = spare, keys
     return keys
 
 
-def _by_time(keys: U64Array, times: U64Array) -> tuple[U64Array, U64Array]:
+def _sort_by_time(keys: U64Array, times: U64Array) -> tuple[U64Array, U64Array]:
     """Sort each account's entries by time, keeping journal order for equal times. Return the keys and their times.
 
     Insertion sort handles most accounts, because another group's decision is only milliseconds late. Very busy
@@ -165,8 +167,8 @@ def _by_time(keys: U64Array, times: U64Array) -> tuple[U64Array, U64Array]:
     widely, all entries are sorted at once.
     """
     sorted_keys, sorted_times = keys.copy(), times.copy()
-    unsorted_ranges = np.empty((_SORTED_APART_MAX, 2), np.int64)
-    unsorted_count = _insert_by_time(sorted_keys, sorted_times, unsorted_ranges)
+    unsorted_ranges = np.empty((_INDIVIDUALLY_SORTED_MAX, 2), np.int64)
+    unsorted_count = _insertion_sort_by_time(sorted_keys, sorted_times, unsorted_ranges)
     if unsorted_count < 0:
         in_order = np.lexsort((times, keys >> SHIFT_32))  # This sort is stable.
         return keys[in_order], times[in_order]
@@ -177,7 +179,7 @@ def _by_time(keys: U64Array, times: U64Array) -> tuple[U64Array, U64Array]:
 
 
 @entry("i8(u8[::1], u8[::1], i8[:, ::1])")
-def _insert_by_time(keys: U64Array, times: U64Array, left: npt.NDArray[np.int64]) -> int:
+def _insertion_sort_by_time(keys: U64Array, times: U64Array, unsorted_ranges: npt.NDArray[np.int64]) -> int:
     """Insertion-sort `keys` and `times` in place by time within each account, giving up on accounts that need too many
     moves.
 
@@ -193,12 +195,12 @@ def _insert_by_time(keys: U64Array, times: U64Array, left: npt.NDArray[np.int64]
                     keys[index], times[index] = keys[index - 1], times[index - 1]
                     index -= 1
                 keys[index], times[index] = key, time
-                moves_left += _MOVES_AN_ENTRY - (end - index)
+                moves_left += _MOVES_PER_ENTRY - (end - index)
             end += 1
         if moves_left <= 0:
-            if count == len(left):
+            if count == len(unsorted_ranges):
                 return -1
-            left[count, 0], left[count, 1] = start, end
+            unsorted_ranges[count, 0], unsorted_ranges[count, 1] = start, end
             count += 1
         start = end
     return count
@@ -228,20 +230,22 @@ def _sort_by_digit(keys: U64Array, shift: np.uint64, starts: npt.NDArray[np.int6
         starts[digit] += 1
 
 
-def _of_accounts_with(differ: npt.NDArray[np.bool_], keys: U64Array, movements: Movements) -> npt.NDArray[np.bool_]:
+def _select_reordered_accounts(
+    is_reordered: npt.NDArray[np.bool_], keys: U64Array, movements: Movements
+) -> npt.NDArray[np.bool_]:
     """Return which entry keys belong to an account that has a movement marked in `is_reordered`."""
     accounts = np.zeros(int(keys[-1] >> SHIFT_32) + 1, np.bool_)
-    accounts[movements.debited[differ]] = True
-    accounts[movements.credited[differ]] = True
+    accounts[movements.debited[is_reordered]] = True
+    accounts[movements.credited[is_reordered]] = True
     is_selected: npt.NDArray[np.bool_] = accounts[(keys >> SHIFT_32).astype(np.int64)]
     return is_selected
 
 
-def _movement_of(keys: U64Array) -> npt.NDArray[np.int64]:
-    return ((keys & HALF) >> ONE).astype(np.int64)
+def _movement_indexes(keys: U64Array) -> npt.NDArray[np.int64]:
+    return ((keys & LOW_32_MASK) >> ONE).astype(np.int64)
 
 
-def _sections(keys: U64Array, movements: Movements, order: int) -> Sections:
+def _build_sections(keys: U64Array, movements: Movements, order: int) -> RunSections:
     """Build the six sections for one order from sorted keys. A key is `account << 32 | movement << 1 | debited`."""
     accounts, starts = np.empty(len(keys), np.uint32), np.empty(len(keys) + 1, np.uint32)
     entries = np.empty(len(keys), np.uint32)
@@ -252,14 +256,14 @@ def _sections(keys: U64Array, movements: Movements, order: int) -> Sections:
     counts = -(-lengths[summed].astype(np.int64) // ENTRIES_PER_SUM)
     sum_starts = np.concatenate(([0], np.cumsum(counts))).astype(np.uint32)
     sums = np.zeros((int(sum_starts[-1]), 4), np.uint64)
-    _add_up(keys, movements.amounts, starts, summed, sum_starts, sums)
+    _compute_running_sums(keys, movements.amounts, starts, summed, sum_starts, sums)
     return {
-        Section(Section.ACCOUNTS + order): accounts,
-        Section(Section.STARTS + order): starts,
-        Section(Section.ENTRIES + order): entries,
-        Section(Section.SUM_ACCOUNTS + order): accounts[summed],
-        Section(Section.SUM_STARTS + order): sum_starts,
-        Section(Section.SUMS + order): sums.reshape(-1),
+        RunSection(RunSection.ACCOUNTS + order): accounts,
+        RunSection(RunSection.STARTS + order): starts,
+        RunSection(RunSection.ENTRIES + order): entries,
+        RunSection(RunSection.SUM_ACCOUNTS + order): accounts[summed],
+        RunSection(RunSection.SUM_STARTS + order): sum_starts,
+        RunSection(RunSection.SUMS + order): sums.reshape(-1),
     }
 
 
@@ -272,14 +276,14 @@ def _list_entries(keys: U64Array, offsets: U32Array, accounts: U32Array, starts:
         if count == 0 or accounts[count - 1] != account:
             accounts[count], starts[count] = account, np.uint32(index)
             count += 1
-        low = keys[index] & HALF
+        low = keys[index] & LOW_32_MASK
         entries[index] = np.uint32((np.uint64(offsets[np.int64(low >> ONE)]) << ONE) | (low & ONE))
     starts[count] = np.uint32(len(keys))
     return count
 
 
 @helper
-def add_to(total: U64Array, side: int, low: np.uint64, high: np.uint64) -> None:
+def add_to_side(total: U64Array, side: int, low: np.uint64, high: np.uint64) -> None:
     """Add an amount to the debits (side 0) or the credits (side 1) of `total`, shape (4,)."""
     low_word = 2 * side
     total[low_word] += low
@@ -288,7 +292,7 @@ def add_to(total: U64Array, side: int, low: np.uint64, high: np.uint64) -> None:
 
 
 @entry("void(u8[::1], u8[:, ::1], u4[::1], i8[::1], u4[::1], u8[:, ::1])")
-def _add_up(
+def _compute_running_sums(
     keys: U64Array,
     amounts: Words,
     starts: U32Array,
@@ -300,9 +304,9 @@ def _add_up(
         start, end = np.int64(starts[summed[summed_index]]), np.int64(starts[summed[summed_index] + 1])
         debits_low = debits_high = credits_low = credits_high = ZERO
         for index in range(start, end):
-            if index + _AHEAD < len(keys):
-                prefetch(amounts, np.int64((keys[index + _AHEAD] & HALF) >> ONE), 0)
-            movement = np.int64((keys[index] & HALF) >> ONE)
+            if index + _PREFETCH_DISTANCE < len(keys):
+                prefetch(amounts, np.int64((keys[index + _PREFETCH_DISTANCE] & LOW_32_MASK) >> ONE), 0)
+            movement = np.int64((keys[index] & LOW_32_MASK) >> ONE)
             # Use a mask, because the processor cannot predict a branch on the side.
             debited = ZERO - (keys[index] & ONE)
             low, high = amounts[movement, 0], amounts[movement, 1]

@@ -12,32 +12,42 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import DATA_FILE, LOCK_FILE, explained, open_environment, seal, unseal, writing
+from engine.storage.environment import (
+    DATA_FILE,
+    LOCK_FILE,
+    open_environment,
+    seal,
+    translate_storage_errors,
+    unseal,
+    write_transaction,
+)
 from engine.storage.jit import COPIED_BYTES_MAX
 from engine.storage.journal.block import GENESIS_HASH
 from engine.storage.journal.journal import Journal
-from engine.storage.read_ahead import ValuesAhead
-from engine.storage.views.run import Section, Sections
+from engine.storage.read_ahead import ValuePrefetcher
+from engine.storage.views.run import RunSection, RunSections
 
 LOG: Final = logging.getLogger(__name__)
 
 DATABASE: Final = b"entries"
-STATE: Final = b"state"
+STATE_DATABASE: Final = b"state"
 MANIFEST_KEY: Final = b"manifest"
 MANIFEST_VERSION: Final = 1
-MENTIONS_VERSION: Final = 2
+SEARCH_INDEX_VERSION: Final = 2
 """Current version of a run's search index, which fixes the indexed fields and the hash. Older indexes are rebuilt."""
-_WIDE: Final = frozenset(section for section in Section if section.name.endswith(("SUMS", "TIMES", "MENTIONS")))
+_U64_SECTIONS: Final = frozenset(
+    section for section in RunSection if section.name.endswith(("SUMS", "TIMES", "MENTIONS"))
+)
 """The sections whose elements are u64. All others are u32."""
-ALONE_BYTES_MIN: Final = 1 << 20
+OWN_TRANSACTION_BYTES_MIN: Final = 1 << 20
 """A section larger than this is written in its own transaction, because a sync of the Raft log on the same disk waits
 for earlier writes.
 """
 
 
-NOT_NOTED: Final = -1
+NOT_RECORDED: Final = -1
 
-Kept: TypeAlias = dict[tuple[int, Section], npt.NDArray[Any]]
+SectionCache: TypeAlias = dict[tuple[int, RunSection], npt.NDArray[Any]]
 """Cache of large sections in LMDB's memory map, keyed by their run's first position and the section.
 
 The addresses stay valid (`engine.storage.jit`), because a section is written once. An outdated search index is not read
@@ -45,7 +55,7 @@ until it has been rebuilt. A search touches only the few pages that it needs.
 """
 
 
-class RunInfo(msgspec.Struct, frozen=True):
+class ViewRunInfo(msgspec.Struct, frozen=True):
     """The manifest's description of one view run."""
 
     first_position: int
@@ -55,22 +65,22 @@ class RunInfo(msgspec.Struct, frozen=True):
     last_value_ns: int
     last_ns: int
     """The timestamp of the run's last row."""
-    first_booked_ns: int = NOT_NOTED
+    first_booked_ns: int = NOT_RECORDED
     """The earliest booking time of the run's movements.
 
     It is `NOT_RECORDED` in runs from old releases, where booking times increase with positions.
     """
-    last_booked_ns: int = NOT_NOTED
+    last_booked_ns: int = NOT_RECORDED
     mentions: int = 0
     """The version of the run's search index, or 0 if an old release wrote the run without one."""
     first_mentioned_ns: int = 0
     """The earliest booking time of any transfer in the run's search index."""
 
 
-class Manifest(msgspec.Struct, frozen=True):
+class ViewsManifest(msgspec.Struct, frozen=True):
     """The stored list of view runs, which cover the journal in order and without gaps from position 0."""
 
-    runs: tuple[RunInfo, ...] = ()
+    runs: tuple[ViewRunInfo, ...] = ()
     log_index: int = 0
     """The log index of the last block that the runs cover."""
     hash: bytes = GENESIS_HASH
@@ -83,12 +93,12 @@ class Manifest(msgspec.Struct, frozen=True):
         return self.runs[-1].end_position if self.runs else 0
 
 
-def noted(runs: tuple[RunInfo, ...]) -> tuple[RunInfo, ...]:
+def fill_booking_bounds(runs: tuple[ViewRunInfo, ...]) -> tuple[ViewRunInfo, ...]:
     """Return the runs with their booking time bounds filled in where an old release did not record them."""
-    completed: list[RunInfo] = []
+    completed: list[ViewRunInfo] = []
     for run in runs:
         first_ns, last_ns = run.first_booked_ns, run.last_booked_ns
-        if first_ns == NOT_NOTED:
+        if first_ns == NOT_RECORDED:
             first_ns, last_ns = completed[-1].last_ns if completed else 0, run.last_ns
         completed.append(msgspec.structs.replace(run, first_booked_ns=first_ns, last_booked_ns=last_ns))
     return tuple(completed)
@@ -101,46 +111,50 @@ class ViewStore:
         """Open or create the environment in `folder`. Offline tools pass `readonly`. Raises `EngineStopped`."""
         self._folder = folder
         self._environment = open_environment(folder, map_bytes_max=map_bytes_max, readonly=readonly)
-        self._ahead = ValuesAhead(self._environment)
-        self._kept: Kept = {}
+        self._prefetcher = ValuePrefetcher(self._environment)
+        self._section_cache: SectionCache = {}
         self.is_damaged = False
         """Whether a write failed because of damaged pages."""
-        with explained(folder):
+        with translate_storage_errors(folder):
             self._runs = self._environment.open_db(DATABASE, create=not readonly)
-            self._state = self._environment.open_db(STATE, create=not readonly)
+            self._state = self._environment.open_db(STATE_DATABASE, create=not readonly)
 
     def close(self) -> None:
         """Close the environment. No thread may still be reading."""
-        self._kept.clear()
+        self._section_cache.clear()
         self._environment.close()
 
-    def manifest(self) -> Manifest:
+    def read_manifest(self) -> ViewsManifest:
         """Return the last committed manifest, or an empty one."""
         with self._environment.begin(db=self._state) as transaction:
             sealed = transaction.get(MANIFEST_KEY)
-        return Manifest() if sealed is None else unseal(sealed, Manifest, self._folder)
+        return ViewsManifest() if sealed is None else unseal(sealed, ViewsManifest, self._folder)
 
-    def manifest_for(self, journal: Journal) -> Manifest:
+    def load_manifest_for(self, journal: Journal) -> ViewsManifest:
         """Return the manifest if its runs were built from this journal.
 
         Otherwise delete all runs and return an empty manifest.
         """
-        manifest = self.manifest()
+        manifest = self.read_manifest()
         if not manifest.runs:
             return manifest
-        block = journal.block_of(manifest.log_index)
+        block = journal.block_for_log_index(manifest.log_index)
         if block is not None and (block.header.hash, block.header.end_position) == (
             manifest.hash,
             manifest.end_position,
         ):
             return manifest
-        with writing(self._environment, self._folder) as transaction:
+        with write_transaction(self._environment, self._folder) as transaction:
             transaction.drop(self._runs, delete=False)
             transaction.delete(MANIFEST_KEY, db=self._state)
-        return Manifest()
+        return ViewsManifest()
 
-    def add(
-        self, manifest: Manifest, sections: Sections, number: int = -1, rest: Callable[[], None] = lambda: None
+    def write_run(
+        self,
+        manifest: ViewsManifest,
+        sections: RunSections,
+        run_index: int = -1,
+        pause: Callable[[], None] = lambda: None,
     ) -> None:
         """Write the sections of the run at `run_index` in `manifest`, by default the last, and then write the manifest.
 
@@ -148,98 +162,111 @@ class ViewStore:
         Raises `EngineStopped`.
         """
         try:
-            self._add(manifest, sections, manifest.runs[number].first_position, rest)
+            self._write_run(manifest, sections, manifest.runs[run_index].first_position, pause)
         except EngineStopped as stopped:
             self.is_damaged |= stopped.code is ExitCode.DATA_DAMAGED
             raise
 
-    def _add(self, manifest: Manifest, sections: Sections, first: int, rest: Callable[[], None]) -> None:
-        large = {section: words for section, words in sections.items() if words.nbytes > ALONE_BYTES_MIN}
+    def _write_run(
+        self, manifest: ViewsManifest, sections: RunSections, first_position: int, pause: Callable[[], None]
+    ) -> None:
+        large = {section: words for section, words in sections.items() if words.nbytes > OWN_TRANSACTION_BYTES_MIN}
         for section, words in large.items():
-            with writing(self._environment, self._folder) as transaction:
-                self._put(transaction, first, section, words)
-            rest()
-        with writing(self._environment, self._folder) as transaction:
+            with write_transaction(self._environment, self._folder) as transaction:
+                self._put(transaction, first_position, section, words)
+            pause()
+        with write_transaction(self._environment, self._folder) as transaction:
             for section in sections.keys() - large.keys():
-                self._put(transaction, first, section, sections[section])
+                self._put(transaction, first_position, section, sections[section])
             transaction.put(MANIFEST_KEY, seal(manifest), db=self._state)
 
-    def _put(self, transaction: lmdb.Transaction, first: int, section: Section, words: npt.NDArray[Any]) -> None:
-        transaction.put(_key(first, section), words.data.cast("B") if len(words) else b"", db=self._runs)
+    def _put(
+        self, transaction: lmdb.Transaction, first_position: int, section: RunSection, words: npt.NDArray[Any]
+    ) -> None:
+        transaction.put(
+            _section_key(first_position, section), words.data.cast("B") if len(words) else b"", db=self._runs
+        )
 
     @contextmanager
-    def reading(self) -> Iterator["RunReader"]:
+    def open_reader(self) -> Iterator["ViewRunReader"]:
         """Open a read transaction on the runs. The arrays that it returns are valid only inside the `with` block."""
         with self._environment.begin(db=self._runs, buffers=True) as transaction:
-            yield RunReader(transaction, self._ahead, self._kept)
+            yield ViewRunReader(transaction, self._prefetcher, self._section_cache)
 
 
-class RunReader:
+class ViewRunReader:
     """Reads the sections of view runs within one read transaction."""
 
-    def __init__(self, transaction: lmdb.Transaction, ahead: ValuesAhead, kept: Kept) -> None:
+    def __init__(self, transaction: lmdb.Transaction, prefetcher: ValuePrefetcher, cache: SectionCache) -> None:
         """Read from `transaction`, which is on the runs database.
 
         `cache` holds the large sections that were mapped earlier.
         """
-        self._transaction, self._ahead, self._kept = transaction, ahead, kept
+        self._transaction, self._prefetcher, self._section_cache = transaction, prefetcher, cache
 
-    def sections(self, run: RunInfo) -> Sections:
+    def sections(self, run: ViewRunInfo) -> RunSections:
         """Return a run's read-only sections. Each is mapped when it is first accessed."""
-        return _Mapped(self._transaction.cursor(), self._ahead, run.first_position, self._kept)
+        return _LazySections(self._transaction.cursor(), self._prefetcher, run.first_position, self._section_cache)
 
 
-class _Mapped(dict[Section, npt.NDArray[Any]]):
+class _LazySections(dict[RunSection, npt.NDArray[Any]]):
     """A dictionary of one run's sections that loads each section on first access."""
 
-    def __init__(self, cursor: lmdb.Cursor, ahead: ValuesAhead, first_position: int, kept: Kept) -> None:
+    def __init__(
+        self, cursor: lmdb.Cursor, prefetcher: ValuePrefetcher, first_position: int, cache: SectionCache
+    ) -> None:
         super().__init__()
-        self._cursor, self._ahead, self._first_position, self._kept = cursor, ahead, first_position, kept
+        self._cursor, self._prefetcher, self._first_position, self._section_cache = (
+            cursor,
+            prefetcher,
+            first_position,
+            cache,
+        )
 
-    def __missing__(self, section: Section) -> npt.NDArray[Any]:
+    def __missing__(self, section: RunSection) -> npt.NDArray[Any]:
         cache_key = self._first_position, section
-        words = self._kept.get(cache_key)
+        words = self._section_cache.get(cache_key)
         if words is None:
-            exists = self._cursor.set_key(_key(self._first_position, section))
-            value = self._ahead.value(self._cursor) if exists else b""
-            dtype = np.uint64 if section in _WIDE else np.uint32
+            exists = self._cursor.set_key(_section_key(self._first_position, section))
+            value = self._prefetcher.lazy_value(self._cursor) if exists else b""
+            dtype = np.uint64 if section in _U64_SECTIONS else np.uint32
             if len(value) <= COPIED_BYTES_MAX:  # Copy a small value, because it may move and may be unaligned.
                 words = np.frombuffer(bytes(value), dtype)
             else:
-                words = self._kept[cache_key] = np.frombuffer(value, dtype)
+                words = self._section_cache[cache_key] = np.frombuffer(value, dtype)
         self[section] = words
         return words
 
 
-def open_views(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[ViewStore, Manifest]:
+def open_views(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[ViewStore, ViewsManifest]:
     """Open or create the views of a journal.
 
     Damaged views are deleted, because they can be rebuilt. Raises `EngineStopped`.
     """
     try:
-        return _opened(folder, journal, map_bytes_max)
+        return _open_and_validate(folder, journal, map_bytes_max)
     except EngineStopped as stopped:
         if stopped.code is not ExitCode.DATA_DAMAGED:
             raise
         LOG.warning("%s is damaged (%s): its read models are rebuilt from the journal", folder, stopped.__cause__)
-    discard(folder)
-    return _opened(folder, journal, map_bytes_max)
+    delete_views(folder)
+    return _open_and_validate(folder, journal, map_bytes_max)
 
 
-def _opened(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[ViewStore, Manifest]:
+def _open_and_validate(folder: Path, journal: Journal, map_bytes_max: int) -> tuple[ViewStore, ViewsManifest]:
     store = ViewStore(folder, map_bytes_max=map_bytes_max)
     try:
-        return store, store.manifest_for(journal)
+        return store, store.load_manifest_for(journal)
     except BaseException:
         store.close()
         raise
 
 
-def discard(folder: Path) -> None:
+def delete_views(folder: Path) -> None:
     """Delete the views' files. No process may have them open."""
     for name in (DATA_FILE, LOCK_FILE):
         (folder / name).unlink(missing_ok=True)
 
 
-def _key(first_position: int, section: Section) -> bytes:
+def _section_key(first_position: int, section: RunSection) -> bytes:
     return first_position.to_bytes(8, "big") + section.to_bytes(1, "big")

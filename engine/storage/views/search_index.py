@@ -26,7 +26,7 @@ from numba import types
 
 from engine.core.cross_group.states import Step
 from engine.core.cross_group.step_record import Sides
-from engine.core.id_tables import hashes_of
+from engine.core.id_tables import hash_ids
 from engine.core.kernel.constants import (
     KIND_COMMIT,
     KIND_CREATE_ACCOUNT,
@@ -36,59 +36,59 @@ from engine.core.kernel.constants import (
     OUTCOME_SECURED,
     STEP_RESERVE,
 )
-from engine.core.kernel.u128 import FULL, ONE, ZERO
-from engine.core.ledger_state import Book
+from engine.core.kernel.u128 import ALL_ONES, ONE, ZERO
+from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
 from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
-from engine.storage.jit import BYTE, HALF, LAST_EFFECTIVE, SHIFT_32, SIXTEEN_BITS, entry, helper
+from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, LOW_32_MASK, SHIFT_32, entry, helper
 from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import steps_of_block, steps_of_rows
+from engine.storage.journal.step_rows import decode_block_steps, read_row_steps
 
 U64Array = npt.NDArray[np.uint64]
 
-REFERENCES: Final = 0x7265666572656E63
-ACCOUNT_REFERENCES: Final = 0x6163636F756E7473
-ACCOUNTS: Final = 0x6E616D6564206279
-FOLLOWED: Final = 0x666F6C6C6F776564
+REFERENCE_SALT: Final = 0x7265666572656E63
+ACCOUNT_REFERENCE_SALT: Final = 0x6163636F756E7473
+ACCOUNT_SALT: Final = 0x6E616D6564206279
+ORIGINAL_SALT: Final = 0x666F6C6C6F776564
 """Salt for the ids of original transfers.
 
 Each kind of search term has its own salt, so that one index serves all four.
 """
-PER_ROW_MAX: Final = 4
+ENTRIES_PER_ROW_MAX: Final = 4
 NEVER_NS: Final = (1 << 63) - 1
 """The value of the earliest booking time if there are no index entries."""
 
 _CONFLICT_MIN: Final = np.uint64(10)
 _CONFLICT_MAX: Final = np.uint64(39)
-UPPER: Final = np.uint64(0xFFFFFFFF00000000)
-_OF_REFERENCE: Final = np.uint64(REFERENCES)
-_OF_ACCOUNT_REFERENCE: Final = np.uint64(ACCOUNT_REFERENCES)
-_OF_ACCOUNT: Final = np.uint64(ACCOUNTS)
-_OF_FOLLOWED: Final = np.uint64(FOLLOWED)
+HASH_MASK: Final = np.uint64(0xFFFFFFFF00000000)
+_REFERENCE_SALT_U64: Final = np.uint64(REFERENCE_SALT)
+_ACCOUNT_REFERENCE_SALT_U64: Final = np.uint64(ACCOUNT_REFERENCE_SALT)
+_ACCOUNT_SALT_U64: Final = np.uint64(ACCOUNT_SALT)
+_ORIGINAL_SALT_U64: Final = np.uint64(ORIGINAL_SALT)
 
 _PAGE_WORDS: Final = 512
-_HEAD_WORDS: Final = 2
+_PAGE_HEADER_WORDS: Final = 2
 """Size of LMDB's page header in words, which precedes the first index entry."""
-_GUESSES: Final = 4
+_INTERPOLATION_STEPS_MAX: Final = 4
 
 _NO_SIDES: Final[Sides] = np.empty((0, 2), np.uint16)
 _NO_TIMES: Final = np.empty(0, np.uint64)
-_NOT_SAID: Final = np.empty(0, np.bool_)
+_NO_REPORTED_FLAGS: Final = np.empty(0, np.bool_)
 
 
 @helper
-def _add(
-    mentions: U64Array,
-    mentioned_ns: U64Array,
+def _append_entry(
+    entries: U64Array,
+    entry_times: U64Array,
     count: int,
-    name: U64Array,
+    term: U64Array,
     seed: np.uint64,
     entry_word: np.uint64,
     booked_ns: np.uint64,
 ) -> int:
     """Append an index entry for the 128-bit search term `term`, shape (2,), and return the new count."""
-    mentions[count] = (hash_id(name[0], name[1], seed) & UPPER) | entry_word
-    mentioned_ns[count] = booked_ns
+    entries[count] = (hash_id(term[0], term[1], seed) & HASH_MASK) | entry_word
+    entry_times[count] = booked_ns
     return count + 1
 
 
@@ -100,16 +100,16 @@ def _add(
         *(types.uint64[::1], types.uint64[::1], types.int64),
     )
 )
-def _collect(
+def _collect_entries(
     rows: Words,
     times: U64Array,
     sides: Sides,
-    told: npt.NDArray[np.bool_],
+    is_reported: npt.NDArray[np.bool_],
     group: np.uint64,
     first_offset: np.uint64,
     seed: np.uint64,
-    mentions: U64Array,
-    mentioned_ns: U64Array,
+    entries: U64Array,
+    entry_times: U64Array,
     count: int,
 ) -> int:
     """Append the index entries for a block's rows after the first `count` entries, and return the new count.
@@ -120,40 +120,48 @@ def _collect(
     local_row_count = len(rows) - len(sides)
     for row in range(len(rows)):
         last_word = rows[row, 15]
-        kind, outcome = (last_word >> KIND_SHIFT) & BYTE, (last_word >> OUTCOME_SHIFT) & SIXTEEN_BITS
-        took_effect = outcome != ZERO and outcome <= LAST_EFFECTIVE
+        kind, outcome = (last_word >> KIND_SHIFT) & BYTE_MASK, (last_word >> OUTCOME_SHIFT) & LOW_16_MASK
+        took_effect = outcome != ZERO and outcome <= LAST_EFFECTIVE_OUTCOME
         offset_bits = (first_offset + np.uint64(row)) << ONE
         booked_ns = times[row] if len(times) else rows[row, 13]
         has_reference = rows[row, 10] | rows[row, 11] != ZERO
         if kind == KIND_CREATE_ACCOUNT:
             if has_reference and took_effect:
-                seeded = seed ^ _OF_ACCOUNT_REFERENCE
-                count = _add(mentions, mentioned_ns, count, rows[row, 10:12], seeded, offset_bits | ONE, booked_ns)
+                seeded = seed ^ _ACCOUNT_REFERENCE_SALT_U64
+                count = _append_entry(
+                    entries, entry_times, count, rows[row, 10:12], seeded, offset_bits | ONE, booked_ns
+                )
             continue
         if kind == KIND_EXPIRE:  # An EXPIRE row carries its reservation's id.
-            count = _add(mentions, mentioned_ns, count, rows[row, 0:2], seed ^ _OF_FOLLOWED, offset_bits, booked_ns)
+            count = _append_entry(
+                entries, entry_times, count, rows[row, 0:2], seed ^ _ORIGINAL_SALT_U64, offset_bits, booked_ns
+            )
             continue
         is_id_conflict = _CONFLICT_MIN <= outcome <= _CONFLICT_MAX  # The id belongs to another transfer.
-        if kind == ZERO or kind > KIND_REVERSE or is_id_conflict or FULL in (rows[row, 2], rows[row, 4]):
+        if kind == ZERO or kind > KIND_REVERSE or is_id_conflict or ALL_ONES in (rows[row, 2], rows[row, 4]):
             continue
         if kind >= KIND_COMMIT:
-            count = _add(mentions, mentioned_ns, count, rows[row, 8:10], seed ^ _OF_FOLLOWED, offset_bits, booked_ns)
+            count = _append_entry(
+                entries, entry_times, count, rows[row, 8:10], seed ^ _ORIGINAL_SALT_U64, offset_bits, booked_ns
+            )
         if last_word >> STEP_SHIFT == STEP_RESERVE and outcome == OUTCOME_SECURED:
             continue  # A later step ends this transaction and is indexed instead.
         if has_reference:
-            entry_word = offset_bits | (ONE if row < local_row_count or told[row - local_row_count] else ZERO)
-            seeded = seed ^ _OF_REFERENCE
-            count = _add(mentions, mentioned_ns, count, rows[row, 10:12], seeded, entry_word, booked_ns)
+            entry_word = offset_bits | (ONE if row < local_row_count or is_reported[row - local_row_count] else ZERO)
+            seeded = seed ^ _REFERENCE_SALT_U64
+            count = _append_entry(entries, entry_times, count, rows[row, 10:12], seeded, entry_word, booked_ns)
         if took_effect and kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE):
             continue
         for side in range(2):
             if row < local_row_count or np.uint64(sides[row - local_row_count, side]) == group:
                 account_id = rows[row, 2 + 2 * side : 4 + 2 * side]
-                count = _add(mentions, mentioned_ns, count, account_id, seed ^ _OF_ACCOUNT, offset_bits, booked_ns)
+                count = _append_entry(
+                    entries, entry_times, count, account_id, seed ^ _ACCOUNT_SALT_U64, offset_bits, booked_ns
+                )
     return count
 
 
-class Mentions(NamedTuple):
+class SearchEntries(NamedTuple):
     """A set of n search index entries with their booking times."""
 
     words: U64Array
@@ -165,20 +173,20 @@ class Mentions(NamedTuple):
         """Return the earliest booking time, or `NEVER_NS` if there are no entries."""
         return int(self.times.min(initial=np.uint64(NEVER_NS)))
 
-    def in_order(self) -> "Mentions":
+    def sorted_by_hash(self) -> "SearchEntries":
         """Return the entries sorted by hash, time and offset."""
         words = np.sort(self.words)
-        times = np.empty(1 + int(_offsets_in(words).max(initial=0)), np.uint64)
-        times[_offsets_in(self.words)] = self.times  # All entries of one row share its time.
-        return Mentions(words, times[_offsets_in(words)])._by_time()
+        times = np.empty(1 + int(_row_offsets(words).max(initial=0)), np.uint64)
+        times[_row_offsets(self.words)] = self.times  # All entries of one row share its time.
+        return SearchEntries(words, times[_row_offsets(words)])._sort_by_time()
 
-    def picked(self, name: np.uint64) -> "Mentions":
+    def select_term(self, term_hash: np.uint64) -> "SearchEntries":
         """Return the entries that match a hashed term, sorted by time. The entries must be in journal order."""
         # Compare the high halves in place, which is seven times as fast as building a shifted array.
-        matches = np.flatnonzero(self.words.view("<u4")[1::2] == np.uint32(name >> SHIFT_32))
-        return Mentions(self.words[matches], self.times[matches])._by_time()
+        matches = np.flatnonzero(self.words.view("<u4")[1::2] == np.uint32(term_hash >> SHIFT_32))
+        return SearchEntries(self.words[matches], self.times[matches])._sort_by_time()
 
-    def _by_time(self) -> "Mentions":
+    def _sort_by_time(self) -> "SearchEntries":
         """Re-sort entries from (hash, offset) order to (hash, time, offset) order.
 
         The two differ only for transfers that another group decided earlier.
@@ -186,22 +194,22 @@ class Mentions(NamedTuple):
         words, times = self
         if not ((times[1:] < times[:-1]) & (words[1:] >> SHIFT_32 == words[:-1] >> SHIFT_32)).any():
             return self
-        order = np.lexsort((words & HALF, times, words >> SHIFT_32))
-        return Mentions(words[order], times[order])
+        order = np.lexsort((words & LOW_32_MASK, times, words >> SHIFT_32))
+        return SearchEntries(words[order], times[order])
 
 
-def _offsets_in(words: U64Array) -> U64Array:
-    return (words & HALF) >> ONE
+def _row_offsets(words: U64Array) -> U64Array:
+    return (words & LOW_32_MASK) >> ONE
 
 
-def stretch_of(words: U64Array, name: np.uint64) -> slice:
+def find_term_slice(words: U64Array, term_hash: np.uint64) -> slice:
     """Return the slice of sorted index entries that match a hashed term."""
-    first = _first_from(words, name)
-    if first == len(words) or words[first] & UPPER != name:
+    first = _lower_bound(words, term_hash)
+    if first == len(words) or words[first] & HASH_MASK != term_hash:
         return slice(0, 0)
     end, step = first, _PAGE_WORDS
     while end < len(words):  # Usually one iteration, because few terms have many entries.
-        match_count = int(words[end : end + step].searchsorted(name | HALF, "right"))
+        match_count = int(words[end : end + step].searchsorted(term_hash | LOW_32_MASK, "right"))
         end += match_count
         if match_count < step:
             break
@@ -209,18 +217,18 @@ def stretch_of(words: U64Array, name: np.uint64) -> slice:
     return slice(first, end)
 
 
-def _first_from(words: U64Array, name: np.uint64) -> int:
+def _lower_bound(words: U64Array, term_hash: np.uint64) -> int:
     """Return the index of the first entry whose hash is at least `term_hash`.
 
     Hashes are uniform, so an interpolated guess reads a page or two. Binary search would read about ten, each possibly
     from disk.
     """
     low, high = 0, len(words)
-    guess = int(name) * high >> 64
-    for _ in range(_GUESSES):
-        page = (guess + _HEAD_WORDS) // _PAGE_WORDS * _PAGE_WORDS - _HEAD_WORDS
+    guess = int(term_hash) * high >> 64
+    for _ in range(_INTERPOLATION_STEPS_MAX):
+        page = (guess + _PAGE_HEADER_WORDS) // _PAGE_WORDS * _PAGE_WORDS - _PAGE_HEADER_WORDS
         first, end = max(low, page), min(high, page + _PAGE_WORDS)
-        index_in_page = int(words[first:end].searchsorted(name))
+        index_in_page = int(words[first:end].searchsorted(term_hash))
         if 0 < index_in_page < end - first:
             return first + index_in_page
         if index_in_page:
@@ -229,10 +237,10 @@ def _first_from(words: U64Array, name: np.uint64) -> int:
             high, guess = first, first - 1
         if low >= high:
             return low
-    return low + int(words[low:high].searchsorted(name))
+    return low + int(words[low:high].searchsorted(term_hash))
 
 
-def ranges(starts: npt.NDArray[np.int64], ends: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
+def concatenate_ranges(starts: npt.NDArray[np.int64], ends: npt.NDArray[np.int64]) -> npt.NDArray[np.int64]:
     """Return the concatenation of the half-open integer ranges from each start to its end."""
     is_nonempty = ends > starts
     return np.concatenate(
@@ -240,13 +248,13 @@ def ranges(starts: npt.NDArray[np.int64], ends: npt.NDArray[np.int64]) -> npt.ND
     )
 
 
-def hashed(name: bytes, role: int, seed: int) -> np.uint64:
+def hash_search_term(term: bytes, salt: int, seed: int) -> np.uint64:
     """Hash a search term with the salt of its kind. Terms can collide, so the caller must check the matching rows."""
-    term_hash: np.uint64 = hashes_of(np.frombuffer(name, np.uint64).reshape(1, 2), seed ^ role)[0] & UPPER
+    term_hash: np.uint64 = hash_ids(np.frombuffer(term, np.uint64).reshape(1, 2), seed ^ salt)[0] & HASH_MASK
     return term_hash
 
 
-class MentionTail:
+class SearchIndexTail:
     """The search index entries of the rows that are not in a run yet.
 
     One thread appends, and other threads read snapshots.
@@ -254,23 +262,25 @@ class MentionTail:
 
     def __init__(self, rows: int) -> None:
         """Reserve space for the entries of `rows` journal rows. Pages that are never written use no memory."""
-        self._mentions = Mentions(np.empty(PER_ROW_MAX * rows, np.uint64), np.empty(PER_ROW_MAX * rows, np.uint64))
+        self._entries = SearchEntries(
+            np.empty(ENTRIES_PER_ROW_MAX * rows, np.uint64), np.empty(ENTRIES_PER_ROW_MAX * rows, np.uint64)
+        )
         self._count = 0
 
-    def append(self, block: Block, offset: int, book: Book, sides: Sides | None, times: U64Array | None) -> None:
+    def append(self, block: Block, offset: int, book: LedgerState, sides: Sides | None, times: U64Array | None) -> None:
         """Append the index entries of a block whose rows start at `offset`.
 
         `sides` and `times` are None if it has no steps.
         """
         rows, group = block.rows, book.group_at(block.header.first_position)
-        self._ensure_room(PER_ROW_MAX * len(rows))
-        is_reported = _NOT_SAID if sides is None else _told_here(block, len(sides), group)
-        if not book.tells(block.header.first_position):
+        self._ensure_capacity(ENTRIES_PER_ROW_MAX * len(rows))
+        is_reported = _NO_REPORTED_FLAGS if sides is None else _is_reported_here(block, len(sides), group)
+        if not book.is_own_row(block.header.first_position):
             steps = 0 if sides is None else len(sides)
             local = np.full((len(rows) - steps, 2), group, np.uint16)
             sides = local if sides is None else np.concatenate((local, sides))
             is_reported = np.zeros(len(rows), np.bool_)
-        self._count = _collect(
+        self._count = _collect_entries(
             rows if rows.flags.aligned else np.array(rows),
             _NO_TIMES if times is None else times,
             _NO_SIDES if sides is None else sides,
@@ -278,31 +288,31 @@ class MentionTail:
             np.uint64(group),
             np.uint64(offset),
             np.uint64(book.hash_seed),
-            *self._mentions,
+            *self._entries,
             self._count,
         )
 
-    def seen(self) -> Mentions:
+    def snapshot(self) -> SearchEntries:
         """Return the current entries as views that later appends do not change."""
-        entries, count = self._mentions, self._count
-        return Mentions(entries.words[:count], entries.times[:count])
+        entries, count = self._entries, self._count
+        return SearchEntries(entries.words[:count], entries.times[:count])
 
-    def _ensure_room(self, more: int) -> None:
-        capacity = len(self._mentions.words)
-        if self._count + more <= capacity:
+    def _ensure_capacity(self, extra_count: int) -> None:
+        capacity = len(self._entries.words)
+        if self._count + extra_count <= capacity:
             return
-        grown = Mentions(*(np.empty(max(2 * capacity, self._count + more), np.uint64) for _ in range(2)))
-        for old, new in zip(self._mentions, grown, strict=True):
+        grown = SearchEntries(*(np.empty(max(2 * capacity, self._count + extra_count), np.uint64) for _ in range(2)))
+        for old, new in zip(self._entries, grown, strict=True):
             new[: self._count] = old[: self._count]
-        self._mentions = grown
+        self._entries = grown
 
 
-def _told_here(block: Block, rows: int, group: int) -> npt.NDArray[np.bool_]:
+def _is_reported_here(block: Block, row_count: int, group: int) -> npt.NDArray[np.bool_]:
     """Return which of a block's last `row_count` rows end a cross-group transaction that this group coordinates."""
-    steps = steps_of_rows(block.rows[len(block.rows) - rows :])
+    steps = read_row_steps(block.rows[len(block.rows) - row_count :])
     is_reported: npt.NDArray[np.bool_] = steps == Step.DECIDE
     aborted = steps == Step.ABORT
-    record = steps_of_block(block) if aborted.any() else None
+    record = decode_block_steps(block) if aborted.any() else None
     if record is not None:
         is_reported |= aborted & (np.repeat(record.steps["decider"], record.steps["rows"]) == group)
     return is_reported

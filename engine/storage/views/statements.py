@@ -10,28 +10,38 @@ import numpy as np
 import numpy.typing as npt
 
 from engine.core.records import RECORD_WORDS, Words
-from engine.storage.jit import HALF, SHIFT_32, entry
+from engine.storage.jit import LOW_32_MASK, SHIFT_32, entry
 from engine.storage.journal.journal import Journal
-from engine.storage.views.query_types import TIME_MAX, Asked, Basis, Covered, Page, Posted, Resume, Seen, posted_of
+from engine.storage.views.query_types import (
+    TIME_MAX,
+    SideTotals,
+    StatementBasis,
+    StatementCursor,
+    StatementPage,
+    StatementQuery,
+    ViewsProgress,
+    ViewsSnapshot,
+    decode_side_totals,
+)
 from engine.storage.views.run import (
-    BOOKED,
+    BOOKED_ORDER,
     ENTRIES_PER_SUM,
-    JOURNAL,
-    VALUE,
+    JOURNAL_ORDER,
+    VALUE_ORDER,
     AccountEntries,
-    Sections,
+    RunSections,
     U32Array,
     U64Array,
-    add_to,
-    entries_of,
+    add_to_side,
+    find_account_entries,
 )
-from engine.storage.views.run_store import RunInfo, RunReader
+from engine.storage.views.run_store import ViewRunInfo, ViewRunReader
 from engine.storage.views.tail import Movements
 
 # Statement lines, stored as columns.
 
 
-class Lines(NamedTuple):
+class StatementLines(NamedTuple):
     """A set of n statement lines as parallel arrays. `query_types.StatementPage` describes the columns."""
 
     rows: Words
@@ -41,7 +51,7 @@ class Lines(NamedTuple):
     """Shape (n,): each line's booking time or value time, according to the statement's basis."""
 
     @classmethod
-    def none(cls) -> "Lines":
+    def empty(cls) -> "StatementLines":
         """Return an empty set of lines."""
         return cls(
             np.empty((0, RECORD_WORDS), np.uint64),
@@ -50,49 +60,49 @@ class Lines(NamedTuple):
             np.empty(0, np.uint64),
         )
 
-    def plus(self, other: "Lines") -> "Lines":
+    def concatenate(self, other: "StatementLines") -> "StatementLines":
         """Return these lines with `other` appended."""
-        return Lines._make(np.concatenate(pair) for pair in zip(self, other, strict=True))
+        return StatementLines._make(np.concatenate(pair) for pair in zip(self, other, strict=True))
 
-    def first(self, count: int) -> "Lines":
+    def first(self, count: int) -> "StatementLines":
         """Return at most the first `count` lines."""
-        return Lines._make(values[:count] for values in self)
+        return StatementLines._make(values[:count] for values in self)
 
-    def in_order(self) -> "Lines":
+    def sorted_by_time(self) -> "StatementLines":
         """Return the lines sorted by time and then by position."""
         order = np.lexsort((self.positions, self.times))
-        return Lines._make(values[order] for values in self)
+        return StatementLines._make(values[order] for values in self)
 
-    def behind(self, after: tuple[int, int]) -> "Lines":
+    def after(self, after: tuple[int, int]) -> "StatementLines":
         """Return the lines that sort after a (time, position) pair."""
         time_ns, position = np.uint64(after[0]), after[1]
         is_after = (self.times > time_ns) | ((self.times == time_ns) & (self.positions.astype(np.int64) > position))
-        return Lines._make(values[is_after] for values in self)
+        return StatementLines._make(values[is_after] for values in self)
 
 
 @entry("void(u8[::1], u8[:, ::1], b1[::1], u8[:, ::1])")
-def run_up(total: U64Array, rows: Words, debited: npt.NDArray[np.bool_], sums: Words) -> None:
+def fill_running_totals(total: U64Array, rows: Words, debited: npt.NDArray[np.bool_], sums: Words) -> None:
     """Fill `sums`, shape (n, 4), with the running totals after each line, starting from the opening `total`."""
     for line in range(len(rows)):
-        add_to(total, 0 if debited[line] else 1, rows[line, 6], rows[line, 7])
+        add_to_side(total, 0 if debited[line] else 1, rows[line, 6], rows[line, 7])
         for word in range(4):
             sums[line, word] = total[word]
 
 
-def fetch(journal: Journal, first_position: int, entries: U32Array, basis: Basis) -> Lines:
+def read_lines(journal: Journal, first_position: int, entries: U32Array, basis: StatementBasis) -> StatementLines:
     """Read the statement lines for entries of the run or tail that starts at `first_position`."""
     positions = (entries >> np.uint32(1)).astype(np.uint64) + np.uint64(first_position)
-    rows = journal.booked_at(positions)
+    rows = journal.rows_with_booking_times(positions)
     times = rows[:, 13].copy()
-    if basis is Basis.VALUE:
+    if basis is StatementBasis.VALUE:
         times = np.where(rows[:, 12] != 0, rows[:, 12], times)
-    return Lines(rows, positions, (entries & np.uint32(1)).astype(np.bool_), times)
+    return StatementLines(rows, positions, (entries & np.uint32(1)).astype(np.bool_), times)
 
 
 # An account's totals combine stored sums, amounts in the tail and journal rows.
 
 
-class Sums:
+class BalanceAccumulator:
     """Accumulates an account's debits and credits. The journal rows that it needs are read together at the end."""
 
     def __init__(self) -> None:
@@ -100,52 +110,60 @@ class Sums:
         self._positions: list[U64Array] = []
         self._debited: list[npt.NDArray[np.bool_]] = []
 
-    def add_first(self, run: RunInfo, listed: AccountEntries, count: int) -> None:
+    def add_first(self, run: ViewRunInfo, account_entries: AccountEntries, count: int) -> None:
         """Add the first `count` of an account's entries in a run, using a stored sum for as many as possible."""
         if not count:
             return
         begin = 0
-        if count == len(listed.entries) and len(listed.sums):
-            begin = self._add_sum(listed.sums[-1], count)
+        if count == len(account_entries.entries) and len(account_entries.sums):
+            begin = self._add_sum(account_entries.sums[-1], count)
         elif count >= ENTRIES_PER_SUM:
             full_sums = count // ENTRIES_PER_SUM
-            begin = self._add_sum(listed.sums[full_sums - 1], full_sums * ENTRIES_PER_SUM)
-        entries = listed.entries[begin:count]
+            begin = self._add_sum(account_entries.sums[full_sums - 1], full_sums * ENTRIES_PER_SUM)
+        entries = account_entries.entries[begin:count]
         self._positions.append((entries >> np.uint32(1)).astype(np.uint64) + np.uint64(run.first_position))
         self._debited.append((entries & np.uint32(1)).astype(np.bool_))
 
     def add_amounts(self, amounts: Words, side: int) -> None:
         """Add `amounts`, shape (n, 2), to the debits (side 0) or the credits (side 1)."""
         for word in range(2):
-            halves = int((amounts[:, word] & HALF).sum()), int((amounts[:, word] >> SHIFT_32).sum())
+            halves = int((amounts[:, word] & LOW_32_MASK).sum()), int((amounts[:, word] >> SHIFT_32).sum())
             self._posted[side] += (halves[0] + (halves[1] << 32)) << (64 * word)
 
-    def total(self, journal: Journal) -> Posted:
+    def total(self, journal: Journal) -> SideTotals:
         """Read the pending journal rows, and return the total debits and credits."""
         if self._positions:
             debited = np.concatenate(self._debited)
             amounts = journal.rows_at(np.concatenate(self._positions))[:, 6:8]
             self.add_amounts(amounts[debited], 0)
             self.add_amounts(amounts[~debited], 1)
-        return Posted(*self._posted)
+        return SideTotals(*self._posted)
 
     def _add_sum(self, words: U64Array, count: int) -> int:
-        posted = posted_of(words)
+        posted = decode_side_totals(words)
         self._posted[0] += posted.debits
         self._posted[1] += posted.credits
         return count
 
 
-__all__ = ["TIME_MAX", "Basis", "Covered", "Page", "Posted", "Resume", "Statements"]
+__all__ = [
+    "TIME_MAX",
+    "SideTotals",
+    "StatementBasis",
+    "StatementCursor",
+    "StatementPage",
+    "StatementReader",
+    "ViewsProgress",
+]
 
 
-class _Clock(NamedTuple):
+class _TimeBasis(NamedTuple):
     """Selects the entry lists and the times that a statement basis uses."""
 
     orders: tuple[int, ...]
     """The run's orders to try for an account, most specific first. Journal order is the fallback."""
 
-    def bounds(self, run: RunInfo) -> tuple[int, int]:
+    def bounds(self, run: ViewRunInfo) -> tuple[int, int]:
         """Return the earliest and the latest time in a run, on this basis."""
         if self is _BY_VALUE:
             return run.first_value_ns, run.last_value_ns
@@ -156,144 +174,160 @@ class _Clock(NamedTuple):
         return tail.value_ns if self is _BY_VALUE else tail.booked_ns
 
 
-_BY_VALUE: Final = _Clock((VALUE, BOOKED))
-_CLOCKS: Final = {Basis.BOOKED: _Clock((BOOKED,)), Basis.VALUE: _BY_VALUE}
+_BY_VALUE: Final = _TimeBasis((VALUE_ORDER, BOOKED_ORDER))
+_TIME_BASES: Final = {StatementBasis.BOOKED: _TimeBasis((BOOKED_ORDER,)), StatementBasis.VALUE: _BY_VALUE}
 
 
-class Statements:
+class StatementReader:
     """Answers statement and balance queries from one snapshot of the views. Create one per request, on any thread."""
 
-    def __init__(self, seen: Seen, reader: RunReader, journal: Journal) -> None:
+    def __init__(self, snapshot: ViewsSnapshot, reader: ViewRunReader, journal: Journal) -> None:
         """Use a snapshot of the views. The read transaction of `reader` must stay open."""
-        self._seen, self._reader, self._journal = seen, reader, journal
-        self._positions: dict[int, int] = {}
+        self._snapshot, self._reader, self._journal = snapshot, reader, journal
+        self._position_cache: dict[int, int] = {}
 
-    def balance_before(self, account: int, basis: Basis, time_ns: int) -> Posted:
+    def balance_before(self, account: int, basis: StatementBasis, time_ns: int) -> SideTotals:
         """Return an account's total posted debits and credits before `time_ns`, on the given basis."""
-        sums, time_basis = Sums(), _CLOCKS[basis]
-        for run in self._seen.runs:
+        sums, time_basis = BalanceAccumulator(), _TIME_BASES[basis]
+        for run in self._snapshot.runs:
             self._add_run(sums, run, account, time_basis, time_ns)
-        tail = self._seen.tail
+        tail = self._snapshot.tail
         for side, accounts in enumerate((tail.debited, tail.credited)):
             selected = np.flatnonzero((accounts == account) & (time_basis.times(tail) < np.uint64(time_ns)))
             sums.add_amounts(tail.amounts[selected], side)
         return sums.total(self._journal)
 
-    def page(self, asked: Asked) -> Page:
+    def read_page(self, query: StatementQuery) -> StatementPage:
         """Return one page of an account's statement, with running totals."""
-        cursor = asked.resume
-        posted = cursor.posted if cursor else self.balance_before(asked.account, asked.basis, asked.from_ns)
-        end_position = self._seen.covered.position
-        if cursor and asked.basis is Basis.VALUE:
+        cursor = query.cursor
+        posted = cursor.posted if cursor else self.balance_before(query.account, query.basis, query.from_ns)
+        end_position = self._snapshot.covered.position
+        if cursor and query.basis is StatementBasis.VALUE:
             end_position = min(end_position, cursor.end_position)
-        after = (cursor.time_ns, cursor.position) if cursor else (asked.from_ns, -1)
-        lines = self._lines(asked, _CLOCKS[asked.basis], after, end_position)
-        has_more = len(lines.positions) > asked.limit
-        lines = lines.first(asked.limit)
+        after = (cursor.time_ns, cursor.position) if cursor else (query.from_ns, -1)
+        lines = self._collect_lines(query, _TIME_BASES[query.basis], after, end_position)
+        has_more = len(lines.positions) > query.limit
+        lines = lines.first(query.limit)
         sums = np.empty((len(lines.positions), 4), np.uint64)
-        opening = np.array(_words_of(posted.debits) + _words_of(posted.credits), np.uint64)
-        run_up(opening, lines.rows, lines.debited, sums)
+        opening = np.array(_amount_to_words(posted.debits) + _amount_to_words(posted.credits), np.uint64)
+        fill_running_totals(opening, lines.rows, lines.debited, sums)
         next_cursor = None
         if has_more:
-            next_cursor = Resume(int(lines.times[-1]), int(lines.positions[-1]), end_position, posted_of(sums[-1]))
-        return Page(lines.rows, lines.positions, lines.debited, sums, next_cursor, self._seen.covered)
+            next_cursor = StatementCursor(
+                int(lines.times[-1]), int(lines.positions[-1]), end_position, decode_side_totals(sums[-1])
+            )
+        return StatementPage(lines.rows, lines.positions, lines.debited, sums, next_cursor, self._snapshot.covered)
 
     def _position_at(self, time_ns: int) -> int:
         """Return the position after all indexed rows whose timestamp is before `time_ns`."""
-        if time_ns > self._seen.covered.timestamp_ns:
-            return self._seen.covered.position
-        if time_ns not in self._positions:
-            self._positions[time_ns] = self._journal.position_behind(time_ns - 1) if time_ns else 0
-        return self._positions[time_ns]
+        if time_ns > self._snapshot.covered.timestamp_ns:
+            return self._snapshot.covered.position
+        if time_ns not in self._position_cache:
+            self._position_cache[time_ns] = self._journal.position_after_time(time_ns - 1) if time_ns else 0
+        return self._position_cache[time_ns]
 
-    def _listed(self, sections: Sections, account: int, clock: _Clock) -> AccountEntries | None:
+    def _find_timed_entries(self, sections: RunSections, account: int, time_basis: _TimeBasis) -> AccountEntries | None:
         """Return an account's entries in a run from the first list that has times, or None if it has only journal
         order.
         """
-        for order in clock.orders:
-            account_entries = entries_of(sections, account, order)
+        for order in time_basis.orders:
+            account_entries = find_account_entries(sections, account, order)
             if len(account_entries.entries):
                 return account_entries
         return None
 
     # Balances.
 
-    def _add_run(self, sums: Sums, run: RunInfo, account: int, clock: _Clock, time_ns: int) -> None:
-        first_ns, last_ns = clock.bounds(run)
+    def _add_run(
+        self, sums: BalanceAccumulator, run: ViewRunInfo, account: int, time_basis: _TimeBasis, time_ns: int
+    ) -> None:
+        first_ns, last_ns = time_basis.bounds(run)
         if first_ns >= time_ns:
             return
         sections = self._reader.sections(run)
-        account_entries = self._listed(sections, account, clock) if last_ns >= time_ns else None
+        account_entries = self._find_timed_entries(sections, account, time_basis) if last_ns >= time_ns else None
         if account_entries is not None:
             sums.add_first(run, account_entries, int(np.searchsorted(account_entries.times, np.uint64(time_ns))))
             return
-        account_entries = entries_of(sections, account, JOURNAL)
+        account_entries = find_account_entries(sections, account, JOURNAL_ORDER)
         is_entire_run = last_ns < time_ns
         sums.add_first(
             run,
             account_entries,
             len(account_entries.entries)
             if is_entire_run
-            else _cut(account_entries.entries, run, self._position_at(time_ns)),
+            else _count_entries_before(account_entries.entries, run, self._position_at(time_ns)),
         )
 
     # Statement lines.
 
-    def _lines(self, asked: Asked, clock: _Clock, after: tuple[int, int], end_position: int) -> Lines:
+    def _collect_lines(
+        self, query: StatementQuery, time_basis: _TimeBasis, after: tuple[int, int], end_position: int
+    ) -> StatementLines:
         """Return up to `limit` + 1 lines that sort after `after`, a (time, position) pair."""
-        lines = self._tail_lines(asked, clock, after, end_position)
-        bounds = [(clock.bounds(run), run) for run in self._seen.runs]
+        lines = self._tail_lines(query, time_basis, after, end_position)
+        bounds = [(time_basis.bounds(run), run) for run in self._snapshot.runs]
         candidate_runs = [(first_ns, run) for (first_ns, last_ns), run in bounds if last_ns >= after[0]]
         for first_ns, run in sorted(candidate_runs, key=lambda candidate: candidate[0]):
-            has_enough = int((lines.times < np.uint64(first_ns)).sum()) > asked.limit
-            if has_enough or first_ns >= asked.to_ns:
+            has_enough = int((lines.times < np.uint64(first_ns)).sum()) > query.limit
+            if has_enough or first_ns >= query.to_ns:
                 break
             if run.first_position < end_position:
-                lines = lines.plus(self._run_lines(asked, clock, run, after, end_position))
-        return lines.in_order().first(asked.limit + 1)
+                lines = lines.concatenate(self._run_lines(query, time_basis, run, after, end_position))
+        return lines.sorted_by_time().first(query.limit + 1)
 
-    def _run_lines(self, asked: Asked, clock: _Clock, run: RunInfo, after: tuple[int, int], end_position: int) -> Lines:
+    def _run_lines(
+        self, query: StatementQuery, time_basis: _TimeBasis, run: ViewRunInfo, after: tuple[int, int], end_position: int
+    ) -> StatementLines:
         """Return up to `limit` + 1 lines of one run that sort after `after`, a (time, position) pair."""
         sections = self._reader.sections(run)
-        account_entries = self._listed(sections, asked.account, clock)
+        account_entries = self._find_timed_entries(sections, query.account, time_basis)
         if account_entries is None:
-            entries = entries_of(sections, asked.account, JOURNAL).entries
-            start, end = self._position_at(after[0]), min(self._position_at(asked.to_ns), end_position)
+            entries = find_account_entries(sections, query.account, JOURNAL_ORDER).entries
+            start, end = self._position_at(after[0]), min(self._position_at(query.to_ns), end_position)
             # A row at exactly the cursor's time may precede the cursor, so read one extra row and then filter.
-            page_entries = entries[_cut(entries, run, start) : _cut(entries, run, end)][: asked.limit + 2]
+            page_entries = entries[
+                _count_entries_before(entries, run, start) : _count_entries_before(entries, run, end)
+            ][: query.limit + 2]
             return (
-                fetch(self._journal, run.first_position, page_entries, asked.basis).behind(after).first(asked.limit + 1)
+                read_lines(self._journal, run.first_position, page_entries, query.basis)
+                .after(after)
+                .first(query.limit + 1)
             )
         equal_start, equal_end = (
             np.searchsorted(account_entries.times, np.uint64(after[0])),
             np.searchsorted(account_entries.times, np.uint64(after[0]), side="right"),
         )
-        start = int(equal_start) + _cut(account_entries.entries[equal_start:equal_end], run, after[1] + 1)
+        start = int(equal_start) + _count_entries_before(
+            account_entries.entries[equal_start:equal_end], run, after[1] + 1
+        )
         page_entries = account_entries.entries[
-            start : int(np.searchsorted(account_entries.times, np.uint64(asked.to_ns)))
+            start : int(np.searchsorted(account_entries.times, np.uint64(query.to_ns)))
         ]
         if run.end_position > end_position:
             page_entries = page_entries[page_entries >> np.uint32(1) < end_position - run.first_position]
-        return fetch(self._journal, run.first_position, page_entries[: asked.limit + 1], asked.basis)
+        return read_lines(self._journal, run.first_position, page_entries[: query.limit + 1], query.basis)
 
-    def _tail_lines(self, asked: Asked, clock: _Clock, after: tuple[int, int], end_position: int) -> Lines:
-        tail, first = self._seen.tail, self._seen.tail_position
-        times, offsets = clock.times(tail), tail.offsets.astype(np.int64)
-        is_selected = (tail.debited == asked.account) | (tail.credited == asked.account)
+    def _tail_lines(
+        self, query: StatementQuery, time_basis: _TimeBasis, after: tuple[int, int], end_position: int
+    ) -> StatementLines:
+        tail, first = self._snapshot.tail, self._snapshot.tail_position
+        times, offsets = time_basis.times(tail), tail.offsets.astype(np.int64)
+        is_selected = (tail.debited == query.account) | (tail.credited == query.account)
         is_selected &= offsets < end_position - first
         is_tied_after = (times == np.uint64(after[0])) & (offsets > after[1] - first)
-        is_selected &= ((times > np.uint64(after[0])) | is_tied_after) & (times < np.uint64(asked.to_ns))
+        is_selected &= ((times > np.uint64(after[0])) | is_tied_after) & (times < np.uint64(query.to_ns))
         indexes = np.flatnonzero(is_selected)
-        indexes = indexes[np.argsort(times[indexes], kind="stable")][: asked.limit + 1]
-        debited = (tail.debited[indexes] == asked.account).astype(np.uint32)
-        return fetch(self._journal, first, tail.offsets[indexes] << np.uint32(1) | debited, asked.basis)
+        indexes = indexes[np.argsort(times[indexes], kind="stable")][: query.limit + 1]
+        debited = (tail.debited[indexes] == query.account).astype(np.uint32)
+        return read_lines(self._journal, first, tail.offsets[indexes] << np.uint32(1) | debited, query.basis)
 
 
-def _cut(entries: U32Array, run: RunInfo, position: int) -> int:
+def _count_entries_before(entries: U32Array, run: ViewRunInfo, position: int) -> int:
     """Return how many of a run's entries, which must be in journal order, are before `position`."""
     offset = min(max(0, position - run.first_position), 1 << 31)
     return int(np.searchsorted(entries, np.uint64(offset << 1)))
 
 
-def _words_of(amount: int) -> list[int]:
+def _amount_to_words(amount: int) -> list[int]:
     return [amount & 0xFFFFFFFFFFFFFFFF, amount >> 64]

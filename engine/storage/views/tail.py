@@ -16,22 +16,22 @@ from numba import types
 
 from engine.core.cross_group.step_record import Sides
 from engine.core.kernel.constants import KIND_COMMIT, KIND_POST, KIND_REVERSE, STEP_RESERVE
-from engine.core.kernel.prepare import transit_high
-from engine.core.kernel.tables import find_hashed, want_id, want_slot
-from engine.core.kernel.u128 import FULL, ZERO
-from engine.core.ledger_state import Book
+from engine.core.kernel.prepare import build_transit_id_high
+from engine.core.kernel.tables import find_hashed, prefetch_matching_id, prefetch_slot
+from engine.core.kernel.u128 import ALL_ONES, ZERO
+from engine.core.ledger_state import LedgerState
 from engine.core.placement import hash_id
 from engine.core.records import KIND_SHIFT, OUTCOME_SHIFT, STEP_SHIFT, Words
-from engine.storage.jit import BYTE, LAST_EFFECTIVE, SIXTEEN_BITS, entry, helper
+from engine.storage.jit import BYTE_MASK, LAST_EFFECTIVE_OUTCOME, LOW_16_MASK, entry, helper
 from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import booked_times, sides_of_block
-from engine.storage.views.search_index import NEVER_NS, Mentions, MentionTail
+from engine.storage.journal.step_rows import read_block_sides, read_booking_times
+from engine.storage.views.search_index import NEVER_NS, SearchEntries, SearchIndexTail
 
 RUN_ROWS: Final = 1 << 19
 """Number of journal rows at which the tail becomes a run."""
 
 _LEDGER_MASK: Final = np.uint64(0xFFFFFFFF)
-_AHEAD: Final = 32
+_PREFETCH_ROWS: Final = 32
 """Number of journal rows whose accounts are prefetched together, so that their cache misses overlap."""
 
 
@@ -59,7 +59,7 @@ class Movements(NamedTuple):
         return Movements._make(values[:count] for values in self)
 
 
-def room_for(rows: int) -> Movements:
+def allocate_movements(rows: int) -> Movements:
     """Allocate uninitialized arrays for the movements of `rows` journal rows."""
     return Movements(
         np.empty(rows, np.uint32),
@@ -74,7 +74,7 @@ def room_for(rows: int) -> Movements:
 
 
 @helper
-def _account(
+def _find_account_row(
     slots: npt.NDArray[np.uint64],
     accounts: Words,
     seed: np.uint64,
@@ -86,30 +86,30 @@ def _account(
     """Return the table row of the account whose id is at `word`, or of the transit account if another group owns it."""
     low, high = row[word], row[word + 1]
     if side != group:
-        low, high = FULL, transit_high(side, row[14] & _LEDGER_MASK)
+        low, high = ALL_ONES, build_transit_id_high(side, row[14] & _LEDGER_MASK)
     return int(find_hashed(slots, accounts, hash_id(low, high, seed), low, high))
 
 
 @helper
-def _is_movement(meta: np.uint64) -> bool:
-    kind, outcome = (meta >> KIND_SHIFT) & BYTE, (meta >> OUTCOME_SHIFT) & SIXTEEN_BITS
-    moves = kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE) and meta >> STEP_SHIFT != STEP_RESERVE
-    return bool(moves and ZERO < outcome <= LAST_EFFECTIVE)
+def _is_movement(last_word: np.uint64) -> bool:
+    kind, outcome = (last_word >> KIND_SHIFT) & BYTE_MASK, (last_word >> OUTCOME_SHIFT) & LOW_16_MASK
+    moves = kind in (KIND_POST, KIND_COMMIT, KIND_REVERSE) and last_word >> STEP_SHIFT != STEP_RESERVE
+    return bool(moves and ZERO < outcome <= LAST_EFFECTIVE_OUTCOME)
 
 
 @helper
-def _fetch_accounts(
+def _prefetch_accounts(
     slots: npt.NDArray[np.uint64], accounts: Words, seed: np.uint64, rows: Words, first: int, end: int
 ) -> None:
     """Prefetch the hash slots and rows that `find_hashed` will read for the accounts of some journal rows."""
     for index in range(first, end):
         if _is_movement(rows[index, 15]):
-            want_slot(slots, hash_id(rows[index, 2], rows[index, 3], seed))
-            want_slot(slots, hash_id(rows[index, 4], rows[index, 5], seed))
+            prefetch_slot(slots, hash_id(rows[index, 2], rows[index, 3], seed))
+            prefetch_slot(slots, hash_id(rows[index, 4], rows[index, 5], seed))
     for index in range(first, end):
         if _is_movement(rows[index, 15]):
             for word in (2, 4):
-                want_id(slots, accounts, hash_id(rows[index, word], rows[index, word + 1], seed))
+                prefetch_matching_id(slots, accounts, hash_id(rows[index, word], rows[index, word + 1], seed))
 
 
 @entry(
@@ -123,7 +123,7 @@ def _fetch_accounts(
         types.int64,
     )
 )
-def _collect(
+def _collect_movements(
     rows: Words,
     times: npt.NDArray[np.uint64],
     sides: Sides,
@@ -149,19 +149,19 @@ def _collect(
     """
     local_row_count = len(rows) - len(sides)
     for index in range(len(rows)):
-        if index % _AHEAD == 0:
-            _fetch_accounts(slots, accounts, seed, rows, index, min(index + _AHEAD, len(rows)))
+        if index % _PREFETCH_ROWS == 0:
+            _prefetch_accounts(slots, accounts, seed, rows, index, min(index + _PREFETCH_ROWS, len(rows)))
         if not _is_movement(rows[index, 15]):
             continue
         debit_side = np.uint64(sides[index - local_row_count, 0]) if index >= local_row_count else group
         credit_side = np.uint64(sides[index - local_row_count, 1]) if index >= local_row_count else group
         if group not in (debit_side, credit_side):
             continue
-        debit = _account(slots, accounts, seed, rows[index], 2, debit_side, group)
-        credit = _account(slots, accounts, seed, rows[index], 4, credit_side, group)
+        debit = _find_account_row(slots, accounts, seed, rows[index], 2, debit_side, group)
+        credit = _find_account_row(slots, accounts, seed, rows[index], 4, credit_side, group)
         if debit < 0 or credit < 0:
             return -1
-        if (rows[index, 15] >> KIND_SHIFT) & BYTE == KIND_REVERSE:
+        if (rows[index, 15] >> KIND_SHIFT) & BYTE_MASK == KIND_REVERSE:
             debit, credit = credit, debit
         offsets[count] = first_offset + np.uint64(index)
         debited[count], credited[count] = debit, credit
@@ -178,12 +178,12 @@ _NO_TIMES: Final = np.empty(0, np.uint64)
 _NO_SIDES: Final[Sides] = np.empty((0, 2), np.uint16)
 
 
-def collect(
+def collect_movements(
     rows: Words,
     times: npt.NDArray[np.uint64] | None,
     sides: Sides | None,
     offset: int,
-    book: Book,
+    book: LedgerState,
     into: Movements,
     count: int,
     group: int | None = None,
@@ -191,11 +191,11 @@ def collect(
     """Append a block's movements to `into` after the first `count`, and return the new count.
 
     Returns -1 if an account is not visible in the ledger state yet. `offset` is the offset of the block's first row.
-    `times` and `sides` come from `journal.step_rows`. `group` is the group that logged the rows, if that is not the
-    ledger state's group.
+    `times` and `sides` come from `journal.read_step_details`. `group` is the group that logged the rows, if that is not
+    the ledger state's group.
     """
     tables = book.tables  # Read this once, because the apply thread replaces the whole object when a table grows.
-    return _collect(
+    return _collect_movements(
         rows if rows.flags.aligned else np.array(rows),
         _NO_TIMES if times is None else times,
         _NO_SIDES if sides is None else sides,
@@ -209,7 +209,7 @@ def collect(
     )
 
 
-class Tail:
+class ViewsTail:
     """The movements and search entries from `first_position` on that are not in a run yet.
 
     One thread appends, and other threads read snapshots.
@@ -221,43 +221,46 @@ class Tail:
         self.end_position = first_position
         self.first_ns = NEVER_NS
         """A lower bound on the booking times in the tail."""
-        self._movements = room_for(rows)
-        self._mentions = MentionTail(rows)
+        self._movements = allocate_movements(rows)
+        self._search_entries = SearchIndexTail(rows)
         self._count = 0
 
-    def append(self, block: Block, book: Book) -> bool:
+    def append(self, block: Block, book: LedgerState) -> bool:
         """Append a block's movements and search entries.
 
         If an account is not in the ledger state yet, append nothing and return False.
         """
-        rows, sides, times = block.rows, sides_of_block(block), booked_times(block)
-        self._ensure_room(len(rows))
+        rows, sides, times = block.rows, read_block_sides(block), read_booking_times(block)
+        self._ensure_capacity(len(rows))
         if len(rows):  # Update the bound before readers can see the rows.
             self.first_ns = min(self.first_ns, int(rows[0, 13] if times is None else times.min()))
         offset = self.end_position - self.first_position
         group = book.group_at(block.header.first_position)
-        count = collect(rows, times, sides, offset, book, self._movements, self._count, group)
+        count = collect_movements(rows, times, sides, offset, book, self._movements, self._count, group)
         if count < 0:
             return False
-        self._mentions.append(block, offset, book, sides, times)
+        self._search_entries.append(block, offset, book, sides, times)
         self._count = count
         self.end_position += len(rows)
         return True
 
-    def seen(self) -> Movements:
+    def snapshot_movements(self) -> Movements:
         """Return the current movements as views that later appends do not change."""
         return self._movements.first(self._count)
 
-    def mentions(self) -> Mentions:
+    def snapshot_search_entries(self) -> SearchEntries:
         """Return the current search entries as views that later appends do not change."""
-        return self._mentions.seen()
+        return self._search_entries.snapshot()
 
-    def _ensure_room(self, rows: int) -> None:
+    def _ensure_capacity(self, rows: int) -> None:
         capacity = len(self._movements.offsets)
         if self._count + rows <= capacity:
             return
-        grown = room_for(max(2 * capacity, self._count + rows))
-        columns = cast("tuple[npt.NDArray[Any], ...]", self.seen()), cast("tuple[npt.NDArray[Any], ...]", grown)
+        grown = allocate_movements(max(2 * capacity, self._count + rows))
+        columns = (
+            cast("tuple[npt.NDArray[Any], ...]", self.snapshot_movements()),
+            cast("tuple[npt.NDArray[Any], ...]", grown),
+        )
         for old, new in zip(*columns, strict=True):
             np.copyto(new[: self._count], old)
         self._movements = grown

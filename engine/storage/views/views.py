@@ -13,37 +13,59 @@ import msgspec
 import numpy as np
 
 from engine import threads
-from engine.core.apply_batch import AS_ASKED
+from engine.core.apply_batch import NO_REQUESTED_AMOUNTS
 from engine.core.cross_group.states import Step
 from engine.core.kernel.tables import find_rows
-from engine.core.ledger_state import Book
+from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import took_effect
 from engine.core.record_objects import Event, unpack
 from engine.core.records import RECORD_BYTES, Flag, Kind, Words, as_words
-from engine.core.reshard_history import EVER
+from engine.core.reshard_history import POSITION_INFINITY
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import booked_times, sides_of_block
+from engine.storage.journal.step_rows import read_block_sides, read_booking_times
 from engine.storage.store import MAP_BYTES_MAX, Store
-from engine.storage.views.query_types import Asked, Basis, Covered, Page, Posted, Resume, Seen
-from engine.storage.views.run import Section, Sections, U64Array, build_run
-from engine.storage.views.run_store import MENTIONS_VERSION, Manifest, RunInfo, RunReader, discard, noted, open_views
-from engine.storage.views.search_index import ACCOUNTS, FOLLOWED, Mentions, MentionTail
-from engine.storage.views.statements import Statements
-from engine.storage.views.tail import RUN_ROWS, Tail
-from engine.storage.views.transfer_search import Finding, Found, Stretch, Wanted, is_listed
+from engine.storage.views.query_types import (
+    SideTotals,
+    StatementBasis,
+    StatementCursor,
+    StatementPage,
+    StatementQuery,
+    ViewsProgress,
+    ViewsSnapshot,
+)
+from engine.storage.views.run import RunSection, RunSections, U64Array, build_run
+from engine.storage.views.run_store import (
+    SEARCH_INDEX_VERSION,
+    ViewRunInfo,
+    ViewRunReader,
+    ViewsManifest,
+    delete_views,
+    fill_booking_bounds,
+    open_views,
+)
+from engine.storage.views.search_index import ACCOUNT_SALT, ORIGINAL_SALT, SearchEntries, SearchIndexTail
+from engine.storage.views.statements import StatementReader
+from engine.storage.views.tail import RUN_ROWS, ViewsTail
+from engine.storage.views.transfer_search import (
+    SearchPageRequest,
+    TransferSearcher,
+    TransferSearchPage,
+    TransferSearchQuery,
+    has_search_index,
+)
 
 # An account's reserved amount at a past time is the reservations made by then, minus what had ended them.
 
-ROWS_MAX: Final = 8192
+RESERVED_SEARCH_ROWS_MAX: Final = 8192
 """Maximum number of rows that each of the two searches for a past reserved amount may read: first the account's
 reservations, releases and refusals, and then their dependent transfers.
 """
 
 
-def held_at(finding: Finding, account: bytes, to_ns: int) -> Posted | None:
+def compute_reserved_at(searcher: TransferSearcher, account: bytes, to_ns: int) -> SideTotals | None:
     """Return an account's reserved debits and credits just before `to_ns`, or None if that needs too many rows."""
-    account_rows = finding.mentioning([account], ACCOUNTS, to_ns, ROWS_MAX)
+    account_rows = searcher.find_indexed_rows([account], ACCOUNT_SALT, to_ns, RESERVED_SEARCH_ROWS_MAX)
     if account_rows is None:
         return None
     reservations = [
@@ -51,22 +73,24 @@ def held_at(finding: Finding, account: bytes, to_ns: int) -> Posted | None:
         for event in unpack(account_rows.tobytes())
         if event.kind == Kind.RESERVE and took_effect(event.outcome) and account in (event.debit, event.credit)
     ]
-    dependents = finding.mentioning([event.id for event in reservations], FOLLOWED, to_ns, ROWS_MAX)
+    dependents = searcher.find_indexed_rows(
+        [event.id for event in reservations], ORIGINAL_SALT, to_ns, RESERVED_SEARCH_ROWS_MAX
+    )
     if dependents is None:
         return None
-    remaining = _left_of(reservations, unpack(dependents.tobytes()))
-    return Posted(
+    remaining = _compute_remaining(reservations, unpack(dependents.tobytes()))
+    return SideTotals(
         sum(remaining[event.id] for event in reservations if event.debit == account),
         sum(remaining[event.id] for event in reservations if event.credit == account),
     )
 
 
-def _left_of(holds: Iterable[Event], followers: Iterable[Event]) -> dict[bytes, int]:
+def _compute_remaining(reservations: Iterable[Event], dependents: Iterable[Event]) -> dict[bytes, int]:
     """Return the remaining amount of each reservation, by id, after its dependent transfers, which may be in
     any order.
     """
-    remaining, ended = {event.id: event.amount for event in holds}, set[bytes]()
-    for event in followers:
+    remaining, ended = {event.id: event.amount for event in reservations}, set[bytes]()
+    for event in dependents:
         if event.kind == Kind.EXPIRE:
             ended.add(event.id)
         elif event.followed in remaining and took_effect(event.outcome) and event.step != Step.RESERVE:
@@ -78,35 +102,35 @@ def _left_of(holds: Iterable[Event], followers: Iterable[Event]) -> dict[bytes, 
 
 LOG: Final = logging.getLogger(__name__)
 
-PACE_S: Final = 0.05
+POLL_INTERVAL_S: Final = 0.05
 """Interval between polls of the journal while no query waits. Indexing many blocks at once is cheaper."""
-IDLE_S: Final = 1.0
-QUIET_S: Final = 0.2
+IDLE_WAIT_S: Final = 1.0
+QUIET_PERIOD_S: Final = 0.2
 """After this long without new blocks, a half-full tail becomes a run.
 
 Under load the tail fills up first, because sorting it takes a processor away from payments.
 """
-REST_S_MAX: Final = 0.05
-REST_MULTIPLE: Final = 2
+PAUSE_S_MAX: Final = 0.05
+PAUSE_FACTOR: Final = 2
 """While no query waits, each step of building a run is followed by a pause this many times as long.
 
 A group's replicas build runs at the same time, often on one machine, and would otherwise delay payments together.
 """
-RESTING_ROWS_MAX: Final = 1 << 17
+PAUSING_LAG_ROWS_MAX: Final = 1 << 17
 """The indexer stops pausing if it lags by more rows than this, because rows twice as old must be read from LMDB."""
 BLOCKS_PER_STEP: Final = 256
 """Number of blocks indexed per read transaction, because an open reader keeps LMDB from reusing pages."""
-SMALL_ROWS: Final = 64
+SMALL_BLOCK_ROWS: Final = 64
 """A block with fewer rows than this is small, meaning that the fixed cost per block dominates its indexing."""
-JOINED_ROWS_MAX: Final = 256
-ENTRIES_MAX: Final = 8190
+COMBINED_BLOCK_ROWS_MAX: Final = 256
+STATEMENT_LINES_MAX: Final = 8190
 """Maximum number of lines on one statement page."""
 _RETRIES_MAX: Final = 100
 RETRY_S_MIN: Final = 1.0
 """Initial delay before the views retry after a transient failure. It doubles each time until a run is written."""
 RETRY_S_MAX: Final = 60.0
 """Upper bound on the delay before the views retry after a transient failure."""
-_PASSING: Final = {
+_TRANSIENT_FAILURE_MESSAGES: Final = {
     ExitCode.DISK_FULL: "no space is left for {folder}: free some",
     ExitCode.SYNC_FAILED: "the disk refused to store {folder}: check it",
     ExitCode.FAILED: "{failure}",
@@ -124,32 +148,38 @@ class Views:
     """
 
     def __init__(
-        self, folder: Path, store: Store, book: Book, *, map_bytes_max: int = MAP_BYTES_MAX, run_rows: int = RUN_ROWS
+        self,
+        folder: Path,
+        store: Store,
+        book: LedgerState,
+        *,
+        map_bytes_max: int = MAP_BYTES_MAX,
+        run_rows: int = RUN_ROWS,
     ) -> None:
         """Open the views in `folder`, dropping runs that were built from another journal. Raises `EngineStopped`."""
         self._journal, self._texts = store.journal, store.texts
         self._folder, self._map_bytes_max = folder, map_bytes_max
         self._book, self._run_rows = book, run_rows
         self._store, manifest = open_views(folder, store.journal, map_bytes_max)
-        self._begin_with(manifest)
+        self._reset_to_manifest(manifest)
         self._changed = threading.Condition()
-        self._waiting = self._readers = 0
+        self._waiting_queries = self._readers = 0
         self._saved = threading.Event()
         self._urgent = threading.Event()
         self._stopping = False
         self._worked_since_s = 0.0
         self._retries = 0
-        self._apart_s = RETRY_S_MIN
+        self._retry_delay_s = RETRY_S_MIN
         self.failure: EngineStopped | None = None
         """The error that currently prevents queries, or None."""
-        self._thread = threads.thread("views", self._run, gives_way=True)
+        self._thread = threads.create_thread("views", self._run, gives_way=True)
 
-    def _begin_with(self, manifest: Manifest) -> None:
+    def _reset_to_manifest(self, manifest: ViewsManifest) -> None:
         """Reset the in-memory state to the end of the stored runs."""
-        self._manifest, self._runs, self._last_hash = manifest, noted(manifest.runs), manifest.hash
+        self._manifest, self._runs, self._last_hash = manifest, fill_booking_bounds(manifest.runs), manifest.hash
         last_ns = manifest.runs[-1].last_ns if manifest.runs else 0
-        self._covered = Covered(manifest.log_index, manifest.end_position, last_ns)
-        self._tail = Tail(manifest.end_position, self._run_rows)
+        self._covered = ViewsProgress(manifest.log_index, manifest.end_position, last_ns)
+        self._tail = ViewsTail(manifest.end_position, self._run_rows)
 
     # Lifecycle.
 
@@ -178,7 +208,7 @@ class Views:
     # Queries, which any thread may run.
 
     @property
-    def covered(self) -> Covered:
+    def covered(self) -> ViewsProgress:
         """How much of the journal the views have indexed."""
         return self._covered
 
@@ -189,10 +219,10 @@ class Views:
         failed.
         """
         if self._covered.log_index >= log_index:  # The usual case, which need not wake the thread.
-            self._require_sound()
+            self._raise_if_failed()
             return True
         with self._changed:
-            self._waiting += 1
+            self._waiting_queries += 1
             self._urgent.set()
             self._saved.set()
             try:
@@ -200,108 +230,127 @@ class Views:
                     if not self._changed.wait(max(0.0, deadline_s - time.monotonic())):
                         return self._covered.log_index >= log_index
             finally:
-                self._waiting -= 1
-        self._require_sound()
+                self._waiting_queries -= 1
+        self._raise_if_failed()
         return True
 
     def balance_at(
-        self, account_id: bytes, basis: Basis, time_ns: int, row: int = EVER
-    ) -> tuple[Posted, Covered] | None:
+        self, account_id: bytes, basis: StatementBasis, time_ns: int, row_position: int = POSITION_INFINITY
+    ) -> tuple[SideTotals, ViewsProgress] | None:
         """Return an account's posted totals up to and including `time_ns`, or None if the account does not exist.
 
         `row_position` is the position of a row whose balance is wanted. It may precede the cutover from which this
         group reports the account.
         """
-        account = self._account(account_id)
+        account = self._find_account_row(account_id)
         if account is None:
             return None
-        with self._statements(account_id, row) as (statements, snapshot):
+        with self._open_statement_reader(account_id, row_position) as (statements, snapshot):
             return statements.balance_before(account, basis, time_ns + 1), snapshot.covered
 
-    def held_at(self, account_id: bytes, time_ns: int) -> Posted | None:
+    def reserved_at(self, account_id: bytes, time_ns: int) -> SideTotals | None:
         """Return an account's reserved debits and credits up to and including `time_ns`.
 
         Returns None if resharding moved the account, if it has too many reservations, or if the search index is being
         rebuilt.
         """
-        reshard_history = self._book.relaid
-        if reshard_history is not None and reshard_history.told_from(words_of(account_id)):
+        reshard_history = self._book.reshard_view
+        if reshard_history is not None and reshard_history.first_reported_position(account_id_to_words(account_id)):
             return None  # Another group has the earlier reservations.
         try:
-            with self._finding() as searcher:
-                return held_at(searcher, account_id, time_ns + 1)
-        except StillListing:
+            with self._open_searcher() as searcher:
+                return compute_reserved_at(searcher, account_id, time_ns + 1)
+        except SearchIndexNotReady:
             return None
 
     def list_entries(
-        self, account_id: bytes, basis: Basis, from_ns: int, to_ns: int, limit: int, resume: Resume | None = None
-    ) -> Page | None:
+        self,
+        account_id: bytes,
+        basis: StatementBasis,
+        from_ns: int,
+        to_ns: int,
+        limit: int,
+        cursor: StatementCursor | None = None,
+    ) -> StatementPage | None:
         """Return up to `limit` statement lines from `from_ns` up to but excluding `to_ns`, or None if the account does
         not exist.
 
         `cursor` comes from the previous page of the same statement.
         """
-        account = self._account(account_id)
+        account = self._find_account_row(account_id)
         if account is None:
             return None
-        with self._statements(account_id) as (statements, _):
-            return statements.page(Asked(account, basis, from_ns, to_ns, min(limit, ENTRIES_MAX), resume))
+        with self._open_statement_reader(account_id) as (statements, _):
+            return statements.read_page(
+                StatementQuery(account, basis, from_ns, to_ns, min(limit, STATEMENT_LINES_MAX), cursor)
+            )
 
-    def find(self, wanted: Wanted, stretch: Stretch) -> Found | None:
+    def find_transfers(self, query: TransferSearchQuery, page_request: SearchPageRequest) -> TransferSearchPage | None:
         """Return one page of the transfers of an account or with a reference, or None if the account does not exist.
 
         Raises `SearchIndexNotReady`.
         """
-        account = self._account(wanted.account) if wanted.account and not wanted.is_by_reference else 0
+        account = self._find_account_row(query.account) if query.account and not query.is_by_reference else 0
         if account is None:
             return None
-        with self._finding(None if wanted.is_by_reference else wanted.account) as searcher:
-            return searcher.page(wanted, account, stretch)
+        with self._open_searcher(None if query.is_by_reference else query.account) as searcher:
+            return searcher.search_page(query, account, page_request)
 
     def find_accounts(
-        self, references: Iterable[bytes], behind: int, limit: int
-    ) -> tuple[U64Array, int | None, Covered]:
+        self, references: Iterable[bytes], after_position: int, limit: int
+    ) -> tuple[U64Array, int | None, ViewsProgress]:
         """Return the creation positions of up to `limit` accounts with any of the references, oldest first.
 
         The result also has the next cursor, or None at the end, and the views' progress. Raises `SearchIndexNotReady`.
         """
-        with self._finding() as searcher:
-            return *searcher.accounts(references, behind, limit), self._covered
+        with self._open_searcher() as searcher:
+            return *searcher.find_accounts(references, after_position, limit), self._covered
 
-    def followers(self, transfer: bytes, most: int) -> tuple[Words, U64Array]:
+    def find_dependents(self, transfer_id: bytes, limit: int) -> tuple[Words, U64Array]:
         """Return up to `limit` rows that depend on a transfer or expire it, and their positions.
 
         Raises `SearchIndexNotReady`.
         """
-        with self._finding() as searcher:
-            return searcher.followers(transfer, most)
+        with self._open_searcher() as searcher:
+            return searcher.find_dependents(transfer_id, limit)
 
     @contextlib.contextmanager
-    def _finding(self, account_id: bytes | None = None) -> Iterator[Finding]:
-        with self._reading(account_id) as (snapshot, reader):
-            indexed_runs = sum(map(is_listed, snapshot.runs))
+    def _open_searcher(self, account_id: bytes | None = None) -> Iterator[TransferSearcher]:
+        with self._open_snapshot(account_id) as (snapshot, reader):
+            indexed_runs = sum(map(has_search_index, snapshot.runs))
             if indexed_runs < len(snapshot.runs):
-                raise StillListing(indexed_runs, len(snapshot.runs))
-            yield Finding(snapshot, reader, self._journal, self._book, self._texts)
+                raise SearchIndexNotReady(indexed_runs, len(snapshot.runs))
+            yield TransferSearcher(snapshot, reader, self._journal, self._book, self._texts)
 
     @contextlib.contextmanager
-    def _statements(self, account_id: bytes, row: int = EVER) -> Iterator[tuple[Statements, Seen]]:
-        with self._reading(account_id, row) as (snapshot, reader):
-            yield Statements(snapshot, reader, self._journal), snapshot
+    def _open_statement_reader(
+        self, account_id: bytes, row_position: int = POSITION_INFINITY
+    ) -> Iterator[tuple[StatementReader, ViewsSnapshot]]:
+        with self._open_snapshot(account_id, row_position) as (snapshot, reader):
+            yield StatementReader(snapshot, reader, self._journal), snapshot
 
     @contextlib.contextmanager
-    def _reading(self, account_id: bytes | None = None, row: int = EVER) -> Iterator[tuple[Seen, RunReader]]:
+    def _open_snapshot(
+        self, account_id: bytes | None = None, row_position: int = POSITION_INFINITY
+    ) -> Iterator[tuple[ViewsSnapshot, ViewRunReader]]:
         with self._changed:
-            self._require_sound()
+            self._raise_if_failed()
             tail = self._tail
-            snapshot = Seen(self._runs, tail.seen(), tail.mentions(), tail.first_position, tail.first_ns, self._covered)
+            snapshot = ViewsSnapshot(
+                self._runs,
+                tail.snapshot_movements(),
+                tail.snapshot_search_entries(),
+                tail.first_position,
+                tail.first_ns,
+                self._covered,
+            )
             self._readers += 1
         try:
-            reshard_history = self._book.relaid
+            reshard_history = self._book.reshard_view
             if account_id and reshard_history is not None:
-                first = reshard_history.told_from(words_of(account_id))
-                snapshot = snapshot.told_from(first) if first <= row else snapshot
-            with self._store.reading() as reader:
+                first = reshard_history.first_reported_position(account_id_to_words(account_id))
+                snapshot = snapshot.from_position(first) if first <= row_position else snapshot
+            with self._store.open_reader() as reader:
                 yield snapshot, reader
         finally:
             with self._changed:
@@ -309,14 +358,14 @@ class Views:
                 if self.failure is not None:
                     self._changed.notify_all()
 
-    def _account(self, account_id: bytes) -> int | None:
+    def _find_account_row(self, account_id: bytes) -> int | None:
         # Read this once, because the apply thread replaces the whole object when a table grows.
         tables = self._book.tables
-        ids, rows = words_of(account_id), np.empty(1, np.int64)
+        ids, rows = account_id_to_words(account_id), np.empty(1, np.int64)
         find_rows(tables.account_slots, tables.accounts, ids, np.uint64(self._book.hash_seed), rows)
         return None if rows[0] < 0 else int(rows[0])
 
-    def _require_sound(self) -> None:
+    def _raise_if_failed(self) -> None:
         if self.failure is not None:
             raise self.failure
 
@@ -326,36 +375,36 @@ class Views:
         while not self._stopping:
             try:
                 if self.failure is not None:
-                    self._begin_again()
-                self._follow()
+                    self._reopen()
+                self._index_until_stopped()
             except EngineStopped as stopped:
                 failure = stopped
             except Exception as error:  # An unexpected error pauses the views but must not stop payments.
                 failure = EngineStopped(ExitCode.FAILED, f"the read models failed ({error!r}): report this")
             else:
                 return
-            if not self._rest_after(failure):
+            if not self._handle_failure(failure):
                 return
 
-    def _follow(self) -> None:
+    def _index_until_stopped(self) -> None:
         """Index new journal blocks until the views are stopped."""
         while not self._stopping:
             self._saved.clear()
-            while self._step() and not self._stopping:
+            while self._index_next_blocks() and not self._stopping:
                 pass
-            if self._has(self._run_rows // 2):
-                if not self._saved.wait(QUIET_S):
+            if self._tail_has_rows(self._run_rows // 2):
+                if not self._saved.wait(QUIET_PERIOD_S):
                     self._make_run()
-            elif not self._list_older():
-                self._saved.wait(IDLE_S)
-            self._pause(PACE_S)
+            elif not self._index_older_run():
+                self._saved.wait(IDLE_WAIT_S)
+            self._pause(POLL_INTERVAL_S)
 
-    def _rest_after(self, failure: EngineStopped) -> bool:
+    def _handle_failure(self, failure: EngineStopped) -> bool:
         """Make queries raise `failure`.
 
         If it is transient, wait for the retry delay and return True, and otherwise return False.
         """
-        template = _PASSING.get(failure.code, "")
+        template = _TRANSIENT_FAILURE_MESSAGES.get(failure.code, "")
         if self._store.is_damaged:
             template = "{folder} is damaged, and is rebuilt from the journal"
         if template:
@@ -366,73 +415,79 @@ class Views:
             self.failure = failure
             self._changed.notify_all()
             if template:
-                self._changed.wait_for(lambda: self._stopping, self._apart_s)
+                self._changed.wait_for(lambda: self._stopping, self._retry_delay_s)
                 self._changed.wait_for(lambda: self._stopping or not self._readers)  # Reads are short.
-                self._apart_s = min(2 * self._apart_s, RETRY_S_MAX)
+                self._retry_delay_s = min(2 * self._retry_delay_s, RETRY_S_MAX)
         return bool(template)
 
-    def _begin_again(self) -> None:
+    def _reopen(self) -> None:
         """Reopen the views and resume from the stored runs.
 
         After a failed write, LMDB may refuse all writes until it is reopened.
         """
         self._store.close()
         if self._store.is_damaged:
-            discard(self._folder)
+            delete_views(self._folder)
         self._store, manifest = open_views(self._folder, self._journal, self._map_bytes_max)
         with self._changed:
-            self._begin_with(manifest)
+            self._reset_to_manifest(manifest)
             self._retries, self.failure = 0, None
         LOG.info("the read models resume from position %d", manifest.end_position)
 
-    def _step(self) -> bool:
+    def _index_next_blocks(self) -> bool:
         """Index the next few blocks, and return whether any progress was made."""
         covered = self._covered
         with contextlib.closing(self._journal.blocks_after(covered.position, covered.log_index)) as blocks:
-            paced_blocks = self._paced(islice(blocks, BLOCKS_PER_STEP))
-            for block in joined(paced_blocks, min(JOINED_ROWS_MAX, self._room(self._run_rows))):
-                reshard_history = self._book.relaid
-                if reshard_history and reshard_history.has_cut_within(
+            paced_blocks = self._pace_blocks(islice(blocks, BLOCKS_PER_STEP))
+            for block in combine_small_blocks(
+                paced_blocks, min(COMBINED_BLOCK_ROWS_MAX, self._tail_rows_missing(self._run_rows))
+            ):
+                reshard_history = self._book.reshard_view
+                if reshard_history and reshard_history.has_cutover_between(
                     self._tail.first_position, block.header.first_position
                 ):
                     self._make_run()  # A run must not span a cutover. See `ViewsSnapshot.from_position`.
-                if not self._tail.append(self._texts.block_as_found(block), self._book):
-                    self._retry(block.header.first_position)
+                if not self._tail.append(self._texts.restore_block_references(block), self._book):
+                    self._wait_for_account(block.header.first_position)
                     return False
                 last_ns = int(block.rows[-1, 13]) if len(block.rows) else self._covered.timestamp_ns
                 self._last_hash = block.header.hash
-                self._publish(Covered(block.header.log_index, block.header.end_position, last_ns))
-                if self._has(self._run_rows) or self._stopping:
+                self._publish(ViewsProgress(block.header.log_index, block.header.end_position, last_ns))
+                if self._tail_has_rows(self._run_rows) or self._stopping:
                     break
-        if self._has(self._run_rows):
+        if self._tail_has_rows(self._run_rows):
             self._make_run()
         return self._covered is not covered
 
-    def _has(self, rows: int) -> bool:
+    def _tail_has_rows(self, rows: int) -> bool:
         """Return whether the tail covers at least `rows` journal rows."""
-        return self._room(rows) <= 0
+        return self._tail_rows_missing(rows) <= 0
 
-    def _room(self, rows: int) -> int:
+    def _tail_rows_missing(self, rows: int) -> int:
         """Return how many more journal rows the tail needs to cover `rows`."""
         return rows - (self._tail.end_position - self._tail.first_position)
 
-    def _paced(self, blocks: Iterable[Block]) -> Iterator[Block]:
+    def _pace_blocks(self, blocks: Iterable[Block]) -> Iterator[Block]:
         """Yield blocks, pausing between small ones unless a query is waiting or the views lag."""
-        pieces = threads.Pieces()
+        pieces = threads.TimeSlicer()
         for block in blocks:
             yield block
-            is_caught_up = self._book.next_position - self._covered.position <= RESTING_ROWS_MAX
-            if block.header.rows < SMALL_ROWS and is_caught_up and not (self._waiting or self._stopping):
-                pieces.rest()
+            is_caught_up = self._book.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX
+            if (
+                block.header.row_count < SMALL_BLOCK_ROWS
+                and is_caught_up
+                and not (self._waiting_queries or self._stopping)
+            ):
+                pieces.pause_if_due()
 
-    def _publish(self, covered: Covered) -> None:
+    def _publish(self, covered: ViewsProgress) -> None:
         with self._changed:
             self._covered = covered
             self._retries = 0
-            if self._waiting:
+            if self._waiting_queries:
                 self._changed.notify_all()
 
-    def _retry(self, position: int) -> None:
+    def _wait_for_account(self, position: int) -> None:
         """Wait briefly for a block's account to become visible to this thread.
 
         Raises `EngineStopped` after too many tries.
@@ -444,56 +499,56 @@ class Views:
                 f"the block at position {position} names an account that the ledger state does not have: "
                 "run `verify` on this replica",
             )
-        time.sleep(PACE_S)
+        time.sleep(POLL_INTERVAL_S)
 
     def _make_run(self) -> None:
         self._worked_since_s = time.monotonic()
-        info, sections = make_run(self._tail, self._covered.timestamp_ns, self._rest)
-        manifest = Manifest((*self._manifest.runs, info), self._covered.log_index, self._last_hash)
-        self._store.add(manifest, sections, rest=self._rest)
-        self._apart_s = RETRY_S_MIN
+        info, sections = make_run(self._tail, self._covered.timestamp_ns, self._pause_between_steps)
+        manifest = ViewsManifest((*self._manifest.runs, info), self._covered.log_index, self._last_hash)
+        self._store.write_run(manifest, sections, pause=self._pause_between_steps)
+        self._retry_delay_s = RETRY_S_MIN
         with self._changed:
-            self._manifest, self._tail = manifest, Tail(self._tail.end_position, self._run_rows)
+            self._manifest, self._tail = manifest, ViewsTail(self._tail.end_position, self._run_rows)
             self._runs = (*self._runs, info)
 
-    def _rest(self) -> None:
+    def _pause_between_steps(self) -> None:
         """Yield the processor and the disk between two steps, unless a query is waiting or the views lag."""
-        if self._book.next_position - self._covered.position <= RESTING_ROWS_MAX:
-            self._pause(min(REST_S_MAX, REST_MULTIPLE * (time.monotonic() - self._worked_since_s)))
+        if self._book.next_position - self._covered.position <= PAUSING_LAG_ROWS_MAX:
+            self._pause(min(PAUSE_S_MAX, PAUSE_FACTOR * (time.monotonic() - self._worked_since_s)))
         self._worked_since_s = time.monotonic()
 
     def _pause(self, pause_s: float) -> None:
         """Sleep for `pause_s`, or until a query starts waiting."""
         self._urgent.clear()  # Clear this first, so that any query that arrives from now on ends the pause.
-        if not (self._waiting or self._stopping):
+        if not (self._waiting_queries or self._stopping):
             self._urgent.wait(pause_s)
 
-    def _list_older(self) -> bool:
+    def _index_older_run(self) -> bool:
         """Build the search index of the newest run that has no current one. Return whether there was such a run."""
-        unindexed = [run_index for run_index, run in enumerate(self._manifest.runs) if not is_listed(run)]
+        unindexed = [run_index for run_index, run in enumerate(self._manifest.runs) if not has_search_index(run)]
         if not unindexed:
             return False
-        run, tail = self._manifest.runs[unindexed[-1]], MentionTail(self._run_rows)
+        run, tail = self._manifest.runs[unindexed[-1]], SearchIndexTail(self._run_rows)
         with contextlib.closing(self._journal.blocks_from(run.first_position)) as blocks:
             for block in blocks:
                 if block.header.first_position >= run.end_position:
                     break
-                sides, times = sides_of_block(block), booked_times(block)
+                sides, times = read_block_sides(block), read_booking_times(block)
                 restored_block, offset = (
-                    self._texts.block_as_found(block),
+                    self._texts.restore_block_references(block),
                     block.header.first_position - run.first_position,
                 )
                 tail.append(restored_block, offset, self._book, sides, times)
         runs = [*self._manifest.runs]
-        runs[unindexed[-1]], sections = with_mentions(run, tail.seen())
+        runs[unindexed[-1]], sections = add_search_index(run, tail.snapshot())
         manifest = msgspec.structs.replace(self._manifest, runs=tuple(runs))
-        self._store.add(manifest, sections, unindexed[-1])
+        self._store.write_run(manifest, sections, unindexed[-1])
         with self._changed:
-            self._manifest, self._runs = manifest, noted(manifest.runs)
+            self._manifest, self._runs = manifest, fill_booking_bounds(manifest.runs)
         return True
 
 
-class StillListing(Exception):
+class SearchIndexNotReady(Exception):
     """Raised if a search arrives while runs from an earlier release are still being indexed."""
 
     def __init__(self, done: int, runs: int) -> None:
@@ -502,7 +557,7 @@ class StillListing(Exception):
         )
 
 
-def joined(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
+def combine_small_blocks(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
     """Yield blocks, combining consecutive small blocks without an extra section until they have `rows_max` rows.
 
     A combined block has the header of its last block, except for the first position and the row count.
@@ -512,11 +567,11 @@ def joined(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
     def as_one(last: Block) -> Block:
         words = as_words(bytes(rows))
         rows.clear()
-        header = last.header._replace(first_position=last.header.end_position - len(words), rows=len(words))
-        return Block(header, last.preamble, words, *AS_ASKED, b"")
+        header = last.header._replace(first_position=last.header.end_position - len(words), row_count=len(words))
+        return Block(header, last.preamble, words, *NO_REQUESTED_AMOUNTS, b"")
 
     for block in blocks:
-        is_small = block.header.rows < SMALL_ROWS and not block.extra
+        is_small = block.header.row_count < SMALL_BLOCK_ROWS and not block.extra
         if is_small:
             # Copy the rows, because they are valid only until the next block is read.
             rows += block.rows.tobytes()
@@ -530,30 +585,34 @@ def joined(blocks: Iterable[Block], rows_max: int) -> Iterator[Block]:
         yield as_one(last)
 
 
-def words_of(account_id: bytes) -> Words:
+def account_id_to_words(account_id: bytes) -> Words:
     """Convert an account id to the tables' representation, shape (1, 2)."""
     return np.frombuffer(account_id, np.uint64).reshape(1, 2).copy()
 
 
-def make_run(tail: Tail, last_ns: int, rest: Callable[[], None] = lambda: None) -> tuple[RunInfo, Sections]:
+def make_run(
+    tail: ViewsTail, last_ns: int, pause: Callable[[], None] = lambda: None
+) -> tuple[ViewRunInfo, RunSections]:
     """Build a run from all rows of a tail, whose last row has the timestamp `last_ns`.
 
     `pause` is called between steps.
     """
-    movements = tail.seen()
-    value, booked = (_bounds(times) for times in (movements.value_ns, movements.booked_ns))
-    run = RunInfo(tail.first_position, tail.end_position, *value, last_ns, *booked)
-    run, search_entries = with_mentions(run, tail.mentions())
-    rest()
-    return run, build_run(movements, rest) | search_entries
+    movements = tail.snapshot_movements()
+    value, booked = (_time_bounds(times) for times in (movements.value_ns, movements.booked_ns))
+    run = ViewRunInfo(tail.first_position, tail.end_position, *value, last_ns, *booked)
+    run, search_entries = add_search_index(run, tail.snapshot_search_entries())
+    pause()
+    return run, build_run(movements, pause) | search_entries
 
 
-def with_mentions(run: RunInfo, mentions: Mentions) -> tuple[RunInfo, Sections]:
+def add_search_index(run: ViewRunInfo, search_entries: SearchEntries) -> tuple[ViewRunInfo, RunSections]:
     """Return the run's description marked as having a search index, and the sections of that index."""
-    indexed_run = msgspec.structs.replace(run, mentions=MENTIONS_VERSION, first_mentioned_ns=mentions.first_ns())
-    words, times = mentions.in_order()
-    return indexed_run, {Section.MENTIONS: words, Section.MENTION_TIMES: times}
+    indexed_run = msgspec.structs.replace(
+        run, mentions=SEARCH_INDEX_VERSION, first_mentioned_ns=search_entries.first_ns()
+    )
+    words, times = search_entries.sorted_by_hash()
+    return indexed_run, {RunSection.MENTIONS: words, RunSection.MENTION_TIMES: times}
 
 
-def _bounds(times: U64Array) -> tuple[int, int]:
+def _time_bounds(times: U64Array) -> tuple[int, int]:
     return (int(times.min()), int(times.max())) if len(times) else (0, 0)

@@ -16,10 +16,13 @@ async def test_a_ledger_grows_on_and_a_cent_lost_between_two_runs_is_seen(
     posting_engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Other tests share the engine, and list what is in it.
-    for name, few in (("MILLION_BATCHES", 1), ("ACCOUNTS", 40)):
+    for name, few in (("BATCHES_PER_MILLION", 1), ("ACCOUNTS", 40)):
         monkeypatch.setattr(growth, name, few)
     monkeypatch.setattr("bench.bulk.BATCH_TRANSFERS", 100)
-    cluster, books = BenchCluster(tmp_path, posting_engine.address, (os.getpid(),), ()), tmp_path / growth.BOOKS
+    cluster, books = (
+        BenchCluster(tmp_path, posting_engine.address, (os.getpid(),), ()),
+        tmp_path / growth.EXPECTED_BALANCES_FILE,
+    )
     options = argparse.Namespace(millions=2, seconds=60.0)
     for run, ends_at in enumerate((2, 2, 4)):
         if run == 1:  # the one before was stopped, and had not noted what it posted

@@ -15,14 +15,14 @@ import tigerbeetle as tb
 from tigerbeetle import bindings
 
 from bench.batches import account_ids
-from bench.peers.figures import figures_of
-from bench.peers.measuring import Run, Rung
-from bench.peers.mixes import HOT, MIXES, Mix
-from bench.peers.pace import Pace, Sent, histogram
-from bench.peers.page import page
+from bench.peers.figures import build_metrics
+from bench.peers.measuring import MeasurementResult, RampStep
+from bench.peers.mixes import HOT_ACCOUNT, MIXES, PeerWorkload
+from bench.peers.pace import LoadResult, Pace, build_histogram
+from bench.peers.page import render_page
 from bench.peers.peer import NotPosted, Poster
-from bench.peers.sending import send
-from bench.peers.tigerbeetle import RESULT, TigerBeetlePeer, records_of, require_created, whole
+from bench.peers.sending import run_async_callers
+from bench.peers.tigerbeetle import RESULT, TigerBeetlePeer, raw_bytes_type, require_created, to_tigerbeetle_records
 from engine.core.records import Kind, Words, as_records
 from engine.core.validation import faults_of
 from postingengine.testing import Engine
@@ -33,7 +33,7 @@ ACCOUNTS = account_ids(50, 3)
 STALL_S = 0.1
 
 
-def transfers(mix: Mix, steps: int = 4) -> Words:
+def transfers(mix: PeerWorkload, steps: int = 4) -> Words:
     return mix.transfers(ACCOUNTS, steps, 1, np.random.default_rng(7))
 
 
@@ -42,13 +42,13 @@ def test_a_mix_is_valid_and_has_no_id_twice(name: str) -> None:
     mix = MIXES[name]._replace(rows=20)
     sent = np.concatenate([batch for step in mix.steps(transfers(mix)) for batch in step])
     assert not faults_of(sent).any()
-    assert len(np.unique(sent[:, 0:2], axis=0)) == len(sent) == 4 * mix.rows_a_step
+    assert len(np.unique(sent[:, 0:2], axis=0)) == len(sent) == 4 * mix.rows_per_step
 
 
 def test_everybody_pays_the_hot_account_and_it_pays_nobody() -> None:
     words = transfers(MIXES["hot"])
-    assert (words[:, 4:6] == ACCOUNTS[HOT]).all()
-    assert not (words[:, 2:4] == ACCOUNTS[HOT]).all(axis=1).any()
+    assert (words[:, 4:6] == ACCOUNTS[HOT_ACCOUNT]).all()
+    assert not (words[:, 2:4] == ACCOUNTS[HOT_ACCOUNT]).all(axis=1).any()
 
 
 def test_a_step_of_holds_reserves_in_one_call_and_commits_the_same_in_the_next() -> None:
@@ -65,7 +65,7 @@ class StallingPeer:
     def __init__(self) -> None:
         self.calls = 0
 
-    def prepared(self, words: Words) -> Any:
+    def prepare_call(self, words: Words) -> Any:
         return len(words)
 
     @asynccontextmanager
@@ -78,9 +78,9 @@ class StallingPeer:
         yield [post] * count
 
 
-async def sent_at(pace: Pace) -> Sent:
-    mix = Mix("one caller", 1, 1, 0)
-    return await send(StallingPeer(), mix, transfers(mix, 300), pace)  # type: ignore[arg-type]
+async def sent_at(pace: Pace) -> LoadResult:
+    mix = PeerWorkload("one caller", 1, 1, 0)
+    return await run_async_callers(StallingPeer(), mix, transfers(mix, 300), pace)  # type: ignore[arg-type]
 
 
 async def test_calls_that_were_due_while_the_server_stalled_count_from_then() -> None:
@@ -98,18 +98,25 @@ async def test_callers_that_go_as_fast_as_they_are_answered_see_a_stall_once() -
 def test_nothing_is_sent_whose_moment_comes_behind_the_end() -> None:
     # Two callers of five steps a second each: the second one sends every other of ten.
     began_s = 1e9
-    timely = list(Pace(1.0, steps_per_s=10).timely(began_s, range(100), first=1, every=2))
+    timely = list(Pace(1.0, steps_per_s=10).schedule(began_s, range(100), first=1, every=2))
     assert [one.work for one in timely] == [0, 1, 2, 3, 4]
     assert [round(one.begins_s - began_s, 3) for one in timely] == [0.1, 0.3, 0.5, 0.7, 0.9]
 
 
-def run(per_s: float, kept: Sequence[bool] = (), differences: int = 0) -> Run:
+def run(per_s: float, kept: Sequence[bool] = (), differences: int = 0) -> MeasurementResult:
     ramp = tuple(
-        Rung(number * 100.0, number * (100.0 if is_kept else 80.0), histogram([0.001 * number]))
+        RampStep(number * 100.0, number * (100.0 if is_kept else 80.0), build_histogram([0.001 * number]))
         for number, is_kept in enumerate(kept, 1)
     )
-    return Run(
-        per_s, histogram([0.002]), {"callers": 5.0}, {"primary": 9.0}, {"primary": 300.0}, 400.0, ramp, differences
+    return MeasurementResult(
+        per_s,
+        build_histogram([0.002]),
+        {"callers": 5.0},
+        {"primary": 9.0},
+        {"primary": 300.0},
+        400.0,
+        ramp,
+        differences,
     )
 
 
@@ -120,14 +127,14 @@ def test_figures_are_medians_with_ratios_and_the_last_rate_that_was_kept() -> No
             "postgresql": [run(10), run(11), run(2, differences=4)],
         }
     }
-    figures: Any = figures_of(runs)
+    figures: Any = build_metrics(runs)
     ours = figures["mixes"]["alone"]["posting-engine"]
     assert ours["transfers_per_s"] == 20
     assert ours["kept_transfers_per_s"] == 200
     assert [rung["per_s"] for rung in ours["ramp"]] == [100, 200, 240]
     assert figures["mixes"]["alone"]["ratios"] == {"postgresql": 2.0}
     assert figures["differences"] == 4
-    shown = page(runs, {"load": 1}, {"seed": 1}, 4)
+    shown = render_page(runs, {"load": 1}, {"seed": 1}, 4)
     assert "these results are invalid" in shown
     (drawn,) = (line for line in shown.splitlines() if line.startswith("<svg"))
     assert {"posting-engine p50", "posting-engine p99"} <= {
@@ -186,13 +193,15 @@ def test_packed_transfers_are_what_tigerbeetles_client_would_make_of_objects(kin
         )
         for row in as_records(words)
     ]
-    assert records_of(words).tobytes() == b"".join(bytes(bindings.CTransfer.from_param(one)) for one in asked)
+    assert to_tigerbeetle_records(words).tobytes() == b"".join(
+        bytes(bindings.CTransfer.from_param(one)) for one in asked
+    )
 
 
 def test_a_batch_of_results_is_read_as_it_lies_and_every_refusal_is_seen() -> None:
     results = np.zeros(3, RESULT)
     results["status"] = tb.CreateTransferStatus.CREATED
-    made = whole(results.nbytes).from_buffer_copy(results.tobytes())
+    made = raw_bytes_type(results.nbytes).from_buffer_copy(results.tobytes())
     assert ctypes.sizeof(made) == 3 * ctypes.sizeof(bindings.CCreateTransferResult)
     require_created(made.to_python())
     results["status"][1] = tb.CreateTransferStatus.EXISTS
@@ -202,7 +211,7 @@ def test_a_batch_of_results_is_read_as_it_lies_and_every_refusal_is_seen() -> No
 
 async def test_a_packed_batch_passes_tigerbeetles_client_to_where_a_server_is_missing() -> None:
     peer, mix = TigerBeetlePeer(free_address()), MIXES["small"]
-    call = peer.prepared(transfers(mix, 1))
+    call = peer.prepare_call(transfers(mix, 1))
     async with peer.callers(1) as posters:
         asked = asyncio.ensure_future(posters[0](call))
         await asyncio.sleep(0)

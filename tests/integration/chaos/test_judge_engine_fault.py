@@ -8,32 +8,32 @@ import pytest
 
 from chaos.history import read_history
 from chaos.judge import Promise, judge
-from chaos.workload.runner import Plan, run
+from chaos.workload.runner import RunPlan, run
 from engine.service.reading import atomic_reads
 from postingengine import AsyncClient
-from router.cross_group.network import BackgroundCommits, Finish
+from router.cross_group.network import BackgroundCommits, FinishTransaction
 from tests.support.running_cluster import running, two_groups
 
 LATE_S = 0.6
 """How long a payer's group learns later that a payment was decided: long enough for reads, however busy the machine."""
-PLAN = Plan(ledger=1, rate=150.0, seconds=4.0, settle_s=30.0, seed=1)
+PLAN = RunPlan(ledger=1, rate=150.0, seconds=4.0, settle_s=30.0, seed=1)
 
 
 @pytest.mark.long
 async def test_reads_that_do_not_wait_for_what_another_group_decided_are_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    send = BackgroundCommits.send
+    send = BackgroundCommits.schedule
 
-    def send_late(commits: BackgroundCommits, rows: int, finish: Finish, together_s: float = 0.01) -> None:
+    def send_late(commits: BackgroundCommits, rows: int, finish: FinishTransaction, together_s: float = 0.01) -> None:
         async def late(deadline_s: float) -> None:
             await asyncio.sleep(LATE_S)
             await finish(deadline_s)
 
         send(commits, rows, late, together_s)
 
-    monkeypatch.setattr(BackgroundCommits, "send", send_late)
-    monkeypatch.setattr(atomic_reads, "under_way", lambda *_: np.zeros(0, np.int64))
+    monkeypatch.setattr(BackgroundCommits, "schedule", send_late)
+    monkeypatch.setattr(atomic_reads, "find_undecided", lambda *_: np.zeros(0, np.int64))
     config, history = two_groups(tmp_path / "data"), tmp_path / "history"
     async with running(config), AsyncClient(config.routers[0].grpc) as client:
         await run([client], history, PLAN, asyncio.Event(), lambda _: None)

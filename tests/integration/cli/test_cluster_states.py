@@ -15,19 +15,19 @@ import msgspec
 import pytest
 from click.testing import CliRunner, Result
 
-from apps.common.credentials import own_credentials
+from apps.common.credentials import load_operator_credentials
 from cli.main import posting_engine
 from cli.security.certs import secure_cluster
-from engine.config import ClusterConfig, GroupConfig, PlainText, ReplicaConfig, SecurityConfig
+from engine.config import ClusterConfig, GroupConfig, PlainTextMode, ReplicaConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
-from engine.rpc.process.process import Lifetime
+from engine.rpc.process.process import ProcessLifetime
 from engine.service import disk_monitor
 from engine.service.api.admin import VERSION
 from engine.service.metrics import exposition
 from engine.service.node import serve_node
 from engine.service.replica import Replica
-from engine.service.replica_identity import NotCounted, Place
+from engine.service.replica_identity import NullPostRecorder, ReplicaIdentity
 from engine.service.writing.submission import RECORD_WAIT_S_MAX
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest, GroupDescription
 from tests.support.cluster_states import COMMANDS, arguments_of
@@ -70,10 +70,13 @@ class Three:
         )
         self.folder = folder
         self.replicas: dict[str, Replica] = {}
-        self._serving: dict[str, tuple[Lifetime, asyncio.Task[None]]] = {}
+        self._serving: dict[str, tuple[ProcessLifetime, asyncio.Task[None]]] = {}
 
     def start(self, name: str) -> None:
-        lifetime, place = Lifetime(), Place(self.config, 0, self.sections[name], caller_figures=NotCounted())
+        lifetime, place = (
+            ProcessLifetime(),
+            ReplicaIdentity(self.config, 0, self.sections[name], direct_post_metrics=NullPostRecorder()),
+        )
         self._serving[name] = lifetime, asyncio.create_task(serve_node(place, lifetime))
 
     async def stop(self, *names: str) -> None:
@@ -108,16 +111,16 @@ class Three:
 
     def leave_room(self, name: str, wanted_bytes: int) -> None:
         """Let one replica want so much of its disk to be free."""
-        place = self.replicas[name].place
+        place = self.replicas[name].identity
         limits = msgspec.structs.replace(place.config.limits, disk_free_bytes_min=wanted_bytes)
-        self.replicas[name].place = place._replace(config=msgspec.structs.replace(place.config, limits=limits))
+        self.replicas[name].identity = place._replace(config=msgspec.structs.replace(place.config, limits=limits))
 
     @contextmanager
     def not_applying(self, name: str) -> Iterator[threading.Event]:
         """Hold up what is logged from now on, until the block ends or the event is set."""
         over = threading.Event()
         self.replicas[name].applier._delayed.release()
-        self.replicas[name].applier._hand_over(partial(over.wait, 10 * CALL_S))
+        self.replicas[name].applier._enqueue(partial(over.wait, 10 * CALL_S))
         try:
             yield over
         finally:
@@ -136,7 +139,7 @@ async def three(folder: Path) -> AsyncIterator[Three]:
 
     def noted(replica: Replica, *arguments: Any, **options: Any) -> None:
         begin(replica, *arguments, **options)
-        group.replicas[replica.place.replica.id] = replica
+        group.replicas[replica.identity.replica.id] = replica
 
     async with AsyncExitStack() as stack:
         stack.enter_context(pytest.MonkeyPatch.context()).setattr(Replica, "__init__", noted)
@@ -176,10 +179,10 @@ async def in_state(state: str, folder: Path) -> AsyncIterator[ClusterConfig | No
             yield config
     elif state in {"running", "secure", "half switched"}:
         if state != "running":
-            plain = PlainText.REFUSED if state == "secure" else PlainText.ACCEPTED
+            plain = PlainTextMode.REFUSED if state == "secure" else PlainTextMode.ACCEPTED
             config = msgspec.structs.replace(config, security=SecurityConfig(plain=plain))
             config = secure_cluster(write_cluster(config, folder))
-        async with running(config, own_credentials(config)):
+        async with running(config, load_operator_credentials(config)):
             yield config
     else:
         async with three(folder) as group, AsyncExitStack() as stack:
@@ -227,7 +230,7 @@ async def test_a_command_works_or_refuses_and_says_why(tmp_path: Path, state: st
 
 
 async def test_a_backup_of_a_cluster_that_still_prefers_plain_text_is_restored_closed(tmp_path: Path) -> None:
-    config = msgspec.structs.replace(two_groups(tmp_path), security=SecurityConfig(plain=PlainText.PREFERRED))
+    config = msgspec.structs.replace(two_groups(tmp_path), security=SecurityConfig(plain=PlainTextMode.PREFERRED))
     async with running(secure_cluster(write_cluster(config, tmp_path)), None):
         assert (await asyncio.to_thread(offered, "backup FOLDER/archive", tmp_path, CALL_S)).exception is None
     restored = await asyncio.to_thread(offered, "restore FOLDER/archive --to FOLDER/restored", tmp_path)
@@ -238,7 +241,7 @@ async def test_a_leader_that_cannot_serve_gives_way_and_its_callers_are_answered
     async with three(tmp_path) as group:
         with group.not_applying("a"):
             batch = transfer(99, ALICE, BOB)
-            at_leader = asyncio.ensure_future(group.replicas["a"].batcher.advance(0))
+            at_leader = asyncio.ensure_future(group.replicas["a"].batcher.advance_time(0))
             assert await group.cluster.post(batch) == [1]
             assert not group.replicas["a"].is_leader
             with pytest.raises(CallFailed, match="same ids"):
@@ -250,7 +253,7 @@ async def test_a_leader_that_cannot_serve_gives_way_and_its_callers_are_answered
 
 
 async def test_the_page_for_the_night_heals_disks_and_replicas(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(disk_monitor, "ROUND_EVERY_S", 0.05)
+    monkeypatch.setattr(disk_monitor, "SCRUB_PASS_INTERVAL_S", 0.05)
     async with three(tmp_path) as group:
         group.leave_room("c", 1 << 60)
         await group.until_figure("c", lambda told: told["disk_nearly_full"])
@@ -304,10 +307,10 @@ async def _far_behind(group: Three, name: str) -> AsyncIterator[None]:
         for _ in range(6):  # a look may come between two records, and find nothing applied
             holds.append(stack.enter_context(group.not_applying(name)))
             await group.pay()
-            await replica.applier.handed_over(group.replicas["a"].machine.applied_index)
+            await replica.applier.wait_until_delivered(group.replicas["a"].machine.applied_index)
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(exposition, "counted", go_on)
-            patch.setattr(exposition, "BOOK_S_MAX", 1.0)
+            patch.setattr(exposition, "wait_for_account_count", go_on)
+            patch.setattr(exposition, "LEDGER_READ_TIMEOUT_S", 1.0)
             await group.until_figure(name, lambda told: told["commit_index"] > told["applied_index"])
         yield
 

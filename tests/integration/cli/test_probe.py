@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.service.node import Standing
+from engine.service.node import ReadinessReporter
 from tests.support.running_node import cluster, running_node, write_cluster
 from tests.support.secure_cluster import secured, shop
 
@@ -33,5 +33,5 @@ async def test_the_probe_reports_whether_a_replica_has_caught_up(
     await wait_for_exit_code(ExitCode.UNREACHABLE)
     async with running_node(config, credentials=shop(config).credentials if is_secure else None):
         await wait_for_exit_code(ExitCode.OK)
-        monkeypatch.setattr(Standing, "_has_caught_up", lambda _: False)
+        monkeypatch.setattr(ReadinessReporter, "_has_caught_up", lambda _: False)
         await wait_for_exit_code(ExitCode.UNREACHABLE)

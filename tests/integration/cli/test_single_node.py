@@ -17,7 +17,7 @@ from apps.common.connection import Server
 from apps.common.values import id_text
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import DETAILS_KEY, Reason, status_of, unavailable
+from engine.rpc.faults import DETAILS_KEY, Reason, fault_to_status, unavailable
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from tests.support.ports import free_address
 from tests.support.running_cluster import running, two_groups
@@ -78,7 +78,7 @@ def following(leads: str) -> Iterator[str]:
     """Yield the address of a replica that says who leads, whatever it is asked."""
 
     def refuse(_: bytes, context: grpc.ServicerContext) -> bytes:
-        status = status_of(unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leads))
+        status = fault_to_status(unavailable(Reason.NOT_LEADER, "this replica does not lead its group", leader=leads))
         context.set_trailing_metadata(((DETAILS_KEY, status.SerializeToString()),))
         context.abort(grpc.StatusCode.UNAVAILABLE, status.message)
         raise AssertionError
@@ -101,7 +101,7 @@ def test_the_leader_that_a_follower_names_is_asked() -> None:
         Server(address, 60.0) as server,
     ):
         for _ in range(2):
-            assert server.ask(server.admin.DescribeCluster, DescribeClusterRequest()).cluster_id == "c"
+            assert server.call(server.admin.DescribeCluster, DescribeClusterRequest()).cluster_id == "c"
 
 
 def test_who_still_asks_the_leader_before_is_not_cut_off() -> None:
@@ -110,14 +110,14 @@ def test_who_still_asks_the_leader_before_is_not_cut_off() -> None:
         following(leads) as address,
         Server(address, 60.0) as server,
     ):
-        server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
-        asked_before = server._at_leader(server.admin.DescribeCluster)
-        assert server._follow(free_address())
+        server.call(server.admin.DescribeCluster, DescribeClusterRequest())
+        asked_before = server._route_to_leader(server.admin.DescribeCluster)
+        assert server._switch_leader(free_address())
         assert asked_before(DescribeClusterRequest(), timeout=60.0).cluster_id == "c"
 
 
 def test_a_leader_that_is_gone_keeps_nobody_from_asking_the_follower_again() -> None:
     with following(free_address()) as address, Server(address, 0.5) as server:
         with pytest.raises(EngineStopped, match="does not lead its group") as stopped:
-            server.ask(server.admin.DescribeCluster, DescribeClusterRequest())
+            server.call(server.admin.DescribeCluster, DescribeClusterRequest())
         assert stopped.value.code == ExitCode.UNREACHABLE

@@ -12,14 +12,14 @@ import pytest
 from click.testing import CliRunner
 
 from apps.common.connection import Server
-from apps.common.direct_nodes import Nodes
-from apps.common.event_stream import client_of
-from apps.common.target import Target
+from apps.common.direct_nodes import DirectNodeClient
+from apps.common.event_stream import build_event_client
+from apps.common.target import ClusterTarget
 from cli.main import posting_engine
-from cli.security.certificates import AUTHORITY_KEY, Wanted, callers, make
+from cli.security.certificates import AUTHORITY_KEY, CertificateSpec, build_client_specs, issue_certificates
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped
-from engine.rpc.security.certificates import AUTHORITY_FILE, client_name, files_of, router_name
+from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, client_name, router_name
 from postingengine import AsyncClient, Client, Fault
 from postingengine.certificates import chosen, read_key
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
@@ -88,16 +88,16 @@ async def test_a_caller_whom_the_server_does_not_accept_is_told_what_it_wants(
 async def test_a_caller_whose_certificate_expired_meanwhile_is_told_so(config: ClusterConfig, tmp_path: Path) -> None:
     """The server knows its authority not at all, and hangs up without a word."""
     other, ca = tmp_path / "other", tmp_path / "both.pem"
-    make(other, config.cluster_id, callers(["shop"]), 1)
+    issue_certificates(other, config.cluster_id, build_client_specs(["shop"]), 1)
     ca.write_bytes(shop(config).ca.read_bytes() + (other / AUTHORITY_FILE).read_bytes())
-    cert, key = files_of(other, client_name("shop"))
+    cert, key = certificate_paths(other, client_name("shop"))
     async with (
         running(config, shop(config).credentials),
         AsyncClient(config.routers[0].grpc, ca=ca, cert=cert, key=key, timeout_s=1) as client,
     ):
         with pytest.raises(Fault, match="it wants a certificate that it knows"):
             await client.ledgers()
-        make(other, config.cluster_id, callers(["shop"]), 0, renew=True)
+        issue_certificates(other, config.cluster_id, build_client_specs(["shop"]), 0, renew=True)
         with pytest.raises(Fault, match=f"hung up before it answered: the certificate {cert} has expired: renew it"):
             await client.ledgers()
 
@@ -115,8 +115,8 @@ async def serving(config: ClusterConfig, folder: Path, kind: str) -> AsyncIterat
             for file in (AUTHORITY_FILE, AUTHORITY_KEY):
                 (own / file).write_bytes((shop(config).ca.parent / file).read_bytes())
         hosts = ("192.0.2.1",) if kind == "another host's" else ("127.0.0.1",)
-        make(own, config.cluster_id, [Wanted(name, hosts)], 0 if kind == "expired" else 1)
-        cert, key = (path.read_bytes() for path in files_of(own, name))
+        issue_certificates(own, config.cluster_id, [CertificateSpec(name, hosts)], 0 if kind == "expired" else 1)
+        cert, key = (path.read_bytes() for path in certificate_paths(own, name))
         port = server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, cert)]))
     await server.start()
     try:
@@ -147,11 +147,11 @@ async def test_a_client_takes_over_files_that_change(
 ) -> None:
     """First it shows what only another authority signed."""
     known, other, own = shop(config), tmp_path / "other", tmp_path / "own"
-    make(other, config.cluster_id, callers(["shop"]), 1)
+    issue_certificates(other, config.cluster_id, build_client_specs(["shop"]), 1)
     own.mkdir()
     shown = {name: own / name for name in ("ca", "cert", "key")}
     shown["ca"].write_bytes(known.ca.read_bytes() + (other / AUTHORITY_FILE).read_bytes())
-    for name, path in zip(("cert", "key"), files_of(other, client_name("shop")), strict=True):
+    for name, path in zip(("cert", "key"), certificate_paths(other, client_name("shop")), strict=True):
         shutil.copy(path, shown[name])
     async with running(config, known.credentials) as cluster:
         (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
@@ -183,7 +183,7 @@ def test_a_key_of_roots_may_be_read_by_the_group_that_it_was_given_to(
     key.chmod(0o440)
     with pytest.raises(ValueError, match="that other users can read"):
         read_key(key)
-    monkeypatch.setattr("postingengine.certificates.ROOT", own)
+    monkeypatch.setattr("postingengine.certificates.ROOT_UID", own)
     monkeypatch.setattr(os, "geteuid", lambda: own + 1)
     assert read_key(key) == b"secret"
     for mode in (0o444, 0o460):
@@ -207,7 +207,7 @@ def test_files_that_change_count_also_where_the_system_says_whom_to_trust(config
     assert shown is not None
     shown.look()
     assert shown.version == 0
-    make(shop(config).ca.parent, config.cluster_id, callers(["shop"]), 1, renew=True)
+    issue_certificates(shop(config).ca.parent, config.cluster_id, build_client_specs(["shop"]), 1, renew=True)
     shown.look()
     assert shown.version == 1
 
@@ -232,8 +232,8 @@ class Files:
 async def test_a_command_that_follows_takes_over_files_that_change(config: ClusterConfig, tmp_path: Path) -> None:
     files = Files(config, tmp_path)
     async with running(config, shop(config).credentials):
-        target = Target(config.routers[0].grpc, tmp_path, 20.0, *files.shown, token=None)
-        with target.connect() as server, client_of(server) as client:
+        target = ClusterTarget(config.routers[0].grpc, tmp_path, 20.0, *files.shown, token=None)
+        with target.connect() as server, build_event_client(server) as client:
             with pytest.raises(Fault, match="hung up"):
                 await asyncio.to_thread(client.ledgers, timeout_s=0.5)
             files.put(shop(config))
@@ -242,20 +242,20 @@ async def test_a_command_that_follows_takes_over_files_that_change(config: Clust
 
 async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterConfig, tmp_path: Path) -> None:
     files, request = Files(config, tmp_path), DescribeClusterRequest()
-    shown = Target(None, tmp_path, 1.0, *files.shown, token=None).shown()
+    shown = ClusterTarget(None, tmp_path, 1.0, *files.shown, token=None).load_identity()
 
     def look_twice() -> None:
-        with Server(config.routers[0].grpc, 1.0, shown) as server, Nodes(config, 1.0, shown) as nodes:
+        with Server(config.routers[0].grpc, 1.0, shown) as server, DirectNodeClient(config, 1.0, shown) as nodes:
             with pytest.raises(EngineStopped):
-                server.ask(server.admin.DescribeCluster, request)
+                server.call(server.admin.DescribeCluster, request)
             with pytest.raises(EngineStopped):
-                nodes.ask("DescribeCluster", request)
+                nodes.call("DescribeCluster", request)
             files.put(shop(config))
             with pytest.raises(EngineStopped):  # by the connection that there was
-                server.ask(server.admin.DescribeCluster, request)
+                server.call(server.admin.DescribeCluster, request)
             server.deadline_s = nodes._deadline_s = 20.0
-            assert len(server.ask(server.admin.DescribeCluster, request).groups) == 2
-            assert len(nodes.ask("DescribeCluster", request).groups) == 2
+            assert len(server.call(server.admin.DescribeCluster, request).groups) == 2
+            assert len(nodes.call("DescribeCluster", request).groups) == 2
 
     async with running(config, shop(config).credentials):
         await asyncio.to_thread(look_twice)
@@ -265,11 +265,15 @@ async def test_so_does_who_looks_at_a_cluster_again_and_again(config: ClusterCon
 async def test_who_asks_the_nodes_is_told_what_is_wrong_with_tls(
     config: ClusterConfig, tmp_path: Path, shows: bool, said: str
 ) -> None:
-    shown = Target(None, tmp_path, 1.0, *Files(config, tmp_path).shown, token=None).shown() if shows else None
+    shown = (
+        ClusterTarget(None, tmp_path, 1.0, *Files(config, tmp_path).shown, token=None).load_identity()
+        if shows
+        else None
+    )
 
     def look() -> None:
-        with Nodes(config, 0.05, shown) as nodes, pytest.raises(EngineStopped, match=said):
-            nodes.ask("DescribeCluster", DescribeClusterRequest(return_partial_success=True))
+        with DirectNodeClient(config, 0.05, shown) as nodes, pytest.raises(EngineStopped, match=said):
+            nodes.call("DescribeCluster", DescribeClusterRequest(return_partial_success=True))
 
     async with running(config, shop(config).credentials):
         await asyncio.to_thread(look)
@@ -289,16 +293,16 @@ async def test_events_come_by_tls(config: ClusterConfig) -> None:
 async def test_a_connection_that_nobody_uses_does_not_go_on_with_old_certificates(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("postingengine.sending.endpoints.LOOK_S", 0.01)
+    monkeypatch.setattr("postingengine.sending.endpoints.CERTIFICATE_POLL_INTERVAL_S", 0.01)
     ca, cert, key = shop(config)
     async with (
         running(config, shop(config).credentials),
         AsyncClient(config.routers[0].grpc, ca=ca, cert=cert, key=key) as client,
     ):
         assert await client.ledgers()
-        server = client._run().endpoints.current
+        server = client._get_loop_state().endpoints.current
         before = server._channel
-        make(ca.parent, config.cluster_id, callers(["shop"]), 1, renew=True)
+        issue_certificates(ca.parent, config.cluster_id, build_client_specs(["shop"]), 1, renew=True)
         async with asyncio.timeout(20):
             while server._channel is before:
                 await asyncio.sleep(0.01)

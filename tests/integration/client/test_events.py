@@ -31,7 +31,7 @@ from postingengine import (
 )
 from postingengine.events import Place, read_answer
 from postingengine.faults import Told
-from postingengine.sending.stream import NotAnswered
+from postingengine.sending.stream import AttemptFailed
 from postingengine.testing import Engine
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeResponse
 from tests.simulation.virtual_loop import virtually
@@ -158,13 +158,13 @@ async def test_servers_that_say_where_they_begin_and_then_fail_are_asked_ever_la
 
     async def answers(*_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
         yield SubscribeResponse(next=[GroupPosition(position=1, time=1)]), b""
-        raise NotAnswered(Told(grpc.StatusCode.UNKNOWN, "broken"))
+        raise AttemptFailed(Told(grpc.StatusCode.UNKNOWN, "broken"))
 
     def pause_s(_: Told, failed: int, __: int) -> float:
         failures.append(failed)
         return 0.0
 
-    monkeypatch.setattr(following, "_answers", answers)
+    monkeypatch.setattr(following, "_stream_responses", answers)
     monkeypatch.setattr(following, "pause_s", pause_s)
     async with AsyncClient(["127.0.0.1:1", "127.0.0.1:2"]) as one:
         batches = one.event_batches()
@@ -182,11 +182,11 @@ async def test_who_is_told_nothing_for_long_says_so_once_and_when_that_is_over(
     async def answers(*_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
         for __ in range(next(counts)):
             yield SubscribeResponse(next=[GroupPosition(position=1, time=1)]), b""
-        raise NotAnswered(Told(grpc.StatusCode.UNAVAILABLE, "it wants a certificate"))
+        raise AttemptFailed(Told(grpc.StatusCode.UNAVAILABLE, "it wants a certificate"))
 
-    monkeypatch.setattr(following, "_answers", answers)
+    monkeypatch.setattr(following, "_stream_responses", answers)
     monkeypatch.setattr(following, "pause_s", lambda *_: 0.0)
-    monkeypatch.setattr(following, "UNTOLD_S", 0.0)
+    monkeypatch.setattr(following, "STALL_WARNING_S", 0.0)
     async with AsyncClient(["127.0.0.1:1"]) as one:
         batches = one.event_batches()
         for _ in range(4):
@@ -210,7 +210,7 @@ def test_a_group_that_tells_nothing_behind_a_living_router_is_named_once(
                 await anext(batches)
                 await asyncio.sleep(60)  # a slow program
 
-    monkeypatch.setattr(following, "_answers", answers)
+    monkeypatch.setattr(following, "_stream_responses", answers)
     virtually(follow())
     assert [one.message for one in caplog.records if one.name == following.LOG.name] == [
         "group 1 does not answer: its events are missing until it does",
@@ -239,14 +239,14 @@ def stopped_while_it_waits(engine: Engine, **wanted: Any) -> None:
 def test_who_is_stopped_while_nothing_happens_leaves_the_subscription_to_the_next(
     posting_engine: Engine, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    ask, name = subscriptions.Subscription._ask, str(new_id())
+    ask, name = subscriptions.Subscription._call_keep_place, str(new_id())
 
     async def asked(self: subscriptions.Subscription, action: Any, places: Any) -> dict[int, Place]:
         if action == subscriptions._LEAVE:  # on a busy machine
             await asyncio.sleep(0.5)
         return await ask(self, action, places)
 
-    monkeypatch.setattr(subscriptions.Subscription, "_ask", asked)
+    monkeypatch.setattr(subscriptions.Subscription, "_call_keep_place", asked)
     stopped_while_it_waits(posting_engine, subscription=name)
     with closing(client.event_batches(subscription=name, wait_s=0)) as batches:
         assert next(batches).places
@@ -299,7 +299,7 @@ async def test_who_does_not_wait_for_ever_is_told_that_a_group_says_no_balances(
 
     async with AsyncClient(posting_engine.address) as client, asyncio.timeout(WAIT_S_MAX):
         await client.post(*pair[::-1], 5, ledger=1)
-        monkeypatch.setattr(client._run().reads, "posted_at", away)
+        monkeypatch.setattr(client._get_loop_state().reads, "read_balance_at", away)
         events = client.events(0, accounts=[pair[0]], kinds=[EventKind.POST], balances=True, wait_s=1)
         with pytest.raises(Unavailable, match="nobody leads group 1"):
             await anext(events)

@@ -37,7 +37,7 @@ def wait_for(starting: Starting, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(testing, "time", starting)
     engine: Any = Engine()
     engine._process = starting
-    engine._wait_for(starting.ready, starting.log)
+    engine._wait_until_ready(starting.ready, starting.log)
 
 
 def test_an_engine_that_compiles_has_no_deadline_and_is_heard(

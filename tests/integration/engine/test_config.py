@@ -15,7 +15,7 @@ from engine.config import (
     split_address,
 )
 from engine.core.roles import Policy, Roles
-from engine.core.settings import Cut, Ledger, group_of_slots
+from engine.core.settings import Ledger, SlotCutover, list_slot_owners
 from engine.exit_codes import EngineStopped, ExitCode
 from tests.support.paths import ROOT
 from tests.support.running_cluster import two_groups
@@ -39,7 +39,7 @@ def refused(text: str) -> str:
 def test_the_sample_file_is_valid() -> None:
     config = load_config(SAMPLE)
     assert config.groups[0].replicas[0].folder == str(SAMPLE.parent / "data/group-0/a")
-    assert set(group_of_slots(initial_settings(config))) == {0, 1}
+    assert set(list_slot_owners(initial_settings(config))) == {0, 1}
 
 
 @pytest.mark.parametrize("key", ["cluster_id", "hash_seed", "ledgers", "groups"])
@@ -187,7 +187,7 @@ def test_addresses_split_into_host_and_port() -> None:
 
 def test_a_file_that_lacks_a_group_with_accounts_is_reported(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
-    cut = msgspec.structs.replace(initial_settings(config), cuts=(Cut(0, 1, ((2048, 4095),)),))
+    cut = msgspec.structs.replace(initial_settings(config), cuts=(SlotCutover(0, 1, ((2048, 4095),)),))
     (told,) = settings_differences(msgspec.structs.replace(config, groups=config.groups[:1]), cut)
     assert "lacks group 1, which has accounts" in told
     assert settings_differences(config, cut) == []

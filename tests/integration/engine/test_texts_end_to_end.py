@@ -10,10 +10,10 @@ import grpc
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, is_conflict
-from engine.core.records import RECORD, Kind
-from engine.rpc.faults import CallFailed, Reason, fault_of, unavailable
+from engine.core.records import RECORD_DTYPE, Kind
+from engine.rpc.faults import CallFailed, Reason, fault_from_status, unavailable
 from postingengine.texts import reference_of
 from postingengine.v1.account_pb2 import Account
 from postingengine.v1.admin_service_pb2 import ListOpenRequest
@@ -75,7 +75,7 @@ async def events_of(node: Node, count: int) -> dict[bytes, Said]:
     while len(found) < count:
         answer = await call.read()
         texts = {one.event: one for one in answer.texts}
-        for at, row in enumerate(np.frombuffer(answer.packed, RECORD)):
+        for at, row in enumerate(np.frombuffer(answer.packed, RECORD_DTYPE)):
             if row["kind"] < Kind.CREATE_ACCOUNT:
                 one = texts.get(at)
                 reference = row["reference"].tobytes() if any(row["reference"].tobytes()) else b""
@@ -172,7 +172,7 @@ async def test_accounts_have_texts_and_are_found_by_them(cluster: Running) -> No
 
 async def test_packed_batches_say_once_what_many_records_refer_to(cluster: Running) -> None:
     here, also_here, there, _ = await opened(cluster)
-    rows = np.zeros(4, RECORD)
+    rows = np.zeros(4, RECORD_DTYPE)
     for number, row in enumerate(rows):
         row["id"], row["debit"] = identity(900 + number), here
         row["credit"] = there if number % 2 else also_here
@@ -181,7 +181,7 @@ async def test_packed_batches_say_once_what_many_records_refer_to(cluster: Runni
     texts = [PackedText(key=identity(1), reference_text="payroll", description="salary")]
     request = PostTransfersRequest(packed=rows.tobytes(), texts=texts)
     answer = await cluster.node.posting.PostTransfers(request, timeout=CALL_S)
-    assert set(np.frombuffer(answer.packed_results, RESULT)["outcome"]) == {Outcome.POSTED}
+    assert set(np.frombuffer(answer.packed_results, RESULT_DTYPE)["outcome"]) == {Outcome.POSTED}
     ids = [row["id"].tobytes() for row in rows]
     stored = await cluster.node.posting.GetTransfers(GetTransfersRequest(ids=ids), timeout=CALL_S)
     payroll = Said(reference_of("payroll"), "payroll", "salary")
@@ -202,9 +202,9 @@ async def test_a_group_that_no_router_reached_has_the_texts_of_what_it_decides(
             raise away
 
         texts = cluster.router._posting._texts
-        keep = texts.keep
+        keep = texts.store
         monkeypatch.setattr(
-            texts, "keep", lambda group, *rest, **how: fail() if group == decider else keep(group, *rest, **how)
+            texts, "store", lambda group, *rest, **how: fail() if group == decider else keep(group, *rest, **how)
         )
         monkeypatch.setattr(cluster.buckets.senders.sender(decider), "_send", fail)
         with pytest.raises(grpc.aio.AioRpcError, match="is in progress"):
@@ -250,7 +250,7 @@ async def test_what_is_no_text_of_one_line_is_refused_at_once(
     here, also_here, _, _ = await opened(cluster)
     before = await cluster.log_records()
     (result,) = await cluster.node.post(cluster.pay(here, also_here, **wrong))
-    fault = fault_of(result.fault)
+    fault = fault_from_status(result.fault)
     assert fault is not None
     assert (fault.reason, fault.field, fault.logged) == ("TEXT_INVALID", field, "no")
     assert words in fault.message

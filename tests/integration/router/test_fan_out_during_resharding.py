@@ -16,11 +16,11 @@ from postingengine.v1.event_pb2 import SubscribeRequest
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
 from router import directory
-from router.cluster_status import Survey
-from router.fan_out import Caller
-from router.replicas import Placed, now_s
+from router.cluster_status import ClusterStatusReader
+from router.fan_out import CallerContext
+from router.replicas import PlacementSummary, now_s
 from router.server import Router
-from router.settings import LoggedSettings
+from router.settings import ClusterSettingsHandlers
 from tests.support.joining_group import has_joined, joining
 from tests.support.ports import free_address
 from tests.support.running_cluster import Running, routing, two_groups
@@ -79,15 +79,15 @@ async def test_each_is_counted_once(tmp_path: Path, count: Callable[[Running], A
 
 async def test_who_does_not_know_of_it_changes_no_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The new group would lack a ledger that all others use."""
-    monkeypatch.setattr(cross_group_pause, "SETTLES_S", 0.0)
+    monkeypatch.setattr(cross_group_pause, "SETTINGS_FREEZE_S", 0.0)
     request = AddLedgerRequest(code="GBP", scale=2)
     async with before_joining(tmp_path) as cluster, joining(cluster.config):
         while not await has_joined(cluster):
             pass
         directory = cluster.router._directory
-        survey = Survey(directory.clients, directory.replicas)
-        before = LoggedSettings(survey, cluster.config, lambda: Placed(1, frozenset({0})))
-        refused = await before.add_ledger(request, Caller(now_s() + WAIT_S_MAX))
+        survey = ClusterStatusReader(directory.clients, directory.replicas)
+        before = ClusterSettingsHandlers(survey, cluster.config, lambda: PlacementSummary(1, frozenset({0})))
+        refused = await before.add_ledger(request, CallerContext(now_s() + WAIT_S_MAX))
         assert [(one.group, "just been added" in one.fault.message) for one in refused.unreachable] == [(0, True)]
         added = await cluster.node.admin.AddLedger(request, timeout=WAIT_S_MAX)
         assert (added.in_use, list(added.unreachable)) == (True, [])
@@ -132,7 +132,7 @@ async def followed_from_now_on(node: Node) -> dict[int, int]:
 
 async def test_who_follows_is_told_of_the_new_group_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`relay --once` and `events` end where all groups are told up to this moment."""
-    monkeypatch.setattr(directory, "REFRESH_S", 3600.0)
+    monkeypatch.setattr(directory, "PLACEMENT_REFRESH_S", 3600.0)
     async with before_joining(tmp_path) as cluster, joining(cluster.config):
         while not await has_joined(cluster):
             pass
@@ -148,7 +148,7 @@ async def test_a_router_that_has_just_started_tells_nothing_of_the_past_to_who_f
             pass
         section = RouterConfig(grpc=free_address())
         router, is_wanted = Router(cluster.config, section), asyncio.Event()
-        knows, heard, refresh = router._directory, router._directory.heard, router._directory.refresh
+        knows, heard, refresh = router._directory, router._directory.wait_until_loaded, router._directory.refresh
 
         async def when_wanted() -> None:
             await is_wanted.wait()
@@ -158,7 +158,7 @@ async def test_a_router_that_has_just_started_tells_nothing_of_the_past_to_who_f
             is_wanted.set()
             await heard(deadline_s)
 
-        knows.heard, knows.refresh = wanted, when_wanted  # type: ignore[method-assign]
+        knows.wait_until_loaded, knows.refresh = wanted, when_wanted  # type: ignore[method-assign]
         await router.start()
         try:
             async with channel_to(section.grpc) as channel:

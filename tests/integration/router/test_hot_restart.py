@@ -14,9 +14,9 @@ import pytest
 
 from engine.config import RouterConfig, SecurityConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.tls_listener import bound
+from engine.rpc.security.tls_listener import bind_sockets
 from router import hot_restart
-from router.hot_restart import Predecessor, let_in, listening
+from router.hot_restart import Predecessor, find_listening_sockets, share_ports
 from router.server import run_router
 from tests.support.ports import free_address
 from tests.support.running_cluster import two_groups
@@ -38,16 +38,16 @@ def sleeping(*words: str) -> "Iterator[subprocess.Popen[bytes]]":
 
 async def test_a_port_is_shared_once_others_are_let_in() -> None:
     address = split_address(free_address())
-    (own,) = await bound(*address)
+    (own,) = await bind_sockets(*address)
     with own:
         with pytest.raises(OSError, match="in use"):
-            await bound(*address, joins=True)
-        assert own.fileno() in listening()
-        let_in([own.fileno()])
-        (other,) = await bound(*address, joins=True)
+            await bind_sockets(*address, joins=True)
+        assert own.fileno() in find_listening_sockets()
+        share_ports([own.fileno()])
+        (other,) = await bind_sockets(*address, joins=True)
         other.close()
         with pytest.raises(OSError, match="in use"):
-            await bound(*address)
+            await bind_sockets(*address)
 
 
 def takers(address: tuple[str, int], *listeners: socket.socket) -> set[socket.socket]:
@@ -63,20 +63,20 @@ def takers(address: tuple[str, int], *listeners: socket.socket) -> set[socket.so
 
 async def test_no_connection_comes_to_a_socket_that_is_about_to_close(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would be reset."""
-    monkeypatch.setattr(hot_restart, "ACCEPTS_S", 0)
-    monkeypatch.setattr(Predecessor, "_send", lambda *_: None)
+    monkeypatch.setattr(hot_restart, "ACCEPT_GRACE_S", 0)
+    monkeypatch.setattr(Predecessor, "_send_signal", lambda *_: None)
     named = free_address()
     address = split_address(named)
-    (before,) = await bound(*address)
+    (before,) = await bind_sockets(*address)
     for has_followed in (False, True, True):
-        let_in([before.fileno()])
+        share_ports([before.fileno()])
         with monkeypatch.context() as probing:
             probing.setattr(socket.socket, "listen", lambda *_: pytest.fail("who looks whether it may, listens"))
-            assert await hot_restart._is_open(named)
-        (after,) = await bound(*address, joins=True)
+            assert await hot_restart._can_share_port(named)
+        (after,) = await bind_sockets(*address, joins=True)
         assert not has_followed or takers(address, before, after) == {before}
         with sleeping("router") as process:
-            await Predecessor(process.pid).end([after.fileno()])
+            await Predecessor(process.pid).take_over([after.fileno()])
         assert takers(address, before, after) == {after}
         before.close()
         before = after
@@ -86,14 +86,14 @@ async def test_no_connection_comes_to_a_socket_that_is_about_to_close(monkeypatc
 
 async def test_a_port_at_which_nobody_is_let_in_is_not_open() -> None:
     address = free_address()
-    (own,) = await bound(*split_address(address))
+    (own,) = await bind_sockets(*split_address(address))
     with own:
-        assert not await hot_restart._is_open(address)
+        assert not await hot_restart._can_share_port(address)
 
 
 async def test_a_router_that_knows_of_no_successors_is_ended_first() -> None:
     with sleeping("router") as before:
-        assert not await Predecessor(before.pid).lets_in(RouterConfig(grpc=free_address()), END_S_MAX)
+        assert not await Predecessor(before.pid).request_port_sharing(RouterConfig(grpc=free_address()), END_S_MAX)
         assert before.wait(END_S_MAX) == -signal.SIGTERM
 
 
@@ -110,8 +110,8 @@ async def test_one_that_has_ended_needs_nothing() -> None:
         before.kill()
         before.wait()
         predecessor = Predecessor(before.pid)
-        assert not await predecessor.lets_in(RouterConfig(grpc=free_address()), END_S_MAX)
-        await predecessor.end([])
+        assert not await predecessor.request_port_sharing(RouterConfig(grpc=free_address()), END_S_MAX)
+        await predecessor.take_over([])
 
 
 def test_a_process_that_is_no_router_is_left_alone() -> None:

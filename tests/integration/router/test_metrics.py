@@ -7,12 +7,12 @@ import numpy as np
 import pytest
 
 from engine.config import ClusterConfig, RouterConfig
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.rpc import group_client as silence
-from engine.rpc.faults import BUG, GIVEN_UP, Reason, at_item, invalid, unavailable
-from engine.rpc.group_client import Silence
-from engine.rpc.process.logs import Ration
+from engine.rpc.faults import CALLER_CANCELLED, INTERNAL_ERROR, Reason, invalid, unavailable, with_item_index
+from engine.rpc.group_client import ResponsivenessTracker
+from engine.rpc.process.logs import LogRateLimiter
 from postingengine import AsyncClient, Transfer
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import (
@@ -21,8 +21,8 @@ from postingengine.v1.posting_service_pb2 import (
     PostTransfersRequest,
     StreamTransfersRequest,
 )
-from router.metrics import ASIDE_BATCHES_MAX, Posted
-from router.request_context import Failures, first_id
+from router.metrics import BUFFERED_BATCHES_MAX, TransferCounters
+from router.request_context import FailureLog, first_id
 from tests.support.metrics_scrape import Figures, figures
 from tests.support.ports import free_address
 from tests.support.running_cluster import routing, running, two_groups
@@ -108,37 +108,39 @@ async def test_what_a_silent_group_fails_is_counted_and_logged_with_the_callers_
 
 
 def test_thousands_of_batches_are_added_up_and_leave_nothing_aside() -> None:
-    posted, results = Posted(), np.zeros(3, RESULT)
+    posted, results = TransferCounters(), np.zeros(3, RESULT_DTYPE)
     results["outcome"] = [Outcome.POSTED, Outcome.POSTED, Outcome.DEBIT_ACCOUNT_FROZEN]
     results["flags"] = [0, ResultFlag.REPLAYED, 0]
-    for _ in range(ASIDE_BATCHES_MAX):
-        posted.answered(results, [])
-    assert not posted._aside
+    for _ in range(BUFFERED_BATCHES_MAX):
+        posted.count_results(results, [])
+    assert not posted._buffer
     samples = {(one.name, *one.labels.values()): one.value for each in posted.metrics() for one in each.samples}
-    assert samples[TRANSFERS, "posted"] == samples[TRANSFERS, "debit_account_frozen"] == ASIDE_BATCHES_MAX
-    assert samples["posting_engine_router_duplicates_total",] == ASIDE_BATCHES_MAX
+    assert samples[TRANSFERS, "posted"] == samples[TRANSFERS, "debit_account_frozen"] == BUFFERED_BATCHES_MAX
+    assert samples["posting_engine_router_duplicates_total",] == BUFFERED_BATCHES_MAX
 
 
 def test_lines_are_rationed_and_the_next_one_says_how_many_were_not_written(caplog: pytest.LogCaptureFixture) -> None:
-    ration = Ration(lines_max=2, window_s=10.0)
+    ration = LogRateLimiter(lines_max=2, window_s=10.0)
     assert [ration.allows(now_s) for now_s in (0.0, 1.0, 2.0, 9.9, 10.0, 10.5, 11.0)] == [1, 1, 0, 0, 1, 0, 1]
     assert (ration.take_withheld(), ration.take_withheld()) == (3, 0)
-    failures = Failures()
-    failures._ration = Ration(lines_max=1, window_s=0.0)
-    failures._ration.withheld = 7
-    failures.request("GetAccounts", BUG, b"", CALLER)
+    failures = FailureLog()
+    failures._rate_limit = LogRateLimiter(lines_max=1, window_s=0.0)
+    failures._rate_limit.withheld = 7
+    failures.log_request("GetAccounts", INTERNAL_ERROR, b"", CALLER)
     assert vars(caplog.records[-1])["withheld"] == 7
 
 
 def test_what_is_wrong_with_a_request_itself_is_not_logged(caplog: pytest.LogCaptureFixture) -> None:
-    failures, words = Failures(), np.zeros((2, 16), np.uint64)
+    failures, words = FailureLog(), np.zeros((2, 16), np.uint64)
     wrong = invalid(Reason.REQUEST_INVALID, "no")
-    failures.request("GetAccounts", wrong, b"", CALLER)
-    failures.transfers(words, [at_item(wrong, 0)], CALLER)
+    failures.log_request("GetAccounts", wrong, b"", CALLER)
+    failures.log_transfers(words, [with_item_index(wrong, 0)], CALLER)
     assert not caplog.records
     words[1, 0] = 5
-    failures.transfers(words, [at_item(wrong, 0), at_item(unavailable(Reason.NOT_READY, "wait"), 1)], CALLER)
-    failures.request("GetAccounts", GIVEN_UP, b"", CALLER)
+    failures.log_transfers(
+        words, [with_item_index(wrong, 0), with_item_index(unavailable(Reason.NOT_READY, "wait"), 1)], CALLER
+    )
+    failures.log_request("GetAccounts", CALLER_CANCELLED, b"", CALLER)
     assert vars(caplog.records[0])["transfer_id"] == "05" + "00" * 15
     assert "1 of 2 transfers" in caplog.records[0].getMessage() and len(caplog.records) == 2
 
@@ -156,18 +158,18 @@ def test_a_silent_group_is_told_once_when_it_begins_and_once_when_it_ends(
 ) -> None:
     now_s = 100.0
     monkeypatch.setattr(silence.time, "monotonic", lambda: now_s)
-    group = Silence(3)
-    group.unanswered(99.9)  # a caller without patience
-    group.answered()
+    group = ResponsivenessTracker(3)
+    group.record_timeout(99.9)  # a caller without patience
+    group.record_response()
     assert not caplog.records
-    group.unanswered(99.9)
+    group.record_timeout(99.9)
     now_s = 102.0
     for _ in range(5):
-        group.unanswered(101.9)
-    group.answered(is_call=False)  # it says how it is, and still serves nobody
+        group.record_timeout(101.9)
+    group.record_response(is_call=False)  # it says how it is, and still serves nobody
     now_s = 130.0
-    group.answered()
-    group.answered()
+    group.record_response()
+    group.record_response()
     assert [one.getMessage() for one in caplog.records] == [
         "group 3 does not answer",
         "group 3 answers again after 30.1 s",

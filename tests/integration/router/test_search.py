@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from apps.common.values import id_text
 from cli.main import posting_engine
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import fault_of_error
+from engine.rpc.faults import fault_from_rpc_error
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.finding_pb2 import ListAccountsRequest, ListTransfersRequest
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest
@@ -357,7 +357,7 @@ async def test_what_cannot_be_found_by_is_said(cluster: Running, asked: dict[str
     for node in (cluster.node,):
         with pytest.raises(grpc.aio.AioRpcError) as error:
             await node.posting.ListTransfers(ListTransfersRequest(**asked), timeout=WAIT_S)
-        fault = fault_of_error(error.value)
+        fault = fault_from_rpc_error(error.value)
         assert fault is not None
         assert fault.reason == reason
 

@@ -11,8 +11,8 @@ import pytest
 import pytest_asyncio
 
 from engine.exit_codes import EngineStopped
-from engine.rpc.faults import fault_of_error
-from engine.storage.verify.verify import Noted, verify
+from engine.rpc.faults import fault_from_rpc_error
+from engine.storage.verify.verify import AuditedHead, verify
 from postingengine import Client, Event
 from postingengine.v1.event_pb2 import EventKind
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, GetTransferHistoryResponse, TransferStep
@@ -165,15 +165,15 @@ async def test_what_is_told_is_proven_by_the_journal_offline(tmp_path: Path) -> 
         request = GetTransferHistoryRequest(id=identity(10))
         told = await node.posting.GetTransferHistory(request, timeout=WAIT_S)
     (event,) = told.events
-    verify(tmp_path / "data", noted=Noted(event.log_index, event.block_hash))
+    verify(tmp_path / "data", audited_head=AuditedHead(event.log_index, event.block_hash))
     with pytest.raises(EngineStopped, match=f"log index {event.log_index}"):
-        verify(tmp_path / "data", noted=Noted(event.log_index, bytes(32)))
+        verify(tmp_path / "data", audited_head=AuditedHead(event.log_index, bytes(32)))
 
 
 async def test_a_transfer_that_never_came_has_no_history(cluster: Running) -> None:
     for unknown, reason in ((identity(987654321), "TRANSFER_NOT_FOUND"), (b"short", "ID_LENGTH_INVALID")):
         with pytest.raises(grpc.aio.AioRpcError) as error:
             await cluster.node.posting.GetTransferHistory(GetTransferHistoryRequest(id=unknown), timeout=WAIT_S)
-        fault = fault_of_error(error.value)
+        fault = fault_from_rpc_error(error.value)
         assert fault is not None
         assert fault.reason == reason

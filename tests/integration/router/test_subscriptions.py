@@ -17,11 +17,11 @@ from engine.config import LimitsConfig
 from engine.core.record_objects import Event, unpack
 from engine.core.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.group_client import client_of
+from engine.rpc.group_client import create_group_client
 from postingengine import AsyncClient, Unavailable, events
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SubscriptionPlace
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
-from router.subscriptions import AWAY_S_MAX, Following, _Source, _stands_for
+from router.subscriptions import START_WAIT_S_MAX, SubscribeHandler, _GroupEventStream, _placeholder_time
 from tests.simulation.groups.virtual_time import virtual_time
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import VirtualLoop, virtually
@@ -131,13 +131,13 @@ def test_a_slow_group_is_followed_by_whoever_waits(late_s: float) -> None:
         raise EOFError(*SubscribeResponse.FromString(answer).next)
 
     call = SimpleNamespace(read=read, cancel=lambda: None)
-    client = SimpleNamespace(group=0, leader="a", addresses=("a",), behind=str, describe=describe)
-    client.stream, client.patience_s = lambda *_: call, lambda _, least_s: least_s
-    directory: Any = SimpleNamespace(groups=[0], added=set(), client=lambda _: client)
-    directory.up_to_now = lambda _: asyncio.sleep(0)
+    client = SimpleNamespace(group=0, leader="a", addresses=("a",), next_address=str, describe=describe)
+    client.stream, client.probe_timeout_s = lambda *_: call, lambda _, least_s: least_s
+    directory: Any = SimpleNamespace(groups=[0], added_groups=set(), client=lambda _: client)
+    directory.ensure_current = lambda _: asyncio.sleep(0)
     context: Any = SimpleNamespace(time_remaining=lambda: 30.0, invocation_metadata=tuple, peer=str, write=write)
     with closing(VirtualLoop()) as loop, virtual_time(loop), pytest.raises(EOFError) as first:
-        loop.run_until_complete(Following(directory, LimitsConfig()).tell(SubscribeRequest(), context))
+        loop.run_until_complete(SubscribeHandler(directory, LimitsConfig()).stream_events(SubscribeRequest(), context))
     assert first.value.args == (place,)
 
 
@@ -152,9 +152,9 @@ def test_events_that_take_long_come_though_a_replica_says_at_once_where_they_beg
         return SimpleNamespace(read=read, cancel=lambda: None)
 
     async def follow() -> list[bytes]:
-        client: Any = SimpleNamespace(group=0, leader="a", addresses=("a",), behind=str, stream=stream)
-        client.describe, client.patience_s = lambda *_: asyncio.sleep(0), lambda _, least_s: least_s
-        source = _Source(client, SubscribeRequest(), ())
+        client: Any = SimpleNamespace(group=0, leader="a", addresses=("a",), next_address=str, stream=stream)
+        client.describe, client.probe_timeout_s = lambda *_: asyncio.sleep(0), lambda _, least_s: least_s
+        source = _GroupEventStream(client, SubscribeRequest(), ())
         return [SubscribeResponse.FromString(await source.next()).packed for _ in range(5)]
 
     assert virtually(follow()) == [b"", b"", b"e", b"e", b"e"]
@@ -175,13 +175,15 @@ def test_a_kept_place_is_looked_up_where_it_is_known_not_at_a_replica_that_catch
         return SimpleNamespace(read=lambda: asyncio.sleep(0, b""))
 
     client: Any = SimpleNamespace(group=0, leader="leads", addresses=("leads", "behind"), stream=stream)
-    client.patience_s = lambda _, least_s: least_s
-    client.behind, client.describe, client.call_replica = (
+    client.probe_timeout_s = lambda _, least_s: least_s
+    client.next_address, client.describe, client.call_replica = (
         {"leads": "behind", "behind": "leads"}.get,
         describe,
         read_fresh,
     )
-    virtually(_Source(client, SubscribeRequest(begin=[GroupPosition(time=_stands_for("books"))]), ()).next())
+    virtually(
+        _GroupEventStream(client, SubscribeRequest(begin=[GroupPosition(time=_placeholder_time("books"))]), ()).next()
+    )
     assert asked == [GroupPosition(position=7, time=9)]
 
 
@@ -228,9 +230,9 @@ async def test_a_group_that_is_away_keeps_nobody_from_following_the_others(
 async def test_events_of_another_cluster_that_got_the_port_are_none_of_this_one(tmp_path: Path) -> None:
     own = one_group(tmp_path)
     async with running_node(msgspec.structs.replace(own, cluster_id="f" * 32)):
-        client = client_of(own, own.groups[0])
-        source = _Source(client, SubscribeRequest(), ())
+        client = create_group_client(own, own.groups[0])
+        source = _GroupEventStream(client, SubscribeRequest(), ())
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(source.begin(), AWAY_S_MAX)
+            await asyncio.wait_for(source.begin(), START_WAIT_S_MAX)
         source.close()
         await client.close()

@@ -19,11 +19,11 @@ from engine.config import ClusterConfig, SecurityConfig, parse_config
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
 from engine.rpc.security import callers as proven
-from engine.rpc.security.access import NEEDS
-from engine.rpc.security.callers import Askers
-from engine.rpc.security.certificates import security_of
+from engine.rpc.security.access import ROLE_REQUIREMENTS
+from engine.rpc.security.callers import CallerAuthenticator
+from engine.rpc.security.certificates import load_security
 from postingengine import AsyncClient, NotAllowed, Unavailable, token_credentials
-from router.tokens import KEYS_FILE, Tokens
+from router.tokens import KEYS_FILE, TokenVerifier
 from tests.support.expiry_clock import ExpiryClock
 from tests.support.ports import free_address
 from tests.support.roles import FOR_TOOLS, NODES_ONLY, served_at
@@ -36,9 +36,9 @@ WAIT_S = 60.0
 
 
 @pytest.fixture
-def tokens(tmp_path: Path) -> Tokens:
+def tokens(tmp_path: Path) -> TokenVerifier:
     write_keys(tmp_path)
-    return Tokens(CLUSTER_ID, tmp_path)
+    return TokenVerifier(CLUSTER_ID, tmp_path)
 
 
 @pytest.mark.parametrize(
@@ -65,32 +65,32 @@ def tokens(tmp_path: Path) -> Tokens:
     ],
     ids=lambda value: value if len(value) < 60 else "",
 )
-def test_a_token_that_proves_nothing_is_refused_in_one_sentence(tokens: Tokens, shown: str, why: str) -> None:
+def test_a_token_that_proves_nothing_is_refused_in_one_sentence(tokens: TokenVerifier, shown: str, why: str) -> None:
     with pytest.raises(CallFailed) as refused:
-        tokens.proven(shown)
+        tokens.verify(shown)
     assert why in refused.value.fault.message
     assert refused.value.fault.code == grpc.StatusCode.UNAUTHENTICATED.value[0]
 
 
 def test_a_valid_token_is_checked_once_and_again_once_it_has_expired(
-    tokens: Tokens, monkeypatch: pytest.MonkeyPatch
+    tokens: TokenVerifier, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("router.tokens.REMEMBERED_MAX", 3)
-    assert tokens.proven(f"Bearer {token()}").name == "pay.example"
-    assert tokens.proven(f"bearer {token(kid=None)}").name == "pay.example", "any key will do where none is named"
+    monkeypatch.setattr("router.tokens.CACHED_TOKENS_MAX", 3)
+    assert tokens.verify(f"Bearer {token()}").name == "pay.example"
+    assert tokens.verify(f"bearer {token(kid=None)}").name == "pay.example", "any key will do where none is named"
     for number in range(10):
-        tokens.proven(f"Bearer {token(sub=f'{number}')}")
-    assert len(tokens._remembered) <= 3
+        tokens.verify(f"Bearer {token(sub=f'{number}')}")
+    assert len(tokens._cache) <= 3
     checked: list[str] = []
-    check = Tokens._checked
-    monkeypatch.setattr(Tokens, "_checked", lambda one, shown: (checked.append(shown), check(one, shown))[1])
+    check = TokenVerifier._verify
+    monkeypatch.setattr(TokenVerifier, "_verify", lambda one, shown: (checked.append(shown), check(one, shown))[1])
     shown = token()
     for _ in range(3):
-        tokens.proven(f"Bearer {shown}")
+        tokens.verify(f"Bearer {shown}")
     assert checked == [shown]
     now_s = time.time()
     monkeypatch.setattr(time, "time", lambda: now_s + 4000)
-    tokens.proven(f"Bearer {shown}")
+    tokens.verify(f"Bearer {shown}")
     assert checked == [shown, shown]
 
 
@@ -107,32 +107,32 @@ class Shown:
         return self._metadata
 
 
-def test_no_token_makes_a_router(config: ClusterConfig, tokens: Tokens) -> None:
+def test_no_token_makes_a_router(config: ClusterConfig, tokens: TokenVerifier) -> None:
     router = f"spiffe://{CLUSTER_ID}/router/0"
-    security = security_of(config, "router/0")
-    assert security is not None and security.has_member([router])
-    asker = Askers(security, tokens).of(cast(Any, Shown(f"Bearer {token(sub=router)}")))
+    security = load_security(config, "router/0")
+    assert security is not None and security.is_cluster_member([router])
+    asker = CallerAuthenticator(security, tokens).authenticate(cast(Any, Shown(f"Bearer {token(sub=router)}")))
     assert (asker.name, asker.is_member) == (router, False)
     with pytest.raises(CallFailed, match="a client certificate is required"):
-        Askers(security).of(cast(Any, Shown(f"Bearer {token()}")))
+        CallerAuthenticator(security).authenticate(cast(Any, Shown(f"Bearer {token()}")))
 
 
-def test_keys_are_exchanged_and_those_that_are_none_refused(tokens: Tokens, tmp_path: Path) -> None:
+def test_keys_are_exchanged_and_those_that_are_none_refused(tokens: TokenVerifier, tmp_path: Path) -> None:
     theirs = json.loads(jwt.algorithms.ECAlgorithm.to_jwk(THEIRS.public_key())) | {"kid": "two"}
     before = f"Bearer {token()}"
-    tokens.proven(before)
+    tokens.verify(before)
     write_keys(tmp_path, theirs)
-    tokens.look()
-    assert tokens.proven(f"Bearer {token(THEIRS, 'two')}").name == "pay.example"
+    tokens.reload_keys()
+    assert tokens.verify(f"Bearer {token(THEIRS, 'two')}").name == "pay.example"
     with pytest.raises(CallFailed, match="was not signed by a key"):
-        tokens.proven(before)
+        tokens.verify(before)
     write_keys(tmp_path, {"kty": "oct", "k": "c2VjcmV0", "kid": "three"})
     with pytest.raises(ValueError, match="has no public key"):
-        tokens.look()
-    assert tokens.proven(f"Bearer {token(THEIRS, 'two')}").name == "pay.example", "the old keys go on"
+        tokens.reload_keys()
+    assert tokens.verify(f"Bearer {token(THEIRS, 'two')}").name == "pay.example", "the old keys go on"
     (tmp_path / KEYS_FILE).write_text("{")
     with pytest.raises(EngineStopped, match="is not a valid JWKS"):
-        Tokens(CLUSTER_ID, tmp_path)
+        TokenVerifier(CLUSTER_ID, tmp_path)
 
 
 def test_tokens_want_a_secure_cluster(tmp_path: Path) -> None:
@@ -193,7 +193,7 @@ async def test_no_call_is_served_for_a_token_of_another_cluster(config: ClusterC
                     await channel.unary_unary(path)(b"", timeout=WAIT_S)
                 assert error.value.code() is grpc.StatusCode.UNAUTHENTICATED
                 refused.add(path)
-        assert NEEDS.keys() - refused == {f"/postingengine.v1.{one}" for one in NODES_ONLY}
+        assert ROLE_REQUIREMENTS.keys() - refused == {f"/postingengine.v1.{one}" for one in NODES_ONLY}
         assert await cluster.journal_rows() == before
 
 
@@ -201,7 +201,7 @@ async def test_a_stream_ends_with_its_token_and_posts_go_on_by_the_next_one(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = ExpiryClock(monkeypatch)
-    monkeypatch.setattr("engine.rpc.security.callers.LOOK_AGAIN_S", 0.05)
+    monkeypatch.setattr("engine.rpc.security.callers.STREAM_RECHECK_INTERVAL_S", 0.05)
     ended: list[str] = []
     fail = proven.abort
     monkeypatch.setattr(proven, "abort", lambda call, fault: (ended.append(fault.message), fail(call, fault))[1])
@@ -221,8 +221,8 @@ async def test_a_stream_ends_with_its_token_and_posts_go_on_by_the_next_one(
 def test_a_key_that_names_no_algorithm_is_for_all_of_its_kind(tmp_path: Path) -> None:
     key = rsa.generate_private_key(65537, 2048)
     write_keys(tmp_path, json.loads(jwt.algorithms.RSAAlgorithm.to_jwk(key.public_key())) | {"kid": "azure"})
-    known = Tokens(CLUSTER_ID, tmp_path)
+    known = TokenVerifier(CLUSTER_ID, tmp_path)
     claims = {"sub": "pay.example", "aud": CLUSTER_ID, "exp": time.time() + 3600}
     for algorithm in ("RS256", "PS384"):
         shown = jwt.encode(claims, key, algorithm, headers={"kid": "azure"})
-        assert known.proven(f"Bearer {shown}").name == "pay.example"
+        assert known.verify(f"Bearer {shown}").name == "pay.example"

@@ -16,7 +16,7 @@ from engine.config import ClusterConfig, SecurityConfig, initial_settings, parse
 from engine.exit_codes import EngineStopped
 from engine.rpc.faults import CallFailed
 from postingengine import AsyncClient, NotAllowed, token_credentials
-from router.tokens import KEYS_FILE, Tokens
+from router.tokens import KEYS_FILE, TokenVerifier
 from tests.support.ports import free_address
 from tests.support.running_cluster import running, two_groups
 from tests.support.running_node import CLUSTER_ID, write_cluster
@@ -51,19 +51,19 @@ def token_cluster(folder: Path, issuer: str | None) -> ClusterConfig:
 )
 def test_only_the_exact_configured_issuer_is_accepted(tmp_path: Path, issuer: object) -> None:
     write_key_set(tmp_path, issuer=OTHER_ISSUER)
-    tokens = Tokens(CLUSTER_ID, tmp_path, OUR_ISSUER)
-    assert tokens.proven(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
+    tokens = TokenVerifier(CLUSTER_ID, tmp_path, OUR_ISSUER)
+    assert tokens.verify(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
     with pytest.raises(CallFailed, match="`iss`"):
-        tokens.proven(f"Bearer {signed_token(issuer)}")
+        tokens.verify(f"Bearer {signed_token(issuer)}")
 
 
 def test_without_the_setting_the_issuer_named_by_the_signing_key_applies(tmp_path: Path) -> None:
     write_key_set(tmp_path, issuer=OUR_ISSUER)
-    tokens = Tokens(CLUSTER_ID, tmp_path)
-    assert tokens.proven(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
-    assert tokens.proven(f"Bearer {signed_token(None)}").name == "shop"
+    tokens = TokenVerifier(CLUSTER_ID, tmp_path)
+    assert tokens.verify(f"Bearer {signed_token(OUR_ISSUER)}").name == "shop"
+    assert tokens.verify(f"Bearer {signed_token(None)}").name == "shop"
     with pytest.raises(CallFailed, match="`iss`"):
-        tokens.proven(f"Bearer {signed_token(OTHER_ISSUER)}")
+        tokens.verify(f"Bearer {signed_token(OTHER_ISSUER)}")
 
 
 @pytest.mark.parametrize("members", [{}, {"issuer": "https://idp.example/{tenantid}/v2.0"}])
@@ -71,9 +71,9 @@ def test_a_configuration_without_an_issuer_keeps_working_and_logs_a_warning(
     tmp_path: Path, members: dict[str, str], caplog: pytest.LogCaptureFixture
 ) -> None:
     write_key_set(tmp_path, **members)
-    Tokens(CLUSTER_ID, tmp_path, OUR_ISSUER)
+    TokenVerifier(CLUSTER_ID, tmp_path, OUR_ISSUER)
     assert not caplog.records
-    assert Tokens(CLUSTER_ID, tmp_path).proven(f"Bearer {signed_token(OTHER_ISSUER)}").name == "shop"
+    assert TokenVerifier(CLUSTER_ID, tmp_path).verify(f"Bearer {signed_token(OTHER_ISSUER)}").name == "shop"
     assert "security.token_issuer" in caplog.text
 
 

@@ -15,8 +15,17 @@ from apps.common.values import id_text
 from cli.main import posting_engine
 from engine.config import LimitsConfig
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, deadline_passed, fault_of, stale_placement, status_of
-from engine.rpc.group_client import Answer
+from engine.rpc.faults import (
+    CallFailed,
+    Fault,
+    Logged,
+    Reason,
+    deadline_passed,
+    fault_from_status,
+    fault_to_status,
+    stale_placement,
+)
+from engine.rpc.group_client import LeaderResponse
 from engine.rpc.server import deadline_s
 from postingengine import AsyncClient, Consistency, DeadlineExceeded, Kind, Unavailable
 from postingengine.v1 import posting_service_pb2 as messages
@@ -24,8 +33,8 @@ from postingengine.v1.account_pb2 import Account, AccountResult
 from postingengine.v1.finding_pb2 import ListTransfersRequest
 from postingengine.v1.outcome_pb2 import OUTCOME_ACCOUNT_CREATED
 from postingengine.v1.transfer_pb2 import TransferKind
-from router.reads import Reading
-from router.request_context import deadline_of
+from router.reads import ReadHandlers
+from router.request_context import request_deadline_s
 from tests.support.business_days import SOME_DAY, closed_at
 from tests.support.running_cluster import routing, running, two_groups
 from tests.support.running_node import Node, channel_to, identity, running_node, transfer
@@ -41,7 +50,7 @@ GAVE_UP = (Unavailable, DeadlineExceeded)
 class OneGroup:
     """What the router looks up, where every account lives in one group, whose client this is too."""
 
-    def __init__(self, answer: Answer) -> None:
+    def __init__(self, answer: LeaderResponse) -> None:
         self.answer, self.placement, self.epoch, self.groups = answer, self, 1, [0]
         self.replicas = None
 
@@ -51,7 +60,7 @@ class OneGroup:
     def client(self, _: int) -> "OneGroup":
         return self
 
-    async def ask(self, *_: object) -> Answer:
+    async def read(self, *_: object) -> LeaderResponse:
         return self.answer
 
 
@@ -59,13 +68,13 @@ class OneGroup:
 async def test_an_account_is_not_denied_that_an_attempt_without_an_answer_may_have_made(
     follows_lost: bool, logged: Logged
 ) -> None:
-    late = AccountResult(fault=status_of(deadline_passed("nobody logged it")))
+    late = AccountResult(fault=fault_to_status(deadline_passed("nobody logged it")))
     data = messages.CreateAccountsResponse(results=[late]).SerializeToString()
-    directory, no_buckets = cast(Any, OneGroup(Answer(data, follows_lost))), cast(Any, None)
+    directory, no_buckets = cast(Any, OneGroup(LeaderResponse(data, follows_lost))), cast(Any, None)
     request = messages.CreateAccountsRequest(accounts=[Account(id=bytes([1] * 16), ledger=1)])
-    reading = Reading(directory, LimitsConfig(), no_buckets)
+    reading = ReadHandlers(directory, LimitsConfig(), no_buckets)
     answer = await reading.create_accounts(request.SerializeToString(), CALLER)
-    fault = fault_of(messages.CreateAccountsResponse.FromString(answer).results[0].fault)
+    fault = fault_from_status(messages.CreateAccountsResponse.FromString(answer).results[0].fault)
     assert fault is not None and (fault.reason, fault.logged) == (Reason.DEADLINE_PASSED, logged)
 
 
@@ -82,19 +91,19 @@ class HalfMoved(OneGroup):
 class Moved:
     """A group whose accounts have moved."""
 
-    async def ask(self, *_: object) -> Answer:
+    async def read(self, *_: object) -> LeaderResponse:
         raise CallFailed(stale_placement("accounts have moved"))
 
 
 async def test_an_account_that_was_made_is_told_though_another_one_has_moved() -> None:
     """Asked for again as a whole, the first group might be busy, and deny it."""
     made = messages.CreateAccountsResponse(results=[AccountResult(outcome=OUTCOME_ACCOUNT_CREATED)])
-    directory = cast(Any, HalfMoved(Answer(made.SerializeToString(), follows_lost=False)))
+    directory = cast(Any, HalfMoved(LeaderResponse(made.SerializeToString(), follows_lost_attempt=False)))
     request = messages.CreateAccountsRequest(accounts=[Account(id=bytes([one] * 16), ledger=1) for one in (1, 2)])
-    reading = Reading(directory, LimitsConfig(), cast(Any, None))
+    reading = ReadHandlers(directory, LimitsConfig(), cast(Any, None))
     answer = await reading.create_accounts(request.SerializeToString(), CALLER)
     first, other = messages.CreateAccountsResponse.FromString(answer).results
-    fault = fault_of(other.fault)
+    fault = fault_from_status(other.fault)
     assert first.outcome == Outcome.ACCOUNT_CREATED
     assert fault is not None and (fault.reason, fault.logged, fault.item) == (Reason.PLACEMENT_STALE, Logged.NO, 1)
 
@@ -112,10 +121,10 @@ async def test_calls_name_the_group_that_is_silent_and_tell_what_the_other_one_k
     async with without(two_groups(tmp_path), group) as (cluster, here, there):
         near = cluster.accounts(1 - group, 2)[1]
         await cluster.node.make_accounts(near)
-        ask = Reading(cluster.router._directory, cluster.config.limits, cluster.buckets).handlers()
+        ask = ReadHandlers(cluster.router._directory, cluster.config.limits, cluster.buckets).handlers()
         both = messages.GetAccountsRequest(ids=[there, here]).SerializeToString()
         answer = messages.GetAccountsResponse.FromString(await ask["GetAccounts"](both, CALLER))
-        missing, found = fault_of(answer.accounts[0].fault), answer.accounts[1].state
+        missing, found = fault_from_status(answer.accounts[0].fault), answer.accounts[1].state
         assert found.balances.debits_posted.low == 5
         assert missing is not None
         assert (missing.reason, missing.logged, missing.item) == (Reason.GROUP_UNREACHABLE, Logged.NO, 0)
@@ -150,14 +159,14 @@ async def test_a_transfer_of_the_living_group_is_told_though_the_other_one_is_si
         shop = cluster.accounts(0, 2)[1]
         await cluster.node.make_accounts(shop)
         assert await cluster.post(transfer(7, here, shop, 5)) == [1]
-        ask = Reading(cluster.router._directory, cluster.config.limits, cluster.buckets).handlers()
+        ask = ReadHandlers(cluster.router._directory, cluster.config.limits, cluster.buckets).handlers()
         request = messages.GetTransfersRequest(ids=[identity(7)]).SerializeToString()
         async with asyncio.timeout(60):
             answer = messages.GetTransfersResponse.FromString(await ask["GetTransfers"](request, PATIENT))
         assert (answer.transfers[0].stored.outcome, answer.transfers[0].stored.group) == (1, 0)
         unknown = messages.GetTransfersRequest(ids=[identity(7), identity(8)]).SerializeToString()
         found = messages.GetTransfersResponse.FromString(await ask["GetTransfers"](unknown, CALLER)).transfers
-        missing = fault_of(found[1].fault)
+        missing = fault_from_status(found[1].fault)
         assert found[0].stored.outcome == 1
         assert missing is not None and missing.reason == Reason.GROUP_UNREACHABLE, "it may be there"
 
@@ -277,5 +286,5 @@ async def test_of_two_callers_of_one_client_only_the_one_who_needs_the_silent_gr
 
 async def test_answers_are_due_before_the_caller_stops_waiting() -> None:
     before, caller = time.monotonic(), cast(Any, Waiting(1.0))
-    for until_s in (deadline_of(caller, 60_000), deadline_s(caller, 60)):
+    for until_s in (request_deadline_s(caller, 60_000), deadline_s(caller, 60)):
         assert before < until_s <= time.monotonic() + 0.9

@@ -8,8 +8,8 @@ from typing import Any, TypeVar
 
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import ReplicatedLog
-from engine.service.writing.applier import Committed, Delivery, Machine
-from engine.service.writing.submission import Answer
+from engine.service.writing.applier import AppliedStateMachine, CommittedRecord, DeliveryTracker
+from engine.service.writing.submission import RecordResults
 from tests.simulation.groups.process import CURRENT, Process
 
 T = TypeVar("T")
@@ -17,23 +17,23 @@ TURN_S_MAX = 0.002
 RECORDS_A_TURN_MAX = 8
 SAVE_CHANCE = 0.15
 
-Applied = Callable[[Committed, Any], None]
+Applied = Callable[[CommittedRecord, Any], None]
 
 
 class SimulatedApplier:
     """A replacement for `engine.service.writing.applier.Applier` that belongs to the current simulated process."""
 
     rng: random.Random
-    watched: Callable[[Process, Machine, Committed, Any], None]
+    watched: Callable[[Process, AppliedStateMachine, CommittedRecord, Any], None]
     """Callback that receives each record that a replica applies for the first time, with its results."""
 
     def __init__(
         self,
-        machine: Machine,
+        machine: AppliedStateMachine,
         log: ReplicatedLog,
         loop: asyncio.AbstractEventLoop,
         *,
-        answered: Callable[[Iterable[Answer]], None],
+        answered: Callable[[Iterable[RecordResults]], None],
         failed: Callable[[EngineStopped], None],
         group_records_max: int,
     ) -> None:
@@ -41,9 +41,9 @@ class SimulatedApplier:
         if process is None:
             raise RuntimeError("an applier belongs to a process")
         self._process, self._machine, self._log, self._loop = process, machine, log, loop
-        self._answered, self._failed = answered, failed
-        self._queue: deque[Committed | Callable[[], None]] = deque()
-        self._delivery = Delivery(machine.applied_index, loop)
+        self._on_results, self._on_failure = answered, failed
+        self._queue: deque[CommittedRecord | Callable[[], None]] = deque()
+        self._delivery = DeliveryTracker(machine.applied_index, loop)
         self._due = False
         self.turn_s_max = TURN_S_MAX
         self.on_save: list[Callable[[], None]] = []
@@ -54,12 +54,12 @@ class SimulatedApplier:
     async def stop(self) -> None:
         """Apply all queued records and save the store."""
         while self._queue:
-            self._turn()
+            self._run_once()
         self._machine.save()
 
-    def jumped_to(self, log_index: int) -> None:
+    def skip_to(self, log_index: int) -> None:
         """Mark records up to `log_index` as delivered, because they were copied instead of applied from the log."""
-        self._delivery.reached(log_index)
+        self._delivery.advance_to(log_index)
 
     def prepare(self, record: bytes) -> None:
         """Prefetch the data that a record needs, if the queue is idle."""
@@ -68,15 +68,15 @@ class SimulatedApplier:
         try:
             self._machine.prepare(record)
         except EngineStopped as stopped:
-            self._failed(stopped)
+            self._on_failure(stopped)
 
     def put(self, log_index: int, term: int, record: bytes | memoryview) -> None:
         """Queue a committed record for applying."""
-        self._queue.append(Committed(log_index, term, bytes(record)))
-        self._delivery.reached(log_index)
+        self._queue.append(CommittedRecord(log_index, term, bytes(record)))
+        self._delivery.advance_to(log_index)
         self._turn_soon()
 
-    def hurry(self, hurries: bool) -> None:
+    def set_leading(self, hurries: bool) -> None:
         """Ignore the urgency hint, because the simulation chooses all delays at random."""
 
     async def run(self, job: Callable[[], T], *, is_short: bool = False) -> T:
@@ -98,9 +98,9 @@ class SimulatedApplier:
         self._turn_soon()
         return await done
 
-    async def handed_over(self, log_index: int) -> None:
+    async def wait_until_delivered(self, log_index: int) -> None:
         """Wait until the log has delivered all records up to `log_index`."""
-        await self._delivery.until(log_index)
+        await self._delivery.wait_for(log_index)
 
     def applied_through(self, handed_index: int) -> int:
         """Return the applied index, extended to `handed_index` if every delivered record has been applied."""
@@ -111,16 +111,16 @@ class SimulatedApplier:
         if not self._due:
             self._due = True
             delay_s = self.rng.uniform(0.0, self.turn_s_max)
-            self._loop.call_later(delay_s, self._turn, context=self._process.context.copy())
+            self._loop.call_later(delay_s, self._run_once, context=self._process.context.copy())
 
-    def _turn(self) -> None:
+    def _run_once(self) -> None:
         self._due = False
         if not self._process.alive:
             return
         try:
             self._work(self.rng.randint(1, RECORDS_A_TURN_MAX))
         except EngineStopped as stopped:
-            self._failed(stopped)
+            self._on_failure(stopped)
         if self._queue:
             self._turn_soon()
 
@@ -128,12 +128,12 @@ class SimulatedApplier:
         answers, hashes = [], []
         for _ in range(min(count, len(self._queue))):
             item = self._queue.popleft()
-            if isinstance(item, Committed):
+            if isinstance(item, CommittedRecord):
                 is_new = item.log_index > self._machine.applied_index
                 results = self._machine.apply(*item)
                 if is_new:
                     self.watched(self._process, self._machine, item, results)
-                answers.append(Answer(item.log_index, item.term, results))
+                answers.append(RecordResults(item.log_index, item.term, results))
                 hashes.append((self._machine.applied_index, self._machine.state_hash))
             else:
                 item()
@@ -142,9 +142,9 @@ class SimulatedApplier:
         if answers:
             self._loop.call_soon(self._deliver, answers, hashes)
 
-    def _deliver(self, answers: list[Answer], hashes: list[tuple[int, bytes]]) -> None:
+    def _deliver(self, answers: list[RecordResults], hashes: list[tuple[int, bytes]]) -> None:
         if not self._process.alive:
             return
         for log_index, state_hash in hashes:
             self._log.note_state_hash(log_index, state_hash)
-        self._answered(answers)
+        self._on_results(answers)

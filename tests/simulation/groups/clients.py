@@ -5,10 +5,10 @@ import asyncio
 import grpc
 import numpy as np
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.records import RECORD_BYTES
 from engine.rpc.batch import encode_varint
-from engine.rpc.faults import INVALID_ARGUMENT, fault_of, fault_of_error
+from engine.rpc.faults import INVALID_ARGUMENT, fault_from_rpc_error, fault_from_status
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
 from tests.simulation.groups.plan import (
     OTHER_BODIES,
@@ -76,12 +76,14 @@ class Clients:
             data = await world.wire.call(CLIENTS, router, POST, request, timeout_s, ())
         except grpc.aio.AioRpcError as error:
             world.story.unknown += len(chains)
-            fault = fault_of_error(error)
+            fault = fault_from_rpc_error(error)
             return [] if fault is not None and fault.code == INVALID_ARGUMENT else chains
         response = PostTransfersResponse.FromString(data)
-        outcomes = np.frombuffer(response.packed_results, RESULT)["outcome"].tolist()
+        outcomes = np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"].tolist()
         invalid = {
-            one.index for one in response.faults if (fault_of(one.status) or one.status).code == INVALID_ARGUMENT
+            one.index
+            for one in response.faults
+            if (fault_from_status(one.status) or one.status).code == INVALID_ARGUMENT
         }
         unknown, at = [], 0
         for chain in chains:

@@ -7,9 +7,9 @@ import msgspec
 
 from engine.config import ClusterConfig, GroupConfig, LimitsConfig, ReplicaConfig
 from engine.core.bounds import SLOTS
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.records import AccountFlag
-from engine.core.settings import NEWEST_HASH, Ledger, Settings, group_of_slots
+from engine.core.settings import NEWEST_HASH_VERSION, Ledger, Settings, list_slot_owners
 
 ACCOUNTS = 3
 CLUSTER_ID = "5a" * 16
@@ -53,7 +53,9 @@ def names_in(group: int, homes: list[int], *, is_split: bool = False) -> list[st
     wanted = [set(stay), set(go)] * 2 if is_split else [set(owned)] * ACCOUNTS
     named, found = (f"account-{number}" for number in range(10_000)), list[str]()
     for slots in wanted:
-        found.append(next(name for name in named if slot_of(id_of(name), HASH_SEED, NEWEST_HASH) in slots))
+        found.append(
+            next(name for name in named if compute_account_slot(id_of(name), HASH_SEED, NEWEST_HASH_VERSION) in slots)
+        )
     return found
 
 
@@ -70,4 +72,4 @@ def flags(flag: AccountFlag) -> list[Any]:
 @functools.cache
 def owners(settings: Settings) -> list[int]:
     """Return the group of each slot, cached because the same few settings recur often."""
-    return group_of_slots(settings)
+    return list_slot_owners(settings)

@@ -53,7 +53,7 @@ class Misfortunes:
     def _moves_accounts(self, source: int) -> bool:
         """Return whether the source group has paused cross-group transactions for a cutover."""
         leader = self.world.leader(source)
-        return leader is not None and leader.replica is not None and leader.replica.chain_pause.is_on
+        return leader is not None and leader.replica is not None and leader.replica.cross_group_pause.is_active
 
     async def _crash_leader(self, group: int) -> None:
         leader = self.world.leader(group)
@@ -79,8 +79,8 @@ class Misfortunes:
 
     async def _failpoint(self, _: int) -> None:
         """Arm a random failpoint, which crashes a process that reaches it next or a few passes later."""
-        failpoints._Armed.name = self.rng.choice(list(Failpoint))
-        failpoints._Armed.passes = self.rng.choice((0, 0, 1, 3))
+        failpoints._ArmedFailpoint.name = self.rng.choice(list(Failpoint))
+        failpoints._ArmedFailpoint.passes = self.rng.choice((0, 0, 1, 3))
 
     async def _isolate_leader(self, group: int) -> None:
         world = self.world
@@ -146,4 +146,4 @@ class Misfortunes:
         for group in world.groups:
             leader = world.leader(group)
             if leader is not None and leader.replica is not None and world.book_settings(group) is not None:
-                leader.replica.batcher.propose_alone(RecordKind.SETTINGS, encode_settings(settings))
+                leader.replica.batcher.propose_without_rows(RecordKind.SETTINGS, encode_settings(settings))

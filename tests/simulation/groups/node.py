@@ -7,40 +7,40 @@ from typing import Any, cast
 
 from engine.config import ClusterConfig, group_config, replica_config
 from engine.core.records import Words
-from engine.core.reshard_history import path_to
+from engine.core.reshard_history import list_group_lineage
 from engine.exit_codes import EngineStopped
 from engine.peer.v1 import peer_service_pb2
 from engine.replication.interface import ReplicatedLog
-from engine.replication.new_group_log import BehindCopy
-from engine.rpc.server import Calls, Service, Wrap, counted, method_handlers
+from engine.replication.new_group_log import NewGroupLog
+from engine.rpc.server import CallLimiter, HandlerDecorator, Service, method_handlers, wrap_unary_handler
 from engine.rpc.streams import Streams
 from engine.service.api.admin import AdminServicer
-from engine.service.api.callers import by_placement
+from engine.service.api.callers import with_placement_check
 from engine.service.api.peers import PeerServicer
 from engine.service.api.posting import RAW_METHODS, PostingServicer
 from engine.service.node import _make_recovery_worker
-from engine.service.recovery.group_clients import Neighbours
+from engine.service.recovery.group_clients import PeerGroupClients
 from engine.service.recovery.worker import RecoveryWorker
 from engine.service.replica import Replica
-from engine.service.replica_identity import Place
-from engine.service.resharding.cutover_driver import Taking
-from engine.service.resharding.journal_copy import Copied
-from engine.service.resharding.peer_clients import takers_of
-from engine.storage.folder import Identity, open_folder
-from engine.storage.ids.index import IdLimits
-from engine.storage.journal.pages import Place as Saved
+from engine.service.replica_identity import ReplicaIdentity
+from engine.service.resharding.cutover_driver import CutoverDriver
+from engine.service.resharding.journal_copy import SourceJournalPage
+from engine.service.resharding.peer_clients import build_resharding_tasks
+from engine.storage.folder import FolderIdentity, open_folder
+from engine.storage.ids.index import IdIndexLimits
+from engine.storage.journal.pages import JournalCopyCursor as Saved
 from engine.storage.journal.pages import open_page
 from engine.storage.recovery import StoreLimits, open_state_machine
 from postingengine.v1 import admin_service_pb2, posting_service_pb2
-from router.administration import Administration
+from router.administration import AdminHandlers
 from router.cross_group.network import BackgroundCommits
 from router.cross_group.step_sender import StepSenders
-from router.directory import Directory
-from router.posting import Posting
-from router.reads import Reading
-from router.search import Finding
-from router.split.buckets import Buckets
-from router.split.splitting import Splitting
+from router.directory import ClusterDirectory
+from router.posting import PostHandlers
+from router.reads import ReadHandlers
+from router.search import SearchHandlers
+from router.split.buckets import BucketManager
+from router.split.splitting import AccountSplitter
 from tests.simulation.groups.process import Process
 from tests.simulation.groups.virtual_time import BEGIN_NS
 from tests.simulation.groups.wire import Endpoint, Handler, Wire
@@ -49,7 +49,7 @@ STORE = StoreLimits(
     map_bytes_max=64 << 20,
     checkpoint_journal_bytes=8 << 10,
     recent_rows=64,
-    ids=IdLimits(newest_entries=1 << 13, filter_keys=1 << 12),
+    ids=IdIndexLimits(newest_entries=1 << 13, filter_keys=1 << 12),
 )
 """Small store limits, so that restarts encounter checkpoints and reads reach the stored journal."""
 
@@ -65,7 +65,7 @@ class NoStatements:
     """A stub for nodes that run without read models."""
 
     def __init__(self, replica: Replica, folder: Path) -> None:
-        """Accept and ignore the arguments of `engine.service.reading.statements.Statements`."""
+        """Accept and ignore the arguments of `engine.service.reading.statements.StatementReader`."""
 
     def lag(self) -> int:
         return 0
@@ -80,7 +80,7 @@ class Node:
         self, config: ClusterConfig, group: int, name: str, folder: Path, wire: Wire, log: Callable[["Node"], Any]
     ) -> None:
         """Create the node. `log` builds the replicated log inside each new process."""
-        self.place = Place(config, group, replica_config(config, group, name))
+        self.place = ReplicaIdentity(config, group, replica_config(config, group, name))
         self.group, self.name, self.folder, self.wire = group, name, folder, wire
         self.loop = wire.loop
         self.skew_s = 0.0
@@ -118,12 +118,12 @@ class Node:
         await process.spawn(self._run(process))
 
     async def _run(self, process: Process) -> None:
-        folder = open_folder(self.folder, Identity(self.place.config.cluster_id, self.group, self.name))
+        folder = open_folder(self.folder, FolderIdentity(self.place.config.cluster_id, self.group, self.name))
         source = group_config(self.place.config, self.group).splits
         machine, _ = open_state_machine(folder, self.group, STORE, source)
         self._close = lambda: (machine.abandon(), folder.close())  # type: ignore[func-returns-value]
         log = cast(ReplicatedLog, self._make_log(self))
-        log = log if source is None else BehindCopy(log, self.group)
+        log = log if source is None else NewGroupLog(log, self.group)
         replica = SimulatedReplica(
             self.place, machine, log, failed=lambda stopped: self.failed(self, stopped), clock_ns=self.clock_ns
         )
@@ -132,7 +132,7 @@ class Node:
             process.rows = rows
 
         machine.on_rows.append(watch)
-        neighbours = Neighbours(replica)
+        neighbours = PeerGroupClients(replica)
         worker = _make_recovery_worker(replica, neighbours)
         self.wire.endpoints[self.address] = Endpoint(
             process, _handlers(replica, worker, neighbours, self.statements(replica, folder.views))
@@ -140,26 +140,26 @@ class Node:
         self.replica = replica
         await replica.start()
         worker.start()
-        for one in takers_of(replica, neighbours, self._read_journal):
-            if isinstance(one, Taking) and not self.takes:
+        for one in build_resharding_tasks(replica, neighbours, self._read_journal):
+            if isinstance(one, CutoverDriver) and not self.takes:
                 self.take = one.start
             else:
                 one.start()
 
-    async def _read_journal(self, place: Saved) -> Copied | None:
+    async def _read_journal(self, place: Saved) -> SourceJournalPage | None:
         """Read the next page of the source group's journal."""
         await asyncio.sleep(0.005)
         replicas = [one.replica for one in self.journals if one.replica is not None]
         if not replicas:
             return None
         machine = replicas[place.log_index % len(replicas)].machine
-        if machine.book.is_copied:
+        if machine.book.is_source_copy:
             return None
         machine.save()  # A real replica saves within milliseconds while its journal is being copied.
         settings = machine.book.settings
-        path = () if place.log_index or settings is None else path_to(settings.cuts, self.journals[0].group)
+        path = () if place.log_index or settings is None else list_group_lineage(settings.cuts, self.journals[0].group)
         with open_page(machine.store.journal, place, 1 << 20) as page:
-            return Copied(b"".join(page.blocks), page.saved_log_index, path, page.saved_position)
+            return SourceJournalPage(b"".join(page.blocks), page.saved_log_index, path, page.saved_position)
 
     def crash(self) -> None:
         """Kill the process. The log must redeliver any records that were not saved."""
@@ -178,8 +178,8 @@ class RouterNode:
         """Create the router with its cluster.yml, which may be outdated."""
         self.name, self.config, self.wire = name, config, wire
         self.process: Process | None = None
-        self.posting: Posting | None = None
-        self.calls = Calls(config.limits.calls_max)
+        self.posting: PostHandlers | None = None
+        self.calls = CallLimiter(config.limits.calls_max)
 
     @property
     def alive(self) -> bool:
@@ -191,21 +191,21 @@ class RouterNode:
         await process.spawn(self._run(process))
 
     async def _run(self, process: Process) -> None:
-        directory = Directory(self.config)
-        buckets = Buckets(directory, StepSenders(directory), BackgroundCommits())
+        directory = ClusterDirectory(self.config)
+        buckets = BucketManager(directory, StepSenders(directory), BackgroundCommits())
         self.funds = buckets.funds
-        posting = self.posting = Posting(directory, self.config.limits, buckets)
-        self.calls = Calls(self.config.limits.calls_max)
-        reading = Reading(directory, self.config.limits, buckets)
-        splitting = Splitting(directory, self.config.limits, buckets).handlers()
-        finding = Finding(directory, self.config.limits, reading).handlers()
-        served = Administration(directory, self.config.limits).handlers() | finding | reading.handlers() | splitting
+        posting = self.posting = PostHandlers(directory, self.config.limits, buckets)
+        self.calls = CallLimiter(self.config.limits.calls_max)
+        reading = ReadHandlers(directory, self.config.limits, buckets)
+        splitting = AccountSplitter(directory, self.config.limits, buckets).handlers()
+        finding = SearchHandlers(directory, self.config.limits, reading).handlers()
+        served = AdminHandlers(directory, self.config.limits).handlers() | finding | reading.handlers() | splitting
         handlers: dict[str, Handler] = {
-            name: counted(handler, self.calls)
+            name: wrap_unary_handler(handler, self.calls)
             for name, handler in {"PostTransfers": posting.post_transfers, **served}.items()
         }
         self.wire.endpoints[self.name] = Endpoint(process, handlers)
-        asyncio.get_running_loop().create_task(directory.keep_fresh())
+        asyncio.get_running_loop().create_task(directory.refresh_periodically())
 
     def crash(self) -> None:
         """Kill the router's process immediately."""
@@ -214,29 +214,31 @@ class RouterNode:
             process.end()
 
 
-def _handlers(replica: Replica, worker: RecoveryWorker, neighbours: Neighbours, statements: Any) -> dict[str, Handler]:
+def _handlers(
+    replica: Replica, worker: RecoveryWorker, neighbours: PeerGroupClients, statements: Any
+) -> dict[str, Handler]:
     """Return the node's real RPC handlers, keyed by full method name."""
-    calls = Calls(replica.place.config.limits.calls_max)
-    streams = Streams(calls, replica.place.config.limits.stream_batches_in_flight_max)
+    calls = CallLimiter(replica.identity.config.limits.calls_max)
+    streams = Streams(calls, replica.identity.config.limits.stream_batches_in_flight_max)
     services = (
         Service(
             _named(posting_service_pb2, "PostingService"), PostingServicer(replica, statements, streams), RAW_METHODS
         ),
         Service(
             _named(admin_service_pb2, "AdminService"),
-            AdminServicer(replica, statements, worker.waited_for, neighbours.client),
+            AdminServicer(replica, statements, worker.blocking_groups, neighbours.client),
         ),
         Service(_named(peer_service_pb2, "PeerService"), PeerServicer(replica)),
     )
     found: dict[str, Handler] = {}
     for service in services:
-        for name, handler in _served(service, calls, by_placement(replica, lambda _, read: read)).items():
+        for name, handler in _served(service, calls, with_placement_check(replica, lambda _, read: read)).items():
             if handler.unary_unary is not None:
                 found[f"/{service.descriptor.full_name}/{name}"] = handler.unary_unary
     return found
 
 
-def _served(service: Service, calls: Calls, wrap: Wrap) -> dict[str, Any]:
+def _served(service: Service, calls: CallLimiter, wrap: HandlerDecorator) -> dict[str, Any]:
     """Return the handlers for the methods that a service implements, which may be fewer than the API defines."""
     return cast(dict[str, Any], method_handlers(service, calls, wrap))
 

@@ -33,7 +33,7 @@ class Peace:
         world = self.world
         world.note("peace")
         world.peace = True
-        failpoints._Armed.name = None
+        failpoints._ArmedFailpoint.name = None
         world.wire.heal()
         self._misfortunes.mend()
         for place in world.places.values():
@@ -110,7 +110,7 @@ class Peace:
 
     def _nothing_held(self) -> bool:
         books = [node.replica.machine.book for node in self.world.nodes if node.replica is not None]
-        return not any(book.open_reservation_count or book.open_chain_count for book in books)
+        return not any(book.open_reservation_count or book.open_transaction_count for book in books)
 
     def _agreed(self) -> bool:
         return all(

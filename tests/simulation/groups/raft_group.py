@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from engine.exit_codes import EngineStopped
-from engine.replication.raft.boot import Machine, Placement
+from engine.replication.raft.boot import HostEnvironment, ReplicaPlacement
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.raft.snapshot import Snapshot
@@ -33,7 +33,7 @@ class NoSnapshots:
     def discard(self, snapshot: Snapshot) -> None:
         """Do nothing, because no snapshot exists."""
 
-    def incoming(self) -> Path:
+    def incoming_path(self) -> Path:
         return Path("/incoming")
 
 
@@ -53,7 +53,7 @@ class RaftGroup:
         """Build a replica's log for the current simulated process."""
         disk = self.disks[name]
         worker = SimulatedWorker(self.loop, disk, self.rng)
-        machine = Machine(
+        machine = HostEnvironment(
             disk,
             lambda: worker,
             _at_once,
@@ -63,7 +63,7 @@ class RaftGroup:
             segment_bytes=1 << 20,
         )
         log = RaftLog(
-            Placement(cluster_id, self.group, name, self.members),
+            ReplicaPlacement(cluster_id, self.group, name, self.members),
             LOG_FOLDER,
             SimulatedTransport(self.network, name),
             NoSnapshots(),

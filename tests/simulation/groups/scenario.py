@@ -178,7 +178,7 @@ def _product(world: World) -> Iterator[None]:
 
 
 def _end(loop: VirtualLoop, world: World) -> None:
-    failpoints._Armed.name = None
+    failpoints._ArmedFailpoint.name = None
     loop.set_exception_handler(lambda *_: None)
     for place in world.places.values():
         place.crash()

@@ -16,10 +16,10 @@ from engine.replication.interface import (
     LoggedRecord,
     LogStatus,
     NotProposed,
-    Proposed,
+    ProposalCallback,
+    ReplicaHealth,
     ReplicaStatus,
     Role,
-    Trouble,
 )
 from tests.simulation.groups.process import CURRENT, Process
 
@@ -37,7 +37,7 @@ class Waiting(NamedTuple):
     """A leader's uncommitted proposal, or a read barrier if `record` is None."""
 
     record: bytes | None
-    proposed: Proposed
+    proposed: ProposalCallback
 
 
 class SharedLog:
@@ -149,19 +149,19 @@ class ReplicaLog:
     async def stop(self) -> None:
         self.shared.leave(self)
 
-    def propose(self, record: bytes, proposed: Proposed) -> tuple[int, int]:
+    def propose(self, record: bytes, proposed: ProposalCallback) -> tuple[int, int]:
         self._require_leading()
         self.waiting.append(Waiting(bytes(record), proposed))
         self._commit_soon()
         self._proposed_index += 1
         return self._proposed_index, self.term
 
-    def barrier(self, done: Proposed) -> None:
+    def barrier(self, done: ProposalCallback) -> None:
         self._require_leading()
         self.waiting.append(Waiting(None, done))
         self._commit_soon()
 
-    def records_behind(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
+    def records_after(self, log_index: int, bytes_max: int) -> list[LoggedRecord]:
         """Return the committed records after `log_index`, followed by this replica's pending proposals."""
         committed = enumerate(self.shared.committed[log_index:], log_index + 1)
         found = [LoggedRecord(at, term, record) for at, (term, record) in committed]
@@ -195,7 +195,7 @@ class ReplicaLog:
     def note_state_hash(self, log_index: int, state_hash: bytes) -> None:
         """Ignore the state hash, because the simulation's own checker compares the replicas."""
 
-    def note_trouble(self, trouble: Trouble) -> None:
+    def report_health(self, trouble: ReplicaHealth) -> None:
         """Ignore the health problem, because the simulation chooses the leader."""
 
     def staleness_s(self) -> float | None:

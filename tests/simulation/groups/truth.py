@@ -14,14 +14,14 @@ import numpy.typing as npt
 from engine.core.batch_io import NO_POSITION
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import decode_steps
-from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT, StepAnswers
+from engine.core.cross_group.step_responses import IN_DOUBT, ON_RECORD, SHORT, StepResponses
 from engine.core.log_record import LogRecord, RecordKind, decode_log_record
 from engine.core.outcomes import Outcome, is_conflict
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.records import RECORD_BYTES, AccountFlag, Flag, Kind, Words
-from engine.core.reshard_history import has_slots
-from engine.core.settings import NEWEST_HASH
-from engine.core.settings_change import CutSlots, decode_change
+from engine.core.reshard_history import build_moved_slot_mask
+from engine.core.settings import NEWEST_HASH_VERSION
+from engine.core.settings_change import MoveSlots, decode_change
 from engine.storage.state_machine import StateMachine
 from tests.simulation.groups.layout import HASH_SEED
 from tests.simulation.groups.workload import names_of
@@ -121,17 +121,23 @@ class Truth:
 
     def _cut(self, group: int, change: Any, is_made: bool) -> None:
         """Move the balances of resharded accounts to the new group, offset by the transit accounts."""
-        if not isinstance(change, CutSlots) or change.cut.source != group or not is_made:
+        if not isinstance(change, MoveSlots) or change.cut.source != group or not is_made:
             return
         self.before_cut |= {chain_id for _, chain_id in self.states}
-        slots, new = has_slots(change.cut), change.cut.group
+        slots, new = build_moved_slot_mask(change.cut), change.cut.group
         for (at, account), (debits, credits) in list(self.balances.items()):
-            if at != group or account[:8] == TRANSIT or not slots[slot_of(account, HASH_SEED, NEWEST_HASH)]:
+            if (
+                at != group
+                or account[:8] == TRANSIT
+                or not slots[compute_account_slot(account, HASH_SEED, NEWEST_HASH_VERSION)]
+            ):
                 continue
             self.balances[new, account], self.balances[group, account] = [debits, credits], [0, 0]
             self._carry((group, transit_with(new)), debits, credits)
             self._carry((new, transit_with(group)), credits, debits)
-        self.homes.update({one: new for one in self.homes if slots[slot_of(one, HASH_SEED, NEWEST_HASH)]})
+        self.homes.update(
+            {one: new for one in self.homes if slots[compute_account_slot(one, HASH_SEED, NEWEST_HASH_VERSION)]}
+        )
 
     def _carry(self, account: tuple[int, bytes], debits: int, credits: int) -> None:
         sums = self.balances.setdefault(account, [0, 0])
@@ -154,10 +160,10 @@ class Truth:
             for leg in legs:
                 self._book(group, leg, (group, group))
 
-    def _steps(self, group: int, record: LogRecord, answers: StepAnswers, stored: list[Stored]) -> None:
+    def _steps(self, group: int, record: LogRecord, answers: StepResponses, stored: list[Stored]) -> None:
         steps = decode_steps(np.array(record.rows), record.extra)
         at = len(stored)
-        changed = [at for at, flags in enumerate(answers.answers["flags"].tolist()) if not flags & STORES_NOTHING]
+        changed = [at for at, flags in enumerate(answers.entries["flags"].tolist()) if not flags & STORES_NOTHING]
         at -= sum(int(steps.steps["rows"][number]) for number in changed)
         require(at >= 0, f"I14: group {group} answered a change that its journal does not have")
         for number in changed:
@@ -165,7 +171,7 @@ class Truth:
             first, count = int(one["first_row"]), int(one["rows"])
             body = np.ascontiguousarray(steps.rows[first : first + count]).tobytes()
             sides = [(int(debit), int(credit)) for debit, credit in steps.sides[first : first + count]]
-            self._step(group, one, body, sides, stored[at : at + count], State(answers.answers["state"][number]))
+            self._step(group, one, body, sides, stored[at : at + count], State(answers.entries["state"][number]))
             at += count
 
     def _step(

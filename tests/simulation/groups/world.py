@@ -7,7 +7,7 @@ from typing import Any
 
 from engine import failpoints
 from engine.config import initial_settings
-from engine.core.settings import Settings, group_of_slots
+from engine.core.settings import Settings, list_slot_owners
 from engine.exit_codes import EngineStopped
 from tests.simulation.disk import Crash
 from tests.simulation.groups.layout import CLUSTER_ID, configs, id_of, names_in
@@ -38,7 +38,7 @@ class World:
         self.story = Story(raft=raft)
         members = MEMBERS if raft else MEMBERS[:2]
         self.config, old_config = configs(shape.groups, members, grows=shape.grows)
-        homes = group_of_slots(initial_settings(self.config))
+        homes = list_slot_owners(initial_settings(self.config))
         self.accounts = [names_in(group, homes, is_split=group < shape.grows) for group in range(shape.groups)]
         self.truth = Truth(
             len(self.groups), {id_of(name): group for group, names in enumerate(self.accounts) for name in names}
@@ -117,8 +117,8 @@ class World:
 
     def kill_current(self, _: int, __: int) -> None:
         """Kill the currently running simulated process. This replaces `os.kill` for failpoints."""
-        process, point = CURRENT.get(), failpoints._Armed.name
-        failpoints._Armed.name = None
+        process, point = CURRENT.get(), failpoints._ArmedFailpoint.name
+        failpoints._ArmedFailpoint.name = None
         if process is None or not process.alive:
             return
         self.story.crashes += 1
@@ -148,10 +148,10 @@ class World:
     def open_chains(self) -> list[str]:
         """Describe the cross-group transactions that are open on any leader."""
         return [
-            f"{node.address}: {names_of(one.logged.chain.rows)}"
+            f"{node.address}: {names_of(one.stored_state.transaction.rows)}"
             for node in self.nodes
             if node.leads and node.replica is not None
-            for one in node.replica.machine.open_chains(-1, 10)
+            for one in node.replica.machine.list_open_transactions(-1, 10)
         ]
 
     def replicas(self, group: int) -> list[Node]:

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from engine.storage.archive.manifest import Manifest, read_manifest
+from engine.storage.archive.manifest import ArchiveManifest, read_manifest
 from postingengine import Client, Fault, new_id
 from tests.support.processes.cluster import START_S_MAX, Cluster, run
 
@@ -60,7 +60,7 @@ class Paying:
                 self.paid.append((payment, debit, credit))
 
 
-def back_up(cluster: Cluster, archive: Path) -> Manifest:
+def back_up(cluster: Cluster, archive: Path) -> ArchiveManifest:
     done = run("backup", str(archive), "--server", cluster.router, "--deadline", DEADLINE_S)
     assert done.returncode == 0, f"{done.stderr}\n{cluster.outputs()}"
     return read_manifest(archive)

@@ -11,7 +11,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Final
 
-from cli.cluster.fork_server.client import ForkServer, Request
+from cli.cluster.fork_server.client import ForkRequest, ForkServer
 
 STARTED_S_MAX: Final = 180.0
 _OUTPUT: Final = tempfile.TemporaryDirectory(prefix="posting-engine-forks-")
@@ -27,7 +27,7 @@ class Forked:
     ) -> None:
         """Start `posting-engine` with these arguments and extra environment variables, appending output to files."""
         paths = [str(one.absolute()) for one in (output, errors or output)]
-        self._channel = _SERVER.ask(Request(list(arguments), *paths, dict(environment)))
+        self._channel = _SERVER.request_fork(ForkRequest(list(arguments), *paths, dict(environment)))
         self._lines = b""
         self.returncode: int | None = None
         self._hear(1, time.monotonic() + STARTED_S_MAX)

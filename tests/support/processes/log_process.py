@@ -20,11 +20,11 @@ import uvloop
 from crc32c import crc32c
 
 from engine.exit_codes import EngineStopped
-from engine.replication.single_replica_log import SingleLog, SingleLogLimits
+from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
 from engine.replication.wal.disk import Disk
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.segment_format import LogOwner
 
-OWNER: Final = Identity("ab" * 16, 3, "node-a")
+OWNER: Final = LogOwner("ab" * 16, 3, "node-a")
 SEGMENT_BYTES: Final = 64 << 10
 IN_FLIGHT: Final = 24
 SAVE_EVERY_S: Final = 0.004
@@ -95,7 +95,7 @@ class Load:
         self.store = Store(folder / "store")
         self.ending = asyncio.Event()
         limits = SingleLogLimits(segment_bytes=SEGMENT_BYTES, cache_bytes=SEGMENT_BYTES)
-        self.log = SingleLog(folder / "log", OWNER, stopped=end_process, limits=limits, disk=disk)
+        self.log = SingleReplicaLog(folder / "log", OWNER, stopped=end_process, limits=limits, disk=disk)
 
     async def run(self) -> None:
         applied = self.store.applied_index

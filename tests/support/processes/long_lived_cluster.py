@@ -14,7 +14,7 @@ import tempfile
 import time
 from pathlib import Path
 
-from apps.common.values import time_text
+from apps.common.values import format_timestamp
 from postingengine import Account, Client, Transfer
 from tests.support.processes.backed_up_cluster import (
     ACCOUNTS,
@@ -42,7 +42,7 @@ class Wrong(Exception):
 
 
 def require(condition: bool, sentence: str) -> None:
-    """Raise `Wrong` with the given message unless the condition holds."""
+    """Raise `ClockProblem` with the given message unless the condition holds."""
     if not condition:
         raise Wrong(sentence)
 
@@ -90,7 +90,7 @@ class Years:
         paying.until(len(paying.paid) + PAYMENTS)
         manifest = back_up(self.cluster, self.archive)
         asked_ns = self.random.randint(first_ns, manifest.last_ns)
-        moment_ns = manifest.whole_at(asked_ns // MICROSECOND_NS * MICROSECOND_NS)
+        moment_ns = manifest.last_consistent_time(asked_ns // MICROSECOND_NS * MICROSECOND_NS)
         self._restore(moment_ns, balances_at(client, moment_ns))
 
     def _grow(self) -> None:
@@ -119,9 +119,9 @@ class Years:
         """Restore the archive to a point in time, and compare its balances with the live cluster's at that time."""
         self.restores += 1
         place = self.folder / f"restored{self.restores}"
-        with restored(self.archive, place, "--at", time_text(moment_ns)) as new, Client(new.router) as client:
+        with restored(self.archive, place, "--at", format_timestamp(moment_ns)) as new, Client(new.router) as client:
             until_nothing_is_open(new)
-            require(balances_at(client, moment_ns) == was, f"the book of {time_text(moment_ns)} differs")
+            require(balances_at(client, moment_ns) == was, f"the book of {format_timestamp(moment_ns)} differs")
             self._judge(new)
 
     def _judge(self, cluster: Cluster) -> None:

@@ -16,9 +16,9 @@ from types import SimpleNamespace
 
 from engine.exit_codes import EngineStopped
 from engine.replication.interface import NotProposed
-from engine.replication.raft.boot import Placement
+from engine.replication.raft.boot import ReplicaPlacement
 from engine.replication.raft.log import RaftLog
-from engine.replication.transport.transport import Address, AsyncioTransport
+from engine.replication.transport.transport import AsyncioTransport, PeerAddress
 
 IN_FLIGHT = 16
 RECORD_BYTES = 512
@@ -70,8 +70,8 @@ async def load(log: RaftLog, name: str, acknowledged: int) -> None:
 async def main(name: str, ports: dict[str, int], folder: Path) -> None:
     folder.mkdir(exist_ok=True)
     store = Applied(folder / "applied")
-    transport = AsyncioTransport(name, {peer: Address("127.0.0.1", port) for peer, port in ports.items()})
-    placement = Placement("ab" * 16, 0, name, tuple(ports))
+    transport = AsyncioTransport(name, {peer: PeerAddress("127.0.0.1", port) for peer, port in ports.items()})
+    placement = ReplicaPlacement("ab" * 16, 0, name, tuple(ports))
     log = RaftLog(placement, folder / "log", transport, SimpleNamespace(), stop_process=stop)
     await log.start(store.apply, store.index)
     acknowledged = os.open(folder / "acknowledged", os.O_WRONLY | os.O_CREAT | os.O_APPEND)

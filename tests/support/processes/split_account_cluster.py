@@ -10,11 +10,17 @@ import numpy as np
 
 from bench.bulk import open_stub
 from bench.cluster import BenchCluster
-from bench.contention.accounts import PURSE, Cast, cast_of, create, split
-from bench.contention.checks import Books, Moved, check
-from bench.contention.drain import Drained, drain
-from bench.contention.mixes import Mix, Shares
-from bench.contention.sending import Sender
+from bench.contention.accounts import (
+    DRAINED_ACCOUNT,
+    WorkloadAccounts,
+    create_workload_accounts,
+    generate_accounts,
+    split_accounts,
+)
+from bench.contention.checks import ClusterAuditor, ExpectedBalances, check_conservation
+from bench.contention.drain import DrainResult, drain
+from bench.contention.mixes import MixGenerator, MixShares
+from bench.contention.sending import RetryingSender
 from engine.core.outcomes import Outcome
 from postingengine.v1 import admin_service_pb2_grpc
 from postingengine.v1.account_pb2 import AccountAnswer, AccountUpdate
@@ -32,15 +38,15 @@ T = TypeVar("T")
 class Stage:
     """A running cluster with test accounts, one of which is split."""
 
-    def __init__(self, cluster: Cluster, cast: Cast, groups: int) -> None:
+    def __init__(self, cluster: Cluster, cast: WorkloadAccounts, groups: int) -> None:
         self.cluster, self.cast, self.groups = cluster, cast, groups
-        self.purse = cast.ids[PURSE].tobytes()
-        self.sender, self.moved = Sender(cluster.router), Moved(cast.ids)
-        self.mix = Mix(cast, Shares(0.0, -1.0, 0.0, 1.1), np.random.default_rng(1))
+        self.purse = cast.ids[DRAINED_ACCOUNT].tobytes()
+        self.sender, self.moved = RetryingSender(cluster.router), ExpectedBalances(cast.ids)
+        self.mix = MixGenerator(cast, MixShares(0.0, -1.0, 0.0, 1.1), np.random.default_rng(1))
         self.channel, self.stub = open_stub(cluster.router)
         self.admin = admin_service_pb2_grpc.AdminServiceStub(self.channel)
 
-    async def drained(self, money: int) -> Drained:
+    async def drained(self, money: int) -> DrainResult:
         work = drain(self.sender, self.cast, self.mix, self.moved, money=money)
         return await asyncio.wait_for(work, DRAIN_S_MAX)
 
@@ -57,7 +63,7 @@ class Stage:
         return result.fault.message if result.HasField("fault") else Outcome(result.outcome).name
 
     async def pay(self, debit: int, credit: int, amount: int) -> int:
-        row = self.mix.between(np.array([[debit, credit]]), np.array([amount]))
+        row = self.mix.build_posts(np.array([[debit, credit]]), np.array([amount]))
         outcomes = await self.sender.post(row.tobytes())
         self.moved.add([row], [outcomes])
         return int(outcomes[0])
@@ -72,8 +78,8 @@ class Stage:
                 await asyncio.sleep(ASK_EVERY_S)
 
     async def check(self) -> None:
-        books = Books(self.cluster.router, self.groups)
-        verdict = await check(self.cluster.router, books, self.moved)
+        books = ClusterAuditor(self.cluster.router, self.groups)
+        verdict = await check_conservation(self.cluster.router, books, self.moved)
         await books.close()
         assert verdict.differences == 0 and verdict.balanced
 
@@ -92,10 +98,12 @@ def on_stage(
     cluster = Cluster(folder, replicas=replicas, groups=groups)
 
     async def play() -> T:
-        cast = cast_of(BenchCluster(folder, cluster.router, (), ()), ordinary=ORDINARY, employees=people, seed=1)
+        cast = generate_accounts(
+            BenchCluster(folder, cluster.router, (), ()), ordinary=ORDINARY, employees=people, seed=1
+        )
         stage = Stage(cluster, cast, groups)
-        await create(stage.stub, cast)
-        await split(cluster.router, [stage.purse], groups)
+        await create_workload_accounts(stage.stub, cast)
+        await split_accounts(cluster.router, [stage.purse], groups)
         try:
             return await act(stage)
         finally:

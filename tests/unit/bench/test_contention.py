@@ -8,41 +8,49 @@ import numpy as np
 import pytest
 
 from bench.contention.__main__ import MIXES, _workloads
-from bench.contention.accounts import BANK, EMPLOYER, FEES, NAMED, PAYER, PURSE, Cast
-from bench.contention.checks import Moved
+from bench.contention.accounts import (
+    BANK,
+    DRAINED_ACCOUNT,
+    EMPLOYER,
+    FEES,
+    PAYER,
+    SPECIAL_ACCOUNT_COUNT,
+    WorkloadAccounts,
+)
+from bench.contention.checks import ExpectedBalances
 from bench.contention.drain import drain
-from bench.contention.figures import payroll_figures, ratio_figures
-from bench.contention.journals import JournalRows, rows_of
-from bench.contention.mixes import Mix, Shares
-from bench.contention.page import page
-from bench.contention.payroll import WARM_UP_S, Payroll, PayrollOptions, PayrollRun, Sample
-from bench.contention.ratios import Ratios
-from bench.contention.sending import Outcomes, Slice
-from chaos.report.plots import Axes, Band, Line, plot
+from bench.contention.figures import payroll_metrics, ratio_metrics
+from bench.contention.journals import JournalRows, parse_journal_rows
+from bench.contention.mixes import MixGenerator, MixShares
+from bench.contention.page import render_page
+from bench.contention.payroll import WARM_UP_S, LatencySample, PayrollOptions, PayrollResult, PayrollRun
+from bench.contention.ratios import MixRates
+from bench.contention.sending import Outcomes, SliceResult
+from chaos.report.plots import Axes, PlotSeries, ShadedBand, plot
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind, Words, as_records
 from engine.core.validation import faults_of
 
 PEOPLE = 400
-SHARES = Shares(crossing=0.25, hot_crossing=-1, holds=0, zipf_exponent=1.1)
+SHARES = MixShares(crossing=0.25, hot_crossing=-1, holds=0, zipf_exponent=1.1)
 
 
-def cast(groups: int = 2) -> Cast:
+def cast(groups: int = 2) -> WorkloadAccounts:
     rng = np.random.default_rng(5)
-    count = NAMED + 3 * PEOPLE
+    count = SPECIAL_ACCOUNT_COUNT + 3 * PEOPLE
     ids = rng.integers(1, 1 << 63, (count, 2), dtype=np.uint64)
-    at = [NAMED, NAMED + PEOPLE, NAMED + 2 * PEOPLE, count]
-    return Cast(ids, rng.integers(0, groups, count).astype(np.uint16), *map(range, at, at[1:]))
+    at = [SPECIAL_ACCOUNT_COUNT, SPECIAL_ACCOUNT_COUNT + PEOPLE, SPECIAL_ACCOUNT_COUNT + 2 * PEOPLE, count]
+    return WorkloadAccounts(ids, rng.integers(0, groups, count).astype(np.uint16), *map(range, at, at[1:]))
 
 
-def mix(shares: Shares = SHARES, groups: int = 2, seed: int = 1) -> Mix:
-    return Mix(cast(groups), shares, np.random.default_rng(seed))
+def mix(shares: MixShares = SHARES, groups: int = 2, seed: int = 1) -> MixGenerator:
+    return MixGenerator(cast(groups), shares, np.random.default_rng(seed))
 
 
-def crossing_share(people: Cast, batches: list[Words]) -> float:
+def crossing_share(people: WorkloadAccounts, batches: list[Words]) -> float:
     """The part of the rows whose accounts lie in different groups."""
     sides = [np.concatenate([batch[:, first : first + 2] for batch in batches]) for first in (2, 4)]
-    debit, credit = (people.numbers_of(side) for side in sides)
+    debit, credit = (people.find_indexes(side) for side in sides)
     return float((people.groups[debit] != people.groups[credit]).mean())
 
 
@@ -76,13 +84,13 @@ def test_a_hot_account_meets_accounts_of_other_groups_as_they_lie_or_as_asked_fo
 def test_accounts_that_are_too_few_for_the_shares_are_told_and_not_searched_for_ever() -> None:
     everybody = cast()
     lonely = everybody._replace(groups=np.arange(len(everybody.groups)).astype(np.uint16))
-    made = Mix(lonely, SHARES._replace(crossing=0, hot_crossing=0), np.random.default_rng(1))
+    made = MixGenerator(lonely, SHARES._replace(crossing=0, hot_crossing=0), np.random.default_rng(1))
     for name in ("uniform", "hot-credit"):
         with pytest.raises(RuntimeError, match="choose more --accounts"):
             made.batch(name, 10)
     options = PayrollOptions(1000, 1000, 2, 3, 0, 0, 0.5, 4)
     with pytest.raises(RuntimeError, match="more --employees"):
-        PayrollRun(None, lonely, made, Moved(lonely.ids), options, seed=1)._live(1)  # type: ignore[arg-type]
+        PayrollRun(None, lonely, made, ExpectedBalances(lonely.ids), options, seed=1)._schedule_live_payments(1)  # type: ignore[arg-type]
 
 
 def test_the_hot_account_is_in_every_transfer_on_its_side() -> None:
@@ -112,10 +120,10 @@ def test_a_hold_is_a_reservation_and_its_commit_as_neighbours_within_the_size_of
 def test_only_what_was_answered_as_posted_moves_money_and_reservations_move_none() -> None:
     made, people = mix(SHARES._replace(holds=1, crossing=0)), cast()
     hold = made.batch("uniform", 2)
-    plain = made.between(np.array([[BANK, FEES], [BANK, FEES]]), np.array([7, 9]))
-    moved = Moved(people.ids)
+    plain = made.build_posts(np.array([[BANK, FEES], [BANK, FEES]]), np.array([7, 9]))
+    moved = ExpectedBalances(people.ids)
     moved.add([hold, plain], [posted(2), np.array([Outcome.POSTED, Outcome.INSUFFICIENT_FUNDS], np.uint16)])
-    payer, payee = people.numbers_of(hold[:1, 2:4])[0], people.numbers_of(hold[:1, 4:6])[0]
+    payer, payee = people.find_indexes(hold[:1, 2:4])[0], people.find_indexes(hold[:1, 4:6])[0]
     amount = int(hold[0, 6])
     assert {int(n): int(moved.change[n]) for n in np.flatnonzero(moved.change)} == {
         BANK: -7,
@@ -140,7 +148,7 @@ class Purse:
     async def post(self, packed: bytes) -> Outcomes:
         row = as_records(np.frombuffer(packed, "<u8").reshape(-1, 16))[0]
         await asyncio.sleep(0)
-        if bytes(row["credit"]) == cast().ids[PURSE].tobytes():
+        if bytes(row["credit"]) == cast().ids[DRAINED_ACCOUNT].tobytes():
             self.money = int(row["amount_low"]) + self.gives_more
             return posted(1)
         self.asked += 1
@@ -151,7 +159,7 @@ class Purse:
 
 
 async def drained_of(purse: Purse) -> tuple[int, int, int]:
-    seen = await drain(purse, cast(), mix(), Moved(cast().ids), money=500)  # type: ignore[arg-type]
+    seen = await drain(purse, cast(), mix(), ExpectedBalances(cast().ids), money=500)  # type: ignore[arg-type]
     assert seen.posted == 500 + purse.gives_more
     return seen.false_refusals, seen.overdrafts, seen.left
 
@@ -164,8 +172,8 @@ async def test_the_drain_tells_false_refusals_and_overdrafts_from_an_account_tha
 
 def live_rows(cards: float) -> tuple[Words, list[float]]:
     options = PayrollOptions(1000, 1000, 2, 3, cards, 0.2, 0.5, 4)
-    run = PayrollRun(None, cast(), mix(), Moved(cast().ids), options, seed=1)  # type: ignore[arg-type]
-    live = run._live(WARM_UP_S + 7)
+    run = PayrollRun(None, cast(), mix(), ExpectedBalances(cast().ids), options, seed=1)  # type: ignore[arg-type]
+    live = run._schedule_live_payments(WARM_UP_S + 7)
     by_number = {one.number: one for one in live}
     assert len(by_number) == len(live)
     for one in live:
@@ -190,25 +198,25 @@ def test_live_payments_are_due_at_the_rate_that_is_wanted_and_captures_follow_th
 
 def test_wages_are_paid_by_the_employer_to_all_employees_in_turn() -> None:
     options = PayrollOptions(1000, 1000, 2, 3, 0.5, 0, 0.5, 4)
-    wages = np.concatenate(PayrollRun(None, cast(), mix(), Moved(cast().ids), options, 1)._wages())  # type: ignore[arg-type]
+    wages = np.concatenate(PayrollRun(None, cast(), mix(), ExpectedBalances(cast().ids), options, 1)._build_wages())  # type: ignore[arg-type]
     assert len(wages) == 3000
     assert (wages[:, 2:4] == cast().ids[EMPLOYER]).all()
     assert len(np.unique(wages[:PEOPLE, 4])) == PEOPLE
 
 
-RATIOS = Ratios(
+RATIOS = MixRates(
     {"uniform": [100.0, 200.0, 100.0], "hot-credit": [50.0, 160.0, 90.0]},
     {"uniform": 0.0, "hot-credit": 0.5},
-    Slice(100, 2.0, []),
-    Slice(100, 1.0, []),
+    SliceResult(100, 2.0, []),
+    SliceResult(100, 1.0, []),
     3,
     7,
 )
-SAMPLES = [Sample(number / 10, 1.0 + number) for number in range(100)]
-PAYROLL = Payroll(
-    {"before": SAMPLES, "during": [Sample(10 + due, 3 * ms) for due, ms in SAMPLES], "after": SAMPLES},
+SAMPLES = [LatencySample(number / 10, 1.0 + number) for number in range(100)]
+PAYROLL = PayrollResult(
+    {"before": SAMPLES, "during": [LatencySample(10 + due, 3 * ms) for due, ms in SAMPLES], "after": SAMPLES},
     (10.0, 20.0),
-    Slice(1000, 2.0, []),
+    SliceResult(1000, 2.0, []),
     0.1,
     1.0,
     0,
@@ -216,25 +224,25 @@ PAYROLL = Payroll(
 
 
 def test_ratios_are_medians_of_the_same_rounds_and_what_had_no_buckets_is_named_so() -> None:
-    figures = ratio_figures(RATIOS)
+    figures = ratio_metrics(RATIOS)
     assert figures["hot_credit_vs_uniform_without_buckets"] == 0.8
     assert figures["hot_credit_vs_uniform_range_without_buckets"] == [0.5, 0.9]
     assert figures["hot_credit_cross_share_without_buckets"] == 0.5
     assert figures["hot_debit_limited_last_stretch_vs_uniform_without_buckets"] == 0.5
-    again = ratio_figures(RATIOS, without=False)
+    again = ratio_metrics(RATIOS, without=False)
     assert (again["hot_credit_vs_uniform"], again["uniform_transfers_per_s_beside_buckets"]) == (0.8, 100)
     assert not {"hot_credit_vs_uniform", "hot_debit_limited_vs_uniform", "hot_credit_cross_share"} & set(figures)
 
 
 def test_the_price_of_a_payroll_is_the_quotient_of_the_p99s() -> None:
-    figures = payroll_figures(PAYROLL)
+    figures = payroll_metrics(PAYROLL)
     assert figures["payroll_p99_during_over_before"] == 3.0
     assert figures["payroll_live_samples_during"] == 100
 
 
 def test_a_plot_is_well_formed_and_draws_every_line_within_its_frame() -> None:
-    lines = [Line("<a>", [(0, 1), (5, 1000)]), Line("b", [(1, 3), (2, 20), (4, 7)])]
-    svg = ElementTree.fromstring(plot(lines, Axes("s", "ms", log_y=True, bands=[Band("x", 1, 2)])))
+    lines = [PlotSeries("<a>", [(0, 1), (5, 1000)]), PlotSeries("b", [(1, 3), (2, 20), (4, 7)])]
+    svg = ElementTree.fromstring(plot(lines, Axes("s", "ms", log_y=True, bands=[ShadedBand("x", 1, 2)])))
     drawn = [one.attrib["points"].split() for one in svg.iter("polyline")]
     assert [len(points) for points in drawn] == [2, 3]
     width, height = (float(one) for one in svg.attrib["viewBox"].split()[2:])
@@ -242,14 +250,14 @@ def test_a_plot_is_well_formed_and_draws_every_line_within_its_frame() -> None:
         x, y = map(float, point.split(","))
         assert 0 <= x <= width
         assert 0 <= y <= height
-    assert plot([Line("none", [])], Axes("s", "ms"))
-    assert "<circle" in plot([Line("one round", [(1, 3)])], Axes("round", "ms"))
+    assert plot([PlotSeries("none", [])], Axes("s", "ms"))
+    assert "<circle" in plot([PlotSeries("one round", [(1, 3)])], Axes("round", "ms"))
 
 
 @pytest.mark.parametrize("differences", [0, 4])
 def test_the_page_loads_nothing_and_says_whether_its_figures_count(differences: int) -> None:
     figures = {"a_figure": 12.5, "differences": differences, "books_balanced": True}
-    text = page(figures, {"seed": 1}, RATIOS, PAYROLL)
+    text = render_page(figures, {"seed": 1}, RATIOS, PAYROLL)
     assert text.count("<svg") == 4
     assert not {"http:", "https:", "<script", "<link", "src=", "url("} & set(text.split('"') + text.split())
     assert ("are invalid" in text) == bool(differences)
@@ -275,7 +283,7 @@ posting_engine_journal_rows_total{{kind="post",outcome="posted",step="commit"}} 
 
 
 def test_what_crossed_groups_is_what_deciders_journals_say_and_leaders_alone_are_asked() -> None:
-    assert rows_of(METRICS.format(leads=1.0)) == JournalRows(local=95, crossing=5)
-    assert rows_of(METRICS.format(leads=1.0)).crossing_share == 0.05
-    assert rows_of(METRICS.format(leads=0.0)) == JournalRows() and JournalRows().crossing_share == 0
+    assert parse_journal_rows(METRICS.format(leads=1.0)) == JournalRows(local=95, crossing=5)
+    assert parse_journal_rows(METRICS.format(leads=1.0)).crossing_share == 0.05
+    assert parse_journal_rows(METRICS.format(leads=0.0)) == JournalRows() and JournalRows().crossing_share == 0
     assert JournalRows(3, 1) + JournalRows(1, 1) - JournalRows(2, 0) == JournalRows(2, 2)

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from bench.slow import DISK, OTHERS, causes
+from bench.slow import CAUSE_CPU_CONTENTION, CAUSE_DISK, count_slow_causes
 
 
 def test_each_slow_post_has_the_cause_that_explains_it() -> None:
@@ -12,5 +12,5 @@ def test_each_slow_post_has_the_cause_that_explains_it() -> None:
     ran_ms[1, 0] = 3.0
     waited_ms[2, 0] = 2.5
     waited_ms[3, 1] = 2.5  # nobody waits for that thread
-    found = causes(took_ms, ran_ms, waited_ms, ["replica 1 loop", "replica 2 save"], 2.0)
-    assert found == {"replica 2 save": 1, "replica 1 loop": 1, OTHERS: 1, DISK: 1}
+    found = count_slow_causes(took_ms, ran_ms, waited_ms, ["replica 1 loop", "replica 2 save"], 2.0)
+    assert found == {"replica 2 save": 1, "replica 1 loop": 1, CAUSE_CPU_CONTENTION: 1, CAUSE_DISK: 1}

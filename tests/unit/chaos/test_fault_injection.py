@@ -14,11 +14,11 @@ import pytest
 
 from chaos.fault_injection import injector as breaking
 from chaos.fault_injection import processes as acting
-from chaos.fault_injection.bad_machine import BadMachine, Troubles, compiled
+from chaos.fault_injection.bad_machine import FaultyMachine, MachineFaults, compile_fault_library
 from chaos.fault_injection.folders import flip_bit, folder_faults
-from chaos.fault_injection.injector import EVERYTHING, Breaker, Fault, Hurt
-from chaos.fault_injection.processes import NOT_THERE, command_faults, process_faults
-from chaos.history import UNMENDED
+from chaos.fault_injection.injector import CLUSTER_SCOPE, FaultContext, FaultInjector, InjectableFault
+from chaos.fault_injection.processes import NOT_RUNNING_MESSAGE, command_faults, process_faults
+from chaos.history import UNREPAIRED
 from tests.simulation.virtual_loop import virtually
 
 SLEEPER = [sys.executable, "-S", "-c", "import time; time.sleep(60)"]
@@ -30,15 +30,15 @@ class Patient:
     def __init__(self) -> None:
         self.told: list[str] = []
 
-    async def rest(self, _: float) -> None:
+    async def sleep(self, _: float) -> None:
         await asyncio.Event().wait()
 
-    def tell(self, words: str) -> None:
+    def remark(self, words: str) -> None:
         self.told.append(words)
 
 
 class Hasty(Patient):
-    async def rest(self, _: float) -> None:
+    async def sleep(self, _: float) -> None:
         await asyncio.sleep(0)
 
 
@@ -53,19 +53,19 @@ def state_of(process: "subprocess.Popen[bytes]") -> str:
     return Path(f"/proc/{process.pid}/stat").read_text().rpartition(")")[2].split()[0]
 
 
-def named(faults: Iterator[Fault]) -> dict[str, Fault]:
+def named(faults: Iterator[InjectableFault]) -> dict[str, InjectableFault]:
     return {str(fault): fault for fault in faults}
 
 
 async def test_a_kill_ends_the_process_of_that_name(process: "subprocess.Popen[bytes]") -> None:
     faults = named(process_faults(lambda: {"node 0/a": process.pid}, random.Random(1)))
-    assert await faults["kill node 0/a"].do(Hasty()) == ""
+    assert await faults["kill node 0/a"].action(Hasty()) == ""
     assert process.wait(60) == -signal.SIGKILL
 
 
 async def test_a_frozen_process_goes_on_even_if_the_run_ends(process: "subprocess.Popen[bytes]") -> None:
     faults = named(process_faults(lambda: {"node 0/a": process.pid}, random.Random(1)))
-    freezing = asyncio.ensure_future(faults["freeze node 0/a"].do(Patient()))
+    freezing = asyncio.ensure_future(faults["freeze node 0/a"].action(Patient()))
     while state_of(process) != "T":
         await asyncio.sleep(0.001)
     freezing.cancel()
@@ -77,34 +77,34 @@ async def test_a_frozen_process_goes_on_even_if_the_run_ends(process: "subproces
 async def test_what_does_not_run_is_said() -> None:
     names = iter([{"node 0/a": 1}, {}])
     faults = named(process_faults(lambda: next(names), random.Random(1)))
-    assert await faults["kill node 0/a"].do(Hasty()) == NOT_THERE
+    assert await faults["kill node 0/a"].action(Hasty()) == NOT_RUNNING_MESSAGE
 
 
 async def test_each_fault_is_noted_before_it_is_done_and_a_command_that_fails_after(tmp_path: Path) -> None:
     told, done = [], tmp_path / "done"
     command = f"touch {done}; exit 3"
-    breaker = Breaker(list(command_faults([command])), 0.01, random.Random(1))
+    breaker = FaultInjector(list(command_faults([command])), 0.01, random.Random(1))
 
     def note(text: str, kind: str) -> None:
         told.append((text, kind, done.exists()))
         if len(told) == 2:
             breaker.end()
 
-    await breaker.go_on(note)
-    assert told == [(command, command, False), (f"{command}: it ended with 3", UNMENDED, True)]
+    await breaker.run(note)
+    assert told == [(command, command, False), (f"{command}: it ended with 3", UNREPAIRED, True)]
 
 
 async def test_a_command_that_never_ends_is_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(acting, "COMMAND_S_MAX", 0.05)
     (fault,) = command_faults(["sleep 60"])
-    assert "it ran for more than 0.05 s, and was ended" in await fault.do(Patient())
+    assert "it ran for more than 0.05 s, and was ended" in await fault.action(Patient())
 
 
 async def test_a_command_that_runs_when_the_load_ends_is_ended_and_may_mend_what_it_broke(tmp_path: Path) -> None:
     broken, mended, told = tmp_path / "broken", tmp_path / "mended", list[str]()
     command = f"trap 'touch {mended}; exit' TERM; touch {broken}; sleep 100 & wait"
-    breaker = Breaker(list(command_faults([command])), 0.01, random.Random(1))
-    breaking = asyncio.ensure_future(breaker.go_on(lambda text, _: told.append(text)))
+    breaker = FaultInjector(list(command_faults([command])), 0.01, random.Random(1))
+    breaking = asyncio.ensure_future(breaker.run(lambda text, _: told.append(text)))
     while not broken.exists():
         await asyncio.sleep(0.001)
     breaker.end()
@@ -119,13 +119,13 @@ class Scene:
     def __init__(self, *places: str) -> None:
         self.at_work: list[str] = []
         self.seen: list[tuple[str, ...]] = []
-        self.faults = [Fault(f"break {place}", "", place, self._do(place)) for place in places]
+        self.faults = [InjectableFault(f"break {place}", "", place, self._do(place)) for place in places]
 
-    def _do(self, place: str) -> breaking.Do:
-        async def do(hurt: Hurt) -> str:
+    def _do(self, place: str) -> breaking.FaultAction:
+        async def do(hurt: FaultContext) -> str:
             self.at_work.append(place)
             self.seen.append(tuple(self.at_work))
-            await hurt.rest(30.0)
+            await hurt.sleep(30.0)
             self.at_work.remove(place)
             return ""
 
@@ -133,18 +133,18 @@ class Scene:
 
 
 def test_one_replica_of_a_group_is_broken_at_a_time_and_other_groups_meanwhile() -> None:
-    scene = Scene("group 0", "group 0", "group 1", "routers", EVERYTHING)
+    scene = Scene("group 0", "group 0", "group 1", "routers", CLUSTER_SCOPE)
 
     async def play() -> None:
-        breaker = Breaker(scene.faults, 1.0, random.Random(1))
+        breaker = FaultInjector(scene.faults, 1.0, random.Random(1))
         asyncio.get_running_loop().call_later(3600, breaker.end)
-        await breaker.go_on(lambda *_: None)
+        await breaker.run(lambda *_: None)
 
     virtually(play())
     assert all(len(set(places)) == len(places) for places in scene.seen)
     assert max(map(len, scene.seen)) == 3
-    assert (EVERYTHING,) in scene.seen
-    assert not any(EVERYTHING in places for places in scene.seen if len(places) > 1)
+    assert (CLUSTER_SCOPE,) in scene.seen
+    assert not any(CLUSTER_SCOPE in places for places in scene.seen if len(places) > 1)
     assert scene.at_work == []
 
 
@@ -156,13 +156,13 @@ def test_a_place_is_broken_again_only_once_it_is_whole_and_what_it_lacks_too_lon
         return "nobody leads it"
 
     async def play() -> None:
-        breaker = Breaker(scene.faults, 1.0, random.Random(1), lacks)
+        breaker = FaultInjector(scene.faults, 1.0, random.Random(1), lacks)
         asyncio.get_running_loop().call_later(40.0, breaker.end)
-        await breaker.go_on(lambda text, kind: told.append((kind, text)))
+        await breaker.run(lambda text, kind: told.append((kind, text)))
 
     virtually(play())
     assert set(asked) == {("group 0", 1)}
-    assert told == [("break group 0", "break group 0"), (UNMENDED, "break group 0: 60 s later nobody leads it")]
+    assert told == [("break group 0", "break group 0"), (UNREPAIRED, "break group 0: 60 s later nobody leads it")]
 
 
 def test_one_bit_changes_where_something_is_written(tmp_path: Path) -> None:
@@ -188,7 +188,7 @@ async def test_a_lost_folder_is_replaced(tmp_path: Path, process: "subprocess.Po
 
     processes = {"node 0/a": process.pid}
     faults = named(folder_faults({"node 0/a": folder}, lambda: processes, replace, random.Random(1)))
-    assert await faults["empty the folder of node 0/a"].do(Hasty()) == "no"
+    assert await faults["empty the folder of node 0/a"].action(Hasty()) == "no"
     assert replaced == [("node 0/a", False, -signal.SIGKILL)]
 
 
@@ -211,10 +211,10 @@ for _ in sys.stdin:
 
 def test_a_bad_machine_has_the_troubles_that_it_is_told(tmp_path: Path) -> None:
     try:
-        library = compiled(tmp_path)
+        library = compile_fault_library(tmp_path)
     except RuntimeError as error:
         pytest.skip(str(error))
-    machine = BadMachine(library, tmp_path / "told")
+    machine = FaultyMachine(library, tmp_path / "told")
     with subprocess.Popen(
         [sys.executable, "-c", LOOK, str(tmp_path / "file")],
         env=os.environ | machine.environment,
@@ -234,10 +234,10 @@ def test_a_bad_machine_has_the_troubles_that_it_is_told(tmp_path: Path) -> None:
         sound_s, (*sound, room) = look()
         assert sound == [0, 0, 0]
         assert room > 0
-        machine.have(Troubles(clock_ahead_ns=-(10**13), sync_error=errno.EIO, is_full=True))
+        machine.set_faults(MachineFaults(clock_ahead_ns=-(10**13), sync_error=errno.EIO, is_full=True))
         troubled_s, troubled = look()
         assert troubled == [errno.EIO, 0, errno.ENOSPC, 0]
-        machine.have(Troubles())
+        machine.set_faults(MachineFaults())
         mended_s, (*mended, room) = look()
         assert mended == [0, 0, 0]
         assert room > 0

@@ -8,20 +8,20 @@ from chaos.history import (
     BALANCES,
     POST,
     STATEMENT,
-    Account,
-    Held,
-    HistoryBroken,
-    Leg,
-    Line,
-    Note,
-    Told,
-    Writer,
+    HistoryNote,
+    HistoryWriter,
+    InvalidHistory,
+    LegResult,
+    ObservedBalance,
+    RecordedLeg,
+    RecordedStatementLine,
+    RunAccount,
     read_history,
 )
 
-ACCOUNTS = {"a": Account("0a" * 16), "b": Account("0b" * 16, is_limited=True)}
-LEG = Leg("01" * 16, "RESERVE", "a", "b", 5, expires_s=3)
-TOLD = Told("POSTED", 17, 0, 4, False)
+ACCOUNTS = {"a": RunAccount("0a" * 16), "b": RunAccount("0b" * 16, is_limited=True)}
+LEG = RecordedLeg("01" * 16, "RESERVE", "a", "b", 5, expires_s=3)
+TOLD = LegResult("POSTED", 17, 0, 4, False)
 
 
 @pytest.fixture
@@ -29,73 +29,79 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "history.jsonl"
 
 
-def begun(path: Path) -> Writer:
-    writer = Writer(path)
-    writer.begin("r", ACCOUNTS, began_at="2026-01-31T12:00:00+00:00", ledger=7)
+def begun(path: Path) -> HistoryWriter:
+    writer = HistoryWriter(path)
+    writer.write_header("r", ACCOUNTS, began_at="2026-01-31T12:00:00+00:00", ledger=7)
     return writer
 
 
 def test_what_is_written_is_read(path: Path) -> None:
     with begun(path) as writer:
-        post = writer.ask(10, POST, "holds", 1, legs=[LEG])
-        read = writer.ask(11, BALANCES, "reads", names=["b"])
-        writer.answer(post, 20, [TOLD])
-        writer.fail(read, 30, "no answer", unknown=False)
+        post = writer.write_request(10, POST, "holds", 1, legs=[LEG])
+        read = writer.write_request(11, BALANCES, "reads", names=["b"])
+        writer.write_response(post, 20, [TOLD])
+        writer.write_failure(read, 30, "no answer", unknown=False)
     history = read_history(path)
     assert (history.run, history.ledger, history.accounts) == ("r", 7, ACCOUNTS)
     first, second = history.calls
-    assert (first.legs, first.through, first.asked_ns, first.answered_ns, first.told) == ((LEG,), 1, 10, 20, [TOLD])
-    assert (second.names, second.told, second.fault, second.unknown) == (("b",), None, "no answer", False)
+    assert (first.legs, first.server_number, first.sent_ns, first.responded_ns, first.result) == (
+        (LEG,),
+        1,
+        10,
+        20,
+        [TOLD],
+    )
+    assert (second.names, second.result, second.fault, second.unknown) == (("b",), None, "no answer", False)
 
 
 def test_a_call_is_in_the_file_before_its_answer_and_stays_unknown_without_one(path: Path) -> None:
     with begun(path) as writer:
-        writer.ask(10, POST, "payments", legs=[LEG])
+        writer.write_request(10, POST, "payments", legs=[LEG])
         (call,) = read_history(path).calls
-        assert (call.answered_ns, call.told, call.unknown) == (None, None, True)
+        assert (call.responded_ns, call.result, call.unknown) == (None, None, True)
 
 
 def test_a_last_line_that_was_cut_off_is_left_out(path: Path) -> None:
     with begun(path) as writer:
-        number = writer.ask(10, BALANCES, "reads", names=["b"])
-        writer.answer(number, 20, [Held(1, 2, 0, 0, 1)])
+        number = writer.write_request(10, BALANCES, "reads", names=["b"])
+        writer.write_response(number, 20, [ObservedBalance(1, 2, 0, 0, 1)])
     path.write_bytes(path.read_bytes()[:-5])
     (call,) = read_history(path).calls
-    assert call.told is None
+    assert call.result is None
 
 
 def test_a_note_that_somebody_else_adds_counts_from_the_line_before(path: Path) -> None:
     with begun(path) as writer:
-        writer.ask(10, POST, "payments", legs=[LEG])
+        writer.write_request(10, POST, "payments", legs=[LEG])
         with path.open("a") as file:
             file.write('{"note": "killed a"}\n')
-        writer.ask(20, POST, "payments", legs=[LEG])
+        writer.write_request(20, POST, "payments", legs=[LEG])
     history = read_history(path)
-    assert history.notes == [Note(10, "killed a")]
+    assert history.notes == [HistoryNote(10, "killed a")]
     assert len(history.calls) == 2
 
 
 def test_an_older_history_is_never_written_over(path: Path) -> None:
     path.write_text("what was there")
     with pytest.raises(FileExistsError):
-        Writer(path)
+        HistoryWriter(path)
     assert path.read_text() == "what was there"
 
 
 def test_nobody_goes_on_with_a_history_whose_run_still_writes(path: Path) -> None:
     with begun(path) as writer:
-        writer.ask(10, POST, "payments", legs=[LEG])
-        with pytest.raises(HistoryBroken, match="still being written"):
-            Writer.going_on(path)
-    writer, history = Writer.going_on(path)
+        writer.write_request(10, POST, "payments", legs=[LEG])
+        with pytest.raises(InvalidHistory, match="still being written"):
+            HistoryWriter.reopen(path)
+    writer, history = HistoryWriter.reopen(path)
     with writer:
-        assert writer.ask(20, POST, "last look", legs=[LEG]) == 1 + len(history.calls)
+        assert writer.write_request(20, POST, "last look", legs=[LEG]) == 1 + len(history.calls)
 
 
 @pytest.mark.parametrize("text", ["", "[]\n", "{}\n", '{"chaos":1}\n', "no JSON\n", '{"chaos":2}\n'])
 def test_another_file_is_told_to_be_none(path: Path, text: str) -> None:
     path.write_text(text)
-    with pytest.raises(HistoryBroken, match=r"history\.jsonl"):
+    with pytest.raises(InvalidHistory, match=r"history\.jsonl"):
         read_history(path)
 
 
@@ -105,33 +111,33 @@ def test_another_file_is_told_to_be_none(path: Path, text: str) -> None:
 )
 def test_what_a_tester_mistyped_is_skipped_and_named(path: Path, line: str) -> None:
     with begun(path) as writer:
-        writer.ask(10, POST, "payments", legs=[LEG])
+        writer.write_request(10, POST, "payments", legs=[LEG])
         with path.open("ab") as file:
             file.write(line.encode(errors="surrogateescape") + b"\n")
-        writer.answer(1, 20, [TOLD])
+        writer.write_response(1, 20, [TOLD])
     history = read_history(path)
-    assert [(one.line, one.is_of_run) for one in history.strays] == [(3, False)]
-    assert (history.is_whole, history.calls[0].told) == (True, [TOLD])
+    assert [(one.line, one.is_of_run) for one in history.skipped_lines] == [(3, False)]
+    assert (history.is_complete, history.calls[0].result) == (True, [TOLD])
 
 
 @pytest.mark.parametrize("damaged", ['killed a{"n":2,"at":15,"do":"post"}', '{"n":2,"at":1,"do":"post"}'])
 def test_a_damaged_line_is_one_that_the_history_lacks(path: Path, damaged: str) -> None:
     with begun(path) as writer:
-        writer.ask(10, POST, "payments", legs=[LEG])
+        writer.write_request(10, POST, "payments", legs=[LEG])
         with path.open("a") as file:
             file.write(f"{damaged}\n")
-        assert not read_history(path).is_whole
-        writer.answer(2, 20, [TOLD])
-    assert read_history(path).lost == [range(2, 3)]
-    writer, _ = Writer.going_on(path)
+        assert not read_history(path).is_complete
+        writer.write_response(2, 20, [TOLD])
+    assert read_history(path).missing_calls == [range(2, 3)]
+    writer, _ = HistoryWriter.reopen(path)
     with writer:
-        assert writer.ask(30, POST, "last look", legs=[LEG]) == 3
-    assert read_history(path).lost == [range(2, 3)]
+        assert writer.write_request(30, POST, "last look", legs=[LEG]) == 3
+    assert read_history(path).missing_calls == [range(2, 3)]
 
 
 def test_a_statement_that_lacks_a_page_counts_as_not_answered(path: Path) -> None:
     with begun(path) as writer:
-        number = writer.ask(10, STATEMENT, "last look", names=["a"])
-        writer.page(number, [Line(LEG.id, "DEBIT", 5, -5, 17, 0, 4)])
-        writer.answer(number, 20, 2)
-    assert read_history(path).calls[0].told is None
+        number = writer.write_request(10, STATEMENT, "last look", names=["a"])
+        writer.write_page(number, [RecordedStatementLine(LEG.id, "DEBIT", 5, -5, 17, 0, 4)])
+        writer.write_response(number, 20, 2)
+    assert read_history(path).calls[0].result is None

@@ -12,40 +12,40 @@ from chaos.history import (
     POST,
     STALE,
     STATEMENT,
-    Account,
-    Call,
-    Event,
-    Held,
     History,
-    HoldState,
-    Leg,
-    Line,
-    Told,
+    LegResult,
+    ObservedBalance,
+    ObservedReservation,
+    RecordedCall,
+    RecordedEvent,
+    RecordedLeg,
+    RecordedStatementLine,
+    RunAccount,
 )
-from chaos.judge import Judgement, Promise, Verdict, judge
+from chaos.judge import CheckResult, Promise, Verdict, judge
 
-ACCOUNTS = {"a": Account("0a" * 16, is_limited=True), "b": Account("0b" * 16)}
-PAYMENT = Leg("01" * 16, "POST", "b", "a", 100)
+ACCOUNTS = {"a": RunAccount("0a" * 16, is_limited=True), "b": RunAccount("0b" * 16)}
+PAYMENT = RecordedLeg("01" * 16, "POST", "b", "a", 100)
 
 
 def call(
-    number: int, do: str, told: Sequence[object], *, legs: tuple[Leg, ...] = (), names: tuple[str, ...] = ()
-) -> Call:
+    number: int, do: str, told: Sequence[object], *, legs: tuple[RecordedLeg, ...] = (), names: tuple[str, ...] = ()
+) -> RecordedCall:
     """Return a call that was answered before the next one was sent."""
     at_ns = number * 10
-    return Call(number, do, "test", at_ns, legs=legs, names=names, answered_ns=at_ns + 5, told=list(told))
+    return RecordedCall(number, do, "test", at_ns, legs=legs, names=names, responded_ns=at_ns + 5, result=list(told))
 
 
-def judged(*calls: Call) -> Judgement:
+def judged(*calls: RecordedCall) -> CheckResult:
     return judge(History("r", ACCOUNTS, list(calls)))
 
 
 @pytest.mark.parametrize("outcome", ["DEBIT_ACCOUNT_FROZEN", "CREDIT_ACCOUNT_CLOSED", "DEBIT_DAY_MAX_EXCEEDED"])
 def test_an_account_that_somebody_froze_or_closed_breaks_no_promise_and_is_named(outcome: str) -> None:
-    found = judged(call(1, POST, [Told(outcome, 17, 0, 1, False)], legs=(PAYMENT,)))
+    found = judged(call(1, POST, [LegResult(outcome, 17, 0, 1, False)], legs=(PAYMENT,)))
     assert not found.broken
     account = "b" if outcome.startswith("DEBIT") else "a"
-    assert any(f"{account} refused 1 payments as {outcome}" in one for one in found.unseen)
+    assert any(f"{account} refused 1 payments as {outcome}" in one for one in found.unverified)
 
 
 @pytest.mark.parametrize(
@@ -59,46 +59,46 @@ def test_an_account_that_somebody_froze_or_closed_breaks_no_promise_and_is_named
 )
 def test_a_days_limit_is_held_to_the_cent(day_max: int, second: str, broken: list[Promise]) -> None:
     calls = [
-        call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
-        call(2, POST, [Told(second, 18, 0, 2, False)], legs=(PAYMENT._replace(id="02" * 16),)),
+        call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
+        call(2, POST, [LegResult(second, 18, 0, 2, False)], legs=(PAYMENT._replace(id="02" * 16),)),
     ]
     found = judge(History("r", ACCOUNTS | {"b": ACCOUNTS["b"]._replace(day_max=day_max)}, calls))
     assert list(found.broken) == broken
-    assert not any("changed outside the run" in one for one in found.unseen)
+    assert not any("changed outside the run" in one for one in found.unverified)
 
 
 def test_a_refusal_that_nobody_can_have_brought_about_is_broken() -> None:
-    found = judged(call(1, POST, [Told("DAY_CLOSED", 17, 0, 1, False)], legs=(PAYMENT,)))
+    found = judged(call(1, POST, [LegResult("DAY_CLOSED", 17, 0, 1, False)], legs=(PAYMENT,)))
     assert Promise.REFUSAL in found.broken
 
 
 def test_an_overdraft_that_somebody_gave_is_no_false_balance() -> None:
     spent = PAYMENT._replace(debit="a", credit="b")
-    lines = [Line(spent.id, "DEBIT", 100, -100, 17, 0, 1)]
+    lines = [RecordedStatementLine(spent.id, "DEBIT", 100, -100, 17, 0, 1)]
     found = judged(
-        call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(spent,)),
-        call(2, BALANCES, [Held(100, 0, 0, 0, 400, 500)], names=("a",)),
+        call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(spent,)),
+        call(2, BALANCES, [ObservedBalance(100, 0, 0, 0, 400, 500)], names=("a",)),
         call(3, STATEMENT, lines, names=("a",)),
     )
     assert not found.broken
-    assert any("a may go below zero" in one for one in found.unseen), "an engine that lets it do so tells the same"
+    assert any("a may go below zero" in one for one in found.unverified), "an engine that lets it do so tells the same"
 
 
 def test_available_of_a_split_account_is_not_reckoned_by_its_sums() -> None:
-    assert not judged(call(1, BALANCES, [Held(0, 0, 0, 0, 7, None)], names=("b",))).broken
-    assert Promise.SUMS in judged(call(1, BALANCES, [Held(0, 0, 0, 0, 7, 0)], names=("b",))).broken
+    assert not judged(call(1, BALANCES, [ObservedBalance(0, 0, 0, 0, 7, None)], names=("b",))).broken
+    assert Promise.SUMS in judged(call(1, BALANCES, [ObservedBalance(0, 0, 0, 0, 7, 0)], names=("b",))).broken
 
 
 @pytest.mark.parametrize(("rest", "is_broken"), [(100, False), (70, False), (69, True), (101, True)])
 def test_an_open_hold_has_between_all_and_what_its_commits_may_have_left(rest: int, is_broken: bool) -> None:
-    hold = Leg("02" * 16, "RESERVE", "b", "a", 100)
-    part = Leg("03" * 16, "COMMIT", "b", "a", 30, hold.id, keep_rest=True)
+    hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100)
+    part = RecordedLeg("03" * 16, "COMMIT", "b", "a", 30, hold.id, keep_rest=True)
     committing = call(2, POST, [], legs=(part,))
-    committing.told = None
+    committing.result = None
     found = judged(
-        call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(hold,)),
+        call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,)),
         committing,
-        call(3, HOLDS, [HoldState("OPEN", rest)], names=(hold.id,)),
+        call(3, HOLDS, [ObservedReservation("OPEN", rest)], names=(hold.id,)),
     )
     assert (Promise.SUMS in found.broken) is is_broken
 
@@ -131,16 +131,16 @@ POSTED, LATE, LOST = "POSTED", "RESERVATION_EXPIRED", None
 def test_a_hold_is_told_to_have_ended_as_it_did(
     followers: list[tuple[tuple[str, int, bool], str | None]], right: set[str]
 ) -> None:
-    hold = Leg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
-    calls = [call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(hold,))]
+    hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
+    calls = [call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,))]
     for number, ((kind, amount, keeps), outcome) in enumerate(followers, 2):
-        leg = Leg(f"1{number}" * 16, kind, "b", "a", amount, hold.id, keep_rest=keeps)
+        leg = RecordedLeg(f"1{number}" * 16, kind, "b", "a", amount, hold.id, keep_rest=keeps)
         booked_ns = 10**10 if outcome == LATE else 18
-        calls.append(call(number, POST, [Told(outcome or "", booked_ns, 0, number, False)], legs=(leg,)))
+        calls.append(call(number, POST, [LegResult(outcome or "", booked_ns, 0, number, False)], legs=(leg,)))
         if outcome is None:
-            calls[-1].told = None
+            calls[-1].result = None
     for end in ("COMMITTED", "RELEASED", "EXPIRED"):
-        found = judged(*calls, call(9, HOLDS, [HoldState(end, 0)], names=(hold.id,)))
+        found = judged(*calls, call(9, HOLDS, [ObservedReservation(end, 0)], names=(hold.id,)))
         assert (set(found.broken) == set()) is (end in right), (end, found.samples)
 
 
@@ -162,35 +162,40 @@ def test_a_hold_is_told_to_have_ended_as_it_did(
 def test_an_open_hold_lacks_what_was_answered_before_the_read_was_sent(
     followers: list[tuple[tuple[str, int, bool], str | None]], most: int, expires_s: int
 ) -> None:
-    hold = Leg("02" * 16, "RESERVE", "b", "a", 100, expires_s=expires_s)
-    calls = [call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(hold,))]
+    hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=expires_s)
+    calls = [call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,))]
     for number, ((kind, amount, keeps), outcome) in enumerate(followers, 2):
-        leg = Leg(f"1{number}" * 16, kind, "b", "a", amount, hold.id, keep_rest=keeps)
-        calls.append(call(number, POST, [Told(outcome or "", 10**10, 0, number, False)], legs=(leg,)))
+        leg = RecordedLeg(f"1{number}" * 16, kind, "b", "a", amount, hold.id, keep_rest=keeps)
+        calls.append(call(number, POST, [LegResult(outcome or "", 10**10, 0, number, False)], legs=(leg,)))
         if outcome is None:
-            calls[-1].told = None
+            calls[-1].result = None
     for rest in (30, 70, 100):
-        look = call(9, HOLDS, [HoldState("OPEN", rest)], names=(hold.id,))
+        look = call(9, HOLDS, [ObservedReservation("OPEN", rest)], names=(hold.id,))
         assert (Promise.READ in judged(*calls, look).broken) is (rest > most), rest
-        look.asked_ns = 0  # before any answer
+        look.sent_ns = 0  # before any answer
         assert Promise.READ not in judged(*calls, look).broken
     second = call(8, POST, [], legs=(hold._replace(amount=900),))
-    second.told = None
-    assert Promise.READ not in judged(*calls, second, call(9, HOLDS, [HoldState("OPEN", 100)], names=(hold.id,))).broken
+    second.result = None
+    assert (
+        Promise.READ
+        not in judged(*calls, second, call(9, HOLDS, [ObservedReservation("OPEN", 100)], names=(hold.id,))).broken
+    )
 
 
 def test_a_hold_past_its_time_may_be_open_where_a_part_was_not_heard_of() -> None:
-    hold = Leg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
-    part = Leg("03" * 16, "COMMIT", "b", "a", 30, hold.id, keep_rest=True)
-    look = call(3, HOLDS, [HoldState("OPEN", 100)], names=(hold.id,))
-    posts = [call(n, POST, [Told("POSTED", 17, 0, n, False)], legs=(leg,)) for n, leg in enumerate((hold, part), 1)]
+    hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
+    part = RecordedLeg("03" * 16, "COMMIT", "b", "a", 30, hold.id, keep_rest=True)
+    look = call(3, HOLDS, [ObservedReservation("OPEN", 100)], names=(hold.id,))
+    posts = [
+        call(n, POST, [LegResult("POSTED", 17, 0, n, False)], legs=(leg,)) for n, leg in enumerate((hold, part), 1)
+    ]
     assert Promise.READ in judged(*posts, look).broken
-    look.asked_ns = look.answered_ns = 10 * 10**9
+    look.sent_ns = look.responded_ns = 10 * 10**9
     assert not judged(*posts, look).broken
 
 
 def test_what_was_lost_is_told_before_what_is_only_odd() -> None:
-    told = [Told("POSTED", 17, 0, 1, False)]
+    told = [LegResult("POSTED", 17, 0, 1, False)]
     found = judged(
         call(1, POST, told, legs=(PAYMENT,)),
         call(2, POST, [told[0]._replace(timestamp=18, replayed=True)], legs=(PAYMENT,)),
@@ -202,52 +207,55 @@ def test_what_was_lost_is_told_before_what_is_only_odd() -> None:
 
 @pytest.mark.parametrize("is_cut", [True, False])
 def test_a_payment_that_nobody_sent_is_money_made_unless_the_history_lost_its_end(is_cut: bool) -> None:
-    lines = [Line("07" * 16, "CREDIT", 100, 100, 17, 0, 1)]
-    refused = call(2, POST, [Told("INSUFFICIENT_FUNDS", 18, 0, 2, False)], legs=(PAYMENT._replace(debit="a"),))
+    lines = [RecordedStatementLine("07" * 16, "CREDIT", 100, 100, 17, 0, 1)]
+    refused = call(2, POST, [LegResult("INSUFFICIENT_FUNDS", 18, 0, 2, False)], legs=(PAYMENT._replace(debit="a"),))
     calls = [refused, call(3, STATEMENT, lines, names=("a",)), call(4, STATEMENT, [], names=("b",))]
-    found = judge(History("r", ACCOUNTS, calls, over_ns=25, is_cut=is_cut))
+    found = judge(History("r", ACCOUNTS, calls, load_ended_ns=25, was_interrupted=is_cut))
     assert (Promise.MONEY in found.broken) is not is_cut
-    assert any("lacks 1 transfers" in one for one in found.unseen) is is_cut
+    assert any("lacks 1 transfers" in one for one in found.unverified) is is_cut
 
 
 def test_a_hold_that_was_denied_and_is_there_is_named() -> None:
-    hold = Leg("02" * 16, "RESERVE", "b", "a", 100)
+    hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100)
     denied = call(1, POST, [], legs=(hold,))
-    denied.told, denied.unknown = None, False
-    found = judged(denied, call(2, HOLDS, [HoldState("OPEN", 100)], names=(hold.id,)))
+    denied.result, denied.unknown = None, False
+    found = judged(denied, call(2, HOLDS, [ObservedReservation("OPEN", 100)], names=(hold.id,)))
     assert list(found.broken) == [Promise.OUTCOME]
-    assert "was answered with an error saying that nothing was logged, but is OPEN" in found.samples[0].sentence
-    assert not judged(denied, call(2, HOLDS, [HoldState("NONE", 0)], names=(hold.id,))).broken
+    assert "was answered with an error saying that nothing was logged, but is OPEN" in found.samples[0].description
+    assert not judged(denied, call(2, HOLDS, [ObservedReservation("NONE", 0)], names=(hold.id,))).broken
 
 
 @pytest.mark.parametrize(("after_s", "is_broken"), [(59, False), (61, True)])
 def test_a_hold_that_stays_open_long_after_its_time_is_broken(after_s: int, is_broken: bool) -> None:
-    hold = Leg("02" * 16, "RESERVE", "b", "a", 100, expires_s=4)
-    look = call(3, HOLDS, [HoldState("OPEN", 100)], names=(hold.id,))
-    look.asked_ns = look.answered_ns = (2 * hold.expires_s + after_s) * 10**9 + 100
-    found = judged(call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(hold,)), look)
+    hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=4)
+    look = call(3, HOLDS, [ObservedReservation("OPEN", 100)], names=(hold.id,))
+    look.sent_ns = look.responded_ns = (2 * hold.expires_s + after_s) * 10**9 + 100
+    found = judged(call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,)), look)
     assert (Promise.HOLD in found.broken) is is_broken
-    assert any("still open" in one for one in found.unseen) is not is_broken
+    assert any("still open" in one for one in found.unverified) is not is_broken
 
 
 def test_holds_that_may_yet_end_are_told_together() -> None:
-    holds = [Leg(f"0{number}" * 16, "RESERVE", "b", "a", 100, expires_s=9) for number in (2, 3)]
+    holds = [RecordedLeg(f"0{number}" * 16, "RESERVE", "b", "a", 100, expires_s=9) for number in (2, 3)]
     posts = [
-        call(number, POST, [Told("POSTED", 17, 0, number, False)], legs=(hold,)) for number, hold in enumerate(holds)
+        call(number, POST, [LegResult("POSTED", 17, 0, number, False)], legs=(hold,))
+        for number, hold in enumerate(holds)
     ]
-    found = judged(*posts, call(3, HOLDS, [HoldState("OPEN", 100)] * 2, names=tuple(hold.id for hold in holds)))
-    assert [one for one in found.unseen if "still open" in one] == [
+    found = judged(
+        *posts, call(3, HOLDS, [ObservedReservation("OPEN", 100)] * 2, names=tuple(hold.id for hold in holds))
+    )
+    assert [one for one in found.unverified if "still open" in one] == [
         f"2 holds still open when the run ended, {holds[0].id} for example; they may yet end in time"
     ]
 
 
 def test_a_line_of_an_account_that_the_payment_does_not_name_is_money_made() -> None:
-    third = {**ACCOUNTS, "c": Account("0c" * 16)}
-    credit = [Line(PAYMENT.id, "CREDIT", 100, 100, 17, 0, 1)]
-    debit = [Line(PAYMENT.id, "DEBIT", 100, -100, 17, 0, 1)]
+    third = {**ACCOUNTS, "c": RunAccount("0c" * 16)}
+    credit = [RecordedStatementLine(PAYMENT.id, "CREDIT", 100, 100, 17, 0, 1)]
+    debit = [RecordedStatementLine(PAYMENT.id, "DEBIT", 100, -100, 17, 0, 1)]
     for others, is_broken in (([], False), (credit, True), (debit, True)):
         calls = [
-            call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
+            call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
             *(
                 call(number, STATEMENT, lines, names=(name,))
                 for number, (name, lines) in enumerate({"a": credit, "b": debit, "c": others}.items(), 2)
@@ -260,27 +268,27 @@ def test_what_was_answered_after_the_last_look_at_the_books_has_not_passed() -> 
     found = judged(
         call(1, STATEMENT, [], names=("a",)),
         call(2, STATEMENT, [], names=("b",)),
-        call(3, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
+        call(3, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
     )
     assert (found.verdict, found.broken) == (Verdict.UNKNOWN, {})
-    assert any("1 transfers were answered after the statements had been read" in one for one in found.unseen)
+    assert any("1 transfers were answered after the statements had been read" in one for one in found.unverified)
 
 
 def test_a_hold_that_nobody_looked_at_again_has_not_passed() -> None:
-    hold = Leg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
-    made = call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(hold,))
-    assert any("1 holds were never read" in one for one in judged(made).unseen)
-    seen = judged(made, call(2, HOLDS, [HoldState("EXPIRED", 0)], names=(hold.id,)))
-    assert not any("never read" in one for one in seen.unseen)
+    hold = RecordedLeg("02" * 16, "RESERVE", "b", "a", 100, expires_s=9)
+    made = call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,))
+    assert any("1 holds were never read" in one for one in judged(made).unverified)
+    seen = judged(made, call(2, HOLDS, [ObservedReservation("EXPIRED", 0)], names=(hold.id,)))
+    assert not any("never read" in one for one in seen.unverified)
 
 
 @pytest.mark.parametrize(("kind", "is_broken"), [("POST", False), ("COMMIT", True)])
 def test_what_is_held_is_there_to_be_committed(kind: str, is_broken: bool) -> None:
-    hold = Leg("02" * 16, "RESERVE", "a", "b", 100)
-    leg = Leg("03" * 16, kind, "a", "b", 100, hold.id if kind == "COMMIT" else "")
+    hold = RecordedLeg("02" * 16, "RESERVE", "a", "b", 100)
+    leg = RecordedLeg("03" * 16, kind, "a", "b", 100, hold.id if kind == "COMMIT" else "")
     found = judged(
-        call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(hold,)),
-        call(2, POST, [Told("INSUFFICIENT_FUNDS", 18, 0, 2, False)], legs=(leg,)),
+        call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(hold,)),
+        call(2, POST, [LegResult("INSUFFICIENT_FUNDS", 18, 0, 2, False)], legs=(leg,)),
     )
     assert (Promise.REFUSAL in found.broken) is is_broken
 
@@ -289,8 +297,8 @@ def test_what_is_held_is_there_to_be_committed(kind: str, is_broken: bool) -> No
 def test_a_journal_is_in_the_order_of_its_times(time_ns: int, is_broken: bool) -> None:
     later = PAYMENT._replace(id="02" * 16)
     found = judged(
-        call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
-        call(2, POST, [Told("POSTED", time_ns, 0, 2, False)], legs=(later,)),
+        call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
+        call(2, POST, [LegResult("POSTED", time_ns, 0, 2, False)], legs=(later,)),
     )
     assert (Promise.ORDER in found.broken) is is_broken
 
@@ -301,31 +309,31 @@ def test_a_journal_is_in_the_order_of_its_times(time_ns: int, is_broken: bool) -
 def test_only_what_was_asked_for_once_it_was_told_as_new_must_be_marked(
     asked_ns: int, is_known: bool, is_broken: bool
 ) -> None:
-    again = call(2, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
-    again.asked_ns = asked_ns
-    found = judged(call(1, POST, [Told("POSTED", 17, 0, 1, is_known)], legs=(PAYMENT,)), again)
+    again = call(2, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
+    again.sent_ns = asked_ns
+    found = judged(call(1, POST, [LegResult("POSTED", 17, 0, 1, is_known)], legs=(PAYMENT,)), again)
     assert (Promise.MARK in found.broken) is is_broken
 
 
 @pytest.mark.parametrize(("group", "is_broken"), [(0, True), (1, False)])
 def test_another_group_may_have_an_outcome_elsewhere(group: int, is_broken: bool) -> None:
     found = judged(
-        call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
-        call(2, POST, [Told("POSTED", 17, group, 2, True)], legs=(PAYMENT,)),
+        call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)),
+        call(2, POST, [LegResult("POSTED", 17, group, 2, True)], legs=(PAYMENT,)),
         call(3, EVENTS, []),
     )
     assert (Promise.PLACE in found.broken) is is_broken
 
 
-def event(position: int, id: str = PAYMENT.id, outcome: str = "POSTED", amount: int = 100) -> Event:
-    return Event(id, "POST", outcome, amount, 17, 0, position)
+def event(position: int, id: str = PAYMENT.id, outcome: str = "POSTED", amount: int = 100) -> RecordedEvent:
+    return RecordedEvent(id, "POST", outcome, amount, 17, 0, position)
 
 
 @pytest.mark.parametrize(
     ("events", "broken"),
     [
         ([event(1)], set()),
-        ([event(1), Event("02" * 16, "EXPIRE", "POSTED", 3, 18, 0, 2)], set()),
+        ([event(1), RecordedEvent("02" * 16, "EXPIRE", "POSTED", 3, 18, 0, 2)], set()),
         ([], {Promise.TOLD}),
         ([event(1), event(1)], {Promise.TOLD}),
         ([event(1), event(2)], {Promise.TOLD}),
@@ -335,20 +343,20 @@ def event(position: int, id: str = PAYMENT.id, outcome: str = "POSTED", amount: 
         ([event(1, outcome="INSUFFICIENT_FUNDS")], {Promise.PLACE}),
     ],
 )
-def test_who_follows_is_told_what_was_answered(events: list[Event], broken: set[Promise]) -> None:
+def test_who_follows_is_told_what_was_answered(events: list[RecordedEvent], broken: set[Promise]) -> None:
     following = call(2, EVENTS, events)
     following.pages = events
-    found = judged(call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)), following)
+    found = judged(call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,)), following)
     assert set(found.broken) == broken
 
 
 def test_who_follows_and_is_told_no_end_accuses_nobody_unless_refused() -> None:
     following = call(2, EVENTS, [])
-    following.told = None
-    posted = call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
+    following.result = None
+    posted = call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
     found = judged(posted, following)
     assert not found.broken
-    assert any("a subscriber had not received all events" in one for one in found.unseen)
+    assert any("a subscriber had not received all events" in one for one in found.unverified)
     following.fault, following.unknown = "past the end", False
     assert set(judged(posted, following).broken) == {Promise.TOLD}
 
@@ -357,9 +365,9 @@ def test_who_follows_and_is_told_no_end_accuses_nobody_unless_refused() -> None:
 def test_a_read_has_what_its_caller_was_answered_or_what_was_there_when_it_says(
     do: str, through: int, is_broken: bool
 ) -> None:
-    look = call(2, do, [Held(0, 0, 0, 0, 0, 0, 0)], names=("a",))
-    look.through, look.asked_ns = through, 10**9
-    posted = call(1, POST, [Told("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
+    look = call(2, do, [ObservedBalance(0, 0, 0, 0, 0, 0, 0)], names=("a",))
+    look.server_number, look.sent_ns = through, 10**9
+    posted = call(1, POST, [LegResult("POSTED", 17, 0, 1, False)], legs=(PAYMENT,))
     assert (Promise.READ in judged(posted, look).broken) is is_broken
-    look.told = [Held(0, 0, 0, 0, 0, 0, 10**3)]
+    look.result = [ObservedBalance(0, 0, 0, 0, 0, 0, 10**3)]
     assert (Promise.READ in judged(posted, look).broken) is (is_broken and do == OWN)

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from chaos.history import read_history
-from chaos.judge import Judgement, Promise, Verdict, judge
-from chaos.report.summary import summary_of
-from chaos.workload.runner import Plan, run, settle
+from chaos.judge import CheckResult, Promise, Verdict, judge
+from chaos.report.summary import summarize_run
+from chaos.workload.runner import RunPlan, run, settle
 from tests.simulation.virtual_loop import virtually
 from tests.support.plain_ledger import Lie, PlainLedger
 from tests.support.seeds import seeds
@@ -57,8 +57,8 @@ BROKEN = {
 }
 
 
-def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS) -> Judgement:
-    plan = Plan(ledger=1, rate=50.0, seconds=seconds, settle_s=240.0, seed=seed)
+def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS) -> CheckResult:
+    plan = RunPlan(ledger=1, rate=50.0, seconds=seconds, settle_s=240.0, seed=seed)
 
     async def play() -> None:
         await run([ledger, ledger], path, plan, asyncio.Event(), lambda _: None)
@@ -70,7 +70,7 @@ def judged(ledger: PlainLedger, path: Path, seed: int, seconds: float = SECONDS)
 @pytest.mark.parametrize("seed", seeds(1, 3, first=1))
 def test_an_honest_ledger_passes_though_it_loses_answers(tmp_path: Path, seed: int) -> None:
     found = judged(PlainLedger(seed=seed, lost_answers=0.1), tmp_path / "history", seed)
-    assert (found.verdict, found.samples, found.unseen) == (Verdict.PASSED, [], [])
+    assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
 
 
 def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_path: Path) -> None:
@@ -78,13 +78,13 @@ def test_a_run_that_repeats_the_choices_of_another_has_accounts_of_its_own(tmp_p
 
     async def play() -> None:
         for path in paths:
-            plan = Plan(ledger=1, rate=20.0, seconds=5.0, settle_s=60.0, seed=1)
+            plan = RunPlan(ledger=1, rate=20.0, seconds=5.0, settle_s=60.0, seed=1)
             await run([ledger], path, plan, asyncio.Event(), lambda _: None)
 
     virtually(play())
     for path in paths:
         found = judge(read_history(path))
-        assert (found.verdict, found.samples, found.unseen) == (Verdict.PASSED, [], [])
+        assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
 
 
 @pytest.mark.parametrize("lie", BROKEN, ids=lambda lie: lie.name)
@@ -102,9 +102,9 @@ def test_a_planted_fault_is_found_and_the_promise_that_it_breaks_is_named(tmp_pa
 def test_what_is_never_answered_is_unknown_until_it_is_asked_for_again(tmp_path: Path) -> None:
     ledger, path = PlainLedger(), tmp_path / "history"
 
-    async def play() -> Judgement:
+    async def play() -> CheckResult:
         asyncio.get_running_loop().call_later(SECONDS / 2, setattr, ledger, "is_away", True)
-        plan = Plan(ledger=1, rate=20.0, seconds=SECONDS, settle_s=5.0, seed=1)
+        plan = RunPlan(ledger=1, rate=20.0, seconds=SECONDS, settle_s=5.0, seed=1)
         await run([ledger], path, plan, asyncio.Event(), lambda _: None)
         found = judge(read_history(path))
         ledger.is_away = False
@@ -115,15 +115,15 @@ def test_what_is_never_answered_is_unknown_until_it_is_asked_for_again(tmp_path:
 
     found = virtually(play())
     assert (found.verdict, found.samples) == (Verdict.UNKNOWN, [])
-    assert "never answered" in found.unseen[0]
+    assert "never answered" in found.unverified[0]
     found = judge(read_history(path))
-    assert (found.verdict, found.samples, found.unseen) == (Verdict.PASSED, [], [])
+    assert (found.verdict, found.samples, found.unverified) == (Verdict.PASSED, [], [])
 
 
 @pytest.mark.parametrize("part", ["whole calls", "questions", "answers"])
 def test_a_history_that_lacks_lines_accuses_no_honest_cluster(tmp_path: Path, part: str) -> None:
     path = tmp_path / "history"
-    plan = Plan(ledger=1, rate=40.0, seconds=4.0, settle_s=120.0, seed=1)
+    plan = RunPlan(ledger=1, rate=40.0, seconds=4.0, settle_s=120.0, seed=1)
 
     async def play() -> None:
         await run([PlainLedger(lost_answers=0.1)], path, plan, asyncio.Event(), lambda _: None)
@@ -142,7 +142,7 @@ def test_a_history_that_lacks_lines_accuses_no_honest_cluster(tmp_path: Path, pa
         assert not found.broken, (lost, found.samples)
         if part != "answers":
             assert found.verdict is Verdict.UNKNOWN
-            assert f"the history lacks call {lost}" in found.unseen
+            assert f"the history lacks call {lost}" in found.unverified
 
 
 def test_a_silent_cluster_holds_up_the_end_no_longer_than_was_allowed(tmp_path: Path) -> None:
@@ -151,7 +151,7 @@ def test_a_silent_cluster_holds_up_the_end_no_longer_than_was_allowed(tmp_path: 
     async def play() -> float:
         loop = asyncio.get_running_loop()
         loop.call_later(SECONDS - 2, setattr, ledger, "is_away", True)
-        plan = Plan(ledger=1, rate=20.0, seconds=SECONDS, settle_s=settle_s, seed=1)
+        plan = RunPlan(ledger=1, rate=20.0, seconds=SECONDS, settle_s=settle_s, seed=1)
         began_s = loop.time()
         await run([ledger], path, plan, asyncio.Event(), lambda _: None)
         return loop.time() - began_s
@@ -159,6 +159,6 @@ def test_a_silent_cluster_holds_up_the_end_no_longer_than_was_allowed(tmp_path: 
     funding_s = 1.0
     assert virtually(play()) <= SECONDS + settle_s + funding_s
     history = read_history(path)
-    summary = summary_of(history, judge(history))
+    summary = summarize_run(history, judge(history))
     assert summary.unanswered
     assert 1 < summary.longest_gap_s < 2 + funding_s, "what nobody waited for any more counts"

@@ -8,9 +8,9 @@ from chaos.fault_injection.bad_machine import disk_and_clock_faults
 from chaos.fault_injection.folders import folder_faults
 from chaos.fault_injection.machines import network_faults
 from chaos.fault_injection.processes import process_faults
-from chaos.judge.outcomes import ENDED
+from chaos.judge.outcomes import RESERVATION_REFUSAL_CHECKS
 from chaos.report.explanations import FAULT_EXPLANATIONS, REFUSAL_EXPLANATIONS, explain_refusal
-from cli.chaos.cluster import RunningCluster
+from cli.chaos.cluster import SupervisedCluster
 from postingengine import Outcome
 
 
@@ -21,13 +21,13 @@ def test_every_built_in_fault_is_explained(tmp_path: Path) -> None:
         *folder_faults({node: tmp_path}, Mock(), Mock(), rng),
         *network_faults(Mock(), {node: "0a"}, rng),
         *disk_and_clock_faults({node: Mock()}, Mock(), rng),
-        RunningCluster.restart(Mock()),
+        SupervisedCluster.build_restart_fault(Mock()),
     ]
     assert {fault.kind for fault in faults} == FAULT_EXPLANATIONS.keys()
 
 
 def test_the_explained_refusals_exist_and_cover_those_of_reservations() -> None:
-    assert ENDED.keys() <= REFUSAL_EXPLANATIONS.keys() <= Outcome.__members__.keys()
+    assert RESERVATION_REFUSAL_CHECKS.keys() <= REFUSAL_EXPLANATIONS.keys() <= Outcome.__members__.keys()
 
 
 def test_other_refusals_are_explained_by_their_class() -> None:

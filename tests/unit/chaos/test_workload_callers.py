@@ -6,10 +6,10 @@ from pathlib import Path
 import grpc
 import pytest
 
-from chaos.history import Writer, read_history
+from chaos.history import HistoryWriter, read_history
 from chaos.judge import judge
-from chaos.workload.callers import Callers, accounts_of
-from chaos.workload.recorder import Recorder
+from chaos.workload.callers import Scenarios, build_run_accounts
+from chaos.workload.recorder import CallRecorder
 from postingengine.faults import Told, fault_of
 from tests.simulation.virtual_loop import virtually
 from tests.support.plain_ledger import Book, PlainLedger
@@ -24,7 +24,7 @@ NOT_LOGGED = fault_of(Told(grpc.StatusCode.UNAVAILABLE, "nobody leads", logged="
 def test_what_was_once_unknown_is_asked_for_until_it_is_answered(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, faults: list[Exception], asked_again: int
 ) -> None:
-    ledger, accounts, path = PlainLedger(lost_answers=0), accounts_of("r"), tmp_path / "history"
+    ledger, accounts, path = PlainLedger(lost_answers=0), build_run_accounts("r"), tmp_path / "history"
     post, left = ledger.post, list(faults)
 
     def failing(legs: object) -> object:
@@ -35,16 +35,16 @@ def test_what_was_once_unknown_is_asked_for_until_it_is_answered(
         return told
 
     async def play() -> int:
-        with Writer(path) as writer:
-            writer.begin("r", accounts, began_at="", ledger=1)
+        with HistoryWriter(path) as writer:
+            writer.write_header("r", accounts, began_at="", ledger=1)
             for one in accounts.values():
                 ledger.books[bytes.fromhex(one.id)] = Book(is_limited=False)
-            callers = Callers(Recorder([ledger], writer, accounts, 1), accounts, random.Random(1))
+            callers = Scenarios(CallRecorder([ledger], writer, accounts, 1), accounts, random.Random(1))
             monkeypatch.setattr(ledger, "post", failing)
             await callers.pay()
             times = 0
             while callers.unanswered:
-                await callers.ask_unanswered(10.0)
+                await callers.retry_unanswered(10.0)
                 times += 1
             return times
 

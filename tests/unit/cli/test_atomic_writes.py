@@ -6,30 +6,30 @@ from pathlib import Path
 
 import pytest
 
-from apps.common.cluster_file import Shape, write_new_cluster
-from cli.cluster.supervisor import note_begun
-from cli.security.certificates import write
+from apps.common.cluster_file import ClusterShape, write_new_cluster
+from cli.cluster.supervisor import record_bootstrapped_groups
+from cli.security.certificates import write_pem_file
 from engine.core.settings import Ledger
-from engine.storage.files import write_whole
+from engine.storage.files import write_and_rename
 
 
 def a_statement(folder: Path) -> None:
-    write_whole(folder / "one.xml", b"<one/>", folder / "one.xml.7")
+    write_and_rename(folder / "one.xml", b"<one/>", folder / "one.xml.7")
 
 
 def a_certificate(folder: Path) -> None:
-    write(folder / "a.crt", b"a")
+    write_pem_file(folder / "a.crt", b"a")
 
 
 def a_cluster(folder: Path) -> None:
-    write_new_cluster(folder, [Ledger(1, "EUR", 2)], Shape(1, 1))
+    write_new_cluster(folder, [Ledger(1, "EUR", 2)], ClusterShape(1, 1))
 
 
 def groups_that_served(folder: Path) -> None:
-    config = write_new_cluster(folder / "cluster", [Ledger(1, "EUR", 2)], Shape(1, 1))
+    config = write_new_cluster(folder / "cluster", [Ledger(1, "EUR", 2)], ClusterShape(1, 1))
     store = Path(config.groups[0].replicas[0].folder) / "store"
     store.mkdir(parents=True)
-    note_begun(folder / "logs", config, [0])
+    record_bootstrapped_groups(folder / "logs", config, [0])
 
 
 @pytest.mark.parametrize("make", [a_statement, a_certificate, a_cluster, groups_that_served])

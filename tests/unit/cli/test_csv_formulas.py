@@ -12,9 +12,9 @@ import pytest
 from apps.common.values import parse_id
 from apps.jobs.payroll import read_payroll
 from apps.matching.formulas import escape_formulas, unescape_formulas
-from apps.matching.lines import Wanted
-from apps.statements.spreadsheet import as_cell, statement_csv
-from cli.day.report import Line, report_csv
+from apps.matching.lines import AccountCurrency
+from apps.statements.spreadsheet import escape_cell, render_entries_csv
+from cli.day.report import TrialBalanceLine, format_report_csv
 from cli.jobs.runner import write_unserved
 from postingengine.v1.statement_pb2 import Entry
 from postingengine.v1.types_pb2 import Ledger
@@ -42,26 +42,28 @@ def unserved_file(folder: Path, text: str) -> str:
 def test_no_export_has_a_formula_under_any_separator(text: str, tmp_path: Path) -> None:
     ledger = Ledger(ledger=1, code=text, scale=2)
     entry = Entry(transfer_id=b"t" * 16, counter_account=b"c" * 16, reference_text=text, description=text)
-    report = SimpleNamespace(date="2026-01-05", known_at="2026-01-05", duplicates=0, lines=[Line(ledger, 1, *[0] * 5)])
-    assert formulas_in(statement_csv([entry], ledger)) == []
-    assert formulas_in(report_csv(cast(Any, report))) == []
+    report = SimpleNamespace(
+        date="2026-01-05", known_at="2026-01-05", duplicates=0, lines=[TrialBalanceLine(ledger, 1, *[0] * 5)]
+    )
+    assert formulas_in(render_entries_csv([entry], ledger)) == []
+    assert formulas_in(format_report_csv(cast(Any, report))) == []
     assert formulas_in(unserved_file(tmp_path, text)) == []
 
 
 @pytest.mark.parametrize("text", ["Rent - March", "tel:+49 30 1234", "a = b", "anna@bank.example", "a; b, c"])
 def test_ordinary_text_is_unchanged(text: str) -> None:
-    assert as_cell(text) == text
+    assert escape_cell(text) == text
 
 
 @pytest.mark.parametrize("text", ["a;=1", "a;'=1", "=a, -5"])
 def test_a_payroll_of_unserved_payments_has_the_original_texts(text: str, tmp_path: Path) -> None:
-    payroll = read_payroll(unserved_file(tmp_path, text), Wanted("EUR", 2), parse_id)
-    assert payroll.told(0) == {"account": "7", "reference": text, "description": text}
+    payroll = read_payroll(unserved_file(tmp_path, text), AccountCurrency("EUR", 2), parse_id)
+    assert payroll.describe_line(0) == {"account": "7", "reference": text, "description": text}
 
 
 def test_apostrophes_in_a_users_own_payroll_are_kept() -> None:
-    payroll = read_payroll("account,amount,description\n7,1.00,size|'-5'\n", Wanted("EUR", 2), parse_id)
-    assert payroll.told(0)["description"] == "size|'-5'"
+    payroll = read_payroll("account,amount,description\n7,1.00,size|'-5'\n", AccountCurrency("EUR", 2), parse_id)
+    assert payroll.describe_line(0)["description"] == "size|'-5'"
 
 
 def test_escaping_can_be_undone() -> None:

@@ -8,8 +8,8 @@ import time
 
 import pytest
 
-from apps.beancount.posting import Tally
-from cli.demo import Killing
+from apps.beancount.posting import PostingTally
+from cli.demo import LeaderKiller
 
 PID = 7
 
@@ -17,14 +17,14 @@ PID = 7
 async def test_the_import_waits_for_the_leaders_and_the_first_is_killed_when_they_are_known(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    killed, found, tally = list[tuple[int, int]](), threading.Event(), Tally()
+    killed, found, tally = list[tuple[int, int]](), threading.Event(), PostingTally()
     monkeypatch.setattr(os, "kill", lambda pid, number: killed.append((pid, number)))
 
     def leader_pids() -> list[int]:
         found.wait()
         return [PID]
 
-    killing = Killing(leader_pids, transfers=100)
+    killing = LeaderKiller(leader_pids, transfers=100)
     tally.posted, tally.in_flight = 39, 2
     assert killing(tally) is None
     tally.posted = 50
@@ -33,6 +33,6 @@ async def test_the_import_waits_for_the_leaders_and_the_first_is_killed_when_the
     found.set()
     assert await asyncio.gather(*waits) == [[PID], [PID]]  # type: ignore[arg-type]
     assert killing(tally) is None and killed == [(PID, signal.SIGKILL)]
-    assert not killing.is_over
-    tally.asked_at_s = time.monotonic()
-    assert killing(tally) is None and killing.is_over
+    assert not killing.is_finished
+    tally.last_sent_at_s = time.monotonic()
+    assert killing(tally) is None and killing.is_finished

@@ -10,7 +10,7 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from apps.matching.matcher import State
+from apps.matching.matcher import MatchState
 from cli.main import COMMANDS, posting_engine
 from engine.exit_codes import ExitCode
 
@@ -74,7 +74,7 @@ def test_an_alias_is_the_same_command_and_is_listed_with_it(alias: str, name: st
 
 def test_each_state_of_a_match_is_explained() -> None:
     shown = CliRunner().invoke(posting_engine, ["match", "files", "--help"]).output.splitlines()
-    for state in State:
+    for state in MatchState:
         assert [line for line in shown if line.startswith(f"    {state.value}  ")], state
 
 

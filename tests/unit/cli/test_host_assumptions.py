@@ -41,7 +41,7 @@ def test_the_id_filter_works_without_transparent_huge_pages(monkeypatch: pytest.
 
 def test_the_kernel_keeps_autotuning_socket_buffers() -> None:
     with socket.socket() as tuned, socket.socket() as untouched:
-        sockets.tune(tuned)
+        sockets.configure_socket(tuned)
         assert tuned.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
         for option in (socket.SO_SNDBUF, socket.SO_RCVBUF):
             assert tuned.getsockopt(socket.SOL_SOCKET, option) == untouched.getsockopt(socket.SOL_SOCKET, option)

@@ -42,10 +42,10 @@ def test_a_library_that_is_being_loaded_does_not_take_it_for_a_failure(tmp_path:
 def test_a_signal_that_comes_twice_does_not_cut_off_the_end_of_a_relay(
     number: signal.Signals, ends_by: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner, "TWICE_S_MAX", math.inf)
+    monkeypatch.setattr(runner, "SIGNAL_DEBOUNCE_S", math.inf)
     before, steps = signal.signal(signal.SIGINT, signal.default_int_handler), list[str]()
     try:
-        with pytest.raises(ends_by), runner.stopped_by_sigterm():
+        with pytest.raises(ends_by), runner.stop_on_sigterm():
             try:
                 signal.raise_signal(number)
                 steps.append("went on")

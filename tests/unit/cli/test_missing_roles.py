@@ -6,10 +6,10 @@ from typing import Any, cast
 import pytest
 
 from apps.common.connection import LedgerInfo, Server
-from apps.statements.monthly_statement import ledgers_at
-from cli.day.matching import unmatched_at
+from apps.statements.monthly_statement import load_ledgers_at
+from cli.day.matching import find_unmatched_at_cutoff
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, status_of, unavailable
+from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, fault_to_status, unavailable
 from postingengine import Client, NotAllowed, Unavailable
 from postingengine.faults import told_by
 from postingengine.v1.admin_service_pb2 import ReadSettingsResponse, SettingChange
@@ -31,20 +31,20 @@ def raising(error: Exception) -> Any:
 def serving(ask: Any) -> Server:
     ledgers = {1: LedgerInfo(1, "EUZ", 2), 2: LedgerInfo(2, "USD", 2)}
     stubs = {"admin": SimpleNamespace(ReadSettings=1), "posting": SimpleNamespace(ListEntries=2)}
-    return cast(Server, SimpleNamespace(address="here", ledgers=ledgers, ask=ask, **stubs))
+    return cast(Server, SimpleNamespace(address="here", ledgers=ledgers, call=ask, **stubs))
 
 
 def test_a_days_report_goes_without_what_may_not_be_read(capsys: pytest.CaptureFixture[str]) -> None:
     server = serving(raising(AssertionError()))
     for fault, kind in ((DENIED, NotAllowed), (AWAY, Unavailable)):
-        error = kind(told_by(status_of(fault)), outcome_unknown=False)
+        error = kind(told_by(fault_to_status(fault)), outcome_unknown=False)
         client = cast(Client, SimpleNamespace(find_accounts=raising(error)))
         if fault is DENIED:
-            assert unmatched_at(server, client, OF_BANKS, SOME_DAY, 5) == []
+            assert find_unmatched_at_cutoff(server, client, OF_BANKS, SOME_DAY, 5) == []
             assert "are left out, because they require the role read" in capsys.readouterr().err
         else:
             with pytest.raises(EngineStopped, match="starting"):
-                unmatched_at(server, client, OF_BANKS, SOME_DAY, 5)
+                find_unmatched_at_cutoff(server, client, OF_BANKS, SOME_DAY, 5)
 
 
 def test_ledgers_have_the_codes_of_then_for_whoever_may_know_them(capsys: pytest.CaptureFixture[str]) -> None:
@@ -56,11 +56,11 @@ def test_ledgers_have_the_codes_of_then_for_whoever_may_know_them(capsys: pytest
         SettingChange(timestamp=8, name="ledger 1", before="EUY:2", after="EUZ:2"),
     ]
     server = serving(lambda *_: ReadSettingsResponse(history=changes))
-    codes = {time: [one.code for one in ledgers_at(server, time).values()] for time in (2, 4, 5, 9)}
+    codes = {time: [one.code for one in load_ledgers_at(server, time).values()] for time in (2, 4, 5, 9)}
     assert codes == {2: ["EUR", "USD"], 4: ["EUR", "USD"], 5: ["EUX", "USD"], 9: ["EUZ", "USD"]}
     stopped = EngineStopped(ExitCode.REFUSED, "refused")
     stopped.__cause__ = CallFailed(DENIED)
-    assert ledgers_at(serving(raising(stopped)), 5)[1].code == "EUZ"
+    assert load_ledgers_at(serving(raising(stopped)), 5)[1].code == "EUZ"
     assert "needs the role audit" in capsys.readouterr().err
     with pytest.raises(EngineStopped, match="away"):
-        ledgers_at(serving(raising(EngineStopped(ExitCode.UNREACHABLE, "away"))), 5)
+        load_ledgers_at(serving(raising(EngineStopped(ExitCode.UNREACHABLE, "away"))), 5)

@@ -3,10 +3,10 @@
 import pytest
 from google.rpc.status_pb2 import Status
 
-from apps.common.cluster_reader import ReadingServer
+from apps.common.cluster_reader import ReadOnlyServer
 from apps.common.connection import Server
 from engine.exit_codes import ExitCode
-from engine.rpc.faults import NOT_FOUND, Reason, status_of, unavailable
+from engine.rpc.faults import NOT_FOUND, Reason, fault_to_status, unavailable
 from postingengine.v1.admin_service_pb2 import UnreachableGroup
 
 MISSING = UnreachableGroup(group=0, fault=Status(message="group 0 has no leader"))
@@ -15,19 +15,21 @@ FAULT = Status(code=NOT_FOUND, message="no transfer of that id is stored here")
 
 @pytest.mark.parametrize(("away", "code"), [((), ExitCode.REFUSED), ((MISSING,), ExitCode.INCOMPLETE)])
 def test_not_found_proves_nothing_while_a_group_is_away(away: tuple[UnreachableGroup, ...], code: ExitCode) -> None:
-    with ReadingServer("127.0.0.1:1", 1.0, None, without_group=ExitCode.INCOMPLETE) as server:
+    with ReadOnlyServer("127.0.0.1:1", 1.0, None, without_group=ExitCode.INCOMPLETE) as server:
         server._missing = away
-        for stopped in (server.not_told("transfer 1", FAULT), server._failure(FAULT)):
+        for stopped in (server.build_item_error("transfer 1", FAULT), server._build_call_error(FAULT)):
             assert stopped.code is code
             assert ("group 0 has no leader" in str(stopped)) == bool(away)
 
 
 def test_a_server_that_waits_for_all_groups_refuses_what_is_not_there() -> None:
     with Server("127.0.0.1:1", 1.0) as server:
-        assert server.not_told("transfer 1", FAULT).code is ExitCode.REFUSED
+        assert server.build_item_error("transfer 1", FAULT).code is ExitCode.REFUSED
 
 
 def test_a_merge_that_reservations_hold_up_was_answered() -> None:
     with Server("127.0.0.1:1", 1.0) as server:
-        stopped = server._failure(status_of(unavailable(Reason.MERGE_UNFINISHED, "reservations are open")))
+        stopped = server._build_call_error(
+            fault_to_status(unavailable(Reason.MERGE_UNFINISHED, "reservations are open"))
+        )
     assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, "127.0.0.1:1 answered: reservations are open")

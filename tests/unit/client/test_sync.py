@@ -23,8 +23,8 @@ from postingengine import (
     new_id,
     sync,
 )
-from postingengine.sending.direct import Tried
-from postingengine.sending.stream import LATE
+from postingengine.sending.direct import IncompleteAttempt
+from postingengine.sending.stream import BATCH_TIMED_OUT
 from tests.support.client_fakes import FakePosting, serving
 
 A, B = bytes([1]) * 16, bytes([2]) * 16
@@ -86,7 +86,7 @@ def until(met: Callable[[], object]) -> None:
 
 def rows_of(client: Client) -> int:
     """Those that wait for an answer."""
-    running = client._client._running
+    running = client._client._loop_state
     return 0 if running is None else running.coalescer._rows
 
 
@@ -210,9 +210,9 @@ def test_a_signal_may_close_the_client_in_the_midst_of_a_post(
     monkeypatch.setattr(sync, "STOP_S_MAX", 600.0)
     client, told = Client(background.address, timeout_s=60), list[object]()
 
-    def post(records: list[bytes], _: float) -> Tried:
+    def post(records: list[bytes], _: float) -> IncompleteAttempt:
         client.close()  # as a handler does that runs in this thread
-        return Tried(background.address, LATE)
+        return IncompleteAttempt(background.address, BATCH_TIMED_OUT)
 
     def posting() -> None:
         try:

@@ -8,8 +8,8 @@ from datetime import UTC, datetime
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
-from engine.core.records import CALLER_TRANSFER_KINDS, RECORD, AccountFlag, Flag
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.records import CALLER_TRANSFER_KINDS, RECORD_DTYPE, AccountFlag, Flag
 from postingengine import Account, Outcome, Result, Transfer
 from postingengine import AccountFlag as ClientAccountFlag
 from postingengine import Flag as ClientFlag
@@ -27,7 +27,7 @@ def transfer(**changes: object) -> Transfer:
 
 def test_every_field_lies_where_the_engine_reads_it() -> None:
     one = Transfer(A, B, (7 << 64) + 9, 11, ClientKind.RESERVE, R, ClientFlag.FORCE, A, B, 13, 17, 19)
-    record = np.frombuffer(pack_transfer(one, (7 << 64) + 9), RECORD)[0]
+    record = np.frombuffer(pack_transfer(one, (7 << 64) + 9), RECORD_DTYPE)[0]
     assert {name: record[name].tobytes() for name in ("id", "debit", "credit", "followed", "reference")} == {
         "id": R,
         "debit": A,
@@ -35,7 +35,7 @@ def test_every_field_lies_where_the_engine_reads_it() -> None:
         "followed": A,
         "reference": B,
     }
-    numbers = {name: int(record[name]) for name in RECORD.names or () if record[name].dtype.kind == "u"}
+    numbers = {name: int(record[name]) for name in RECORD_DTYPE.names or () if record[name].dtype.kind == "u"}
     assert numbers == {
         "amount_low": 9,
         "amount_high": 7,
@@ -55,8 +55,8 @@ def test_numbers_of_kinds_flags_and_results_are_the_engine_s() -> None:
     assert {kind.name: kind.value for kind in ClientKind} == {kind.name: kind.value for kind in CALLER_TRANSFER_KINDS}
     assert {flag.name: flag.value for flag in ClientFlag} == {flag.name: flag.value for flag in Flag}
     assert {flag.name: flag.value for flag in ClientAccountFlag} == {flag.name: flag.value for flag in AccountFlag}
-    assert PACKED_RESULT.size == RESULT.itemsize
-    result = np.frombuffer(PACKED_RESULT.pack(1, 2, 3, 4, 5), RESULT)[0]
+    assert PACKED_RESULT.size == RESULT_DTYPE.itemsize
+    result = np.frombuffer(PACKED_RESULT.pack(1, 2, 3, 4, 5), RESULT_DTYPE)[0]
     assert [int(result[name]) for name in ("position", "timestamp", "outcome", "flags", "group")] == [1, 2, 3, 4, 5]
 
 
@@ -98,7 +98,7 @@ def test_a_field_of_an_account_that_does_not_fit_is_refused_by_name(field: str, 
 
 def test_a_business_date_is_exact_to_the_microsecond() -> None:
     one = transfer(effective_at=datetime(2024, 2, 29, 23, 59, 59, 999_999, UTC))
-    assert int(np.frombuffer(pack_transfer(one, 5), RECORD)[0]["effective_at"]) == 1_709_251_199_999_999_000
+    assert int(np.frombuffer(pack_transfer(one, 5), RECORD_DTYPE)[0]["effective_at"]) == 1_709_251_199_999_999_000
 
 
 def test_a_business_date_without_a_time_zone_is_refused() -> None:

@@ -3,12 +3,12 @@
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.rpc.batch import encode_varint
-from engine.rpc.responses import Answered, post_response
+from engine.rpc.responses import BatchResponse, serialize_post_response
 from postingengine.results import PACKED_RESULT
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse, StreamTransfersResponse
-from postingengine.wire import lone_result
+from postingengine.wire import decode_single_result
 
 LARGE = (1 << 64) - 1
 
@@ -19,8 +19,8 @@ def answer(number: int, response: bytes) -> bytes:
 
 
 def response_with(seen: list[tuple[int, int]], *, results: int = 1, group: int = 0, outcome: int = 1) -> bytes:
-    rows = np.array([(LARGE, LARGE - 1, outcome, 3, group)] * results, RESULT)
-    return post_response(Answered(rows, [], seen), is_packed=True)
+    rows = np.array([(LARGE, LARGE - 1, outcome, 3, group)] * results, RESULT_DTYPE)
+    return serialize_post_response(BatchResponse(rows, [], seen), is_packed=True)
 
 
 @pytest.mark.parametrize("number", [1, 127, 128, 300_000, LARGE])
@@ -30,7 +30,7 @@ def test_the_answer_to_a_lone_post_reads_the_same_by_hand(number: int, group: in
     read = StreamTransfersResponse.FromString(message)
     (seen,) = read.results.log_indexes
     fields = PACKED_RESULT.unpack(read.results.packed_results)
-    assert lone_result(message, read.batch_number) == (fields, seen.group, seen.log_index)
+    assert decode_single_result(message, read.batch_number) == (fields, seen.group, seen.log_index)
     assert fields == (LARGE, LARGE - 1, 1, 3, group)
 
 
@@ -50,10 +50,10 @@ def test_the_answer_to_a_lone_post_reads_the_same_by_hand(number: int, group: in
     ids=["two", "no index", "two indexes", "group 128", "group 2048", "no outcome", "fault", "cut short", "empty"],
 )
 def test_any_other_answer_is_left_to_the_generated_classes(response: bytes) -> None:
-    assert lone_result(answer(9, response), 9) is None
+    assert decode_single_result(answer(9, response), 9) is None
 
 
 def test_the_answer_to_another_batch_is_no_answer() -> None:
-    assert lone_result(answer(9, response_with([(0, 7)])), 9) is not None
-    assert lone_result(answer(9, response_with([(0, 7)])), 8) is None
-    assert lone_result(b"", 9) is None
+    assert decode_single_result(answer(9, response_with([(0, 7)])), 9) is not None
+    assert decode_single_result(answer(9, response_with([(0, 7)])), 8) is None
+    assert decode_single_result(b"", 9) is None

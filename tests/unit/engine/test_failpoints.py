@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.failpoints import VARIABLE, Failpoint, arm
+from engine.failpoints import FAILPOINT_VARIABLE, Failpoint, arm
 
 PASSES = """
 from engine.failpoints import Failpoint, arm, reach
@@ -21,7 +21,7 @@ print(os.environ.get("POSTING_ENGINE_FAILPOINT"))
 
 
 def run(failpoint: str | None) -> "subprocess.CompletedProcess[str]":
-    environment = {**os.environ, **({VARIABLE: failpoint} if failpoint else {})}
+    environment = {**os.environ, **({FAILPOINT_VARIABLE: failpoint} if failpoint else {})}
     return subprocess.run(
         [sys.executable, "-c", PASSES], env=environment, capture_output=True, text=True, timeout=60, check=False
     )
@@ -45,6 +45,6 @@ def test_without_one_nothing_happens() -> None:
 @pytest.mark.parametrize("asked", ["nowhere", "router-before-reply:0", "router-before-reply:x", ":1"])
 def test_another_name_or_count_ends_the_process_with_the_names_there_are(asked: str) -> None:
     with pytest.raises(EngineStopped) as stopped:
-        arm({VARIABLE: asked})
+        arm({FAILPOINT_VARIABLE: asked})
     assert stopped.value.code == ExitCode.CONFIG_INVALID
     assert Failpoint.ROUTER_BEFORE_REPLY in str(stopped.value)

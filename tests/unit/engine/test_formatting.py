@@ -6,8 +6,8 @@ import logging
 import pytest
 
 from apps.common.output import print_json
-from apps.statements.spreadsheet import COLUMNS, as_cell, statement_csv
-from engine.formatting import plain_json
+from apps.statements.spreadsheet import COLUMNS, escape_cell, render_entries_csv
+from engine.formatting import escape_json_for_terminal
 from engine.rpc.process.logs import JsonFormatter
 from postingengine.v1.statement_pb2 import Entry, EntrySide
 from postingengine.v1.types_pb2 import Int128, Ledger, Uint128
@@ -22,7 +22,7 @@ def test_json_means_the_same_and_commands_no_terminal(capsys: pytest.CaptureFixt
     assert json.loads(printed) == {"description": TURNS}
     assert all(one.isprintable() or one == "\n" for one in printed)
     assert "Käse 🧀" in printed
-    assert plain_json('{"a": "b"}') == '{"a": "b"}'
+    assert escape_json_for_terminal('{"a": "b"}') == '{"a": "b"}'
 
 
 def test_a_log_line_is_one_line_that_turns_nothing() -> None:
@@ -35,7 +35,7 @@ def test_a_log_line_is_one_line_that_turns_nothing() -> None:
 
 @pytest.mark.parametrize("text", ["=1+2", "+1", "-1", "@SUM(A1)", " =1", "＝1"])
 def test_a_spreadsheet_calculates_nothing_that_users_wrote(text: str) -> None:
-    assert as_cell(text) == f"'{text}"
+    assert escape_cell(text) == f"'{text}"
 
 
 def test_a_statement_as_csv_has_units_and_keeps_a_line_a_line() -> None:
@@ -49,7 +49,7 @@ def test_a_statement_as_csv_has_units_and_keeps_a_line_a_line() -> None:
         description='Rent, "December"' + TURNS,
         timestamp=1,
     )
-    head, line, end = statement_csv([entry], Ledger(ledger=1, code="EUR", scale=2)).split("\r\n")
+    head, line, end = render_entries_csv([entry], Ledger(ledger=1, code="EUR", scale=2)).split("\r\n")
     assert (head, end) == (",".join(COLUMNS), "")
     assert line.split(",")[1:5] == ["12.50", "", "-0.05", "EUR"]
     assert '"\'=HYPERLINK(""elsewhere"",""y"")"' in line
@@ -58,4 +58,4 @@ def test_a_statement_as_csv_has_units_and_keeps_a_line_a_line() -> None:
 
 @pytest.mark.parametrize("name", ["山田\u3000花子", "علی\u200cرضا", "ශ්\u200dරී", "Jean\xa0Luc"])
 def test_a_name_keeps_its_spelling(name: str) -> None:
-    assert as_cell(name) == name
+    assert escape_cell(name) == name

@@ -5,7 +5,7 @@ import threading
 
 import pytest
 
-from engine.threads import pool, step_aside, step_back
+from engine.threads import create_thread_pool, deprioritize_process, restore_process_priority
 
 
 @pytest.mark.skipif(not hasattr(os, "SCHED_BATCH"), reason="only Linux has it")
@@ -14,7 +14,7 @@ def test_all_threads_step_aside_and_back() -> None:
     thread = threading.Thread(target=ends.wait)
     thread.start()
     try:
-        for change, policy in ((step_aside, os.SCHED_BATCH), (step_back, os.SCHED_OTHER)):
+        for change, policy in ((deprioritize_process, os.SCHED_BATCH), (restore_process_priority, os.SCHED_OTHER)):
             change()
             assert {os.sched_getscheduler(one) for one in (0, thread.native_id or 0)} == {policy}
     finally:
@@ -23,7 +23,7 @@ def test_all_threads_step_aside_and_back() -> None:
 
 
 def test_what_nobody_waits_for_gives_way_also_once_its_process_has_stepped_back() -> None:
-    with pool("save", gives_way=True) as saving:
+    with create_thread_pool("save", gives_way=True) as saving:
         assert saving.submit(os.sched_getscheduler, 0).result() == os.SCHED_BATCH
-        step_back()
+        restore_process_priority()
         assert saving.submit(os.sched_getscheduler, 0).result() == os.SCHED_BATCH

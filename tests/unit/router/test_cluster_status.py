@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 import grpc
 import pytest
 
-from apps.common.direct_nodes import Nodes
+from apps.common.direct_nodes import DirectNodeClient
 from engine.core.outcomes import Outcome
 from engine.rpc import faults
 from engine.rpc.faults import CallFailed, Reason
@@ -19,10 +19,10 @@ from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesRespons
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, GetTransfersResponse, TransferAnswer
 from postingengine.v1.transfer_pb2 import ChainState, StoredTransfer, TransferFlag, TransferKind
 from postingengine.v1.types_pb2 import Uint128
-from router.cluster_status import Survey
-from router.fan_out import Caller
-from router.replicas import Placed, Replicas, now_s
-from router.settings import LoggedSettings
+from router.cluster_status import ClusterStatusReader
+from router.fan_out import CallerContext
+from router.replicas import PlacementSummary, ReplicaStatusCache, now_s
+from router.settings import ClusterSettingsHandlers
 from tests.equality.cluster import Layout, config_of
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import virtually
@@ -44,8 +44,8 @@ class Group:
         self.outcomes: dict[bytes, int] = {}
         self.linked: set[bytes] = set()
 
-    def patience_s(self, _: str, least_s: float) -> float:
-        return least_s
+    def probe_timeout_s(self, _: str, minimum_s: float) -> float:
+        return minimum_s
 
     async def describe(self, address: str, timeout_s: float) -> messages.DescribeClusterResponse:
         role = self.roles[self.addresses.index(address)]
@@ -63,7 +63,7 @@ class Group:
         left_s = deadline_s - asyncio.get_running_loop().time()
         if self.answer_s > left_s or "l" not in self.roles:
             await asyncio.sleep(left_s)
-            raise CallFailed(faults.fate_unknown("no answer"))
+            raise CallFailed(faults.outcome_unknown("no answer"))
         await asyncio.sleep(self.answer_s)
         return self._answers()[rpc](request)
 
@@ -87,12 +87,14 @@ class Group:
         return GetTransfersResponse(transfers=answers).SerializeToString()
 
 
-def surveyed(ask: Callable[[Survey, Caller], Coroutine[Any, Any, T]], *groups: Group) -> tuple[T, float]:
+def surveyed(
+    ask: Callable[[ClusterStatusReader, CallerContext], Coroutine[Any, Any, T]], *groups: Group
+) -> tuple[T, float]:
     """Ask in virtual time: the answer, and how long it took, seconds."""
 
     async def work() -> tuple[T, float]:
-        survey = Survey({one.group: one for one in groups}, Replicas())  # type: ignore[misc]
-        answer = await ask(survey, Caller(DEADLINE_S))
+        survey = ClusterStatusReader({one.group: one for one in groups}, ReplicaStatusCache())  # type: ignore[misc]
+        answer = await ask(survey, CallerContext(DEADLINE_S))
         return answer, asyncio.get_running_loop().time()
 
     return virtually(work())
@@ -102,7 +104,9 @@ def chain(name: bytes, decider: int, *legs: messages.OpenLeg) -> messages.OpenCh
     return messages.OpenChain(id=name, decider=decider, legs=legs or [messages.OpenLeg(id=name)])
 
 
-def audit(*, partial: bool = True) -> Callable[[Survey, Caller], Coroutine[Any, Any, messages.AuditResponse]]:
+def audit(
+    *, partial: bool = True
+) -> Callable[[ClusterStatusReader, CallerContext], Coroutine[Any, Any, messages.AuditResponse]]:
     return lambda survey, caller: survey.audit(messages.AuditRequest(return_partial_success=partial), caller)
 
 
@@ -147,10 +151,12 @@ def test_a_slow_leader_is_not_taken_for_none_because_its_followers_are_quick() -
 
 
 def test_a_change_is_left_to_a_slow_group_where_no_other_one_is_quicker() -> None:
-    async def ask(survey: Survey, caller: Caller) -> messages.CloseDayResponse:
+    async def ask(survey: ClusterStatusReader, caller: CallerContext) -> messages.CloseDayResponse:
         config: Any = SimpleNamespace(groups=())
-        settings = LoggedSettings(survey, config, lambda: Placed(1, frozenset({0})))
-        return await settings.ask_any("CloseDay", messages.CloseDayResponse, messages.CloseDayRequest(), caller)
+        settings = ClusterSettingsHandlers(survey, config, lambda: PlacementSummary(1, frozenset({0})))
+        return await settings.send_to_one_group(
+            "CloseDay", messages.CloseDayResponse, messages.CloseDayRequest(), caller
+        )
 
     assert surveyed(ask, SlowLeader(0, "l", 1.4))[0] == messages.CloseDayResponse()
 
@@ -167,7 +173,7 @@ def test_a_day_is_missing_for_the_silent_group_not_for_the_one_that_waits_for_it
         async def call(self, method: str, request: bytes, deadline_s: float, metadata: object) -> bytes:
             raise CallFailed(faults.deadline_passed("group 2 has not said how it ended")._replace(group=2))
 
-    async def ask(survey: Survey, caller: Caller) -> str:
+    async def ask(survey: ClusterStatusReader, caller: CallerContext) -> str:
         with pytest.raises(CallFailed) as failed:
             await survey.report_day(ReportDayRequest(), caller)
         return failed.value.fault.message
@@ -187,22 +193,22 @@ def test_without_a_router_too_a_day_has_its_lines_where_they_were_before_a_group
         async def close(self) -> None:
             """Nothing is open."""
 
-    monkeypatch.setattr(Nodes, "_client_of", lambda _, section: WithLine(section.group))
-    with Nodes(config_of(Layout(1, grows=(0,))), DEADLINE_S) as nodes:
-        told = nodes.ask("ReportDay", ReportDayRequest())
+    monkeypatch.setattr(DirectNodeClient, "_build_group_client", lambda _, section: WithLine(section.group))
+    with DirectNodeClient(config_of(Layout(1, grows=(0,))), DEADLINE_S) as nodes:
+        told = nodes.call("ReportDay", ReportDayRequest())
     assert [[line.debits.low for line in day.lines] for day in told.groups] == [[10], []]
 
 
 def test_a_silent_group_is_not_said_to_have_a_leader_however_short_the_time() -> None:
-    async def ask(survey: Survey, _: Caller) -> messages.AuditResponse:
-        return await survey.audit(messages.AuditRequest(return_partial_success=True), Caller(0.05))
+    async def ask(survey: ClusterStatusReader, _: CallerContext) -> messages.AuditResponse:
+        return await survey.audit(messages.AuditRequest(return_partial_success=True), CallerContext(0.05))
 
     (missing,) = surveyed(ask, Group(1, "-"))[0].unreachable
     assert "does not answer" in missing.fault.message
 
 
 def test_a_group_has_the_time_of_an_election() -> None:
-    async def ask(survey: Survey, caller: Caller) -> messages.AuditResponse:
+    async def ask(survey: ClusterStatusReader, caller: CallerContext) -> messages.AuditResponse:
         asyncio.get_running_loop().call_later(2.0, setattr, group, "roles", "-lf")
         return await survey.audit(messages.AuditRequest(return_partial_success=True), caller)
 
@@ -225,8 +231,8 @@ def test_who_allows_more_than_the_usual_time_waits_for_a_restart(deadline_s: flo
                 raise failed(grpc.StatusCode.UNAVAILABLE, "connection refused")
             return await super().describe(address, timeout_s)
 
-    async def ask(survey: Survey, _: Caller) -> ReportDayResponse:
-        return await survey.report_day(ReportDayRequest(), Caller(deadline_s))
+    async def ask(survey: ClusterStatusReader, _: CallerContext) -> ReportDayResponse:
+        return await survey.report_day(ReportDayRequest(), CallerContext(deadline_s))
 
     with nullcontext() if is_told else pytest.raises(CallFailed, match="start the replicas that are down"):
         surveyed(ask, Restarts(0, answer_s=11.0))
@@ -239,7 +245,7 @@ def test_a_minority_elects_nobody() -> None:
 
 
 def test_what_one_question_found_silent_the_next_need_not_wait_for() -> None:
-    async def ask(survey: Survey, caller: Caller) -> list[int]:
+    async def ask(survey: ClusterStatusReader, caller: CallerContext) -> list[int]:
         described = await survey.describe(messages.DescribeClusterRequest(), caller)
         listed = await survey.list_open(messages.ListOpenRequest(groups=[1], return_partial_success=True), caller)
         return [one.group for answer in (described, listed) for one in answer.unreachable]
@@ -250,7 +256,7 @@ def test_what_one_question_found_silent_the_next_need_not_wait_for() -> None:
 
 
 def test_a_list_goes_on_behind_a_dead_group_only_if_a_part_will_do() -> None:
-    async def pages(survey: Survey, caller: Caller) -> list[tuple[int, int]]:
+    async def pages(survey: ClusterStatusReader, caller: CallerContext) -> list[tuple[int, int]]:
         found, token = [], ""
         while True:
             request = messages.ListOpenRequest(page_token=token, return_partial_success=True)
@@ -263,7 +269,7 @@ def test_a_list_goes_on_behind_a_dead_group_only_if_a_part_will_do() -> None:
     living.chains = [chain(b"c", 1)]
     assert surveyed(pages, Group(0, "-"), living)[0] == [(0, 1), (1, 0)]
 
-    async def whole(survey: Survey, caller: Caller) -> str:
+    async def whole(survey: ClusterStatusReader, caller: CallerContext) -> str:
         with pytest.raises(CallFailed) as failed:
             await survey.list_open(messages.ListOpenRequest(), caller)
         return failed.value.fault.reason
@@ -278,7 +284,7 @@ def test_a_cross_group_transfer_is_listed_with_what_its_decider_says() -> None:
     refused = Outcome.INSUFFICIENT_FUNDS
     decider.outcomes = {b"p": Outcome.POSTED, b"r": refused, b"s": Outcome.SECURED}
 
-    async def ask(survey: Survey, caller: Caller) -> list[ChainState.ValueType]:
+    async def ask(survey: ClusterStatusReader, caller: CallerContext) -> list[ChainState.ValueType]:
         page = await survey.list_open(messages.ListOpenRequest(groups=[0], return_partial_success=True), caller)
         return [one.state for one in page.chains]
 
@@ -306,7 +312,7 @@ def test_how_much_a_commit_of_all_moved_its_decider_says() -> None:
     decider.outcomes = {b"c": Outcome.POSTED, b"d": Outcome.POSTED}
     decider.linked = {b"c"}
 
-    async def ask(survey: Survey, caller: Caller) -> list[Uint128]:
+    async def ask(survey: ClusterStatusReader, caller: CallerContext) -> list[Uint128]:
         page = await survey.list_open(messages.ListOpenRequest(groups=[0], return_partial_success=True), caller)
         return [leg.amount for one in page.chains for leg in one.legs]
 
@@ -314,7 +320,7 @@ def test_how_much_a_commit_of_all_moved_its_decider_says() -> None:
 
 
 def test_a_cluster_of_which_nobody_was_ever_heard_is_not_described() -> None:
-    async def ask(survey: Survey, caller: Caller) -> messages.DescribeClusterResponse:
+    async def ask(survey: ClusterStatusReader, caller: CallerContext) -> messages.DescribeClusterResponse:
         return await survey.describe(messages.DescribeClusterRequest(return_partial_success=True), caller)
 
     with pytest.raises(CallFailed, match="no replica of any group"):
@@ -350,10 +356,10 @@ def summed(is_late: bool) -> tuple[str, str]:
     """Sum up from the first page on: its token, or why there is none, and that of the next one."""
 
     async def work() -> tuple[str, str]:
-        replicas, other = Replicas(), Group(1)
+        replicas, other = ReplicaStatusCache(), Group(1)
         adding = Adding(other, is_late=is_late)
-        survey, caller = Survey({0: adding, 1: other}, replicas), Caller(DEADLINE_S)  # type: ignore[dict-item]
-        other.learn = lambda: replicas.ask(adding, "a0:1", 1.0)  # type: ignore[attr-defined, arg-type]
+        survey, caller = ClusterStatusReader({0: adding, 1: other}, replicas), CallerContext(DEADLINE_S)  # type: ignore[dict-item]
+        other.learn = lambda: replicas.fetch_description(adding, "a0:1", 1.0)  # type: ignore[attr-defined, arg-type]
         other._answers = lambda: {"SumEntries": lambda _: b""}  # type: ignore[method-assign]
         await other.learn()  # type: ignore[attr-defined]
         try:

@@ -12,10 +12,10 @@ import pytest
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
 from engine.core.roles import Roles, decode_roles, encode_roles
 from engine.core.settings import Ledger
-from engine.rpc.group_client import Silence
+from engine.rpc.group_client import ResponsivenessTracker
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, SlotRange
-from router.directory import Directory
-from router.merge_responses import Answered, joined_description
+from router.directory import ClusterDirectory
+from router.merge_responses import ReplicaStatus, merge_descriptions
 from tests.simulation.virtual_loop import virtually
 
 CONFIG = ClusterConfig(
@@ -43,7 +43,7 @@ class Replicas:
 
     def __init__(self, group: int, answers: Answers) -> None:
         self.addresses = tuple(one for one in answers if one[1] == str(group))
-        self._answers, self.silence = answers, Silence(group)
+        self._answers, self.responsiveness = answers, ResponsivenessTracker(group)
 
     async def describe(self, address: str, timeout_s: float) -> DescribeClusterResponse:
         after_s, epoch = self._answers[address]
@@ -57,10 +57,10 @@ class Replicas:
 
 
 @pytest.fixture
-def in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[Directory, float]]:
-    def run(answers: Answers, *more: Answers) -> tuple[Directory, float]:
-        async def work() -> tuple[Directory, float]:
-            directory, loop = Directory(CONFIG), asyncio.get_running_loop()
+def in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[ClusterDirectory, float]]:
+    def run(answers: Answers, *more: Answers) -> tuple[ClusterDirectory, float]:
+        async def work() -> tuple[ClusterDirectory, float]:
+            directory, loop = ClusterDirectory(CONFIG), asyncio.get_running_loop()
             for each in (answers, *more):
                 directory.clients = {group: Replicas(group, each) for group in range(2)}  # type: ignore[misc]
                 began_s = loop.time()
@@ -68,7 +68,7 @@ def in_virtual_time(monkeypatch: pytest.MonkeyPatch) -> Callable[..., tuple[Dire
             return directory, loop.time() - began_s
 
         made: Callable[[Any, Any], Any] = lambda config, section, _=None: None  # noqa: E731
-        monkeypatch.setattr("router.directory.client_of", made)
+        monkeypatch.setattr("router.directory.create_group_client", made)
         return virtually(work())
 
     return run
@@ -78,32 +78,38 @@ def both(a: tuple[float, int | None], b: tuple[float, int | None], c: tuple[floa
     return {f"{name}{group}": one for group in range(2) for name, one in zip("abc", (a, b, c), strict=True)}
 
 
-def test_replicas_that_are_gone_keep_nobody_waiting(in_virtual_time: Callable[..., tuple[Directory, float]]) -> None:
+def test_replicas_that_are_gone_keep_nobody_waiting(
+    in_virtual_time: Callable[..., tuple[ClusterDirectory, float]],
+) -> None:
     directory, took_s = in_virtual_time(both(GONE, GONE, (0.01, 3)))
     assert (directory.placement.epoch, took_s) == (3, 0.01)
-    assert directory.answered.is_set()
+    assert directory.loaded.is_set()
 
 
 def test_the_newest_placement_counts_not_the_first_answer(
-    in_virtual_time: Callable[..., tuple[Directory, float]],
+    in_virtual_time: Callable[..., tuple[ClusterDirectory, float]],
 ) -> None:
     directory, took_s = in_virtual_time(both((0, 3), (0, 3), (0, 3)), both((0.01, 3), (0.02, 2), (0.03, 4)))
     assert (directory.placement.epoch, round(took_s, 3)) == (4, 0.03)
 
 
-def test_who_has_no_settings_yet_has_nothing_to_say(in_virtual_time: Callable[..., tuple[Directory, float]]) -> None:
+def test_who_has_no_settings_yet_has_nothing_to_say(
+    in_virtual_time: Callable[..., tuple[ClusterDirectory, float]],
+) -> None:
     directory, _ = in_virtual_time(both((0.01, None), (0.02, 5), (0.01, None)))
     assert directory.placement.epoch == 5
     directory, _ = in_virtual_time(both((0.01, None), (0.02, None), (0.01, None)))
-    assert not directory.answered.is_set()
+    assert not directory.loaded.is_set()
 
 
-def test_old_news_change_nothing(in_virtual_time: Callable[..., tuple[Directory, float]]) -> None:
+def test_old_news_change_nothing(in_virtual_time: Callable[..., tuple[ClusterDirectory, float]]) -> None:
     directory, _ = in_virtual_time(both((0, 7), (0, 7), (0, 7)), both((0, 6), (0, 5), (0, 7)))
     assert directory.placement.epoch == 7
 
 
-def test_one_group_with_a_newer_placement_is_enough(in_virtual_time: Callable[..., tuple[Directory, float]]) -> None:
+def test_one_group_with_a_newer_placement_is_enough(
+    in_virtual_time: Callable[..., tuple[ClusterDirectory, float]],
+) -> None:
     away = {"a0": (0.01, 4), "b0": GONE, "c0": GONE, "a1": (0.9, 3), "b1": GONE, "c1": GONE}
     directory, took_s = in_virtual_time(both((0, 3), (0, 3), (0, 3)), away)
     assert (directory.placement.epoch, round(took_s, 3)) == (4, 0.01)
@@ -114,8 +120,8 @@ def test_roles_of_a_later_release_keep_no_router_from_the_placement() -> None:
     with pytest.raises(msgspec.ValidationError):
         decode_roles(later)
 
-    async def work() -> Directory:
-        directory = Directory(CONFIG, client_to=lambda *_: None)  # type: ignore[arg-type, return-value]
+    async def work() -> ClusterDirectory:
+        directory = ClusterDirectory(CONFIG, client_to=lambda *_: None)  # type: ignore[arg-type, return-value]
         for roles, epoch in ((encode_roles(Roles(3)), 2), (later, 3)):
             answer = DescribeClusterResponse(cluster_id="0" * 32, placement_epoch=epoch, roles=roles)
             answer.groups.add(group=0).slots.add(first=0, last=4095)
@@ -125,12 +131,12 @@ def test_roles_of_a_later_release_keep_no_router_from_the_placement() -> None:
     directory = virtually(work())
     assert directory.placement.epoch == 3 and directory.roles == Roles(3)
     said = DescribeClusterResponse(cluster_id="0" * 32, roles=later)
-    assert joined_description([Answered(0, "a0:1", said)]).cluster_id == "0" * 32
+    assert merge_descriptions([ReplicaStatus(0, "a0:1", said)]).cluster_id == "0" * 32
 
 
 def test_a_router_asks_on_whatever_a_node_says(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> int:
-        directory, asked = Directory(CONFIG, client_to=lambda *_: None), list[int]()  # type: ignore[arg-type, return-value]
+        directory, asked = ClusterDirectory(CONFIG, client_to=lambda *_: None), list[int]()  # type: ignore[arg-type, return-value]
 
         async def refresh() -> None:
             asked.append(1)
@@ -138,7 +144,7 @@ def test_a_router_asks_on_whatever_a_node_says(monkeypatch: pytest.MonkeyPatch) 
 
         monkeypatch.setattr(directory, "refresh", refresh)
         with suppress(TimeoutError):
-            await asyncio.wait_for(directory.keep_fresh(), 1.0)
+            await asyncio.wait_for(directory.refresh_periodically(), 1.0)
         return len(asked)
 
     assert virtually(work()) > 2

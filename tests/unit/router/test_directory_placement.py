@@ -4,7 +4,7 @@ import os
 
 import pytest
 
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.settings import Settings, SlotRange
 from router.directory import Placement
 
@@ -18,8 +18,8 @@ def placement(*slots: SlotRange) -> Placement:
 def test_accounts_go_to_the_group_that_owns_their_slot() -> None:
     two = placement(SlotRange(0, 0, 1023), SlotRange(1, 1024, 4095))
     ids = [os.urandom(16) for _ in range(200)]
-    assert two.groups_of_ids(ids).tolist() == [int(slot_of(one, SEED) >= 1024) for one in ids]
-    assert (two.epoch, two.groups, two.single) == (3, [0, 1], None)
+    assert two.groups_of_ids(ids).tolist() == [int(compute_account_slot(one, SEED) >= 1024) for one in ids]
+    assert (two.epoch, two.groups, two.single_group) == (3, [0, 1], None)
 
 
 def test_an_id_of_another_length_goes_to_the_first_group_which_refuses_it() -> None:
@@ -32,7 +32,7 @@ def test_no_ids_have_no_groups() -> None:
 
 
 def test_one_group_needs_no_placing() -> None:
-    assert placement(SlotRange(2, 0, 4095)).single == 2
+    assert placement(SlotRange(2, 0, 4095)).single_group == 2
 
 
 def test_every_slot_must_have_a_group() -> None:

@@ -16,16 +16,16 @@ from engine.rpc.faults import (
     Reason,
     abort,
     deadline_passed,
-    fate_unknown,
-    fault_of,
+    fault_from_status,
+    fault_to_status,
+    outcome_unknown,
     overloaded,
-    status_of,
     unavailable,
 )
 from engine.rpc.group_client import GroupClient
 from postingengine.v1.fault_pb2 import ItemFault
 from postingengine.v1.posting_service_pb2 import PostTransfersResponse
-from router.local_posts import post_until_closed
+from router.local_posts import post_with_retries
 
 SERVICE = "postingengine.v1.PostingService"
 PATIENCE_S = 20.0
@@ -58,11 +58,11 @@ async def test_items_that_a_follower_could_not_post_are_sent_to_the_leader(names
         async def follow(_: bytes, __: object) -> bytes:
             nonlocal asked
             asked += 1
-            return PostTransfersResponse(faults=[ItemFault(index=0, status=status_of(fault))]).SerializeToString()
+            return PostTransfersResponse(faults=[ItemFault(index=0, status=fault_to_status(fault))]).SerializeToString()
 
         async with node(follow) as follower:
             client = GroupClient(0, [follower, leader])
-            answer = await post_until_closed(client, b"", time.monotonic() + PATIENCE_S, ())
+            answer = await post_with_retries(client, b"", time.monotonic() + PATIENCE_S, ())
             await client.close()
     assert PostTransfersResponse.FromString(answer.data) == answer.message
     assert answer.message.packed_results == b"led"
@@ -71,7 +71,7 @@ async def test_items_that_a_follower_could_not_post_are_sent_to_the_leader(names
 
 def told(*items: tuple[int, Fault]) -> bytes:
     return PostTransfersResponse(
-        faults=[ItemFault(index=item, status=status_of(fault)) for item, fault in items]
+        faults=[ItemFault(index=item, status=fault_to_status(fault)) for item, fault in items]
     ).SerializeToString()
 
 
@@ -90,16 +90,16 @@ async def closed_after(answers: list[bytes | Fault | None], within_s: float = PA
     async with node(post) as one:
         client = GroupClient(0, [one])
         try:
-            closed = await post_until_closed(client, b"", time.monotonic() + within_s, ())
+            closed = await post_with_retries(client, b"", time.monotonic() + within_s, ())
         finally:
             await client.close()
     assert PostTransfersResponse.FromString(closed.data) == closed.message
     assert not answers
-    found = {one.index: fault_of(one.status) for one in closed.message.faults}
+    found = {one.index: fault_from_status(one.status) for one in closed.message.faults}
     return {item: fault.logged for item, fault in found.items() if fault is not None}
 
 
-OPEN = fate_unknown("it is on its way")
+OPEN = outcome_unknown("it is on its way")
 NOT_LED = unavailable(Reason.NOT_LEADER, "ask the leader")
 
 

@@ -16,9 +16,9 @@ from postingengine.v1.admin_service_pb2 import (
     TransferLeadershipRequest,
 )
 from postingengine.v1.types_pb2 import Ledger
-from router.administration import Administration
-from router.merge_responses import Answered, joined_description
-from router.replicas import Heard, Replicas
+from router.administration import AdminHandlers
+from router.merge_responses import ReplicaStatus, merge_descriptions
+from router.replicas import ReplicaReport, ReplicaStatusCache
 from tests.simulation.virtual_loop import virtually
 
 LEADER, FOLLOWER = ReplicaRole.REPLICA_ROLE_LEADER, ReplicaRole.REPLICA_ROLE_FOLLOWER
@@ -35,10 +35,10 @@ def replica(name: str, **fields: object) -> ReplicaDescription:
     return ReplicaDescription(replica=name, address=f"{name}:1", metrics_address=f"{name}:2", **fields)  # type: ignore[arg-type]
 
 
-def joined(*answers: Answered, at_s: float = 0.0) -> DescribeClusterResponse:
+def joined(*answers: ReplicaStatus, at_s: float = 0.0) -> DescribeClusterResponse:
     async def join() -> DescribeClusterResponse:
         await asyncio.sleep(at_s)
-        return joined_description(answers)
+        return merge_descriptions(answers)
 
     return virtually(join())
 
@@ -46,7 +46,7 @@ def joined(*answers: Answered, at_s: float = 0.0) -> DescribeClusterResponse:
 def test_a_replica_that_does_not_answer_is_named_by_its_peers() -> None:
     other = said(0, replica("z", role=LEADER))
     peers = said(1, replica("a", term=3, role=LEADER), replica("b", term=3))
-    described = joined(Answered(0, "z:1", other), Answered(1, "a:1", peers), Answered(1, "b:1", None))
+    described = joined(ReplicaStatus(0, "z:1", other), ReplicaStatus(1, "a:1", peers), ReplicaStatus(1, "b:1", None))
     replicas = described.groups[1].replicas
     assert [(one.replica, one.metrics_address, one.term) for one in replicas] == [("a", "a:2", 3), ("b", "b:2", 0)]
     assert "b:1 gave no answer" in replicas[1].fault.message
@@ -57,13 +57,13 @@ def test_a_replica_that_does_not_answer_is_named_by_its_peers() -> None:
 def test_a_replica_that_is_cut_off_from_its_peers_lags_by_what_its_leader_has_committed() -> None:
     leader = said(0, replica("a", role=LEADER, version="1", commit_index=90, applied_index=90))
     cut_off = said(0, replica("b", role=FOLLOWER, version="1", commit_index=30, applied_index=30))
-    described = joined(Answered(0, "a:1", leader), Answered(0, "b:1", cut_off))
+    described = joined(ReplicaStatus(0, "a:1", leader), ReplicaStatus(0, "b:1", cut_off))
     assert [one.lag_records for one in described.groups[0].replicas] == [0, 60]
 
 
 def test_a_silent_replica_that_only_its_own_file_names_is_none_of_the_group() -> None:
-    own = Heard(0.0, said(0, replica("a"), replica("d")))
-    described = joined(Answered(0, "a:1", said(0, replica("a", role=LEADER))), Answered(0, "d:1", None, own))
+    own = ReplicaReport(0.0, said(0, replica("a"), replica("d")))
+    described = joined(ReplicaStatus(0, "a:1", said(0, replica("a", role=LEADER))), ReplicaStatus(0, "d:1", None, own))
     assert [one.replica for one in described.groups[0].replicas] == ["a", ""]
 
 
@@ -85,7 +85,9 @@ def test_a_silent_replica_that_only_its_own_file_names_is_none_of_the_group() ->
 )
 def test_only_voters_with_their_data_count_for_an_election(voters: str, records: tuple[int | None], why: str) -> None:
     answers = [
-        Answered(0, f"{name}:1", None if last is None else said(0, replica(name, voters=voters, last_log_index=last)))
+        ReplicaStatus(
+            0, f"{name}:1", None if last is None else said(0, replica(name, voters=voters, last_log_index=last))
+        )
         for name, last in zip("abc", records, strict=True)
     ]
     assert why in joined(*answers).unreachable[0].fault.message
@@ -94,8 +96,8 @@ def test_only_voters_with_their_data_count_for_an_election(voters: str, records:
 def test_a_silent_group_is_named_with_its_last_figures_and_their_age() -> None:
     other = said(0, replica("z", role=LEADER), accounts=5)
     before = said(1, replica("a", role=LEADER, applied_index=15), accounts=3, open_reservations=2)
-    heard = Heard(2.0, before)
-    described = joined(Answered(0, "z:1", other), Answered(1, "a:1", None, heard), at_s=14.0)
+    heard = ReplicaReport(2.0, before)
+    described = joined(ReplicaStatus(0, "z:1", other), ReplicaStatus(1, "a:1", None, heard), at_s=14.0)
     (missing,) = described.unreachable
     assert (missing.group, missing.last_heard_ms, missing.last_applied_index) == (1, 12_000, 15)
     assert (missing.last_accounts, missing.last_open_reservations) == (3, 2)
@@ -109,16 +111,18 @@ def test_a_group_lacks_a_ledger_only_once_it_has_some() -> None:
     euro, dollar = Ledger(ledger=1, code="EUR", scale=2), Ledger(ledger=2, code="USD", scale=2)
     whole, young = said(0, replica("z", role=LEADER)), said(1, replica("a", role=LEADER))
     whole.ledgers.extend((euro, dollar))
-    assert not joined(Answered(0, "z:1", whole), Answered(1, "a:1", young)).differences, "it is only starting"
+    assert not joined(ReplicaStatus(0, "z:1", whole), ReplicaStatus(1, "a:1", young)).differences, "it is only starting"
     young.ledgers.append(euro)
-    (lacking,) = joined(Answered(0, "z:1", whole), Answered(1, "a:1", young)).differences
+    (lacking,) = joined(ReplicaStatus(0, "z:1", whole), ReplicaStatus(1, "a:1", young)).differences
     assert lacking.startswith("group 1 lacks ledger 2 (USD)")
     young.groups[1].replicas[0].copying = "copies group 0"
-    assert not joined(Answered(0, "z:1", whole), Answered(1, "a:1", young)).differences, "it comes with the copy"
+    assert not joined(ReplicaStatus(0, "z:1", whole), ReplicaStatus(1, "a:1", young)).differences, (
+        "it comes with the copy"
+    )
 
 
 def test_a_group_that_was_never_heard_has_no_figures_not_zeros() -> None:
-    described = joined(Answered(0, "z:1", said(0, replica("z", role=LEADER))), Answered(1, "a:1", None))
+    described = joined(ReplicaStatus(0, "z:1", said(0, replica("z", role=LEADER))), ReplicaStatus(1, "a:1", None))
     (missing,) = described.unreachable
     assert not missing.HasField("last_heard_ms")
 
@@ -131,11 +135,11 @@ def test_a_group_that_was_never_heard_has_no_figures_not_zeros() -> None:
     ],
 )
 def test_a_group_without_a_leader_has_the_figures_of_who_has_applied_most(alive: int, why: str) -> None:
-    def own(name: str, applied: int) -> Answered:
+    def own(name: str, applied: int) -> ReplicaStatus:
         words = said(0, replica(name, role=FOLLOWER, applied_index=applied), accounts=applied)
-        return Answered(0, f"{name}:1", words, Heard(0.0, words))
+        return ReplicaStatus(0, f"{name}:1", words, ReplicaReport(0.0, words))
 
-    dead = [Answered(0, f"{name}:1", None) for name in "bc"[alive - 1 :]]
+    dead = [ReplicaStatus(0, f"{name}:1", None) for name in "bc"[alive - 1 :]]
     described = joined(own("a", 7), *[own("b", 9)][: alive - 1], *dead)
     (missing,) = described.unreachable
     assert why in missing.fault.message
@@ -144,9 +148,11 @@ def test_a_group_without_a_leader_has_the_figures_of_who_has_applied_most(alive:
 
 async def test_a_group_that_the_cluster_has_not_is_the_callers_mistake() -> None:
     placement = SimpleNamespace(groups=[0, 1])
-    directory = SimpleNamespace(clients={0: None, 1: None}, placement=placement, replicas=Replicas(), source_of=None)
+    directory = SimpleNamespace(
+        clients={0: None, 1: None}, placement=placement, replicas=ReplicaStatusCache(), source_group=None
+    )
     asked = TransferLeadershipRequest(group=7).SerializeToString()
     with pytest.raises(CallFailed, match="no group 7: the cluster's groups are 0, 1") as caught:
-        await Administration(directory, LimitsConfig()).transfer_leadership(asked, None)  # type: ignore[arg-type]
+        await AdminHandlers(directory, LimitsConfig()).transfer_leadership(asked, None)  # type: ignore[arg-type]
     told = caught.value.fault
     assert (told.code, told.reason, told.field) == (faults.INVALID_ARGUMENT, Reason.GROUP_UNKNOWN, "group")

@@ -10,19 +10,19 @@ import numpy as np
 import pytest
 
 from engine.config import LimitsConfig
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome
 from engine.core.settings import Settings, SlotRange
-from engine.rpc.faults import CallFailed, Reason, fault_of, stale_placement, unavailable
-from engine.rpc.group_client import EPOCH_KEY, Answer
+from engine.rpc.faults import CallFailed, Reason, fault_from_status, stale_placement, unavailable
+from engine.rpc.group_client import EPOCH_KEY, LeaderResponse
 from engine.rpc.streams import NumberedBatch, PostBatch
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
 from postingengine.v1.types_pb2 import GroupLogIndex
 from router.cross_group.network import BackgroundCommits
 from router.cross_group.step_sender import StepSenders
 from router.directory import Placement
-from router.posting import MOVING, Posting
-from router.split.buckets import Buckets
+from router.posting import ACCOUNTS_MOVING, PostHandlers
+from router.split.buckets import BucketManager
 from tests.support.fake_network import HASH_SEED, names_in
 from tests.support.protocol_rows import row
 
@@ -43,13 +43,13 @@ class Client:
         self.sent: list[int] = []
         self.left_s: list[float] = []
         """Of each request: how long its answer was waited for."""
-        self.is_free, self.is_silent = asyncio.Event(), False
+        self.is_free, self.is_unresponsive = asyncio.Event(), False
         self.is_free.set()
 
-    def answers_soon(self) -> nullcontext[None]:
+    def expect_prompt_response(self) -> nullcontext[None]:
         return nullcontext()
 
-    async def ask(self, _: str, request: bytes, deadline_s: float, metadata: Any = ()) -> Answer:
+    async def request(self, _: str, request: bytes, deadline_s: float, metadata: Any = ()) -> LeaderResponse:
         self.left_s.append(deadline_s - time.monotonic())
         await self.is_free.wait()
         if self.group in self.directory.down:
@@ -58,11 +58,11 @@ class Client:
             raise CallFailed(stale_placement("old"))
         rows = len(PostTransfersRequest.FromString(request).packed) // 128
         self.sent.append(rows)
-        results = np.zeros(rows, RESULT)
+        results = np.zeros(rows, RESULT_DTYPE)
         results["outcome"], results["group"] = Outcome.POSTED, self.group
         indexes = [GroupLogIndex(group=self.group, log_index=5)]
         answer = PostTransfersResponse(packed_results=results.tobytes(), log_indexes=indexes)
-        return Answer(answer.SerializeToString(), follows_lost=False)
+        return LeaderResponse(answer.SerializeToString(), follows_lost_attempt=False)
 
 
 class Directory:
@@ -78,10 +78,10 @@ class Directory:
     def client(self, group: int) -> Client:
         return self.clients[group]
 
-    async def refresh_together(self) -> None:
+    async def refresh_shared(self) -> None:
         self.placement = self.newest
 
-    async def heard(self, _: float) -> None:
+    async def wait_until_loaded(self, _: float) -> None:
         """It was told what it knows."""
 
 
@@ -101,7 +101,7 @@ class Context:
         return "test"
 
 
-class NoSplits(Buckets):
+class NoSplits(BucketManager):
     """No account was ever split."""
 
     async def refresh(self) -> None:
@@ -112,13 +112,13 @@ async def post(
     directory: Directory, *rows: bytes, left_s: float | None = None, shared: bool = False
 ) -> PostTransfersResponse:
     buckets = NoSplits(directory, StepSenders(directory), BackgroundCommits())  # type: ignore[arg-type]
-    posting = Posting(directory, LimitsConfig(), buckets)  # type: ignore[arg-type]
+    posting = PostHandlers(directory, LimitsConfig(), buckets)  # type: ignore[arg-type]
     request = PostTransfersRequest(packed=b"".join(rows), shared=shared).SerializeToString()
     return PostTransfersResponse.FromString(await posting.post_transfers(request, Context(left_s)))  # type: ignore[arg-type]
 
 
 def groups_of(answer: PostTransfersResponse) -> list[int]:
-    return np.frombuffer(answer.packed_results, RESULT)["group"].tolist()  # type: ignore[no-any-return]
+    return np.frombuffer(answer.packed_results, RESULT_DTYPE)["group"].tolist()  # type: ignore[no-any-return]
 
 
 async def test_answers_come_in_the_order_of_the_batch_whatever_group_gave_them() -> None:
@@ -133,9 +133,9 @@ async def test_a_faulty_item_is_told_at_its_place_and_the_others_are_posted() ->
     directory = Directory(placement(1), placement(1))
     rows = [row("t1", debit=A1, credit=A2), row("t2", debit=A1, credit=A1), row("t3", debit=B1, credit=B2)]
     answer = await post(directory, *rows)
-    assert np.frombuffer(answer.packed_results, RESULT)["outcome"].tolist() == [1, 0, 1]
+    assert np.frombuffer(answer.packed_results, RESULT_DTYPE)["outcome"].tolist() == [1, 0, 1]
     (fault,) = answer.faults
-    found = fault_of(fault.status)
+    found = fault_from_status(fault.status)
     assert fault.index == 1 and found is not None and found.item == 1
 
 
@@ -144,9 +144,9 @@ async def test_who_shares_a_batch_does_not_wait_for_accounts_of_others_that_move
     directory.moving = {1}
     rows = row("t1", debit=A1, credit=A2), row("t2", debit=B1, credit=B2)
     answer = await post(directory, *rows, left_s=3, shared=True)
-    assert np.frombuffer(answer.packed_results, RESULT)["outcome"].tolist() == [1, 0]
+    assert np.frombuffer(answer.packed_results, RESULT_DTYPE)["outcome"].tolist() == [1, 0]
     (fault,) = answer.faults
-    assert fault_of(fault.status) == MOVING._replace(item=1), "not what is told once all time is over"
+    assert fault_from_status(fault.status) == ACCOUNTS_MOVING._replace(item=1), "not what is told once all time is over"
 
 
 async def test_a_group_that_is_down_fails_its_own_items_only() -> None:
@@ -163,20 +163,20 @@ async def test_what_holds_up_others_is_asked_for_again_at_once_and_is_no_failure
     directory, told = Directory(placement(1), placement(1)), list[object]()
     buckets = NoSplits(directory, StepSenders(directory), BackgroundCommits())  # type: ignore[arg-type]
     failures = SimpleNamespace(transfers=lambda *failed: told.append(failed))
-    posting = Posting(directory, LimitsConfig(), buckets, failures)  # type: ignore[arg-type]
+    posting = PostHandlers(directory, LimitsConfig(), buckets, failures)  # type: ignore[arg-type]
     rows = row("t1", debit=A1, credit=A2) + row("t2", debit=B1, credit=B2)
     request = PostTransfersRequest(packed=rows, shared=True).SerializeToString()
     busy = directory.clients[1]
     busy.is_free.clear()
     answer = PostTransfersResponse.FromString(await posting.post_transfers(request, Context()))  # type: ignore[arg-type]
     (fault,) = answer.faults
-    found = fault_of(fault.status)
+    found = fault_from_status(fault.status)
     assert fault.index == 1 and found is not None and found.retry_after_ms == 0
     busy.is_free.set()
     answer = PostTransfersResponse.FromString(await posting.post_transfers(request, Context()))  # type: ignore[arg-type]
-    assert np.frombuffer(answer.packed_results, RESULT)["outcome"].tolist() == [1, 1]
+    assert np.frombuffer(answer.packed_results, RESULT_DTYPE)["outcome"].tolist() == [1, 1]
     assert not told
-    missing = next(one for one in posting.posted.metrics() if one.name.endswith("unanswered"))
+    missing = next(one for one in posting.transfer_counters.metrics() if one.name.endswith("unanswered"))
     assert not missing.samples
 
 
@@ -191,7 +191,7 @@ async def test_a_router_with_an_old_placement_refreshes_it_and_posts_again() -> 
 
 async def test_a_placement_that_nobody_can_tell_ends_in_time() -> None:
     directory = Directory(placement(1), placement(2))
-    directory.refresh_together = _nothing  # type: ignore[method-assign]
+    directory.refresh_shared = _nothing  # type: ignore[method-assign]
     with pytest.raises(CallFailed) as failed:
         await post(directory, row("t1", debit=A1, credit=A2), left_s=0.2)
     assert failed.value.fault.reason == Reason.PLACEMENT_STALE
@@ -215,7 +215,7 @@ class OneByOne:
 async def test_a_batch_of_a_stream_is_waited_for_as_long_as_its_caller_waits() -> None:
     directory = Directory(placement(1), placement(1))
     buckets = NoSplits(directory, StepSenders(directory), BackgroundCommits())  # type: ignore[arg-type]
-    posting = Posting(directory, LimitsConfig(post_deadline_ms_default=9000), buckets)  # type: ignore[arg-type]
+    posting = PostHandlers(directory, LimitsConfig(post_deadline_ms_default=9000), buckets)  # type: ignore[arg-type]
     stream = OneByOne(PostTransfersRequest(packed=row("t1", debit=A1, credit=A2)).SerializeToString())
     await posting.stream_transfers(stream, Context())  # type: ignore[arg-type]
     timed, by_default = directory.clients[0].left_s

@@ -31,10 +31,10 @@ from postingengine.v1.transfer_pb2 import (
 )
 from postingengine.v1.types_pb2 import Basis, Int128, ReadPoint
 from router.directory import Placement
-from router.reads import Reading
-from router.split.reads import SplitReading
+from router.reads import ReadHandlers
+from router.split.reads import SplitAccountReader
 
-MISSING = faults.status_of(faults.Fault(faults.NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer of that id"))
+MISSING = faults.fault_to_status(faults.Fault(faults.NOT_FOUND, Reason.TRANSFER_NOT_FOUND, "no transfer of that id"))
 DOWN = faults.unavailable(Reason.GROUP_UNREACHABLE, "group 1 is down")
 HOT = [bytes([1] * 16)]
 AT_HOME = [AccountAnswer(state=AccountState(account=Account(flags=[ACCOUNT_FLAG_BUCKET])))]
@@ -66,8 +66,8 @@ async def test_a_group_that_joins_while_the_others_look_for_a_transfer_spoils_no
         directory.placement = placed(SlotRange(0, 0, 1023), SlotRange(2, 1024, 2047), SlotRange(1, 2048, 4095))
         return GetTransfersResponse(transfers=[missing()])
 
-    reading = Reading(cast(Any, directory), LimitsConfig(), cast(Any, None))
-    found = await reading.transfers(GetTransfersRequest(ids=[bytes([1] * 16)]), ask)
+    reading = ReadHandlers(cast(Any, directory), LimitsConfig(), cast(Any, None))
+    found = await reading.read_transfers(GetTransfersRequest(ids=[bytes([1] * 16)]), ask)
     assert list(found.transfers) == [missing()]
 
 
@@ -75,9 +75,9 @@ async def test_a_split_account_whose_home_moves_while_it_is_read_is_asked_for_ag
     async def ask(*_: object) -> GetAccountsResponse:
         return GetAccountsResponse(accounts=[AccountAnswer()])
 
-    moved = cast(Any, SimpleNamespace(home_of=lambda _: 2))
+    moved = cast(Any, SimpleNamespace(home_group=lambda _: 2))
     with pytest.raises(CallFailed) as failed:
-        await SplitReading(moved, lambda: [0, 1]).accounts(GetAccountsRequest(ids=HOT), AT_HOME, ask, 0.0)
+        await SplitAccountReader(moved, lambda: [0, 1]).read_accounts(GetAccountsRequest(ids=HOT), AT_HOME, ask, 0.0)
     assert failed.value.fault.reason == Reason.PLACEMENT_STALE
 
 
@@ -104,28 +104,28 @@ class Paying:
 
 
 async def test_a_split_accounts_balance_is_of_one_moment_though_more_is_yet_to_come() -> None:
-    groups, home = Paying(), cast(Any, SimpleNamespace(home_of=lambda _: 0))
+    groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
     asked = GetBalanceAtRequest(account=bytes([1] * 16), time=1 << 62)
-    await SplitReading(home, lambda: [0, 1]).balance_at(asked, groups.ask)
+    await SplitAccountReader(home, lambda: [0, 1]).balance_at(asked, groups.ask)
     assert groups.times == {1001}, "each group's own now would be another one"
 
 
 async def test_a_split_accounts_balance_by_value_date_is_one_that_it_had() -> None:
-    groups, home = Paying(), cast(Any, SimpleNamespace(home_of=lambda _: 0))
+    groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
     asked = GetBalanceAtRequest(account=bytes([1] * 16), basis=Basis.BASIS_VALUE, time=1 << 62)
-    found = await SplitReading(home, lambda: [0, 1]).balance_at(asked, groups.ask)
+    found = await SplitAccountReader(home, lambda: [0, 1]).balance_at(asked, groups.ask)
     assert (found.balance.balance, groups.asked) == (Int128(), 8)
 
 
 async def test_a_split_accounts_statement_begins_with_a_balance_that_it_had() -> None:
-    groups, home = Paying(), cast(Any, SimpleNamespace(home_of=lambda _: 0))
+    groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
     asked = ListEntriesRequest(account=bytes([1] * 16), basis=Basis.BASIS_VALUE, from_time=800)
-    (line,) = (await SplitReading(home, lambda: [0, 1]).entries(asked, groups.ask)).entries
+    (line,) = (await SplitAccountReader(home, lambda: [0, 1]).list_entries(asked, groups.ask)).entries
     assert (line.running_balance, groups.times) == (Int128(low=5), {799})
 
 
 async def test_a_split_accounts_balance_now_is_one_that_it_had() -> None:
-    groups, home = Paying(), cast(Any, SimpleNamespace(home_of=lambda _: 0))
+    groups, home = Paying(), cast(Any, SimpleNamespace(home_group=lambda _: 0))
 
     async def ask(_: str, group: int, *rest: object) -> GetAccountsResponse:
         told = await groups.ask("GetBalanceAt", group, GetBalanceAtRequest())
@@ -135,7 +135,9 @@ async def test_a_split_accounts_balance_now_is_one_that_it_had() -> None:
             accounts=[AccountAnswer(state=AccountState(balances=balances), read_at=told.read_at)]
         )
 
-    (found,) = await SplitReading(home, lambda: [0, 1]).accounts(GetAccountsRequest(ids=HOT), AT_HOME, ask, 0.0)
+    (found,) = await SplitAccountReader(home, lambda: [0, 1]).read_accounts(
+        GetAccountsRequest(ids=HOT), AT_HOME, ask, 0.0
+    )
     assert (found.state.balances.balance, groups.asked) == (Int128(), 8)
 
 
@@ -143,15 +145,15 @@ async def test_a_statement_that_was_begun_before_its_account_was_split_has_to_be
     account = bytes([1] * 16)
     request = ListEntriesRequest(account=account, page_token=make_token((account, 0, 0, 0), (b"a place at home",)))
     with pytest.raises(CallFailed) as failed:
-        await SplitReading(cast(Any, None), lambda: [0, 1]).entries(request, cast(Any, None))
+        await SplitAccountReader(cast(Any, None), lambda: [0, 1]).list_entries(request, cast(Any, None))
     assert failed.value.fault.reason == Reason.PAGE_TOKEN_INVALID
 
 
 async def test_more_transfers_than_a_group_takes_are_asked_of_none() -> None:
     directory = SimpleNamespace(placement=placed(SlotRange(0, 0, 4095)), client=None, replicas=None)
-    reading = Reading(cast(Any, directory), LimitsConfig(), cast(Any, None))
-    reading.asker = Mock()  # type: ignore[method-assign]
+    reading = ReadHandlers(cast(Any, directory), LimitsConfig(), cast(Any, None))
+    reading.bind_caller = Mock()  # type: ignore[method-assign]
     with pytest.raises(CallFailed) as failed:
         await reading.get_transfers(GetTransfersRequest(ids=HOT * 8191).SerializeToString(), cast(Any, None))
     assert failed.value.fault.reason == Reason.BATCH_TOO_LARGE
-    reading.asker.return_value.assert_not_called()
+    reading.bind_caller.return_value.assert_not_called()

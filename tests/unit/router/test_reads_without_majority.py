@@ -14,8 +14,8 @@ from postingengine.v1.finding_pb2 import (
     ListTransfersResponse,
 )
 from postingengine.v1.transfer_pb2 import StoredTransfer
-from router.replicas import without_leader
-from router.search import _accounts_of, _Cursor, _pages
+from router.replicas import no_leader_fault
+from router.search import _fetch_account_page, _fetch_pages, _TransferCursor
 
 
 async def ask(rpc: str, _group: int, request: Any, _answer: type[Any]) -> Any:
@@ -33,14 +33,14 @@ async def test_a_group_that_nobody_leads_is_named_and_what_is_known_of_it_is_tol
         return leads
 
     asked = ListTransfersRequest(account=b"a" * 16, return_partial_success=True)
-    (page,) = await _pages([(0, _Cursor())], asked, 10, ask, is_led)
+    (page,) = await _fetch_pages([(0, _TransferCursor())], asked, 10, ask, is_led)
     assert len(page.transfers) == 1
     assert (list(page.undecided), list(page.missing)) == (([0], []) if leads else ([], [0]))
-    found = await _accounts_of(0, ListAccountsRequest(return_partial_success=True), ask, is_led)
+    found = await _fetch_account_page(0, ListAccountsRequest(return_partial_success=True), ask, is_led)
     assert (len(found.accounts), list(found.missing)) == (1, [] if leads else [0])
 
 
 @pytest.mark.parametrize("silent", ["", "b:1"])
 def test_a_group_between_two_leaders_names_the_replica_that_does_not_answer(silent: str) -> None:
-    fault = without_leader(0, {one: one != silent for one in ("a:1", "b:1", "c:1")})
-    assert ("if this persists, check b:1" in faults.status_of(fault).message) == bool(silent)
+    fault = no_leader_fault(0, {one: one != silent for one in ("a:1", "b:1", "c:1")})
+    assert ("if this persists, check b:1" in faults.fault_to_status(fault).message) == bool(silent)

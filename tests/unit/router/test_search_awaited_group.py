@@ -3,7 +3,7 @@
 import pytest
 
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse, TransferEvent, TransferStep
-from router.merge_responses import still_awaited
+from router.merge_responses import awaited_coordinators
 
 RESERVED = TransferStep.TRANSFER_STEP_RESERVED
 HELD = TransferStep.TRANSFER_STEP_HELD
@@ -19,12 +19,12 @@ def told(group: int, *steps: tuple[bytes, TransferStep.ValueType]) -> GetTransfe
 @pytest.mark.parametrize("step", [TransferStep.TRANSFER_STEP_DECIDED, TransferStep.TRANSFER_STEP_REFUSAL_NOTED])
 def test_nothing_waits_for_what_is_decided_though_it_is_not_booked_everywhere(step: TransferStep.ValueType) -> None:
     payer = told(0, (HOLD, RESERVED))
-    assert still_awaited([payer]) == [1]
-    assert still_awaited([payer, told(1, (HOLD, step))]) == []
-    assert still_awaited([payer, told(2, (HOLD, step))]) == [1], "another group's word is not the one waited for"
+    assert awaited_coordinators([payer]) == [1]
+    assert awaited_coordinators([payer, told(1, (HOLD, step))]) == []
+    assert awaited_coordinators([payer, told(2, (HOLD, step))]) == [1], "another group's word is not the one waited for"
 
 
 def test_a_commit_waits_though_its_hold_is_decided() -> None:
     decided = told(1, (HOLD, TransferStep.TRANSFER_STEP_DECIDED))
     payer = told(0, (HOLD, RESERVED), (HOLD, HELD), (COMMIT, RESERVED))
-    assert still_awaited([payer, decided]) == [1]
+    assert awaited_coordinators([payer, decided]) == [1]

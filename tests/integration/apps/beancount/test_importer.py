@@ -12,7 +12,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from apps.beancount.previous_imports import leg_of
+from apps.beancount.previous_imports import to_imported_leg
 from cli.main import posting_engine
 from engine.core.settings import Ledger
 from engine.exit_codes import EngineStopped, ExitCode
@@ -318,6 +318,6 @@ async def test_an_import_adds_the_ledgers_that_it_needs_if_told_to(importing: Im
 def test_an_import_does_not_guess_what_was_reversed() -> None:
     posted = StoredTransfer(transfer=Transfer(id=b"i" * 16), outcome=Outcome.OUTCOME_POSTED, moved=Uint128(low=5))
     with pytest.raises(EngineStopped, match="reversed is not known: group 0, which decides that, does not answer"):
-        leg_of(posted)
+        to_imported_leg(posted)
     posted.reversed.CopyFrom(Uint128(low=2))
-    assert leg_of(posted).left == 3
+    assert to_imported_leg(posted).remaining == 3

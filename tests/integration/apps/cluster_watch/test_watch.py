@@ -12,9 +12,9 @@ import pytest
 
 from apps.cluster_watch import watch as scraping
 from apps.cluster_watch import watch as watch_module
-from apps.cluster_watch.metrics import per_s
-from apps.cluster_watch.watch import watching
-from apps.common.target import Target
+from apps.cluster_watch.metrics import counter_rate
+from apps.cluster_watch.watch import open_poller
+from apps.common.target import ClusterTarget
 from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig
 from engine.exit_codes import EngineStopped
@@ -27,32 +27,32 @@ from tests.support.running_node import running_node, write_cluster
 @pytest.fixture
 def patience(monkeypatch: pytest.MonkeyPatch) -> None:
     """People are not kept waiting; a busy machine may take its time."""
-    monkeypatch.setattr(watch_module, "ANSWER_S", 8.0)
-    monkeypatch.setattr(watch_module, "LOOK_S", 30.0)
-    monkeypatch.setattr(scraping, "ANSWER_S_MAX", 8.0)
+    monkeypatch.setattr(watch_module, "REQUEST_TIMEOUT_S", 8.0)
+    monkeypatch.setattr(watch_module, "POLL_TIMEOUT_S", 30.0)
+    monkeypatch.setattr(scraping, "SCRAPE_TIMEOUT_S", 8.0)
 
 
-def target(folder: Path, server: str | None = None) -> Target:
-    return Target(server, folder, 1.0, None, None, None, None)
+def target(folder: Path, server: str | None = None) -> ClusterTarget:
+    return ClusterTarget(server, folder, 1.0, None, None, None, None)
 
 
 @pytest.mark.usefixtures("patience")
 async def test_a_group_that_goes_away_keeps_its_last_figures_and_the_other_is_seen(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
-    with watching(target(tmp_path)) as watch:
+    with open_poller(target(tmp_path)) as watch:
         async with AsyncExitStack() as other:
             await other.enter_async_context(running_node(config, group=1))
             async with running_node(config), routing(config) as cluster:
                 (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
                 await cluster.node.make_accounts(here, there)
                 assert await cluster.post(cluster.pay(here, there, kind=TransferKind.TRANSFER_KIND_RESERVE)) == [1]
-                whole = await asyncio.to_thread(watch.look, hot=3, opened=10)
+                whole = await asyncio.to_thread(watch.poll, hot_accounts_max=3, open_items_max=10)
                 await other.aclose()
-                part = await asyncio.to_thread(watch.look, hot=3, opened=10)
-                with watching(target(tmp_path)) as later:
-                    late = await asyncio.to_thread(later.look)
-    assert (whole.silent, [one.leader for one in whole.groups]) == ([], ["a", "a"])
+                part = await asyncio.to_thread(watch.poll, hot_accounts_max=3, open_items_max=10)
+                with open_poller(target(tmp_path)) as later:
+                    late = await asyncio.to_thread(later.poll)
+    assert (whole.outage_messages, [one.leader for one in whole.groups]) == ([], ["a", "a"])
     assert whole.opened is not None
     assert [(one.groups, one.own.code) for one in whole.opened.holds] == [([0, 1], 0)], "listed by both, shown once"
     assert whole.heat is not None
@@ -64,11 +64,11 @@ async def test_a_group_that_goes_away_keeps_its_last_figures_and_the_other_is_se
     assert (silent.leader, silent.accounts) == ("", whole.groups[1].accounts)
     assert (silent.heard_s or 0) > (living.heard_s or 0)
     assert silent.replicas[0].figures is None
-    assert per_s(whole.groups[0].figures, living.figures, "journal_rows_total") is not None
-    assert per_s(whole.groups[1].figures, silent.figures, "journal_rows_total") is None, "a gap"
+    assert counter_rate(whole.groups[0].figures, living.figures, "journal_rows_total") is not None
+    assert counter_rate(whole.groups[1].figures, silent.figures, "journal_rows_total") is None, "a gap"
     assert part.opened is not None
     assert (part.opened.missing, len(part.opened.holds)) == ((1,), 1)
-    assert any("heard" in one for one in part.silent)
+    assert any("heard" in one for one in part.outage_messages)
     assert late.groups[1].fault and late.groups[1].heard_s is not None, "a router heard it before this began to look"
     assert late.groups[1].replicas[0].said is not None
 
@@ -100,8 +100,8 @@ def _tell_metrics(server: socket.socket) -> None:
 async def test_where_nothing_answers_everything_is_named(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(config, tmp_path)
-    with watching(target(tmp_path)) as watch:
-        seen = await asyncio.to_thread(watch.look, hot=3, opened=10)
+    with open_poller(target(tmp_path)) as watch:
+        seen = await asyncio.to_thread(watch.poll, hot_accounts_max=3, open_items_max=10)
     assert [(one.leader, one.accounts, one.heard_s) for one in seen.groups] == [("", None, None)] * 2
     assert [one.name for one in seen.processes if one.fault] == ["replica 0/a", "replica 1/a", "router 0"]
     assert seen.heat is None
@@ -112,33 +112,33 @@ async def test_what_is_added_to_the_file_is_looked_at(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
     write_cluster(msgspec.structs.replace(config, groups=config.groups[:1], routers=()), tmp_path)
     async with running(config):
-        with watching(target(tmp_path)) as watch:
-            before = await asyncio.to_thread(watch.look)
+        with open_poller(target(tmp_path)) as watch:
+            before = await asyncio.to_thread(watch.poll)
             (tmp_path / "cluster.yml").write_text("groups: [")
-            torn = await asyncio.to_thread(watch.look)
+            torn = await asyncio.to_thread(watch.poll)
             write_cluster(config, tmp_path)
-            after = await asyncio.to_thread(watch.look)
+            after = await asyncio.to_thread(watch.poll)
     for seen in (before, torn):
         assert [bool(one.fault) for one in seen.groups] == [False, True]
-        assert "cluster.yml names no group 1" in str(seen.silent)
-    assert (after.silent, [one.leader for one in after.groups], len(after.routers)) == ([], ["a", "a"], 1)
+        assert "cluster.yml names no group 1" in str(seen.outage_messages)
+    assert (after.outage_messages, [one.leader for one in after.groups], len(after.routers)) == ([], ["a", "a"], 1)
 
 
 def test_who_looks_on_in_plain_text_is_told_once_the_cluster_is_secure(tmp_path: Path) -> None:
     path = write_cluster(two_groups(tmp_path), tmp_path)
-    with watching(target(tmp_path)) as watch:
-        watch.look()
+    with open_poller(target(tmp_path)) as watch:
+        watch.poll()
         secure_cluster(path)
         for _ in range(2):
             with pytest.raises(EngineStopped, match="is secure by now: start this again"):
-                watch.look()
+                watch.poll()
 
 
 @pytest.mark.usefixtures("patience")
 async def test_a_server_that_is_named_knows_the_others(tmp_path: Path) -> None:
     config: ClusterConfig = two_groups(tmp_path)
     async with running(config) as cluster:
-        with watching(target(tmp_path, cluster.node.address)) as watch:
-            seen = await asyncio.to_thread(watch.look)
+        with open_poller(target(tmp_path, cluster.node.address)) as watch:
+            seen = await asyncio.to_thread(watch.poll)
     assert [one.figures is not None for one in seen.groups] == [True, True]
-    assert (seen.silent, seen.heat, seen.opened) == ([], None, None)
+    assert (seen.outage_messages, seen.heat, seen.opened) == ([], None, None)

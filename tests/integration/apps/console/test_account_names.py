@@ -5,7 +5,7 @@ from pathlib import Path
 
 from apps.common.credentials import OPERATOR
 from apps.common.values import id_text
-from cli.security.certificates import callers, make
+from cli.security.certificates import build_client_specs, issue_certificates
 from engine.config import SecurityConfig
 from engine.rpc.security.certificates import client_name
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -44,7 +44,7 @@ async def test_an_auditor_without_the_read_role_sees_no_names(tmp_path: Path) ->
     config = secured(two_groups(tmp_path), tmp_path)
     write_cluster(config, tmp_path)
     assert isinstance(config.security, SecurityConfig)
-    make(Path(config.security.folder), CLUSTER_ID, callers(GRANTED), DAYS)
+    issue_certificates(Path(config.security.folder), CLUSTER_ID, build_client_specs(GRANTED), DAYS)
     operator, auditor = (shown_by(config, client_name(name)) for name in (OPERATOR, "auditor"))
     async with running(config, operator.credentials) as cluster:
         await reserve(cluster)

@@ -13,11 +13,11 @@ from types import SimpleNamespace
 import grpc
 import pytest
 
-from apps.cluster_watch.history import History
-from apps.cluster_watch.snapshot import Snapshot
+from apps.cluster_watch.history import MetricsHistory
+from apps.cluster_watch.snapshot import ClusterSnapshot
 from apps.common.values import id_text, parse_id
 from apps.console import live, queries
-from apps.console.application import below
+from apps.console.application import make_links_relative
 from engine.core.outcomes import Outcome
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
@@ -100,7 +100,7 @@ async def test_each_page_shows_what_it_is_for(tmp_path: Path, monkeypatch: pytes
         assert "<h2>Open reservations <small>1</small>" in account
         another = cluster.pay(*map(parse_id, (ids["here"], ids["there"])), kind=TransferKind.TRANSFER_KIND_RESERVE)
         assert await cluster.post(another) == [1]
-        monkeypatch.setattr(queries, "HOLDS_MAX", 1)
+        monkeypatch.setattr(queries, "RESERVATIONS_MAX", 1)
         assert (
             "<h2>Open reservations <small>1, the oldest</small>" in (await browser.get(f"/account/{ids['here']}")).text
         )
@@ -115,10 +115,10 @@ async def test_a_statement_that_nobody_tells_is_not_shown_as_empty(
     write_cluster(config, tmp_path)
     async with running(config) as cluster, console(tmp_path) as browser:
         ids = await posted(cluster)
-        monkeypatch.setattr(queries, "last_lines", lambda *_: ([], False))
+        monkeypatch.setattr(queries, "read_latest_entries", lambda *_: ([], False))
         assert "Not known." in (await browser.get(f"/account/{ids['here']}")).text
         assert (await browser.get(f"/account/{ids['here']}/statement.csv")).status == 503
-        monkeypatch.setattr(queries, "last_lines", lambda *_: ([], True))
+        monkeypatch.setattr(queries, "read_latest_entries", lambda *_: ([], True))
         assert "No lines." in (await browser.get(f"/account/{ids['here']}")).text
         assert (await browser.get(f"/account/{ids['here']}/statement.csv")).status == 200
 
@@ -206,26 +206,26 @@ async def test_while_looking_fails_nothing_is_said_to_be_well(tmp_path: Path, mo
     write_cluster(config, tmp_path)
     async with running(config), console(tmp_path) as browser:
         await browser.until("/", "All 3 processes answer")
-        monkeypatch.setattr(History, "add", None)
+        monkeypatch.setattr(MetricsHistory, "add", None)
         await browser.until("/", "Cannot refresh")
         assert "processes answer" not in (await browser.get("/")).text
 
 
 async def test_while_looking_hangs_pages_get_no_news(monkeypatch: pytest.MonkeyPatch) -> None:
     """They say so themselves."""
-    monkeypatch.setattr(live, "LOOK_EVERY_S", 0.01)
-    monkeypatch.setattr(live, "LOOK_S", 0.01)
+    monkeypatch.setattr(live, "POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(live, "POLL_TIMEOUT_S", 0.01)
     looks, goes_on = list[int](), threading.Event()
 
-    def look(**asked: int) -> Snapshot:
+    def look(**asked: int) -> ClusterSnapshot:
         looks.append(1)
         if len(looks) == 2:
             assert goes_on.wait(CALL_S)
-        return Snapshot(time.time(), DescribeClusterResponse(), (), ())
+        return ClusterSnapshot(time.time(), DescribeClusterResponse(), (), ())
 
-    watched = live.Live(SimpleNamespace(look=look), only_health=True)  # type: ignore[arg-type]
-    looking, moments = asyncio.create_task(watched.run()), watched.moments()
-    while watched.now is None:
+    watched = live.LiveFeed(SimpleNamespace(poll=look), only_health=True)  # type: ignore[arg-type]
+    looking, moments = asyncio.create_task(watched.run()), watched.stream_results()
+    while watched.latest is None:
         await asyncio.sleep(0.001)
     assert (await anext(moments)).number == 1
     coming = asyncio.ensure_future(anext(moments))
@@ -248,5 +248,8 @@ async def test_where_nothing_answers_there_is_a_page_that_says_so(tmp_path: Path
 
 def test_links_lead_on_from_the_page_wherever_a_proxy_has_it() -> None:
     markup = '<a href="/"><script src="/static/console.js"></script><form action="/find">'
-    assert below("/books", markup) == '<a href="./"><script src="./static/console.js"></script><form action="./find">'
-    assert below("/account/8", markup).count('="../') == 3
+    assert (
+        make_links_relative("/books", markup)
+        == '<a href="./"><script src="./static/console.js"></script><form action="./find">'
+    )
+    assert make_links_relative("/account/8", markup).count('="../') == 3

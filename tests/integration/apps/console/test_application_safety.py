@@ -64,7 +64,7 @@ async def test_for_health_alone_nothing_names_an_account_or_an_amount(tmp_path: 
 def test_what_users_name_is_text_on_the_page() -> None:
     renderer = Renderer(only_health=False, pages=())
     name = "<img src=x onerror=alert(1)>\u202e\"'&"
-    shown = renderer.page("live/subscriptions", subscriptions=[(name, [None])], seen=type("Seen", (), {"groups": []}))
+    shown = renderer.render("live/subscriptions", subscriptions=[(name, [None])], seen=type("Seen", (), {"groups": []}))
     assert "<img" not in shown
     assert "\u202e" not in shown, "nothing turns the direction of what follows"
     assert "&lt;img src=x onerror=alert(1)&gt;\\u202e&#34;&#39;&amp;" in shown

@@ -9,12 +9,12 @@ import pytest
 
 from apps.common.credentials import OPERATOR
 from apps.common.values import id_text
-from apps.console.visitors import Visitor, roles_of
-from cli.security.certificates import callers, make
+from apps.console.visitors import Visitor, parse_roles
+from cli.security.certificates import build_client_specs, issue_certificates
 from engine.config import SecurityConfig
-from engine.core.roles import Grant, Policy, Role, Roles, described_roles
+from engine.core.roles import Grant, Policy, Role, Roles, describe_roles
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.access import Access
+from engine.rpc.security.access import AccessControl
 from engine.rpc.security.certificates import client_name
 from postingengine.v1.transfer_pb2 import TransferKind
 from tests.support.console_server import Served, console
@@ -28,31 +28,31 @@ from tests.support.tokens import token, write_keys
 def test_roles_are_read_as_the_settings_tell_them() -> None:
     grants = (Grant("a, b", Role.READ, 1), Grant("a, b", Role.READ, 2), Grant("spiffe://c/client/x", Role.ADMIN))
     roles = Roles(1, Policy.ENFORCED, tuple(sorted(grants)))
-    assert roles_of(described_roles(roles)) == roles
-    assert roles_of({"cluster_id": "1"}) == Roles()
+    assert parse_roles(describe_roles(roles)) == roles
+    assert parse_roles({"cluster_id": "1"}) == Roles()
 
 
 def test_what_only_a_newer_engine_knows_of_roles_allows_nothing() -> None:
     told = {"roles": "stricter", "roles of a": "dance, read in ledger 2, dance in ledger 1"}
-    assert roles_of(told) == Roles(1, Policy.ENFORCED, (Grant("a", Role.READ, 2),))
+    assert parse_roles(told) == Roles(1, Policy.ENFORCED, (Grant("a", Role.READ, 2),))
 
 
 def test_nobody_is_told_to_lack_a_role_while_no_node_answers_that_knows() -> None:
     roles: list[Roles] = []
-    visitor = Visitor("operator", Access("c", lambda: roles[0] if roles else None))
+    visitor = Visitor("operator", AccessControl("c", lambda: roles[0] if roles else None))
     with pytest.raises(EngineStopped, match="no node answers that knows what you may see") as told:
-        visitor.require_any()
+        visitor.require_any_role()
     assert told.value.code is ExitCode.UNREACHABLE
     roles.append(Roles(1, Policy.ENFORCED, ()))
     with pytest.raises(EngineStopped, match="operator has no role in this cluster"):
-        visitor.require_any()
+        visitor.require_any_role()
 
 
 async def test_visitors_see_what_their_roles_allow(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     write_cluster(config, tmp_path)
     assert isinstance(config.security, SecurityConfig)
-    make(Path(config.security.folder), CLUSTER_ID, callers(GRANTED), DAYS)
+    issue_certificates(Path(config.security.folder), CLUSTER_ID, build_client_specs(GRANTED), DAYS)
     write_keys(Path(config.security.folder))
     names = {name: shown_by(config, client_name(name)) for name in GRANTED}
     async with running(config, names[OPERATOR].credentials) as cluster:

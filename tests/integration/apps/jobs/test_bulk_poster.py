@@ -9,10 +9,10 @@ from typing import Any
 import grpc
 import pytest
 
-from apps.jobs.bulk_poster import Pace, Paid, State, Turns, pay
-from apps.jobs.input_fingerprint import digest_of, fix, is_alone, replace_list
-from apps.jobs.transfers import Job, another_try, as_amounts, as_ids, transfers
-from apps.matching.lines import Refused
+from apps.jobs.bulk_poster import JobPace, JobResults, PaymentState, RateLimiter, post_rows
+from apps.jobs.input_fingerprint import compute_fingerprint, is_only_run, mark_list_replaced, record_input
+from apps.jobs.transfers import Job, as_amounts, as_ids, build_transfer_rows, derive_retry_id
+from apps.matching.lines import MatchingError
 from engine.core.records import CREDIT, ID, REFERENCE, Words
 from postingengine import Account, AccountFlag, AccountUpdate, AsyncClient, DeadlineExceeded
 from postingengine.faults import Told, fault_of
@@ -23,7 +23,7 @@ from tests.support.running_node import cluster, identity, running_node
 
 BANK, PEOPLE, AMOUNT = identity(1), 20, 5
 JOB = Job("payroll", date(2026, 12, 25), 1)
-SMALL = Pace(batch_transfers=4, in_flight_batches=1)
+SMALL = JobPace(batch_transfers=4, in_flight_batches=1)
 
 
 @pytest.fixture
@@ -48,11 +48,11 @@ async def thaw(client: AsyncClient, number: int) -> None:
 
 def rows_to(numbers: Collection[int], job: Job = JOB) -> Words:
     accounts = as_ids(map(identity, numbers))
-    return transfers(job, accounts, as_ids([BANK])[0], accounts, as_amounts([AMOUNT] * len(numbers)))
+    return build_transfer_rows(job, accounts, as_ids([BANK])[0], accounts, as_amounts([AMOUNT] * len(numbers)))
 
 
-async def run(client: Any, rows: Words, pace: Pace = SMALL) -> Paid:
-    return await pay(client, rows, pace, lambda _: None)
+async def run(client: Any, rows: Words, pace: JobPace = SMALL) -> JobResults:
+    return await post_rows(client, rows, pace, lambda _: None)
 
 
 async def held(client: AsyncClient, numbers: Collection[int]) -> list[int]:
@@ -76,13 +76,13 @@ class Dying:
 
 def test_ids_follow_from_job_day_and_account_and_from_how_often_that_came_before() -> None:
     accounts = as_ids(map(identity, [7, 8, 7, 7]))
-    ids = {one.tobytes() for one in JOB.ids(accounts)}
+    ids = {one.tobytes() for one in JOB.derive_transfer_ids(accounts)}
     assert len(ids) == 4
-    assert ids == {one.tobytes() for one in JOB.ids(accounts)}
-    assert (JOB.ids(accounts)[:2] == JOB.ids(as_ids(map(identity, [7, 8])))).all()
+    assert ids == {one.tobytes() for one in JOB.derive_transfer_ids(accounts)}
+    assert (JOB.derive_transfer_ids(accounts)[:2] == JOB.derive_transfer_ids(as_ids(map(identity, [7, 8])))).all()
     for other in (Job("fees", JOB.day, 1), Job("payroll", date(2026, 12, 24), 1), Job("payroll", JOB.day, 2)):
-        assert ids.isdisjoint(one.tobytes() for one in other.ids(accounts))
-    assert ids.isdisjoint(one.tobytes() for one in JOB._replace(name="bonus").ids(accounts))
+        assert ids.isdisjoint(one.tobytes() for one in other.derive_transfer_ids(accounts))
+    assert ids.isdisjoint(one.tobytes() for one in JOB._replace(name="bonus").derive_transfer_ids(accounts))
 
 
 @pytest.mark.parametrize("sends", [False, True])
@@ -96,7 +96,7 @@ async def test_a_job_that_dies_at_any_step_pays_everybody_once_when_it_runs_agai
             await run(Dying(client, step, sends=sends), rows)
         paid = await run(client, rows)
         before = (step + sends) * SMALL.batch_transfers
-        assert before <= paid.count(State.PAID_BEFORE) == PEOPLE - paid.count(State.PAID)
+        assert before <= paid.count(PaymentState.PAID_BEFORE) == PEOPLE - paid.count(PaymentState.PAID)
         assert await held(client, people()) == [AMOUNT * (step + 1)] * PEOPLE
 
 
@@ -105,11 +105,11 @@ async def test_of_runs_at_once_each_tells_what_it_paid_itself(tmp_path: Path) ->
         await make(client, [1, *people()])
         for number in range(5):
             rows = rows_to(people(), JOB._replace(name=str(number)))
-            paces = (SMALL, Pace(batch_transfers=3), Pace(batch_transfers=PEOPLE))
+            paces = (SMALL, JobPace(batch_transfers=3), JobPace(batch_transfers=PEOPLE))
             runs = await asyncio.gather(*(run(client, rows, pace) for pace in paces))
             assert await held(client, people()) == [AMOUNT * (number + 1)] * PEOPLE
-            assert max(sum(one.states == State.PAID for one in runs)) == 1, "no two of them say so"
-            assert {one.count(State.PAID) + one.count(State.PAID_BEFORE) for one in runs} == {PEOPLE}
+            assert max(sum(one.states == PaymentState.PAID for one in runs)) == 1, "no two of them say so"
+            assert {one.count(PaymentState.PAID) + one.count(PaymentState.PAID_BEFORE) for one in runs} == {PEOPLE}
 
 
 async def test_only_a_first_start_that_nobody_ran_beside_knows_all_that_is_on_record_for_its_own(
@@ -117,16 +117,16 @@ async def test_only_a_first_start_that_nobody_ran_beside_knows_all_that_is_on_re
 ) -> None:
     rows, more = rows_to(people()), JOB._replace(name="bonus")
     for job in (JOB, more):
-        assert await fix(client, job, "20 payments", "digest")
+        assert await record_input(client, job, "20 payments", "digest")
     await run(client, rows)
     asked_again = await run(client, rows)
-    assert asked_again.count(State.PAID_BEFORE) == PEOPLE == asked_again.by_nobody_else().count(State.PAID)
-    assert await is_alone(client, [JOB, more])
-    assert not await fix(client, more, "20 payments", "digest")
-    assert await is_alone(client, [JOB])
-    assert not await is_alone(client, [JOB, more])
-    await replace_list(client, JOB)
-    assert not await is_alone(client, [JOB])
+    assert asked_again.count(PaymentState.PAID_BEFORE) == PEOPLE == asked_again.as_sole_run().count(PaymentState.PAID)
+    assert await is_only_run(client, [JOB, more])
+    assert not await record_input(client, more, "20 payments", "digest")
+    assert await is_only_run(client, [JOB])
+    assert not await is_only_run(client, [JOB, more])
+    await mark_list_replaced(client, JOB)
+    assert not await is_only_run(client, [JOB])
 
 
 async def test_who_could_not_be_served_is_told_and_paid_once_after_that_is_mended(client: AsyncClient) -> None:
@@ -134,15 +134,15 @@ async def test_who_could_not_be_served_is_told_and_paid_once_after_that_is_mende
     rows = rows_to([100, 50, 51, 1])
     for _ in range(3):
         paid = await run(client, rows)
-        reasons = dict(paid.unserved())
+        reasons = dict(paid.list_unserved())
         assert (reasons[1], reasons[2]) == ("CREDIT_ACCOUNT_FROZEN", "CREDIT_ACCOUNT_UNKNOWN")
         assert "account" in reasons[3]  # the bank cannot pay itself: a fault, which burns no id
         assert sorted(reasons) == [1, 2, 3]
     await thaw(client, 50)
     await make(client, [51])
     runs = await asyncio.gather(run(client, rows), run(client, rows))
-    assert {one.count(State.UNSERVED) for one in runs} == {1}
-    assert (await run(client, rows)).count(State.PAID_BEFORE) == 3
+    assert {one.count(PaymentState.UNSERVED) for one in runs} == {1}
+    assert (await run(client, rows)).count(PaymentState.PAID_BEFORE) == 3
     assert await held(client, [100, 50, 51]) == [AMOUNT] * 3
 
 
@@ -151,11 +151,11 @@ async def test_what_was_refused_is_paid_once_although_somebody_mended_the_line_i
     refused = await run(client, original)
     mended = refused.rows[1:].copy()
     mended[:, CREDIT : CREDIT + 2] = as_ids([identity(101)])
-    assert not (await run(client, mended)).count(State.UNSERVED)
+    assert not (await run(client, mended)).count(PaymentState.UNSERVED)
     await make(client, [77])
     again = await run(client, original)
-    assert again.states.tolist() == [State.PAID_BEFORE, State.PAID_OTHERWISE]
-    assert (await run(client, mended)).count(State.PAID_BEFORE) == 1
+    assert again.states.tolist() == [PaymentState.PAID_BEFORE, PaymentState.PAID_OTHERWISE]
+    assert (await run(client, mended)).count(PaymentState.PAID_BEFORE) == 1
     assert await held(client, [100, 101, 77]) == [AMOUNT, AMOUNT, 0]
 
 
@@ -177,8 +177,8 @@ async def test_what_somebody_mended_is_not_paid_again_while_it_is_on_its_way(cli
     mended[:, CREDIT : CREDIT + 2] = as_ids([identity(101)])
     await run(client, mended)
     await make(client, [77])
-    assert "may still be paid" in dict((await run(Undecided(client), original)).unserved())[1]
-    assert (await run(client, original)).states.tolist() == [State.PAID_BEFORE, State.PAID_OTHERWISE]
+    assert "may still be paid" in dict((await run(Undecided(client), original)).list_unserved())[1]
+    assert (await run(client, original)).states.tolist() == [PaymentState.PAID_BEFORE, PaymentState.PAID_OTHERWISE]
     assert await held(client, [100, 101, 77]) == [AMOUNT, AMOUNT, 0]
 
 
@@ -186,40 +186,40 @@ async def test_the_next_id_follows_from_the_refused_one(client: AsyncClient) -> 
     rows = rows_to([77])
     first = (await run(client, rows)).rows[0, ID : ID + 2].tobytes()
     assert first == rows[0, ID : ID + 2].tobytes()
-    assert (await run(client, rows)).rows[0, ID : ID + 2].tobytes() == another_try(first)
+    assert (await run(client, rows)).rows[0, ID : ID + 2].tobytes() == derive_retry_id(first)
 
 
 async def test_a_list_is_fixed_at_the_first_start(client: AsyncClient) -> None:
     rows, others = rows_to([100, 101]), rows_to([100, 102])
-    digest, other = digest_of([rows.tobytes()]), digest_of([others.tobytes()])
-    assert await fix(client, JOB, "2 payments", digest)
-    assert not await fix(client, JOB, "2 payments", digest)
-    with pytest.raises(Refused, match=f"2 payments, list {digest}.*--name"):
-        await fix(client, JOB, "2 payments", other)
-    assert await fix(client, JOB._replace(name="bonus"), "2 payments", other)
+    digest, other = compute_fingerprint([rows.tobytes()]), compute_fingerprint([others.tobytes()])
+    assert await record_input(client, JOB, "2 payments", digest)
+    assert not await record_input(client, JOB, "2 payments", digest)
+    with pytest.raises(MatchingError, match=f"2 payments, list {digest}.*--name"):
+        await record_input(client, JOB, "2 payments", other)
+    assert await record_input(client, JOB._replace(name="bonus"), "2 payments", other)
 
 
 async def test_texts_go_with_the_transfers_that_have_them(client: AsyncClient) -> None:
     name, text = with_texts("R1", "Salary")
     rows = rows_to([100, 101])
     rows[:, REFERENCE : REFERENCE + 2] = as_ids([name, bytes(16)])
-    await pay(client, rows, Pace(batch_transfers=1), lambda _: None, {name: text})
+    await post_rows(client, rows, JobPace(batch_transfers=1), lambda _: None, {name: text})
     entries = [one for account in (100, 101) async for one in client.statement(account)]
     assert [(one.reference.text, one.description) for one in entries] == [("R1", "Salary"), ("", "")]
     assert {datetime.fromtimestamp(one.effective_at / 1e9, UTC).date() for one in entries} == {JOB.day}
 
 
 def test_a_rate_is_kept_by_all_batches_together_and_a_delay_is_not_made_up_for() -> None:
-    turns = Turns(40)
-    assert [turns.begins_s(4, 10) for _ in range(3)] == pytest.approx([10, 10.1, 10.2])
-    assert [turns.begins_s(4, 20) for _ in range(2)] == pytest.approx([20, 20.1])
-    assert {Turns(0).begins_s(4, 10) for _ in range(3)} == {10}
+    turns = RateLimiter(40)
+    assert [turns.reserve_start_s(4, 10) for _ in range(3)] == pytest.approx([10, 10.1, 10.2])
+    assert [turns.reserve_start_s(4, 20) for _ in range(2)] == pytest.approx([20, 20.1])
+    assert {RateLimiter(0).reserve_start_s(4, 10) for _ in range(3)} == {10}
 
 
 def test_at_a_low_rate_batches_are_small() -> None:
-    assert [Pace(transfers_per_s=rate).step for rate in (0, 1, 40, 1e9)] == [
-        Pace().batch_transfers,
+    assert [JobPace(transfers_per_s=rate).batch_size for rate in (0, 1, 40, 1e9)] == [
+        JobPace().batch_transfers,
         1,
         4,
-        Pace().batch_transfers,
+        JobPace().batch_transfers,
     ]

@@ -10,7 +10,7 @@ import pytest
 
 from apps.relay import entry_order
 from apps.relay import runner as merging
-from apps.relay.postgres import Postgres, connect, target_of
+from apps.relay.postgres import PostgresSink, connect, parse_connection_url
 from apps.relay.postgres_check import compare_rows
 from apps.relay.postgres_tables import MIGRATIONS
 from apps.relay.runner import Relay
@@ -64,7 +64,7 @@ def told(client: Client) -> list[list[EventBatch]]:
 
 
 def written(client: Client, database: PostgresServer, schema: str, batches: list[EventBatch]) -> None:
-    with closing(Postgres(database.url, schema, client)) as sink:
+    with closing(PostgresSink(database.url, schema, client)) as sink:
         sink.open()
         for batch in batches:
             sink.write(batch)
@@ -95,8 +95,8 @@ def test_copies_are_equal_and_as_statements_whatever_group_is_told_first(
     client: Client, database: PostgresServer, monkeypatch: pytest.MonkeyPatch, *, is_dear: bool
 ) -> None:
     if is_dear:  # so that nothing is put in order before the end
-        monkeypatch.setattr(entry_order, "CHEAP_S", -1.0)
-        monkeypatch.setattr(entry_order, "REST", 1e9)
+        monkeypatch.setattr(entry_order, "FAST_REORDER_S_MAX", -1.0)
+        monkeypatch.setattr(entry_order, "REORDER_PAUSE_FACTOR", 1e9)
     by_group = told(client)
     assert all(by_group)
     copies = list[dict[IdBytes, list[Any]]]()
@@ -112,18 +112,18 @@ def test_copies_are_equal_and_as_statements_whatever_group_is_told_first(
 def test_what_is_held_back_while_many_come_is_told_again_after_a_failure(
     client: Client, database: PostgresServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(merging, "MANY", 1)
-    monkeypatch.setattr(merging, "BATCHES", GROUPS)
+    monkeypatch.setattr(merging, "FULL_BATCH_EVENTS", 1)
+    monkeypatch.setattr(merging, "MERGED_BATCHES_MAX", GROUPS)
     with closing(client.event_batches(0)) as batches:
         some = list(itertools.islice((batch for batch in batches if batch), GROUPS))
-    with closing(Postgres(database.url, "held", client)) as sink:
+    with closing(PostgresSink(database.url, "held", client)) as sink:
         sink.open()
         for batch in some:
             sink.write(batch)
-        assert sink.awaits_mark, "one group is ahead of the other"
+        assert sink.has_buffered_events, "one group is ahead of the other"
     written_first = database.rows("SELECT count(*) FROM held.transfers")[0][0]
     assert written_first
-    Relay(client, lambda _: "bank", Postgres(database.url, "held", client), 0, print).run(once=True, patience_s=20)
+    Relay(client, lambda _: "bank", PostgresSink(database.url, "held", client), 0, print).run(once=True, timeout_s=20)
     assert database.rows("SELECT count(*) FROM held.transfers") == [(CUSTOMERS * 3 * 4,)]
     copied = entries(database, "held")
     assert copied == stated(client, iter(copied))
@@ -151,16 +151,16 @@ def test_a_comparison_finds_each_row_that_somebody_altered(client: Client, datab
     by_group = told(client)
     written(client, database, "sound", [batch for group in by_group for batch in group])
     until = {group: place for one in by_group for group, place in one[-1].places.items()}
-    with closing(connect(target_of(database.url))) as connection:
+    with closing(connect(parse_connection_url(database.url))) as connection:
         connection.execute("SET search_path TO sound")
         found = compare_rows(client, connection, until)
-        assert (found.transfers, found.amiss, found.shown) == (CUSTOMERS * 3 * 4, 0, [])
+        assert (found.transfers, found.mismatch_count, found.mismatches) == (CUSTOMERS * 3 * 4, 0, [])
         for statement, what in ALTERED.items():
             with connection.transaction(force_rollback=True):
                 connection.execute(statement)  # type: ignore[arg-type]
                 found = compare_rows(client, connection, until)
-                assert what in {one.what for one in found.shown}, (statement, found)
-                assert found.amiss >= len(found.shown)
+                assert what in {one.what for one in found.mismatches}, (statement, found)
+                assert found.mismatch_count >= len(found.mismatches)
 
 
 def event(group: int, position: int, kind: EventKind, id: int, accounts: tuple[int, int], **said: int) -> EventBatch:
@@ -202,7 +202,7 @@ def test_payments_of_two_groups_that_were_given_one_id_are_both_carried(
                 one.places = known
                 yield one
 
-    with closing(connect(target_of(database.url))) as connection:
+    with closing(connect(parse_connection_url(database.url))) as connection:
         connection.execute("SET search_path TO reused")
         assert compare_rows(cast(Any, Telling()), connection, until)[:2] == (7, 0)
 
@@ -211,7 +211,7 @@ def test_only_what_was_booked_since_a_time_is_compared(client: Client, database:
     by_group = told(client)
     written(client, database, "recent", [batch for group in by_group for batch in group])
     until = {group: place for one in by_group for group, place in one[-1].places.items()}
-    with closing(connect(target_of(database.url))) as connection:
+    with closing(connect(parse_connection_url(database.url))) as connection:
         connection.execute("SET search_path TO recent")
         ((middle,),) = connection.execute('SELECT "timestamp" FROM transfers ORDER BY 1 OFFSET 50 LIMIT 1').fetchall()
         since_ns = (middle - datetime.fromtimestamp(0, UTC)) // timedelta(microseconds=1) * 1000
@@ -219,7 +219,7 @@ def test_only_what_was_booked_since_a_time_is_compared(client: Client, database:
         assert compare_rows(client, connection, until, since_ns)[:2] == (later, 0)
         assert 0 < later < CUSTOMERS * 3 * 4
         connection.execute("UPDATE transfers SET code = 9")
-        assert compare_rows(client, connection, until, since_ns).amiss == later
+        assert compare_rows(client, connection, until, since_ns).mismatch_count == later
 
 
 def test_entries_that_an_earlier_version_numbered_as_they_came_are_put_in_order(
@@ -227,7 +227,7 @@ def test_entries_that_an_earlier_version_numbered_as_they_came_are_put_in_order(
 ) -> None:
     by_group = told(client)
     with monkeypatch.context() as patched:
-        patched.setattr(entry_order.EntryOrder, "keep", lambda *_, **__: None)
+        patched.setattr(entry_order.EntryReorderer, "reorder", lambda *_, **__: None)
         written(client, database, "earlier", [batch for group in by_group[::-1] for batch in group])
     sound = stated(client, iter(entries(database, "earlier")))
     assert entries(database, "earlier") != sound

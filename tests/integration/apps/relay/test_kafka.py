@@ -98,10 +98,10 @@ def test_what_brokers_took_of_a_batch_that_failed_is_not_sent_again_and_gaps_are
             failed.append(value)
             producer.produce("again", b"{}", key)
             producer.flush(WAIT_S_MAX)
-            raise runner.SinkAway("no acknowledgement came")
+            raise runner.SinkUnavailable("no acknowledgement came")
 
     monkeypatch.setattr(kafka.KafkaSink, "_produce", produce)
-    monkeypatch.setattr(broker, "PAGE", 3)
+    monkeypatch.setattr(broker, "SCAN_PAGE_MESSAGES", 3)
     monkeypatch.setattr(runner, "sleep", lambda pause_s: None)
     done = relay(posting_engine, brokers, "again", "--account", str(shop), "--kind", "post")
     assert done.exit_code == 0, done.output
@@ -123,7 +123,7 @@ def test_brokers_that_are_away_get_all_later(
 
     monkeypatch.setattr(kafka, "Producer", producer)
     monkeypatch.setattr(runner, "sleep", lambda pause_s: None)
-    monkeypatch.setattr(kafka, "REACHED_S_MAX", 1.0)
+    monkeypatch.setattr(kafka, "BROKER_TIMEOUT_S", 1.0)
     done = relay(posting_engine, brokers, "late", "--account", str(alice))
     assert done.exit_code == 0, done.output
     assert done.output.count("cannot publish to Kafka") == 2, "two brokers, each told once"
@@ -157,11 +157,11 @@ def test_a_relay_stops_soon_though_no_broker_answers(
             return int(self._producer.flush(timeout_s))
 
     monkeypatch.setattr(kafka, "Producer", Away)
-    monkeypatch.setattr(kafka, "SILENT_S_MAX", 1.0)
+    monkeypatch.setattr(kafka, "ACK_TIMEOUT_S", 1.0)
     done = relay(posting_engine, free_address(), "away", "--deadline", "1")
     assert "cannot publish all events to Kafka topic away" in str(done.exception), done.output
     assert len(waited) > 2
-    assert max(waited) == kafka.SLICE_S
+    assert max(waited) == kafka.POLL_TIMEOUT_S
 
 
 class Slow:
@@ -213,12 +213,12 @@ def test_slow_brokers_take_all_in_order_and_those_that_fall_silent_get_it_again(
         return made[-1]
 
     monkeypatch.setattr(kafka, "Producer", producer)
-    monkeypatch.setattr(kafka, "SILENT_S_MAX", 0.0)
+    monkeypatch.setattr(kafka, "ACK_TIMEOUT_S", 0.0)
     sink = kafka.KafkaSink("slow", "topic", None, by_reference=False)
     with closing(client.event_batches(0, accounts=[payer], kinds=[EventKind.POST])) as batches:
         batch = next(one for one in batches if len(one) == 7)
     sink.open()
-    with pytest.raises(runner.SinkAway, match="2 events were not acknowledged"):
+    with pytest.raises(runner.SinkUnavailable, match="2 events were not acknowledged"):
         sink.write(batch)
     sink.close()
     sink.open()
@@ -234,7 +234,7 @@ def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
     for amount in (5, 6):
         client.post(alice, shop, amount, ledger=1)
-    properties, whole = tmp_path / "kafka.properties", broker.envelope
+    properties, whole = tmp_path / "kafka.properties", broker.encode_envelope
     properties.write_text("message.max.bytes=1000")
 
     def large(event: Event, cluster: str) -> bytes:
@@ -242,7 +242,7 @@ def test_what_is_too_large_for_a_broker_is_said_and_comes_once_it_is_taken(
         return whole(event, cluster) + b" " * (1000 if event.kind is EventKind.CREATE_ACCOUNT and not slept else 0)
 
     slept = list[float]()
-    monkeypatch.setattr(broker, "envelope", large)
+    monkeypatch.setattr(broker, "encode_envelope", large)
     monkeypatch.setattr(runner, "sleep", slept.append)
     done = relay(posting_engine, brokers, "large", "--account", str(alice), "--properties", str(properties))
     assert done.exit_code == 0, done.output
@@ -257,7 +257,7 @@ def test_a_topic_that_there_is_not_is_said(
     account, properties = new_id(), tmp_path / "kafka.properties"
     client.create_account(Account(account, 1))
     properties.write_text("allow.auto.create.topics=false")
-    monkeypatch.setattr(kafka, "REACHED_S_MAX", 1.0)
+    monkeypatch.setattr(kafka, "BROKER_TIMEOUT_S", 1.0)
     asked = ["--account", str(account), "--properties", str(properties), "--deadline", "3"]
     done = relay(posting_engine, brokers, "nowhere", *asked)
     assert "topic nowhere: Broker: Unknown topic or partition" in str(done.exception), done.output

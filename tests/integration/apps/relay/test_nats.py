@@ -65,7 +65,7 @@ def test_what_a_killed_relay_had_sent_is_not_sent_again_behind_the_duplicate_win
     client.create_accounts([Account(alice, 1), Account(shop, 1)])
     client.post_batch([Transfer(alice, shop, amount, 1) for amount in range(1, 6)])
     server.add("late", duplicate_window=WINDOW_S)
-    monkeypatch.setattr(broker, "PAGE", 2)
+    monkeypatch.setattr(broker, "SCAN_PAGE_MESSAGES", 2)
     with monkeypatch.context() as killed:  # before it kept its place
         killed.setattr(Subscription, "worked_on", lambda *_: None)
         relay(posting_engine, server, "late", alice, "late")

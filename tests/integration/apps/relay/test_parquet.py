@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from pyarrow import dataset
 
 from apps.relay import parquet
-from apps.relay.runner import SinkAway
+from apps.relay.runner import SinkUnavailable
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, AccountFlag, Client, EventKind, Limits, new_id
@@ -89,7 +89,7 @@ def test_a_new_folder_has_ledgers_and_accounts_by_name_and_an_older_one_keeps_it
     client.post(alice, shop, 1250, ledger="EUR")
     client.post(alice, shop, 1, ledger=77)
     (tmp_path / "older").mkdir()
-    (tmp_path / "older" / parquet.PLACE).write_text("{}")
+    (tmp_path / "older" / parquet.STATE_FILE_NAME).write_text("{}")
     for folder in ("new", "older"):
         relay_once(posting_engine, tmp_path / folder, "--refusals")
     for table, named in (("transfers", ("EUR", 2)), ("refusals", (None, None))):
@@ -118,7 +118,7 @@ def test_a_relay_that_is_killed_at_any_step_leaves_each_event_in_one_file(
 
     steps = iter(range(100))
     with monkeypatch.context() as patched:
-        for name in ("_sync", "_sync_folder"):
+        for name in ("_sync_file", "_sync_folder"):
             whole = getattr(parquet, name)
 
             def cut(what: Any, whole: Any = whole) -> None:
@@ -156,8 +156,8 @@ def test_names_of_files_are_on_disk_before_what_relies_on_them(
     monkeypatch.setattr(parquet, "_sync_folder", synced)
     monkeypatch.setattr(Path, "replace", replaced)
     relay_once(posting_engine, tmp_path)
-    at = done.index(("named", tmp_path / parquet.PLACE))
-    assert done[at - 1] == ("synced", tmp_path / parquet.NEW)
+    at = done.index(("named", tmp_path / parquet.STATE_FILE_NAME))
+    assert done[at - 1] == ("synced", tmp_path / parquet.STAGING_FOLDER)
     files = [path for what, path in done[at:] if what == "named" and path.suffix == ".parquet"]
     assert files
     folders = {folder for path in files for folder in path.parents if folder.is_relative_to(tmp_path)}
@@ -171,7 +171,7 @@ def test_events_that_come_one_by_one_take_no_more_memory_than_in_bulk(client: Cl
     client.post(alice, shop, 1, ledger=1)
     with closing(client.event_batches(0, accounts=[alice], kinds=[EventKind.POST])) as batches:
         one = next(batch for batch in batches if batch)
-    count = 3 * parquet.LOOSE_MAX
+    count = 3 * parquet.UNPACKED_ROWS_MAX
     with closing(parquet.ParquetSink(tmp_path, 3600)) as sink:
         sink.open()
         before = pyarrow.total_allocated_bytes()
@@ -200,14 +200,14 @@ def test_groups_are_called_as_in_postgresql_too_where_all_files_of_a_folder_can(
     assert all({"group", "group_number"} <= names for names in written(tmp_path / "new"))
     assert all(row["group_number"] == row["group"] for row in rows(tmp_path / "new", "accounts"))
     (tmp_path / "old").mkdir()
-    (tmp_path / "old" / parquet.PLACE).write_text('{"cursor":null,"files":{},"number":0,"ids":"uuid"}')
+    (tmp_path / "old" / parquet.STATE_FILE_NAME).write_text('{"cursor":null,"files":{},"number":0,"ids":"uuid"}')
     written(tmp_path / "old")
     assert all("group" in names and "group_number" not in names for names in written(tmp_path / "old"))
 
 
 def test_what_was_carried_and_is_not_there_any_more_is_no_success(posting_engine: Engine, tmp_path: Path) -> None:
     relay_once(posting_engine, tmp_path)
-    path = tmp_path / parquet.PLACE
+    path = tmp_path / parquet.STATE_FILE_NAME
     kept = json.loads(path.read_text())
     (group, place), *_ = places_of(kept["cursor"]).items()
     path.write_text(json.dumps(kept | {"cursor": cursor_of({group: place._replace(position=1 << 40)})}))
@@ -219,22 +219,25 @@ def test_what_was_carried_and_is_not_there_any_more_is_no_success(posting_engine
 
 
 def test_a_folder_that_cannot_be_used_is_one_sentence(tmp_path: Path) -> None:
-    (tmp_path / parquet.PLACE).write_text("{")
+    (tmp_path / parquet.STATE_FILE_NAME).write_text("{")
     with (
         closing(parquet.ParquetSink(tmp_path, 1)) as sink,
-        pytest.raises(SinkAway, match="is not a valid relay state file"),
+        pytest.raises(SinkUnavailable, match="is not a valid relay state file"),
     ):
         sink.open()
     (tmp_path / "file").touch()
-    with pytest.raises(SinkAway, match="cannot be written"):
+    with pytest.raises(SinkUnavailable, match="cannot be written"):
         parquet.ParquetSink(tmp_path / "file" / "below", 1).open()
 
 
 def test_files_that_were_copied_without_their_place_get_no_event_twice(posting_engine: Engine, tmp_path: Path) -> None:
     """As by `cp FOLDER/* ELSEWHERE`."""
     relay_once(posting_engine, tmp_path)
-    (tmp_path / parquet.PLACE).unlink()
-    with closing(parquet.ParquetSink(tmp_path, 1)) as sink, pytest.raises(SinkAway, match=r"restore \.place\.json"):
+    (tmp_path / parquet.STATE_FILE_NAME).unlink()
+    with (
+        closing(parquet.ParquetSink(tmp_path, 1)) as sink,
+        pytest.raises(SinkUnavailable, match=r"restore \.place\.json"),
+    ):
         sink.open()
 
 

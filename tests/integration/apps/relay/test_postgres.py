@@ -19,11 +19,11 @@ import psycopg
 import pytest
 from click.testing import CliRunner, Result
 
-from apps.common.extras import how_to_install
+from apps.common.extras import install_command
 from apps.relay import postgres_tables
-from apps.relay.postgres import SESSION, SILENT_MS_MAX, Postgres, connect, target_of
-from apps.relay.runner import SinkAway
-from bench.postgres_server import as_owner
+from apps.relay.postgres import SESSION_KEEPALIVE_SQL, TCP_USER_TIMEOUT_MS, PostgresSink, connect, parse_connection_url
+from apps.relay.runner import SinkUnavailable
+from bench.postgres_server import non_root_prefix
 from cli.main import posting_engine as posting_engine_command
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import NO_LIMIT, Account, AccountFlag, AccountUpdate, Client, EventKind, Limits, new_id
@@ -142,7 +142,7 @@ def test_a_library_that_is_missing_is_named_with_its_extra(
         monkeypatch.setitem(sys.modules, library, None)
         done = CliRunner().invoke(posting_engine_command, ["relay", sink, "there", "--server", posting_engine.address])
         assert str(done.exception).startswith(f"{library} is not installed")
-        assert how_to_install(extra) in str(done.exception)
+        assert install_command(extra) in str(done.exception)
 
 
 def said_by(engine: Engine, url: str, *options: str) -> str:
@@ -290,7 +290,7 @@ def test_a_new_ledger_is_there_though_a_server_told_of_it_late(
         told, ledgers = next(one for one in batches if one), client.ledgers()
     answers = iter([{1: ledgers[1]}, ledgers])
     asked: Any = SimpleNamespace(ledgers=lambda: next(answers))
-    with closing(Postgres(database.url, "late", asked)) as sink:
+    with closing(PostgresSink(database.url, "late", asked)) as sink:
         sink.open()
         assert database.rows("SELECT ledger FROM late.ledgers") == [(1,)]
         sink.write(told)
@@ -325,11 +325,11 @@ def test_a_database_of_any_encoding_will_do_where_it_has_the_letters(
 
 
 def test_a_machine_that_is_gone_is_left_though_something_was_sent_to_it(database: PostgresServer) -> None:
-    with closing(connect(target_of(database.url))) as connection:
-        connection.execute(SESSION)
+    with closing(connect(parse_connection_url(database.url))) as connection:
+        connection.execute(SESSION_KEEPALIVE_SQL)
         with socket.socket(fileno=os.dup(connection.fileno())) as one:
-            assert one.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == SILENT_MS_MAX
-        assert connection.execute("SHOW tcp_user_timeout").fetchone() == (str(SILENT_MS_MAX),)
+            assert one.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == TCP_USER_TIMEOUT_MS
+        assert connection.execute("SHOW tcp_user_timeout").fetchone() == (str(TCP_USER_TIMEOUT_MS),)
 
 
 def test_tables_of_the_first_version_keep_their_rows(posting_engine: Engine, database: PostgresServer) -> None:
@@ -516,7 +516,7 @@ def test_an_entry_has_the_business_day_of_its_booking_once_that_is_closed(
         relay_once(posting_engine, database.url, "--schema", "days")
         first, second, _ = (entry.timestamp for entry in client.statement(shop))
         closed = [BusinessDay(date="2026-12-18", cut=first), BusinessDay(date="2026-12-21", cut=second)]
-        with closing(Postgres(database.url, "days", client, lambda: closed)) as sink:
+        with closing(PostgresSink(database.url, "days", client, lambda: closed)) as sink:
             sink.open()
             assert not database.rows("SELECT FROM days.closed_days"), "the engine may yet refuse the cursor"
             sink.finish()
@@ -529,14 +529,14 @@ def test_behind_a_pool_one_relay_writes_and_leaves_the_connections_clean(
     clean_posting_engine: Engine, database: PostgresServer, mode: str
 ) -> None:
     with pooled(database, mode) as url, clean_posting_engine.client() as client:
-        with closing(Postgres(url, mode, client)) as other:
+        with closing(PostgresSink(url, mode, client)) as other:
             other.open()
             client.create_account(Account(new_id(), 1))
             relay_once(clean_posting_engine, url, "--schema", mode)
-            with pytest.raises(SinkAway, match="another writer changed"):
+            with pytest.raises(SinkUnavailable, match="another writer changed"):
                 other.finish()
             other.close()
-            with pytest.raises(SinkAway, match="stands by"):
+            with pytest.raises(SinkUnavailable, match="stands by"):
                 other.open()
             other.close()
             assert other.open(), "the first one has ended"
@@ -570,7 +570,7 @@ def pooled(database: PostgresServer, mode: str) -> Iterator[str]:
     (folder / "pool.ini").write_text("\n".join(line.strip() for line in settings.splitlines()))
     (folder / "pool.ini").chmod(0o644)
     with (folder / "pool.log").open("wb") as log:
-        process = subprocess.Popen([*as_owner(folder), program, folder / "pool.ini"], stdout=log, stderr=log)
+        process = subprocess.Popen([*non_root_prefix(folder), program, folder / "pool.ini"], stdout=log, stderr=log)
     url = f"postgresql://books@127.0.0.1:{port}/postgres"
     try:
         until_s = time.monotonic() + WAIT_S_MAX

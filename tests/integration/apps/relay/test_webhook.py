@@ -17,11 +17,11 @@ from click.testing import CliRunner, Result
 
 from apps.common.connection import Server
 from apps.relay import runner, webhook
-from apps.relay.runner import SinkRefuses
-from apps.relay.state import State, dead_letters, given_up, letters_in
+from apps.relay.runner import EventRejected
+from apps.relay.state import RelayStateFile, build_dead_letter, open_dead_letters, read_dead_letters
 from apps.relay.webhook import WebhookSink
 from cli import relay as relay_command
-from cli.ledger.event_options import Chosen
+from cli.ledger.event_options import EventFilterOptions
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine import Account, Client, EventBatch, EventKind, new_id
@@ -134,7 +134,7 @@ def test_what_is_refused_is_put_aside_and_sent_again_when_asked(hook: Hook, rece
 def test_what_is_refused_of_two_groups_in_turns_is_put_aside(tmp_path: Path) -> None:
     class Refuses:
         def send(self, id: str, body: bytes) -> None:
-            raise SinkRefuses("no")
+            raise EventRejected("no")
 
         def close(self) -> None:
             pass
@@ -146,27 +146,27 @@ def test_what_is_refused_of_two_groups_in_turns_is_put_aside(tmp_path: Path) -> 
         place = GroupPosition(group=group, position=1, time=1)
         return EventBatch(SubscribeResponse(group=group, positions=bytes(8), next=[place]), packed, {})
 
-    sink = WebhookSink(cast(Any, Refuses()), tmp_path / "state", 3, begins_elsewhere=False)
+    sink = WebhookSink(cast(Any, Refuses()), tmp_path / "state", 3, ignore_saved_cursor=False)
     sink.open()
     for _ in range(2):
         for group in (0, 1):
-            with pytest.raises(SinkRefuses):
+            with pytest.raises(EventRejected):
                 sink.write(told(group))
     for group in (0, 1):
         sink.write(told(group))
     sink.close()
-    with dead_letters(tmp_path / "state") as database:
-        assert [one.id.split("-")[1] for one in letters_in(database)] == ["0", "1"]
+    with open_dead_letters(tmp_path / "state") as database:
+        assert [one.id.split("-")[1] for one in read_dead_letters(database)] == ["0", "1"]
 
 
 def test_what_is_put_aside_is_on_disk_before_the_place_behind_it_is_kept_elsewhere(tmp_path: Path) -> None:
-    state, done = State(tmp_path / "state"), list[str]()
+    state, done = RelayStateFile(tmp_path / "state"), list[str]()
     state.open()
     assert state._database is not None
     state._database.set_trace_callback(done.append)
-    state.keep("0:1:1")
+    state.save("0:1:1")
     assert not any("PRAGMA" in one for one in done), "places alone may come again"
-    state.keep("0:2:2", given_up("id", b"body", "refused"))
+    state.save("0:2:2", build_dead_letter("id", b"body", "refused"))
     state.close()
     aside = next(at for at, one in enumerate(done) if one.startswith("INSERT INTO dead"))
     synced = [at for at, one in enumerate(done) if "synchronous" in one]
@@ -192,7 +192,7 @@ def test_a_receiver_that_is_away_or_busy_misses_nothing(
     assert said.count("is not responding") == said.count("answered 503") == 1, "each reason is told once"
     assert amounts(receiver.taken) == [1, 2]
     assert pauses == sorted(pauses)
-    assert pauses[0] < pauses[-1] <= runner.PAUSE_S_MAX
+    assert pauses[0] < pauses[-1] <= runner.BACKOFF_S_MAX
 
 
 def test_a_receiver_that_is_busy_now_and_then_is_soon_asked_again(
@@ -209,7 +209,7 @@ def test_a_receiver_that_is_busy_now_and_then_is_soon_asked_again(
     hook.pay(*range(1, 9))
     hook.once("--deadline", "600")
     assert amounts(receiver.taken) == list(range(1, 9))
-    assert len(pauses) == 9 and max(pauses[1:]) == runner.PAUSE_S_MIN
+    assert len(pauses) == 9 and max(pauses[1:]) == runner.BACKOFF_S_MIN
 
 
 def test_an_answer_that_is_cut_short_behind_its_status_counts() -> None:
@@ -230,13 +230,13 @@ def test_an_answer_that_is_cut_short_behind_its_status_counts() -> None:
         thread = threading.Thread(target=server.handle_request)
         thread.start()
         url = urlunsplit(("http", f"127.0.0.1:{server.server_port}", "/", "", ""))
-        webhook.Receiver(url, "whsec_c2VjcmV0").send("one", b"{}")
+        webhook.WebhookEndpoint(url, "whsec_c2VjcmV0").send("one", b"{}")
         thread.join()
 
 
 def test_an_answer_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """As of a receiver that streams: each event would take as long."""
-    monkeypatch.setattr(webhook, "REST_S_MAX", 0.1)
+    monkeypatch.setattr(webhook, "BODY_DRAIN_TIMEOUT_S", 0.1)
     written = list[int]()
 
     class Streaming(BaseHTTPRequestHandler):
@@ -245,7 +245,7 @@ def test_an_answer_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
             self.send_response(200)
             self.end_headers()
             with suppress(OSError):
-                while len(written) < 2 * webhook.ANSWER_BYTES_MAX:
+                while len(written) < 2 * webhook.RESPONSE_BODY_BYTES_MAX:
                     written.append(self.wfile.write(b"."))
                     time.sleep(0.002)
 
@@ -256,9 +256,9 @@ def test_an_answer_without_end_is_left(monkeypatch: pytest.MonkeyPatch) -> None:
         thread = threading.Thread(target=server.handle_request)
         thread.start()
         url = urlunsplit(("http", f"127.0.0.1:{server.server_port}", "/", "", ""))
-        webhook.Receiver(url, "whsec_c2VjcmV0").send("one", b"{}")
+        webhook.WebhookEndpoint(url, "whsec_c2VjcmV0").send("one", b"{}")
         thread.join()
-    assert len(written) < webhook.ANSWER_BYTES_MAX
+    assert len(written) < webhook.RESPONSE_BODY_BYTES_MAX
 
 
 def test_carrying_once_ends_where_the_receiver_stays_away(
@@ -318,28 +318,28 @@ def test_a_relay_of_one_ledger_waits_for_the_engine(
     hook: Hook, receiver: Receiver, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """As one of all ledgers does, where a machine starts everything at once."""
-    away, whole = [EngineStopped(ExitCode.UNREACHABLE, "nobody answers")] * 2, relay_command.wanted_of
+    away, whole = [EngineStopped(ExitCode.UNREACHABLE, "nobody answers")] * 2, relay_command.build_event_filter
 
     def asked(*given: Any) -> Any:
         if away:
             raise away.pop()
         return whole(*given)
 
-    monkeypatch.setattr(relay_command, "wanted_of", asked)
+    monkeypatch.setattr(relay_command, "build_event_filter", asked)
     hook.pay(7)
     ended = CliRunner().invoke(command, [*hook.command, "--ledger", "EUR", "--once"])
     assert str(ended.exception) == "nobody answers"
     away *= 2
-    chosen = Chosen(begin=None, accounts=(), ledgers=("EUR",), kinds=(), refusals=False, balances=False)
+    chosen = EventFilterOptions(begin=None, accounts=(), ledgers=("EUR",), kinds=(), refusals=False, balances=False)
     with Server(hook.command[4], WAIT_S_MAX) as server:
-        assert relay_command._wanted(server, chosen, None, once=False)["ledgers"] == [1]
-    assert capsys.readouterr().err == "posting-engine relay: nobody answers; waits\n"
+        assert relay_command._resolve_event_filter(server, chosen, None, once=False)["ledgers"] == [1]
+    assert capsys.readouterr().err == "posting-engine relay: nobody answers; retrying\n"
 
 
 def test_carrying_once_ends_where_another_relay_has_the_subscription(
     hook: Hook, client: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(runner, "FREE_S", 0.0)
+    monkeypatch.setattr(runner, "SUBSCRIPTION_RELEASE_S", 0.0)
     name = f"hook of {hook.account}"
     with closing(client.event_batches(subscription=name)) as batches:
         next(batches)
@@ -373,7 +373,7 @@ def test_relays_that_are_started_at_once_sign_by_one_secret(tmp_path: Path, monk
         return bytes(size)
 
     monkeypatch.setattr(webhook.os, "urandom", random)
-    assert webhook.secret_in(path) == (other, False)
+    assert webhook.load_or_create_secret(path) == (other, False)
     assert path.read_text() == f"{other}\n"
 
 
@@ -407,14 +407,14 @@ def test_a_receiver_is_left_alone_for_as_long_as_it_asks_and_for_good_once_it_is
 def test_how_long_to_leave_it_alone_may_be_a_date() -> None:
     now = datetime(2026, 12, 22, 16, tzinfo=UTC)
     said = {"120": 120, "Tue, 22 Dec 2026 16:00:30 GMT": 30, "Tue, 22 Dec 2020 16:00:30 GMT": 0, "soon": 0, "": 0}
-    assert {one: webhook.seconds_in(one, now) for one in said} == said
-    assert webhook.seconds_in("9" * 30, now) == webhook.RETRY_S_MAX
+    assert {one: webhook.parse_retry_after(one, now) for one in said} == said
+    assert webhook.parse_retry_after("9" * 30, now) == webhook.RETRY_AFTER_S_MAX
 
 
 def test_a_receiver_that_takes_no_event_of_a_size_is_said_to_need_a_higher_limit(
     receiver: Receiver, tmp_path: Path
 ) -> None:
     receiver.answer = lambda event: 413
-    sender = webhook.Receiver(receiver.url, webhook.secret_in(receiver.secret)[0])
-    with closing(sender), pytest.raises(SinkRefuses, match=r"413 \(raise its limit, or its proxy's, above 12 bytes"):
+    sender = webhook.WebhookEndpoint(receiver.url, webhook.load_or_create_secret(receiver.secret)[0])
+    with closing(sender), pytest.raises(EventRejected, match=r"413 \(raise its limit, or its proxy's, above 12 bytes"):
         sender.send("id", b'{"id": "id"}')

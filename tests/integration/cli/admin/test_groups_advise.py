@@ -3,7 +3,7 @@
 import json
 from pathlib import Path
 
-from cli.admin.groups import PARTNERS_MAX, Crossing, count
+from cli.admin.groups import PARTNERS_MAX, AccountCrossingStats, count_crossings
 from tests.support.running_cluster import running, two_groups
 
 SHOP, FEES, OTHER = b"shop", b"fees", b"other"
@@ -11,16 +11,16 @@ SHOP, FEES, OTHER = b"shop", b"fees", b"other"
 
 def test_each_transfer_counts_for_the_account_that_has_most_of_them() -> None:
     pairs = [(SHOP, FEES)] * 3 + [(SHOP, OTHER)] * 2 + [(OTHER, FEES)]
-    counted = count(pairs, {SHOP: 0, FEES: 1, OTHER: 1}.__getitem__, 10)
+    counted = count_crossings(pairs, {SHOP: 0, FEES: 1, OTHER: 1}.__getitem__, 10)
     assert (counted.transfers, counted.crossing) == (6, 5)
-    assert counted.accounts == [Crossing(SHOP, 5, 5, 2)]
+    assert counted.accounts == [AccountCrossingStats(SHOP, 5, 5, 2)]
 
 
 def test_an_account_that_pays_many_is_better_split() -> None:
     pairs = [(FEES, bytes([number])) for number in range(PARTNERS_MAX + 1)]
-    (found,) = count(pairs, lambda account: int(account == FEES), 1).accounts
+    (found,) = count_crossings(pairs, lambda account: int(account == FEES), 1).accounts
     assert found.is_split_better
-    assert not count(pairs[1:], lambda account: int(account == FEES), 1).accounts[0].is_split_better
+    assert not count_crossings(pairs[1:], lambda account: int(account == FEES), 1).accounts[0].is_split_better
 
 
 async def test_a_cluster_is_advised_of_accounts_that_are_not_split(tmp_path: Path) -> None:

@@ -12,7 +12,7 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from cli.admin.top import ROWS_MAX, Glance, Held, OnItsWay, drawn
+from cli.admin.top import ROWS_MAX, ClusterOverview, ReservationOverview, TransactionOverview, render_overview
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -106,12 +106,12 @@ async def test_a_silent_group_is_named_and_never_shown_as_zero(tmp_path: Path) -
 
 
 def test_a_screen_shows_few_of_many_and_text_stays_text() -> None:
-    way = [OnItsWay(str(number), [0], [1], number) for number in range(ROWS_MAX + 7)]
-    held = [Held("[bold]1", "a", "b", "EUR", "1.00", 5)]
+    way = [TransactionOverview(str(number), [0], [1], number) for number in range(ROWS_MAX + 7)]
+    held = [ReservationOverview("[bold]1", "a", "b", "EUR", "1.00", 5)]
     silent = ["\x1b[2Jgroup 1 is away"]
-    glance = Glance("now", "c" * 32, silent, None, None, {}, {}, [], [], [], [], way, held, more_open=False)
+    glance = ClusterOverview("now", "c" * 32, silent, None, None, {}, {}, [], [], [], [], way, held, more_open=False)
     console = Console(width=100, file=io.StringIO(), highlight=False)
-    console.print(drawn(glance))
+    console.print(render_overview(glance))
     text = console.file.getvalue()  # type: ignore[attr-defined]
     assert "(7 more)" in text and "[bold]1" in text and "1.00 EUR" in text and "- transfers/s" in text
     assert "outcomes: not known" in text and "none yet" not in text

@@ -14,19 +14,19 @@ from click.testing import CliRunner
 
 from cli.backups import backup
 from cli.backups import journal_copy as backing_up
-from cli.backups.journal_copy import MARK_TIME, READ_JOURNAL, Copied, Copier
+from cli.backups.journal_copy import MARK_TIME, READ_JOURNAL, BackupResult, JournalCopier
 from cli.main import posting_engine
 from cli.security.certs import secure_cluster
-from engine.core.reshard_history import INDEX_SHIFT
-from engine.core.settings import Cut
-from engine.core.settings_change import CutSlots
+from engine.core.reshard_history import LOG_INDEX_SHIFT
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed, Reason, unavailable
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.tail import Logged, read_tail, times_of
+from engine.storage.archive.tail import TailRecord, read_record_times, read_tail
 from engine.storage.archive.verify import verify_archive
 from engine.storage.archive.writer import ArchiveWriter, open_archive
-from engine.storage.journal.pages import Place
+from engine.storage.journal.pages import JournalCopyCursor
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from postingengine.v1.admin_service_pb2 import (
@@ -55,7 +55,7 @@ class Replica:
 
     def read_journal(self, request: ReadJournalRequest) -> ReadJournalResponse:
         if not request.logged:
-            place = Place(request.after_log_index, request.position, request.skip_bytes)
+            place = JournalCopyCursor(request.after_log_index, request.position, request.skip_bytes)
             return ReadJournalResponse(blocks=page_of(self.machine, place, PAGE_BYTES))
         kept = range(max(request.after_log_index, self.machine.applied_index), self.logged)  # the log begins there
         return ReadJournalResponse(records=[LoggedRecord(log_index=at + 1, term=1, record=RECORDS[at]) for at in kept])
@@ -124,7 +124,7 @@ async def test_where_nobody_leads_the_journal_of_each_replica_is_copied(
     replicas |= {"behind:1": Replica(machine_at(10), 12), "ahead:1": Replica(machine_at(30), len(RECORDS))}
     cluster = described("behind:1", "lost:1", "ahead:1")
     with open_archive(tmp_path / "archive", CLUSTER) as archive:
-        copied = await Copier(cluster, lambda: cluster, 1.0).copy(archive)
+        copied = await JournalCopier(cluster, lambda: cluster, 1.0).copy(archive)
     assert list(copied.without_leader) == [0]
     (group,) = read_manifest(tmp_path / "archive").groups
     tail = read_tail(tmp_path / "archive", group) or ()
@@ -136,8 +136,8 @@ class Damaged(Replica):
 
     def read_journal(self, request: ReadJournalRequest) -> ReadJournalResponse:
         answer = super().read_journal(request)
-        place = Place(request.after_log_index, request.position, request.skip_bytes)
-        whole, rest = (len(page_of(self.machine, one, 1 << 30)) for one in (Place(), place))
+        place = JournalCopyCursor(request.after_log_index, request.position, request.skip_bytes)
+        whole, rest = (len(page_of(self.machine, one, 1 << 30)) for one in (JournalCopyCursor(), place))
         at = whole // 2 - (whole - rest)
         if 0 <= at < len(answer.blocks):
             answer.blocks = answer.blocks[:at] + bytes([answer.blocks[at] ^ 1]) + answer.blocks[at + 1 :]
@@ -150,10 +150,10 @@ async def test_a_block_that_is_damaged_at_one_replica_comes_from_another(
     machine, cluster = machine_at(30), described("damaged:1", "sound:1")
     replicas |= {"damaged:1": Damaged(machine, 30), "sound:1": Replica(machine, 30, leads=True)}
     with open_archive(tmp_path / "archive", CLUSTER) as archive:
-        assert (await Copier(cluster, lambda: cluster, 1.0).copy(archive)).manifest.groups[0].log_index == 30
+        assert (await JournalCopier(cluster, lambda: cluster, 1.0).copy(archive)).manifest.groups[0].log_index == 30
     replicas["sound:1"] = Damaged(machine, 30, leads=True)
     with open_archive(tmp_path / "other", CLUSTER) as archive, pytest.raises(EngineStopped) as stopped:
-        await Copier(cluster, lambda: cluster, 60.0).copy(archive)
+        await JournalCopier(cluster, lambda: cluster, 60.0).copy(archive)
     assert stopped.value.code is ExitCode.DATA_DAMAGED
     assert "group 0 sent a damaged journal block" in str(stopped.value)
 
@@ -162,12 +162,12 @@ async def test_replicas_are_found_again_once_all_were_replaced(
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
     replicas |= {"new:1": Replica(machine_at(20), 20, leads=True)}
-    copier = Copier(described("old:1"), lambda: described("new:1"), 0.01)
+    copier = JournalCopier(described("old:1"), lambda: described("new:1"), 0.01)
     with open_archive(tmp_path / "archive", CLUSTER) as archive:
         with pytest.raises(EngineStopped) as stopped:
             await copier.copy(archive)
         assert stopped.value.code is ExitCode.UNREACHABLE
-        await copier.look_again()
+        await copier.refresh_addresses()
         assert (await copier.copy(archive)).manifest.groups[0].log_index == 20
 
 
@@ -179,15 +179,15 @@ async def test_who_looks_again_shows_the_certificate_that_its_files_have_by_now(
         backing_up, "GroupClient", lambda *given, credentials: (shown.append(credentials), made(*given))[1]
     )
     files = iter(("before", "renewed"))
-    copier = Copier(described("old:1"), lambda: described("old:1"), 1.0, lambda: next(files))  # type: ignore[arg-type, return-value]
-    await copier.look_again()
+    copier = JournalCopier(described("old:1"), lambda: described("old:1"), 1.0, lambda: next(files))  # type: ignore[arg-type, return-value]
+    await copier.refresh_addresses()
     assert shown == ["before", "renewed"]
 
 
 async def test_a_cluster_that_knows_no_groups_yet_is_not_taken_for_an_empty_one() -> None:
     begins = DescribeClusterResponse(cluster_id=CLUSTER, groups=[GroupDescription(group=0)])
     with pytest.raises(EngineStopped) as stopped:
-        Copier(begins, lambda: begins, 1.0)
+        JournalCopier(begins, lambda: begins, 1.0)
     assert stopped.value.code is ExitCode.UNREACHABLE
 
 
@@ -196,7 +196,7 @@ async def test_a_group_that_is_away_keeps_nobody_else_out_of_the_archive(
 ) -> None:
     replicas |= {"a:1": Replica(machine_at(10), 10, leads=True), "b:1": Replica(machine_at(20), 20, leads=True)}
     cluster = described("a:1", group_1="b:1")
-    copier = Copier(cluster, lambda: cluster, 0.1)
+    copier = JournalCopier(cluster, lambda: cluster, 0.1)
     with open_archive(tmp_path / "archive", CLUSTER) as archive:
         assert not (await copier.copy(archive)).without_leader
         del replicas["b:1"]
@@ -220,14 +220,14 @@ async def test_a_group_that_got_accounts_and_cannot_copy_them_is_archived_by_the
         replicas["a:1"] = Replica(machine, 0, leads=True)
         if not is_new:
             with open_archive(archive, CLUSTER) as writer:
-                await Copier(described("a:1"), lambda: described("a:1"), 0.1).copy(writer)
-        cut_ns = times_of(Logged(30, 1, RECORDS[29]))[0] + 10**9
-        apply_all(machine, [change_record(CutSlots(Cut(0, 1, ((2048, 4095),))), cut_ns), *RECORDS[30:]])
+                await JournalCopier(described("a:1"), lambda: described("a:1"), 0.1).copy(writer)
+        cut_ns = read_record_times(TailRecord(30, 1, RECORDS[29]))[0] + 10**9
+        apply_all(machine, [change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), cut_ns), *RECORDS[30:]])
         machine.save()
         replicas["a:1"].leads = False  # its majority is lost
         cluster = described("a:1", group_1="b:1") if is_told else described("a:1")
         with open_archive(archive, CLUSTER) as writer:
-            assert set((await Copier(cluster, lambda: cluster, 0.1).copy(writer)).without_leader) == {0, 1}
+            assert set((await JournalCopier(cluster, lambda: cluster, 0.1).copy(writer)).without_leader) == {0, 1}
         source, added = read_manifest(archive).groups
         assert (source.log_index, added.log_index) == (len(RECORDS) + 1, 31)
         assert (added.path, added.own_ns, added.last_ns) == ((0, 1), cut_ns, cut_ns)
@@ -237,15 +237,15 @@ async def test_a_group_that_got_accounts_and_cannot_copy_them_is_archived_by_the
         for group in (0, 1):
             verify(path / f"group-{group}" / "a")
         with opened(tmp_path / "added", ROOMY) as later:  # its replicas have copied all, and go on
-            later.begin_as((0, 1))
+            later.set_origin((0, 1))
             for block in islice(machine.store.journal.raw_blocks(lambda cursor: bool(cursor.first())), 31):
-                later.take([bytes(block[1])])
-            later.apply((1 << INDEX_SHIFT) + 1, 1, RECORDS[31])
+                later.replay_blocks([bytes(block[1])])
+            later.apply((1 << LOG_INDEX_SHIFT) + 1, 1, RECORDS[31])
             later.save()
             replicas |= {"a:1": Replica(machine, 0, leads=True), "b:1": Replica(later, 0, leads=True)}
             cluster = described("a:1", group_1="b:1")
             with open_archive(archive, CLUSTER) as writer:
-                copied = await Copier(cluster, lambda: cluster, 0.1).copy(writer)
+                copied = await JournalCopier(cluster, lambda: cluster, 0.1).copy(writer)
             assert not copied.without_leader
             assert copied.manifest.groups[1].hash == later.state_hash.hex()
             verify_archive(archive)
@@ -258,7 +258,7 @@ def test_where_another_archive_cannot_be_begun_the_one_before_goes_on(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     cluster, kept = described("a:1", group_1="b:1"), tmp_path / "kept"
-    reader = SimpleNamespace(description=cluster, elsewhere=())
+    reader = SimpleNamespace(description=cluster, unknown_groups=())
     monkeypatch.setattr(backup, "cluster_reader", lambda *_: nullcontext(reader))
     command = ["backup", str(kept), "--keep", "30", "--server", "a:1", "--deadline", "0.2"]
     replicas |= {"a:1": Replica(machine_at(10), 10, leads=True), "b:1": Replica(machine_at(20), 20, leads=True)}
@@ -278,20 +278,20 @@ async def test_a_group_that_cannot_get_the_accounts_that_a_lost_majority_gave_it
     replicas: dict[str, Replica], machine_at: Callable[[int], StateMachine], tmp_path: Path
 ) -> None:
     """Group 0 gave them away, as group 1 has heard; but the replica that is left had not applied that yet."""
-    cut_ns = times_of(Logged(20, 1, RECORDS[19]))[0] + 10**9
+    cut_ns = read_record_times(TailRecord(20, 1, RECORDS[19]))[0] + 10**9
     other = machine_at(20)
     replicas |= {"a:1": Replica(machine_at(10), 10, leads=True), "b:1": Replica(other, 0, leads=True)}
     archive = tmp_path / "archive"
     with open_archive(archive, CLUSTER) as writer:
         before = described("a:1", group_1="b:1")
-        await Copier(before, lambda: before, 0.1).copy(writer)
+        await JournalCopier(before, lambda: before, 0.1).copy(writer)
     replicas["a:1"].leads = False
     cluster = described("a:1", group_1="b:1", group_2="c:1")
-    for made in ([change_record(CutSlots(Cut(0, 2, ((2048, 4095),))), cut_ns)], RECORDS[20:]):
+    for made in ([change_record(MoveSlots(SlotCutover(0, 2, ((2048, 4095),))), cut_ns)], RECORDS[20:]):
         apply_all(other, made)
         other.save()
         with open_archive(archive, CLUSTER) as writer:  # by a process that has seen the cut, then by one that has not
-            copied = await Copier(cluster, lambda: cluster, 0.1).copy(writer)
+            copied = await JournalCopier(cluster, lambda: cluster, 0.1).copy(writer)
         assert set(copied.without_leader) == {0, 2}
         assert [(one.group, one.log_index) for one in copied.manifest.groups] == [(0, 10), (1, other.applied_index)]
 
@@ -305,9 +305,9 @@ def test_a_backup_that_starts_with_its_cluster_waits_until_that_knows_its_groups
     begins = DescribeClusterResponse(cluster_id=CLUSTER, groups=[GroupDescription(group=0)])
     told = chain([begins] * 3, repeat(described("a:1")))
     monkeypatch.setattr(
-        backup, "cluster_reader", lambda *_: nullcontext(SimpleNamespace(description=next(told), elsewhere=()))
+        backup, "cluster_reader", lambda *_: nullcontext(SimpleNamespace(description=next(told), unknown_groups=()))
     )
-    monkeypatch.setattr(backup, "JUST_STARTED_S", 0)
+    monkeypatch.setattr(backup, "STARTUP_POLL_INTERVAL_S", 0)
     replicas["a:1"] = Replica(machine_at(10), 10, leads=True)
     assert CliRunner().invoke(posting_engine, ["backup", str(tmp_path / "archive"), "--server", "a:1"]).exit_code == 0
     assert [one.log_index for one in read_manifest(tmp_path / "archive").groups] == [10]
@@ -323,10 +323,10 @@ def test_a_backup_begun_in_plain_text_shows_a_certificate_once_its_cluster_wants
         if len(shown) > 1:
             raise EngineStopped(ExitCode.REFUSED, "enough")
         secure_cluster(path)
-        return nullcontext(SimpleNamespace(description=DescribeClusterResponse(), elsewhere=[]))
+        return nullcontext(SimpleNamespace(description=DescribeClusterResponse(), unknown_groups=[]))
 
     monkeypatch.setattr(backup, "cluster_reader", reader)
-    monkeypatch.setattr(backup, "JUST_STARTED_S", 0)
+    monkeypatch.setattr(backup, "STARTUP_POLL_INTERVAL_S", 0)
     CliRunner().invoke(posting_engine, ["backup", str(tmp_path / "archive"), "--follow", "--folder", str(tmp_path)])
     assert shown == [False, True]
 
@@ -338,7 +338,7 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr(backup, "FOLLOW_EVERY_S", 0)
+    monkeypatch.setattr(backup, "FOLLOW_INTERVAL_S", 0)
     replicas |= {"a:1": Replica(machine_at(10), 10, leads=True)}
     cluster = described("a:1")
     silent, looks = EngineStopped(ExitCode.UNREACHABLE, "nobody answers"), iter([cluster])
@@ -348,18 +348,18 @@ async def test_an_archive_that_follows_says_when_what_happened_and_ends_when_its
             raise EngineStopped(ExitCode.UNREACHABLE, "it speaks TLS")
         return cluster
 
-    copier = Copier(cluster, describe, 0.1)
+    copier = JournalCopier(cluster, describe, 0.1)
     ends = iter([silent, silent, EngineStopped(ExitCode.DISK_FULL, "full")])
     copies, copy = iter([copier.copy]), copier.copy
 
-    async def once_then_fail(archive: ArchiveWriter) -> Copied:
+    async def once_then_fail(archive: ArchiveWriter) -> BackupResult:
         if next(copies, None) is None:
             raise next(ends)
         return await copy(archive)
 
     monkeypatch.setattr(copier, "copy", once_then_fail)
     with open_archive(tmp_path / "archive", CLUSTER) as writer, pytest.raises(EngineStopped) as stopped:
-        await backup._follow(copier, writer, lambda: cluster)
+        await backup._copy_continuously(copier, writer, lambda: cluster)
     assert stopped.value.code is ExitCode.DISK_FULL
     followed, failed, shut_out = capsys.readouterr().out.splitlines()
     assert "the archive falls behind, as it speaks TLS" in shut_out

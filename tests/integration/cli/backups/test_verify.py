@@ -11,7 +11,7 @@ from tempfile import TemporaryDirectory
 import pytest
 from click.testing import CliRunner
 
-from cli.backups.verify import lockable
+from cli.backups.verify import open_lockable_view
 from cli.cluster import kernels
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
@@ -54,7 +54,9 @@ async def copy(tmp_path: Path) -> AsyncIterator[Path]:
 def test_a_read_only_copy_is_verified_and_stays_as_it_is(copy: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     before = {one: one.stat().st_mtime_ns for one in copy.rglob("*")}
     CliRunner().invoke(posting_engine, ["verify", str(copy.parent / "none")])  # loads what only root may read here
-    monkeypatch.setattr(kernels, "is_complete", lambda: True)  # the machine code, too, may be in root's own folder
+    monkeypatch.setattr(
+        kernels, "is_cache_complete", lambda: True
+    )  # the machine code, too, may be in root's own folder
     with no_rights():
         done = CliRunner().invoke(posting_engine, ["verify", str(copy), "--json"])
     assert done.exception is None, done.output
@@ -63,11 +65,15 @@ def test_a_read_only_copy_is_verified_and_stays_as_it_is(copy: Path, monkeypatch
 
 
 def test_what_is_wrong_with_a_copy_is_told_by_its_own_name(copy: Path) -> None:
-    with no_rights(), pytest.raises(EngineStopped, match=f"^{copy}/store is damaged$"), lockable(copy) as links:
+    with (
+        no_rights(),
+        pytest.raises(EngineStopped, match=f"^{copy}/store is damaged$"),
+        open_lockable_view(copy) as links,
+    ):
         raise EngineStopped(ExitCode.DATA_DAMAGED, f"{links}/store is damaged")
 
 
 def test_a_folder_that_somebody_has_open_is_left_alone(copy: Path) -> None:
-    with no_rights(), lockable(copy), pytest.raises(EngineStopped) as refused, lockable(copy):
+    with no_rights(), open_lockable_view(copy), pytest.raises(EngineStopped) as refused, open_lockable_view(copy):
         pass
     assert refused.value.code == ExitCode.FOLDER_IN_USE

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from chaos.history import POST, Account, Leg, Writer
+from chaos.history import POST, HistoryWriter, RecordedLeg, RunAccount
 from cli.chaos import command
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
@@ -16,7 +16,7 @@ from postingengine import Account as NewAccount
 from postingengine import AsyncClient
 from tests.support.running_cluster import running, two_groups
 
-ACCOUNTS = {name: Account(name * 32) for name in "ab"}
+ACCOUNTS = {name: RunAccount(name * 32) for name in "ab"}
 
 
 async def ended(*arguments: str) -> tuple[ExitCode, str]:
@@ -29,13 +29,13 @@ async def test_neither_a_part_of_a_cluster_nor_another_one_is_judged(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config, path, new = two_groups(tmp_path / "data"), tmp_path / "run.jsonl", tmp_path / "new.jsonl"
-    with Writer(path) as writer:
-        writer.begin("r", ACCOUNTS, began_at="", ledger=1)
-        writer.ask(10, POST, "payments", legs=[Leg("01" * 16, "POST", "a", "b", 5)])
+    with HistoryWriter(path) as writer:
+        writer.write_header("r", ACCOUNTS, began_at="", ledger=1)
+        writer.write_request(10, POST, "payments", legs=[RecordedLeg("01" * 16, "POST", "a", "b", 5)])
     with path.open("a") as file:
         file.write('{"n":2,')
     before, asked = path.read_bytes(), list[Path]()
-    monkeypatch.setattr(command, "_ask", lambda *given: asked.append(given[2]))
+    monkeypatch.setattr(command, "_run_workload", lambda *given: asked.append(given[2]))
     async with running(config):
         node, router = config.groups[0].replicas[0].grpc, config.routers[0].grpc
         for arguments in (["--history", str(new)], ["settle", str(path)]):

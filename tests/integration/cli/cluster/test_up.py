@@ -19,22 +19,22 @@ from cli.cluster import supervisor as mending
 from cli.cluster import supervisor as supervising
 from cli.cluster import up as up_module
 from cli.cluster import up_state as sole
-from cli.cluster.children import Child
+from cli.cluster.children import SupervisedProcess
 from cli.cluster.supervisor import Supervisor
-from cli.cluster.up import PROCESSES_FILE, _require_named
+from cli.cluster.up import PROCESSES_FILE, _require_no_omitted_members
 from cli.cluster.up_state import (
-    Reloaded,
-    note_reloaded,
-    only_supervisor,
-    supervisor_of,
-    tells_of_reloads,
-    until_reloaded,
+    ReloadState,
+    find_supervisor_pid,
+    hold_supervisor_lock,
+    is_reporting_reloads,
+    wait_until_reloaded,
+    write_reload_state,
 )
 from cli.main import posting_engine
 from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig, RouterConfig, load_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.raft.boot import Placement, prepare_replacement
+from engine.replication.raft.boot import ReplicaPlacement, prepare_replacement
 from engine.replication.raft.identity import IDENTITY_FILE, encode_identity, make_identity
 from engine.rpc.server import LEADS
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse
@@ -46,7 +46,7 @@ from tests.support.scripted_admin import serving
 
 def test_a_second_up_says_that_the_cluster_runs_before_it_starts_anything(tmp_path: Path) -> None:
     write_cluster(cluster(tmp_path), tmp_path)
-    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
+    with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"):
         done = CliRunner().invoke(posting_engine, ["up", "--folder", str(tmp_path)], standalone_mode=False)
     assert isinstance(done.exception, EngineStopped)
     assert done.exception.code == ExitCode.FOLDER_IN_USE
@@ -57,7 +57,7 @@ def test_a_second_up_says_that_the_cluster_runs_before_it_starts_anything(tmp_pa
 def test_an_address_at_which_something_else_serves_is_refused_before_anything_starts(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(sole, "FREE_S_MAX", 0.0)
+    monkeypatch.setattr(sole, "PORT_FREE_TIMEOUT_S", 0.0)
     config = cluster(tmp_path)
     write_cluster(config, tmp_path)
     address = config.groups[0].replicas[0].grpc
@@ -84,7 +84,7 @@ def test_a_reload_that_comes_while_up_compiles_is_done_once_it_serves(
         return True
 
     monkeypatch.setattr(up_module, "compile_once", lambda _: os.kill(os.getpid(), supervising.RELOAD))
-    monkeypatch.setattr(up_module, "run", run)
+    monkeypatch.setattr(up_module, "run_supervisor", run)
     write_cluster(cluster(tmp_path), tmp_path)
     before = signal.getsignal(supervising.RELOAD)
     said = CliRunner().invoke(posting_engine, ["up", "--folder", str(tmp_path)], standalone_mode=False)
@@ -94,21 +94,21 @@ def test_a_reload_that_comes_while_up_compiles_is_done_once_it_serves(
 
 def test_a_folder_whose_supervisor_has_ended_is_free(tmp_path: Path) -> None:
     for _ in range(2):
-        with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
+        with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"):
             pass
 
 
 def test_who_runs_the_cluster_of_a_folder_is_known(tmp_path: Path) -> None:
-    assert supervisor_of(tmp_path / "logs") is None
-    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
-        assert supervisor_of(tmp_path / "logs") == os.getpid()
-    assert supervisor_of(tmp_path / "logs") is None
+    assert find_supervisor_pid(tmp_path / "logs") is None
+    with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"):
+        assert find_supervisor_pid(tmp_path / "logs") == os.getpid()
+    assert find_supervisor_pid(tmp_path / "logs") is None
 
 
 async def test_a_ready_file_that_cannot_be_written_ends_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(supervising, "TELL_AGAIN_S", 0.01)
+    monkeypatch.setattr(supervising, "PUBLISH_RETRY_S", 0.01)
     said: list[str] = []
     told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
     failures = [OSError(errno.ENOSPC, "No space left on device")] * 3
@@ -119,7 +119,7 @@ async def test_a_ready_file_that_cannot_be_written_ends_nothing(
         told.set_result(text)
 
     one = Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", said.append)
-    one.keep_told(tell)
+    one.start_publishing(tell)
     assert "cluster_id" in await asyncio.wait_for(told, 20)
     assert said == [
         "the ready file cannot be written (No space left on device): the cluster runs on, and this is tried again"
@@ -152,19 +152,19 @@ def two_groups_of_three(folder: Path) -> ClusterConfig:
 async def test_a_cluster_that_takes_long_to_start_goes_on_with_its_majorities(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, silent: set[str], is_ready: bool
 ) -> None:
-    async def settled(child: Child, _: object) -> bool:
+    async def settled(child: SupervisedProcess, _: object) -> bool:
         await asyncio.sleep(60 if child.name in silent else 0)
         return True
 
     monkeypatch.setattr(supervising, "READY_S_MAX", 0.2)
-    monkeypatch.setattr(supervising, "until_settled", settled)
+    monkeypatch.setattr(supervising, "wait_until_settled", settled)
     one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
     if is_ready:
-        assert await one.until_ready()
-        assert {child.name for child in one.silent} == silent
+        assert await one.wait_until_ready()
+        assert {child.name for child in one.unavailable_children} == silent
         return
     with pytest.raises(EngineStopped) as stopped:
-        await one.until_ready()
+        await one.wait_until_ready()
     assert stopped.value.code is ExitCode.UNREACHABLE
 
 
@@ -181,16 +181,16 @@ async def test_a_large_store_may_take_longer_to_start(tmp_path: Path, monkeypatc
             has_loaded.set()
 
     monkeypatch.setattr(supervising, "READY_S_MAX", 0.01)
-    monkeypatch.setattr(supervising, "until_settled", settled)
-    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(supervising, "wait_until_settled", settled)
+    monkeypatch.setattr(SupervisedProcess, "pid", 7)
     one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", announce)
-    assert await one.until_ready()
-    assert not one.silent
+    assert await one.wait_until_ready()
+    assert not one.unavailable_children
     assert "a large store takes minutes: node-0-a, node-0-b" in said[0]
     one._serving.clear()
     has_loaded.clear()
     asyncio.get_running_loop().call_later(0.05, has_loaded.set)
-    await one._settle(one.nodes[0])
+    await one._wait_for_start(one.nodes[0])
     assert one.nodes[0] in one._serving, "as after a reload"
 
 
@@ -198,14 +198,14 @@ async def test_a_node_that_listens_and_does_not_serve_loads_no_store(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(supervising, "READY_S_MAX", 0.01)
-    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(SupervisedProcess, "pid", 7)
     config = cluster(tmp_path)
     one = Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
     with (
         socket.create_server(split_address(config.groups[0].replicas[0].grpc)),
         pytest.raises(EngineStopped) as stopped,
     ):
-        await one.until_ready()
+        await one.wait_until_ready()
     assert stopped.value.code is ExitCode.UNREACHABLE
 
 
@@ -214,19 +214,19 @@ async def test_a_router_or_a_new_group_that_stays_down_ends_no_cluster_that_serv
     one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", said.append)
     (router,) = one.routers
     router.gave_up = ExitCode.CONFIG_INVALID
-    one.keep_told(lambda _: None)
-    one._fell(router, ExitCode.CONFIG_INVALID)
-    assert not one._over.is_set()
+    one.start_publishing(lambda _: None)
+    one._handle_crash(router, ExitCode.CONFIG_INVALID)
+    assert not one._stop_requested.is_set()
     assert "router-0 ended with 64 (CONFIG_INVALID)" in said[0]
     one._serving.update(one.nodes[:3])
     for node in one.nodes[3:]:
         node.gave_up = ExitCode.CONFIG_INVALID
-        one._fell(node, ExitCode.CONFIG_INVALID)
-        assert not one._over.is_set()
+        one._handle_crash(node, ExitCode.CONFIG_INVALID)
+        assert not one._stop_requested.is_set()
     for node in one.nodes[:3]:
         node.gave_up = ExitCode.DATA_DAMAGED
-        one._fell(node, ExitCode.DATA_DAMAGED)
-        assert one._over.is_set() == (node is one.nodes[2])
+        one._handle_crash(node, ExitCode.DATA_DAMAGED)
+        assert one._stop_requested.is_set() == (node is one.nodes[2])
 
 
 async def test_a_disk_that_is_full_for_all_replicas_of_a_group_ends_no_cluster(tmp_path: Path) -> None:
@@ -234,41 +234,41 @@ async def test_a_disk_that_is_full_for_all_replicas_of_a_group_ends_no_cluster(t
     one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
     for has_served in (True, False):
         if has_served:
-            one.keep_told(lambda _: None)
+            one.start_publishing(lambda _: None)
             one._serving.update(one.nodes)
         else:
-            one._tell = None
+            one._publish = None
         for node in one.nodes[:3]:
             node.gave_up = ExitCode.DISK_FULL
-            one._fell(node, ExitCode.DISK_FULL)
-        assert one._over.is_set() is not has_served
+            one._handle_crash(node, ExitCode.DISK_FULL)
+        assert one._stop_requested.is_set() is not has_served
 
 
 async def test_what_was_mended_is_seen(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(mending, "MENDED_LOOK_S", 0.01)
+    monkeypatch.setattr(mending, "REPAIR_POLL_INTERVAL_S", 0.01)
     config = two_groups_of_three(tmp_path)
-    place = mending.Place(write_cluster(config, tmp_path), 0, "b")
+    place = mending.ReplicaLocator(write_cluster(config, tmp_path), 0, "b")
     folder = tmp_path / "0b" / "log"
     folder.mkdir(parents=True)
-    waiting = asyncio.create_task(mending.until_mended(place, ExitCode.DATA_MISSING))
+    waiting = asyncio.create_task(mending.wait_until_repaired(place, ExitCode.DATA_MISSING))
     await asyncio.sleep(0.1)
     own = make_identity(config.cluster_id, 0, "b", now_ns=1)  # what a start in an emptied folder leaves
     (folder / IDENTITY_FILE).write_bytes(encode_identity(own))
     await asyncio.sleep(0.1)
     assert not waiting.done()
     (folder / IDENTITY_FILE).unlink()
-    prepare_replacement(Placement(config.cluster_id, 0, "b", ("a", "b", "c")), folder)
+    prepare_replacement(ReplicaPlacement(config.cluster_id, 0, "b", ("a", "b", "c")), folder)
     assert await asyncio.wait_for(waiting, 20) == "its folder was replaced"
-    assert await mending.until_mended(place, ExitCode.APPLY_FAILED) is None
+    assert await mending.wait_until_repaired(place, ExitCode.APPLY_FAILED) is None
 
 
 async def test_a_disk_that_was_full_for_a_moment_only_keeps_no_replica_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mending, "MENDED_LOOK_S", 0.01)
+    monkeypatch.setattr(mending, "REPAIR_POLL_INTERVAL_S", 0.01)
     monkeypatch.setattr(mending, "disk_bytes_free", lambda _: 1 << 40)
-    place = mending.Place(write_cluster(two_groups_of_three(tmp_path), tmp_path), 0, "b")
-    mended = mending.until_mended(place, ExitCode.DISK_FULL)
+    place = mending.ReplicaLocator(write_cluster(two_groups_of_three(tmp_path), tmp_path), 0, "b")
+    mended = mending.wait_until_repaired(place, ExitCode.DISK_FULL)
     assert await asyncio.wait_for(mended, 20) == "there is room again"
 
 
@@ -277,8 +277,8 @@ async def test_a_reload_asked_for_during_another_is_done_after_it(
 ) -> None:
     path, logs = write_cluster(two_groups_of_three(tmp_path), tmp_path), tmp_path / "logs"
     one = Supervisor(load_config(path), path, logs, lambda _: None)
-    one.note_reloads()
-    assert tells_of_reloads(logs, os.getpid())
+    one.init_reload_state()
+    assert is_reporting_reloads(logs, os.getpid())
     seen: list[int] = []
     goes_on = asyncio.Event()
 
@@ -287,15 +287,15 @@ async def test_a_reload_asked_for_during_another_is_done_after_it(
         await goes_on.wait()
         one._serving.update(one.children)
 
-    monkeypatch.setattr(one, "_go_by", go_by)
+    monkeypatch.setattr(one, "_apply_config", go_by)
     one.reload_soon()
     await asyncio.sleep(0)
     write_cluster(msgspec.structs.replace(one.config, groups=one.config.groups[:1]), tmp_path)
     asked_ns = time.monotonic_ns()
     one.reload_soon()
     goes_on.set()
-    with only_supervisor(logs, "127.0.0.1:7000"):
-        await asyncio.to_thread(until_reloaded, logs, os.getpid(), asked_ns, 20)
+    with hold_supervisor_lock(logs, "127.0.0.1:7000"):
+        await asyncio.to_thread(wait_until_reloaded, logs, os.getpid(), asked_ns, 20)
     assert seen == [2, 1]
 
 
@@ -310,7 +310,7 @@ async def test_a_reload_asks_processes_as_the_file_has_it_by_now(
     async def go_by(_: ClusterConfig) -> None:
         asked.append(one.credentials is not None)
 
-    monkeypatch.setattr(one, "_go_by", go_by)
+    monkeypatch.setattr(one, "_apply_config", go_by)
     for change in (lambda _: None, secure_cluster):
         change(path)
         one.reload_soon()
@@ -325,18 +325,18 @@ async def test_a_reload_starts_new_nodes_once_the_router_serves_again(
     config, did = two_groups_of_three(tmp_path), list[str]()
     before = msgspec.structs.replace(config, groups=config.groups[:1])
 
-    async def stop(child: Child, _: float) -> None:
+    async def stop(child: SupervisedProcess, _: float) -> None:
         did.append(f"stop {child.name}")
 
-    async def settled(child: Child, _: object) -> bool:
+    async def settled(child: SupervisedProcess, _: object) -> bool:
         did.append(f"{child.name} serves")
         return False
 
-    monkeypatch.setattr(Child, "start", lambda child, *_: did.append(child.name))
-    monkeypatch.setattr(Child, "stop", stop)
-    monkeypatch.setattr(supervising, "until_settled", settled)
+    monkeypatch.setattr(SupervisedProcess, "start", lambda child, *_: did.append(child.name))
+    monkeypatch.setattr(SupervisedProcess, "stop", stop)
+    monkeypatch.setattr(supervising, "wait_until_settled", settled)
     one = Supervisor(before, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
-    await one._go_by(config)
+    await one._apply_config(config)
     assert did[:3] == ["stop router-0", "router-0", "router-0 serves"]
     assert did[3:7] == ["node-1-a", "node-1-a serves", "node-1-b", "node-1-b serves"], "one after another"
     assert [child.name for child in one.nodes] == [f"node-{group}-{name}" for group in range(2) for name in "abc"]
@@ -347,10 +347,10 @@ async def test_a_router_that_runs_is_ended_by_its_successor_and_a_node_before_it
 ) -> None:
     config, did = two_groups_of_three(tmp_path), list[str]()
 
-    async def stop(child: Child, _: float) -> None:
+    async def stop(child: SupervisedProcess, _: float) -> None:
         did.append(f"stop {child.name}")
 
-    async def followed(child: Child, successor: Child, _: float) -> bool:
+    async def followed(child: SupervisedProcess, successor: SupervisedProcess, _: float) -> bool:
         assert successor is not child
         did.append(f"{child.name} is followed")
         return True
@@ -358,16 +358,16 @@ async def test_a_router_that_runs_is_ended_by_its_successor_and_a_node_before_it
     async def settled(*_: object) -> bool:
         return True
 
-    def start(child: Child, *_: object, after: int | None = None) -> None:
+    def start(child: SupervisedProcess, *_: object, after: int | None = None) -> None:
         did.append(f"{child.name} after {after}")
 
-    monkeypatch.setattr(Child, "pid", 7)
-    monkeypatch.setattr(Child, "start", start)
-    monkeypatch.setattr(Child, "stop", stop)
-    monkeypatch.setattr(Child, "until_followed", followed)
-    for name in ("until_settled", "until_serving"):
+    monkeypatch.setattr(SupervisedProcess, "pid", 7)
+    monkeypatch.setattr(SupervisedProcess, "start", start)
+    monkeypatch.setattr(SupervisedProcess, "stop", stop)
+    monkeypatch.setattr(SupervisedProcess, "wait_for_successor", followed)
+    for name in ("wait_until_settled", "wait_until_serving"):
         monkeypatch.setattr(supervising, name, settled)
-    await Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)._go_by(config)
+    await Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)._apply_config(config)
     assert did[:3] == ["router-0 after 7", "router-0 is followed", "stop router-0"]
     assert did[3:5] == ["stop node-0-a", "node-0-a after None"]
 
@@ -395,12 +395,12 @@ async def test_a_router_whose_successor_falls_serves_on(tmp_path: Path, monkeypa
 
     one = Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)
     (before,) = one.routers
-    monkeypatch.setattr(supervising.ForkServers, "launch", lambda *_: launch)
+    monkeypatch.setattr(supervising.ForkServers, "get_launcher", lambda *_: launch)
     before._launch = launch  # type: ignore[assignment]
-    before.start(one._fell)
+    before.start(one._handle_crash)
     while before.pid is None:
         await asyncio.sleep(0.01)
-    failed = await one._go_by(config)
+    failed = await one._apply_config(config)
     assert failed is not None
     assert (failed is not before, failed.name) == (True, "router-0")
     assert one.routers == [before]
@@ -421,17 +421,17 @@ async def test_a_reload_restarts_who_is_behind_first_and_who_leads_a_group_last(
     async def nothing(*_: object) -> bool:
         return True
 
-    def start(child: Child, *_: object, after: int | None = None) -> None:
+    def start(child: SupervisedProcess, *_: object, after: int | None = None) -> None:
         did.append(child.name)
 
-    monkeypatch.setattr(Child, "pid", 7)
-    monkeypatch.setattr(Child, "start", start)
-    for name in ("stop", "until_followed"):
-        monkeypatch.setattr(Child, name, nothing)
-    for name in ("until_settled", "until_serving"):
+    monkeypatch.setattr(SupervisedProcess, "pid", 7)
+    monkeypatch.setattr(SupervisedProcess, "start", start)
+    for name in ("stop", "wait_for_successor"):
+        monkeypatch.setattr(SupervisedProcess, name, nothing)
+    for name in ("wait_until_settled", "wait_until_serving"):
         monkeypatch.setattr(supervising, name, nothing)
-    monkeypatch.setattr(supervising, "holds", holds)
-    await Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)._go_by(config)
+    monkeypatch.setattr(supervising, "check_health", holds)
+    await Supervisor(config, tmp_path / "cluster.yml", tmp_path / "logs", lambda _: None)._apply_config(config)
     assert did[1:] == ["node-0-c", "node-0-b", "node-1-a", "node-1-c", "node-0-a", "node-1-b"]
 
 
@@ -443,14 +443,14 @@ async def test_a_file_by_which_a_node_does_not_start_takes_no_majority_down(
     async def nothing(*_: object) -> bool:
         return True
 
-    async def settled(child: Child, _: object) -> bool:
+    async def settled(child: SupervisedProcess, _: object) -> bool:
         return child.name != "node-0-b"
 
-    monkeypatch.setattr(Child, "pid", 7)
-    monkeypatch.setattr(Child, "start", lambda child, *_, after=None: did.append(child.name))
-    for name in ("stop", "until_followed"):
-        monkeypatch.setattr(Child, name, nothing)
-    for name, instead in (("until_settled", settled), ("until_serving", nothing), ("holds", nothing)):
+    monkeypatch.setattr(SupervisedProcess, "pid", 7)
+    monkeypatch.setattr(SupervisedProcess, "start", lambda child, *_, after=None: did.append(child.name))
+    for name in ("stop", "wait_for_successor"):
+        monkeypatch.setattr(SupervisedProcess, name, nothing)
+    for name, instead in (("wait_until_settled", settled), ("wait_until_serving", nothing), ("check_health", nothing)):
         monkeypatch.setattr(supervising, name, instead)
     path, said = write_cluster(config, tmp_path), list[str]()
     one = Supervisor(config, path, tmp_path / "logs", said.append)
@@ -480,18 +480,18 @@ async def reloaded(
     async def until_serving(address: str, *_: object) -> None:
         await asyncio.sleep(60 if address in silent else 0)
 
-    def start(child: Child, *_: object, after: int | None = None) -> None:
+    def start(child: SupervisedProcess, *_: object, after: int | None = None) -> None:
         did.append(child.name)
         if child.name == f"node-0-{frozen}":
             silent.clear()
 
-    monkeypatch.setattr(Child, "pid", property(lambda child: None if child.name == f"node-0-{lost}" else 7))
-    monkeypatch.setattr(Child, "start", start)
-    for name in ("stop", "until_followed"):
-        monkeypatch.setattr(Child, name, nothing)
-    monkeypatch.setattr(supervising, "until_settled", lambda child, _: holds(child.address, None))
-    monkeypatch.setattr(supervising, "until_serving", until_serving)
-    monkeypatch.setattr(supervising, "holds", holds)
+    monkeypatch.setattr(SupervisedProcess, "pid", property(lambda child: None if child.name == f"node-0-{lost}" else 7))
+    monkeypatch.setattr(SupervisedProcess, "start", start)
+    for name in ("stop", "wait_for_successor"):
+        monkeypatch.setattr(SupervisedProcess, name, nothing)
+    monkeypatch.setattr(supervising, "wait_until_settled", lambda child, _: holds(child.address, None))
+    monkeypatch.setattr(supervising, "wait_until_serving", until_serving)
+    monkeypatch.setattr(supervising, "check_health", holds)
     path = write_cluster(config, folder)
     one = Supervisor(config, path, folder / "logs", said.append)
     one._serving.update(one.children)
@@ -518,8 +518,8 @@ async def test_a_reload_restarts_nobody_whom_a_leader_needs_though_all_answer(
     async def holds(_: str, __: object, what: str) -> bool:
         return what == "needs/b"
 
-    monkeypatch.setattr(preflight, "holds", holds)
-    monkeypatch.setattr(supervising, "SPARED_S_MAX", 0.0)
+    monkeypatch.setattr(preflight, "check_health", holds)
+    monkeypatch.setattr(supervising, "SPARE_REPLICA_TIMEOUT_S", 0.0)
     did, said = await reloaded(tmp_path, monkeypatch)
     assert (did, said.split(",")[0]) == (["router-0", "node-0-a"], "group 0 would stop without replica b")
 
@@ -527,11 +527,11 @@ async def test_a_reload_restarts_nobody_whom_a_leader_needs_though_all_answer(
 async def test_a_reload_that_is_interrupted_restarts_no_further_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def caught_up(_: Supervisor, child: Child) -> None:
+    async def caught_up(_: Supervisor, child: SupervisedProcess) -> None:
         if child.name == "node-0-a":
             (tmp_path / "logs" / sole.HALT_FILE).touch()
 
-    monkeypatch.setattr(Supervisor, "_catch_up", caught_up)
+    monkeypatch.setattr(Supervisor, "_wait_until_caught_up", caught_up)
     did, said = await reloaded(tmp_path, monkeypatch)
     assert (did, said.split(":")[0]) == (["router-0", "node-0-a"], "interrupted before node-0-b")
     assert not (tmp_path / "logs" / sole.HALT_FILE).exists()
@@ -549,9 +549,9 @@ def test_ctrl_c_halts_a_reload_and_waits_for_how_that_ends(
 
     write_cluster(cluster(tmp_path), tmp_path)
     monkeypatch.setattr(os, "kill", lambda *_: None)
-    monkeypatch.setattr(up_module, "until_reloaded", wait)
-    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"):
-        note_reloaded(tmp_path / "logs", Reloaded(os.getpid(), begun_ns=0))
+    monkeypatch.setattr(up_module, "wait_until_reloaded", wait)
+    with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"):
+        write_reload_state(tmp_path / "logs", ReloadState(os.getpid(), begun_ns=0))
         done = CliRunner().invoke(posting_engine, ["up", "--reload", "--folder", str(tmp_path)])
     assert str(done.exception) == "halted"
 
@@ -577,17 +577,17 @@ async def test_a_reload_restarts_nothing_while_a_disk_is_full(
 
 async def test_a_frozen_process_is_neither_asked_nor_waited_for(tmp_path: Path) -> None:
     one = Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", print)
-    child = Child("frozen", ["sleep", "600"], group=0, address=free_address(), log=tmp_path / "log")
+    child = SupervisedProcess("frozen", ["sleep", "600"], group=0, address=free_address(), log=tmp_path / "log")
     child.start(print)
     await until(lambda: child.pid, "it runs")
     assert not child.is_frozen
     child._signal(signal.SIGSTOP)
     await until(lambda: child.is_frozen, "it is frozen")
     with pytest.MonkeyPatch.context() as patch:
-        for name in ("holds", "until_serving"):
+        for name in ("check_health", "wait_until_serving"):
             patch.setattr(supervising, name, None)
-        assert not await one._holds(child)
-        assert not await one._holds_soon(child)
+        assert not await one._check_health(child)
+        assert not await one._wait_for_health(child)
     assert await child.stop(30), "it was killed at the deadline"
 
 
@@ -600,7 +600,7 @@ async def test_a_reload_moves_no_replicas_that_would_not_find_each_other(
     assert ("change one replica's with each reload" in said) == (not started)
     if not started:
         with pytest.raises(EngineStopped) as refused:
-            until_reloaded(tmp_path / "logs", os.getpid(), 0, 20)
+            wait_until_reloaded(tmp_path / "logs", os.getpid(), 0, 20)
         assert refused.value.code is ExitCode.REFUSED
 
 
@@ -629,8 +629,8 @@ async def test_a_reload_goes_to_tls_step_by_step_and_with_all_certificates(
     path.write_text(plain + f"\nsecurity: {before}\n" * bool(before))
     one = Supervisor(load_config(path), path, tmp_path / "logs", said.append)
     one._serving.update(one.children)
-    monkeypatch.setattr(Child, "pid", 7)
-    monkeypatch.setattr(one, "_go_by", go_by)
+    monkeypatch.setattr(SupervisedProcess, "pid", 7)
+    monkeypatch.setattr(one, "_apply_config", go_by)
     path.write_text(plain + f"\nsecurity: {after}\n" * bool(after))
     if lost:
         (tmp_path / "certificates" / lost).unlink()
@@ -646,21 +646,21 @@ async def test_a_reload_stops_nobody_for_an_empty_folder_or_an_address_that_is_t
     config = two_groups_of_three(tmp_path)
     path, folder, address = write_cluster(config, tmp_path), config.groups[0].replicas[1].folder, free_address()
     one, text = Supervisor(config, path, tmp_path / "logs", print), path.read_text()
-    monkeypatch.setattr(Child, "pid", 7)
+    monkeypatch.setattr(SupervisedProcess, "pid", 7)
     monkeypatch.setattr(preflight, "has_data", lambda asked: asked == Path(folder))
     with socket.create_server(split_address(address)), socket.create_server(split_address(config.routers[0].grpc)):
-        await one._require_fit(config)
-        one.note_reloads()
+        await one._validate_new_config(config)
+        one.init_reload_state()
         for old, new, why in (
             (folder, f"{folder}x", "correct its folder"),
             (config.routers[0].grpc, address, "listen"),
         ):
             path.write_text(text.replace(old, new))
             with pytest.raises(EngineStopped, match=why):
-                await one._require_fit(load_config(path))
+                await one._validate_new_config(load_config(path))
             with (
                 serving({"DescribeCluster": DescribeClusterResponse()}) as asked,
-                only_supervisor(tmp_path / "logs", ""),
+                hold_supervisor_lock(tmp_path / "logs", ""),
             ):
                 words = ["upgrade", "--check", "--server", asked, "--folder", str(tmp_path)]
                 assert why in str(CliRunner().invoke(posting_engine, words).exception)
@@ -674,21 +674,21 @@ async def test_a_reload_does_not_wait_in_vain_for_a_replica_to_catch_up(
         return True
 
     one = Supervisor(two_groups_of_three(tmp_path), tmp_path / "cluster.yml", tmp_path / "logs", print)
-    monkeypatch.setattr(one, "_holds", leads)
+    monkeypatch.setattr(one, "_check_health", leads)
     one._serving.update(one.children)
     one.nodes[1].gave_up = ExitCode.DATA_MISSING if why == "stays down" else None
-    monkeypatch.setattr(Child, "is_frozen", why == "is frozen")
+    monkeypatch.setattr(SupervisedProcess, "is_frozen", why == "is frozen")
     monkeypatch.setattr(supervising, "LEADERLESS_S_MAX", 0.01 if why == "is frozen" else 60)
     if why == "is halted":
         (tmp_path / "logs" / sole.HALT_FILE).touch()
-    await asyncio.wait_for(one._catch_up(one.nodes[1]), 20)
+    await asyncio.wait_for(one._wait_until_caught_up(one.nodes[1]), 20)
 
 
 def test_a_reload_does_not_make_a_plain_cluster_secure_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     path = write_cluster(cluster(tmp_path), tmp_path)
     plain = path.read_text()
     monkeypatch.setattr(os, "kill", None)
-    with only_supervisor(tmp_path / "logs", "127.0.0.1:7000"), pytest.raises(EngineStopped, match="three steps"):
+    with hold_supervisor_lock(tmp_path / "logs", "127.0.0.1:7000"), pytest.raises(EngineStopped, match="three steps"):
         up_module.reload_cluster(tmp_path, secure=True)
     assert path.read_text() == plain
 
@@ -697,16 +697,20 @@ def test_a_replica_without_its_certificate_is_started_once_that_is_there(tmp_pat
     path = write_cluster(two_groups(tmp_path), tmp_path)
     config = secure_cluster(path)
     (tmp_path / "certificates" / "node-0-a.pem").unlink()
-    before = mending._seen(mending.WAYS[ExitCode.CONFIG_INVALID].look, mending.Place(path, 0, "a"))
+    before = mending._run_probe(
+        mending.REPAIR_CHECKS[ExitCode.CONFIG_INVALID].probe, mending.ReplicaLocator(path, 0, "a")
+    )
     assert secure_cluster(path) == config
-    assert mending._seen(mending.WAYS[ExitCode.CONFIG_INVALID].look, mending.Place(path, 0, "a")) not in (None, before)
+    assert mending._run_probe(
+        mending.REPAIR_CHECKS[ExitCode.CONFIG_INVALID].probe, mending.ReplicaLocator(path, 0, "a")
+    ) not in (None, before)
 
 
 def test_an_up_that_starts_processes_with_its_own_code_is_known(tmp_path: Path) -> None:
     assert not sole.loads_anew(tmp_path, os.getpid())
     (tmp_path / sole.RELOADED_FILE).write_text(json.dumps({"process": os.getpid(), "begun_ns": 0, "fault": ""}))
     assert not sole.loads_anew(tmp_path, os.getpid())
-    Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path, lambda _: None).note_reloads()
+    Supervisor(cluster(tmp_path), tmp_path / "cluster.yml", tmp_path, lambda _: None).init_reload_state()
     assert sole.loads_anew(tmp_path, os.getpid())
 
 
@@ -716,9 +720,9 @@ async def test_a_file_without_a_group_that_has_accounts_is_not_gone_by(tmp_path:
     (tmp_path / PROCESSES_FILE).write_text(json.dumps({"router": config.routers[0].grpc}))
     async with running(config) as started:
         await started.log_records()
-        await asyncio.to_thread(_require_named, config, tmp_path)
+        await asyncio.to_thread(_require_no_omitted_members, config, tmp_path)
         with pytest.raises(EngineStopped, match="lacks group 1, which has accounts: put its section back") as refused:
-            await asyncio.to_thread(_require_named, lacking, tmp_path)
+            await asyncio.to_thread(_require_no_omitted_members, lacking, tmp_path)
     assert refused.value.code is ExitCode.REFUSED
 
 
@@ -740,15 +744,15 @@ async def test_a_bare_signal_drops_no_voter_though_no_router_is_up(
         group.replicas.add(replica="a", address=address, voters=voters, last_log_index=9, role=role, version="1")
         shorter = msgspec.structs.replace(config, groups=(GroupConfig(group=0, replicas=replicas[:2]),))
         one = Supervisor(config, write_cluster(shorter, tmp_path), tmp_path / "logs", said.append)
-        monkeypatch.setattr(Child, "pid", 7)
-        monkeypatch.setattr(one, "_go_by", go_by)
+        monkeypatch.setattr(SupervisedProcess, "pid", 7)
+        monkeypatch.setattr(one, "_apply_config", go_by)
         one._reload_again = True
         await one._reload()
     assert ("lacks c of group 0, who can still vote" if "c" in voters else "gone by") in said[0]
 
 
 def test_who_waits_for_a_reload_learns_that_the_cluster_has_stopped(tmp_path: Path) -> None:
-    note_reloaded(tmp_path, Reloaded(os.getpid(), begun_ns=0))
+    write_reload_state(tmp_path, ReloadState(os.getpid(), begun_ns=0))
     with pytest.raises(EngineStopped) as stopped:
-        until_reloaded(tmp_path, os.getpid(), 1, 20)
+        wait_until_reloaded(tmp_path, os.getpid(), 1, 20)
     assert stopped.value.code is ExitCode.UNREACHABLE

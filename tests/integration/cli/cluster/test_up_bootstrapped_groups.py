@@ -5,7 +5,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from cli.cluster.supervisor import BEGUN_FILE, lost_data, note_begun
+from cli.cluster.supervisor import BOOTSTRAPPED_GROUPS_FILE, detect_lost_data, record_bootstrapped_groups
 from engine.config import ClusterConfig
 from engine.exit_codes import ExitCode
 from tests.support.running_cluster import two_groups
@@ -25,35 +25,35 @@ def fill(config: ClusterConfig, group: int, name: str = "identity") -> Path:
 
 def test_a_group_that_served_with_data_is_missed(tmp_path: Path, config: ClusterConfig) -> None:
     logs, data = tmp_path / "logs", [fill(config, group) for group in range(2)]
-    assert lost_data(logs, config) is None
-    note_begun(logs, config, {0})
+    assert detect_lost_data(logs, config) is None
+    record_bootstrapped_groups(logs, config, {0})
     for path in data:
         path.unlink()
-    lost = lost_data(logs, config)
+    lost = detect_lost_data(logs, config)
     assert lost is not None and lost.code is ExitCode.DATA_MISSING
     assert str(lost).startswith(f"all data of group 0 is gone, which was in {data[0].parent}: ")
-    assert lost_data(logs, config, 0) is not None
-    assert lost_data(logs, config, 1) is None, "it never served"
-    note_begun(logs, config, {0, 1})
-    assert lost_data(logs, config, 0) is not None, "it is not forgotten"
-    assert lost_data(logs, config, 1) is None, "its data is somewhere else"
+    assert detect_lost_data(logs, config, 0) is not None
+    assert detect_lost_data(logs, config, 1) is None, "it never served"
+    record_bootstrapped_groups(logs, config, {0, 1})
+    assert detect_lost_data(logs, config, 0) is not None, "it is not forgotten"
+    assert detect_lost_data(logs, config, 1) is None, "its data is somewhere else"
     fill(config, 0, "log")  # as `replace` does
-    assert lost_data(logs, config) is None
+    assert detect_lost_data(logs, config) is None
 
 
 def test_another_cluster_and_a_standby_may_begin_in_the_folder(tmp_path: Path, config: ClusterConfig) -> None:
     logs, data = tmp_path / "logs", fill(config, 0)
-    note_begun(logs, config, {0})
+    record_bootstrapped_groups(logs, config, {0})
     data.unlink()
-    assert lost_data(logs, config) is not None
-    assert lost_data(logs, msgspec.structs.replace(config, cluster_id="f" * 32)) is None
-    assert lost_data(logs, msgspec.structs.replace(config, standby=str(tmp_path))) is None
+    assert detect_lost_data(logs, config) is not None
+    assert detect_lost_data(logs, msgspec.structs.replace(config, cluster_id="f" * 32)) is None
+    assert detect_lost_data(logs, msgspec.structs.replace(config, standby=str(tmp_path))) is None
 
 
 def test_what_cannot_be_written_or_read_refuses_nothing(tmp_path: Path, config: ClusterConfig) -> None:
     data = fill(config, 0)
-    note_begun(tmp_path / "nowhere" / "logs", config, {0})
-    (tmp_path / BEGUN_FILE).write_text("{")
+    record_bootstrapped_groups(tmp_path / "nowhere" / "logs", config, {0})
+    (tmp_path / BOOTSTRAPPED_GROUPS_FILE).write_text("{")
     data.unlink()
     for logs in (tmp_path / "nowhere" / "logs", tmp_path / "logs"):
-        assert lost_data(logs, config) is None
+        assert detect_lost_data(logs, config) is None

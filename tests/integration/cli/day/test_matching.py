@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from apps.common.values import day_start_ns, id_text
-from cli.day.matching import age_of
+from cli.day.matching import get_age_column
 from tests.support.business_days import SOME_DAY, close_now
 from tests.support.day_reports import NEXT_DAY, reports
 from tests.support.running_cluster import running, two_groups
@@ -53,4 +53,4 @@ async def test_what_was_open_when_the_day_ended_is_told_for_ever(tmp_path: Path,
     [(-3, "0-1"), (1, "0-1"), (2, "2-7"), (7, "2-7"), (8, "8-30"), (30, "8-30"), (31, "31 or more")],
 )
 def test_items_are_counted_by_their_age(days: int, column: str) -> None:
-    assert age_of(days) == column
+    assert get_age_column(days) == column

@@ -12,13 +12,13 @@ import numpy as np
 import pytest
 
 from apps.common.values import id_text
-from cli.day.report import report_csv, report_json, report_of
+from cli.day.report import build_report, format_report_csv, report_to_json
 from engine.core.business_days import DAY_NS
 from engine.service.reading import day_report
 from engine.service.replica import Replica
 from engine.storage.sums import day_reservations, day_totals
-from engine.storage.sums.day_reservations import by_age
-from engine.storage.sums.day_totals import Accounts
+from engine.storage.sums.day_reservations import count_by_age
+from engine.storage.sums.day_totals import AccountTotalsCopy
 from postingengine.amounts import int128
 from postingengine.v1.day_report_pb2 import DayCount, DayLine, GroupDay, LateTransfer, LedgerCount
 from postingengine.v1.outcome_pb2 import Outcome
@@ -121,11 +121,16 @@ async def test_what_is_posted_while_accounts_are_copied_changes_no_report(
         holds = [cluster.pay(*pair, kind=TransferKind.TRANSFER_KIND_RESERVE) for pair in pairs]
         assert set(await cluster.post(*holds)) == {Outcome.OUTCOME_POSTED}
         await close_now(cluster, time.time_ns())
-        before, read, parts, numbers = await reports(cluster), Replica.read, list[Accounts](), iter(range(900, 999))
+        before, read, parts, numbers = (
+            await reports(cluster),
+            Replica.read,
+            list[AccountTotalsCopy](),
+            iter(range(900, 999)),
+        )
 
         async def read_slowly(self: Replica, *asked: Any, **more: Any) -> Any:
             found = await read(self, *asked, **more)
-            if isinstance(found, Accounts):
+            if isinstance(found, AccountTotalsCopy):
                 parts.append(found)
                 await cluster.node.make_accounts(identity(next(numbers)), code=0)
                 assert set(await cluster.post(*(cluster.pay(*pair, 7) for pair in pairs[1:]))) == {
@@ -149,8 +154,8 @@ async def test_what_is_posted_while_accounts_are_copied_changes_no_report(
 def test_ages_are_told_by_whole_days() -> None:
     cut_ns, days = 100 * DAY_NS, [0, 1, 2, 7, 8, 30, 31, 99]
     made = np.array([cut_ns - day * DAY_NS for day in days], np.uint64)
-    assert by_age(made, cut_ns) == [2, 2, 2, 2]
-    assert by_age(made[2:3] + np.uint64(1), cut_ns) == [1, 0, 0, 0]
+    assert count_by_age(made, cut_ns) == [2, 2, 2, 2]
+    assert count_by_age(made[2:3] + np.uint64(1), cut_ns) == [1, 0, 0, 0]
 
 
 def test_what_groups_gave_each_other_later_is_no_line_of_the_day() -> None:
@@ -158,7 +163,7 @@ def test_what_groups_gave_each_other_later_is_no_line_of_the_day() -> None:
         line = DayLine(ledger=1, code=200, closing=int128(closing))
         return GroupDay(state_hash=b"1", lines=[line, DayLine(ledger=1, code=100, debits=Uint128(low=5))])
 
-    report = report_of("2026-01-01", "2026-01-01", [part(-7), part(7)], {1: Ledger(ledger=1, code="EUR", scale=2)})
+    report = build_report("2026-01-01", "2026-01-01", [part(-7), part(7)], {1: Ledger(ledger=1, code="EUR", scale=2)})
     assert [(line.code, line.debits) for line in report.lines] == [(100, 10)]
 
 
@@ -171,8 +176,8 @@ def test_a_late_reversal_is_told_in_the_direction_in_which_it_moved() -> None:
     kinds = (TransferKind.TRANSFER_KIND_POST, TransferKind.TRANSFER_KIND_REVERSE)
     late = [LateTransfer(id=identity(10 + kind), kind=kind, **sides) for kind in kinds]
     part = GroupDay(state_hash=b"1", late=late, later=late, late_count=2, later_count=2)
-    found = report_of("2026-01-01", "2026-01-02", [part], {1: Ledger(ledger=1, code="EUR", scale=2)})
-    told: Any = report_json(found)
+    found = build_report("2026-01-01", "2026-01-02", [part], {1: Ledger(ledger=1, code="EUR", scale=2)})
+    told: Any = report_to_json(found)
     both = [(id_text(bank), id_text(customer)), (id_text(customer), id_text(bank))]
     for listed in (told["late"], told["restated"]):
         assert [(one["debit"], one["credit"]) for one in listed["transfers"]] == both
@@ -187,17 +192,20 @@ def test_lines_of_banks_statements_are_no_transfers_of_the_day() -> None:
     posted, refused = Outcome.OUTCOME_POSTED, Outcome.OUTCOME_LEDGER_UNKNOWN
     counts = [count(posted, {1: 3, 2: 34}), count(refused, {}, 1), count(Outcome.OUTCOME_DAY_CLOSED, {2: 1})]
     lines = [DayLine(ledger=ledger, code=7, debits=Uint128(low=5), credits=Uint128(low=5)) for ledger in LEDGERS]
-    report = report_of("2026-01-01", "2026-01-01", [GroupDay(counts=counts, lines=lines)], LEDGERS)
-    assert (report.kinds, report.refused, report.approval) == ({"POST": 3}, {"LEDGER_UNKNOWN": 1}, "75.0")
+    report = build_report("2026-01-01", "2026-01-01", [GroupDay(counts=counts, lines=lines)], LEDGERS)
+    assert (report.kinds, report.refused, report.approval_percent) == ({"POST": 3}, {"LEDGER_UNKNOWN": 1}, "75.0")
     assert [line.ledger.code for line in report.lines] == ["EUR"]
     odd = GroupDay(lines=[DayLine(ledger=2, code=7, closing=int128(1))])
-    assert not report_of("2026-01-01", "2026-01-01", [odd], LEDGERS).is_even
+    assert not build_report("2026-01-01", "2026-01-01", [odd], LEDGERS).is_balanced
 
 
 def test_a_spreadsheet_that_adds_the_duplicates_up_has_those_of_the_day() -> None:
     lines = [DayLine(ledger=1, code=code, debits=Uint128(low=5)) for code in (7, 8, 9)]
-    report = report_of("2026-01-01", "2026-01-01", [GroupDay(lines=lines, duplicates=4)], LEDGERS)
-    rows = list(csv.DictReader(io.StringIO(report_csv(report))))
+    report = build_report("2026-01-01", "2026-01-01", [GroupDay(lines=lines, duplicates=4)], LEDGERS)
+    rows = list(csv.DictReader(io.StringIO(format_report_csv(report))))
     assert [row["duplicates"] for row in rows] == ["4", "", ""]
-    later = report._replace(known_at="2026-01-05", lines=[report.lines[0]._replace(later=250)])
-    assert ("restated" in rows[0], next(csv.DictReader(io.StringIO(report_csv(later))))["restated"]) == (False, "2.50")
+    later = report._replace(known_at="2026-01-05", lines=[report.lines[0]._replace(restatement=250)])
+    assert ("restated" in rows[0], next(csv.DictReader(io.StringIO(format_report_csv(later))))["restated"]) == (
+        False,
+        "2.50",
+    )

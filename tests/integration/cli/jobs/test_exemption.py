@@ -13,8 +13,8 @@ from apps.common.values import id_text
 from engine.core.roles import Grant, Policy, Role, Roles
 from engine.replication.interface import LogStatus, ReplicaStatus
 from engine.replication.interface import Role as ReplicaRole
-from engine.replication.single_replica_log import SingleLog
-from engine.rpc.security.access import Access
+from engine.replication.single_replica_log import SingleReplicaLog
+from engine.rpc.security.access import AccessControl
 from postingengine import Account, AccountFlag, AsyncClient, Fault, Flag, Kind, Limits, Outcome, Transfer
 from tests.support.business_days import close_now
 from tests.support.fee_job import charge
@@ -63,13 +63,13 @@ async def bank(tmp_path: Path) -> AsyncIterator[Bank]:
 @contextmanager
 def older_replica() -> Iterator[None]:
     """Give every group a follower of the release before LIMIT_EXEMPT."""
-    status = SingleLog.status
+    status = SingleReplicaLog.status
 
-    def with_follower(log: SingleLog) -> LogStatus:
+    def with_follower(log: SingleReplicaLog) -> LogStatus:
         return status(log)._replace(peers=(ReplicaStatus("c", ReplicaRole.FOLLOWER, 0, 0.0),))
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(SingleLog, "status", with_follower)
+        patch.setattr(SingleReplicaLog, "status", with_follower)
         yield
 
 
@@ -121,7 +121,7 @@ async def test_a_job_without_the_role_force_warns_and_posts_ordinary_transfers(
     bank: Bank, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     roles = Roles(1, Policy.ENFORCED, (Grant("clerk", Role.POST),))
-    access = Access("cluster", lambda: roles)
+    access = AccessControl("cluster", lambda: roles)
     monkeypatch.setattr("router.posting.denied_transfers", lambda _, words: access.denied_transfers("clerk", words))
     terms = ("--month", "2026-01", "--ledger", "EUR", "--code", "7", "--amount", "0.30", "--to", id_text(bank.income))
     assert "you do not have the role force" in await bank.cluster.command("job", "run", "fees", *terms)

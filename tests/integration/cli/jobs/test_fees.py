@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from apps.common.values import id_text
-from apps.jobs.input_fingerprint import fix
+from apps.jobs.input_fingerprint import record_input
 from apps.jobs.transfers import Job
-from apps.statements.monthly_statement import credit_text, first_calendar
-from engine.core.business_days import Calendar, ClosedDay, Days, described_days
+from apps.statements.monthly_statement import find_first_calendar, format_interest_description
+from engine.core.business_days import Calendar, CalendarState, ClosedDay, describe_days
 from postingengine import Account, AccountFlag, AsyncClient, Transfer
 from postingengine.v1.admin_service_pb2 import SettingChange
 from tests.support.business_days import close_now
@@ -64,7 +64,7 @@ async def test_who_is_charged_interest_made_no_payment(tmp_path: Path) -> None:
             await cluster.command("job", "run", kind, "--day", "2026-01-30", "--ledger", "EUR", "--code", "7", *more)
         assert (await client.balance(owing)).posted == -36_510_00
         (interest,) = [one async for one in client.statement(accrued) if one.counter_account == owing]
-        assert interest.description == credit_text(date(2026, 1, 30)), "by which its statement knows it"
+        assert interest.description == format_interest_description(date(2026, 1, 30)), "by which its statement knows it"
         await close_now(cluster, time.time_ns(), date(2026, 1, 31))
         told, why = await charge(cluster, fees, "--per-payment", "0.10")
         assert (told["paid"], told["debited"], why) == (1, "0.10", "")
@@ -96,7 +96,7 @@ async def test_a_payment_before_the_first_close_is_charged_with_its_own_month(
         assert (await client.balance(fees)).posted == 50
         assert "2025-12 has no closed business day" in (await charge(cluster, fees, *terms, month="2025-12"))[1]
         older = Job("fees", date(2026, 2, 28), 1, "8", "2026-02")
-        assert await fix(client, older, "0.00 EUR, 0.10 a payment, to somebody", "digest")
+        assert await record_input(client, older, "0.00 EUR, 0.10 a payment, to somebody", "digest")
         assert "with those of 2026-02, by an older version" in (await charge(cluster, fees, *terms, code=8))[1]
         assert not (await charge(cluster, fees, "--amount", "1", code=8))[1]
 
@@ -110,7 +110,7 @@ async def test_a_payment_before_the_first_close_is_charged_with_its_own_month(
     ],
 )
 def test_earlier_days_end_by_the_calendar_of_the_first_close(calendar: Calendar) -> None:
-    days = Days(calendar, (ClosedDay(date(2026, 12, 17).toordinal(), 1),))
+    days = CalendarState(calendar, (ClosedDay(date(2026, 12, 17).toordinal(), 1),))
     later = Calendar(2, "Asia/Tokyo", 60)
-    changes = [*described_days(days).items(), *described_days(Days(later)).items()]
-    assert first_calendar([SettingChange(name=name, after=after) for name, after in changes]) == calendar
+    changes = [*describe_days(days).items(), *describe_days(CalendarState(later)).items()]
+    assert find_first_calendar([SettingChange(name=name, after=after) for name, after in changes]) == calendar

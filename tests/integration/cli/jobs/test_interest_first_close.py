@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from apps.common.values import day_start_ns
-from engine.storage.sums.date_sum_cache import FILE
+from engine.storage.sums.date_sum_cache import CACHE_FILE
 from postingengine.v1.outcome_pb2 import Outcome
 from tests.support.business_days import close_now
 from tests.support.entry_sums import CODE, ask, signed
@@ -64,7 +64,7 @@ async def test_what_an_older_version_left_out_is_booked_with_the_next_day(
             booked = await cluster.command("job", "run", "interest", "--day", str(last), *OF_ALL, *terms)
         assert "10.00 EUR earned" in booked
     for group in config.groups:
-        (Path(group.replicas[0].folder) / FILE).unlink(missing_ok=True)  # another version's is made again
+        (Path(group.replicas[0].folder) / CACHE_FILE).unlink(missing_ok=True)  # another version's is made again
     async with running(config) as cluster:
         await close_now(cluster, time.time_ns(), behind)
         booked = await cluster.command("job", "run", "interest", "--day", str(behind), *OF_ALL)

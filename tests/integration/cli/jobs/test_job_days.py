@@ -12,8 +12,8 @@ import pytest
 from click.testing import CliRunner
 
 from apps.common.values import id_text
-from apps.jobs.bulk_poster import Pace
-from apps.jobs.input_fingerprint import AWAY_DAYS_MAX, wrong_day
+from apps.jobs.bulk_poster import JobPace
+from apps.jobs.input_fingerprint import DATE_DISTANCE_DAYS_MAX, explain_unusual_day
 from cli.jobs import payroll, runner
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
@@ -120,7 +120,7 @@ class Payer:
             return answer
 
         with pytest.MonkeyPatch.context() as dying:
-            dying.setattr(runner, "Pace", lambda **_: Pace(batch_transfers=1, in_flight_batches=1))
+            dying.setattr(runner, "JobPace", lambda **_: JobPace(batch_transfers=1, in_flight_batches=1))
             dying.setattr(AsyncClient, "post_batch", post)
             with pytest.raises(ExceptionGroup):
                 await self.pay(lines, days, *more)
@@ -146,8 +146,8 @@ async def test_a_payroll_that_was_stopped_is_not_begun_anew_under_any_day_or_nam
     lines, name = "0:5 1:6 2:7", ("--name", "of May")
     with monkeypatch.context() as earlier:
         if is_upgraded:
-            earlier.setattr(payroll, "told_of", lambda count, total, _: f"{count} payments of {total}")
-            earlier.setattr(payroll, "end", lambda *_: asyncio.sleep(0))
+            earlier.setattr(payroll, "format_input_summary", lambda count, total, _: f"{count} payments of {total}")
+            earlier.setattr(payroll, "mark_ended", lambda *_: asyncio.sleep(0))
         with pytest.raises(EngineStopped, match="1 of 3 could not be served"):
             await payer.pay("0:5 1:6 3:9", -20)
         await payer.pay(lines, -10)
@@ -200,7 +200,7 @@ async def test_a_payroll_that_posted_nothing_waits_for_a_stopped_one_until_that_
     payer: Payer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with monkeypatch.context() as dying:
-        dying.delattr(runner, "pay")
+        dying.delattr(runner, "post_rows")
         with pytest.raises(NameError):
             await payer.pay("0:5 1:6", 0)
     await payer.die(1, "0:5 1:6", 1)
@@ -298,12 +298,12 @@ async def said(cluster: Running, *job: str) -> str:
     [
         (DAY, DAY, "is closed"),
         (DAY - timedelta(days=1), DAY, ""),
-        (date.min, DAY - timedelta(days=AWAY_DAYS_MAX), ""),
-        (date.min, DAY - timedelta(days=AWAY_DAYS_MAX + 1), "32 days ahead"),
-        (date.min, DAY + timedelta(days=AWAY_DAYS_MAX), ""),
-        (date.min, DAY + timedelta(days=AWAY_DAYS_MAX + 1), "32 days ago"),
+        (date.min, DAY - timedelta(days=DATE_DISTANCE_DAYS_MAX), ""),
+        (date.min, DAY - timedelta(days=DATE_DISTANCE_DAYS_MAX + 1), "32 days ahead"),
+        (date.min, DAY + timedelta(days=DATE_DISTANCE_DAYS_MAX), ""),
+        (date.min, DAY + timedelta(days=DATE_DISTANCE_DAYS_MAX + 1), "32 days ago"),
     ],
 )
 def test_a_day_is_as_good_as_any_unless_it_is_closed_or_far_away(closed: date, today: date, words: str) -> None:
-    found = wrong_day(DAY, closed, today)
+    found = explain_unusual_day(DAY, closed, today)
     assert (words in found, bool(found)) == (True, bool(words))

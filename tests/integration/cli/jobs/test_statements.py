@@ -14,13 +14,19 @@ from typing import Any, cast
 
 import pytest
 
-from apps.common.values import id_text, parse_time, time_text
-from apps.matching.lines import Wanted
-from apps.matching.reader import Told, read_file
+from apps.common.values import format_timestamp, id_text, parse_time
+from apps.matching.lines import AccountCurrency
+from apps.matching.reader import ReadOptions, read_file
 from apps.statements import pdf
-from apps.statements.monthly_statement import Period, Statement, ValueDates, closed_month, with_texts_of_holds
-from apps.statements.pdf_workers import write_unseen
-from cli.jobs.statements import _writer
+from apps.statements.monthly_statement import (
+    MonthlyStatement,
+    StatementPeriod,
+    ValueDates,
+    add_reservation_texts,
+    build_closed_period,
+)
+from apps.statements.pdf_workers import write_atomically
+from cli.jobs.statements import _open_writer
 from engine.exit_codes import EngineStopped
 from postingengine import Account, AccountFlag, AsyncClient, Balance, Entry, Kind, Ledger, ReadPoint, Side, Transfer
 from postingengine.accounts import AccountState
@@ -35,7 +41,7 @@ from tests.support.statement_files import CAMT
 MONTH, LAST = "2026-01", date(2026, 1, 31)
 IBAN = "DE89370400440532013000"
 LONG = "a reference that is longer than thirty-five"
-EUR = Wanted("EUR", 2)
+EUR = AccountCurrency("EUR", 2)
 FORMS = ("camt.053", "csv", "pdf")
 
 
@@ -77,8 +83,8 @@ async def test_statements_add_up_and_are_the_same_bytes_whatever_happens_later(
     for form in FORMS:
         assert set(first[form]) == {id_text(one) for one in (alice, bob, carol)}
         assert await statements(cluster, tmp_path / form, form) == first[form]
-    (read,) = read_file(tmp_path / "camt.053" / f"{MONTH}_{id_text(alice)}.xml", EUR, Told())
-    assert (read.number, read.opening, read.closing) == (IBAN, 100_000, 348_056)
+    (read,) = read_file(tmp_path / "camt.053" / f"{MONTH}_{id_text(alice)}.xml", EUR, ReadOptions())
+    assert (read.account_number, read.opening, read.closing) == (IBAN, 100_000, 348_056)
     assert [line.amount for line in read.lines] == [250_050, -1_999, 5]
     assert [line.references[0] for line in read.lines] == ["R-1", bytes(dinner.id).hex(), bytes(back.id).hex()]
     assert read.lines[0].text.startswith("Salary \N{REPLACEMENT CHARACTER} 中文 long")
@@ -110,7 +116,7 @@ async def test_chosen_accounts_have_a_statement_although_nothing_was_moved(clust
     await close_now(cluster, time.time_ns(), LAST)
     assert await statements(cluster, tmp_path / "all", "csv", "--code", "7") == {}
     assert set(await statements(cluster, tmp_path / "one", "csv", "--account", id_text(idle))) == {id_text(idle)}
-    (read,) = read_file(await _camt(cluster, tmp_path / "camt", idle), EUR, Told())
+    (read,) = read_file(await _camt(cluster, tmp_path / "camt", idle), EUR, ReadOptions())
     assert (read.opening, read.lines, read.closing) == (0, [], 0)
 
 
@@ -137,7 +143,7 @@ async def _camt(cluster: Running, folder: Path, account: bytes) -> Path:
     return path
 
 
-def filled(text: str, amount: int, lines: int, reference: str = "") -> Statement:
+def filled(text: str, amount: int, lines: int, reference: str = "") -> MonthlyStatement:
     """A statement all of whose lines are the same."""
     none, named = IdBytes(bytes(16)), reference_told(b"r" * 16 if reference else bytes(16), reference)
     balance = Balance(0, 0, 0, 0, 0, 0, 2, ReadPoint(0, 0, 0))
@@ -145,8 +151,8 @@ def filled(text: str, amount: int, lines: int, reference: str = "") -> Statement
     account.description = text
     entry = Entry(none, Kind.POST, Side.CREDIT, amount, amount, none, 1, 0, named, none, 1, 1, 0, 0, 2)
     entry.description = text
-    period = Period(date(2026, 1, 1), LAST, 0, [LAST], [10**18])
-    return Statement(account, Ledger(1, "EUR", 2), period, 0, [entry] * lines, lines * amount)
+    period = StatementPeriod(date(2026, 1, 1), LAST, 0, [LAST], [10**18])
+    return MonthlyStatement(account, Ledger(1, "EUR", 2), period, 0, [entry] * lines, lines * amount)
 
 
 async def test_what_commits_a_reservation_shows_the_texts_of_that() -> None:
@@ -163,7 +169,7 @@ async def test_what_commits_a_reservation_shows_the_texts_of_that() -> None:
         return found
 
     client = cast(AsyncClient, SimpleNamespace(transfers=transfers))
-    found = await with_texts_of_holds(client, [capture(b"1", ""), capture(b"1", "own"), capture(b"3", ""), entry])
+    found = await add_reservation_texts(client, [capture(b"1", ""), capture(b"1", "own"), capture(b"3", ""), entry])
     assert [(one.description, one.reference.text) for one in found] == [
         ("Shop", "CARD-1"),
         ("own", "CARD-1"),
@@ -173,22 +179,22 @@ async def test_what_commits_a_reservation_shows_the_texts_of_that() -> None:
 
 
 def test_a_file_that_is_there_is_known_by_what_it_is_made_of(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pdf, "_folder", lambda: None)
-    statement, fonts, path = filled("rent", 1, 3), pdf.font_files(), tmp_path / "a.pdf"
-    drawn = pdf.pdf_of(statement)
+    monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
+    statement, fonts, path = filled("rent", 1, 3), pdf.find_font_files(), tmp_path / "a.pdf"
+    drawn = pdf.render_pdf(statement)
     for content, is_there in ((drawn, True), (drawn[:-10], False)):
-        write_unseen(path, content)
+        write_atomically(path, content)
         assert [one.name for one in tmp_path.iterdir()] == ["a.pdf"]
-        assert pdf.is_drawn(path, pdf.identity_of(statement, fonts)) == is_there
-        assert not pdf.is_drawn(path, pdf.identity_of(filled("rent", 2, 3), fonts))
+        assert pdf.is_rendered(path, pdf.compute_fingerprint(statement, fonts)) == is_there
+        assert not pdf.is_rendered(path, pdf.compute_fingerprint(filled("rent", 2, 3), fonts))
 
 
 def test_letters_that_no_font_has_are_named(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(pdf, "_folder", lambda: None)
-    monkeypatch.setattr(pdf, "is_drawn", lambda *_: True)
-    with _writer("pdf") as write:
+    monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
+    monkeypatch.setattr(pdf, "is_rendered", lambda *_: True)
+    with _open_writer("pdf") as write:
         write(tmp_path / "a.pdf", filled("Café", 1, 1))
         write(tmp_path / "b.pdf", filled("rent 中", 1, 1))
     assert re.match(r"1 statements, such as .*b\.pdf, show a mark .* \(中\): install", capsys.readouterr().err)
@@ -199,41 +205,41 @@ def test_fonts_with_fewer_letters_draw_the_same() -> None:
     for text in ("rent – Żółć Привет", "مرحبا 中文", "\U0010fffd"):
         small = pdf.Fonts()
         small.shrink()
-        assert pdf.pdf_of(filled(text, 1, 3), small) == pdf.pdf_of(filled(text, 1, 3))
+        assert pdf.render_pdf(filled(text, 1, 3), small) == pdf.render_pdf(filled(text, 1, 3))
 
 
 @pytest.mark.parametrize("has_fonts", [True, False])
 def test_a_page_takes_any_text_and_any_amount(monkeypatch: pytest.MonkeyPatch, has_fonts: bool) -> None:
     if not has_fonts:
-        monkeypatch.setattr(pdf, "_folder", lambda: None)
+        monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     text = "שלום мир 中文 😀 \ufffe" + "x" * 200
     found = filled(text, 10**38, 15, text)
-    first = pdf.pdf_of(found)
-    assert first == pdf.pdf_of(found)
+    first = pdf.render_pdf(found)
+    assert first == pdf.render_pdf(found)
     assert first.count(b"/Type /Page\n") > 1
 
 
-def pages_of(statement: Statement) -> list[bytes]:
+def pages_of(statement: MonthlyStatement) -> list[bytes]:
     """What is drawn on each."""
-    return [*map(zlib.decompress, re.findall(rb"stream\n(.*?)\nendstream", pdf.pdf_of(statement), re.DOTALL))]
+    return [*map(zlib.decompress, re.findall(rb"stream\n(.*?)\nendstream", pdf.render_pdf(statement), re.DOTALL))]
 
 
 def test_a_page_has_the_names_of_both_accounts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     bare = filled("", 1, 2)
     named = bare._replace(names={bytes(16): "Alice"})
     assert b"".join(pages_of(named)).count(b"Alice") == 3
-    assert pdf.identity_of(named, []) != pdf.identity_of(bare, [])
+    assert pdf.compute_fingerprint(named, []) != pdf.compute_fingerprint(bare, [])
 
 
 def test_a_text_that_looks_like_the_number_of_pages_stays_a_text(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     drawn = b"".join(pages_of(filled("pay {nb} of", 1, 60)))
     assert drawn.count(b"pay {nb} of") == drawn.count(b"{nb}") == 61
 
 
 def test_pages_are_filled_whatever_the_height_of_their_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(pdf, "_folder", lambda: None)
+    monkeypatch.setattr(pdf, "_find_dejavu_folder", lambda: None)
     (low,), (high,) = (filled(text, 1, 1).entries for text in ("rent", "rent " * 20))
     for count in range(1, 25):
         statement = filled("", 1, 0)._replace(entries=[high] * count + [low] * 60)
@@ -242,17 +248,17 @@ def test_pages_are_filled_whatever_the_height_of_their_lines(monkeypatch: pytest
 
 
 def test_letters_are_joined_also_where_a_page_begins(monkeypatch: pytest.MonkeyPatch) -> None:
-    if pdf._folder() is None:
+    if pdf._find_dejavu_folder() is None:
         pytest.skip("DejaVu is not installed")
-    joined, write = set[bool](), pdf._Page.cell
+    joined, write = set[bool](), pdf._StatementPdf.cell
 
     def cell(self: Any, width: float, height: float, text: str = "", **more: Any) -> Any:
         if "مرحبا" in text:
             joined.add(self.text_shaping is not None)
         return write(self, width, height, text, **more)
 
-    monkeypatch.setattr(pdf._Page, "cell", cell)
-    pdf.pdf_of(filled("مرحبا", 1, 60))
+    monkeypatch.setattr(pdf._StatementPdf, "cell", cell)
+    pdf.render_pdf(filled("مرحبا", 1, 60))
     assert joined == {True}
 
 
@@ -279,12 +285,12 @@ def test_the_value_date_is_the_business_day_from_which_on_it_earns(booked: str, 
     effective_ns = parse_time(given) if given else at_ns
     entry = Entry(none, Kind.POST, Side.CREDIT, 1, 1, none, 1, 0, none, none, at_ns, effective_ns, 0, 0, 2)
     entry.description = "kept"
-    dated = values.dated(entry, None)
-    assert (time_text(dated.effective_at)[:10], dated.description) == (value, "kept")
+    dated = values.apply(entry, None)
+    assert (format_timestamp(dated.effective_at)[:10], dated.description) == (value, "kept")
     if len(given) == len("2026-01-31"):
-        assert values.dated(entry, none) == entry, "interest keeps its date"
+        assert values.apply(entry, none) == entry, "interest keeps its date"
         entry.description = f"interest until {date.fromisoformat(given) - timedelta(days=1)}"
-        assert values.dated(entry, None) == entry, "also where it is paid from"
+        assert values.apply(entry, None) == entry, "also where it is paid from"
 
 
 def days(closed: list[str], upcoming: str) -> BusinessDays:
@@ -293,10 +299,10 @@ def days(closed: list[str], upcoming: str) -> BusinessDays:
 
 
 def test_a_month_has_the_business_days_that_were_closed_in_it() -> None:
-    found = closed_month(date(2026, 1, 1), days(["2025-12-31", "2026-01-02", "2026-01-30"], "2026-02-02"))
+    found = build_closed_period(date(2026, 1, 1), days(["2025-12-31", "2026-01-02", "2026-01-30"], "2026-02-02"))
     assert (found.after_ns, found.until_ns, found.last) == (100, 300, LAST)
-    assert [found.day_of(one).day for one in (101, 200, 201, 300)] == [2, 2, 30, 30]
-    assert closed_month(date(2026, 1, 1), days(["2026-01-30"], "2026-02-02")).after_ns == 0
+    assert [found.find_business_day(one).day for one in (101, 200, 201, 300)] == [2, 2, 30, 30]
+    assert build_closed_period(date(2026, 1, 1), days(["2026-01-30"], "2026-02-02")).after_ns == 0
 
 
 @pytest.mark.parametrize(
@@ -308,13 +314,13 @@ def test_a_month_has_the_business_days_that_were_closed_in_it() -> None:
 )
 def test_a_month_that_is_not_closed_has_no_statements(closed: list[str], upcoming: str, why: str) -> None:
     with pytest.raises(EngineStopped, match=why):
-        closed_month(date(2026, 1, 1), days(closed, upcoming))
+        build_closed_period(date(2026, 1, 1), days(closed, upcoming))
 
 
 @pytest.mark.long
 def test_letters_that_no_font_has_need_no_larger_one() -> None:
     fonts = pdf.Fonts()
     fonts.shrink()
-    small = [font.ttfont for font in fonts._own()]
-    fonts.fit("\U0010fffd")
-    assert all(font.ttfont is one for font, one in zip(fonts._own(), small, strict=True))
+    small = [font.ttfont for font in fonts._list_dejavu_fonts()]
+    fonts.restore_if_needed("\U0010fffd")
+    assert all(font.ttfont is one for font, one in zip(fonts._list_dejavu_fonts(), small, strict=True))

@@ -13,7 +13,7 @@ import grpc
 import pytest
 from click.testing import CliRunner
 
-from apps.relay.envelope import data_of
+from apps.relay.envelope import build_event_data
 from cli.main import posting_engine as posting_engine_command
 from postingengine import (
     NO_LIMIT,
@@ -80,7 +80,7 @@ def test_a_card_is_limited_refused_with_what_is_left_and_freed(posting_engine: E
         (Limits(day_max=NO_LIMIT), None),
         (Limits(month_max=900_000), Limits(day_max=500)),
     ]
-    assert [data_of(one)["debit_limits"] for one in events[1:]] == [{"day_max": None}, {"month_max": "900000"}]
+    assert [build_event_data(one)["debit_limits"] for one in events[1:]] == [{"day_max": None}, {"month_max": "900000"}]
     assert "payment-max 500.00, day-max 600.00, month-max 10000.00" in run(engine, f"events --account {card}")
     assert json.loads(run(engine, f"events --account {card} --json").splitlines()[-1])["credit_limits"] == {
         "day_max": 500

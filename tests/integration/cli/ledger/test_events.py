@@ -6,7 +6,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from apps.common.connection import Server
-from cli.ledger.events import _line
+from cli.ledger.events import _format_event
 from cli.main import posting_engine as command
 from engine.exit_codes import EngineStopped
 from postingengine import Account, AccountUpdate, EventKind, Kind, Transfer, id_of_name, new_id
@@ -82,7 +82,7 @@ def test_a_ledger_that_was_added_while_somebody_follows_has_its_unit(posting_eng
         client.create_accounts([Account(alice, 2), Account(shop, 2)])
         client.post(alice, shop, 1250, ledger=2)
         told = next(client.events(0, accounts=[alice], kinds=[EventKind.POST]))
-        assert f"POST 12.50 USD {alice}" in _line(server, told)
+        assert f"POST 12.50 USD {alice}" in _format_event(server, told)
 
 
 def test_what_was_shown_under_a_name_is_not_shown_again(posting_engine: Engine, names: tuple[str, str]) -> None:

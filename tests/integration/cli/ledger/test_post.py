@@ -50,7 +50,7 @@ class Silent(PostingServiceServicer):
             while context.is_active():
                 time.sleep(0.01)
             return PostTransfersResponse()
-        return PostTransfersResponse(results=[TransferResult(fault=faults.status_of(self.fault))])
+        return PostTransfersResponse(results=[TransferResult(fault=faults.fault_to_status(self.fault))])
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def post(address: str, *options: str) -> EngineStopped:
     return done.exception
 
 
-@pytest.mark.parametrize("fault", [faults.fate_unknown("the leader changed"), None])
+@pytest.mark.parametrize("fault", [faults.outcome_unknown("the leader changed"), None])
 def test_without_an_outcome_the_money_may_have_moved_and_the_id_is_told(server: Any, fault: Fault | None) -> None:
     stopped = post(server(fault), "--id", PAYMENT)
     assert stopped.code == ExitCode.UNREACHABLE

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from engine.config import initial_settings
-from engine.core.placement import slot_of
-from engine.core.settings import FIRST_HASH, NEWEST_HASH, Ledger, Settings
+from engine.core.placement import compute_account_slot
+from engine.core.settings import LEGACY_HASH_VERSION, NEWEST_HASH_VERSION, Ledger, Settings
 from engine.rpc.faults import CallFailed, Reason
 from engine.rpc.near_ids import make_ids
 from postingengine import AsyncClient
@@ -17,11 +17,11 @@ from tests.support.running_cluster import running, two_groups
 MARKET = uuid.UUID(int=0x7A2B4C6D8E0F4A1B8C3D5E7F90A1B2C3, version=4).bytes
 
 
-@pytest.mark.parametrize("placed_by", [FIRST_HASH, NEWEST_HASH])
+@pytest.mark.parametrize("placed_by", [LEGACY_HASH_VERSION, NEWEST_HASH_VERSION])
 def test_ids_share_the_slot_of_the_one_that_is_named_and_differ(placed_by: int) -> None:
     settings = Settings("", 77, (Ledger(1, "EUR", 2),), (), placement_hash=placed_by)
     made = make_ids(settings, MakeIdsRequest(near=MARKET, count=20)).ids
-    assert {slot_of(one, 77, placed_by) for one in made} == {slot_of(MARKET, 77, placed_by)}
+    assert {compute_account_slot(one, 77, placed_by) for one in made} == {compute_account_slot(MARKET, 77, placed_by)}
     assert len(set(made)) == 20
     assert {uuid.UUID(bytes=one).version for one in made} == {7}
 
@@ -47,6 +47,6 @@ async def test_clients_ask_a_router_and_a_node_alike(tmp_path: Path) -> None:
         for address in (config.routers[0].grpc, config.groups[1].replicas[0].grpc):
             async with AsyncClient(address) as client:
                 (one,) = await client.ids_near(MARKET)
-                assert slot_of(one, settings.hash_seed, settings.placement_hash) == slot_of(
+                assert compute_account_slot(one, settings.hash_seed, settings.placement_hash) == compute_account_slot(
                     MARKET, settings.hash_seed, settings.placement_hash
                 )

@@ -12,9 +12,9 @@ import grpc
 import pytest
 
 from engine.core.outcomes import Outcome
-from engine.rpc.faults import CallFailed, Reason, fault_of, fault_of_error, overloaded
-from engine.rpc.server import Calls, Context, streaming
-from engine.rpc.streams import ACCEPTS, NumberedBatch, Streams
+from engine.rpc.faults import CallFailed, Reason, fault_from_rpc_error, fault_from_status, overloaded
+from engine.rpc.server import CallLimiter, Context, wrap_stream_handler
+from engine.rpc.streams import STREAM_FEATURES, NumberedBatch, Streams
 from engine.service.api import posting
 from engine.service.writing.submission import Priority
 from postingengine.v1.posting_service_pb2 import (
@@ -55,7 +55,7 @@ class Writes:
 class Served:
     """A server of one method, and who posts there."""
 
-    def __init__(self, streams: Streams, calls: Calls) -> None:
+    def __init__(self, streams: Streams, calls: CallLimiter) -> None:
         self.streams, self.calls = streams, calls
         self.posted: list[NumberedBatch] = []
         self.gates: dict[int, asyncio.Event] = {}
@@ -93,9 +93,9 @@ Opened = Callable[[], Call]
 
 @asynccontextmanager
 async def serving(*, calls_max: int = 10, in_flight_max: int = 16) -> AsyncIterator[tuple[Served, Opened]]:
-    calls = Calls(calls_max)
+    calls = CallLimiter(calls_max)
     served = Served(Streams(calls, in_flight_max), calls)
-    handlers = {"StreamTransfers": grpc.stream_stream_rpc_method_handler(streaming(served.serve))}
+    handlers = {"StreamTransfers": grpc.stream_stream_rpc_method_handler(wrap_stream_handler(served.serve))}
     served.server.add_generic_rpc_handlers((grpc.method_handlers_generic_handler("test", handlers),))
     address = f"127.0.0.1:{served.server.add_insecure_port('127.0.0.1:0')}"
     await served.server.start()
@@ -116,7 +116,7 @@ async def answer_of(call: Call) -> StreamTransfersResponse:
 
 
 def reason_of(answer: StreamTransfersResponse) -> str:
-    fault = fault_of(answer.fault)
+    fault = fault_from_status(answer.fault)
     assert fault is not None and answer.WhichOneof("answer") == "fault"
     return fault.reason
 
@@ -129,7 +129,7 @@ async def until(met: Callable[[], object]) -> None:
 
 async def test_a_stream_says_at_once_that_it_takes_times() -> None:
     async with serving() as (_, opened):
-        assert ACCEPTS[0] in tuple(await opened().initial_metadata())
+        assert STREAM_FEATURES[0] in tuple(await opened().initial_metadata())
 
 
 async def test_some_results_come_before_the_others_to_who_takes_them_so() -> None:
@@ -251,7 +251,7 @@ async def test_a_message_that_cannot_be_read_ends_the_stream_behind_the_answers_
         assert (await answer_of(call)).batch_number == 1
         with pytest.raises(grpc.aio.AioRpcError) as failed:
             await call.read()
-        fault = fault_of_error(failed.value)
+        fault = fault_from_rpc_error(failed.value)
         assert fault is not None and fault.reason == Reason.BATCH_UNREADABLE
 
 

@@ -21,7 +21,7 @@ async def damage_of(node: Node) -> str:
 async def test_a_flipped_byte_is_told_while_the_replica_serves(
     tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(rereading, "ROUND_EVERY_S", 0.01)
+    monkeypatch.setattr(rereading, "SCRUB_PASS_INTERVAL_S", 0.01)
     async with running_node(cluster(tmp_path, reread_bytes_per_s=1 << 30)) as node:
         await node.make_accounts(ALICE, BOB)
         for batch in range(1, BATCHES + 1):

@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 import pytest
 
-from apps.common.values import id_text, time_text
+from apps.common.values import format_timestamp, id_text
 from engine.settings import days
 from postingengine import Account, AsyncClient, InvalidRequest, Limits, Transfer
 from postingengine.messages import ignored_limits
@@ -66,7 +66,7 @@ async def test_a_new_limit_says_from_when_it_counts(cluster: Running) -> None:
         output = await cluster.command("accounts", "update", id_text(card), *options)
         allowance = (await client.balance(card)).debit_allowance
         assert (allowance.spent_this_month, allowance.counts_from > payment.timestamp) == (0, True)
-        since = time_text(allowance.counts_from)
+        since = format_timestamp(allowance.counts_from)
         assert f"from {since} on, by calendar days in Europe/Berlin" in " ".join(output.split())
         (shown,) = json.loads(await cluster.command("accounts", "show", id_text(card), "--json"))
         assert (shown["limits_time_zone"], shown["debit_limits"]["counts_from"]) == ("Europe/Berlin", since)

@@ -19,8 +19,8 @@ from engine.config import ClusterConfig
 from engine.core.outcomes import Outcome
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.process.process import installed_version
-from engine.service.data_marker import note_of
-from engine.service.disk_monitor import is_there
+from engine.service.data_marker import marker_path
+from engine.service.disk_monitor import is_same_file
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, PostTransfersRequest
 from tests.support.paths import ROOT
 from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer, write_cluster
@@ -232,7 +232,7 @@ async def test_a_node_begins_no_ledger_anew_where_it_had_data(tmp_path: Path, *,
     async with running_node(config) as node:
         await node.make_accounts(ALICE, BOB)
         async with asyncio.timeout(START_S_MAX):
-            while not note_of(data).exists():
+            while not marker_path(data).exists():
                 await asyncio.sleep(0.02)
     shutil.rmtree(data)
     if is_mounted:
@@ -273,11 +273,11 @@ def test_a_file_system_that_fails_for_a_moment_has_not_lost_the_folder(
 
     with path.open("rb") as held:
         monkeypatch.setattr(Path, "stat", fail)
-        assert is_there(path, held.fileno())
+        assert is_same_file(path, held.fileno())
         monkeypatch.undo()
         path.unlink()
         with pytest.raises(FileNotFoundError):
-            is_there(path, held.fileno())
+            is_same_file(path, held.fileno())
 
 
 async def test_a_nearly_full_disk_refuses_writes_and_goes_on_reading(tmp_path: Path) -> None:

@@ -14,7 +14,7 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from apps.common.cluster_file import Shape
+from apps.common.cluster_file import ClusterShape
 from apps.common.connection import status_of
 from cli.cluster import up
 from cli.main import posting_engine
@@ -23,7 +23,7 @@ from engine.core.settings import Ledger
 from engine.core.settings_change import AnnounceLedger, encode_change
 from engine.exit_codes import ExitCode
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
-from engine.rpc.faults import Reason, fault_of
+from engine.rpc.faults import Reason, fault_from_status
 from engine.service.api.peers import PeerServicer
 from engine.settings.ledgers import CHANGE_LEDGERS
 from postingengine import Account, AsyncClient
@@ -44,7 +44,7 @@ async def refusal(cluster: Running, code: str = "GBP", scale: int = 2, **fields:
     """Why a ledger is not added."""
     with pytest.raises(grpc.aio.AioRpcError) as failed:
         await add(cluster, code, scale, **fields)
-    fault = fault_of(status_of(failed.value))
+    fault = fault_from_status(status_of(failed.value))
     assert fault is not None
     return fault.reason, fault.message
 
@@ -152,7 +152,7 @@ async def test_no_account_is_made_before_every_group_knows_the_ledger(tmp_path: 
         await in_group(cluster, 0, AnnounceLedger(3, "GBP", 2))  # and then the operator's connection broke
         (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
         closed, unknown = await cluster.node.make_accounts(here, there, ledger=3)
-        fault = fault_of(closed.fault)
+        fault = fault_from_status(closed.fault)
         assert fault is not None
         assert (fault.reason, fault.item) == (Reason.LEDGER_NOT_IN_USE, 0)
         assert unknown.outcome == Outcome.OUTCOME_LEDGER_UNKNOWN
@@ -298,11 +298,11 @@ async def test_up_tells_how_the_file_differs_from_the_log(tmp_path: Path, capsys
         pass
     edited = msgspec.structs.replace(config, ledgers=(*config.ledgers, Ledger(7, "CHF", 2)))
     async with running(edited) as cluster:
-        await asyncio.to_thread(up._tell_differences, cluster.node.address)
+        await asyncio.to_thread(up._print_setting_differences, cluster.node.address)
     told = capsys.readouterr().err
     assert "note: ledgers in cluster.yml name CHF, which the cluster lacks" in told
     write_cluster(edited, tmp_path)
-    up._config(tmp_path, None, Shape(2, 1), ("EUR:2", "GBP:2"))
+    up._load_or_create_config(tmp_path, None, ClusterShape(2, 1), ("EUR:2", "GBP:2"))
     assert "`posting-engine ledgers add GBP:2`" in capsys.readouterr().err
 
 

@@ -12,14 +12,14 @@ from click.testing import CliRunner, Result
 
 from apps.common.connection import status_of
 from cli.main import posting_engine
-from cli.security.certificates import callers, make
+from cli.security.certificates import build_client_specs, issue_certificates
 from engine.config import ClusterConfig, SecurityConfig
 from engine.core.roles import Grant, Policy, Role, Roles, decode_roles
 from engine.core.settings_change import SetRoles, encode_change
 from engine.exit_codes import ExitCode
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
-from engine.rpc.faults import fault_of
-from engine.rpc.security.certificates import client_name, uri_of
+from engine.rpc.faults import fault_from_status
+from engine.rpc.security.certificates import client_name, spiffe_uri
 from engine.settings.ledgers import CHANGE_LEDGERS
 from postingengine.v1.admin_service_pb2 import (
     ChangeRolesRequest,
@@ -38,7 +38,9 @@ WAIT_S = 20.0
 def config(tmp_path: Path) -> ClusterConfig:
     found = secured(two_groups(tmp_path), tmp_path)
     assert isinstance(found.security, SecurityConfig)
-    make(Path(found.security.folder), found.cluster_id, callers(["alice", "bob", "operator"]), DAYS)
+    issue_certificates(
+        Path(found.security.folder), found.cluster_id, build_client_specs(["alice", "bob", "operator"]), DAYS
+    )
     return found
 
 
@@ -50,14 +52,14 @@ async def ask(config: ClusterConfig, who: str, **change: Any) -> str:
         try:
             await call(ChangeRolesRequest(**change).SerializeToString(), timeout=WAIT_S)
         except grpc.aio.AioRpcError as error:
-            fault = fault_of(status_of(error))
+            fault = fault_from_status(status_of(error))
             assert fault is not None
             return fault.message
     return ""
 
 
 def role(config: ClusterConfig, name: str, what: str) -> RoleGrant:
-    return RoleGrant(name=name and uri_of(config.cluster_id, client_name(name)), role=what)
+    return RoleGrant(name=name and spiffe_uri(config.cluster_id, client_name(name)), role=what)
 
 
 async def test_administrators_are_real_and_the_last_one_stays(config: ClusterConfig) -> None:
@@ -151,7 +153,7 @@ async def test_roles_and_ledgers_are_changed_where_no_router_serves(config: Clus
 
 
 async def test_a_group_that_a_change_did_not_reach_is_named_until_it_has_it(config: ClusterConfig) -> None:
-    name = uri_of(config.cluster_id, client_name("alice"))
+    name = spiffe_uri(config.cluster_id, client_name("alice"))
     roles = Roles(1, Policy.OFF, (Grant(name, Role.ADMIN),))
     request = ChangeLedgersRequest(cluster_id=config.cluster_id, group=0, change=encode_change(SetRoles(roles)))
     async with running(config, shown_by(config, client_name("alice")).credentials) as cluster:

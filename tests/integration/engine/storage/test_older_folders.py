@@ -10,8 +10,8 @@ import msgspec
 import pytest
 
 from engine.config import ClusterConfig, initial_settings
-from engine.core.placement import slot_of
-from engine.core.settings import FIRST_HASH, Settings, group_of_slots
+from engine.core.placement import compute_account_slot
+from engine.core.settings import LEGACY_HASH_VERSION, Settings, list_slot_owners
 from engine.service import replica
 from engine.storage.ids.run_store import FORMER_MANIFEST_KEY, KEY, MANIFEST_KEY
 from engine.storage.verify.verify import verify
@@ -21,7 +21,7 @@ from postingengine.v1.admin_service_pb2 import (
     GroupDescription,
     SlotRange,
 )
-from router.directory import Directory
+from router.directory import ClusterDirectory
 from tests.support.running_cluster import CALL_S, Running, running, two_groups
 from tests.support.running_node import transfer
 from tests.support.storage_histories import History, apply_all, opened
@@ -67,7 +67,7 @@ def test_ids_whose_runs_were_made_by_the_first_hash_are_listed_anew_from_the_jou
 
 
 def settings_of_then(config: ClusterConfig) -> Settings:
-    return msgspec.structs.replace(initial_settings(config), placement_hash=FIRST_HASH)
+    return msgspec.structs.replace(initial_settings(config), placement_hash=LEGACY_HASH_VERSION)
 
 
 async def post_all(cluster: Running) -> list[Any]:
@@ -101,8 +101,8 @@ async def test_a_cluster_of_the_first_hash_keeps_its_accounts_where_they_are(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     config = two_groups(tmp_path)
-    owners = group_of_slots(initial_settings(config))
-    homes = [owners[slot_of(one, config.hash_seed, FIRST_HASH)] for one in ACCOUNTS]
+    owners = list_slot_owners(initial_settings(config))
+    homes = [owners[compute_account_slot(one, config.hash_seed, LEGACY_HASH_VERSION)] for one in ACCOUNTS]
     with monkeypatch.context() as then:
         then.setattr(replica, "initial_settings", settings_of_then)
         async with running(config) as cluster:
@@ -113,7 +113,7 @@ async def test_a_cluster_of_the_first_hash_keeps_its_accounts_where_they_are(
     assert {one.outcome for one in posted} == {1}
     async with running(config) as cluster:
         told = await cluster.node.admin.DescribeCluster(DescribeClusterRequest(), timeout=CALL_S)
-        assert told.placement_hash == FIRST_HASH
+        assert told.placement_hash == LEGACY_HASH_VERSION
         again = await post_all(cluster)
         assert [(one.outcome, one.timestamp) for one in again] == [(one.outcome, one.timestamp) for one in posted]
         assert all(one.replayed for one in again)
@@ -125,14 +125,14 @@ async def test_a_cluster_of_the_first_hash_keeps_its_accounts_where_they_are(
 async def test_a_router_places_no_account_before_a_node_told_it_how(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("router.directory.client_of", lambda *_: None)
+    monkeypatch.setattr("router.directory.create_group_client", lambda *_: None)
     config = two_groups(tmp_path)
-    directory = Directory(config)
-    await directory.heard(time.monotonic())  # nobody answers, and nobody waits any longer
-    waiting = asyncio.ensure_future(directory.heard(time.monotonic() + CALL_S))
+    directory = ClusterDirectory(config)
+    await directory.wait_until_loaded(time.monotonic())  # nobody answers, and nobody waits any longer
+    waiting = asyncio.ensure_future(directory.wait_until_loaded(time.monotonic() + CALL_S))
     await asyncio.sleep(0)
     assert not waiting.done()
     groups = [GroupDescription(group=0, slots=[SlotRange(first=0, last=4095)])]
     directory._adopt(DescribeClusterResponse(placement_epoch=1, hash_seed=config.hash_seed, groups=groups))
     await waiting
-    assert directory.placement.placement_hash == FIRST_HASH
+    assert directory.placement.placement_hash == LEGACY_HASH_VERSION

@@ -8,17 +8,17 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.id_tables import REFUSED, ClaimedIds, RecentIds
+from engine.core.id_tables import CLAIM_REFUSED, ClaimedIds, RecentIds
 from engine.core.outcomes import Outcome
 from engine.core.records import as_words
 from engine.rpc.faults import Logged
-from engine.rpc.steps import SentAs
+from engine.rpc.steps import StepRequestOptions
 from router.cross_group import claims as chains_claims
-from router.cross_group.background_work import Unfinished
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.claims import Claims
-from router.cross_group.dispatch import BatchRun
-from router.cross_group.network import Network
+from router.cross_group.background_work import BackgroundWork
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.claims import IdClaimRegistry
+from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.network import GroupNetwork
 from tests.support.fake_network import FakeNetwork, Weather
 from tests.support.fake_router import FINE, NAMES, run, world
 from tests.support.protocol_rows import linked, row
@@ -34,18 +34,18 @@ class Router:
     """What one router keeps from batch to batch."""
 
     def __init__(self, net: FakeNetwork) -> None:
-        self.network: Network = net.router()
-        self.recent, self.claims = RecentIds(), Claims()
-        self.unfinished = Unfinished(net.down.__contains__)
+        self.network: GroupNetwork = net.router()
+        self.recent, self.claims = RecentIds(), IdClaimRegistry()
+        self.unfinished = BackgroundWork(net.down.__contains__)
 
-    async def post(self, *rows: bytes, shared: bool = False, within_s: float = WITHIN_S) -> BatchAnswers:
+    async def post(self, *rows: bytes, shared: bool = False, within_s: float = WITHIN_S) -> BatchResults:
         until_s = asyncio.get_running_loop().time() + within_s
         words = as_words(bytearray(b"".join(rows)))
-        batch = BatchRun(words, self.network, SentAs((), 1), until_s, self.recent, self.claims)
+        batch = BatchDispatcher(words, self.network, StepRequestOptions((), 1), until_s, self.recent, self.claims)
         return await (batch.run_shared(self.unfinished) if shared else batch.run())
 
 
-def outcomes(batch: BatchAnswers) -> list[Outcome]:
+def outcomes(batch: BatchResults) -> list[Outcome]:
     assert not batch.faults
     return [Outcome(outcome) for outcome in batch.results["outcome"].tolist()]
 
@@ -67,7 +67,7 @@ def test_of_several_payments_under_one_id_at_the_same_time_one_posts(
         assert [outcomes(one)[0] == Outcome.POSTED for one in told].count(True) == 1
         again = [await router.post(body) for body in bodies]
         assert [outcomes(one) for one in again] == [outcomes(one) for one in told]
-        assert not router.claims.ids.rows and not router.claims.open
+        assert not router.claims.ids.claim_count and not router.claims.open
 
     run(work())
 
@@ -75,7 +75,7 @@ def test_of_several_payments_under_one_id_at_the_same_time_one_posts(
 def test_so_it_is_within_one_batch_however_many_ids_the_router_has_seen_since() -> None:
     async def work() -> None:
         router = Router(world(3))
-        router.recent.note = lambda *_: {}  # type: ignore[method-assign]
+        router.recent.check_and_record = lambda *_: {}  # type: ignore[method-assign]
         told = await router.post(*BODIES[:3], row("t2", debit=C1, credit=C2))
         assert outcomes(told) == [Outcome.POSTED, DIFFERS, DIFFERS, Outcome.POSTED]
 
@@ -107,7 +107,7 @@ def test_nobody_waits_beyond_the_deadline_and_nothing_was_posted_then() -> None:
         fault = (await router.post(BODIES[1], within_s=2.0)).faults[0]
         assert loop.time() <= begun_s + 2.1, "in virtual time"
         assert fault.logged is Logged.NO and fault.retry_after_ms is not None and "is in progress" in fault.message
-        claim.end()
+        claim.release()
         assert outcomes(await router.post(BODIES[1])) == [Outcome.POSTED]
 
     run(work())
@@ -117,12 +117,12 @@ def test_an_id_of_unknown_fate_stays_claimed_until_nothing_of_it_can_arrive() ->
     async def work() -> None:
         net = world(3, Weather(answer_lost=1.0))
         router = Router(net)
-        router.recent.note = lambda *_: {}  # type: ignore[method-assign]
+        router.recent.check_and_record = lambda *_: {}  # type: ignore[method-assign]
         assert (await router.post(BODIES[0], within_s=1.0)).faults[0].logged is Logged.UNKNOWN
         net.weather = FINE
         assert outcomes(await router.post(BODIES[1])) == [DIFFERS]
-        await asyncio.sleep(chains_claims.KEPT_S)
-        assert not router.claims.ids.rows and not router.claims.open and not router.claims.kept_rows
+        await asyncio.sleep(chains_claims.IN_DOUBT_CLAIM_S)
+        assert not router.claims.ids.claim_count and not router.claims.open and not router.claims.retained_rows
 
     run(work())
 
@@ -153,16 +153,16 @@ def test_the_table_forgets_nothing_that_is_claimed_and_all_that_was_given_back()
         assert not refused
         held.append((words, hashes))
         if turn % 3:
-            ids.give_back(held.pop(int(generator.integers(len(held))))[1])
+            ids.release(held.pop(int(generator.integers(len(held))))[1])
         claimed = {int(one) for words, _ in held for one in words[:, 0]}
         words = np.zeros((3000, 16), np.uint64)
         words[:, 0] = np.arange(3000)
         found, count = ids.claim(words, np.full((3000, 2), 9, np.uint16))
-        assert set(np.flatnonzero(found & REFUSED).tolist()) == claimed and count == len(claimed)
-        ids.give_back(found)
+        assert set(np.flatnonzero(found & CLAIM_REFUSED).tolist()) == claimed and count == len(claimed)
+        ids.release(found)
     for _, hashes in held:
-        ids.give_back(hashes)
-    assert not ids.rows and not ids.claim(words, np.full((3000, 2), 1, np.uint16))[1]
+        ids.release(hashes)
+    assert not ids.claim_count and not ids.claim(words, np.full((3000, 2), 1, np.uint16))[1]
 
 
 async def test_so_it_is_on_real_nodes_one_by_one_and_in_bulk(tmp_path: Path) -> None:
@@ -183,7 +183,7 @@ async def test_so_it_is_on_real_nodes_one_by_one_and_in_bulk(tmp_path: Path) -> 
 
 
 def test_what_is_cleared_away_behind_the_event_loop_gives_its_ids_back() -> None:
-    claims = Claims()
+    claims = IdClaimRegistry()
     claim, _ = claims.claim(as_words(bytearray(BODIES[0])), np.zeros((1, 2), np.uint16))
-    claim.end(None, np.array([0]))
-    assert (claims.ids.rows, claims.open) == (0, {})
+    claim.release(None, np.array([0]))
+    assert (claims.ids.claim_count, claims.open) == (0, {})

@@ -12,7 +12,7 @@ import pytest
 from engine.config import RouterConfig
 from engine.core.outcomes import Outcome
 from engine.core.records import AMOUNT_ALL
-from engine.core.split.pools import Side, pool_of
+from engine.core.split.pools import AccountSide, spendable_amount
 from postingengine.v1.account_pb2 import AccountFlag, AccountUpdate
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, UpdateAccountsRequest
 from postingengine.v1.transfer_pb2 import Transfer, TransferFlag, TransferKind
@@ -193,7 +193,7 @@ async def test_a_merge_waits_for_what_is_reserved_and_not_for_ever(tmp_path: Pat
         assert await cluster.post(release) == [POSTED]
         await waiting
         away = next(one for one in (await cluster.collect(account)).buckets if one.group == 1)
-        assert pool_of(away, Side.DEBIT) == 0, "all of it came home"
+        assert spendable_amount(away, AccountSide.DEBIT) == 0, "all of it came home"
 
 
 async def test_a_bucket_cannot_be_named_by_callers(tmp_path: Path) -> None:

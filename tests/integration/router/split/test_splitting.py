@@ -13,26 +13,26 @@ import numpy as np
 import pytest
 
 from apps.common.values import id_text
-from bench.contention.journals import JournalRows, Journals
+from bench.contention.journals import JournalRowCounter, JournalRows
 from engine.config import HotAccountsConfig, HotAccountsPolicy
-from engine.core.batch_io import RESULT
-from engine.core.cross_group.plan import Chain, lay_out
-from engine.core.cross_group.states import Order, Step
-from engine.core.cross_group.step_record import steps_of
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.cross_group.plan import PlannedTransaction, plan_transaction
+from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
 from engine.core.outcomes import Outcome, ResultFlag
-from engine.core.split.buckets import Presence
-from engine.core.split.pools import Pull, Side, pool_of
+from engine.core.split.buckets import AccountPresence
+from engine.core.split.pools import AccountSide, BucketMove, spendable_amount
 from engine.peer.v1.peer_service_pb2 import MakeBucketsRequest, MakeBucketsResponse
 from engine.rpc.faults import CallFailed, Reason, refused
-from engine.rpc.steps import SentAs
+from engine.rpc.steps import StepRequestOptions
 from postingengine import AsyncClient
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.admin_service_pb2 import SplitAccountResponse
 from postingengine.v1.transfer_pb2 import TransferFlag
-from router.directory import Directory
+from router.directory import ClusterDirectory
 from router.split import rebalancing
-from router.split.buckets import CALLER, MAKE_BUCKETS, move_row, row_of
-from router.split.rebalancing import MINUTE_NS, ROUND_S
+from router.split.buckets import CALLER, MAKE_BUCKETS, bucket_row_from_report, build_move_row
+from router.split.rebalancing import MINUTE_NS, ROUND_INTERVAL_S
 from tests.support.metrics_scrape import figures
 from tests.support.running_cluster import CALL_S, Running, routing, running, two_groups, until
 from tests.support.running_node import running_node
@@ -89,9 +89,9 @@ async def test_under_a_steady_load_moves_are_few_and_one_way_and_hardly_seen_in_
                 cluster.pay(account, one) for one, n in zip(customers, POSTS_A_ROUND, strict=True) for _ in range(n)
             ]
             assert set(await cluster.post(*spent, cluster.pay(bank, account, INCOMES[number]))) == {POSTED}
-            loaded, now_ns = await cluster.log_records(), 10**18 + int(number * ROUND_S * 1e9)
+            loaded, now_ns = await cluster.log_records(), 10**18 + int(number * ROUND_INTERVAL_S * 1e9)
             before = await cluster.collect(account)
-            await cluster.rebalancing.balance(before, now_ns, time.monotonic() + CALL_S)
+            await cluster.rebalancing.rebalance(before, now_ns, time.monotonic() + CALL_S)
             await cluster.buckets.background.drain()
             done = await cluster.log_records()
             of_rebalancer, of_all = of_rebalancer + done - loaded, of_all + done - started
@@ -103,7 +103,7 @@ async def test_under_a_steady_load_moves_are_few_and_one_way_and_hardly_seen_in_
         assert {(group, given) for group, given, _ in by_bucket_and_minute} == {(0, True), (1, False)}, "one way only"
         assert cluster.rebalancing.moves == sum(given for _, given, _ in by_bucket_and_minute)
         assert of_rebalancer <= 0.02 * of_all
-        pools = [pool_of(one, Side.DEBIT) for one in (await cluster.collect(account)).buckets]
+        pools = [spendable_amount(one, AccountSide.DEBIT) for one in (await cluster.collect(account)).buckets]
         assert sum(pools) == MONEY + sum(INCOMES) - ROUNDS * sum(POSTS_A_ROUND)
 
 
@@ -113,7 +113,7 @@ async def test_under_a_steady_load_moves_are_few_and_one_way_and_hardly_seen_in_
 async def test_a_hot_account_is_split_by_itself_and_no_more_than_are_allowed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(rebalancing, "ROUND_S", 0.2)
+    monkeypatch.setattr(rebalancing, "ROUND_INTERVAL_S", 0.2)
     policy = HotAccountsConfig(
         policy=HotAccountsPolicy.AUTOMATIC, window_s=1, transfers_per_s_min=5, windows_min=1, accounts_max=1
     )
@@ -167,19 +167,19 @@ async def test_moves_on_their_way_are_explained_at_every_step(tmp_path: Path) ->
         account, _ = await funded(cluster)
         await cluster.split(account)
         state = await cluster.collect(account)
-        row, groups = move_row(state, Side.DEBIT, Pull(0, 1, 500), b"nonce")
-        chain = lay_out(row, [groups])
-        assert isinstance(chain, Chain)
+        row, groups = build_move_row(state, AccountSide.DEBIT, BucketMove(0, 1, 500), b"nonce")
+        chain = plan_transaction(row, [groups])
+        assert isinstance(chain, PlannedTransaction)
         found = []
         for order in (
-            Order(Step.RESERVE, 0, chain),
-            Order(Step.DECIDE, 1, chain, (500,)),
-            Order(Step.COMMIT, 0, chain, (500,)),
+            StepCommand(Step.RESERVE, 0, chain),
+            StepCommand(Step.DECIDE, 1, chain, (500,)),
+            StepCommand(Step.COMMIT, 0, chain, (500,)),
         ):
-            record = steps_of([order], [time.time_ns() + 10**12 if order.step is Step.RESERVE else 0])
+            record = build_steps([order], [time.time_ns() + 10**12 if order.step is Step.RESERVE else 0])
             sender = cluster.buckets.senders.sender(order.group)
             epoch = cluster.router._directory.placement.epoch
-            await sender.ask(record, SentAs(CALLER, epoch), time.monotonic() + CALL_S)
+            await sender.send_once(record, StepRequestOptions(CALLER, epoch), time.monotonic() + CALL_S)
             assert all(group["balanced"] for group in json.loads(await cluster.command("audit", "--json")))
             (pair,) = json.loads(await cluster.command("reconcile", "--json"))["pairs"]
             found.append((pair["difference"], pair["on_its_way"], pair["undecided"], pair["moves"]))
@@ -209,11 +209,11 @@ async def test_a_split_that_died_behind_its_home_is_finished_by_any_router(tmp_p
     async with running(two_groups(tmp_path)) as cluster:
         account, customers = await funded(cluster, home=1)
         deadline_s = time.monotonic() + CALL_S
-        (held,), _ = await cluster.buckets.held(1, [account], deadline_s)
-        await cluster.buckets.send_rows(1, [row_of(account, held)], deadline_s)
+        (held,), _ = await cluster.buckets.read_group(1, [account], deadline_s)
+        await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
         await cluster.rebalancing.finish_splits()
-        (found,), _ = await cluster.buckets.held(0, [account], deadline_s)
-        assert found.presence is Presence.BUCKET and account in cluster.buckets.map
+        (found,), _ = await cluster.buckets.read_group(0, [account], deadline_s)
+        assert found.presence is AccountPresence.BUCKET and account in cluster.buckets.map
         all_of_it = cluster.pay(account, customers[0], 2 * MONEY, flags=[TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT])
         assert await cluster.post(all_of_it) == [POSTED]
         assert await cluster.balance(account) == 0
@@ -228,14 +228,14 @@ async def test_a_group_that_was_away_during_a_split_gets_its_bucket_whoever_is_a
     async with running(two_groups(tmp_path)) as cluster:
         account, _ = await funded(cluster)
         deadline_s = time.monotonic() + CALL_S
-        (held,), _ = await cluster.buckets.held(0, [account], deadline_s)
-        await cluster.buckets.send_rows(0, [row_of(account, held)], deadline_s)
+        (held,), _ = await cluster.buckets.read_group(0, [account], deadline_s)
+        await cluster.buckets.send_rows(0, [bucket_row_from_report(account, held)], deadline_s)
         await cluster.buckets.refresh()
         with monkeypatch.context() as patched:
-            patched.setattr(Directory, "groups", [0, 1, 2])
+            patched.setattr(ClusterDirectory, "groups", [0, 1, 2])
             await cluster.rebalancing.finish_splits()
-        (found,), _ = await cluster.buckets.held(1, [account], deadline_s)
-        assert found.presence is Presence.BUCKET
+        (found,), _ = await cluster.buckets.read_group(1, [account], deadline_s)
+        assert found.presence is AccountPresence.BUCKET
 
 
 async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
@@ -246,8 +246,8 @@ async def test_a_split_that_cannot_be_finished_keeps_no_other_from_it(
         await cluster.node.make_accounts(*accounts)
         deadline_s = time.monotonic() + CALL_S
         for account in accounts:
-            (held,), _ = await cluster.buckets.held(1, [account], deadline_s)
-            await cluster.buckets.send_rows(1, [row_of(account, held)], deadline_s)
+            (held,), _ = await cluster.buckets.read_group(1, [account], deadline_s)
+            await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
         splitting = cluster.rebalancing._splitting
         split = splitting.split
 
@@ -275,15 +275,17 @@ async def test_no_group_has_a_bucket_earlier_than_the_home_whatever_the_clocks_s
     ):
         account, _ = await funded(cluster, home=1)
         await cluster.split(account)
-        (held,), _ = await cluster.buckets.held(1, [account], time.monotonic() + CALL_S)
+        (held,), _ = await cluster.buckets.read_group(1, [account], time.monotonic() + CALL_S)
         made_at = []
         for group in (1, 0):
-            request = MakeBucketsRequest(cluster_id=config.cluster_id, group=group, rows=row_of(account, held))
+            request = MakeBucketsRequest(
+                cluster_id=config.cluster_id, group=group, rows=bucket_row_from_report(account, held)
+            )
             client, until_s = cluster.router._directory.client(group), time.monotonic() + CALL_S
             answer = MakeBucketsResponse.FromString(
                 await client.call(MAKE_BUCKETS, request.SerializeToString(), until_s)
             )
-            (again,) = np.frombuffer(answer.results, RESULT)
+            (again,) = np.frombuffer(answer.results, RESULT_DTYPE)
             assert again["flags"] & ResultFlag.REPLAYED
             made_at.append(int(again["timestamp"]))
         assert made_at == sorted(made_at)
@@ -300,8 +302,8 @@ async def test_what_balances_finishes_a_split_that_nobody_else_has(tmp_path: Pat
             POSTED
         ]
         deadline_s = time.monotonic() + CALL_S
-        (held,), _ = await cluster.buckets.held(1, [account], deadline_s)
-        await cluster.buckets.send_rows(1, [row_of(account, held)], deadline_s)
+        (held,), _ = await cluster.buckets.read_group(1, [account], deadline_s)
+        await cluster.buckets.send_rows(1, [bucket_row_from_report(account, held)], deadline_s)
         flag = TransferFlag.TRANSFER_FLAG_BALANCING_DEBIT if pays_in else TransferFlag.TRANSFER_FLAG_BALANCING_CREDIT
         sides = (account, customer) if pays_in else (customer, account)
         assert await cluster.post(cluster.pay(*sides, MONEY, flags=[flag])) == [POSTED]
@@ -329,7 +331,7 @@ async def test_a_batch_beyond_what_there_is_is_paid_to_the_last_cent_and_refused
 
 async def test_metrics_tell_rows_of_one_group_from_rows_over_groups(tmp_path: Path) -> None:
     config = two_groups(tmp_path)
-    journals = Journals([str(group.replicas[0].metrics) for group in config.groups])
+    journals = JournalRowCounter([str(group.replicas[0].metrics) for group in config.groups])
     async with running(config) as cluster:
         account, other = cluster.accounts(0, 2)
         customers = cluster.accounts(1, 20)

@@ -7,7 +7,7 @@ from decimal import Decimal
 from hypothesis import given
 from hypothesis import strategies as st
 
-from apps.beancount.decompose import AccountKey, Decomposed, decompose
+from apps.beancount.decompose import AccountKey, DecomposedTransaction, decompose
 from apps.beancount.source import Posting, Transaction
 
 SCALES = {"USD": 2, "GLD": 3}
@@ -18,7 +18,7 @@ def transaction(*postings: tuple[str, str, str]) -> Transaction:
     return Transaction(date=date(2020, 1, 1), payee="", narration="", postings=legs)
 
 
-def moves(decomposed: Decomposed) -> list[tuple[str, str, int]]:
+def moves(decomposed: DecomposedTransaction) -> list[tuple[str, str, int]]:
     return [(one.debit.name, one.credit.name, one.amount) for one in decomposed.movements]
 
 
@@ -57,7 +57,7 @@ def test_a_tolerated_difference_in_one_commodity_is_rounding() -> None:
 
 def test_zero_postings_are_counted_and_skipped() -> None:
     done = decompose(transaction(("Cash", "0.00", "USD"), ("Dividend", "0", "USD")), SCALES)
-    assert done == Decomposed((), 2)
+    assert done == DecomposedTransaction((), 2)
 
 
 def test_an_account_on_both_sides_is_netted() -> None:

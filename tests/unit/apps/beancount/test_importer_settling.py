@@ -29,12 +29,12 @@ class Busy:
 async def test_what_others_post_meanwhile_is_not_waited_for(monkeypatch: pytest.MonkeyPatch) -> None:
     busy = Busy(98, 99, 100)
     monkeypatch.setattr(settling, "AdminServiceStub", lambda _: busy)
-    await settling.until_settled(SimpleNamespace())  # type: ignore[arg-type]
+    await settling.wait_until_settled(SimpleNamespace())  # type: ignore[arg-type]
     assert busy.left == [100]
 
 
 async def test_what_stays_on_its_way_is_said(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(settling, "AdminServiceStub", lambda _: Busy(99))
-    monkeypatch.setattr(settling, "SETTLED_S_MAX", 0.0)
+    monkeypatch.setattr(settling, "SETTLE_TIMEOUT_S", 0.0)
     with pytest.raises(EngineStopped, match="transfers are still in progress in groups 1: `posting-engine open`"):
-        await settling.until_settled(SimpleNamespace())  # type: ignore[arg-type]
+        await settling.wait_until_settled(SimpleNamespace())  # type: ignore[arg-type]

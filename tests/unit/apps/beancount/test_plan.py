@@ -6,9 +6,9 @@ from decimal import Decimal
 import msgspec
 import pytest
 
-from apps.beancount.plan import Plan, make_plan, needed_scales
-from apps.beancount.source import Posting, Source, Transaction
-from apps.common.values import parse_time, time_text
+from apps.beancount.plan import ImportPlan, compute_required_scales, make_plan
+from apps.beancount.source import BeancountFile, Posting, Transaction
+from apps.common.values import format_timestamp, parse_time
 from engine.exit_codes import EngineStopped, ExitCode
 
 
@@ -17,8 +17,8 @@ def coffee(day: int = 1, line: int = 1, number: str = "3.50", narration: str = "
     return Transaction(line=line, date=date(2020, 1, day), payee="Café", narration=narration, postings=legs)
 
 
-def plan(*transactions: Transaction) -> Plan:
-    return make_plan(Source(transactions, (), ()), {"USD": 2})
+def plan(*transactions: Transaction) -> ImportPlan:
+    return make_plan(BeancountFile(transactions, (), ()), {"USD": 2})
 
 
 def ids(*transactions: Transaction) -> list[bytes]:
@@ -66,7 +66,7 @@ def test_dates_before_the_epoch_keep_their_order() -> None:
     days = [date(1066, 10, 14), date(1969, 12, 31), date(1970, 1, 1), date(1970, 1, 2)]
     found = [plan(msgspec.structs.replace(coffee(), date=day)).chains[0][0].effective_at_ns for day in days]
     assert found == sorted(found)
-    assert [time_text(one) for one in found] == [str(day) for day in days]
+    assert [format_timestamp(one) for one in found] == [str(day) for day in days]
     assert [parse_time(str(day)) for day in days] == found
 
 
@@ -82,27 +82,27 @@ def test_a_number_with_too_many_places_is_refused_with_its_line() -> None:
 
 
 def test_scales_hold_every_number_of_their_commodity() -> None:
-    assert needed_scales(Source((coffee(number="1.5"), coffee(number="2.125"), coffee(number="3.00")), (), ())) == {
-        "USD": 3
-    }
+    assert compute_required_scales(
+        BeancountFile((coffee(number="1.5"), coffee(number="2.125"), coffee(number="3.00")), (), ())
+    ) == {"USD": 3}
 
 
 @pytest.mark.parametrize(("code", "scale"), [("EUR", 2), ("JPY", 0), ("BHD", 3), ("SHARE", 0)])
 def test_a_currency_gets_its_decimal_places_before_the_file_has_any(code: str, scale: int) -> None:
     legs = (Posting("A", Decimal(5), code), Posting("B", Decimal(-5), code))
-    source = Source((Transaction(date=date(2020, 1, 1), payee="", narration="", postings=legs),))
-    assert needed_scales(source) == {code: scale}
+    source = BeancountFile((Transaction(date=date(2020, 1, 1), payee="", narration="", postings=legs),))
+    assert compute_required_scales(source) == {code: scale}
 
 
 def test_ids_of_a_named_book_are_its_own() -> None:
-    ours, theirs = (make_plan(Source((coffee(),)), {"USD": 2}, book) for book in ("", "theirs"))
+    ours, theirs = (make_plan(BeancountFile((coffee(),)), {"USD": 2}, book) for book in ("", "theirs"))
     assert ours.chains[0][0].id != theirs.chains[0][0].id
     assert {one.id for one in ours.accounts}.isdisjoint(one.id for one in theirs.accounts)
 
 
 def test_a_spent_transaction_goes_on_as_the_next_equal_one() -> None:
     (first,), (second,) = plan(coffee(), coffee()).chains
-    (again,) = make_plan(Source((coffee(),)), {"USD": 2}, spent={first.reference}).chains[0]
+    (again,) = make_plan(BeancountFile((coffee(),)), {"USD": 2}, spent={first.reference}).chains[0]
     assert again == second
 
 

@@ -12,7 +12,7 @@ from google.rpc.error_details_pb2 import ErrorInfo
 from google.rpc.status_pb2 import Status
 
 from apps.beancount.plan import PlannedTransfer
-from apps.beancount.posting import Pace, Poster, Tally, batches_of, connect
+from apps.beancount.posting import ChainPoster, PostingPace, PostingTally, connect, split_into_batches
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest, PostTransfersResponse
@@ -56,24 +56,24 @@ class FakeEngine(PostingServiceServicer):
 
 
 @asynccontextmanager
-async def served(engine: FakeEngine, **pace: Any) -> AsyncIterator[Poster]:
+async def served(engine: FakeEngine, **pace: Any) -> AsyncIterator[ChainPoster]:
     server = grpc.aio.server()
     add_PostingServiceServicer_to_server(engine, server)
     port = server.add_insecure_port("127.0.0.1:0")
     await server.start()
     async with connect(f"127.0.0.1:{port}") as channel:
-        yield Poster(channel, {"USD": 1}, Pace(**pace), lambda _: None)
+        yield ChainPoster(channel, {"USD": 1}, PostingPace(**pace), lambda _: None)
     await server.stop(None)
 
 
-def numbers(tally: Tally) -> tuple[int, int, int, int]:
+def numbers(tally: PostingTally) -> tuple[int, int, int, int]:
     return tally.posted, tally.replayed, tally.refused, tally.unknown
 
 
 def test_batches_never_cut_a_chain() -> None:
     chains = [chain(1, 3), chain(2, 3), chain(3, 9), chain(4)]
-    assert [[len(one) for one in batch] for batch in batches_of(chains, 5)] == [[3], [3], [9], [1]]
-    assert [[len(one) for one in batch] for batch in batches_of(chains, 6)] == [[3, 3], [9], [1]]
+    assert [[len(one) for one in batch] for batch in split_into_batches(chains, 5)] == [[3], [3], [9], [1]]
+    assert [[len(one) for one in batch] for batch in split_into_batches(chains, 6)] == [[3, 3], [9], [1]]
 
 
 async def test_an_outcome_lost_on_the_way_is_asked_again_and_counted_as_unknown() -> None:

@@ -2,11 +2,11 @@
 
 import pytest
 
-from apps.cluster_watch.metrics import Figures, per_s, per_s_by, quantile
+from apps.cluster_watch.metrics import ScrapedMetrics, counter_rate, counter_rates_by_label, quantile
 
 
-def told(at_s: float, text: str) -> Figures:
-    return Figures(at_s, text)
+def told(at_s: float, text: str) -> ScrapedMetrics:
+    return ScrapedMetrics(at_s, text)
 
 
 BEFORE = told(10, 'posting_engine_rows_total{outcome="posted"} 100\n')
@@ -14,26 +14,26 @@ NOW = told(12, 'posting_engine_rows_total{outcome="posted"} 120\nposting_engine_
 
 
 def test_a_rate_is_what_a_counter_grew_by_each_second() -> None:
-    assert per_s(BEFORE, NOW, "rows_total") == 12
-    assert per_s(BEFORE, NOW, "rows_total", outcome="posted") == 10
-    assert per_s_by(BEFORE, NOW, "rows_total", "outcome") == {"posted": 10, "frozen": 2}
+    assert counter_rate(BEFORE, NOW, "rows_total") == 12
+    assert counter_rate(BEFORE, NOW, "rows_total", outcome="posted") == 10
+    assert counter_rates_by_label(BEFORE, NOW, "rows_total", "outcome") == {"posted": 10, "frozen": 2}
 
 
 @pytest.mark.parametrize(("before", "now"), [(None, NOW), (BEFORE, None), (NOW, NOW)])
-def test_without_two_readings_there_is_no_rate(before: Figures | None, now: Figures | None) -> None:
-    assert per_s(before, now, "rows_total") is None
-    assert per_s_by(before, now, "rows_total", "outcome") == {}
+def test_without_two_readings_there_is_no_rate(before: ScrapedMetrics | None, now: ScrapedMetrics | None) -> None:
+    assert counter_rate(before, now, "rows_total") is None
+    assert counter_rates_by_label(before, now, "rows_total", "outcome") == {}
     assert quantile(before, now, "sync_seconds", 0.5) is None
 
 
 def test_a_process_that_was_started_anew_leaves_a_gap() -> None:
     again = told(14, 'posting_engine_rows_total{outcome="posted"} 300\nprocess_start_time_seconds 13\n')
-    assert per_s(NOW, again, "rows_total") is None
-    assert per_s_by(NOW, again, "rows_total", "outcome") == {}
+    assert counter_rate(NOW, again, "rows_total") is None
+    assert counter_rates_by_label(NOW, again, "rows_total", "outcome") == {}
 
 
 def test_what_a_process_does_not_count_has_no_rate() -> None:
-    assert per_s(BEFORE, NOW, "unheard_of_total") is None
+    assert counter_rate(BEFORE, NOW, "unheard_of_total") is None
 
 
 def test_a_quantile_is_of_what_was_observed_in_between() -> None:

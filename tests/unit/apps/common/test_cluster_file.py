@@ -12,9 +12,9 @@ from apps.common.cluster_file import (
     FILE_NAME,
     PORT_FIRST,
     PORT_LAST,
-    Shape,
-    free_ports,
-    open_or_make,
+    ClusterShape,
+    find_free_ports,
+    load_or_create_config,
     parse_ledgers,
     write_new_cluster,
 )
@@ -25,7 +25,9 @@ from tests.support.ports import LOOPBACK, free_port
 
 
 def test_what_is_written_is_what_a_node_reads(tmp_path: Path) -> None:
-    written = write_new_cluster(tmp_path / "new", (Ledger(1, 'A"\\é', 7),), Shape(groups=2, replicas=3, routers=2))
+    written = write_new_cluster(
+        tmp_path / "new", (Ledger(1, 'A"\\é', 7),), ClusterShape(groups=2, replicas=3, routers=2)
+    )
     assert load_config(tmp_path / "new" / "cluster.yml") == written
     assert [group.group for group in written.groups] == [0, 1]
     assert [replica.id for replica in written.groups[1].replicas] == ["a", "b", "c"]
@@ -34,33 +36,33 @@ def test_what_is_written_is_what_a_node_reads(tmp_path: Path) -> None:
 
 
 def test_two_clusters_have_ids_of_their_own(tmp_path: Path) -> None:
-    one, two = (write_new_cluster(tmp_path / name, DEFAULT_LEDGERS, Shape(1, 1)) for name in "xy")
+    one, two = (write_new_cluster(tmp_path / name, DEFAULT_LEDGERS, ClusterShape(1, 1)) for name in "xy")
     assert one.cluster_id != two.cluster_id
     assert one.hash_seed != two.hash_seed
 
 
 def test_an_existing_file_is_used_and_never_overwritten(tmp_path: Path) -> None:
-    written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 1))
-    assert open_or_make(tmp_path, DEFAULT_LEDGERS, Shape(1, 3)) == written
+    written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
+    assert load_or_create_config(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 3)) == written
     with pytest.raises(EngineStopped, match="exists") as refused:
-        write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 1))
+        write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     assert refused.value.code == ExitCode.CONFIG_INVALID
 
 
 def test_the_first_router_has_the_port_that_is_wanted_and_nobody_else_does(tmp_path: Path) -> None:
-    written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 3, routers=2, port=7000))
+    written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 3, routers=2, port=7000))
     assert written.routers[0].grpc == "127.0.0.1:7000"
     assert (tmp_path / "cluster.yml").read_text().count(":7000") == 1
 
 
 def test_ports_are_a_row_in_the_range_without_the_one_that_is_taken(monkeypatch: pytest.MonkeyPatch) -> None:
-    ports = free_ports(50)
+    ports = find_free_ports(50)
     assert ports == list(range(ports[0], ports[0] + 50))
     assert ports[0] >= PORT_FIRST and ports[-1] < PORT_LAST
     monkeypatch.setattr(cluster_file, "PORT_LAST", PORT_FIRST + 3)
-    monkeypatch.setattr(cluster_file, "is_free", lambda port: True)  # other tests may listen there
-    assert {tuple(free_ports(2, [PORT_FIRST])) for _ in range(50)} == {(PORT_FIRST + 1, PORT_FIRST + 2)}
-    assert {tuple(free_ports(2)) for _ in range(50)} == {(PORT_FIRST + at, PORT_FIRST + at + 1) for at in (0, 1)}
+    monkeypatch.setattr(cluster_file, "is_port_free", lambda port: True)  # other tests may listen there
+    assert {tuple(find_free_ports(2, [PORT_FIRST])) for _ in range(50)} == {(PORT_FIRST + 1, PORT_FIRST + 2)}
+    assert {tuple(find_free_ports(2)) for _ in range(50)} == {(PORT_FIRST + at, PORT_FIRST + at + 1) for at in (0, 1)}
 
 
 def test_a_port_that_somebody_listens_on_is_not_given_out(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -71,14 +73,14 @@ def test_a_port_that_somebody_listens_on_is_not_given_out(monkeypatch: pytest.Mo
         monkeypatch.setattr(cluster_file, "PORT_FIRST", port)
         monkeypatch.setattr(cluster_file, "PORT_LAST", port + 1)
         with pytest.raises(EngineStopped, match=f"no 1 ports in a row from {port} to {port + 1} are free") as refused:
-            free_ports(1)
+            find_free_ports(1)
         assert refused.value.code == ExitCode.ADDRESS_IN_USE
-    assert free_ports(1) == [port]
+    assert find_free_ports(1) == [port]
 
 
 def test_more_ports_than_there_are_is_refused() -> None:
     with pytest.raises(EngineStopped, match="no 10001 ports in a row"):
-        free_ports(PORT_LAST - PORT_FIRST + 1)
+        find_free_ports(PORT_LAST - PORT_FIRST + 1)
 
 
 def test_ledgers_are_numbered_from_one() -> None:
@@ -92,8 +94,8 @@ def test_what_is_not_a_ledger_is_refused(text: str) -> None:
 
 
 def test_all_ports_stand_behind_the_one_that_was_asked_for(tmp_path: Path) -> None:
-    (first, *_) = free_ports(30)
-    written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 1, port=first))
+    (first, *_) = find_free_ports(30)
+    written = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1, port=first))
     ports = {int(port) for port in re.findall(r"127\.0\.0\.1:(\d+)", (tmp_path / FILE_NAME).read_text())}
     assert written.routers[0].grpc.endswith(f":{first}")
     assert min(ports) == first and max(ports) < first + 30

@@ -37,31 +37,31 @@ def reader(on_the_way: dict[int, list[int]] | None = None) -> ClusterReader:
 
 def test_the_oldest_of_all_groups_come_first_each_with_all_of_its_parts() -> None:
     for limit, shown in ((1, [(1, 0)]), (3, [(1, 0), (2, 1), (3, 0), (3, 1)])):
-        found = reader().open(limit, [0, 1])
+        found = reader().list_open(limit, [0, 1])
         assert ([(one.id[0], one.group) for one in found.reservations], found.more_follow) == (shown, True)
-    assert not reader().open(6, [0, 1]).more_follow
+    assert not reader().list_open(6, [0, 1]).more_follow
 
 
 def test_what_is_on_its_way_comes_before_what_is_held_and_leaves_it_the_rest() -> None:
-    found = reader({0: [9], 1: [8, 9]}).open(3, [0, 1])
+    found = reader({0: [9], 1: [8, 9]}).list_open(3, [0, 1])
     assert [(one.id[0], one.group) for one in found.chains] == [(8, 1), (9, 0), (9, 1)]
     assert ([one.id[0] for one in found.reservations], found.more_follow) == ([1], True)
-    assert reader({0: [9], 1: [8, 9]}).open(1, [0, 1]).reservations == []
+    assert reader({0: [9], 1: [8, 9]}).list_open(1, [0, 1]).reservations == []
 
 
 def test_who_wants_what_is_on_its_way_has_no_list_of_holds_read() -> None:
     cluster, pages = reader({0: [7, 8, 9]}), list[str]()
-    ask = cluster._ask
+    ask = cluster._call_admin
 
     def counted(rpc: str, request: Any) -> Any:
         pages.append(request.page_token)
         return ask(rpc, request)
 
-    cluster._ask = counted
-    found = cluster.open(100, [0], with_holds=False)
+    cluster._call_admin = counted
+    found = cluster.list_open(100, [0], with_reservations=False)
     assert ([one.id[0] for one in found.chains], found.reservations, found.more_follow) == ([7, 8, 9], [], False)
     assert pages == ["", "2"], "the second has the first of the holds"
-    assert cluster.open(2, [0], with_holds=False).more_follow
+    assert cluster.list_open(2, [0], with_reservations=False).more_follow
 
 
 def test_what_moves_to_a_new_group_while_it_is_listed_is_listed_once() -> None:
@@ -79,5 +79,5 @@ def test_what_moves_to_a_new_group_while_it_is_listed_is_listed_once() -> None:
             epochs.update({0: 2, 1: 2, 2: 2})
         return answer
 
-    found = ClusterReader(ask, 1.0).open(10)
+    found = ClusterReader(ask, 1.0).list_open(10)
     assert [(one.id[0], one.group) for one in found.reservations] == [(1, 0), (2, 2), (3, 1)]

@@ -13,7 +13,7 @@ from tests.support.scripted_admin import serving
 
 def test_a_server_of_an_earlier_version_is_to_be_upgraded() -> None:
     with serving({}) as address, Server(address, 10.0) as server, pytest.raises(EngineStopped) as stopped:
-        server.ask(server.admin.Audit, AuditRequest())
+        server.call(server.admin.Audit, AuditRequest())
     assert stopped.value.code is ExitCode.REFUSED
     assert (
         str(stopped.value)
@@ -26,9 +26,9 @@ class CountingServer(Server):
 
     attempts = 0
 
-    def _call(self, method: Any, request: Any, timeout_s: float) -> Any:
+    def _call_once(self, method: Any, request: Any, timeout_s: float) -> Any:
         self.attempts += 1
-        return super()._call(method, request, timeout_s)
+        return super()._call_once(method, request, timeout_s)
 
 
 @pytest.mark.parametrize(
@@ -48,7 +48,7 @@ def test_a_message_above_the_size_limit_fails_without_a_retry(
         CountingServer(address, 10.0) as server,
         pytest.raises(EngineStopped, match=r"too large for gRPC .*fewer items per call") as stopped,
     ):
-        server.ask(server.admin.ListOpen, ListOpenRequest(page_token="x" * request_bytes))
+        server.call(server.admin.ListOpen, ListOpenRequest(page_token="x" * request_bytes))
     assert server.attempts == 1
     assert stopped.value.code is ExitCode.REFUSED
     assert ("may have taken effect" in str(stopped.value)) == may_have_taken_effect

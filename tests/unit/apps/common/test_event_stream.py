@@ -6,7 +6,7 @@ from typing import NamedTuple
 
 import pytest
 
-from apps.common.event_stream import in_time, until
+from apps.common.event_stream import merge_by_time, read_batches_until
 from engine.exit_codes import EngineStopped
 from postingengine import EventBatch, EventKind
 from postingengine.events import Place, places_of
@@ -65,10 +65,10 @@ def test_events_come_by_time_and_go_on_behind_any_of_them(seed: int) -> None:
     end = {group: max(0, len(events) - rng.randrange(3)) for group, events in enumerate(booked)}
     begin = {group: Place(0, 0) for group in range(GROUPS)}
     wanted = sorted(one for of in booked for one in of if one.position % 5 and one.position < end[one.group])
-    found = list(in_time(told(booked, begin, rng), end))
+    found = list(merge_by_time(told(booked, begin, rng), end))
     assert [(one.timestamp, one.group, one.position) for one in found] == wanted
     for number in rng.sample(range(len(found)), min(4, len(found))):
-        rest = in_time(told(booked, places_of(found[number].cursor), rng), end)
+        rest = merge_by_time(told(booked, places_of(found[number].cursor), rng), end)
         assert [(one.timestamp, one.group, one.position) for one in rest] == wanted[number + 1 :]
 
 
@@ -79,8 +79,8 @@ def test_a_group_that_falls_silent_before_all_is_told_ends_it() -> None:
     for group, at in ((0, 2), (1, 2), (0, 4), (0, 5), (0, 6), (1, 7)):
         batches.append(batch_of(dict(batches[-1].places), [], events[group][at], group))
     end = {0: 5, 1: 8}
-    assert len(list(until(batches, end, 3600.0, "not all"))) == len(batches)
+    assert len(list(read_batches_until(batches, end, 3600.0, "not all"))) == len(batches)
     found = list[EventBatch]()
     with pytest.raises(EngineStopped, match="not all: group 1 stopped sending events"):
-        found.extend(until(batches, end, 0.0, "not all"))
+        found.extend(read_batches_until(batches, end, 0.0, "not all"))
     assert len(found) == 5, "the last mark of the other group came in vain"

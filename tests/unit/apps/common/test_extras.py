@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from apps.common.extras import CHECKOUT, how_to_install
+from apps.common.extras import CHECKOUT, install_command
 
 EXTRAS = sorted(tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["project"]["optional-dependencies"])
 
@@ -16,7 +16,7 @@ EXTRAS = sorted(tomllib.loads((CHECKOUT / "pyproject.toml").read_text())["projec
 def test_in_a_checkout_make_installs_each_extra(extra: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its environment has no pip."""
     monkeypatch.setattr(sys, "prefix", str(CHECKOUT / ".venv"))
-    command, place = how_to_install(extra).strip("`").split("` in ")
+    command, place = install_command(extra).strip("`").split("` in ")
     make = [*command.split(), "--dry-run", "--always-make", "PYTHON=python3"]
     done = subprocess.run(make, cwd=place, capture_output=True, text=True, check=True)
     (pinned,) = {word for word in done.stdout.split() if word.endswith(".txt")} - {
@@ -30,4 +30,4 @@ def test_in_a_checkout_make_installs_each_extra(extra: str, monkeypatch: pytest.
 
 def test_elsewhere_pip_does(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setattr(sys, "prefix", str(tmp_path))
-    assert how_to_install("console") == "`pip install 'posting-engine[console]'`"
+    assert install_command("console") == "`pip install 'posting-engine[console]'`"

@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
-from apps.common.connection import PART, Listing, marked
-from apps.common.output import print_json, print_json_list, print_table, say
+from apps.common.connection import PRINT_CHUNK_ENTRIES, LimitedListing, mark_last_entry
+from apps.common.output import print_json, print_json_list, print_line, print_table
 
 NAMES = ("[red]EUR[/red]", "[/]", "\x1b[31mEUR", "a\rb", "a\nb", "Ünïcode €", ":smile:")
 SHOWN = ("[red]EUR[/red]", "[/]", "\\x1b[31mEUR", "a\\rb", "a\\nb", "Ünïcode €", ":smile:")
@@ -17,7 +17,7 @@ SHOWN = ("[red]EUR[/red]", "[/]", "\\x1b[31mEUR", "a\\rb", "a\\nb", "Ünïcode �
 @pytest.mark.parametrize(("name", "shown"), list(zip(NAMES, SHOWN, strict=True)))
 def test_a_name_is_printed_as_it_is_written(name: str, shown: str, capsys: pytest.CaptureFixture[str]) -> None:
     print_table(["ledger"], [[name]])
-    say(name)
+    print_line(name)
     assert [line.rstrip() for line in capsys.readouterr().out.splitlines()] == ["ledger", shown, shown]
 
 
@@ -60,10 +60,10 @@ def test_a_list_that_is_printed_while_it_is_read_is_the_same_document(
     limit: int, capsys: pytest.CaptureFixture[str]
 ) -> None:
     entries = [{"name": "a\nb\x9bc", "balance": 2**60 + number, "at": {"x": [1], "y": []}} for number in range(3)]
-    print_json(marked(entries[:limit], more_follow=limit < 3))
+    print_json(mark_last_entry(entries[:limit], more_follow=limit < 3))
     print_json([])
     whole = capsys.readouterr().out
-    print_json_list(Listing(limit, entries).told(dict))
+    print_json_list(LimitedListing(limit, entries).json_entries(dict))
     print_json_list([])
     assert capsys.readouterr().out == whole
 
@@ -72,15 +72,15 @@ def test_a_long_list_is_held_in_parts_and_names_its_columns_once(capsys: pytest.
     read: list[int] = []
 
     def rows() -> Iterator[str]:
-        for number in range(3 * PART):
+        for number in range(3 * PRINT_CHUNK_ENTRIES):
             read.append(number)
             yield str(number)
 
-    found, widths = Listing(2 * PART, rows()), dict[str, int]()
-    for number, part in enumerate(found.parts(), 1):
-        assert len(read) == number * PART + found.more_follow
-        print_table(["id", "amount"], [["x", one] for one in part[:2]], numbers=["amount"], above=widths)
-    print_table(["id", "code"], [["x", "7"]], above=widths)
+    found, widths = LimitedListing(2 * PRINT_CHUNK_ENTRIES, rows()), dict[str, int]()
+    for number, part in enumerate(found.chunks(), 1):
+        assert len(read) == number * PRINT_CHUNK_ENTRIES + found.more_follow
+        print_table(["id", "amount"], [["x", one] for one in part[:2]], numbers=["amount"], previous_widths=widths)
+    print_table(["id", "code"], [["x", "7"]], previous_widths=widths)
     assert found.more_follow
     assert capsys.readouterr().out.splitlines() == [
         "id  amount",

@@ -5,10 +5,10 @@ from click.testing import CliRunner
 
 from cli.admin import hot
 from cli.main import posting_engine
-from engine.config import ADDED_SINCE
+from engine.config import LEDGERS_ADDED_PREFIX
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import status_of
-from engine.service.standby import STANDBY
+from engine.rpc.faults import fault_to_status
+from engine.service.standby import STANDBY_FAULT
 from postingengine.v1 import admin_service_pb2 as messages
 from tests.support.scripted_admin import described, leader, run, serving
 
@@ -17,11 +17,11 @@ MENDED = "hash_seed in cluster.yml differs from the cluster's logged setting, wh
 
 def test_ledgers_that_were_added_are_no_news_in_each_description() -> None:
     cluster = described(leader(0))
-    cluster.differences.extend([f"{ADDED_SINCE}: {{ledger: 3}}", MENDED])
+    cluster.differences.extend([f"{LEDGERS_ADDED_PREFIX}: {{ledger: 3}}", MENDED])
     answers = {"DescribeCluster": cluster, "ReadSettings": messages.ReadSettingsResponse()}
     notes = [line for line in run("describe", answers)[0].splitlines() if line.startswith("note: ")]
     assert notes == [f"note: {MENDED}"]
-    assert f"note: {ADDED_SINCE}: {{ledger: 3}}" in run("settings", answers)[0].splitlines()
+    assert f"note: {LEDGERS_ADDED_PREFIX}: {{ledger: 3}}" in run("settings", answers)[0].splitlines()
 
 
 def test_a_replica_that_answers_and_hears_no_leader_is_named() -> None:
@@ -36,7 +36,7 @@ def test_a_replica_that_answers_and_hears_no_leader_is_named() -> None:
 
 
 def test_a_standby_refuses_a_ledger_in_one_sentence_that_promises_nothing() -> None:
-    refusals = [messages.UnreachableGroup(group=group, fault=status_of(STANDBY)) for group in range(4)]
+    refusals = [messages.UnreachableGroup(group=group, fault=fault_to_status(STANDBY_FAULT)) for group in range(4)]
     answers = {
         "DescribeCluster": described(leader(0)),
         "AddLedger": messages.AddLedgerResponse(unreachable=refusals),
@@ -44,7 +44,7 @@ def test_a_standby_refuses_a_ledger_in_one_sentence_that_promises_nothing() -> N
     with serving(answers) as address:
         stopped = CliRunner().invoke(posting_engine, ["ledgers", "add", "GBP:2", "--server", address]).exception
     assert isinstance(stopped, EngineStopped)
-    assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, STANDBY.message)
+    assert (stopped.code, str(stopped)) == (ExitCode.REFUSED, STANDBY_FAULT.message)
 
 
 def test_split_counts_no_group_that_is_still_being_added(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,8 +11,8 @@ from apps.common import output as progress
 def test_a_log_has_a_line_now_and_then(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str], total: int | None, told: str | None
 ) -> None:
-    monkeypatch.setattr(progress, "LINE_EVERY_S", 0.0 if told else 1e9)
-    with progress.progress_told("payroll", total) as advance:
+    monkeypatch.setattr(progress, "PROGRESS_LINE_INTERVAL_S", 0.0 if told else 1e9)
+    with progress.report_progress("payroll", total) as advance:
         advance(2)
         advance(3)
     assert capsys.readouterr().err == (told or "")

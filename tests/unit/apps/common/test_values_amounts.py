@@ -6,20 +6,20 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from apps.common.values import AMOUNT_MAX, amount_text, decimal_places, minor_units, parse_amount
+from apps.common.values import AMOUNT_MAX, decimal_places, format_amount, minor_units, parse_amount
 
 SCALES = st.integers(0, 38)
 
 
 @given(st.integers(-AMOUNT_MAX, AMOUNT_MAX), SCALES)
 def test_what_is_written_reads_back_exactly(units: int, scale: int) -> None:
-    assert minor_units(Decimal(amount_text(units, scale)), scale) == units
+    assert minor_units(Decimal(format_amount(units, scale)), scale) == units
 
 
 @given(st.decimals(allow_nan=False, allow_infinity=False, min_value=-(10**12), max_value=10**12, places=9))
 def test_the_places_that_a_number_needs_hold_it_and_one_less_does_not(number: Decimal) -> None:
     places = decimal_places(number)
-    assert Decimal(amount_text(minor_units(number, places), places)) == number
+    assert Decimal(format_amount(minor_units(number, places), places)) == number
     if places:
         with pytest.raises(ValueError, match="decimal places"):
             minor_units(number, places - 1)
@@ -46,4 +46,4 @@ def test_zeros_change_no_amount() -> None:
 
 
 def test_an_amount_keeps_its_places() -> None:
-    assert (amount_text(-5, 2), amount_text(1234, 0), amount_text(100, 2)) == ("-0.05", "1234", "1.00")
+    assert (format_amount(-5, 2), format_amount(1234, 0), format_amount(100, 2)) == ("-0.05", "1234", "1.00")

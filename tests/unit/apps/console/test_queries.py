@@ -9,7 +9,13 @@ from unittest.mock import Mock
 import pytest
 
 from apps.common.values import NS_PER_S
-from apps.console.queries import LINES_MAX, LINES_MIN, Reading, Wanted, last_lines
+from apps.console.queries import (
+    STATEMENT_ENTRIES_MIN,
+    STATEMENT_PAGE_SIZE,
+    PageQueries,
+    SearchQuery,
+    read_latest_entries,
+)
 from postingengine.v1.account_pb2 import Account, AccountAnswer, AccountState
 from postingengine.v1.finding_pb2 import ListAccountsResponse
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
@@ -44,16 +50,16 @@ class Statement:
 def test_the_newest_line_is_the_last_whatever_the_pace(apart_ns: int, ago_ns: int) -> None:
     count = 2001
     times = [NOW_NS - ago_ns - number * apart_ns for number in reversed(range(count))]
-    lines, is_whole = last_lines(Statement(times), b"a", NOW_NS, None)
+    lines, is_whole = read_latest_entries(Statement(times), b"a", NOW_NS, None)
     found = [one.timestamp for one in lines]
     assert found == times[-len(found) :]
-    assert len(found) >= LINES_MIN
+    assert len(found) >= STATEMENT_ENTRIES_MIN
     assert len(found) == count or not is_whole
-    assert len(found) <= LINES_MAX or count * apart_ns < NS_PER_S
+    assert len(found) <= STATEMENT_PAGE_SIZE or count * apart_ns < NS_PER_S
 
 
 def test_few_lines_are_all() -> None:
-    assert last_lines(Statement([5, NOW_NS - 1]), b"a", NOW_NS, None) == (
+    assert read_latest_entries(Statement([5, NOW_NS - 1]), b"a", NOW_NS, None) == (
         [Entry(timestamp=5), Entry(timestamp=NOW_NS - 1)],
         True,
     )
@@ -62,7 +68,7 @@ def test_few_lines_are_all() -> None:
 @pytest.mark.parametrize("answers", range(3))
 def test_lines_of_which_the_newest_are_not_known_are_not_shown(answers: int) -> None:
     crowded = Statement([NOW_NS - 1] * 3000, answers)
-    assert last_lines(crowded, b"a", NOW_NS, None) == ([], False)
+    assert read_latest_entries(crowded, b"a", NOW_NS, None) == ([], False)
 
 
 def test_a_group_that_knows_no_names_lists_no_strangers_in_a_search_by_name() -> None:
@@ -73,7 +79,7 @@ def test_a_group_that_knows_no_names_lists_no_strangers_in_a_search_by_name() ->
         return ListAccountsResponse(accounts=[AccountAnswer(state=AccountState(account=one)) for one in listed])
 
     rpcs = SimpleNamespace(ListAccounts="ListAccounts", ListTransfers="ListTransfers")
-    server = cast(Any, SimpleNamespace(ask=ask, posting=rpcs))
-    with closing(Reading()) as reading:
-        found = reading.found(Mock(), server, (), Wanted.read("text:alice"), None)
+    server = cast(Any, SimpleNamespace(call=ask, posting=rpcs))
+    with closing(PageQueries()) as reading:
+        found = reading.search(Mock(), server, (), SearchQuery.parse("text:alice"), None)
     assert [one.state.account.id for one in found.accounts] == [b"hers"]

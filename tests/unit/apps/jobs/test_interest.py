@@ -14,12 +14,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from apps.common.connection import Server
-from apps.jobs.day_counts import BASES
-from apps.jobs.interest import DIVISOR, Terms, due, weights
-from apps.jobs.products import Agreed, Asked, Begun, Product, newly_agreed
+from apps.jobs.day_counts import CONVENTIONS
+from apps.jobs.interest import WEIGHTED_UNITS_PER_MINOR_UNIT, InterestTerms, compute_due, compute_weights
+from apps.jobs.products import CapitalisationStarted, InterestProduct, TermsNote, TermsRequest, resolve_new_terms
 from apps.jobs.transfers import as_ids
-from apps.matching.lines import Refused
-from cli.jobs.interest import INTEREST, accrued, job_of
+from apps.matching.lines import MatchingError
+from cli.jobs.interest import INTEREST, build_product_job, load_accruals
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 from postingengine.v1.outcome_pb2 import Outcome
@@ -45,7 +45,10 @@ DAYS = [
 
 @pytest.mark.parametrize(("start", "end", "actual", "european", "american"), DAYS)
 def test_days_are_counted_as_conventions_say(start: str, end: str, actual: int, european: int, american: int) -> None:
-    found = {name: basis.days(date.fromisoformat(start), date.fromisoformat(end)) for name, basis in BASES.items()}
+    found = {
+        name: basis.count_days(date.fromisoformat(start), date.fromisoformat(end))
+        for name, basis in CONVENTIONS.items()
+    }
     assert found == {"ACT/365": actual, "ACT/360": actual, "30E/360": european, "30/360": american}
 
 
@@ -53,7 +56,10 @@ def test_a_month_of_30_days_earns_a_twelfth_of_a_year_whatever_its_length() -> N
     for name in ("30E/360", "30/360"):
         for first in (date(2024, month, 1) for month in range(1, 12)):
             last = first.replace(month=first.month + 1) - timedelta(days=1)
-            assert weights([Terms(first, Decimal("2.4"), name)], last)[0] * 100_000 == 200 * DIVISOR
+            assert (
+                compute_weights([InterestTerms(first, Decimal("2.4"), name)], last)[0] * 100_000
+                == 200 * WEIGHTED_UNITS_PER_MINOR_UNIT
+            )
 
 
 def earned_on(day: date, basis: str, *, arrives: bool) -> int:
@@ -68,7 +74,7 @@ def earned_on(day: date, basis: str, *, arrives: bool) -> int:
 
 @given(
     st.lists(
-        st.tuples(st.integers(0, 90), st.decimals(0, 20, places=3), st.sampled_from(sorted(BASES))),
+        st.tuples(st.integers(0, 90), st.decimals(0, 20, places=3), st.sampled_from(sorted(CONVENTIONS))),
         min_size=1,
         max_size=4,
         unique_by=lambda one: one[0],
@@ -79,26 +85,26 @@ def test_a_weight_is_the_interest_of_one_unit_from_its_date_on(
     changes: list[tuple[int, Decimal, str]], length: int
 ) -> None:
     first = date(2023, 12, 20)
-    terms = [Terms(first + timedelta(days=day), percent, basis) for day, percent, basis in sorted(changes)]
+    terms = [InterestTerms(first + timedelta(days=day), percent, basis) for day, percent, basis in sorted(changes)]
     terms[0] = terms[0]._replace(since=first)
     last = first + timedelta(days=length)
-    found = weights(terms, last)
+    found = compute_weights(terms, last)
     assert len(found) == length + 1
     for place, weight in enumerate(found):
         earned = Fraction(0)
         for day in (first + timedelta(days=one) for one in range(place, length + 1)):
             now = next(one for one in reversed(terms) if one.since <= day)
             days = earned_on(day, now.basis, arrives=day == first + timedelta(days=place))
-            earned += Fraction(now.percent) / 100 * days / BASES[now.basis].year
-        assert Fraction(weight, DIVISOR) == earned
+            earned += Fraction(now.percent) / 100 * days / CONVENTIONS[now.basis].days_per_year
+        assert Fraction(weight, WEIGHTED_UNITS_PER_MINOR_UNIT) == earned
 
 
-@pytest.mark.parametrize("basis", BASES)
+@pytest.mark.parametrize("basis", CONVENTIONS)
 def test_money_that_came_and_went_earns_nothing_more(basis: str) -> None:
     first = date(2023, 1, 1)
-    terms, earned = [Terms(first, Decimal(3), basis)], set()
+    terms, earned = [InterestTerms(first, Decimal(3), basis)], set()
     for last in (date(2024, 1, 31) + timedelta(days=more) for more in range(400)):
-        found = weights(terms, last)
+        found = compute_weights(terms, last)
         paid, spent = (found[(date(2023, *one) - first).days] for one in ((2, 28), (3, 15)))
         earned.add(paid - spent)
     assert len(earned) == 1, "salaries of years would be told anew at each end of a month"
@@ -117,20 +123,20 @@ def test_due_is_whole_cents_rounded_down_less_what_was_paid(rows: list[tuple[int
         identity(account) + earned.to_bytes(24, "little", signed=True) + paid.to_bytes(24, "little", signed=True)
         for account, earned, paid in rows
     )
-    found = due(packed)
+    found = compute_due(packed)
     told = {
         account.tobytes(): int.from_bytes(amount.tobytes(), "little") * (-1 if owes else 1)
         for account, amount, owes in zip(found.accounts, found.amounts, found.owes, strict=True)
     }
     assert 0 not in told.values()
     for account, (earned, paid) in sums.items():
-        assert 0 <= Fraction(earned, DIVISOR) - paid - told.get(account, 0) < 1
+        assert 0 <= Fraction(earned, WEIGHTED_UNITS_PER_MINOR_UNIT) - paid - told.get(account, 0) < 1
 
 
 def test_what_no_transfer_can_move_is_no_interest() -> None:
-    row = identity(1) + ((1 << 127) * DIVISOR).to_bytes(24, "little") + bytes(24)
+    row = identity(1) + ((1 << 127) * WEIGHTED_UNITS_PER_MINOR_UNIT).to_bytes(24, "little") + bytes(24)
     with pytest.raises(OverflowError):
-        due(row)
+        compute_due(row)
 
 
 @pytest.mark.parametrize(
@@ -152,46 +158,48 @@ def test_a_mistaken_option_ends_in_a_sentence_before_anybody_is_asked(options: t
 
 
 DAY, LATER = date(2026, 12, 17), date(2026, 12, 20)
-FIRST = Asked(Decimal("2.5"), None, identity(1), identity(2))
-AGREED = Agreed(DAY, Decimal("2.5"), "ACT/365", identity(1).hex(), identity(2).hex())
-KNOWN = Product(1, 7, (AGREED, Begun(DAY)))
+FIRST = TermsRequest(Decimal("2.5"), None, identity(1), identity(2))
+AGREED = TermsNote(DAY, Decimal("2.5"), "ACT/365", identity(1).hex(), identity(2).hex())
+KNOWN = InterestProduct(1, 7, (AGREED, CapitalisationStarted(DAY)))
 BETWEEN = DAY + timedelta(days=1)
-CHANGED = Product(
+CHANGED = InterestProduct(
     1, 7, (msgspec.structs.replace(AGREED, percent=Decimal(0)), msgspec.structs.replace(AGREED, since=LATER))
 )
 """Accounts that earned nothing yet: no interest in the books says which days were run."""
 
 
 def test_the_rate_is_agreed_once_and_changes_only_where_that_is_said() -> None:
-    assert newly_agreed(Product(1, 7), FIRST, DAY, None) == AGREED
-    for asked in (Asked(), FIRST, Asked(Decimal("2.50"), "ACT/365", changes=True)):
-        assert newly_agreed(KNOWN, asked, LATER, DAY) is None
-    changed = newly_agreed(KNOWN, Asked(Decimal(3), changes=True), LATER, DAY)
-    assert changed == Agreed(LATER, Decimal(3), "ACT/365", AGREED.expense, AGREED.accrued)
+    assert resolve_new_terms(InterestProduct(1, 7), FIRST, DAY, None) == AGREED
+    for asked in (TermsRequest(), FIRST, TermsRequest(Decimal("2.50"), "ACT/365", allow_change=True)):
+        assert resolve_new_terms(KNOWN, asked, LATER, DAY) is None
+    changed = resolve_new_terms(KNOWN, TermsRequest(Decimal(3), allow_change=True), LATER, DAY)
+    assert changed == TermsNote(LATER, Decimal(3), "ACT/365", AGREED.expense, AGREED.accrued)
 
 
 @pytest.mark.parametrize(
     ("product", "asked", "day", "words"),
     [
-        (Product(1, 7), Asked(Decimal(1)), DAY, "say --percent, --from and --to"),
-        (Product(1, 7), FIRST._replace(since=LATER), DAY, "is after --day"),
-        (KNOWN, Asked(Decimal(3)), LATER, "add --change"),
-        (KNOWN, Asked(basis="ACT/360"), LATER, "add --change"),
-        (KNOWN, Asked(Decimal(3), changes=True), DAY, "in the books until 2026-12-17"),
+        (InterestProduct(1, 7), TermsRequest(Decimal(1)), DAY, "say --percent, --from and --to"),
+        (InterestProduct(1, 7), FIRST._replace(since=LATER), DAY, "is after --day"),
+        (KNOWN, TermsRequest(Decimal(3)), LATER, "add --change"),
+        (KNOWN, TermsRequest(basis="ACT/360"), LATER, "add --change"),
+        (KNOWN, TermsRequest(Decimal(3), allow_change=True), DAY, "in the books until 2026-12-17"),
         (
             CHANGED,
-            Asked(Decimal(1), changes=True),
+            TermsRequest(Decimal(1), allow_change=True),
             BETWEEN,
             r"2\.5 % Actual/365 \(fixed\) was agreed from 2026-12-20 on",
         ),
-        (KNOWN, Asked(expense=identity(3)), LATER, "leave both out"),
-        (KNOWN, Asked(since=LATER), LATER, "leave --since out"),
-        (KNOWN, Asked(), DAY - timedelta(days=1), "not yet on 2026-12-16"),
+        (KNOWN, TermsRequest(expense=identity(3)), LATER, "leave both out"),
+        (KNOWN, TermsRequest(since=LATER), LATER, "leave --since out"),
+        (KNOWN, TermsRequest(), DAY - timedelta(days=1), "not yet on 2026-12-16"),
     ],
 )
-def test_what_was_agreed_otherwise_is_refused(product: Product, asked: Asked, day: date, words: str) -> None:
-    with pytest.raises(Refused, match=words):
-        newly_agreed(product, asked, day, DAY)
+def test_what_was_agreed_otherwise_is_refused(
+    product: InterestProduct, asked: TermsRequest, day: date, words: str
+) -> None:
+    with pytest.raises(MatchingError, match=words):
+        resolve_new_terms(product, asked, day, DAY)
 
 
 class Telling:
@@ -200,9 +208,12 @@ class Telling:
     deadline_s, without_group, posting = 0.2, ExitCode.UNREACHABLE, SimpleNamespace(GetTransfers=None)
 
     def __init__(self, *told: StoredTransfer) -> None:
-        self._told, self._asked = list(told), [job_of(KNOWN, INTEREST, DAY).ids(as_ids([KNOWN.accrued])).tobytes()]
+        self._told, self._asked = (
+            list(told),
+            [build_product_job(KNOWN, INTEREST, DAY).derive_transfer_ids(as_ids([KNOWN.accrued])).tobytes()],
+        )
 
-    def ask(self, _: object, request: GetTransfersRequest) -> GetTransfersResponse:
+    def call(self, _: object, request: GetTransfersRequest) -> GetTransfersResponse:
         assert list(request.ids) == self._asked, "another try is another booking"
         now = self._told.pop(0) if len(self._told) > 1 else self._told[0]
         return GetTransfersResponse(transfers=[TransferAnswer(stored=now)])
@@ -218,7 +229,7 @@ BOOKED: dict[str, Any] = {"outcome": Outcome.OUTCOME_POSTED, "moved": {"low": 25
 
 def test_interest_on_its_way_between_groups_is_waited_for() -> None:
     server = Telling(ON_ITS_WAY, booking(**BOOKED, reversed={}))
-    assert accrued(cast(Server, server), KNOWN, [DAY]).amounts == {DAY: 25}
+    assert load_accruals(cast(Server, server), KNOWN, [DAY]).amounts == {DAY: 25}
 
 
 @pytest.mark.parametrize(
@@ -227,4 +238,4 @@ def test_interest_on_its_way_between_groups_is_waited_for() -> None:
 )
 def test_no_interest_is_booked_beside_what_may_be_in_the_books(told: StoredTransfer, words: str) -> None:
     with pytest.raises(EngineStopped, match=words):
-        accrued(cast(Server, Telling(told)), KNOWN, [DAY])
+        load_accruals(cast(Server, Telling(told)), KNOWN, [DAY])

@@ -6,11 +6,11 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from apps.common.values import amount_text, id_of_name, parse_id
+from apps.common.values import format_amount, id_of_name, parse_id
 from apps.jobs.payroll import Payroll, read_payroll
 from apps.jobs.transfers import Job
-from apps.matching.lines import Refused, Wanted
-from apps.statements.spreadsheet import as_cell
+from apps.matching.lines import AccountCurrency, MatchingError
+from apps.statements.spreadsheet import escape_cell
 from cli.main import posting_engine
 from engine.core.records import AMOUNT, ID
 from engine.exit_codes import ExitCode
@@ -51,7 +51,7 @@ def read(text: str, decimal: str | None = None, told: str = "") -> Payroll:
 )
 def test_amounts_are_read_as_spreadsheets_save_them(text: str, amounts: list[int] | None) -> None:
     if amounts is None:
-        with pytest.raises(Refused, match="line 3: description has the control character"):
+        with pytest.raises(MatchingError, match="line 3: description has the control character"):
             read(text)
         return
     found = read(text)
@@ -119,7 +119,7 @@ def test_somebody_who_is_called_total_is_paid() -> None:
     ],
 )
 def test_what_cannot_be_read_refuses_the_whole_file(text: str, why: str) -> None:
-    with pytest.raises(Refused, match=why):
+    with pytest.raises(MatchingError, match=why):
         read(text)
 
 
@@ -130,22 +130,22 @@ def test_a_line_may_stand_twice_if_somebody_says_so() -> None:
 
 
 def test_a_long_list_is_kept_in_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("apps.matching.lines.PIECE_LINES", 2)
+    monkeypatch.setattr("apps.matching.lines.LINES_PER_CHUNK", 2)
     text = "account,amount\n" + "".join(f"name:{one},{one}\n" for one in range(1, 7))
     found = read(f"{text}Total,21\n")
-    assert [found.told(place)["account"] for place in (5, 0, 3, 1)] == ["name:6", "name:1", "name:4", "name:2"]
-    with pytest.raises(Refused, match="line 8 as line 3"):
+    assert [found.describe_line(place)["account"] for place in (5, 0, 3, 1)] == ["name:6", "name:1", "name:4", "name:2"]
+    with pytest.raises(MatchingError, match="line 8 as line 3"):
         read(f"{text}name:2,2\n")
 
 
 def test_a_heading_is_skipped_and_columns_that_are_not_read_are_named() -> None:
     found = read("Salaries of December\n\nAccount,Amount,Currency,Dept\nname:a,5 EUR,EUR,Sales\n")
-    assert (found.amounts, found.lines[0].number, found.unread) == ([500], 4, ["dept"])
+    assert (found.amounts, found.lines[0].number, found.ignored_titles) == ([500], 4, ["dept"])
 
 
 def test_texts_are_read_by_other_titles_only_where_account_and_amount_are() -> None:
-    assert read("Konto;Betrag;Verwendungszweck\nname:a;5;Lohn\n").told(0)["description"] == "Lohn"
-    assert read("account;amount;Verwendungszweck\nname:a;5;Lohn\n").unread == ["verwendungszweck"]
+    assert read("Konto;Betrag;Verwendungszweck\nname:a;5;Lohn\n").describe_line(0)["description"] == "Lohn"
+    assert read("account;amount;Verwendungszweck\nname:a;5;Lohn\n").ignored_titles == ["verwendungszweck"]
 
 
 def test_who_runs_it_can_say_what_a_file_leaves_open() -> None:
@@ -154,7 +154,7 @@ def test_who_runs_it_can_say_what_a_file_leaves_open() -> None:
 
 @pytest.mark.parametrize("amount", ["0,123", ",500", "1234,567"])
 def test_no_decimals_are_taken_for_thousands_whatever_is_said(amount: str) -> None:
-    with pytest.raises(Refused, match="is not an amount with the decimal separator"):
+    with pytest.raises(MatchingError, match="is not an amount with the decimal separator"):
         read(f"account;amount\nname:a;{amount}\n", decimal=".")
 
 
@@ -169,19 +169,19 @@ def test_texts_are_kept_and_a_line_without_one_has_that_of_all() -> None:
 
 @pytest.mark.parametrize("text", ["=1+1", "-5 % for Ann", "@home", "'s-Hertogenbosch", "  plain"])
 def test_a_text_that_we_wrote_for_spreadsheets_is_read_as_it_was(text: str) -> None:
-    found = read(f"account,amount,description\nname:a,5,{as_cell(text)}\n")
-    assert found.told(0)["description"] == text.strip()
+    found = read(f"account,amount,description\nname:a,5,{escape_cell(text)}\n")
+    assert found.describe_line(0)["description"] == text.strip()
 
 
 def test_what_was_refused_is_named_by_its_transfer() -> None:
     job, payer = Job("payroll", date(2026, 12, 25), 1), id_of_name("employer")
     found = read("account,amount,transfer\nname:a,5,77\nname:b,6.5,78\n")
-    rows = found.rows(job, payer, 0)
+    rows = found.build_rows(job, payer, 0)
     assert [one.tobytes() for one in rows[:, ID : ID + 2]] == [(77).to_bytes(16, "big"), (78).to_bytes(16, "big")]
     assert rows[:, AMOUNT].tolist() == [500, 650]
-    with pytest.raises(Refused, match="line 3 has no transfer"):
+    with pytest.raises(MatchingError, match="line 3 has no transfer"):
         read("account,amount,transfer\nname:a,5,77\nname:b,5,\n")
-    with pytest.raises(Refused, match="a transfer twice"):
+    with pytest.raises(MatchingError, match="a transfer twice"):
         read("account,amount,transfer\nname:a,5,77\nname:b,5,77\n")
 
 
@@ -190,17 +190,17 @@ def test_what_was_refused_is_named_by_its_transfer() -> None:
 def test_amounts_of_those_who_were_not_served_are_read_with_the_same_options(scale: int, decimal: str | None) -> None:
     units = [250 * 10**scale, 7 * 10**scale + (scale > 0)]
     sign = decimal or "."
-    told = "account;amount\n" + "".join(f"name:a;{amount_text(one, scale).replace('.', sign)}\n" for one in units)
-    found = read_payroll(told, Wanted("EUR", scale), parse_id, decimal or sign)
+    told = "account;amount\n" + "".join(f"name:a;{format_amount(one, scale).replace('.', sign)}\n" for one in units)
+    found = read_payroll(told, AccountCurrency("EUR", scale), parse_id, decimal or sign)
     assert found.amounts == units
     for one in units:  # alone: no other line says what its decimals are
-        again = f"account;amount\nname:a;{found.spelled(amount_text(one, scale))}\n"
-        assert read_payroll(again, Wanted("EUR", scale), parse_id, decimal).amounts == [one]
+        again = f"account;amount\nname:a;{found.format_amount(format_amount(one, scale))}\n"
+        assert read_payroll(again, AccountCurrency("EUR", scale), parse_id, decimal).amounts == [one]
 
 
 def test_a_file_that_is_too_long_is_refused_before_all_of_it_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("apps.jobs.payroll.LINES_MAX", 3)
-    with pytest.raises(Refused, match="more than 3 lines"):
+    with pytest.raises(MatchingError, match="more than 3 lines"):
         read("account,amount\n" + "name:a,5\n" * 3)
 
 

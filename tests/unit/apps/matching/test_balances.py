@@ -12,11 +12,11 @@ from click.testing import CliRunner
 
 from apps.common.connection import Server
 from apps.common.values import id_text
-from apps.matching.reader import Told
+from apps.matching.reader import ReadOptions
 from apps.matching.settlement import read_mapping
 from cli.matching import match as command
-from cli.matching.folder_watch import Reporter, follow
-from cli.matching.session import Chosen, Session
+from cli.matching.folder_watch import ChangeReporter, watch_folder
+from cli.matching.session import MatchingSession, MatchOptions
 from tests.support.matching_session import OTHER, OURS, again_of, client, pay, saved, session, statement
 from tests.support.statement_client import ListedClient
 
@@ -44,18 +44,18 @@ def bai2(*rows: Rows) -> str:
     return f"{told}99,{sum(net + held for _, net, held in rows)}00,{len(rows)},{5 * len(rows) + 2}/\n"
 
 
-def take(session: Session, folder: Path, text: str, *, forget: bool = False) -> list[tuple[int, int, int]]:
+def take(session: MatchingSession, folder: Path, text: str, *, forget: bool = False) -> list[tuple[int, int, int]]:
     """Take a file in a command of its own, and return what the next one misses."""
     mapping = saved(folder, "bank.toml", '[columns]\ndate="Date"\nnet="Amount"\ntext=["Text"]\n')
     taking, path = again_of(session), saved(folder, "file", text)
-    taking._told = Told(mapping=read_mapping(mapping) if text.startswith("Date,Text") else None)
-    assert not (taking.forget([path]) if forget else taking.take_all([path]))  # type: ignore[func-returns-value]
-    assert taking.holes() == again_of(session).holes()
-    return [(one.first.day, one.last.day, one.amount // 100) for one in taking.holes()]
+    taking._read_options = ReadOptions(mapping=read_mapping(mapping) if text.startswith("Date,Text") else None)
+    assert not (taking.withdraw_files([path]) if forget else taking.import_files([path]))  # type: ignore[func-returns-value]
+    assert taking.find_balance_gaps() == again_of(session).find_balance_gaps()
+    return [(one.first.day, one.last.day, one.amount // 100) for one in taking.find_balance_gaps()]
 
 
 @pytest.mark.parametrize("written", [paypal, table, bai2])
-def test_lines_between_two_files_are_missing_until_they_come(session: Session, tmp_path: Path, written) -> None:
+def test_lines_between_two_files_are_missing_until_they_come(session: MatchingSession, tmp_path: Path, written) -> None:
     assert take(session, tmp_path, written((2, 97, 1097))) == []
     for _ in range(2):
         assert take(session, tmp_path, written((20, 10, 1607))) == [(2, 20, 500)]
@@ -67,32 +67,32 @@ def test_lines_between_two_files_are_missing_until_they_come(session: Session, t
 
 
 @pytest.mark.parametrize("written", [paypal, table, bai2])
-def test_lines_within_a_file_are_missing(session: Session, tmp_path: Path, written) -> None:
+def test_lines_within_a_file_are_missing(session: MatchingSession, tmp_path: Path, written) -> None:
     assert take(session, tmp_path, written((14, 100, 100), (16, 10, 610))) == [(14, 16, 500)]
 
 
-def test_lines_within_a_day_are_missing(session: Session, tmp_path: Path) -> None:
+def test_lines_within_a_day_are_missing(session: MatchingSession, tmp_path: Path) -> None:
     assert take(session, tmp_path, paypal((2, 1, 1), (2, 2, 3))) == []
     assert take(session, tmp_path, paypal((2, 8, 15))) == [(2, 2, 4)]
     assert take(session, tmp_path, paypal((2, 4, 7))) == []
 
 
 @pytest.mark.parametrize("written", [table, bai2])
-def test_a_balance_is_held_against_that_of_a_whole_statement(session: Session, tmp_path: Path, written) -> None:
+def test_a_balance_is_held_against_that_of_a_whole_statement(session: MatchingSession, tmp_path: Path, written) -> None:
     assert take(session, tmp_path, statement(1, 2, 100, 5)) == []
     assert take(session, tmp_path, written((9, 10, 122))) == [(2, 9, 7)]
 
 
-def test_a_provider_s_balance_is_not_the_bank_s(session: Session, tmp_path: Path) -> None:
+def test_a_provider_s_balance_is_not_the_bank_s(session: MatchingSession, tmp_path: Path) -> None:
     for told in (bai2((2, 5, 105)), paypal((3, 7, 7)), bai2((4, 6, 111)), paypal((5, 1, 8))):
         assert take(session, tmp_path, told) == []
 
 
-def test_what_is_held_is_not_missing(session: Session, tmp_path: Path) -> None:
+def test_what_is_held_is_not_missing(session: MatchingSession, tmp_path: Path) -> None:
     hold = paypal((3, -50, 47), kind="Payment Hold").partition("\n")[2]
     assert take(session, tmp_path, paypal((2, 97, 97)) + hold) == []
     assert take(session, tmp_path, paypal((4, 10, 57))) == []
-    assert len(session.books.lines()) == 2
+    assert len(session.statement_ledger.load_lines()) == 2
 
 
 @pytest.mark.parametrize(
@@ -104,12 +104,12 @@ def test_what_is_held_is_not_missing(session: Session, tmp_path: Path) -> None:
         [(2, 5, 70), (3, 1, 20), (4, 2, 90), (5, 3, 10)],  # of something else
     ],
 )
-def test_other_balances_miss_nothing(session: Session, tmp_path: Path, rows: list[Rows]) -> None:
+def test_other_balances_miss_nothing(session: MatchingSession, tmp_path: Path, rows: list[Rows]) -> None:
     assert take(session, tmp_path, table(*rows)) == []
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_nothing_is_missing_however_files_are_cut(session: Session, tmp_path: Path, seed: int) -> None:
+def test_nothing_is_missing_however_files_are_cut(session: MatchingSession, tmp_path: Path, seed: int) -> None:
     chance, rows, held = random.Random(seed), list[Rows](), 1000
     for day in sorted(chance.choices(range(2, 6), k=12)):
         held += (net := chance.randint(-400, 900) or 1)
@@ -121,13 +121,15 @@ def test_nothing_is_missing_however_files_are_cut(session: Session, tmp_path: Pa
 
 
 @pytest.fixture
-def run(session: Session, client: ListedClient, monkeypatch: pytest.MonkeyPatch):
-    def opened(_server: Server, _client: object, chosen: Chosen, told: Told | None = None) -> Session:
-        return Session(session._server, session._client, chosen, told)
+def run(session: MatchingSession, client: ListedClient, monkeypatch: pytest.MonkeyPatch):
+    def opened(
+        _server: Server, _client: object, chosen: MatchOptions, told: ReadOptions | None = None
+    ) -> MatchingSession:
+        return MatchingSession(session._server, session._client, chosen, told)
 
-    monkeypatch.setattr(command, "Session", opened)
-    monkeypatch.setattr(command, "faults_told", nullcontext)
-    monkeypatch.setattr(command, "client_of", nullcontext)
+    monkeypatch.setattr(command, "MatchingSession", opened)
+    monkeypatch.setattr(command, "translate_errors", nullcontext)
+    monkeypatch.setattr(command, "build_event_client", nullcontext)
 
     def ran(*words: str):
         result = CliRunner().invoke(command.match, [*words, "--server", "127.0.0.1:22000"], catch_exceptions=False)
@@ -138,7 +140,7 @@ def run(session: Session, client: ListedClient, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_what_is_missing_is_said_by_each_command(
-    session: Session, tmp_path: Path, run, capsys: pytest.CaptureFixture[str]
+    session: MatchingSession, tmp_path: Path, run, capsys: pytest.CaptureFixture[str]
 ) -> None:
     take(session, tmp_path, bai2((2, 97, 97), (20, 10, 607)))
     told = {"from": str(date(2027, 1, 2)), "to": "2027-01-20", "amount": 500_00}
@@ -151,11 +153,13 @@ def test_what_is_missing_is_said_by_each_command(
 
     (folder := tmp_path / "arriving").mkdir()
     with pytest.raises(InterruptedError):
-        follow(session, folder, Reporter(7, as_json=False), pause)
+        watch_folder(session, folder, ChangeReporter(7, as_json=False), pause)
     assert words in capsys.readouterr().out
 
 
-def test_the_printed_repair_has_the_days_of_grace(session: Session, client: ListedClient, tmp_path: Path, run) -> None:
+def test_the_printed_repair_has_the_days_of_grace(
+    session: MatchingSession, client: ListedClient, tmp_path: Path, run
+) -> None:
     entry = pay(client, 7_00, "INVOICE-17")
     take(session, tmp_path, statement(1, 2, 0, 900) + statement(2, 4, 900, 800))
     assert "--grace-days" not in run("--account", id_text(OURS)).stderr

@@ -5,28 +5,28 @@ from datetime import date
 
 import pytest
 
-from apps.matching.deduplicate import new_lines
-from apps.matching.lines import Kind, Line, Refused, Statement, Stored
-from apps.matching.ordering import numbers_of
+from apps.matching.deduplicate import find_new_lines
+from apps.matching.lines import LineKind, MatchingError, ParsedLine, ParsedStatement, StoredLine
+from apps.matching.ordering import collect_statement_numbers
 from tests.support.statement_files import EURO
 
 ACCOUNT = bytes(range(16))
 DAY = date(2027, 1, 2)
 
 
-def line(day: int, amount: int, reference: str = "") -> Line:
-    return Line(date(2027, 1, day), amount, (reference,) if reference else (), "interest")
+def line(day: int, amount: int, reference: str = "") -> ParsedLine:
+    return ParsedLine(date(2027, 1, day), amount, (reference,) if reference else (), "interest")
 
 
-def statement(opening: int, *lines: Line) -> Statement:
-    return Statement("S", "1", opening, opening + sum(one.amount for one in lines), list(lines), date(2027, 1, 1))
+def statement(opening: int, *lines: ParsedLine) -> ParsedStatement:
+    return ParsedStatement("S", "1", opening, opening + sum(one.amount for one in lines), list(lines), date(2027, 1, 1))
 
 
-def taken(known: Sequence[Stored], *statements: Statement) -> list[Stored]:
-    return new_lines(ACCOUNT, statements, known, EURO)
+def taken(known: Sequence[StoredLine], *statements: ParsedStatement) -> list[StoredLine]:
+    return find_new_lines(ACCOUNT, statements, known, EURO)
 
 
-def counted(first: int, opening: int, *told: Sequence[int]) -> list[Statement]:
+def counted(first: int, opening: int, *told: Sequence[int]) -> list[ParsedStatement]:
     """Statements of one day that the bank counts; their lines differ by nothing but amounts."""
     found = []
     for number, some in enumerate(told, first):
@@ -35,7 +35,7 @@ def counted(first: int, opening: int, *told: Sequence[int]) -> list[Statement]:
     return found
 
 
-def amounts(lines: Sequence[Stored]) -> list[int]:
+def amounts(lines: Sequence[StoredLine]) -> list[int]:
     return [one.amount for one in lines]
 
 
@@ -73,15 +73,18 @@ def test_a_second_statement_of_the_same_day_may_repeat_a_line() -> None:
     ids=["the same again", "files that overlap", "cut off where balances fit"],
 )
 def test_equal_lines_of_statements_that_the_bank_counts_are_all_taken(
-    first: list[Statement], second: list[Statement], new: list[int], arrived: int
+    first: list[ParsedStatement], second: list[ParsedStatement], new: list[int], arrived: int
 ) -> None:
     known = taken([], *first)
-    found = new_lines(ACCOUNT, second, known, EURO, (), numbers_of(first))
+    found = find_new_lines(ACCOUNT, second, known, EURO, (), collect_statement_numbers(first))
     assert amounts(found) == new
-    rest = new_lines(ACCOUNT, second, [*known, *found[:arrived]], EURO, (), numbers_of(first))
+    rest = find_new_lines(ACCOUNT, second, [*known, *found[:arrived]], EURO, (), collect_statement_numbers(first))
     assert rest == found[arrived:], "who was cut off takes the rest"
     for again in (first, second):
-        assert new_lines(ACCOUNT, again, [*known, *found], EURO, (), numbers_of([*first, *second])) == []
+        assert (
+            find_new_lines(ACCOUNT, again, [*known, *found], EURO, (), collect_statement_numbers([*first, *second]))
+            == []
+        )
 
 
 @pytest.mark.parametrize("arrived", range(4))
@@ -120,7 +123,9 @@ def test_what_was_cut_off_is_finished_by_the_same_file(arrived: int) -> None:
 @pytest.mark.parametrize("opening", [1004, 900])
 def test_a_statement_is_refused_if_one_is_missing_before_it(opening: int) -> None:
     known = taken([], statement(1000, line(2, 1), line(3, 2)))
-    with pytest.raises(Refused, match=r"the last one that was matched closed with 10\.03: a statement is missing"):
+    with pytest.raises(
+        MatchingError, match=r"the last one that was matched closed with 10\.03: a statement is missing"
+    ):
         taken(known, statement(opening, line(5, 7)))
 
 
@@ -134,30 +139,30 @@ def test_a_statement_that_adds_up_to_nothing_may_come_after_the_next_one() -> No
     assert amounts(taken([*known, *found], statement(1012, line(7, 1)))) == [1]
     older, unheld = statement(1005, line(1, 50), line(1, -50)), statement(1004, line(4, 50), line(5, -50))
     for wrong in (older, unheld, statement(1004)):
-        with pytest.raises(Refused, match="a statement is missing in between"):
+        with pytest.raises(MatchingError, match="a statement is missing in between"):
             taken(known, wrong)
 
 
 def test_a_batch_that_a_spreadsheet_changed_is_not_taken_again() -> None:
-    def batch(*references: str, number: str = "7", paid: int = -10) -> Statement:
-        lines = [line(2, 5, reference)._replace(kind=Kind.PAYMENT, batch=number) for reference in references]
-        payout = line(3, paid, "TX7")._replace(kind=Kind.PAYOUT, batch=number)
-        return Statement("batch", "", None, None, [*lines, payout])
+    def batch(*references: str, number: str = "7", paid: int = -10) -> ParsedStatement:
+        lines = [line(2, 5, reference)._replace(kind=LineKind.PAYMENT, batch=number) for reference in references]
+        payout = line(3, paid, "TX7")._replace(kind=LineKind.PAYOUT, batch=number)
+        return ParsedStatement("batch", "", None, None, [*lines, payout])
 
     known = taken([], batch("8815658961765251", "A"))
     assert taken(known[:1], batch("8815658961765251", "A")) == known[1:], "that was cut off"
-    with pytest.raises(Refused, match="batch 7 was imported before, and its lines had other references"):
+    with pytest.raises(MatchingError, match="batch 7 was imported before, and its lines had other references"):
         taken(known, batch("8815658961765250", "A"))
     counted = taken([], batch("A", "B", number="1380"))
     for number in ("1,380", "1.380", "1380,00", "01380"):
-        with pytest.raises(Refused, match="batch 1380 was imported before"):
+        with pytest.raises(MatchingError, match="batch 1380 was imported before"):
             taken(counted, batch("A", "B", number=number))
     for other in (batch("B", "C", number="8"), batch("B", "C", "D", paid=-15)):  # of another shop that counts from 1
         assert len(taken(known, other)) == len(other.lines)
 
 
 def test_files_without_balances_are_taken_by_their_lines_alone() -> None:
-    settled = Statement("batch", "", None, None, [line(2, 5, "A"), line(2, 5, "B"), line(2, 5, "B")])
+    settled = ParsedStatement("batch", "", None, None, [line(2, 5, "A"), line(2, 5, "B"), line(2, 5, "B")])
     known = taken([], settled)
     assert amounts(known) == [5, 5, 5]
     assert taken(known, settled) == []

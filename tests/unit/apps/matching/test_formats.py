@@ -8,12 +8,12 @@ import pytest
 from apps.beancount.source import read_source
 from apps.common.values import parse_id
 from apps.jobs.payroll import Payroll, read_payroll
-from apps.matching.lines import Refused, Wanted
-from apps.matching.reader import Told, read_file
-from cli.jobs.payroll import _read
+from apps.matching.lines import AccountCurrency, MatchingError
+from apps.matching.reader import ReadOptions, read_file
+from cli.jobs.payroll import _read_payroll_file
 from engine.exit_codes import EngineStopped
 
-EUR = Wanted("EUR", 2)
+EUR = AccountCurrency("EUR", 2)
 ISO_20022 = '<?xml version="1.0"?>\n<Document xmlns="urn:iso:std:iso:20022:tech:xsd:{}.001.08"><A/></Document>'
 UNSUPPORTED = [
     ("OFX", "OFXHEADER:100\nDATA:OFXSGML\n\n<OFX><NAME>Café</OFX>\n"),
@@ -32,7 +32,7 @@ UNSUPPORTED = [
 
 
 def payroll_in(path: Path) -> Payroll:
-    return _read(path, None, lambda text: read_payroll(text, EUR, parse_id))
+    return _read_payroll_file(path, None, lambda text: read_payroll(text, EUR, parse_id))
 
 
 @pytest.mark.parametrize(("file_name", "encoding"), [("a.txt", "cp1252"), ("a.csv", "utf-8-sig"), ("a.xml", "utf-16")])
@@ -40,9 +40,9 @@ def payroll_in(path: Path) -> Payroll:
 def test_match_and_payroll_name_the_format(tmp_path: Path, name: str, text: str, file_name: str, encoding: str) -> None:
     path = tmp_path / file_name
     path.write_text(text, encoding)
-    with pytest.raises(Refused, match=f"it is {re.escape(name)}, "):
-        read_file(path, EUR, Told())
-    with pytest.raises(Refused, match=f"it is {re.escape(name)}, a format.*nothing was posted"):
+    with pytest.raises(MatchingError, match=f"it is {re.escape(name)}, "):
+        read_file(path, EUR, ReadOptions())
+    with pytest.raises(MatchingError, match=f"it is {re.escape(name)}, a format.*nothing was posted"):
         payroll_in(path)
 
 
@@ -57,10 +57,10 @@ def test_match_and_payroll_name_the_format(tmp_path: Path, name: str, text: str,
 def test_only_payroll_refuses_the_formats_of_statements(tmp_path: Path, name: str, text: str) -> None:
     path = tmp_path / "file"
     path.write_text(text)
-    with pytest.raises(Refused, match=f"it is {name}, a format"):
+    with pytest.raises(MatchingError, match=f"it is {name}, a format"):
         payroll_in(path)
-    with pytest.raises(Refused) as incomplete:
-        read_file(path, EUR, Told())
+    with pytest.raises(MatchingError) as incomplete:
+        read_file(path, EUR, ReadOptions())
     assert "does not read" not in str(incomplete.value)
 
 

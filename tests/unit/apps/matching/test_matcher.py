@@ -6,11 +6,11 @@ from datetime import date
 
 import pytest
 
-from apps.matching.deduplicate import new_lines
-from apps.matching.entries import Entries
-from apps.matching.lines import Kind, Line, Statement, Stored
-from apps.matching.matcher import Decision, State, decide
-from apps.matching.statement_ledger import better_accepted, item_of, repair_of
+from apps.matching.deduplicate import find_new_lines
+from apps.matching.entries import EntryTable
+from apps.matching.lines import LineKind, ParsedLine, ParsedStatement, StoredLine
+from apps.matching.matcher import MatchResult, MatchState, match_lines
+from apps.matching.statement_ledger import build_repair, find_open_item, suggest_match_over_repair
 from postingengine import Entry, Side, Transfer
 from postingengine.ids import id_of_name
 from tests.support.matching_samples import BANK, OURS, entry, lines
@@ -19,12 +19,17 @@ from tests.support.statement_files import ADYEN, EURO, read
 
 FIRST = date(2027, 1, 1)
 
-M, G, T, D = State.MATCHED, State.GROUPED, State.TIMING, State.DUPLICATE
-HERE, THERE, DIFFERS, MAYBE = State.MISSING_HERE, State.MISSING_THERE, State.AMOUNT_DIFFERS, State.AMBIGUOUS
+M, G, T, D = MatchState.MATCHED, MatchState.GROUPED, MatchState.TIMING, MatchState.DUPLICATE
+HERE, THERE, DIFFERS, MAYBE = (
+    MatchState.MISSING_HERE,
+    MatchState.MISSING_THERE,
+    MatchState.AMOUNT_DIFFERS,
+    MatchState.AMBIGUOUS,
+)
 
 
-def states(bank: list[Stored], *ours: Entry) -> tuple[list[State], list[State]]:
-    found = decide(bank, Entries(ours))
+def states(bank: list[StoredLine], *ours: Entry) -> tuple[list[MatchState], list[MatchState]]:
+    found = match_lines(bank, EntryTable(ours))
     return found.lines, found.entries
 
 
@@ -68,14 +73,14 @@ def test_the_id_of_a_transfer_counts_as_its_reference() -> None:
 
 def test_an_amount_alone_only_suggests() -> None:
     bank = lines((2, 100, "A"), (2, 70, "B"))
-    found = decide(bank, Entries([entry(3, 100, "X"), entry(3, -70, "Y")]))
+    found = match_lines(bank, EntryTable([entry(3, 100, "X"), entry(3, -70, "Y")]))
     assert (found.lines, found.entries) == ([MAYBE, HERE], [MAYBE, T])
     assert [one.suggested for one in found.items() if one.state is MAYBE] == [(0,), (0,)]
 
 
 def test_what_somebody_accepted_counts_as_a_reference() -> None:
-    bank, ours = lines((2, 100, "A")), Entries([entry(3, 60, "X"), entry(3, 40, "Y")])
-    found = decide(bank, ours, accepted=[(bank[0].id, ours.id(0)), (bank[0].id, ours.id(1))])
+    bank, ours = lines((2, 100, "A")), EntryTable([entry(3, 60, "X"), entry(3, 40, "Y")])
+    found = match_lines(bank, ours, accepted=[(bank[0].id, ours.id(0)), (bank[0].id, ours.id(1))])
     assert (found.lines, found.entries) == ([G], [G, G])
 
 
@@ -85,7 +90,7 @@ def test_several_on_one_side_may_make_up_one_on_the_other() -> None:
 
 
 def test_what_differs_is_told_with_the_difference() -> None:
-    found = decide(lines((2, 100, "A")), Entries([entry(2, 97, "A")]))
+    found = match_lines(lines((2, 100, "A")), EntryTable([entry(2, 97, "A")]))
     assert (found.lines, found.entries) == ([DIFFERS], [DIFFERS])
     assert [one.difference for one in found.items()] == [3]
 
@@ -110,14 +115,16 @@ def test_what_came_back_and_is_sent_again_is_no_duplicate() -> None:
 
 @pytest.mark.parametrize(("text", "amount"), [("", -20), ("DEP 20270401 3", 800)])
 def test_a_linked_line_is_offered_nothing_by_its_own_number_nor_what_it_is_further_from(text: str, amount: int) -> None:
-    ours = Entries([entry(2, 300, "INV-20270401"), entry(2, amount, "DEP-20270401-3")])
-    (item,) = decide(lines((2, 285, "INV-20270401"), text=text), ours).linked
-    assert (item.state, item.together) == (DIFFERS, ())
+    ours = EntryTable([entry(2, 300, "INV-20270401"), entry(2, amount, "DEP-20270401-3")])
+    (item,) = match_lines(lines((2, 285, "INV-20270401"), text=text), ours).linked_items
+    assert (item.state, item.combination) == (DIFFERS, ())
 
 
 @pytest.mark.parametrize(("later", "difference"), [(5000, -15), (-1000, -15), (-10, -5)])
 def test_a_later_entry_of_the_same_reference_makes_no_difference_greater(later: int, difference: int) -> None:
-    (item,) = decide(lines((2, 985, "KD-1")), Entries([entry(2, 1000, "KD-1"), entry(9, later, "KD-1")])).items()
+    (item,) = match_lines(
+        lines((2, 985, "KD-1")), EntryTable([entry(2, 1000, "KD-1"), entry(9, later, "KD-1")])
+    ).items()
     assert item.difference == difference
 
 
@@ -129,35 +136,35 @@ def test_under_a_reference_that_recurs_next_week_s_entry_is_not_this_line() -> N
 
 
 def test_the_opening_balance_may_be_posted_without_a_date() -> None:
-    told = Statement("S", "", 500, 497, [Line(date(2027, 1, 30), -3, (), "fee")], FIRST)
-    bank = new_lines(BANK, [told], [], EURO)
-    assert states(bank, entry(5, 500, "funding"))[1] == [State.EARLIER]
+    told = ParsedStatement("S", "", 500, 497, [ParsedLine(date(2027, 1, 30), -3, (), "fee")], FIRST)
+    bank = find_new_lines(BANK, [told], [], EURO)
+    assert states(bank, entry(5, 500, "funding"))[1] == [MatchState.EARLIER]
     assert states(bank, entry(5, 500, "INV-1"))[1] == states(bank, entry(5, 501))[1] == [THERE]
 
 
 def test_entries_wait_for_the_bank_for_some_days() -> None:
     bank = lines((5, 1, "A"), (20, 1, "B"))
-    assert states(bank, entry(18, 5), entry(17, 6), entry(4, 7)) == ([HERE, HERE], [T, THERE, State.EARLIER])
+    assert states(bank, entry(18, 5), entry(17, 6), entry(4, 7)) == ([HERE, HERE], [T, THERE, MatchState.EARLIER])
 
 
 def test_a_bank_that_tells_of_no_line_tells_of_no_entry_either() -> None:
-    bank, ours = lines((5, 1, "A")), Entries([entry(17, 5), entry(18, 6)])
-    assert decide(bank, ours).entries == [T, T]
-    assert decide(bank, ours, told_until=date(2027, 1, 20)).entries == [THERE, T]
-    assert decide(bank, ours, told_until=date(2027, 1, 4)).entries == [T, T]
-    assert decide([], ours, told_until=date(2027, 1, 20)).entries == [T, T], "no balance was told yet"
+    bank, ours = lines((5, 1, "A")), EntryTable([entry(17, 5), entry(18, 6)])
+    assert match_lines(bank, ours).entries == [T, T]
+    assert match_lines(bank, ours, covered_until=date(2027, 1, 20)).entries == [THERE, T]
+    assert match_lines(bank, ours, covered_until=date(2027, 1, 4)).entries == [T, T]
+    assert match_lines([], ours, covered_until=date(2027, 1, 20)).entries == [T, T], "no balance was told yet"
 
 
 def test_what_a_provider_tells_says_nothing_of_what_the_bank_should_have_told(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     payments = settlement(tmp_path_factory)  # of the 4th and 5th
-    ours = Entries([entry(4, 70), entry(1, 80)])
+    ours = EntryTable([entry(4, 70), entry(1, 80)])
     before, after = lines((1, 1, "A")), lines((12, 1, "A"))
     for told in ([*before, *payments], [*payments, *before]):
-        assert decide(told, ours, grace_days=0).entries == [T, THERE], "the bank's next statement may have it"
-    assert decide([*after, *payments], ours).entries == [State.EARLIER, State.EARLIER]
-    assert decide(payments, ours, grace_days=0).entries == [THERE, State.EARLIER], "there is no bank"
+        assert match_lines(told, ours, grace_days=0).entries == [T, THERE], "the bank's next statement may have it"
+    assert match_lines([*after, *payments], ours).entries == [MatchState.EARLIER, MatchState.EARLIER]
+    assert match_lines(payments, ours, grace_days=0).entries == [THERE, MatchState.EARLIER], "there is no bank"
 
 
 def test_a_reversal_takes_its_transfer_off_the_list() -> None:
@@ -166,14 +173,14 @@ def test_a_reversal_takes_its_transfer_off_the_list() -> None:
     assert found == ([HERE, HERE], [G, G, THERE])
 
 
-def settlement(tmp_path_factory: pytest.TempPathFactory) -> list[Stored]:
-    return new_lines(BANK, read(tmp_path_factory.mktemp("files"), ADYEN), [], EURO)
+def settlement(tmp_path_factory: pytest.TempPathFactory) -> list[StoredLine]:
+    return find_new_lines(BANK, read(tmp_path_factory.mktemp("files"), ADYEN), [], EURO)
 
 
-def by_kind(bank: list[Stored], found: Decision) -> dict[str, set[State]]:
-    told: dict[str, set[State]] = {}
+def by_kind(bank: list[StoredLine], found: MatchResult) -> dict[str, set[MatchState]]:
+    told: dict[str, set[MatchState]] = {}
     for one, state in zip(bank, found.lines, strict=True):
-        told.setdefault(Kind(one.kind).name, set()).add(state)
+        told.setdefault(LineKind(one.kind).name, set()).add(state)
     return told
 
 
@@ -186,14 +193,14 @@ def test_a_payout_is_matched_with_the_payments_that_it_sums(tmp_path_factory: py
         entry(4, 110000, "ORDER-3"),
         entry(4, -500, "ORDER-2"),
     ]
-    found = decide(bank, Entries(payments))
+    found = match_lines(bank, EntryTable(payments))
     assert set(found.entries) == {M}
     assert by_kind(bank, found) == {"BANK": {G}, "PAYMENT": {M}, "REFUND": {M}, "FEE": {HERE}, "PAYOUT": {G}}
 
 
 def test_a_payout_that_is_booked_as_one_sum_closes_its_whole_batch(tmp_path_factory: pytest.TempPathFactory) -> None:
     bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
-    found = decide(bank, Entries([entry(6, 113105, "TX77001XT")]))
+    found = match_lines(bank, EntryTable([entry(6, 113105, "TX77001XT")]))
     assert found.entries == [M]
     assert Counter(found.lines) == {M: 1, G: len(bank) - 1}
 
@@ -203,18 +210,23 @@ def test_a_batch_of_which_nothing_is_booked_is_missing_though_it_adds_up_to_noth
 ) -> None:
     bank = settlement(tmp_path_factory)
     assert sum(one.amount for one in bank) == 0
-    found = decide(bank, Entries([]))
+    found = match_lines(bank, EntryTable([]))
     assert set(found.lines) == {HERE}
     assert [one.difference for one in found.items()] == [one.amount for one in bank]
     payout = entry(5, -113105, "TX77001XT")
-    assert by_kind(bank, decide(bank, Entries([payout]))) == {
+    assert by_kind(bank, match_lines(bank, EntryTable([payout]))) == {
         "PAYMENT": {HERE},
         "REFUND": {HERE},
         "FEE": {HERE},
         "PAYOUT": {M},
     }
     sums = [payout, entry(5, 113105, "batch 7")]
-    assert by_kind(bank, decide(bank, Entries(sums))) == {"PAYMENT": {G}, "REFUND": {G}, "FEE": {G}, "PAYOUT": {M}}
+    assert by_kind(bank, match_lines(bank, EntryTable(sums))) == {
+        "PAYMENT": {G},
+        "REFUND": {G},
+        "FEE": {G},
+        "PAYOUT": {M},
+    }
 
 
 def test_payments_that_are_booked_less_their_fees_add_up_before_their_payout_is(
@@ -222,13 +234,13 @@ def test_payments_that_are_booked_less_their_fees_add_up_before_their_payout_is(
 ) -> None:
     bank = settlement(tmp_path_factory)
     net = [(1970, "ORDER-1"), (1970, "ORDER-2"), (109975, "ORDER-3"), (-500, "ORDER-2"), (-310, "Fees of January 4")]
-    found = decide(bank, Entries(entry(4, *one) for one in net))
+    found = match_lines(bank, EntryTable(entry(4, *one) for one in net))
     assert [(one.state, one.difference) for one in found.items()] == [(HERE, -113105)]
 
 
 def test_a_payout_that_the_bank_tells_too_is_missing_by_what_it_sums(tmp_path_factory: pytest.TempPathFactory) -> None:
     bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
-    found = decide(bank, Entries([]))
+    found = match_lines(bank, EntryTable([]))
     assert by_kind(bank, found) == {"BANK": {G}, "PAYMENT": {HERE}, "REFUND": {HERE}, "FEE": {HERE}, "PAYOUT": {G}}
     assert sum(one.difference for one in found.items()) == 113105
 
@@ -237,7 +249,7 @@ def test_lines_of_a_reference_that_cancel_each_other_are_missing_where_no_entry_
     assert states(lines((2, 100, "A"), (3, 50, "A"), (4, -50, "A")), entry(2, 100, "A")) == ([M, HERE, HERE], [M])
 
 
-def suggested(found: Decision) -> dict[tuple[State, str], tuple[int, ...]]:
+def suggested(found: MatchResult) -> dict[tuple[MatchState, str], tuple[int, ...]]:
     """What is open, by its state and its first line (L) or entry (E), and what it may be."""
     named = {(one.state, f"L{one.lines[0]}" if one.lines else f"E{one.entries[0]}"): one for one in found.items()}
     return {name: one.suggested for name, one in named.items()}
@@ -245,7 +257,7 @@ def suggested(found: Decision) -> dict[tuple[State, str], tuple[int, ...]]:
 
 def test_each_of_several_equal_lines_is_offered_another_entry() -> None:
     bank = lines(*[(2, 3333, "")] * 5)
-    found = decide(bank, Entries([entry(2, 3333) for _ in bank]))
+    found = match_lines(bank, EntryTable([entry(2, 3333) for _ in bank]))
     firsts = {name: one[0] for name, one in suggested(found).items()}
     assert {firsts[MAYBE, f"L{place}"] for place in range(5)} == set(range(5))
     assert all(firsts[MAYBE, f"E{firsts[MAYBE, f'L{place}']}"] == place for place in range(5))
@@ -253,9 +265,9 @@ def test_each_of_several_equal_lines_is_offered_another_entry() -> None:
 
 
 def test_an_entry_of_the_same_day_is_offered_first_and_a_scarce_one_to_all() -> None:
-    found = suggested(decide(lines((2, 70, ""), (9, 70, "")), Entries([entry(9, 70), entry(1, 70)])))
+    found = suggested(match_lines(lines((2, 70, ""), (9, 70, "")), EntryTable([entry(9, 70), entry(1, 70)])))
     assert (found[MAYBE, "L0"][0], found[MAYBE, "L1"][0]) == (1, 0)
-    assert suggested(decide(lines((2, 70, ""), (2, 70, "")), Entries([entry(2, 70)]))) == {
+    assert suggested(match_lines(lines((2, 70, ""), (2, 70, "")), EntryTable([entry(2, 70)]))) == {
         (MAYBE, "L0"): (0,),
         (MAYBE, "L1"): (0,),
         (MAYBE, "E0"): (0, 1),
@@ -263,49 +275,49 @@ def test_an_entry_of_the_same_day_is_offered_first_and_a_scarce_one_to_all() -> 
 
 
 def test_a_line_that_lost_its_entry_to_another_one_is_offered_what_is_free() -> None:
-    bank, ours = lines((2, 3333, ""), (2, 3333, "")), Entries([entry(2, 3333), entry(2, 3333)])
+    bank, ours = lines((2, 3333, ""), (2, 3333, "")), EntryTable([entry(2, 3333), entry(2, 3333)])
     both = [(bank[1].id, ours.id(0)), (bank[0].id, ours.id(0))]
-    found = decide(bank, ours, accepted=both)
+    found = match_lines(bank, ours, accepted=both)
     assert (found.lines, found.entries) == ([D, M], [M, MAYBE])
     assert suggested(found) == {(D, "L0"): (1,), (MAYBE, "E1"): (0,)}
-    assert decide(bank, ours, accepted=[both[0], (bank[0].id, ours.id(1))]).lines == [M, M]
+    assert match_lines(bank, ours, accepted=[both[0], (bank[0].id, ours.id(1))]).lines == [M, M]
 
 
 def test_what_somebody_accepted_goes_before_the_order_of_days() -> None:
-    bank, ours = lines((2, 100, "A"), (3, 100, "A")), Entries([entry(2, 100, "A"), entry(3, 100)])
-    found = decide(bank, ours, accepted=[(bank[0].id, ours.id(1))])
-    assert (found.lines, found.held) == ([M, M], {0: (1,), 1: (0,)})
+    bank, ours = lines((2, 100, "A"), (3, 100, "A")), EntryTable([entry(2, 100, "A"), entry(3, 100)])
+    found = match_lines(bank, ours, accepted=[(bank[0].id, ours.id(1))])
+    assert (found.lines, found.settled_lines_by_entry) == ([M, M], {0: (1,), 1: (0,)})
 
 
 def test_an_entry_that_is_said_to_be_a_line_that_was_repaired_is_there_twice_however_late_the_repair() -> None:
     bank = lines((2, 3333, ""), (2, 1, "A"))
-    ours = Entries([entry(2, 3333), entry(28, 3333, bank[0].id)])
-    found = decide(bank, ours, accepted=[(bank[0].id, ours.id(0))])
+    ours = EntryTable([entry(2, 3333), entry(28, 3333, bank[0].id)])
+    found = match_lines(bank, ours, accepted=[(bank[0].id, ours.id(0))])
     assert (found.lines[0], found.entries) == (M, [D, M])
 
 
 def test_an_entry_that_is_there_twice_may_be_a_line_without_a_reference() -> None:
-    found = decide(lines((2, 100, "A"), (2, 100, "")), Entries([entry(2, 100, "A"), entry(2, 100, "A")]))
+    found = match_lines(lines((2, 100, "A"), (2, 100, "")), EntryTable([entry(2, 100, "A"), entry(2, 100, "A")]))
     assert suggested(found) == {(D, "E1"): (1,), (MAYBE, "L1"): (1,)}
 
 
 def test_what_makes_a_group_add_up_is_offered_to_it() -> None:
-    bank, ours = lines((2, 100, "A")), Entries([entry(2, 60, "A"), entry(3, 40), entry(3, 100)])
-    found = decide(bank, ours)
+    bank, ours = lines((2, 100, "A")), EntryTable([entry(2, 60, "A"), entry(3, 40), entry(3, 100)])
+    found = match_lines(bank, ours)
     assert suggested(found) == {(DIFFERS, "L0"): (1,), (MAYBE, "E1"): (0,)}
-    assert decide(bank, ours, accepted=[(bank[0].id, ours.id(1))]).lines == [G]
+    assert match_lines(bank, ours, accepted=[(bank[0].id, ours.id(1))]).lines == [G]
 
 
 def test_a_payout_that_is_booked_as_one_sum_without_a_reference_is_offered_the_banks_line(
     tmp_path_factory: pytest.TempPathFactory,
 ) -> None:
     bank = [*lines((6, 113105, "TX77001XT BATCH 7 SHOP")), *settlement(tmp_path_factory)]
-    ours = Entries([entry(6, 113105)])
-    found = decide(bank, ours)
+    ours = EntryTable([entry(6, 113105)])
+    found = match_lines(bank, ours)
     assert suggested(found)[MAYBE, "E0"] == (0,)
-    assert not list(decide(bank, ours, accepted=[(bank[0].id, ours.id(0))]).items())
+    assert not list(match_lines(bank, ours, accepted=[(bank[0].id, ours.id(0))]).items())
     parts = [entry(4, 2000, "ORDER-1"), entry(4, 2000, "ORDER-2"), entry(4, 110000, "ORDER-3")]
-    assert decide(bank, Entries([entry(6, 113105), *parts])).entries == [T, M, M, M], "its parts are booked"
+    assert match_lines(bank, EntryTable([entry(6, 113105), *parts])).entries == [T, M, M, M], "its parts are booked"
 
 
 def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
@@ -313,7 +325,7 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
     both = [(2, 3000, "INV-1006"), (2, 5000, "INV-1007")]
     many = [(1 + one % 8, 100000 + 14 * one**3, "") for one in range(40)]
     pay = [(9, 250000 + 2 * one**2, "") for one in range(90)]
-    cases: dict[str, tuple[list[tuple[int, int, str]], str, list[tuple[int, int, str]], list[State]]] = {
+    cases: dict[str, tuple[list[tuple[int, int, str]], str, list[tuple[int, int, str]], list[MatchState]]] = {
         "several invoices in one word": ([(2, 8000, "")], "INV-1006/INV-1007", both, [G]),
         "the bank writes in capitals": ([(2, 3000, "")], "INV-1006 THANKS", [(2, 3000, "Inv-1006")], [M]),
         "named, but not all of them": ([(2, 8000, "")], "invoices INV 1006/7", both, [MAYBE]),
@@ -353,15 +365,15 @@ def test_a_line_is_missing_only_if_nothing_explains_it() -> None:
         "long ago": ([(28, 8000, "")], "", [(2, 3000, "cash"), (2, 5000, "rest")], [MAYBE]),
     }
     for name, (told, text, ours, expected) in cases.items():
-        bank, entries = lines(*told, text=text), Entries([entry(*one) for one in ours])
-        found = decide(bank, entries)
+        bank, entries = lines(*told, text=text), EntryTable([entry(*one) for one in ours])
+        found = match_lines(bank, entries)
         assert found.lines == expected, name
         for item in found.items():
-            explained = better_accepted(found, bank, entries, item)
+            explained = suggest_match_over_repair(found, bank, entries, item)
             assert (explained is None) == (item.state not in (MAYBE, DIFFERS)), name
-        for line in (one for one in found.linked if one.state is MAYBE):
-            accepted = [(bank[line.lines[0]].id, entries.id(one)) for one in line.together or line.suggested[:1]]
-            after = decide(bank, entries, accepted=accepted)
+        for line in (one for one in found.linked_items if one.state is MAYBE):
+            accepted = [(bank[line.lines[0]].id, entries.id(one)) for one in line.combination or line.suggested[:1]]
+            after = match_lines(bank, entries, accepted=accepted)
             assert after.lines[line.lines[0]] in (M, G, DIFFERS), name
 
 
@@ -371,16 +383,16 @@ def test_lines_that_cancel_each_other_are_no_part_of_an_entry_that_another_line_
 
 def test_lines_are_no_parts_of_an_entry_by_chance_nor_of_one_that_another_line_sums_up() -> None:
     batch = [entry(2, -50_00), entry(2, -71_00)]
-    found = decide(lines((2, -20_00, ""), (2, -30_00, ""), (2, -121_00, "")), Entries(batch))
-    assert [(one.state, one.together) for one in found.linked] == [(MAYBE, ()), (MAYBE, ()), (MAYBE, (1, 0))]
+    found = match_lines(lines((2, -20_00, ""), (2, -30_00, ""), (2, -121_00, "")), EntryTable(batch))
+    assert [(one.state, one.combination) for one in found.linked_items] == [(MAYBE, ()), (MAYBE, ()), (MAYBE, (1, 0))]
     others = [(1 + one % 3, 900_001 + 7 * one**3, "") for one in range(20)]
-    found = decide(lines((2, -34_566, ""), (2, 123_586, ""), (2, -94_020, ""), *others), Entries(batch[:1]))
-    assert [(one.state, one.together) for one in found.linked[:3]] == [(MAYBE, ())] * 3
+    found = match_lines(lines((2, -34_566, ""), (2, 123_586, ""), (2, -94_020, ""), *others), EntryTable(batch[:1]))
+    assert [(one.state, one.combination) for one in found.linked_items[:3]] == [(MAYBE, ())] * 3
 
 
 def test_what_the_opening_balance_has_is_no_line() -> None:
-    told = Statement("S", "", -450, -900, [Line(date(2027, 1, 30), -450, (), "fee")], date(2027, 1, 28))
-    assert states(new_lines(BANK, [told], [], EURO), entry(1, -450))[0] == [State.EARLIER, HERE]
+    told = ParsedStatement("S", "", -450, -900, [ParsedLine(date(2027, 1, 30), -450, (), "fee")], date(2027, 1, 28))
+    assert states(find_new_lines(BANK, [told], [], EURO), entry(1, -450))[0] == [MatchState.EARLIER, HERE]
 
 
 @pytest.mark.parametrize("seed", seeds(3, 40))
@@ -393,7 +405,7 @@ def test_no_sum_of_open_entries_is_missing_however_many_there_are(seed: int) -> 
     assert HERE not in _of_parts(told, chance)
 
 
-def _of_parts(told: list[tuple[int, int, str]], chance: random.Random) -> list[State]:
+def _of_parts(told: list[tuple[int, int, str]], chance: random.Random) -> list[MatchState]:
     """Return the states of some lines that one entry is the sum of."""
     chosen = chance.sample(range(len(told)), chance.randint(4, 12))
     found = states(lines(*told), entry(31, sum(told[place][1] for place in chosen)))[0]
@@ -402,10 +414,10 @@ def _of_parts(told: list[tuple[int, int, str]], chance: random.Random) -> list[S
 
 def test_among_many_a_line_is_missing_by_proof_and_a_sum_by_chance_is_not_offered() -> None:
     chance = random.Random(1)
-    ours = Entries(entry(2, 5 * chance.randint(2000, 100_000)) for _ in range(60))
+    ours = EntryTable(entry(2, 5 * chance.randint(2000, 100_000)) for _ in range(60))
     for amount, among in ((-450, 0), (995, 0), (900_001, 0), (10**9, 0), (900_000, 60)):
-        (item,) = decide(lines((2, amount, "")), ours).linked
-        assert (item.state, item.among, item.together) == (MAYBE if among else HERE, among, ()), amount
+        (item,) = match_lines(lines((2, amount, "")), ours).linked_items
+        assert (item.state, item.candidate_count, item.combination) == (MAYBE if among else HERE, among, ()), amount
 
 
 def booked(transfer: Transfer, day: int) -> Entry:
@@ -426,18 +438,18 @@ def test_after_all_repairs_both_sides_are_the_same(seed: int) -> None:
     bank = lines(*some(20), (28, 1, "last"))
     ours = [entry(*one) for one in some(20)]
     for _ in range(100):
-        entries = Entries(ours)
-        found = decide(bank, entries)
+        entries = EntryTable(ours)
+        found = match_lines(bank, entries)
         item = next(found.items(), None)
         if item is None:
             break
         id = bank[item.lines[0]].id if item.lines else entries.id(item.entries[0])
-        assert item_of(found, bank, entries, id) == item
-        repair = repair_of(item, bank, entries, (OURS, BANK), 1, Side.DEBIT)
-        assert repair == repair_of(item, bank, entries, (OURS, BANK), 1, Side.DEBIT)
+        assert find_open_item(found, bank, entries, id) == item
+        repair = build_repair(item, bank, entries, (OURS, BANK), 1, Side.DEBIT)
+        assert repair == build_repair(item, bank, entries, (OURS, BANK), 1, Side.DEBIT)
         ours.append(booked(repair, 28))
     assert item is None
     earlier = sum(
-        amount for amount, state in zip(entries.amounts, found.entries, strict=True) if state is State.EARLIER
+        amount for amount, state in zip(entries.amounts, found.entries, strict=True) if state is MatchState.EARLIER
     )
     assert sum(entries.amounts) - earlier == sum(one.amount for one in bank)

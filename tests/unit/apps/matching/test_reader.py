@@ -9,11 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from apps.matching.input_files import NotRead, read_given, require_short
-from apps.matching.lines import Kind, Refused, Wanted
-from apps.matching.reader import Told, read_file
-from apps.matching.remittance import read_remittance, width_of
-from apps.matching.settlement import Spelling, read_mapping
+from apps.matching.input_files import InputFileError, read_input_file, require_short_lines
+from apps.matching.lines import AccountCurrency, LineKind, MatchingError
+from apps.matching.reader import ReadOptions, read_file
+from apps.matching.remittance import detect_wrap_width, read_remittance
+from apps.matching.settlement import FormatHints, read_mapping
 from tests.support.statement_files import ADYEN, ADYEN_TITLES, BAI2, CAMT, MT940, camt, entry, payment, read
 
 
@@ -48,7 +48,7 @@ def test_an_entry_without_a_booking_date_has_the_next_best_one(tmp_path: Path) -
 def test_a_file_may_name_another_encoding(tmp_path: Path) -> None:
     content = CAMT.replace("UTF-8", "GBK").replace("rent", "租金")
     assert read(tmp_path, content.encode("gbk"))[0].lines[0].text == "租金 for January"
-    with pytest.raises(Refused, match="not in the encoding that it names"):
+    with pytest.raises(MatchingError, match="not in the encoding that it names"):
         read(tmp_path, CAMT.replace("UTF-8", "unheard-of"))
 
 
@@ -57,10 +57,10 @@ def test_xml_may_have_been_saved_again_in_another_encoding_than_it_names(tmp_pat
     (plain,) = read(tmp_path, told)
     for saved in (told.encode("utf-16"), told.replace("UTF-8", "utf-16").encode()):
         assert read(tmp_path, saved) == [plain]
-    with pytest.raises(Refused, match="line 5 is not UTF-8: name its code page"):
+    with pytest.raises(MatchingError, match="line 5 is not UTF-8: name its code page"):
         read(tmp_path, told.encode("cp1252"))
-    assert read(tmp_path, told.encode("cp1252"), told=Told("cp1252")) == [plain]
-    assert read(tmp_path, told, told=Told("cp1252")) == [plain], "it is what it says"
+    assert read(tmp_path, told.encode("cp1252"), told=ReadOptions("cp1252")) == [plain]
+    assert read(tmp_path, told, told=ReadOptions("cp1252")) == [plain], "it is what it says"
 
 
 @pytest.mark.parametrize("content", [CAMT, MT940, BAI2, ADYEN], ids=["camt.053", "MT940", "BAI2", "CSV"])
@@ -112,7 +112,7 @@ TOLD: dict[str, tuple[str, tuple[str, ...], str]] = {
 
 def test_what_a_bank_tells_is_read_by_its_parts() -> None:
     for name, (told, references, text) in TOLD.items():
-        found = read_remittance(told, width_of([told]))
+        found = read_remittance(told, detect_wrap_width([told]))
         assert (tuple(filter(None, found.references)), found.text) == (references, text), name
 
 
@@ -134,17 +134,17 @@ def test_the_balances_say_on_which_side_a_reversal_is(tmp_path: Path) -> None:
     standard, original = read(tmp_path, told("5.00", "-1.00")), read(tmp_path, told("-5.00", "1.00"))
     assert standard == original
     assert [one.amount for one in original[0].lines] == [-500, 500, 800, -100]
-    with pytest.raises(Refused, match=r"adds up to 99\.00, but closes with 108\.00"):
+    with pytest.raises(MatchingError, match=r"adds up to 99\.00, but closes with 108\.00"):
         read(tmp_path, told("-5.00", "1.00", closing="108.00"))
 
 
 def test_a_payout_adds_up_from_payments_refunds_and_fees(tmp_path: Path) -> None:
     (found,) = read(tmp_path, ADYEN, "settlement.csv")
-    sums = {kind: sum(one.amount for one in found.lines if one.kind is kind) for kind in Kind}
-    assert sums[Kind.PAYMENT] == 114000
-    assert sums[Kind.REFUND] == -500
-    assert sums[Kind.FEE] == -395  # 3.10, and 0.85 that were kept of payments
-    assert sums[Kind.PAYOUT] == -113105
+    sums = {kind: sum(one.amount for one in found.lines if one.kind is kind) for kind in LineKind}
+    assert sums[LineKind.PAYMENT] == 114000
+    assert sums[LineKind.REFUND] == -500
+    assert sums[LineKind.FEE] == -395  # 3.10, and 0.85 that were kept of payments
+    assert sums[LineKind.PAYOUT] == -113105
     assert sum(sums.values()) == 0
 
 
@@ -152,10 +152,13 @@ def test_a_batch_may_have_fees_alone(tmp_path: Path) -> None:
     refused = ",,visa,Refused,,EUR,0.12,,0.12,,,,8,2027-01-04 23:50:00\n"
     paid = ',,,MerchantPayout,"batch 8",EUR,,0.12,,,,,8,2027-01-05 01:00:00\n'
     told = read(tmp_path, f"{ADYEN_TITLES}\n{refused}{paid}")
-    assert [(one.kind, one.amount) for one in told[0].lines] == [(Kind.PAYOUT, 12), (Kind.FEE, -12)]
+    assert [(one.kind, one.amount) for one in told[0].lines] == [(LineKind.PAYOUT, 12), (LineKind.FEE, -12)]
     unpaid = STRIPE.partition("po_1")[0] + "po_2,2027-01-06,txn_3,2027-01-05,eur,0.00,0.12,-0.12,fee,,\n"
     (found,) = read(tmp_path, unpaid)
-    assert [(one.kind, one.amount, one.day.day) for one in found.lines] == [(Kind.FEE, -12, 5), (Kind.PAYOUT, 12, 6)]
+    assert [(one.kind, one.amount, one.day.day) for one in found.lines] == [
+        (LineKind.FEE, -12, 5),
+        (LineKind.PAYOUT, 12, 6),
+    ]
 
 
 def as_spreadsheet(text: str) -> bytes:
@@ -176,7 +179,7 @@ def test_a_spreadsheet_may_have_saved_it_again(tmp_path: Path) -> None:
 
 def test_a_batch_whose_number_a_spreadsheet_shortened_is_refused(tmp_path: Path) -> None:
     """Several could look the same, and be taken again from the file as it came."""
-    with pytest.raises(Refused, match="shortened a batch"):
+    with pytest.raises(MatchingError, match="shortened a batch"):
         read(tmp_path, ADYEN.replace(",7,2027", ",2.02701E+11,2027"))
 
 
@@ -198,10 +201,10 @@ TWO = CAMT.replace("</Stmt>", "</Stmt><Stmt>" + CAMT.partition("<Stmt>")[2].part
 def test_providers_without_a_row_for_the_payout_get_a_line_for_it(tmp_path: Path) -> None:
     (found,) = read(tmp_path, STRIPE)
     assert [(one.kind, one.amount) for one in found.lines] == [
-        (Kind.PAYMENT, 2000),
-        (Kind.REFUND, -500),
-        (Kind.FEE, -55),
-        (Kind.PAYOUT, -1445),
+        (LineKind.PAYMENT, 2000),
+        (LineKind.REFUND, -500),
+        (LineKind.FEE, -55),
+        (LineKind.PAYOUT, -1445),
     ]
     assert found.lines[-1].references == ("po_1",)
     assert found.lines[-1].day == date(2027, 1, 6)
@@ -307,7 +310,7 @@ def test_paypal_s_balance_says_where_rows_are_missing(tmp_path: Path) -> None:
     rows = [f"2027-01-02,Payment,Completed,EUR,{net},{net},T{net},{net * (net + 1) // 2}\n" for net in range(1, 6)]
     for order, line in (("01234", 0), ("43210", 0), ("02134", 0), ("234", 0), ("0134", 4), ("4310", 3)):
         (found,) = read(tmp_path, head + "".join(rows[int(place)] for place in order))
-        assert f"the balance of line {line}:" in found.gap if line else not found.gap, order
+        assert f"the balance of line {line}:" in found.gap_note if line else not found.gap_note, order
 
 
 def test_a_long_file_is_kept_in_little_memory(tmp_path: Path) -> None:
@@ -328,21 +331,21 @@ def test_pieces_of_a_file_may_end_anywhere(
         content.replace("AN", "€𝄞").replace("€𝄞>", "AN>").replace("rent", "€𝄞").replace("\n", "\r\n").encode(encoding)
     )
     whole = read(tmp_path, data)
-    monkeypatch.setattr("apps.matching.decoding.PIECE_CHARACTERS", 1)
-    monkeypatch.setattr("apps.matching.csv_tables.start_of", lambda _: content)
+    monkeypatch.setattr("apps.matching.decoding.CHUNK_CHARACTERS", 1)
+    monkeypatch.setattr("apps.matching.csv_tables.get_first_chunk", lambda _: content)
     for size in range(41, 45):
-        monkeypatch.setattr("apps.matching.input_files.PIECE_BYTES", size)
+        monkeypatch.setattr("apps.matching.input_files.CHUNK_BYTES", size)
         assert read(tmp_path, data) == whole
 
 
 @pytest.mark.parametrize("content", [MT940, CAMT], ids=["MT940", "camt.053"])
 def test_a_file_is_never_in_memory_whole(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str) -> None:
-    monkeypatch.setattr("apps.matching.input_files.PIECE_BYTES", 1 << 16)
+    monkeypatch.setattr("apps.matching.input_files.CHUNK_BYTES", 1 << 16)
     path = tmp_path / "file.txt"
     path.write_text(content + ("-" if content == MT940 else "<!---->").ljust(999).join("\n" * 4000))
     tracemalloc.start()
     try:
-        assert len(read_file(path, Wanted("EUR", 2), Told())[0].lines) == 2
+        assert len(read_file(path, AccountCurrency("EUR", 2), ReadOptions())[0].lines) == 2
         assert tracemalloc.get_traced_memory()[1] < path.stat().st_size // 3
     finally:
         tracemalloc.stop()
@@ -354,34 +357,34 @@ def test_a_bank_s_csv_says_in_several_ways_what_went_out(tmp_path: Path) -> None
     def amounts(columns: str, content: str) -> list[int]:
         mapping.write_text(f'[columns]\ndate = "Day"\n{columns}')
         told = f"Day;{content}".replace("|", "\n04.01.2027;")
-        return [one.amount for one in read(tmp_path, told, told=Told(mapping=read_mapping(mapping)))[0].lines]
+        return [one.amount for one in read(tmp_path, told, told=ReadOptions(mapping=read_mapping(mapping)))[0].lines]
 
     for out in ("5,00", "-5,00"):
         assert amounts('debit = "Out"\ncredit = "In"', f"Out;In|{out};|;7,00") == [-500, 700]
         assert amounts('net = "Sum"\nside = "S/H"', f"Sum;S/H|{out};S|7,00;H") == [-500, 700]
     assert amounts('gross = "Sum"\nfees = "Fee"', "Sum;Fee|-5,00;0,20") == [-500, -20]
-    with pytest.raises(Refused, match="the amounts are before their fees"):
+    with pytest.raises(MatchingError, match="the amounts are before their fees"):
         amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;3,80")
     assert amounts('net = "Sum"\nfees = "Fee"', "Sum;Fee;Balance|9,00;0;9,00|-5,00;0,20;4,00") == [900, -480, -20]
     for content, key in (("Sum;State|7,00;DONE|5,00;DECLINED", "skip"), ("Sum;Way|7,00;Credit|5,00;Debit", "side")):
-        with pytest.raises(Refused, match=f"line 3 has .* which is not read: .*{key}"):
+        with pytest.raises(MatchingError, match=f"line 3 has .* which is not read: .*{key}"):
             amounts('net = "Sum"', content)
     assert amounts('net = "Sum"', "Sum;Way;Note|7,00;Credit;-|-5,00;Debit;-") == [700, -500]
     assert amounts('net = "Sum"\n[skip]\nState = "Failed"', "Sum;State|7,00;Storno|5,00;FAILED") == [700]
     assert amounts('net = "Sum"', "Sum|5,00 S|7,00CR") == [-500, 700]
-    with pytest.raises(Refused, match="line 2 is in USD"):
+    with pytest.raises(MatchingError, match="line 2 is in USD"):
         amounts('net = "Sum"', "Sum;Währung|5,00;USD")
     for content in ("Sum;Currency|5,00;EUR|6,00;USD", "Sum;Ccy|5,00;usd", "Sum;;Text|5,00;USD;x"):
-        with pytest.raises(Refused, match=r"(?i)is in USD"):
+        with pytest.raises(MatchingError, match=r"(?i)is in USD"):
             amounts('net = "Sum"', content)
         assert amounts('net = "Sum"\ncurrency = "EUR"', content)[0] == 500
     mapping.write_text('[columns]\ndate = "Day"\nnet = "Sum"')
-    with pytest.raises(Refused, match="its heading says USD"):
-        read(tmp_path, "Währung: USD\nDay;Sum\n04.01.2027;5,00\n", told=Told(mapping=read_mapping(mapping)))
+    with pytest.raises(MatchingError, match="its heading says USD"):
+        read(tmp_path, "Währung: USD\nDay;Sum\n04.01.2027;5,00\n", told=ReadOptions(mapping=read_mapping(mapping)))
     assert amounts('net = "Sum"\ncurrency = "In"', "Sum;In|5,00;€") == [500]
-    with pytest.raises(Refused, match="line 2, S/H: 'X' is not a side"):
+    with pytest.raises(MatchingError, match="line 2, S/H: 'X' is not a side"):
         amounts('net = "Sum"\nside = "S/H"', "Sum;S/H|5,00;X")
-    with pytest.raises(Refused, match="line 2 is in USD"):
+    with pytest.raises(MatchingError, match="line 2 is in USD"):
         amounts('net = "Sum USD"', "Sum USD|5,00")
 
 
@@ -390,15 +393,15 @@ def test_a_bank_s_csv_may_be_about_several_accounts(tmp_path: Path) -> None:
 
     def amounts(said: str, number: str | None = None, content: str = content) -> list[int]:
         mapping.write_text(f'[columns]\ndate = "Day"\nnet = "Sum"\n{said}')
-        (found,) = read(tmp_path, content, told=Told(mapping=read_mapping(mapping), number=number))
-        assert number is None or (found.number, found.left_out) == (number, "the statements of DE01")
+        (found,) = read(tmp_path, content, told=ReadOptions(mapping=read_mapping(mapping), account_number=number))
+        assert number is None or (found.account_number, found.skipped_note) == (number, "the statements of DE01")
         return [one.amount for one in found.lines]
 
-    with pytest.raises(Refused, match="'DE01' and 'DE02' under 'konto', which is not read"):
+    with pytest.raises(MatchingError, match="'DE01' and 'DE02' under 'konto', which is not read"):
         amounts("")
-    with pytest.raises(Refused, match="the accounts DE01, DE02: choose one with --number"):
+    with pytest.raises(MatchingError, match="the accounts DE01, DE02: choose one with --number"):
         amounts('account = "Konto"')
-    with pytest.raises(Refused, match="line 4 has no account"):
+    with pytest.raises(MatchingError, match="line 4 has no account"):
         amounts('account = "Konto"', "DE02", f"{content}\n;2027-01-04;1,00")
     assert amounts('account = "Konto"', "DE02") == [2000]
     assert amounts('account = ""') == amounts('text = "Konto"') == [-700, 2000]
@@ -409,15 +412,15 @@ def test_a_bank_s_csv_may_be_about_several_accounts(tmp_path: Path) -> None:
 def test_a_bank_s_csv_may_have_no_currency_and_a_file_several(tmp_path: Path) -> None:
     mapping = tmp_path / "own.toml"
     mapping.write_text('[columns]\ndate = "Day"\nnet = "Amount (EUR)"\nreferences = "Ref"\n')
-    told = Told(mapping=read_mapping(mapping))
+    told = ReadOptions(mapping=read_mapping(mapping))
     content = "Day,Amount (EUR),Ref\n2027-01-04,-5.00,R-1\n"
     assert [one.amount for one in read(tmp_path, content, told=told)[0].lines] == [-500]
     mapping.write_text(mapping.read_text().replace("EUR", "CHF"))
-    with pytest.raises(Refused, match="line 2 is in CHF, and the account in EUR"):
-        read(tmp_path, content.replace("EUR", "CHF"), told=Told(mapping=read_mapping(mapping)))
+    with pytest.raises(MatchingError, match="line 2 is in CHF, and the account in EUR"):
+        read(tmp_path, content.replace("EUR", "CHF"), told=ReadOptions(mapping=read_mapping(mapping)))
     dollars = '"01/14/2027","11:00","A","Payment","Completed","USD","7","0","7","T4","","Credit"\n'
-    assert read(tmp_path, PAYPAL + dollars)[0].left_out.startswith("1 row in USD, 1 row held, pending or")
-    assert read(tmp_path, in_dollars(MT940) + MT940)[0].left_out == "the statements of NL00BANK0987654321"
+    assert read(tmp_path, PAYPAL + dollars)[0].skipped_note.startswith("1 row in USD, 1 row held, pending or")
+    assert read(tmp_path, in_dollars(MT940) + MT940)[0].skipped_note == "the statements of NL00BANK0987654321"
 
 
 def test_a_column_is_found_by_each_title_that_it_may_have(tmp_path: Path) -> None:
@@ -432,16 +435,18 @@ def test_a_file_of_any_other_provider_is_read_by_a_mapping(tmp_path: Path) -> No
     mapping = tmp_path / "own.toml"
     mapping.write_text('[columns]\ndate = "Day"\ncurrency = "Cur"\nnet = "Sum"\nreferences = ["Ref"]\n')
     content = "Day|Cur|Sum|Ref\n3/4/2027|EUR|(1 234,50)|1.82910E+15\n"
-    told = Told(spelling=Spelling(day_order="mdy"), mapping=read_mapping(mapping))
-    with pytest.raises(Refused, match="line 2: a spreadsheet shortened a reference"):
+    told = ReadOptions(spelling=FormatHints(day_order="mdy"), mapping=read_mapping(mapping))
+    with pytest.raises(MatchingError, match="line 2: a spreadsheet shortened a reference"):
         read(tmp_path, content, told=told)
     (found,) = read(tmp_path, content.replace("1.82910E+15", "A1"), told=told)
     assert [(one.day, one.amount, one.references) for one in found.lines] == [(date(2027, 3, 4), -123450, ("A1",))]
     mapping.write_text('[columns]\ndate = "Day"\ncurrency = "Cur"\n')
-    with pytest.raises(Refused, match="does not name the column of 'net'"):
+    with pytest.raises(MatchingError, match="does not name the column of 'net'"):
         read_mapping(mapping)
     mapping.write_text('[columns]\ndate = "Day"\ncurrency = "Cur"\namount = "Sum"\n')
-    with pytest.raises(Refused, match=r"unknown key 'amount': .* may have account, batch, .*net, .* amount is `net`"):
+    with pytest.raises(
+        MatchingError, match=r"unknown key 'amount': .* may have account, batch, .*net, .* amount is `net`"
+    ):
         read_mapping(mapping)
 
 
@@ -483,10 +488,10 @@ def test_a_file_of_all_accounts_is_read_for_the_one_in_our_currency(
     tmp_path: Path, content: str, mine: str, other: str
 ) -> None:
     for number in (None, mine):
-        (found,) = read(tmp_path, content, told=Told(number=number))
-        assert (found.number, [one.amount for one in found.lines]) == (mine, [1250, -450])
-    with pytest.raises(Refused, match="is in USD, and the account in EUR"):
-        read(tmp_path, content, told=Told(number=other))
+        (found,) = read(tmp_path, content, told=ReadOptions(account_number=number))
+        assert (found.account_number, [one.amount for one in found.lines]) == (mine, [1250, -450])
+    with pytest.raises(MatchingError, match="is in USD, and the account in EUR"):
+        read(tmp_path, content, told=ReadOptions(account_number=other))
 
 
 @pytest.mark.parametrize(
@@ -498,12 +503,12 @@ def test_bai2_counts_the_minor_units_of_its_currency_and_not_of_our_ledger(
 ) -> None:
     path = tmp_path / "file.bai"
     path.write_text(BAI2.replace("EUR", currency))
-    (found,) = read_file(path, Wanted(currency, scale), Told())
+    (found,) = read_file(path, AccountCurrency(currency, scale), ReadOptions())
     assert [one.amount for one in found.lines] == amounts
     assert found.closing == (found.opening or 0) + sum(amounts)
     if currency == "EUR":
-        with pytest.raises(Refused, match=r"line 5: 12\.50 is not exact: its ledger has 0 decimal places"):
-            read_file(path, Wanted(currency, 0), Told())
+        with pytest.raises(MatchingError, match=r"line 5: 12\.50 is not exact: its ledger has 0 decimal places"):
+            read_file(path, AccountCurrency(currency, 0), ReadOptions())
 
 
 def test_bai2_may_have_a_banks_own_types_and_lines_that_move_nothing(tmp_path: Path) -> None:
@@ -515,7 +520,7 @@ def test_bai2_may_have_a_banks_own_types_and_lines_that_move_nothing(tmp_path: P
     )
     (found,) = read(tmp_path, told)
     assert [one.amount for one in found.lines] == [1250, -450, 0]
-    with pytest.raises(Refused, match="line 7: '730,450' is not a booking"):
+    with pytest.raises(MatchingError, match="line 7: '730,450' is not a booking"):
         read(tmp_path, BAI2.replace("16,698,", "16,730,"))
 
 
@@ -541,21 +546,21 @@ def test_bai2_is_read_as_banks_write_it(tmp_path: Path) -> None:
     for modifier in "13":
         interim = BAI2.replace("EUR,2/", f"EUR,{modifier}/")
         assert read(tmp_path, interim + BAI2) == [one._replace(name="the account at line 13") for one in [plain]]
-        with pytest.raises(Refused, match="line 2: it is an interim report"):
+        with pytest.raises(MatchingError, match="line 2: it is an interim report"):
             read(tmp_path, interim)
     for told in ("270101,EUR,3/", "270101,,,EUR,1/", "270101,,EUR,03/"):
-        with pytest.raises(Refused, match="line 2: it is an interim report"):
+        with pytest.raises(MatchingError, match="line 2: it is an interim report"):
             read(tmp_path, BAI2.replace("270101,,EUR,2/", told))
-    with pytest.raises(Refused, match="line 3 names no currency, so it is in USD, and the account in EUR"):
+    with pytest.raises(MatchingError, match="line 3 names no currency, so it is in USD, and the account in EUR"):
         read(tmp_path, BAI2.replace("EUR", ""))
 
 
 def test_files_of_bai2_may_be_put_together(tmp_path: Path) -> None:
     later = BAI2.replace("010,+10000,,,015,10800", "010,+10800,,,015,11600").replace(",22500", ",24100")
     assert [one.closing for one in read(tmp_path, BAI2 + later)] == [10800, 11600]
-    with pytest.raises(Refused, match="line 10: the file before it has no trailer"):
+    with pytest.raises(MatchingError, match="line 10: the file before it has no trailer"):
         read(tmp_path, BAI2.partition("99,")[0] + later)
-    with pytest.raises(Refused, match="it has no statement"):
+    with pytest.raises(MatchingError, match="it has no statement"):
         read(tmp_path, "01,BANK,US,270102,0800,1,80,1,2/\n99,0,0,2/\n")
 
 
@@ -618,7 +623,7 @@ def test_camt_may_have_any_namespace_and_name_invoices_apart(tmp_path: Path) -> 
     assert "A-9" in read(tmp_path, CAMT.replace("</Refs>", "<Prtry><Ref>A-9</Ref></Prtry></Refs>"))[0].lines[0].text
     more = "<Strd><RfrdDocInf><Nb>INV-6</Nb></RfrdDocInf></Strd><Strd><AddtlRmtInf>INV-7</AddtlRmtInf></Strd></RmtInf>"
     line, before = read(tmp_path, CAMT.replace("</RmtInf>", more))[0].lines[0], plain[0].lines[0]
-    assert (line.text, line.before) == ("rent for January INV-6 INV-7", (before.references, before.text))
+    assert (line.text, line.legacy_fields) == ("rent for January INV-6 INV-7", (before.references, before.text))
 
 
 @pytest.mark.parametrize(("told", "day"), [("270230", 28), ("270229", 28), ("280230", 29), ("280229", 29)])
@@ -656,7 +661,7 @@ def test_a_file_may_have_its_newest_statement_first(tmp_path: Path, later_day: s
     parts = [one.partition("<Stmt>")[2].partition("</Stmt>")[0] for one in (second, first)]
     newest_first = third.replace("</Stmt>", "</Stmt>" + "".join(f"<Stmt>{one}</Stmt>" for one in parts), 1)
     assert [one.closing for one in read(tmp_path, newest_first)] == [10800, 10700, 11000]
-    with pytest.raises(Refused, match="a statement is missing in between"):
+    with pytest.raises(MatchingError, match="a statement is missing in between"):
         read(tmp_path, newest_first.replace(f"<Stmt>{parts[0]}</Stmt>", ""))
 
 
@@ -717,14 +722,14 @@ DTD = '<!DOCTYPE Document [<!ENTITY a "b">]>'
 def test_what_does_not_add_up_or_can_mean_two_things_is_refused(
     tmp_path: Path, name: str, content: str | bytes, why: str
 ) -> None:
-    with pytest.raises(Refused, match=f"^{tmp_path / name}: .*{why}"):
+    with pytest.raises(MatchingError, match=f"^{tmp_path / name}: .*{why}"):
         read(tmp_path, content, name)
 
 
 def test_what_is_longer_or_deeper_than_people_bring_is_refused_by_its_limit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("apps.matching.reader.require_short", partial(require_short, bytes_max=1 << 18))
+    monkeypatch.setattr("apps.matching.reader.require_short_lines", partial(require_short_lines, bytes_max=1 << 18))
     long = "x" * (1 << 18)
     for content, why in {
         CAMT.replace('Ccy="EUR">4.5', f'Ccy="{long}">4.5'): "line 5: a text or attribute of more than 256 KiB",
@@ -732,18 +737,18 @@ def test_what_is_longer_or_deeper_than_people_bring_is_refused_by_its_limit(
         ADYEN.replace("ideal", long[:200_000]): "line 4: a cell has more than 131072 characters",
         camt(entry("8.00", "<a>" * 30_000)): "nested more than 1000 deep",
     }.items():
-        with pytest.raises(Refused, match=why):
+        with pytest.raises(MatchingError, match=why):
             read(tmp_path, content)
     mapping = tmp_path / "deep.toml"
     for content, why in {"a = " + "[\n" * 2000: "nested too deep", "a." * 2000: "line of more than 2 KiB"}.items():
         mapping.write_text(content)
-        with pytest.raises(Refused, match=why):
+        with pytest.raises(MatchingError, match=why):
             read_mapping(mapping)
     os.mkfifo(tmp_path / "pipe")
-    with pytest.raises(NotRead, match="a pipe that received no data"):
-        read_given(tmp_path / "pipe", wait_s=0.01)
-    with pytest.raises(NotRead, match="more than 1 KiB"):
-        read_given(Path("/dev/zero"), 1 << 10)
+    with pytest.raises(InputFileError, match="a pipe that received no data"):
+        read_input_file(tmp_path / "pipe", timeout_s=0.01)
+    with pytest.raises(InputFileError, match="more than 1 KiB"):
+        read_input_file(Path("/dev/zero"), 1 << 10)
 
 
 def test_a_mapping_may_name_one_title_where_several_are_possible(tmp_path: Path) -> None:
@@ -752,17 +757,17 @@ def test_a_mapping_may_name_one_title_where_several_are_possible(tmp_path: Path)
         '[columns]\ndate = "Day"\ncurrency = "Cur"\nnet = "Sum"\ntype = "What"\nfees = "Fee"\nreferences = "Ref"\n'
     )
     mapping.write_text(f'{columns}[kinds]\nrefund = "Back"\n[skip]\nState = "Open"\n')
-    told = Told(mapping=read_mapping(mapping))
+    told = ReadOptions(mapping=read_mapping(mapping))
     content = "Day,Cur,Sum,Fee,Ref,What,State\n2027-01-04,EUR,-5,0,R-1,Back,Done\n2027-01-04,EUR,7,0,R-2,Sale,Open\n"
     (found,) = read(tmp_path, content, told=told)
-    assert [(one.amount, one.references, one.kind) for one in found.lines] == [(-500, ("R-1",), Kind.REFUND)]
+    assert [(one.amount, one.references, one.kind) for one in found.lines] == [(-500, ("R-1",), LineKind.REFUND)]
     for title in ("Ref", "State"):
-        with pytest.raises(Refused, match=f"for own it is missing '{title}'"):
+        with pytest.raises(MatchingError, match=f"for own it is missing '{title}'"):
             read(tmp_path, content.replace(title, "Another", 1), told=told)
 
 
 def test_who_knows_better_says_so(tmp_path: Path) -> None:
     old = ADYEN.replace("ideal", "café").replace("2027-01-04", "04/01/2027").encode("cp1252")
-    (found,) = read(tmp_path, old, told=Told("cp1252", Spelling(day_order="dmy")))
+    (found,) = read(tmp_path, old, told=ReadOptions("cp1252", FormatHints(day_order="dmy")))
     assert "café" in found.lines[2].text
     assert found.lines[2].day == date(2027, 1, 4)

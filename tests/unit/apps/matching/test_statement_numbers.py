@@ -5,14 +5,14 @@ from pathlib import Path
 
 import pytest
 
-from apps.matching.ordering import Numbered, gaps, numbers_of
+from apps.matching.ordering import StatementNumber, collect_statement_numbers, find_statement_gaps
 from tests.support.statement_files import CAMT, MT940, read
 
 FRIDAY = date(2027, 1, 8)
 
 
-def counted(*numbers: int, first: date = FRIDAY, days: int = 1) -> list[Numbered]:
-    return [Numbered(first + timedelta(days * at), number) for at, number in enumerate(numbers)]
+def counted(*numbers: int, first: date = FRIDAY, days: int = 1) -> list[StatementNumber]:
+    return [StatementNumber(first + timedelta(days * at), number) for at, number in enumerate(numbers)]
 
 
 @pytest.mark.parametrize(
@@ -29,39 +29,56 @@ def counted(*numbers: int, first: date = FRIDAY, days: int = 1) -> list[Numbered
     ],
 )
 def test_a_gap_is_told_where_the_bank_counts_one_by_one(numbers: list[int], missing: list[tuple[int, int]]) -> None:
-    found = gaps(counted(*numbers, days=2))
+    found = find_statement_gaps(counted(*numbers, days=2))
     assert [(one.before.number + 1, one.after.number - 1) for one in found] == missing
 
 
 def test_a_weekend_is_no_gap_where_statements_have_the_number_of_the_day() -> None:
     days = [FRIDAY + timedelta(at) for at in (-2, -1, 0, 3, 4)]
-    assert gaps([Numbered(day, day.timetuple().tm_yday) for day in days]) == []
+    assert find_statement_gaps([StatementNumber(day, day.timetuple().tm_yday) for day in days]) == []
 
 
 def test_numbers_of_a_day_with_a_place_behind_have_no_gap() -> None:
     told = [(date(2026, 12, 16), 35001), (date(2026, 12, 16), 35002), (date(2026, 12, 17), 35101), (FRIDAY, 801)]
-    assert gaps([Numbered(*one) for one in told]) == gaps([Numbered(*one) for one in told[1:3]]) == []
-    assert len(gaps([*(Numbered(*one) for one in told), *counted(41, 43, first=date(2027, 2, 1))])) == 1
+    assert (
+        find_statement_gaps([StatementNumber(*one) for one in told])
+        == find_statement_gaps([StatementNumber(*one) for one in told[1:3]])
+        == []
+    )
+    assert (
+        len(find_statement_gaps([*(StatementNumber(*one) for one in told), *counted(41, 43, first=date(2027, 2, 1))]))
+        == 1
+    )
 
 
 @pytest.mark.parametrize("year", [0, 27, 2027])
 def test_a_weekend_is_no_gap_where_numbers_have_the_year_and_the_day(year: int) -> None:
-    told = [Numbered(day, year * 1000 + day.day) for day in (date(2027, 1, 7), FRIDAY, date(2027, 1, 11))]
-    assert [(one.before.day, one.after.day) for one in gaps(told)] == ([] if year else [(FRIDAY, told[-1].day)])
+    told = [StatementNumber(day, year * 1000 + day.day) for day in (date(2027, 1, 7), FRIDAY, date(2027, 1, 11))]
+    assert [(one.before.day, one.after.day) for one in find_statement_gaps(told)] == (
+        [] if year else [(FRIDAY, told[-1].day)]
+    )
 
 
 def test_a_gap_is_said_in_a_sentence() -> None:
     told = "the bank's statement 42 is missing, between 41 of 2027-01-08 and 43 of 2027-01-09: import the file"
-    assert str(gaps(counted(41, 43))[0]).startswith(told)
+    assert str(find_statement_gaps(counted(41, 43))[0]).startswith(told)
 
 
 def test_numbers_are_read(tmp_path: Path) -> None:
     told = CAMT.replace("<Id>S1</Id>", "<Id>S1</Id><ElctrncSeqNb>12</ElctrncSeqNb><LglSeqNb>7</LglSeqNb>")
-    assert numbers_of(read(tmp_path, told)) == numbers_of(read(tmp_path, MT940)) == {Numbered(date(2027, 1, 2), 12)}
-    assert numbers_of(read(tmp_path, MT940.replace("12/1", "0"))) == set()
-    assert numbers_of(read(tmp_path, CAMT)) == set()
+    assert (
+        collect_statement_numbers(read(tmp_path, told))
+        == collect_statement_numbers(read(tmp_path, MT940))
+        == {StatementNumber(date(2027, 1, 2), 12)}
+    )
+    assert collect_statement_numbers(read(tmp_path, MT940.replace("12/1", "0"))) == set()
+    assert collect_statement_numbers(read(tmp_path, CAMT)) == set()
 
 
 def test_far_more_numbers_than_days_are_of_another_series() -> None:
-    assert gaps(counted(1, 2, 12, 13)) == []
-    assert len(gaps(counted(1, 2, 12, 13, days=10))) == len(gaps(counted(1, 2, 12, 13, days=0))) == 1
+    assert find_statement_gaps(counted(1, 2, 12, 13)) == []
+    assert (
+        len(find_statement_gaps(counted(1, 2, 12, 13, days=10)))
+        == len(find_statement_gaps(counted(1, 2, 12, 13, days=0)))
+        == 1
+    )

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from apps.relay.nats import NatsSink
-from apps.relay.runner import SinkAway
+from apps.relay.runner import SinkUnavailable
 from tests.support.nats_server import NatsServer
 from tests.support.ports import free_address
 
@@ -41,6 +41,6 @@ def test_a_relay_with_credentials_connects_and_can_sign_a_challenge(tmp_path: Pa
 def test_a_malformed_credentials_file_is_reported_without_its_contents(tmp_path: Path, text: str) -> None:
     (tmp_path / "user.creds").write_text(text)
     sink = NatsSink(f"nats://{free_address()}", "bank", tmp_path / "user.creds")
-    with closing(sink), pytest.raises(SinkAway, match="does not have a NATS user's JWT and seed") as error:
+    with closing(sink), pytest.raises(SinkUnavailable, match="does not have a NATS user's JWT and seed") as error:
         sink.open()
     assert "SUA" not in str(error.value)

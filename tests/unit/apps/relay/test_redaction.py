@@ -12,8 +12,8 @@ from apps.relay import postgres, webhook
 from apps.relay.kafka import KafkaSink, read_properties
 from apps.relay.nats import NatsSink
 from apps.relay.redaction import redact_address
-from apps.relay.runner import SinkAway
-from apps.relay.state import State, dead_letters, given_up, letters_in
+from apps.relay.runner import SinkUnavailable
+from apps.relay.state import RelayStateFile, build_dead_letter, open_dead_letters, read_dead_letters
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped
 from tests.support.ports import free_address
@@ -51,7 +51,10 @@ def test_an_address_keeps_its_host_and_loses_its_secrets(address: str, redacted:
 
 @pytest.mark.parametrize("template", ["nats://me:{}@{}", "nats://{}@{}", "{}@{}", "other://me:{}@{}"])
 def test_nats_errors_name_the_server_without_its_secret(template: str, unused: str) -> None:
-    with closing(NatsSink(template.format(SECRET, unused), "bank", None)) as sink, pytest.raises(SinkAway) as error:
+    with (
+        closing(NatsSink(template.format(SECRET, unused), "bank", None)) as sink,
+        pytest.raises(SinkUnavailable) as error,
+    ):
         sink.open()
     assert unused in str(error.value)
     assert SECRET not in str(error.value)
@@ -59,8 +62,8 @@ def test_nats_errors_name_the_server_without_its_secret(template: str, unused: s
 
 @pytest.mark.parametrize("template", ["http://{1}/?token={0}", "http://{1}/{0}", "http://me:{0}@{1}", "ftp://{0}@{1}"])
 def test_webhook_errors_name_the_receiver_without_its_secret(template: str, unused: str) -> None:
-    with pytest.raises((SinkAway, EngineStopped)) as error:
-        webhook.Receiver(template.format(SECRET, unused), "whsec_c2VjcmV0").send("id", b"{}")
+    with pytest.raises((SinkUnavailable, EngineStopped)) as error:
+        webhook.WebhookEndpoint(template.format(SECRET, unused), "whsec_c2VjcmV0").send("id", b"{}")
     assert unused in str(error.value)
     assert SECRET not in str(error.value)
 
@@ -77,8 +80,8 @@ def test_webhook_errors_name_the_receiver_without_its_secret(template: str, unus
     ],
 )
 def test_postgres_errors_do_not_quote_a_malformed_password(template: str, unused: str) -> None:
-    with pytest.raises((SinkAway, EngineStopped)) as error:
-        postgres.connect(postgres.target_of(template.format(SECRET, unused)))
+    with pytest.raises((SinkUnavailable, EngineStopped)) as error:
+        postgres.connect(postgres.parse_connection_url(template.format(SECRET, unused)))
     assert SECRET not in str(error.value)
 
 
@@ -104,12 +107,12 @@ def test_a_usage_error_does_not_repeat_a_secret(unused: str) -> None:
 
 def test_a_secret_that_an_earlier_version_stored_is_hidden_and_then_erased(tmp_path: Path) -> None:
     path = tmp_path / "state"
-    with closing(State(path)) as state:
+    with closing(RelayStateFile(path)) as state:
         state.open()
-        state.keep("cursor", given_up("id", b"{}", f"https://bank.example/?token={SECRET} answered 500"))
-    with dead_letters(path) as database:
-        assert [letter.why for letter in letters_in(database)] == ["https://bank.example/*** answered 500"]
-    with closing(State(path)) as state:
+        state.save("cursor", build_dead_letter("id", b"{}", f"https://bank.example/?token={SECRET} answered 500"))
+    with open_dead_letters(path) as database:
+        assert [letter.why for letter in read_dead_letters(database)] == ["https://bank.example/*** answered 500"]
+    with closing(RelayStateFile(path)) as state:
         assert state.open() == "cursor"
         assert not any(SECRET.encode() in file.read_bytes() for file in tmp_path.iterdir())
 

@@ -6,15 +6,15 @@ from pathlib import Path
 import pytest
 
 from apps.common import cluster_file
-from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
-from cli.admin.groups import PORTS_A_REPLICA, add_group
+from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, ClusterShape, write_new_cluster
+from cli.admin.groups import PORTS_PER_REPLICA, add_group
 from cli.security.certs import certify_new_groups, secure_cluster
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
 
 
 def test_a_group_is_added_and_all_else_stays(tmp_path: Path) -> None:
-    before = write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(2, 3))
+    before = write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(2, 3))
     path = tmp_path / FILE_NAME
     text = path.read_text()
     assert add_group(path, splits=1, replicas=3) == 2
@@ -28,8 +28,8 @@ def test_a_group_is_added_and_all_else_stays(tmp_path: Path) -> None:
 
 
 def test_new_groups_stay_in_the_range_that_the_first_port_begins(tmp_path: Path) -> None:
-    (first, *_) = cluster_file.free_ports(200)
-    write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(4, 7, routers=2, port=first))
+    (first, *_) = cluster_file.find_free_ports(200)
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(4, 7, routers=2, port=first))
     for _ in range(2):
         add_group(tmp_path / FILE_NAME, splits=0, replicas=3)
     ports = [int(port) for port in re.findall(r"127\.0\.0\.1:(\d+)", (tmp_path / FILE_NAME).read_text())]
@@ -37,17 +37,17 @@ def test_new_groups_stay_in_the_range_that_the_first_port_begins(tmp_path: Path)
 
 
 def test_a_new_group_gets_no_port_of_a_process_that_is_down(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 1))
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     path = tmp_path / FILE_NAME
     ports = sorted({int(one) for one in re.findall(r"127\.0\.0\.1:(\d+)", path.read_text())})
     monkeypatch.setattr(cluster_file, "PORT_FIRST", ports[0])
-    monkeypatch.setattr(cluster_file, "PORT_LAST", ports[-1] + 8 * PORTS_A_REPLICA)
+    monkeypatch.setattr(cluster_file, "PORT_LAST", ports[-1] + 8 * PORTS_PER_REPLICA)
     for group in (1, 2, 3):
         assert add_group(path, splits=0, replicas=1) == group
 
 
 def test_a_file_of_another_style_is_left_alone_and_the_section_told(tmp_path: Path) -> None:
-    write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 1))
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     path = tmp_path / FILE_NAME
     text = path.read_text().replace("\ngroups:", '\n"groups":')
     path.write_text(text)
@@ -60,7 +60,7 @@ def test_a_file_of_another_style_is_left_alone_and_the_section_told(tmp_path: Pa
 def test_a_group_is_added_where_the_key_of_the_authority_is_kept_elsewhere(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 1))
+    write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 1))
     config = secure_cluster(tmp_path / FILE_NAME)
     (tmp_path / "certificates" / "ca.key").unlink()
     add_group(tmp_path / FILE_NAME, splits=0, replicas=1)

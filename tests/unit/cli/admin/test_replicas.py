@@ -5,8 +5,8 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.exit_codes import ExitCode
-from engine.replication.interface import Grade, LogStatus, ReplicaStatus, Role, Trouble
-from engine.service.api.admin import why_not_leader
+from engine.replication.interface import HealthSeverity, LogStatus, ReplicaHealth, ReplicaStatus, Role
+from engine.service.api.admin import explain_leadership_refusal
 from postingengine.v1.admin_service_pb2 import ChangeReplicasResponse, ReplicaDescription, ReplicaRole
 from tests.support.scripted_admin import described, leader, run, serving
 
@@ -47,18 +47,26 @@ def test_a_change_says_once_what_it_waits_for() -> None:
     [
         ("b", {}, ""),
         ("d", {}, "it gets one by `posting-engine replicas a b c d --group 0`"),
-        ("b", {"b": Grade.FULL}, "replica b of group 0 is not made its leader: FULL"),
-        ("b", {"b": Grade.CLOCK_WRONG, "a": Grade.FULL}, "CLOCK_WRONG"),
-        ("b", {"b": Grade.CLOCK_WRONG, "a": Grade.FULL, "c": Grade.DAMAGED}, ""),
-        ("b", dict.fromkeys("abc", Grade.FULL), ""),
-        ("", {"b": Grade.FULL}, ""),
-        ("", {"b": Grade.FULL, "c": Grade.DAMAGED}, "replica c of group 0 is not made its leader: DAMAGED"),
+        ("b", {"b": HealthSeverity.FULL}, "replica b of group 0 is not made its leader: FULL"),
+        ("b", {"b": HealthSeverity.CLOCK_WRONG, "a": HealthSeverity.FULL}, "CLOCK_WRONG"),
+        ("b", {"b": HealthSeverity.CLOCK_WRONG, "a": HealthSeverity.FULL, "c": HealthSeverity.DAMAGED}, ""),
+        ("b", dict.fromkeys("abc", HealthSeverity.FULL), ""),
+        ("", {"b": HealthSeverity.FULL}, ""),
+        (
+            "",
+            {"b": HealthSeverity.FULL, "c": HealthSeverity.DAMAGED},
+            "replica c of group 0 is not made its leader: DAMAGED",
+        ),
     ],
 )
-def test_a_leader_refuses_a_worse_one_whoever_asks(named: str, grades: dict[str, Grade], why: str) -> None:
-    troubles = {name: Trouble(grade, grade.name) for name, grade in grades.items()}
-    peers = tuple(ReplicaStatus(one, Role.FOLLOWER, 9, 0.0, trouble=troubles.get(one, Trouble())) for one in "abcd")
-    said = why_not_leader(LogStatus("a", Role.LEADER, "a", 1, 1, 9, 9, 9, 9, 0, peers, ("a", "b", "c")), named, 0)
+def test_a_leader_refuses_a_worse_one_whoever_asks(named: str, grades: dict[str, HealthSeverity], why: str) -> None:
+    troubles = {name: ReplicaHealth(grade, grade.name) for name, grade in grades.items()}
+    peers = tuple(
+        ReplicaStatus(one, Role.FOLLOWER, 9, 0.0, trouble=troubles.get(one, ReplicaHealth())) for one in "abcd"
+    )
+    said = explain_leadership_refusal(
+        LogStatus("a", Role.LEADER, "a", 1, 1, 9, 9, 9, 9, 0, peers, ("a", "b", "c")), named, 0
+    )
     assert said.endswith(why)
     assert bool(said) == bool(why)
 

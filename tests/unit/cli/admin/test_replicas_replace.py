@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from cli.cluster.up_state import only_supervisor
+from cli.cluster.up_state import hold_supervisor_lock
 from cli.main import posting_engine as command
 from engine.config import load_config, replica_config, split_address
 from engine.exit_codes import EngineStopped, ExitCode
@@ -82,6 +82,6 @@ def test_the_cluster_is_found_as_by_other_commands(
     monkeypatch.chdir(tmp_path)
     for folder in ("data", ".") if has_example else ("data",):
         assert CliRunner().invoke(command, ["init", "--folder", folder]).exit_code == 0
-    with only_supervisor(Path("data/logs"), "nowhere") if runs else nullcontext():
+    with hold_supervisor_lock(Path("data/logs"), "nowhere") if runs else nullcontext():
         assert CliRunner().invoke(command, [*advised("ProcessDown"), *options]).exit_code == 0
     assert list(Path().glob("**/group-0/b")) == [Path(meant, "group-0/b")]

@@ -12,21 +12,21 @@ from typing import Any, TypeVar
 import pytest
 from click.testing import CliRunner, Result
 
-from apps.common.credentials import own_credentials
+from apps.common.credentials import load_operator_credentials
 from cli.admin.groups import write_group
 from cli.backups import standby as promote_command
-from cli.backups.backup import note_certificates
+from cli.backups.backup import mark_secure_if_tls
 from cli.cluster.up_state import PROMOTING_FILE
 from cli.main import posting_engine
 from engine.config import load_config
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import node_name, security_of
+from engine.rpc.security.certificates import load_security, node_name
 from engine.service import restore, standby
 from engine.storage.archive.manifest import is_secure, read_manifest
-from engine.storage.archive.tail import Logged
+from engine.storage.archive.tail import TailRecord
 from engine.storage.archive.writer import open_archive
 from engine.storage.folder import open_existing
-from engine.storage.journal.pages import Place as PagePlace
+from engine.storage.journal.pages import JournalCopyCursor as PagePlace
 from engine.storage.journal.pages import open_page
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
@@ -111,7 +111,7 @@ def test_a_cluster_that_lives_is_not_replaced_unasked(
         grows = False
     before_s = slept[0]
     promoted(tmp_path / "standby")
-    assert slept[0] - before_s < promote_command.LIVES_S + 1
+    assert slept[0] - before_s < promote_command.ARCHIVE_IDLE_S + 1
     assert ends_ago_s < 60 or not slept[0]
 
 
@@ -144,7 +144,7 @@ def test_a_backup_that_waits_for_a_silent_group_is_not_taken_for_the_end_of_all(
         monkeypatch.setattr("engine.storage.archive.manifest.read_manifest", manifest)
         monkeypatch.setattr("engine.storage.archive.tail.read_tail", lambda *_: None if is_led else ())
         with pytest.raises(EngineStopped, match="is alive") if waits_s is None else nullcontext():
-            promote_command._require_lost(tmp_path / "archive")
+            promote_command._require_primary_lost(tmp_path / "archive")
     assert waits_s is None or slept[0] == pytest.approx(waits_s, abs=1)
 
 
@@ -183,7 +183,7 @@ def test_a_promotion_is_ended_by_no_second_one_and_once_interrupted_all_say_how_
 
     with monkeypatch.context() as patch:
         patch.setattr("os.kill", lambda *_: pytest.fail("no standby runs"))
-        patch.setattr(restore, "_become", meanwhile)
+        patch.setattr(restore, "_finalize_cluster", meanwhile)
         assert "interrupted: run this again" in refused(folder, ExitCode.INCOMPLETE)
         patch.setattr("cli.cluster.up.signal.signal", lambda *_: None)
         patch.setattr("cli.cluster.up.Supervisor", None)
@@ -207,7 +207,7 @@ def test_what_was_told_of_is_promoted_though_a_backup_goes_on_meanwhile(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The group is led again: its journal has now what the archive had beside it."""
-    tail = [Logged(number, 1, record) for number, record in enumerate(RECORDS[FIRST:], FIRST + 1)]
+    tail = [TailRecord(number, 1, record) for number, record in enumerate(RECORDS[FIRST:], FIRST + 1)]
     with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
         writer.commit({0: tail})
 
@@ -222,7 +222,7 @@ def test_what_was_told_of_is_promoted_though_a_backup_goes_on_meanwhile(
 
 def test_what_a_group_logged_without_a_majority_is_promoted(machine: StateMachine, tmp_path: Path) -> None:
     go_on(machine, tmp_path / "archive", SECOND)
-    tail = [Logged(number, 1, record) for number, record in enumerate(RECORDS[SECOND:], SECOND + 1)]
+    tail = [TailRecord(number, 1, record) for number, record in enumerate(RECORDS[SECOND:], SECOND + 1)]
     with open_archive(tmp_path / "archive", CLUSTER, PART_BYTES) as writer:
         writer.commit({0: tail})
     assert promoted(tmp_path / "standby") == len(RECORDS)
@@ -231,7 +231,7 @@ def test_what_a_group_logged_without_a_majority_is_promoted(machine: StateMachin
 def test_a_standby_that_cannot_be_promoted_is_not_stopped(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("cli.backups.standby._stop", lambda *_: pytest.fail("it answers no reads any more"))
+    monkeypatch.setattr("cli.backups.standby._stop_standby", lambda *_: pytest.fail("it answers no reads any more"))
     passing_over = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
     assert "leave --without-archive out" in str(passing_over.exception)
     (tmp_path / "archive").rename(tmp_path / "lost")
@@ -250,7 +250,7 @@ def test_a_standby_whose_archive_is_lost_too_is_promoted_by_its_furthest_replica
     machine.save()
     with open_existing(tmp_path / "standby" / "group-0" / "b") as folder:
         further, _ = open_state_machine(folder, 0, ROOMY)
-        further.take(further_blocks(machine, further))
+        further.replay_blocks(further_blocks(machine, further))
         further.close()
     done = asked("promote", "--folder", tmp_path / "standby", "--without-archive")
     assert done.exit_code == 0, done.output + str(done.exception)
@@ -284,16 +284,16 @@ def replica_of(machine: StateMachine) -> Any:
         except EngineStopped as stopped:
             raise AssertionError("it would end the replica") from stopped
 
-    applier = SimpleNamespace(run=run, on_save=[], jumped_to=lambda _: None)
+    applier = SimpleNamespace(run=run, on_save=[], skip_to=lambda _: None)
     place = SimpleNamespace(group=0, config=SimpleNamespace(groups=[SimpleNamespace(group=0)]))
-    return SimpleNamespace(machine=machine, applier=applier, place=place, refuse=lambda _: None, shortage="")
+    return SimpleNamespace(machine=machine, applier=applier, identity=place, stop_admitting=lambda _: None, shortage="")
 
 
 async def test_a_standby_waits_for_an_archive_that_is_damaged_or_away(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its replica would end by a block that does not follow, which the archive's next copy may mend."""
-    monkeypatch.setattr(standby, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(standby, "ARCHIVE_POLL_INTERVAL_S", 0.01)
     go_on(machine, tmp_path / "archive", SECOND)
     path = tmp_path / "archive" / "group-0" / read_manifest(tmp_path / "archive").groups[0].parts[-1].name
     whole, is_away = path.read_bytes(), [False]
@@ -308,18 +308,18 @@ async def test_a_standby_waits_for_an_archive_that_is_damaged_or_away(
     monkeypatch.setattr(standby, "newest_archive", newest_archive)
     with opened(tmp_path / "follower", ROOMY) as follower:
         log = standby.ArchiveLog("a")
-        following = standby.Standby(replica_of(follower), log, tmp_path / "archive")
+        following = standby.ArchiveFollower(replica_of(follower), log, tmp_path / "archive")
         following.start()
         async with asyncio.timeout(60):
-            while "does not follow" not in log.stays:
+            while "does not follow" not in log.stall_reason:
                 await asyncio.sleep(0.01)
             assert follower.applied_index == SECOND - 1
             is_away[0] = True
-            while "Stale file handle" not in log.stays:
+            while "Stale file handle" not in log.stall_reason:
                 await asyncio.sleep(0.01)
             path.write_bytes(whole)
             is_away[0] = False
-            while log.stays or follower.applied_index < SECOND:
+            while log.stall_reason or follower.applied_index < SECOND:
                 await asyncio.sleep(0.01)
         await following.stop()
 
@@ -327,16 +327,16 @@ async def test_a_standby_waits_for_an_archive_that_is_damaged_or_away(
 async def test_a_standby_whose_disk_is_nearly_full_stays_where_it_is(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(standby, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(standby, "ARCHIVE_POLL_INTERVAL_S", 0.01)
     with opened(tmp_path / "follower", ROOMY) as follower:
         replica, log = replica_of(follower), standby.ArchiveLog("a")
         replica.shortage = "the disk is nearly full"
-        following = standby.Standby(replica, log, tmp_path / "archive")
+        following = standby.ArchiveFollower(replica, log, tmp_path / "archive")
         following.start()
         async with asyncio.timeout(60):
-            while log.stays != replica.shortage:
+            while log.stall_reason != replica.shortage:
                 await asyncio.sleep(0.01)
-            assert (follower.applied_index, log.true_at_ns) == (0, 0)
+            assert (follower.applied_index, log.complete_until_ns) == (0, 0)
             replica.shortage = ""
             while follower.applied_index < FIRST:
                 await asyncio.sleep(0.01)
@@ -346,12 +346,12 @@ async def test_a_standby_whose_disk_is_nearly_full_stays_where_it_is(
 async def test_a_standby_goes_on_with_the_next_of_several_archives(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(standby, "LOOK_EVERY_S", 0.01)
+    monkeypatch.setattr(standby, "ARCHIVE_POLL_INTERVAL_S", 0.01)
     kept = tmp_path / "kept"
     back_up(kept / "2026-01-01T000000Z", {0: machine})
     with opened(tmp_path / "follower", ROOMY) as follower:
         log = standby.ArchiveLog("a")
-        following = standby.Standby(replica_of(follower), log, kept)
+        following = standby.ArchiveFollower(replica_of(follower), log, kept)
         following.start()
         async with asyncio.timeout(60):
             while follower.applied_index < FIRST:
@@ -376,13 +376,13 @@ def test_what_is_made_of_a_secure_cluster_stays_closed_until_it_has_certificates
     assert "nobody gets in before it has certificates of its own" in done.output
     config = load_config(folder / "cluster.yml")
     with pytest.raises(EngineStopped, match="`posting-engine certs` makes it"):
-        own_credentials(config)  # without which `up` starts nothing
+        load_operator_credentials(config)  # without which `up` starts nothing
     with pytest.raises(EngineStopped, match="`posting-engine certs` makes them"):
-        security_of(config, node_name(0, "a"))
+        load_security(config, node_name(0, "a"))
     told = next(line for line in done.output.splitlines() if "posting-engine certs" in line)
     assert asked(*told.replace("NAME", "shop").split()[1:]).exit_code == 0
-    assert own_credentials(config) is not None
-    assert security_of(config, node_name(0, "a")) is not None
+    assert load_operator_credentials(config) is not None
+    assert load_security(config, node_name(0, "a")) is not None
 
 
 @pytest.mark.parametrize("command", ["restore", "standby", "promote"])
@@ -392,7 +392,7 @@ def test_whoever_wants_plain_text_is_told_what_that_means(machine: StateMachine,
     words = [command, "--folder", folder] if command == "promote" else [command, archive, "--to", folder]
     done = asked(*words, "--plain")
     assert "anyone who reaches its ports can read and post everything, whatever `roles list` says" in done.output
-    assert own_credentials(load_config(folder / "cluster.yml")) is None
+    assert load_operator_credentials(load_config(folder / "cluster.yml")) is None
 
 
 def test_a_standby_that_is_half_switched_is_not_called_closed(machine: StateMachine, tmp_path: Path) -> None:
@@ -404,7 +404,7 @@ def test_a_standby_that_is_half_switched_is_not_called_closed(machine: StateMach
 
 @pytest.mark.parametrize("has_certificates", [False, True])
 def test_who_follows_a_cluster_notes_that_it_got_certificates(tmp_path: Path, has_certificates: bool) -> None:
-    note_certificates(tmp_path, lambda: DescribeClusterResponse(has_certificates=has_certificates))
+    mark_secure_if_tls(tmp_path, lambda: DescribeClusterResponse(has_certificates=has_certificates))
     assert is_secure(tmp_path) == has_certificates
 
 
@@ -416,5 +416,5 @@ def test_certificates_of_the_cluster_that_a_standby_followed_are_made_anew(
     assert asked("standby", tmp_path / "archive", "--to", folder).exit_code == 0
     for _ in range(2):
         assert "files in" in asked("certs", "--folder", folder, "--client", "shop").output
-        assert security_of(load_config(folder / "cluster.yml"), node_name(0, "a")) is not None
+        assert load_security(load_config(folder / "cluster.yml"), node_name(0, "a")) is not None
         asked("promote", "--folder", folder)

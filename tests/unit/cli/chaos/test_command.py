@@ -6,28 +6,38 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
-from chaos.history import POST, REMARK, STATEMENT, UNMENDED, Account, Leg, Line, Told, Writer
+from chaos.history import (
+    POST,
+    REMARK,
+    STATEMENT,
+    UNREPAIRED,
+    HistoryWriter,
+    LegResult,
+    RecordedLeg,
+    RecordedStatementLine,
+    RunAccount,
+)
 from chaos.judge import Promise
 from cli.main import posting_engine
 from engine.exit_codes import EngineStopped, ExitCode
 
-LEG = Leg("01" * 16, "POST", "a", "b", 5)
+LEG = RecordedLeg("01" * 16, "POST", "a", "b", 5)
 BOOKED = 17
 
 
 def history(path: Path, *, amount: int = 5, is_answered: bool = True) -> Path:
     """Write a run of one payment, whose credit's statement has this amount."""
-    with Writer(path) as writer:
-        accounts = {name: Account(name * 32) for name in "ab"}
-        writer.begin("r", accounts, began_at="2026-01-31T12:00:00+00:00", ledger=7)
-        number = writer.ask(10, POST, "payments", legs=[LEG])
+    with HistoryWriter(path) as writer:
+        accounts = {name: RunAccount(name * 32) for name in "ab"}
+        writer.write_header("r", accounts, began_at="2026-01-31T12:00:00+00:00", ledger=7)
+        number = writer.write_request(10, POST, "payments", legs=[LEG])
         if is_answered:
-            writer.answer(number, 20, [Told("POSTED", BOOKED, 0, 4, False)])
-        writer.note(25, "<b>killed</b>")
+            writer.write_response(number, 20, [LegResult("POSTED", BOOKED, 0, 4, False)])
+        writer.write_note(25, "<b>killed</b>")
         for name, side, moved, sign in (("a", "DEBIT", 5, -1), ("b", "CREDIT", amount, 1)):
-            number = writer.ask(30, STATEMENT, "last look", names=[name])
-            writer.page(number, [Line(LEG.id, side, moved, sign * moved, BOOKED, 0, 4)])
-            writer.answer(number, 40, 1)
+            number = writer.write_request(30, STATEMENT, "last look", names=[name])
+            writer.write_page(number, [RecordedStatementLine(LEG.id, side, moved, sign * moved, BOOKED, 0, 4)])
+            writer.write_response(number, 40, 1)
     return path
 
 
@@ -68,15 +78,15 @@ def test_the_report_lies_beside_the_history_and_notes_stay_text(tmp_path: Path) 
 
 def test_faults_are_counted_by_kind_and_what_was_not_mended_is_told(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
-    with Writer.going_on(path)[0] as writer:
+    with HistoryWriter.reopen(path)[0] as writer:
         for at_ns, text, kind in (
             (50, "kill node 0/a", "kill"),
             (51, "freeze router 0", "freeze"),
             (52, "kill node 0/b", "kill"),
             (53, "set the clock of node 0/c: +5 s", REMARK),
-            (54, "kill node 0/b: nobody leads group 0", UNMENDED),
+            (54, "kill node 0/b: nobody leads group 0", UNREPAIRED),
         ):
-            writer.note(at_ns, text, kind)
+            writer.write_note(at_ns, text, kind)
     told = judged(path)
     assert "4 faults noted" in told.output  # one by hand
     assert "  kill: 2, 0 hit" in told.output
@@ -119,15 +129,21 @@ def test_a_history_without_a_folder_is_refused_before_anything_is_asked(tmp_path
 
 def test_waits_are_told_from_the_first_call_on_and_a_fault_noted_by_hand_hits_what_comes_next(tmp_path: Path) -> None:
     path, second_ns = tmp_path / "run.jsonl", 10**9
-    with Writer(path) as writer:
-        writer.begin("r", {name: Account(name * 32) for name in "ab"}, began_at="", ledger=7)
-        writer.answer(writer.ask(second_ns, POST, "payments", legs=[LEG]), second_ns, [Told("POSTED", 1, 0, 1, False)])
-        writer.note(second_ns, "killed everything")
+    with HistoryWriter(path) as writer:
+        writer.write_header("r", {name: RunAccount(name * 32) for name in "ab"}, began_at="", ledger=7)
+        writer.write_response(
+            writer.write_request(second_ns, POST, "payments", legs=[LEG]),
+            second_ns,
+            [LegResult("POSTED", 1, 0, 1, False)],
+        )
+        writer.write_note(second_ns, "killed everything")
         other = LEG._replace(id="02" * 16)
-        writer.fail(writer.ask(2 * second_ns - 1, POST, "payments", legs=[other]), 5 * second_ns, "late", unknown=True)
-        writer.over(5 * second_ns)
-        again = writer.ask(6 * second_ns, POST, "last look", legs=[other])
-        writer.answer(again, 12 * second_ns, [Told("POSTED", 2, 0, 2, False)])
+        writer.write_failure(
+            writer.write_request(2 * second_ns - 1, POST, "payments", legs=[other]), 5 * second_ns, "late", unknown=True
+        )
+        writer.write_load_end(5 * second_ns)
+        again = writer.write_request(6 * second_ns, POST, "last look", legs=[other])
+        writer.write_response(again, 12 * second_ns, [LegResult("POSTED", 2, 0, 2, False)])
     told = json.loads(judged(path, "--json").stdout)
     assert (told["worst_s"], told["longest_gap_s"]) == (10.0, 3.0)
     assert (told["faults"][0]["under_way"], told["faults"][0]["longest_wait_s"]) == (1, 10.0)
@@ -141,9 +157,9 @@ def test_only_a_cluster_that_runs_here_can_be_killed(tmp_path: Path) -> None:
 
 def test_what_was_never_answered_is_told_in_words(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
-    with Writer.going_on(path)[0] as writer:
-        writer.ask(50, POST, "payments", legs=[LEG._replace(id="02" * 16)])
-        writer.note(51, "kill node 0/a", "kill")
+    with HistoryWriter.reopen(path)[0] as writer:
+        writer.write_request(50, POST, "payments", legs=[LEG._replace(id="02" * 16)])
+        writer.write_note(51, "kill node 0/a", "kill")
     told = judged(path).output
     assert "unanswered while the run lasted (worst)" in told
     assert "inf" not in told
@@ -162,7 +178,7 @@ def test_ctrl_c_before_the_load_is_no_bug(tmp_path: Path, monkeypatch: pytest.Mo
     def stopped(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr("apps.common.target.Target.connect", stopped)
+    monkeypatch.setattr("apps.common.target.ClusterTarget.connect", stopped)
     done = CliRunner().invoke(posting_engine, ["chaos", "--history", str(tmp_path / "run.jsonl")])
     assert isinstance(done.exception, EngineStopped)
     assert (done.exception.code, str(done.exception)) == (ExitCode.INCOMPLETE, "stopped: no load had begun")
@@ -170,12 +186,16 @@ def test_ctrl_c_before_the_load_is_no_bug(tmp_path: Path, monkeypatch: pytest.Mo
 
 def test_the_median_of_two_waits_is_their_mean(tmp_path: Path) -> None:
     path, second_ns = tmp_path / "run.jsonl", 10**9
-    with Writer(path) as writer:
-        writer.begin("r", {name: Account(name * 32) for name in "ab"}, began_at="", ledger=7)
+    with HistoryWriter(path) as writer:
+        writer.write_header("r", {name: RunAccount(name * 32) for name in "ab"}, began_at="", ledger=7)
         for position, (sent_s, wait_s) in enumerate([(10, 1), (20, 3)], 1):
-            number = writer.ask(sent_s * second_ns, POST, "payments", legs=[LEG._replace(id=f"0{position}" * 16)])
-            writer.note(sent_s * second_ns, "kill node 0/a", "kill")
-            writer.answer(number, (sent_s + wait_s) * second_ns, [Told("POSTED", position, 0, position, False)])
+            number = writer.write_request(
+                sent_s * second_ns, POST, "payments", legs=[LEG._replace(id=f"0{position}" * 16)]
+            )
+            writer.write_note(sent_s * second_ns, "kill node 0/a", "kill")
+            writer.write_response(
+                number, (sent_s + wait_s) * second_ns, [LegResult("POSTED", position, 0, position, False)]
+            )
     report = judged(path).output
     assert "answered after 2000.0 ms (median)" in report
     assert "longest wait after a fault: 2.000 s (median), 3.000 s (worst)" in report
@@ -210,10 +230,12 @@ def test_no_promise_is_listed_as_kept_if_the_history_is_damaged(tmp_path: Path) 
 
 def test_faults_and_refusals_are_explained_in_the_text_and_on_the_page(tmp_path: Path) -> None:
     path = history(tmp_path / "run.jsonl")
-    with Writer.going_on(path)[0] as writer:
-        chain = writer.ask(50, POST, "chains", legs=[LEG._replace(id=digit * 32) for digit in "23"])
-        writer.answer(chain, 60, [Told(name, 18, 0, None, False) for name in ("CHAIN_FAILED", "INSUFFICIENT_FUNDS")])
-        writer.note(70, "mute node 0/a", "mute")
+    with HistoryWriter.reopen(path)[0] as writer:
+        chain = writer.write_request(50, POST, "chains", legs=[LEG._replace(id=digit * 32) for digit in "23"])
+        writer.write_response(
+            chain, 60, [LegResult(name, 18, 0, None, False) for name in ("CHAIN_FAILED", "INSUFFICIENT_FUNDS")]
+        )
+        writer.write_note(70, "mute node 0/a", "mute")
     for report in (judged(path).output, (tmp_path / "run.html").read_text()):
         assert "INSUFFICIENT_FUNDS: 1. The wallet had too little available." in report
         assert "outgoing traffic was dropped" in report

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster.children import Child, Process
-from cli.cluster.supervisor import until_settled
+from cli.cluster.children import ProcessHandle, SupervisedProcess
+from cli.cluster.supervisor import wait_until_settled
 from engine.exit_codes import ExitCode
 
 WAITS_FOR_SIGTERM = (
@@ -22,11 +22,11 @@ STARTS_GRPC = "import grpc; grpc.insecure_channel('127.0.0.1:1'); " + WAITS
 WAITS_S_MAX = 60
 
 
-def child(script: str, folder: Path) -> Child:
-    return Child("node", [sys.executable, "-c", script], group=0, address="", log=folder / "node.log")
+def child(script: str, folder: Path) -> SupervisedProcess:
+    return SupervisedProcess("node", [sys.executable, "-c", script], group=0, address="", log=folder / "node.log")
 
 
-async def until_up(one: Child, starts: int) -> None:
+async def until_up(one: SupervisedProcess, starts: int) -> None:
     """Wait until the child is ready and the supervisor knows its pid. Either can come first."""
     async with asyncio.timeout(WAITS_S_MAX):
         while one.pid is None or one.log.read_text().count("up") < starts:
@@ -53,15 +53,17 @@ async def test_a_process_whose_data_is_damaged_stays_down(tmp_path: Path) -> Non
     one.start(lambda *_: fell.set())
     await asyncio.wait_for(fell.wait(), WAITS_S_MAX)
     assert one.gave_up == ExitCode.DATA_DAMAGED
-    assert one.last_words() == "the log is damaged"
+    assert one.read_last_log_line() == "the log is damaged"
     assert await one.stop(WAITS_S_MAX), "it did not run any more"
 
 
 async def test_a_cluster_does_not_wait_for_a_process_that_stays_down(tmp_path: Path) -> None:
     script = f"raise SystemExit({ExitCode.DATA_MISSING:d})"
-    one = Child("node", [sys.executable, "-c", script], group=0, address="127.0.0.1:1", log=tmp_path / "node.log")
+    one = SupervisedProcess(
+        "node", [sys.executable, "-c", script], group=0, address="127.0.0.1:1", log=tmp_path / "node.log"
+    )
     one.start(lambda *_: None)
-    await asyncio.wait_for(until_settled(one), WAITS_S_MAX)
+    await asyncio.wait_for(wait_until_settled(one), WAITS_S_MAX)
     assert one.gave_up == ExitCode.DATA_MISSING
 
 
@@ -97,12 +99,12 @@ async def test_a_process_that_waits_to_start_again_can_be_stopped(tmp_path: Path
 async def test_a_process_that_is_still_being_started_can_be_stopped(tmp_path: Path) -> None:
     launched = asyncio.Event()
 
-    async def never(*_: object) -> Process:
+    async def never(*_: object) -> ProcessHandle:
         launched.set()
         await asyncio.Event().wait()
         raise AssertionError
 
-    one = Child("router", [], group=None, address="", log=tmp_path / "router.log", launch=never)
+    one = SupervisedProcess("router", [], group=None, address="", log=tmp_path / "router.log", launch=never)
     one.start(lambda *_: None)
     async with asyncio.timeout(WAITS_S_MAX):
         await launched.wait()

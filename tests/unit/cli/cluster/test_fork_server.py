@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from cli.cluster.children import Child
-from cli.cluster.fork_server.client import Forked, ForkServer, fork
+from cli.cluster.children import SupervisedProcess
+from cli.cluster.fork_server.client import ForkedProcess, ForkServer, fork
 from engine.exit_codes import EngineStopped, ExitCode
 
 WAITS_S_MAX = 60
@@ -69,10 +69,10 @@ async def test_forks_end_with_the_fork_server_and_another_one_makes_them_anew(
 ) -> None:
     statuses: list[int] = []
 
-    async def launch(command: list[str], log: Path) -> Forked:
+    async def launch(command: list[str], log: Path) -> ForkedProcess:
         return await fork(server, command, log)
 
-    child = Child("router", serving, group=None, address="", log=tmp_path / "router.log", launch=launch)
+    child = SupervisedProcess("router", serving, group=None, address="", log=tmp_path / "router.log", launch=launch)
     child.start(lambda _, status: statuses.append(status))
     async with asyncio.timeout(WAITS_S_MAX):
         first = await another_pid(child, None)
@@ -149,7 +149,7 @@ async def test_a_fork_server_that_ends_before_it_is_asked_is_named(
     def ended(_: object) -> None:
         raise BrokenPipeError
 
-    monkeypatch.setattr(broken, "ask", ended)
+    monkeypatch.setattr(broken, "request_fork", ended)
     with pytest.raises(ConnectionError, match="see fork-server"):
         await fork(broken, VERSION, tmp_path / "output.log")
 
@@ -168,7 +168,7 @@ def serving(tmp_path: Path) -> list[str]:
     return ["router", "--config", str(tmp_path / "cluster.yml")]
 
 
-async def another_pid(child: Child, than: int | None) -> int:
+async def another_pid(child: SupervisedProcess, than: int | None) -> int:
     while child.pid in (None, than):
         await asyncio.sleep(0.02)
     assert child.pid is not None

@@ -18,11 +18,11 @@ from engine.exit_codes import EngineStopped
 @pytest.fixture
 def nothing_compiled(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Path]:
     monkeypatch.setenv("NUMBA_CACHE_DIR", str(tmp_path / "cache"))
-    machine_code.place.cache_clear()
-    monkeypatch.setattr(kernels, "_SHARES", (("engine.core.bounds",), ("engine.core.outcomes",)))
+    machine_code.find_cache_root.cache_clear()
+    monkeypatch.setattr(kernels, "_MODULES_BY_WORKER", (("engine.core.bounds",), ("engine.core.outcomes",)))
     monkeypatch.setattr(kernels.pkgutil, "walk_packages", lambda *_: [])
     yield tmp_path / "cache"
-    machine_code.place.cache_clear()  # later tests start processes, and tell them the place
+    machine_code.find_cache_root.cache_clear()  # later tests start processes, and tell them the place
 
 
 def test_it_says_why_and_how_far_it_is_and_does_it_once(nothing_compiled: Path) -> None:
@@ -62,7 +62,7 @@ def test_who_compiles_can_be_stopped_and_leaves_no_process(tmp_path: Path) -> No
 @pytest.mark.parametrize(("told", "share"), [("150000 100000", 1), ("50000 100000", 1), ("max 100000", None)])
 def test_a_containers_share_of_processors_bounds_the_work(tmp_path: Path, told: str, share: int | None) -> None:
     (tmp_path / "cpu.max").write_text(f"{told}\n")
-    assert kernels.processors(tmp_path / "cpu.max") == (share or len(os.sched_getaffinity(0)))
+    assert kernels.count_usable_cpus(tmp_path / "cpu.max") == (share or len(os.sched_getaffinity(0)))
 
 
 @pytest.mark.long

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import pytest
 
-from cli.cluster.up_state import serving_processes
+from cli.cluster.up_state import find_server_processes
 
 TITLES = {
     "node 1/b": "posting-engine node --config /data/cluster.yml --group 1 --replica b",
@@ -50,8 +50,10 @@ def started() -> Iterator[Started]:
 
 
 def test_those_below_one_process_are_found(started: Started) -> None:
-    assert serving_processes(started.above) == {name: pid for name, pid in started.pids.items() if "not" not in name}
+    assert find_server_processes(started.above) == {
+        name: pid for name, pid in started.pids.items() if "not" not in name
+    }
 
 
 def test_those_of_another_cluster_are_not(started: Started) -> None:
-    assert serving_processes(started.pids["router 0"]) == {}
+    assert find_server_processes(started.pids["router 0"]) == {}

@@ -10,11 +10,17 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
-from apps.common.target import Target
+from apps.common.target import ClusterTarget
 from cli.cluster import upgrade
-from cli.cluster.up import PROCESSES_FILE, _require_named
-from cli.cluster.up_state import Reloaded, note_reloaded, only_supervisor
-from cli.cluster.upgrade import heir_of, look_over, not_restarted, require_router_version, require_version
+from cli.cluster.up import PROCESSES_FILE, _require_no_omitted_members
+from cli.cluster.up_state import ReloadState, hold_supervisor_lock, write_reload_state
+from cli.cluster.upgrade import (
+    check_upgrade,
+    choose_next_leader,
+    find_unrestarted_replicas,
+    require_router_version,
+    require_version,
+)
 from cli.main import posting_engine
 from engine.config import GroupConfig, ReplicaConfig
 from engine.exit_codes import EngineStopped, ExitCode
@@ -58,7 +64,7 @@ SILENT: dict[str, Any] = {"version": ""}
     ],
 )
 def test_what_would_be_refused_is_said_with_its_reason(described: DescribeClusterResponse, sentence: str) -> None:
-    refused, notes = look_over(described, "1.3")
+    refused, notes = check_upgrade(described, "1.3")
     assert len(refused) == bool(sentence), refused
     assert sentence in "".join(refused)
     assert ["callers wait" in one for one in notes] == [True] * (len(described.groups[0].replicas) < 3)
@@ -66,7 +72,7 @@ def test_what_would_be_refused_is_said_with_its_reason(described: DescribeCluste
 
 @pytest.mark.parametrize(("runs", "said"), [("1.2", "runs version 1.2, but this"), ("", "runs an older version")])
 def test_a_router_with_other_code_is_named(tmp_path: Path, runs: str, said: str) -> None:
-    target = Target(None, tmp_path, 0.3, None, None, None, None)
+    target = ClusterTarget(None, tmp_path, 0.3, None, None, None, None)
     with serving({"DescribeCluster": DescribeClusterResponse(router_version=runs)}) as address:
         require_router_version(address, target._replace(deadline=60), runs)
         with pytest.raises(EngineStopped, match=said):
@@ -85,18 +91,18 @@ def test_a_file_that_lacks_a_voter_is_not_gone_by(tmp_path: Path, voters: str, i
     write_cluster(config, tmp_path)
     described = group({"voters": voters, "version": "0"}, *[{"version": "0"}] * 3, SILENT)
     described.cluster_id = config.cluster_id
-    with serving({"DescribeCluster": described}) as address, only_supervisor(tmp_path / "logs", address):
-        note_reloaded(tmp_path / "logs", Reloaded(os.getpid(), begun_ns=0, loads_anew=True))
+    with serving({"DescribeCluster": described}) as address, hold_supervisor_lock(tmp_path / "logs", address):
+        write_reload_state(tmp_path / "logs", ReloadState(os.getpid(), begun_ns=0, loads_anew=True))
         (tmp_path / "logs" / PROCESSES_FILE).write_text(json.dumps({"router": address}))
         words = ["upgrade", "--check", "--server", address, "--folder", str(tmp_path)]
         checked = CliRunner().invoke(posting_engine, words, standalone_mode=False).exception
         if advice:
             assert f"`posting-engine replicas {advice} --group 0`" in str(checked)
             with pytest.raises(EngineStopped, match=f"`posting-engine replicas {advice} --group 0`"):
-                _require_named(config, tmp_path / "logs")
+                _require_no_omitted_members(config, tmp_path / "logs")
         else:
             assert checked is None
-            _require_named(config, tmp_path / "logs")
+            _require_no_omitted_members(config, tmp_path / "logs")
 
 
 def test_an_upgrade_says_what_it_waits_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -106,9 +112,9 @@ def test_an_upgrade_says_what_it_waits_for(tmp_path: Path, monkeypatch: pytest.M
         raise EngineStopped(ExitCode.REFUSED, said.get(timeout=20))
 
     monkeypatch.setattr(upgrade.click, "echo", lambda words, err: said.put(words))
-    monkeypatch.setattr(upgrade, "_group", lambda *_: GroupDescription())
-    monkeypatch.setattr(upgrade, "_until_restarted", never_restarted)
-    target = Target(None, tmp_path, 0.0, None, None, None, None)
+    monkeypatch.setattr(upgrade, "_describe_group", lambda *_: GroupDescription())
+    monkeypatch.setattr(upgrade, "_wait_until_restarted", never_restarted)
+    target = ClusterTarget(None, tmp_path, 0.0, None, None, None, None)
     with pytest.raises(EngineStopped, match="for replica a of group 0 to start again"):
         upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["true"], "1.3")
 
@@ -117,28 +123,28 @@ def test_an_upgrade_restarts_nobody_whom_the_leader_needs(tmp_path: Path, monkey
     async def holds(*_: object) -> bool:
         return True
 
-    monkeypatch.setattr("cli.cluster.preflight.holds", holds)
-    monkeypatch.setattr(upgrade, "_group", lambda *_: group({}).groups[0])
-    monkeypatch.setattr(upgrade, "SPARED_S_MAX", 0.0)
+    monkeypatch.setattr("cli.cluster.preflight.check_health", holds)
+    monkeypatch.setattr(upgrade, "_describe_group", lambda *_: group({}).groups[0])
+    monkeypatch.setattr(upgrade, "SPARE_LEADER_TIMEOUT_S", 0.0)
     write_cluster(cluster(tmp_path), tmp_path)
     with serving({"DescribeCluster": group(*[{"version": "0"}] * 3)}) as address:
         checked = CliRunner().invoke(
             posting_engine, ["upgrade", "--check", "--server", address, "--folder", str(tmp_path)]
         )
     assert "nothing is restarted: group 0 would stop without replica a" in str(checked.exception)
-    target = Target(None, tmp_path, 0.0, None, None, None, None)
+    target = ClusterTarget(None, tmp_path, 0.0, None, None, None, None)
     with pytest.raises(EngineStopped, match="would stop without replica a"):
         upgrade._restart_all(cast(Any, None), target, cluster(tmp_path), ["false"], "1.3")
 
 
 def test_an_upgrade_asks_for_no_leader_that_would_be_refused() -> None:
     (told,) = group({"voters": "abc"}, {}, {"clock_warning": "set it"}, {}).groups
-    assert (heir_of(told, ["b", "c", "d"]), heir_of(told, ["c", "d"])) == ("b", "")
+    assert (choose_next_leader(told, ["b", "c", "d"]), choose_next_leader(told, ["c", "d"])) == ("b", "")
 
 
 def test_who_runs_for_longer_than_the_upgrade_took_was_not_restarted() -> None:
     described = group({"uptime_ms": 4_000}, {"uptime_ms": 6_000}, SILENT)
-    assert not_restarted(described, 5.0) == ["replica b of group 0"]
+    assert find_unrestarted_replicas(described, 5.0) == ["replica b of group 0"]
 
 
 def test_who_was_restarted_with_other_code_of_the_same_number_is_named(

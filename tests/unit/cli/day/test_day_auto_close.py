@@ -10,7 +10,7 @@ from google.protobuf.message import Message
 from apps.common.cluster_reader import ClusterReader
 from cli.day import day
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, fate_unknown, overloaded, refused
+from engine.rpc.faults import PERMISSION_DENIED, CallFailed, Fault, Reason, outcome_unknown, overloaded, refused
 from postingengine.v1.admin_service_pb2 import (
     BusinessCalendar,
     BusinessDay,
@@ -38,15 +38,15 @@ def closing(fault: Fault, closed: BusinessDay = BEFORE) -> tuple[ClusterReader, 
     return ClusterReader(ask, 1.0), asked
 
 
-@pytest.mark.parametrize("fault", [EARLY, overloaded("others are closing days"), fate_unknown("the leader changed")])
+@pytest.mark.parametrize("fault", [EARLY, overloaded("others are closing days"), outcome_unknown("the leader changed")])
 def test_what_passes_by_itself_is_tried_again(
     fault: Fault, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(day, "TRIES_AGAIN_S", 0.0)
+    monkeypatch.setattr(day, "RETRY_PAUSE_S", 0.0)
     cluster, asked = closing(fault)
-    day.close_next(cluster, "me", as_json=False)
+    day.close_next_day(cluster, "me", as_json=False)
     assert f"{fault.message}; trying again" in capsys.readouterr().err
-    day.close_next(cluster, "me", as_json=False)
+    day.close_next_day(cluster, "me", as_json=False)
     assert "2026-01-02 is closed" in capsys.readouterr().out
     assert asked == ["ReadDays", "CloseDay"] * 2
 
@@ -58,7 +58,7 @@ def test_what_passes_by_itself_is_tried_again(
 def test_what_needs_an_operator_ends_it(fault: Fault, closed: BusinessDay) -> None:
     cluster, _ = closing(fault, closed)
     with pytest.raises(EngineStopped, match=fault.message):
-        day.close_next(cluster, "me", as_json=False)
+        day.close_next_day(cluster, "me", as_json=False)
 
 
 @pytest.mark.parametrize(("options", "changes"), [([], False), (["--zone", "UTC"], True), (["--weekend", ""], True)])

@@ -3,19 +3,19 @@
 import numpy as np
 import pytest
 
-from cli.day.report import figures, report_of
+from cli.day.report import build_report, format_summary_lines
 from engine.core.log_record import (
     DUPLICATES,
+    DUPLICATES_NOT_COUNTED,
     HEADER_BYTES,
     NO_DUPLICATES,
-    NOT_COUNTED,
     RecordKind,
     decode_log_record,
     encode_log_record,
 )
-from engine.core.records import KIND_SHIFT, LAST, Kind
+from engine.core.records import KIND_SHIFT, LAST_WORD, Kind
 from engine.storage.journal.block import GENESIS_HASH, Block, BlockHeader
-from engine.storage.sums.day_totals import Duplicates, DuplicatesOfDay
+from engine.storage.sums.day_totals import DayDuplicateCounter, DuplicateCount
 from postingengine.v1.day_report_pb2 import GroupDay
 
 BEGIN, CUT = 1000, 2000
@@ -24,7 +24,7 @@ BEGIN, CUT = 1000, 2000
 def block(time_ns: int, told: bytes, rows: int = 1, term: int = 1, kind: int = Kind.POST) -> Block:
     """What a log record of this time left in the journal."""
     row = np.zeros(16, np.uint64)
-    row[LAST] = kind << int(KIND_SHIFT)
+    row[LAST_WORD] = kind << int(KIND_SHIFT)
     sent = encode_log_record(RecordKind.EVENTS, row.tobytes() * rows, timestamp_ns=time_ns, callers=[], duplicates=told)
     record = decode_log_record(sent)
     header = BlockHeader(HEADER_BYTES, 1, term, time_ns, 0, rows, 0, 0, GENESIS_HASH, GENESIS_HASH)
@@ -39,19 +39,25 @@ def told(since_ns: int, count: int) -> bytes:
 @pytest.mark.parametrize(
     ("blocks", "found"),
     [
-        ([], Duplicates(0, False)),
-        ([block(1500, NO_DUPLICATES)], Duplicates(0, False)),
-        ([block(1500, NOT_COUNTED)], Duplicates(None, False)),
-        ([block(1500, NOT_COUNTED), block(1600, told(1550, 2))], Duplicates(2, True)),
-        ([block(900, NOT_COUNTED), block(1500, told(1400, 2)), block(2500, NOT_COUNTED)], Duplicates(2, False)),
-        ([block(1100, told(999, 4)), block(1200, told(1001, 8)), block(2600, told(2000, 16))], Duplicates(24, False)),
-        ([block(1500, told(1400, 2)), block(1600, NOT_COUNTED, kind=Kind.EXPIRE)], Duplicates(2, False)),
-        ([block(1500, told(1400, 2)), block(1600, told(1550, 3), term=2)], Duplicates(5, True)),
-        ([block(2600, told(2001, 4)), block(1700, told(1600, 1), rows=0)], Duplicates(1, False)),
+        ([], DuplicateCount(0, False)),
+        ([block(1500, NO_DUPLICATES)], DuplicateCount(0, False)),
+        ([block(1500, DUPLICATES_NOT_COUNTED)], DuplicateCount(None, False)),
+        ([block(1500, DUPLICATES_NOT_COUNTED), block(1600, told(1550, 2))], DuplicateCount(2, True)),
+        (
+            [block(900, DUPLICATES_NOT_COUNTED), block(1500, told(1400, 2)), block(2500, DUPLICATES_NOT_COUNTED)],
+            DuplicateCount(2, False),
+        ),
+        (
+            [block(1100, told(999, 4)), block(1200, told(1001, 8)), block(2600, told(2000, 16))],
+            DuplicateCount(24, False),
+        ),
+        ([block(1500, told(1400, 2)), block(1600, DUPLICATES_NOT_COUNTED, kind=Kind.EXPIRE)], DuplicateCount(2, False)),
+        ([block(1500, told(1400, 2)), block(1600, told(1550, 3), term=2)], DuplicateCount(5, True)),
+        ([block(2600, told(2001, 4)), block(1700, told(1600, 1), rows=0)], DuplicateCount(1, False)),
     ],
 )
-def test_a_day_has_what_was_answered_in_it(blocks: list[Block], found: Duplicates) -> None:
-    day = DuplicatesOfDay(BEGIN, CUT)
+def test_a_day_has_what_was_answered_in_it(blocks: list[Block], found: DuplicateCount) -> None:
+    day = DayDuplicateCounter(BEGIN, CUT)
     for one in blocks:
         day.add(one)
     assert day.total() == found
@@ -70,4 +76,4 @@ def test_a_day_has_what_was_answered_in_it(blocks: list[Block], found: Duplicate
     ],
 )
 def test_a_report_says_what_is_not_known(groups: list[GroupDay], words: str) -> None:
-    assert words in "\n".join(figures(report_of("2026-01-01", "2026-01-01", groups, {})))
+    assert words in "\n".join(format_summary_lines(build_report("2026-01-01", "2026-01-01", groups, {})))

@@ -16,7 +16,7 @@ from postingengine.v1.entry_sums_pb2 import SumEntriesRequest, SumEntriesRespons
 class Adding:
     """A cluster of one group, to which another one is added while its entries are added up."""
 
-    address, deadline_s, shown = "", 5.0, None
+    address, deadline_s, identity = "", 5.0, None
 
     def __init__(self, fault: CallFailed | None = None) -> None:
         """fault: of the first page that is asked for behind that."""
@@ -29,7 +29,7 @@ class Adding:
     def __exit__(self, *_: object) -> None:
         """Nothing is open."""
 
-    def ask(self, method: Callable[[Any], Any], request: Any) -> Any:
+    def call(self, method: Callable[[Any], Any], request: Any) -> Any:
         try:
             return method(request)
         except CallFailed as failed:
@@ -52,7 +52,7 @@ class Adding:
 
 def asked(monkeypatch: pytest.MonkeyPatch, cluster: Adding) -> bytes:
     monkeypatch.setattr(interest, "Server", lambda *_: cluster)
-    return b"".join(one.accounts for one in interest._answers(cluster, SumEntriesRequest()))  # type: ignore[arg-type]
+    return b"".join(one.accounts for one in interest._sum_all_groups(cluster, SumEntriesRequest()))  # type: ignore[arg-type]
 
 
 def test_a_group_that_is_added_meanwhile_is_asked_and_no_entry_counts_twice(monkeypatch: pytest.MonkeyPatch) -> None:

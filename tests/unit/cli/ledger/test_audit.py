@@ -5,7 +5,7 @@ import json
 import pytest
 
 from apps.common.trial_balance import require_balanced
-from apps.common.values import amount_text
+from apps.common.values import format_amount
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service.reading.audit import trial_balance_message
 from engine.storage.sums.audit import TrialBalance
@@ -44,7 +44,7 @@ def test_sums_are_shown_whole_at_any_size(total: int) -> None:
     asked = {"Audit": AuditResponse(groups=[group]), "DescribeCluster": described(leader(0))}
     printed, code = run("audit", asked)
     assert code == ExitCode.OK
-    assert [amount_text(total, 2)] * 2 == printed.splitlines()[1].split()[3:5]
+    assert [format_amount(total, 2)] * 2 == printed.splitlines()[1].split()[3:5]
     (ledger,) = json.loads(run("audit", asked, "--json")[0])[0]["ledgers"]
     assert (ledger["debits_posted"], ledger["credits_reserved"]) == (total, total - 1)
 

@@ -5,8 +5,8 @@ from typing import Any
 
 import pytest
 
-from apps.common.cluster_reader import holds_of
-from cli.ledger.open import _json, _row
+from apps.common.cluster_reader import merge_reservations
+from cli.ledger.open import _format_reservation_row, _reservation_to_json
 from postingengine.v1.admin_service_pb2 import OpenReservation
 
 SECOND = 10**9
@@ -26,7 +26,7 @@ def test_a_hold_past_its_time_is_marked(age_s: int, timeout_s: int, is_over: boo
         decider=1,
     )
     cluster: Any = SimpleNamespace(scale=lambda _: 2, code=lambda _: "EUR")
-    (whole,) = holds_of([held])
-    assert _json(whole)["is_over"] is is_over
-    row = _row(cluster, whole)
+    (whole,) = merge_reservations([held])
+    assert _reservation_to_json(whole)["is_over"] is is_over
+    row = _format_reservation_row(cluster, whole)
     assert any("over, once group 1 has told group 0" in cell for cell in row) is is_over

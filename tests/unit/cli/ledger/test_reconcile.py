@@ -4,7 +4,7 @@ import json
 
 from google.rpc.status_pb2 import Status
 
-from apps.common.reconciliation import PairState, is_move, pair_states
+from apps.common.reconciliation import GroupPairBalance, is_bucket_move, reconcile_pairs
 from apps.common.values import id_text
 from engine.core.split.buckets import share_id
 from engine.exit_codes import ExitCode
@@ -60,12 +60,12 @@ def opened(
 
 
 def unexplained(audits: list[GroupAudit], *chains: OpenChain, missing: tuple[int, ...] = ()) -> list[int | None]:
-    return [state.unexplained for state in pair_states(audits, chains, missing)]
+    return [state.unexplained for state in reconcile_pairs(audits, chains, missing)]
 
 
 def test_at_rest_the_two_balances_of_a_pair_add_up_to_zero() -> None:
-    (state,) = pair_states([audit(0, g1=30), audit(1, g0=-30)], [])
-    assert state == PairState((0, 1), 1, 30, -30, 0, 0)
+    (state,) = reconcile_pairs([audit(0, g1=30), audit(1, g0=-30)], [])
+    assert state == GroupPairBalance((0, 1), 1, 30, -30, 0, 0)
     assert (state.difference, state.unexplained) == (0, 0)
 
 
@@ -77,7 +77,7 @@ def test_what_the_decider_posted_and_the_other_group_has_open_explains_the_diffe
 
 
 def test_what_is_not_decided_yet_moves_nothing() -> None:
-    (state,) = pair_states([audit(0, g1=0), audit(1, g0=0)], [opened(0, (0, 1, 30), state=OPEN)])
+    (state,) = reconcile_pairs([audit(0, g1=0), audit(1, g0=0)], [opened(0, (0, 1, 30), state=OPEN)])
     assert (state.unexplained, state.undecided) == (0, 1)
 
 
@@ -94,7 +94,7 @@ def test_a_reversal_runs_the_other_way_and_a_hold_moves_nothing() -> None:
 
 
 def test_a_pair_of_which_one_did_not_answer_is_not_compared() -> None:
-    (state,) = pair_states([audit(0, g1=30)], [opened(0, (0, 1, 5), state=OPEN)], missing=[1])
+    (state,) = reconcile_pairs([audit(0, g1=30)], [opened(0, (0, 1, 5), state=OPEN)], missing=[1])
     assert (state.lower, state.higher, state.difference, state.unexplained) == (30, None, None, None)
     assert (state.on_its_way, state.undecided, state.moves) == (None, None, None), "it may have more open"
     audits = [audit(0, g1=30, g2=7), audit(1, g0=-31)]
@@ -105,7 +105,7 @@ def test_a_chain_of_which_nobody_knows_the_decision_leaves_a_difference_open_but
     chain = opened(1, (0, 1, 30), (1, 2, 5), state=NOT_KNOWN)
     assert unexplained([audit(0, g1=30), audit(1, g0=0)], chain, missing=(2,)) == [None, None]
     assert unexplained([audit(0, g1=0), audit(1, g0=0)], chain, missing=(2,)) == [0, None]
-    state = pair_states([audit(0, g1=0), audit(1, g0=0)], [chain], missing=[2])[0]
+    state = reconcile_pairs([audit(0, g1=0), audit(1, g0=0)], [chain], missing=[2])[0]
     assert (state.on_its_way, state.undecided, state.unknown) == (None, None, 1), "it is one of the two"
 
 
@@ -119,7 +119,7 @@ def test_balances_that_have_turned_over_are_compared_all_the_same() -> None:
 def test_moves_between_buckets_are_told_from_what_callers_asked_for() -> None:
     share = share_id(1, 7)
     legs = [OpenLeg(debit_account=share, credit_account=other) for other in (share, b"b" * 16, b"\xff" * 16)]
-    assert [is_move(OpenChain(legs=[leg])) for leg in legs] == [True, False, False]
+    assert [is_bucket_move(OpenChain(legs=[leg])) for leg in legs] == [True, False, False]
 
 
 def test_an_id_that_two_groups_posted_is_named_once_with_both_transfers() -> None:

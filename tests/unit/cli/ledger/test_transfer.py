@@ -2,8 +2,8 @@
 
 import time
 
-from apps.common.transfer_history import waits_text
-from cli.ledger.transfer import asked_text
+from apps.common.transfer_history import describe_wait
+from cli.ledger.transfer import format_requester
 from postingengine.v1.history_pb2 import GetTransferHistoryResponse, TransferEvent
 from postingengine.v1.transfer_pb2 import ReservationState, StoredTransfer, Transfer
 
@@ -18,7 +18,7 @@ def test_a_hold_whose_time_is_up_waits_for_no_commit() -> None:
             reservation_state=ReservationState.RESERVATION_STATE_OPEN,
             coordinator=1,
         )
-        return waits_text(held, GetTransferHistoryResponse(), time=lambda _: "then")
+        return describe_wait(held, GetTransferHistoryResponse(), format_time=lambda _: "then")
 
     assert waits(HOUR_S, 0) == "a commit or release"
     assert waits(0, HOUR_S) == "a commit or release, until then"
@@ -32,5 +32,5 @@ def test_of_two_payments_with_one_id_each_has_its_own_caller() -> None:
     ]
     life = GetTransferHistoryResponse(events=asked)
     for group in (0, 1):
-        told = asked_text(StoredTransfer(transfer=Transfer(id=id), group=group), life)
+        told = format_requester(StoredTransfer(transfer=Transfer(id=id), group=group), life)
         assert told.startswith(f"caller {group}, first at ")

@@ -6,7 +6,7 @@ from typing import Any, cast
 from google.rpc.status_pb2 import Status
 
 from apps.common.connection import STALE, Server
-from cli.ledger.transfers import search
+from cli.ledger.transfers import search_transfers
 from postingengine.amounts import uint128
 from postingengine.v1.admin_service_pb2 import ListOpenResponse, OpenChain, OpenLeg, UnreachableGroup
 from postingengine.v1.finding_pb2 import ListTransfersRequest, ListTransfersResponse
@@ -22,7 +22,7 @@ def server(opened: ListOpenResponse) -> Server:
     """One that finds no transfer, and has this open."""
     found = ListTransfersResponse(read_at=[ReadPoint(group=0)])
     names = SimpleNamespace(ListTransfers=found, ListOpen=opened)
-    return cast("Server", SimpleNamespace(ask=lambda answer, _: answer, posting=names, admin=names, deadline_s=1.0))
+    return cast("Server", SimpleNamespace(call=lambda answer, _: answer, posting=names, admin=names, deadline_s=1.0))
 
 
 def payment(kind: TransferKind = TransferKind.TRANSFER_KIND_POST, **fields: Any) -> ListOpenResponse:
@@ -31,8 +31,8 @@ def payment(kind: TransferKind = TransferKind.TRANSFER_KIND_POST, **fields: Any)
 
 
 def test_where_nobody_can_tell_what_is_on_its_way_that_is_said() -> None:
-    told = search(server(ListOpenResponse(unreachable=[SILENT])), ListTransfersRequest(consistency=STALE), 5)
-    assert (told.transfers, told.not_told) == ([], "group 0 has no leader")
+    told = search_transfers(server(ListOpenResponse(unreachable=[SILENT])), ListTransfersRequest(consistency=STALE), 5)
+    assert (told.transfers, told.in_transit_error) == ([], "group 0 has no leader")
 
 
 def test_what_is_decided_by_now_has_its_outcome_and_waits_for_nobody() -> None:
@@ -43,7 +43,7 @@ def test_what_is_decided_by_now_has_its_outcome_and_waits_for_nobody() -> None:
         (ChainState.CHAIN_STATE_POSTED, [1], []),
         (ChainState.CHAIN_STATE_REFUSED, [], []),
     ):
-        told = search(server(payment(state=state)), asked, 5)
+        told = search_transfers(server(payment(state=state)), asked, 5)
         assert ([one.outcome for one in told.transfers], told.missing) == (outcomes, missing), state
 
 
@@ -51,7 +51,9 @@ def test_filters_hold_for_what_is_on_its_way() -> None:
     debit, credit = EntrySide.ENTRY_SIDE_DEBIT, EntrySide.ENTRY_SIDE_CREDIT
 
     def count(kind: TransferKind = TransferKind.TRANSFER_KIND_POST, **asked: Any) -> int:
-        return len(search(server(payment(kind)), ListTransfersRequest(consistency=STALE, **asked), 5).transfers)
+        return len(
+            search_transfers(server(payment(kind)), ListTransfersRequest(consistency=STALE, **asked), 5).transfers
+        )
 
     assert count(account=PAYER, side=debit, ledger=1, amount_min=uint128(5), amount_max=uint128(5)) == 1
     assert count(TransferKind.TRANSFER_KIND_REVERSE, account=PAYER, side=credit) == 1

@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 
 from apps.common.values import id_text
-from apps.matching.deduplicate import new_lines
-from apps.matching.entries import Entries
-from apps.matching.lines import Line, Statement
-from apps.matching.matcher import decide
-from cli.matching.folder_watch import Arrivals, OpenItems, Reporter, served
-from cli.matching.session import Matched
+from apps.matching.deduplicate import find_new_lines
+from apps.matching.entries import EntryTable
+from apps.matching.lines import ParsedLine, ParsedStatement
+from apps.matching.matcher import match_lines
+from cli.matching.folder_watch import ChangeReporter, FolderWatcher, OpenItemMetrics, serve_metrics
+from cli.matching.session import Reconciliation
 from postingengine import Entry
 from tests.support.matching_samples import entry, lines
 from tests.support.ports import free_address
@@ -24,41 +24,41 @@ from tests.support.statement_files import EURO
 
 
 def test_a_file_is_told_once_it_has_stopped_growing(tmp_path: Path) -> None:
-    arrivals, file = Arrivals(tmp_path), tmp_path / "january.xml"
+    arrivals, file = FolderWatcher(tmp_path), tmp_path / "january.xml"
     file.write_text("<a")
-    assert arrivals.look() == []
+    assert arrivals.poll() == []
     file.write_text("<a/>")
-    assert arrivals.look() == []
-    assert arrivals.look() == [file]
-    assert arrivals.look() == []
+    assert arrivals.poll() == []
+    assert arrivals.poll() == [file]
+    assert arrivals.poll() == []
     os.utime(file, ns=(5, 5))  # sent again
-    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+    assert [arrivals.poll(), arrivals.poll()] == [[], [file]]
     (tmp_path / ".hidden").write_text("")
-    assert [arrivals.look(), arrivals.look()] == [[], []]
+    assert [arrivals.poll(), arrivals.poll()] == [[], []]
 
 
 def test_a_table_that_ends_within_a_row_is_waited_for(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    arrivals, file = Arrivals(tmp_path), tmp_path / "january.csv"
+    arrivals, file = FolderWatcher(tmp_path), tmp_path / "january.csv"
     file.write_text("Day,Sum\n2027-01-02,12")
-    assert [arrivals.look() for _ in range(3)] == [[], [], []]
+    assert [arrivals.poll() for _ in range(3)] == [[], [], []]
     assert capsys.readouterr().err.count("its last row has no line end") == 1
     os.utime(file, ns=(5, 5))
-    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+    assert [arrivals.poll(), arrivals.poll()] == [[], [file]]
     file.write_text("Day,Sum\n2027-01-02,1250\n")
-    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+    assert [arrivals.poll(), arrivals.poll()] == [[], [file]]
 
 
 def test_a_folder_may_be_away_for_a_while(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "share"
     folder.mkdir()
-    arrivals, file = Arrivals(folder), folder / "january.xml"
+    arrivals, file = FolderWatcher(folder), folder / "january.xml"
     file.write_text("<a/>")
-    assert [arrivals.look(), arrivals.look()] == [[], [file]]
+    assert [arrivals.poll(), arrivals.poll()] == [[], [file]]
     folder.rename(tmp_path / "away")
-    assert [arrivals.look(), arrivals.look()] == [[], []]
+    assert [arrivals.poll(), arrivals.poll()] == [[], []]
     assert capsys.readouterr().err.count("share cannot be read, and is tried again: No such file") == 1
     (tmp_path / "away").rename(folder)
-    assert [arrivals.look(), arrivals.look()] == [[], []], "its files were told before"
+    assert [arrivals.poll(), arrivals.poll()] == [[], []], "its files were told before"
 
 
 def metrics(address: str) -> list[str]:
@@ -69,13 +69,13 @@ def metrics(address: str) -> list[str]:
 
 def test_what_is_open_is_served_by_age() -> None:
     today = datetime.now(UTC).date()
-    told = [Line(today - timedelta(days=days), 250, (), "") for days in (0, 5, 5, 9, 99)]
-    bank = new_lines(bytes(16), [Statement("S", "", None, None, told)], [], EURO)
-    items, address = OpenItems(b"a" * 16), free_address()
-    with served(address, items):
+    told = [ParsedLine(today - timedelta(days=days), 250, (), "") for days in (0, 5, 5, 9, 99)]
+    bank = find_new_lines(bytes(16), [ParsedStatement("S", "", None, None, told)], [], EURO)
+    items, address = OpenItemMetrics(b"a" * 16), free_address()
+    with serve_metrics(address, items):
         assert not any("match_" in line for line in metrics(address)), "nothing is open as far as nobody knows"
-        items.hear(Matched(bank, Entries(), decide(bank, Entries()), 2))
-        items.hold()
+        items.update(Reconciliation(bank, EntryTable(), match_lines(bank, EntryTable()), 2))
+        items.mark_current()
         lines = metrics(address)
     found = dict(re.findall(r'match_open_items\{.*age="(.*)"\} (.*)', "\n".join(lines)))
     assert found == {"0-1": "1.0", "2-7": "2.0", "8-30": "1.0", "31 or more": "1.0"}
@@ -87,11 +87,11 @@ def test_what_is_open_is_served_by_age() -> None:
 
 
 def test_an_item_is_told_when_it_opens_ages_and_settles(capsys: pytest.CaptureFixture[str]) -> None:
-    bank, reporter = lines((2, 100, "A"), (3, 70, "B")), Reporter(0, as_json=False)
+    bank, reporter = lines((2, 100, "A"), (3, 70, "B")), ChangeReporter(0, as_json=False)
 
     def told(*ours: Entry) -> list[str]:
-        entries = Entries(ours)
-        reporter.tell(Matched(bank, entries, decide(bank, entries), 2))
+        entries = EntryTable(ours)
+        reporter.report_items(Reconciliation(bank, entries, match_lines(bank, entries), 2))
         return [line.partition(":")[0] for line in capsys.readouterr().out.splitlines()]
 
     assert told() == ["open", "open"]
@@ -101,12 +101,12 @@ def test_an_item_is_told_when_it_opens_ages_and_settles(capsys: pytest.CaptureFi
 
 
 def test_an_item_is_told_again_when_what_it_may_be_is_taken(capsys: pytest.CaptureFixture[str]) -> None:
-    bank, reporter = lines((2, 100, ""), (2, 100, "")), Reporter(10_000, as_json=True)
-    ours = Entries([entry(2, 100), entry(2, 100)])
+    bank, reporter = lines((2, 100, ""), (2, 100, "")), ChangeReporter(10_000, as_json=True)
+    ours = EntryTable([entry(2, 100), entry(2, 100)])
     names = [id_text(ours.id(place)) for place in range(2)]
 
     def told(*accepted: tuple[bytes, bytes]) -> list[str]:
-        reporter.tell(Matched(bank, ours, decide(bank, ours, accepted=accepted), 2))
+        reporter.report_items(Reconciliation(bank, ours, match_lines(bank, ours, accepted=accepted), 2))
         said = [json.loads(line) for line in capsys.readouterr().out.splitlines()]
         return [one["open"]["perhaps"][0] for one in said if "open" in one and one["open"]["lines"]]
 

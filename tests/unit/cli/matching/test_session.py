@@ -16,13 +16,20 @@ from grpc import StatusCode
 
 from apps.common.values import id_text
 from apps.matching import reader
-from apps.matching.lines import Line, Refused, Statement, is_own
-from apps.matching.matcher import Item, State
+from apps.matching.lines import MatchingError, ParsedLine, ParsedStatement, is_fee_or_interest
+from apps.matching.matcher import MatchState, OpenItem
 from apps.matching.settlement import read_mapping
-from apps.matching.statement_ledger import Books, better_accepted, item_of
+from apps.matching.statement_ledger import StatementLedger, find_open_item, suggest_match_over_repair
 from cli.matching import session as match_session
-from cli.matching.folder_watch import Reporter, follow
-from cli.matching.session import Chosen, Session, balances_of, before_first, payouts, skipped_batches
+from cli.matching.folder_watch import ChangeReporter, watch_folder
+from cli.matching.session import (
+    MatchingSession,
+    MatchOptions,
+    compare_balances,
+    describe_opening_difference,
+    describe_skipped_batches,
+    summarize_payouts,
+)
 from engine.exit_codes import EngineStopped
 from postingengine import Client, Fault, Flag, Side, Transfer, as_id, id_of_name
 from postingengine.faults import Told
@@ -34,24 +41,26 @@ from tests.support.statement_files import ADYEN, BAI2, CAMT, MT940, camt, entry,
 __all__ = ["client", "session"]  # fixtures
 
 
-def states(session: Session) -> dict[State, int]:
-    found = session.matched().decision.lines
-    return {state: found.count(state) for state in State if state in found and state is not State.EARLIER}
+def states(session: MatchingSession) -> dict[MatchState, int]:
+    found = session.reconcile().decision.lines
+    return {state: found.count(state) for state in MatchState if state in found and state is not MatchState.EARLIER}
 
 
-def test_files_are_taken_in_the_order_of_their_days(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_files_are_taken_in_the_order_of_their_days(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
     later = saved(tmp_path, "a.xml", next_day("1.00", "F-9", "108.00", "109.00"))
     first, torn = saved(tmp_path, "b.xml", CAMT), saved(tmp_path, "c.xml", CAMT[:-50])
-    assert list(session.take_all([later, torn, first])) == [torn]
-    assert session.take_all([later, first]) == {}
-    (held,) = client.balances([session.books.statements])
+    assert list(session.import_files([later, torn, first])) == [torn]
+    assert session.import_files([later, first]) == {}
+    (held,) = client.balances([session.statement_ledger.statements])
     assert held is not None
     assert held.credits_posted - held.debits_posted == 10900
-    assert [one.amount for one in session.books.lines()] == [10000, 1250, -450, 100]
+    assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450, 100]
 
 
 def test_a_statement_that_adds_up_to_nothing_is_missed_by_its_number(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     def told(number: int) -> str:
         lines = entry("1.00", payment(f"F-{number}")) + entry("-1.00", payment(f"G-{number}"))
@@ -59,19 +68,19 @@ def test_a_statement_that_adds_up_to_nothing_is_missed_by_its_number(
         return numbered.replace("2027-01-02", f"2027-01-{number:02}")
 
     files = {number: saved(tmp_path, f"{number}.xml", told(number)) for number in (11, 12, 13)}
-    assert session.take_all([files[11], files[13]]) == {}
-    (gap,) = session.missing()
+    assert session.import_files([files[11], files[13]]) == {}
+    (gap,) = session.find_missing_statements()
     assert (gap.before.number, gap.after.number) == (11, 13)
-    assert session.books.numbers() == session.numbers, "another session knows"
-    assert session.take_all([files[12]]) == {}
-    assert session.missing() == []
-    session.forget([files[13]])
-    assert {one.number for one in session.books.numbers()} == {11, 12}
-    assert session.take_all([files[13]]) == {}
-    assert {one.number for one in session.books.numbers()} == {11, 12, 13}
+    assert session.statement_ledger.load_statement_numbers() == session.statement_numbers, "another session knows"
+    assert session.import_files([files[12]]) == {}
+    assert session.find_missing_statements() == []
+    session.withdraw_files([files[13]])
+    assert {one.number for one in session.statement_ledger.load_statement_numbers()} == {11, 12}
+    assert session.import_files([files[13]]) == {}
+    assert {one.number for one in session.statement_ledger.load_statement_numbers()} == {11, 12, 13}
 
 
-def test_a_balance_that_comes_back_hides_no_statement_of_the_day(session: Session, tmp_path: Path) -> None:
+def test_a_balance_that_comes_back_hides_no_statement_of_the_day(session: MatchingSession, tmp_path: Path) -> None:
     def told(number: int, lines: str, *, opening: str, closing: str) -> Path:
         numbered = f"<Id>S1</Id><LglSeqNb>{number}</LglSeqNb>"
         text = camt(lines, opening=opening, closing=closing).replace("<Id>S1</Id>", numbered)
@@ -85,11 +94,11 @@ def test_a_balance_that_comes_back_hides_no_statement_of_the_day(session: Sessio
     ]
     for _ in range(2):
         for path in files:
-            assert session.take_all([path]) == {}
+            assert session.import_files([path]) == {}
         assert [one.amount for one in session.lines] == [10000, -500, 500, -500, 500, 100]
 
 
-def test_of_two_statements_that_say_the_same_one_is_forgotten(session: Session, tmp_path: Path) -> None:
+def test_of_two_statements_that_say_the_same_one_is_forgotten(session: MatchingSession, tmp_path: Path) -> None:
     def told(number: int) -> Path:
         text = camt(entry("-5.00") + entry("5.00"), closing="100.00")
         return saved(
@@ -98,55 +107,59 @@ def test_of_two_statements_that_say_the_same_one_is_forgotten(session: Session, 
 
     files, lines = [told(1), told(2)], [10000, -500, 500, -500, 500]
     for _ in range(2):
-        assert again_of(session).take_all(files) == {}
-        assert [one.amount for one in session.books.lines()] == lines
-        again_of(session).forget([files[1]])
-        assert [one.amount for one in session.books.lines()] == lines[:3]
-    again_of(session).forget([files[0]])
-    assert session.books.lines() == []
+        assert again_of(session).import_files(files) == {}
+        assert [one.amount for one in session.statement_ledger.load_lines()] == lines
+        again_of(session).withdraw_files([files[1]])
+        assert [one.amount for one in session.statement_ledger.load_lines()] == lines[:3]
+    again_of(session).withdraw_files([files[0]])
+    assert session.statement_ledger.load_lines() == []
 
 
 def test_statements_without_a_number_that_say_the_same_are_taken_from_one_file(
-    session: Session, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     told = camt(entry("-5.00") + entry("5.00"), closing="100.00")
     one, other = saved(tmp_path, "1.xml", told), saved(tmp_path, "2.xml", told.replace("<Id>S1</Id>", "<Id>S2</Id>"))
-    assert session.take_all([one]) == {}
+    assert session.import_files([one]) == {}
     assert "put both" not in capsys.readouterr().err
-    assert session.take_all([other]) == {}
+    assert session.import_files([other]) == {}
     assert "2.xml: 0 new lines; if the bank wrote another" in capsys.readouterr().err
     statement = f"<Stmt>{told.partition('<Stmt>')[2].partition('</Stmt>')[0]}</Stmt>"
     both = saved(tmp_path, "both.xml", told.replace(statement, 2 * statement))
     for path in (both, one, both):
-        assert session.take_all([path]) == {}
+        assert session.import_files([path]) == {}
         assert [line.amount for line in session.lines] == [10000, -500, 500, -500, 500]
 
 
 def test_what_the_bank_lacks_is_open_though_it_tells_of_nothing_else(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 500, "F-5")
     quiet = camt("", opening="108.00", closing="108.00").replace("<Id>S1</Id>", "<Id>S2</Id><LglSeqNb>2</LglSeqNb>")
-    session.take_all([saved(tmp_path, "1.xml", CAMT)])
-    assert session.matched().decision.entries == [State.TIMING]
-    session.take_all([saved(tmp_path, "2.xml", quiet.replace("2027-01-02", "2027-01-05"))])
-    assert session.matched().decision.entries == again_of(session).matched().decision.entries == [State.MISSING_THERE]
+    session.import_files([saved(tmp_path, "1.xml", CAMT)])
+    assert session.reconcile().decision.entries == [MatchState.TIMING]
+    session.import_files([saved(tmp_path, "2.xml", quiet.replace("2027-01-02", "2027-01-05"))])
+    assert (
+        session.reconcile().decision.entries
+        == again_of(session).reconcile().decision.entries
+        == [MatchState.MISSING_THERE]
+    )
 
 
 @pytest.mark.parametrize("is_upgraded", [False, True])
 def test_what_was_booked_until_the_opening_balance_is_in_it(
-    session: Session, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool
+    session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_upgraded: bool
 ) -> None:
     pay(client, 500, "F-5")
     told = of_a_day(2, 10000, 500, day=9).replace(":60F:C270109", ":60F:C270102")
     path = saved(tmp_path, "1.sta", told)
     with monkeypatch.context() as patched:
         if is_upgraded:  # earlier versions knew of no such balance
-            patched.setattr(Statement, "is_first_day_over", False)
-        session.take_all([path])
-    assert session.matched().decision.entries == [State.MISSING_THERE if is_upgraded else State.EARLIER]
-    session.forget([path])
-    assert session.books.lines() == []
+            patched.setattr(ParsedStatement, "is_first_day_over", False)
+        session.import_files([path])
+    assert session.reconcile().decision.entries == [MatchState.MISSING_THERE if is_upgraded else MatchState.EARLIER]
+    session.withdraw_files([path])
+    assert session.statement_ledger.load_lines() == []
 
 
 TAKEN_BEFORE = """\
@@ -172,94 +185,102 @@ IDS_BEFORE = [
 
 
 def test_lines_that_an_earlier_version_read_otherwise_are_known_again(
-    session: Session, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It made these ids of what it read."""
     file = saved(tmp_path, "a.sta", TAKEN_BEFORE)
     with monkeypatch.context() as earlier:
-        earlier.setattr(match_session, "as_taken", as_read_before)
-        assert session.take_all([file]) == {}
+        earlier.setattr(match_session, "reword_repeated_lines", as_read_before)
+        assert session.import_files([file]) == {}
     assert [one.id.hex() for one in session.lines] == IDS_BEFORE
     later = of_a_day(61, 12300, 500, day=3).replace("NL1", "NL20INGB0001234567EUR")
     both = saved(tmp_path, "both.sta", TAKEN_BEFORE + later)
     for _ in range(2):
         again = again_of(session)
-        assert again.take_all([both, file]) == {}
+        assert again.import_files([both, file]) == {}
         assert [one.id.hex() for one in again.lines[:4]] == IDS_BEFORE
         assert len(again.lines) == 6
     pay(client, 1250, "ORDER-88812")
     pay(client, 750, "RE-2026-0817")
-    assert again.matched().decision.lines[1:3] == [State.MATCHED, State.AMBIGUOUS]
-    again_of(session).forget([both])
-    assert [one.id.hex() for one in session.books.lines()] == IDS_BEFORE
-    again_of(session).forget([file])
-    assert session.books.lines() == []
+    assert again.reconcile().decision.lines[1:3] == [MatchState.MATCHED, MatchState.AMBIGUOUS]
+    again_of(session).withdraw_files([both])
+    assert [one.id.hex() for one in session.statement_ledger.load_lines()] == IDS_BEFORE
+    again_of(session).withdraw_files([file])
+    assert session.statement_ledger.load_lines() == []
 
 
-def as_read_before(_account: bytes, statements: list[Statement], *_: object) -> list[Statement]:
-    def before(line: Line) -> Line:
-        return line._replace(references=line.before[0], text=line.before[1]) if line.before else line
+def as_read_before(_account: bytes, statements: list[ParsedStatement], *_: object) -> list[ParsedStatement]:
+    def before(line: ParsedLine) -> ParsedLine:
+        return (
+            line._replace(references=line.legacy_fields[0], text=line.legacy_fields[1]) if line.legacy_fields else line
+        )
 
     return [one._replace(lines=list(map(before, one.lines))) for one in statements]
 
 
-def test_a_statement_is_known_again_in_another_format(session: Session, tmp_path: Path) -> None:
-    assert session.take_all([saved(tmp_path, "a.xml", CAMT)]) == {}
+def test_a_statement_is_known_again_in_another_format(session: MatchingSession, tmp_path: Path) -> None:
+    assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
     longer = MT940.replace(":62F:C270102EUR108,00", ":61:270103C1,NTRFF-9\n:62F:C270103EUR109,00")
     other = saved(tmp_path, "other.sta", longer.replace("INVOICE-17", "INVOICE-18"))
-    assert "other lines of 2027-01-02 were imported from that balance on" in str(session.take_all([other])[other])
+    assert "other lines of 2027-01-02 were imported from that balance on" in str(session.import_files([other])[other])
     for content, new in ((MT940, []), (longer, [100]), (CAMT, [100]), (longer, [100])):
-        assert session.take_all([saved(tmp_path, "b.txt", content)]) == {}
-        assert [one.amount for one in session.books.lines()] == [10000, 1250, -450, *new]
+        assert session.import_files([saved(tmp_path, "b.txt", content)]) == {}
+        assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450, *new]
 
 
-def test_the_same_amounts_behind_a_missing_statement_are_not_taken_for_known(session: Session, tmp_path: Path) -> None:
-    assert session.take_all([saved(tmp_path, "a.sta", MT940)]) == {}
-    assert session.take_all([saved(tmp_path, "b.sta", MT940.replace("12/1", "14/1").replace("fee", "charge"))])
+def test_the_same_amounts_behind_a_missing_statement_are_not_taken_for_known(
+    session: MatchingSession, tmp_path: Path
+) -> None:
+    assert session.import_files([saved(tmp_path, "a.sta", MT940)]) == {}
+    assert session.import_files([saved(tmp_path, "b.sta", MT940.replace("12/1", "14/1").replace("fee", "charge"))])
 
 
-def test_a_statement_that_adds_up_to_nothing_is_known_again_by_its_number(session: Session, tmp_path: Path) -> None:
+def test_a_statement_that_adds_up_to_nothing_is_known_again_by_its_number(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     swept = MT940.replace("D4,5", "D12,5").replace("108,00", "100,00")
     for content, count in ((swept, 3), (swept.replace("monthly fee", "swept"), 3), (swept.replace("-17", "-18"), 5)):
-        assert session.take_all([saved(tmp_path, "a.sta", content)]) == {}
+        assert session.import_files([saved(tmp_path, "a.sta", content)]) == {}
         assert len(session.lines) == count
 
 
 @pytest.mark.parametrize(("number", "words"), [(13, "monthly fee"), (345, "monthly fee"), (345, "swept"), (3, "swept")])
 def test_a_statement_that_adds_up_to_nothing_is_known_under_another_number(
-    session: Session, tmp_path: Path, capsys: pytest.CaptureFixture[str], number: int, words: str
+    session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str], number: int, words: str
 ) -> None:
     swept = MT940.replace("D4,5", "D12,5").replace("108,00", "100,00")
     again = swept.replace("12/1", f"{number}/1").replace("monthly fee", words)
     for content in (swept, again):
-        assert session.take_all([saved(tmp_path, "a.sta", content)]) == {}
+        assert session.import_files([saved(tmp_path, "a.sta", content)]) == {}
         assert len(session.lines) == 3
     assert "0 new lines; if the bank wrote another statement" in capsys.readouterr().err
-    assert session.take_all([saved(tmp_path, "both.sta", swept + again)]) == {}
+    assert session.import_files([saved(tmp_path, "both.sta", swept + again)]) == {}
     assert len(session.lines) == 5
 
 
-def test_a_provider_s_row_is_known_again_in_any_language_and_time_zone(session: Session, tmp_path: Path) -> None:
+def test_a_provider_s_row_is_known_again_in_any_language_and_time_zone(
+    session: MatchingSession, tmp_path: Path
+) -> None:
     english = "Date,Type,Status,Currency,Gross,Fee,Net,Transaction ID,Invoice Number\n"
     english += "2027-01-02,General Withdrawal,Completed,EUR,-9.00,-1.00,-10.00,1AB23C,INV-1\n"
     french = "Date,Type,Devise,Brut,Frais,Net,Numéro de transaction\n2027-01-01,Retrait,EUR,-9.00,-1.00,-10.00,1AB23C\n"
     for content, count in ((english, 2), (french, 2), (french.replace("1AB23C", "2AB23C"), 4)):
-        assert session.take_all([saved(tmp_path, "a.csv", content)]) == {}
+        assert session.import_files([saved(tmp_path, "a.csv", content)]) == {}
         assert len(session.lines) == count
 
 
 @pytest.mark.parametrize(("first", "second"), [("a.xml", "b.csv"), ("b.csv", "a.xml"), ("b.csv", "c.csv")])
 def test_a_bank_s_csv_is_refused_where_another_file_told_its_days(
-    session: Session, tmp_path: Path, first: str, second: str
+    session: MatchingSession, tmp_path: Path, first: str, second: str
 ) -> None:
     mapping = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\n')
-    session._told = reader.Told(mapping=read_mapping(mapping))
+    session._read_options = reader.ReadOptions(mapping=read_mapping(mapping))
     rows = "Day,Sum,Text\n2027-01-02,12.50,rent\n2027-01-02,-4.50,fee\n"
     files = {"a.xml": CAMT, "b.csv": rows, "c.csv": rows.replace("rent", "RENT")}
-    assert session.take_all([saved(tmp_path, first, files[first])]) == {}
-    (why,) = session.take_all([saved(tmp_path, second, files[second])]).values()
+    assert session.import_files([saved(tmp_path, first, files[first])]) == {}
+    (why,) = session.import_files([saved(tmp_path, second, files[second])]).values()
     assert "lines of 2027-01-02 with the same amounts were imported from another file" in str(why)
-    assert session.take_all([saved(tmp_path, "d.csv", rows.replace("01-02", "01-03"))]) == {}
+    assert session.import_files([saved(tmp_path, "d.csv", rows.replace("01-02", "01-03"))]) == {}
 
 
 @pytest.mark.parametrize(
@@ -267,331 +288,343 @@ def test_a_bank_s_csv_is_refused_where_another_file_told_its_days(
     [(1250, "", True), (1300, "invoice-17", True), (1300, "", False), (1260, "", True)],
 )
 def test_a_line_is_not_repaired_while_it_is_reserved(
-    session: Session, client: ListedClient, tmp_path: Path, amount: int, reference: str, *, is_it: bool
+    session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, reference: str, *, is_it: bool
 ) -> None:
-    assert session.take_all([saved(tmp_path, "a.xml", CAMT)]) == {}
+    assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
     held = Transfer(OURS, OTHER, amount, 1, reference=reference or bytes(16))
     client.reserved.append(SimpleNamespace(transfer=held, remaining=amount))
-    found = session.matched()
+    found = session.reconcile()
     item = next(found.decision.items())
     if is_it:
         with pytest.raises(
-            Refused, match=f"nothing was posted: it may be the money reserved by {id_text(as_id(held.id))}"
+            MatchingError, match=f"nothing was posted: it may be the money reserved by {id_text(as_id(held.id))}"
         ):
             session.repair(found, item, OTHER, checked=True)
     else:
-        with pytest.raises(Refused, match="may be a part of the open reservation"):
+        with pytest.raises(MatchingError, match="may be a part of the open reservation"):
             session.repair(found, item, OTHER)
     assert session.repair(found, item, OTHER, anyway=is_it, checked=True).amount == 1250
 
 
-def test_a_repair_is_posted_once(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_a_repair_is_posted_once(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
     pay(client, 1250, "INVOICE-17")
-    session.take_all([saved(tmp_path, "a.xml", CAMT)])
-    found = session.matched()
+    session.import_files([saved(tmp_path, "a.xml", CAMT)])
+    found = session.reconcile()
     (item,) = found.decision.items()
     before = len(client.posted)
     for _ in range(2):
         repair = session.repair(found, item, OTHER)
     assert (repair.debit, repair.credit, repair.amount) == (OTHER, OURS, 450)
     assert len(client.posted) == before + 1
-    assert states(session) == {State.MATCHED: 2}
+    assert states(session) == {MatchState.MATCHED: 2}
 
 
-def test_differences_are_booked_up_to_the_tolerance(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_differences_are_booked_up_to_the_tolerance(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
     pay(client, 798, "F-2")
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-2"))))])
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-2"))))])
     session.book_differences(1, OTHER)
-    assert states(session) == {State.AMOUNT_DIFFERS: 1}
+    assert states(session) == {MatchState.AMOUNT_DIFFERS: 1}
     session.book_differences(2, OTHER)
-    assert states(session) == {State.GROUPED: 1}
+    assert states(session) == {MatchState.GROUPED: 1}
 
 
 @pytest.mark.parametrize("is_turned", [True, False])
 def test_no_tolerance_books_what_went_the_other_way_or_was_reversed(
-    session: Session, client: ListedClient, tmp_path: Path, *, is_turned: bool
+    session: MatchingSession, client: ListedClient, tmp_path: Path, *, is_turned: bool
 ) -> None:
     pay(client, 798, "F-2")
     told = camt(entry("-8.00", payment("F-2")), closing="92.00") if is_turned else camt(entry("8.00", payment("F-2")))
-    session.take_all([saved(tmp_path, "a.xml", told)])
+    session.import_files([saved(tmp_path, "a.xml", told)])
     if not is_turned:
-        found = session.matched()
+        found = session.reconcile()
         repair = session.repair(found, *found.decision.items(), OTHER)
         client.post_transfer(repair.reverse())
     session.book_differences(2000, OTHER)
-    assert states(session) == {State.AMOUNT_DIFFERS: 1}
+    assert states(session) == {MatchState.AMOUNT_DIFFERS: 1}
 
 
 def test_charges_on_a_line_with_the_entry_s_own_reference_need_no_flag(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 33856, "INV-303")
     pay(client, 84685, "DEPOSIT-7")
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("323.56", payment("INV-303")), closing="423.56"))])
-    found = session.matched()
-    assert session.repair(found, *found.decision.linked, OTHER).amount == 1500
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("323.56", payment("INV-303")), closing="423.56"))])
+    found = session.reconcile()
+    assert session.repair(found, *found.decision.linked_items, OTHER).amount == 1500
 
 
-def test_a_batch_has_paid_only_what_its_provider_calls_so(session: Session, tmp_path: Path) -> None:
+def test_a_batch_has_paid_only_what_its_provider_calls_so(session: MatchingSession, tmp_path: Path) -> None:
     path = saved(tmp_path, "a.csv", ADYEN.replace("ideal,Settled", "ideal,Balancetransfer"))
     for _ in range(2):
-        assert session.take_all([path]) == {}
-        parts = payouts(session.lines, session.batches)["7"]
+        assert session.import_files([path]) == {}
+        parts = summarize_payouts(session.lines, session.batches)["7"]
         assert (parts["payment"], parts["other"], parts["rest"]) == (4000, 110000, 0)
 
 
 def test_a_repair_stays_while_no_file_tells_of_the_day_of_its_line(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     told = saved(tmp_path, "own.toml", '[columns]\ndate = "Day"\nnet = "Sum"\ntext = "Text"\naccount = "Konto"')
-    session._told = reader.Told(mapping=read_mapping(told))
+    session._read_options = reader.ReadOptions(mapping=read_mapping(told))
 
     def file(name: str, *rows: str, account: str = "DE01") -> Path:
         return saved(tmp_path, name, "\n".join(["Day;Sum;Text;Konto", *(f"2027-01-{one};{account}" for one in rows)]))
 
     first, second = file("a.csv", "01;-700,00;rent", "02;3,00;card"), file("b.csv", "02;3,00;shop", "20;1,00;x")
-    session.take_all([first])
-    found = session.matched()
-    repair = session.repair(found, found.decision.linked[0], OTHER)
+    session.import_files([first])
+    found = session.reconcile()
+    repair = session.repair(found, found.decision.linked_items[0], OTHER)
     client.posted[as_id(repair.id)] = replace(repair, effective_at=DAY + DAY_NS)
     other = file("c.csv", "21;1,00;y", account="DE02")
-    refused = session.take_all([second, other])
+    refused = session.import_files([second, other])
     assert "withdraws all of its days" in str(refused[second])
     assert "for bank account DE02" in str(refused[other])
-    session.forget([first])
-    assert session.take_all([second]) == {}
-    found = session.matched()
+    session.withdraw_files([first])
+    assert session.import_files([second]) == {}
+    found = session.reconcile()
     (item,) = (one for one in found.decision.items() if not one.lines)
-    with pytest.raises(Refused, match="2027-01-01 that was withdrawn, and no imported file covers that day"):
+    with pytest.raises(MatchingError, match="2027-01-01 that was withdrawn, and no imported file covers that day"):
         session.repair(found, item, OTHER)
     assert session.repair(found, item, OTHER, checked=True).amount == 70000
 
 
-def test_what_somebody_accepted_is_kept(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_what_somebody_accepted_is_kept(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
     ours = pay(client, 800, "without a number")
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
-    assert states(session) == {State.AMBIGUOUS: 1}
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
+    assert states(session) == {MatchState.AMBIGUOUS: 1}
     for _ in range(2):
-        session.books.accept(session.lines[-1].id, [ours], 2)
-    assert states(session) == {State.MATCHED: 1}
-    assert len(session.books.accepted()) == 1
+        session.statement_ledger.accept(session.lines[-1].id, [ours], 2)
+    assert states(session) == {MatchState.MATCHED: 1}
+    assert len(session.statement_ledger.load_accepted_pairs()) == 1
 
 
-def twice(session: Session, client: ListedClient, folder: Path) -> tuple[list[bytes], list[bytes]]:
+def twice(session: MatchingSession, client: ListedClient, folder: Path) -> tuple[list[bytes], list[bytes]]:
     """Two lines and two entries of one amount, without references."""
     ours = [pay(client, 3333, name) for name in ("one", "other")]
     told = camt(entry("33.33") + entry("33.33"), opening="100.00", closing="166.66")
-    session.take_all([saved(folder, "a.xml", told)])
+    session.import_files([saved(folder, "a.xml", told)])
     return [one.id for one in session.lines[1:]], ours
 
 
-def test_an_entry_that_another_line_has_is_refused(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_an_entry_that_another_line_has_is_refused(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
     for _ in range(2):
-        session.accept(session.matched(), first, [one])
-    with pytest.raises(Refused) as refused:
-        session.accept(session.matched(), second, [one])
+        session.accept(session.reconcile(), first, [one])
+    with pytest.raises(MatchingError) as refused:
+        session.accept(session.reconcile(), second, [one])
     assert (
         str(refused.value) == f"{id_text(one)} is already matched with line {id_text(first)}; "
         f"unmatched entries with the same amount: {id_text(other)}"
     )
-    assert session.books.accepted() == [(first, one)]
-    session.accept(session.matched(), second, [other])
-    assert list(session.matched().decision.items()) == []
-    with pytest.raises(Refused, match="unmatched entries with the same amount: none"):
-        session.accept(session.matched(), second, [one])
+    assert session.statement_ledger.load_accepted_pairs() == [(first, one)]
+    session.accept(session.reconcile(), second, [other])
+    assert list(session.reconcile().decision.items()) == []
+    with pytest.raises(MatchingError, match="unmatched entries with the same amount: none"):
+        session.accept(session.reconcile(), second, [one])
 
 
 def test_an_entry_is_free_again_once_its_line_is_said_to_be_another(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
-    session.accept(session.matched(), first, [one])
-    session.accept(session.matched(), first, [other])
-    (kept,) = session.accept(session.matched(), second, [one])
+    session.accept(session.reconcile(), first, [one])
+    session.accept(session.reconcile(), first, [other])
+    (kept,) = session.accept(session.reconcile(), second, [one])
     client.post_transfer(client.posted[kept].reverse())
-    (line, left) = session.matched().decision.items()
+    (line, left) = session.reconcile().decision.items()
     assert (line.suggested, left.suggested) == (left.entries, line.lines)
-    session.accept(session.matched(), second, [one])
-    assert list(session.matched().decision.items()) == []
+    session.accept(session.reconcile(), second, [one])
+    assert list(session.reconcile().decision.items()) == []
 
 
 def test_a_line_is_not_repaired_while_an_equal_entry_is_free(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, second), (one, other) = twice(session, client, tmp_path)
     for line in (first, second):  # as if at the same time
-        session.books.accept(line, [one], 2)
-    found = session.matched()
+        session.statement_ledger.accept(line, [one], 2)
+    found = session.reconcile()
     advised = {second: f"{id_text(second)} {id_text(other)}", other: f"{id_text(second)} {id_text(other)}"}
     for id, accept in advised.items():
-        item = item_of(found.decision, found.lines, found.entries, id)
+        item = find_open_item(found.decision, found.lines, found.entries, id)
         assert item is not None
-        with pytest.raises(Refused, match=f"nothing was posted: line .*match accept {accept} --account .*--anyway"):
+        with pytest.raises(
+            MatchingError, match=f"nothing was posted: line .*match accept {accept} --account .*--anyway"
+        ):
             session.repair(found, item, OTHER)
     posted = len(client.posted)
     session.accept(found, second, [other])
-    assert list(session.matched().decision.items()) == []
+    assert list(session.reconcile().decision.items()) == []
     assert len(client.posted) == posted + 2, "one says so, and one takes back what was said before"
 
 
 def test_what_is_told_to_go_on_is_repaired_though_an_entry_is_free(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     (first, _), _ = twice(session, client, tmp_path)
-    found = session.matched()
-    item = item_of(found.decision, found.lines, found.entries, first)
+    found = session.reconcile()
+    item = find_open_item(found.decision, found.lines, found.entries, first)
     assert item is not None
     assert session.repair(found, item, OTHER, anyway=True).amount == 3333
-    assert states(session) == {State.MATCHED: 1, State.AMBIGUOUS: 1}
+    assert states(session) == {MatchState.MATCHED: 1, MatchState.AMBIGUOUS: 1}
 
 
 def test_who_has_checked_repairs_what_is_not_ruled_out_and_not_what_looks_booked(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     for number in range(40):
         pay(client, 1009 + 13 * number**2, "sale")
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("1000.01") + entry("10.09"), closing="1110.10"))])
-    found = session.matched()
-    unsure, likely = found.decision.linked
-    with pytest.raises(Refused, match=r"sums of open entries \(40\) and lines cannot be ruled out.*--checked"):
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("1000.01") + entry("10.09"), closing="1110.10"))])
+    found = session.reconcile()
+    unsure, likely = found.decision.linked_items
+    with pytest.raises(MatchingError, match=r"sums of open entries \(40\) and lines cannot be ruled out.*--checked"):
         session.repair(found, unsure, OTHER)
-    with pytest.raises(Refused, match="match accept"):
+    with pytest.raises(MatchingError, match="match accept"):
         session.repair(found, likely, OTHER, checked=True)
     assert session.repair(found, unsure, OTHER, checked=True).amount == 100001
 
 
 def test_a_difference_is_not_booked_while_an_entry_makes_it_up(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     first, rest = pay(client, 798, "F-2"), pay(client, 2, "rounding")
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-2"))))])
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-2"))))])
     session.book_differences(2, OTHER)
-    assert states(session) == {State.AMOUNT_DIFFERS: 1}
-    found = session.matched()
+    assert states(session) == {MatchState.AMOUNT_DIFFERS: 1}
+    found = session.reconcile()
     line = session.lines[-1].id
     for item in found.decision.items():
-        assert better_accepted(found.decision, found.lines, found.entries, item) == (line, [first, rest])
+        assert suggest_match_over_repair(found.decision, found.lines, found.entries, item) == (line, [first, rest])
     session.accept(found, line, [first, rest])
-    assert states(session) == {State.GROUPED: 1}
+    assert states(session) == {MatchState.GROUPED: 1}
 
 
 def test_what_several_entries_make_up_is_not_repaired_nor_by_the_other_side(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     first, rest = pay(client, 300, "cash"), pay(client, 500, "card")
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-2"))))])
-    found = session.matched()
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-2"))))])
+    found = session.reconcile()
     (item,) = found.decision.items()
     posted = len(client.posted)
-    with pytest.raises(Refused, match=f"{id_text(first)} and {id_text(rest)}, which no other line has"):
+    with pytest.raises(MatchingError, match=f"{id_text(first)} and {id_text(rest)}, which no other line has"):
         session.repair(found, item, OTHER)
     server, ours = session._server, cast(Client, client)
-    with pytest.raises(Refused, match="money comes in on the debits of this account"):
-        Session(server, ours, Chosen(OURS, Side.CREDIT, 3))
+    with pytest.raises(MatchingError, match="money comes in on the debits of this account"):
+        MatchingSession(server, ours, MatchOptions(OURS, Side.CREDIT, 3))
     assert len(client.posted) == posted
-    after = Session(server, ours, Chosen(OURS, None, 3))
+    after = MatchingSession(server, ours, MatchOptions(OURS, None, 3))
     after.accept(found, session.lines[-1].id, [first, rest])
-    assert list(after.matched().decision.items()) == []
+    assert list(after.reconcile().decision.items()) == []
 
 
 def test_parts_of_a_payout_are_not_repaired_while_its_sum_is_free(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 113105, "all of it")
     payout = camt(entry("1131.05", payment("TX77001XT BATCH 7 SHOP")), opening="100.00", closing="1231.05")
-    session.take_all([saved(tmp_path, "a.xml", payout.replace("2027-01-02", "2027-01-06"))])
-    session.take_all([saved(tmp_path, "b.csv", ADYEN)])
-    found = session.matched()
+    session.import_files([saved(tmp_path, "a.xml", payout.replace("2027-01-02", "2027-01-06"))])
+    session.import_files([saved(tmp_path, "b.csv", ADYEN)])
+    found = session.reconcile()
     items = list(found.decision.items())
     assert len(items) > 4
     for item in items:
-        with pytest.raises(Refused, match=f"match accept {id_text(session.lines[1].id)} {id_text(ours)} "):
+        with pytest.raises(MatchingError, match=f"match accept {id_text(session.lines[1].id)} {id_text(ours)} "):
             session.repair(found, item, OTHER)
     session.accept(found, session.lines[1].id, [ours])
-    assert list(session.matched().decision.items()) == []
+    assert list(session.reconcile().decision.items()) == []
 
 
 def test_several_lines_may_share_an_entry_until_they_make_it_up(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 1000, "both")
     told = camt(entry("6.00") + entry("4.00") + entry("1.00"), opening="100.00", closing="111.00")
-    session.take_all([saved(tmp_path, "a.xml", told)])
+    session.import_files([saved(tmp_path, "a.xml", told)])
     six, four, one = (line.id for line in session.lines[1:])
     for line in (six, four, six):
-        session.accept(session.matched(), line, [ours])
-    assert states(session) == {State.GROUPED: 2, State.MISSING_HERE: 1}
-    with pytest.raises(Refused, match=r"is already matched with line .*; unmatched entries with the same amount: none"):
-        session.accept(session.matched(), one, [ours])
+        session.accept(session.reconcile(), line, [ours])
+    assert states(session) == {MatchState.GROUPED: 2, MatchState.MISSING_HERE: 1}
+    with pytest.raises(
+        MatchingError, match=r"is already matched with line .*; unmatched entries with the same amount: none"
+    ):
+        session.accept(session.reconcile(), one, [ours])
     for unknown in ((OURS, [ours]), (one, [OURS])):
         with pytest.raises(EngineStopped, match=r"is not (a line|an entry) of this account"):
-            session.accept(session.matched(), *unknown)
+            session.accept(session.reconcile(), *unknown)
 
 
-def test_who_accepts_again_replaces_what_was_accepted(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_who_accepts_again_replaces_what_was_accepted(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
     first, second = pay(client, 800, "one"), pay(client, 800, "other")
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
     line = session.lines[-1].id
     for entries in ([first], [second], [first], [first, second], [second]):
-        kept = session.books.accept(line, entries, 2)
-        assert sorted(session.books.accepted()) == sorted((line, one) for one in entries)
+        kept = session.statement_ledger.accept(line, entries, 2)
+        assert sorted(session.statement_ledger.load_accepted_pairs()) == sorted((line, one) for one in entries)
     client.post_transfer(client.posted[kept[0]].reverse())
-    assert session.books.accepted() == []
-    session.books.accept(line, [second], 2)
-    assert session.books.accepted() == [(line, second)]
+    assert session.statement_ledger.load_accepted_pairs() == []
+    session.statement_ledger.accept(line, [second], 2)
+    assert session.statement_ledger.load_accepted_pairs() == [(line, second)]
 
 
 def test_a_reversed_repair_is_made_again_with_any_account(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1250, "INVOICE-17")
-    session.take_all([saved(tmp_path, "a.xml", CAMT)])
+    session.import_files([saved(tmp_path, "a.xml", CAMT)])
     for other in (OTHER, id_of_name("a third").bytes, OTHER):
-        found = session.matched()
+        found = session.reconcile()
         (item,) = found.decision.items()
         repair = session.repair(found, item, other)
-        assert states(session) == {State.MATCHED: 2}
+        assert states(session) == {MatchState.MATCHED: 2}
         client.post_transfer(repair.reverse())
-        assert states(session) == {State.MATCHED: 1, State.MISSING_HERE: 1}
+        assert states(session) == {MatchState.MATCHED: 1, MatchState.MISSING_HERE: 1}
 
 
 def test_a_repair_from_before_its_file_was_taken_again_opens_the_line_when_it_is_reversed(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     path = saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))
-    session.take_all([path])
-    found = session.matched()
+    session.import_files([path])
+    found = session.reconcile()
     (item,) = found.decision.items()
     repair = session.repair(found, item, OTHER)
-    session.forget([path])
-    session.take_all([path])
-    assert states(session) == {State.MATCHED: 1}
+    session.withdraw_files([path])
+    session.import_files([path])
+    assert states(session) == {MatchState.MATCHED: 1}
     client.post_transfer(repair.reverse())
-    assert states(session) == {State.MISSING_HERE: 1}
+    assert states(session) == {MatchState.MISSING_HERE: 1}
 
 
-def test_a_reversed_repair_of_an_entry_leaves_that_open(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_a_reversed_repair_of_an_entry_leaves_that_open(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
     ours = pay(client, 1250, "our own")
     later = next_day("1.00", "F-9", "100.00", "101.00").replace("-01-", "-02-")
     first = saved(tmp_path, "0.xml", camt("", opening="100.00", closing="100.00"))
-    assert session.take_all([first, saved(tmp_path, "1.xml", later)]) == {}
+    assert session.import_files([first, saved(tmp_path, "1.xml", later)]) == {}
     for other in (OTHER, id_of_name("a third").bytes):
-        found = session.matched()
-        item = item_of(found.decision, found.lines, found.entries, ours)
+        found = session.reconcile()
+        item = find_open_item(found.decision, found.lines, found.entries, ours)
         assert item is not None
         repair = session.repair(found, item, other)
-        found = session.matched()
-        assert item_of(found.decision, found.lines, found.entries, ours) is None
+        found = session.reconcile()
+        assert find_open_item(found.decision, found.lines, found.entries, ours) is None
         client.post_transfer(repair.reverse())
 
 
 def test_a_repair_to_another_account_at_the_same_time_is_refused(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1250, "INVOICE-17")
-    session.take_all([saved(tmp_path, "a.xml", CAMT)])
-    found = session.matched()
+    session.import_files([saved(tmp_path, "a.xml", CAMT)])
+    found = session.reconcile()
     (item,) = found.decision.items()
     session.repair(found, item, OTHER)
     with pytest.raises(EngineStopped, match="repaired this with another account meanwhile: reverse that first"):
@@ -599,71 +632,71 @@ def test_a_repair_to_another_account_at_the_same_time_is_refused(
 
 
 def test_a_wrong_file_is_taken_back_by_reversing_its_lines(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
-    session.take_all([saved(tmp_path, "0.xml", camt("", opening="100.00", closing="100.00"))])
+    session.import_files([saved(tmp_path, "0.xml", camt("", opening="100.00", closing="100.00"))])
     lines = entry("8.00", payment("F-1")), entry("5.00", payment("F-2")), entry("6.00", payment("F-2"))
     wrong = saved(tmp_path, "wrong.xml", camt(lines[0] + lines[1], opening="100.00", closing="113.00"))
     right = saved(tmp_path, "right.xml", camt(lines[0] + lines[2], opening="100.00", closing="114.00"))
     for _ in range(2):
         for path in (wrong, right):
-            assert session.take_all([path]) == {}
+            assert session.import_files([path]) == {}
             taken = session.lines[1:]
-            assert session.take_all([path]) == {}
+            assert session.import_files([path]) == {}
             assert session.lines[1:] == taken
-            (held,) = client.balances([session.books.statements])
+            (held,) = client.balances([session.statement_ledger.statements])
             assert held is not None
             assert held.credits_posted - held.debits_posted == sum(one.amount for one in session.lines)
             for one in taken:
                 client.post_transfer(client.posted[one.id].reverse())
-            session.lines = session.books.lines()
+            session.lines = session.statement_ledger.load_lines()
             assert len(session.lines) == 1
             assert states(session) == {}
 
 
 @pytest.mark.parametrize("content", [CAMT, ADYEN])
 def test_what_was_taken_back_whole_is_taken_again(
-    session: Session, client: ListedClient, tmp_path: Path, content: str
+    session: MatchingSession, client: ListedClient, tmp_path: Path, content: str
 ) -> None:
     path = saved(tmp_path, "a.txt", content)
-    session.take_all([path])
+    session.import_files([path])
     first = session.lines
     for _ in range(2):
-        session.forget([path])
-        assert session.lines == session.books.lines() == []
-        session.take_all([path])
-        assert [one.amount for one in session.books.lines()] == [one.amount for one in first]
+        session.withdraw_files([path])
+        assert session.lines == session.statement_ledger.load_lines() == []
+        session.import_files([path])
+        assert [one.amount for one in session.statement_ledger.load_lines()] == [one.amount for one in first]
 
 
 def test_what_was_decided_about_a_line_holds_after_its_file_was_taken_back(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours, others = pay(client, 700, "F-1"), pay(client, 300, "another name")
     told = camt(entry("8.00", payment("F-1")) + entry("3.00", payment("F-2")), opening="100.00", closing="111.00")
     path = saved(tmp_path, "a.xml", told)
-    assert session.take_all([path]) == {}
-    found = session.matched()
-    (item,) = (one for one in found.decision.items() if one.state is State.AMOUNT_DIFFERS)
+    assert session.import_files([path]) == {}
+    found = session.reconcile()
+    (item,) = (one for one in found.decision.items() if one.state is MatchState.AMOUNT_DIFFERS)
     session.repair(found, item, OTHER)
-    session.books.accept(session.lines[-1].id, [others], 2)
+    session.statement_ledger.accept(session.lines[-1].id, [others], 2)
     for _ in range(2):
-        session.forget([path])
-        session.take_all([path])
+        session.withdraw_files([path])
+        session.import_files([path])
         for one in (session, again_of(session)):
-            assert states(one) == {State.MATCHED: 1, State.GROUPED: 1}
-            assert [item for item in one.matched().decision.items() if item.lines] == []
+            assert states(one) == {MatchState.MATCHED: 1, MatchState.GROUPED: 1}
+            assert [item for item in one.reconcile().decision.items() if item.lines] == []
     moved = sum(one.amount for one in client.posted.values() if OTHER in (one.debit, one.credit))
     assert moved == 700 + 300 + 100, "the difference is booked once"
     line = session.lines[-1]
-    assert line.earlier
-    session.books.accept(line.id, [ours], 2, line.earlier)
-    assert session.books.accepted() == [(line.id, ours)]
+    assert line.previous_ids
+    session.statement_ledger.accept(line.id, [ours], 2, line.previous_ids)
+    assert session.statement_ledger.load_accepted_pairs() == [(line.id, ours)]
 
 
-def repair_all(session: Session) -> list[tuple[State, int]]:
+def repair_all(session: MatchingSession) -> list[tuple[MatchState, int]]:
     """Repair what is open, and return what that was."""
-    done = list[tuple[State, int]]()
-    while item := next((found := session.matched()).decision.items(), None):
+    done = list[tuple[MatchState, int]]()
+    while item := next((found := session.reconcile()).decision.items(), None):
         session.repair(found, item, OTHER)
         done.append((item.state, item.difference))
         assert len(done) < 5
@@ -690,81 +723,87 @@ def later(client: ListedClient, monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.parametrize(
     ("before", "after", "repairs"),
     [
-        ("F-1", "F-1", [(State.AMOUNT_DIFFERS, 1000)]),
-        ("", "", [(State.AMOUNT_DIFFERS, 1000)]),
-        ("F-1", "F-2", [(State.MISSING_HERE, 11000), (State.MISSING_THERE, -10000)]),
+        ("F-1", "F-1", [(MatchState.AMOUNT_DIFFERS, 1000)]),
+        ("", "", [(MatchState.AMOUNT_DIFFERS, 1000)]),
+        ("F-1", "F-2", [(MatchState.MISSING_HERE, 11000), (MatchState.MISSING_THERE, -10000)]),
     ],
 )
 def test_the_repair_of_a_line_counts_for_the_line_that_corrects_it(
-    session: Session, tmp_path: Path, before: str, after: str, repairs: list[tuple[State, int]]
+    session: MatchingSession, tmp_path: Path, before: str, after: str, repairs: list[tuple[MatchState, int]]
 ) -> None:
     wrong, right = one_line(tmp_path, 100, before), one_line(tmp_path, 110, after)
-    assert session.take_all([wrong]) == {}
+    assert session.import_files([wrong]) == {}
     repair_all(session)
-    session.forget([wrong])
-    assert session.take_all([right]) == {}
+    session.withdraw_files([wrong])
+    assert session.import_files([right]) == {}
     assert repair_all(again_of(session)) == repairs
-    assert sum(session.matched().entries.amounts) == 11000
-    session.forget([right])
-    assert session.take_all([wrong]) == {}
+    assert sum(session.reconcile().entries.amounts) == 11000
+    session.withdraw_files([right])
+    assert session.import_files([wrong]) == {}
     repair_all(session)
-    assert sum(session.matched().entries.amounts) == 10000
+    assert sum(session.reconcile().entries.amounts) == 10000
 
 
 @pytest.mark.usefixtures("later")
 def test_what_is_posted_after_its_line_was_repaired_is_there_twice(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
-    session.take_all([one_line(tmp_path, 100, "F-1")])
+    session.import_files([one_line(tmp_path, 100, "F-1")])
     repair_all(session)
     pay(client, 10000, "F-1")
-    assert repair_all(session) == [(State.DUPLICATE, -10000)]
+    assert repair_all(session) == [(MatchState.DUPLICATE, -10000)]
 
 
 @pytest.mark.usefixtures("later")
 def test_next_month_s_payment_is_not_taken_out_for_the_repair_of_its_day(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
-    session.take_all([one_line(tmp_path, 100, "F-1")])
+    session.import_files([one_line(tmp_path, 100, "F-1")])
     repair_all(session)
     client.post_transfer(Transfer(OURS, OTHER, 10000, 1, reference="F-1"))
-    with pytest.raises(Refused, match="a later one may include it"):
+    with pytest.raises(MatchingError, match="a later one may include it"):
         repair_all(session)
 
 
 @pytest.mark.usefixtures("later")
 def test_a_repair_is_open_once_the_bank_tells_what_it_took_back(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 500, "F-5")
     quiet = saved(tmp_path, "1.sta", of_a_day(1, 10000, day=1) + of_a_day(2, 9990, day=9))
-    assert session.take_all([quiet]) == {}
-    assert (State.MISSING_THERE, -500) in repair_all(session)
+    assert session.import_files([quiet]) == {}
+    assert (MatchState.MISSING_THERE, -500) in repair_all(session)
     told = next_day("5.00", "F-5", "99.80", "104.80").replace("2027-01-03", "2027-01-10")
-    session.banks_accounts.clear()
-    assert session.take_all([saved(tmp_path, "2.xml", told)]) == {}
-    assert repair_all(session) == [(State.MISSING_THERE, 500)]
+    session.bank_account_numbers.clear()
+    assert session.import_files([saved(tmp_path, "2.xml", told)]) == {}
+    assert repair_all(session) == [(MatchState.MISSING_THERE, 500)]
 
 
 @pytest.mark.parametrize(("line", "closing"), [("", "0,00"), (":61:270115C7,00NTRFF-7\n", "7,00")])
 def test_a_first_statement_that_opens_with_nothing_tells_of_all_its_days(
-    session: Session, client: ListedClient, tmp_path: Path, line: str, closing: str
+    session: MatchingSession, client: ListedClient, tmp_path: Path, line: str, closing: str
 ) -> None:
     pay(client, 500, "F-5")
     told = f":20:S\n:25:NL1\n:28C:1\n:60F:C270101EUR0,00\n{line}:62F:C270120EUR{closing}\n"
     path = saved(tmp_path, "1.sta", told)
-    assert session.take_all([path]) == {}
-    assert session.matched().decision.entries == again_of(session).matched().decision.entries == [State.MISSING_THERE]
-    session.forget([path])
-    assert session.take_all([saved(tmp_path, "2.sta", told.replace("C270101", "C270110"))]) == {}
-    assert session.matched().decision.entries == again_of(session).matched().decision.entries == [State.EARLIER]
+    assert session.import_files([path]) == {}
+    assert (
+        session.reconcile().decision.entries
+        == again_of(session).reconcile().decision.entries
+        == [MatchState.MISSING_THERE]
+    )
+    session.withdraw_files([path])
+    assert session.import_files([saved(tmp_path, "2.sta", told.replace("C270101", "C270110"))]) == {}
+    assert (
+        session.reconcile().decision.entries == again_of(session).reconcile().decision.entries == [MatchState.EARLIER]
+    )
 
 
-def take_rows(session: Session, folder: Path, rows: str) -> str:
+def take_rows(session: MatchingSession, folder: Path, rows: str) -> str:
     """Take a bank's CSV, and return why it is refused."""
     told = '[columns]\ndate = "Day"\nnet = "Sum"\nreferences = ["Ref"]\ntext = ["Text"]\n'
-    session._told = reader.Told(mapping=read_mapping(saved(folder, "own.toml", told)))
-    return "".join(map(str, session.take_all([saved(folder, "a.csv", f"Day,Sum,Ref,Text\n{rows}\n")]).values()))
+    session._read_options = reader.ReadOptions(mapping=read_mapping(saved(folder, "own.toml", told)))
+    return "".join(map(str, session.import_files([saved(folder, "a.csv", f"Day,Sum,Ref,Text\n{rows}\n")]).values()))
 
 
 @pytest.mark.parametrize(
@@ -776,18 +815,22 @@ def take_rows(session: Session, folder: Path, rows: str) -> str:
     ],
 )
 def test_rows_that_commas_or_quotes_have_changed_are_refused(
-    session: Session, tmp_path: Path, rows: str, why: str
+    session: MatchingSession, tmp_path: Path, rows: str, why: str
 ) -> None:
     assert why in take_rows(session, tmp_path, rows)
 
 
-def test_a_row_without_an_amount_is_named(session: Session, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_row_without_an_amount_is_named(
+    session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
     assert not take_rows(session, tmp_path, '2027-01-02,,,20.00\n2027-01-02,10,4711,"rent\nof 2027-01-02, a, b, c"')
     assert "1 new line; left out: 1 row without an amount, first in line 2" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("row", ["2027-01-04,-30.50,TX-1,Shop", "2027-01-03,-33.50,TX-1,Shop"])
-def test_a_row_that_a_later_export_corrects_is_not_taken_twice(session: Session, tmp_path: Path, row: str) -> None:
+def test_a_row_that_a_later_export_corrects_is_not_taken_twice(
+    session: MatchingSession, tmp_path: Path, row: str
+) -> None:
     first, old = "2027-01-02,10.00,,a", "2027-01-03,-30.50,TX-1,Shop"
     assert not take_rows(session, tmp_path, f"{first}\n{old}")
     assert "TX-1 of 2027-01-03 was imported from another file" in take_rows(session, tmp_path, f"{first}\n{row}")
@@ -805,26 +848,26 @@ def swept_on(number: int, *days: int, amount: int = 50, word: str = "in") -> str
 
 @pytest.mark.parametrize(("number", "first", "word"), [(1, 1, "in"), (4, 2, "in"), (12, 3, "in"), (12, 1, "paid")])
 def test_an_export_of_several_days_of_a_swept_account_brings_the_new_ones(
-    session: Session, tmp_path: Path, number: int, first: int, word: str
+    session: MatchingSession, tmp_path: Path, number: int, first: int, word: str
 ) -> None:
     days = [saved(tmp_path, f"{day}.sta", swept_on(day, day)) for day in (1, 2, 3)]
     export = saved(tmp_path, "export.sta", swept_on(number, *range(first, 5), word=word))
     for paths in (days, [export], [export]):
-        assert session.take_all(paths) == {}
+        assert session.import_files(paths) == {}
     assert [one.day.day for one in session.lines] == [1, 1, 2, 2, 3, 3, 4, 4]
-    session.forget([export])
+    session.withdraw_files([export])
     assert len(session.lines) == 6
 
 
 def test_a_statement_of_a_swept_account_is_not_taken_twice_nor_beside_its_correction(
-    session: Session, tmp_path: Path
+    session: MatchingSession, tmp_path: Path
 ) -> None:
-    (why,) = session.take_all([saved(tmp_path, "a.sta", 2 * swept_on(7, 2))]).values()
+    (why,) = session.import_files([saved(tmp_path, "a.sta", 2 * swept_on(7, 2))]).values()
     assert "statement 7 of 2027-01-02 appears twice" in str(why)
-    assert session.take_all([saved(tmp_path, "a.sta", swept_on(7, 2))]) == {}
-    (why,) = session.take_all([saved(tmp_path, "b.sta", swept_on(7, 2, amount=55))]).values()
+    assert session.import_files([saved(tmp_path, "a.sta", swept_on(7, 2))]) == {}
+    (why,) = session.import_files([saved(tmp_path, "b.sta", swept_on(7, 2, amount=55))]).values()
     assert "F-1 of 2027-01-02 was imported from another file" in str(why)
-    assert session.take_all([saved(tmp_path, "b.sta", swept_on(8, 2, amount=55))]) == {}
+    assert session.import_files([saved(tmp_path, "b.sta", swept_on(8, 2, amount=55))]) == {}
 
 
 @pytest.mark.parametrize(
@@ -838,13 +881,15 @@ def test_a_statement_of_a_swept_account_is_not_taken_twice_nor_beside_its_correc
         ("po_1:1", "po_1:1 po_2:2", ""),
     ],
 )
-def test_a_row_of_stripe_s_counts_once(session: Session, tmp_path: Path, before: str, rows: str, why: str) -> None:
+def test_a_row_of_stripe_s_counts_once(
+    session: MatchingSession, tmp_path: Path, before: str, rows: str, why: str
+) -> None:
     def take(told: str) -> str:
         text = "automatic_payout_id,balance_transaction_id,created,currency,gross,net,reporting_category,source_id,"
         text += "automatic_payout_effective_at\n"
         for payout, row in (one.split(":") for one in told.split()):
             text += f"{payout},txn_{row},2027-01-02,eur,{row}0.00,{row}.00,charge,ch_{row},2027-01-05\n"
-        return "".join(map(str, session.take_all([saved(tmp_path, "a.csv", text)]).values()))
+        return "".join(map(str, session.import_files([saved(tmp_path, "a.csv", text)]).values()))
 
     assert not take(before)
     refused = take(rows)
@@ -852,7 +897,7 @@ def test_a_row_of_stripe_s_counts_once(session: Session, tmp_path: Path, before:
     assert bool(why) == bool(refused)
 
 
-def test_a_day_of_paypal_s_may_have_holds_alone(session: Session, tmp_path: Path) -> None:
+def test_a_day_of_paypal_s_may_have_holds_alone(session: MatchingSession, tmp_path: Path) -> None:
     head = "Date,Type,Status,Currency,Gross,Net,Transaction ID,Balance\n"
     rows = (
         "2,Payment,Completed,EUR,9,9,T1,9",
@@ -860,8 +905,8 @@ def test_a_day_of_paypal_s_may_have_holds_alone(session: Session, tmp_path: Path
         "4,Payment,Completed,EUR,1,1,T3,6",
     )
     for row in rows:
-        assert session.take_all([saved(tmp_path, "a.csv", f"{head}2027-01-0{row}\n")]) == {}
-    assert ([one.amount for one in session.lines], session.holes()) == ([900, 100], [])
+        assert session.import_files([saved(tmp_path, "a.csv", f"{head}2027-01-0{row}\n")]) == {}
+    assert ([one.amount for one in session.lines], session.find_balance_gaps()) == ([900, 100], [])
 
 
 CHARGE, PAYOUT = "ch_3AbCdEfGhIjKlMnO", "po_1AbCdEfGhIjKlMnO"
@@ -879,105 +924,111 @@ OF_STRIPE = {
 @pytest.mark.parametrize("name", OF_STRIPE)
 @pytest.mark.parametrize("is_first", [False, True])
 def test_each_export_of_stripe_s_tells_the_same_lines(
-    session: Session, client: ListedClient, tmp_path: Path, name: str, is_first: bool
+    session: MatchingSession, client: ListedClient, tmp_path: Path, name: str, is_first: bool
 ) -> None:
     pay(client, 2000, "ORDER-17")
     for one in (name, "balance") if is_first else ("balance", name):
-        assert session.take_all([saved(tmp_path, "a.csv", OF_STRIPE[one])]) == {}
+        assert session.import_files([saved(tmp_path, "a.csv", OF_STRIPE[one])]) == {}
         assert [line.amount for line in session.lines] == [2000, -55]
-    assert session.matched().decision.lines[0] is not State.MISSING_HERE
+    assert session.reconcile().decision.lines[0] is not MatchState.MISSING_HERE
 
 
 def test_a_payout_tells_nothing_of_payments_that_are_younger_than_its_own(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 5000_00, "ORDER-18")
     rows = "automatic_payout_id,automatic_payout_effective_at,source_id,created,currency,gross,net,reporting_category\n"
-    session.take_all([saved(tmp_path, "a.csv", f"{rows}po_1,2027-01-08,ch_1,2027-01-01,eur,9,8,charge\n")])
-    assert session.matched().decision.entries == [State.TIMING]
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 1, 0, 1) + statement(2, 11, 1))])
-    found = session.matched()
-    item = item_of(found.decision, found.lines, found.entries, ours)
+    session.import_files([saved(tmp_path, "a.csv", f"{rows}po_1,2027-01-08,ch_1,2027-01-01,eur,9,8,charge\n")])
+    assert session.reconcile().decision.entries == [MatchState.TIMING]
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 1, 0, 1) + statement(2, 11, 1))])
+    found = session.reconcile()
+    item = find_open_item(found.decision, found.lines, found.entries, ours)
     assert item is not None
-    with pytest.raises(Refused, match="statements end on 2027-01-01"):
+    with pytest.raises(MatchingError, match="statements end on 2027-01-01"):
         session.repair(found, item, OTHER)
 
 
-def test_a_payout_of_stripe_s_counts_once(session: Session, tmp_path: Path) -> None:
+def test_a_payout_of_stripe_s_counts_once(session: MatchingSession, tmp_path: Path) -> None:
     rows = "automatic_payout_id,balance_transaction_id,created,currency,gross,net,reporting_category\n"
-    assert session.take_all([saved(tmp_path, "a.csv", f"{rows}{PAYOUT},txn_1,2027-01-02,eur,9,8,charge\n")]) == {}
+    assert session.import_files([saved(tmp_path, "a.csv", f"{rows}{PAYOUT},txn_1,2027-01-02,eur,9,8,charge\n")]) == {}
     rows = OF_STRIPE["balance"].partition("txn_1")[0] + f"txn_3,payout,{PAYOUT},-8,0,-8,eur,2027-01-05,\n"
-    assert f"{PAYOUT} was imported from another file" in str(session.take_all([saved(tmp_path, "b.csv", rows)]))
+    assert f"{PAYOUT} was imported from another file" in str(session.import_files([saved(tmp_path, "b.csv", rows)]))
 
 
-def test_a_repair_that_was_refused_is_tried_again(session: Session, tmp_path: Path) -> None:
-    session.take_all([one_line(tmp_path, 100, "F-1")])
-    found = session.matched()
+def test_a_repair_that_was_refused_is_tried_again(session: MatchingSession, tmp_path: Path) -> None:
+    session.import_files([one_line(tmp_path, 100, "F-1")])
+    found = session.reconcile()
     (item,) = found.decision.items()
     for _ in range(2):
         with pytest.raises(EngineStopped, match="CREDIT_ACCOUNT_UNKNOWN"):
             session.repair(found, item, UNKNOWN)
     assert session.repair(found, item, OTHER) == session.repair(found, item, OTHER)
-    assert session.matched().entries.amounts == [10000]
+    assert session.reconcile().entries.amounts == [10000]
 
 
 def test_a_line_is_not_repaired_that_is_there_twice_or_posted_and_reserved(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 800, "F-1")
     pay(client, 1000, "cash")
     client.reserved.append(SimpleNamespace(transfer=Transfer(OURS, OTHER, 3000, 1), remaining=3000))
-    session.take_all(
+    session.import_files(
         [saved(tmp_path, "a.xml", camt(2 * entry("8.00", payment("F-1")) + entry("40.00"), closing="156.00"))]
     )
-    found = session.matched()
-    for item, why in zip(found.decision.linked, ("is booked already", "reserved"), strict=True):
-        with pytest.raises(Refused, match=f"nothing was posted: .*{why}"):
+    found = session.reconcile()
+    for item, why in zip(found.decision.linked_items, ("is booked already", "reserved"), strict=True):
+        with pytest.raises(MatchingError, match=f"nothing was posted: .*{why}"):
             session.repair(found, item, OTHER)
         assert session.repair(found, item, OTHER, anyway=True).amount == item.difference
 
 
 @pytest.mark.parametrize("content", [MT940, CAMT])
 def test_a_statement_that_two_take_at_the_same_time_is_there_once(
-    session: Session, tmp_path: Path, content: str
+    session: MatchingSession, tmp_path: Path, content: str
 ) -> None:
     other, path = again_of(session), saved(tmp_path, "b.txt", content)
-    assert session.take_all([saved(tmp_path, "a.xml", CAMT)]) == {}
-    assert ("at the same time" in str(other.take_all([path]))) == (content != CAMT)
-    assert again_of(session).take_all([path]) == {}
-    assert [one.amount for one in session.books.lines()] == [10000, 1250, -450]
+    assert session.import_files([saved(tmp_path, "a.xml", CAMT)]) == {}
+    assert ("at the same time" in str(other.import_files([path]))) == (content != CAMT)
+    assert again_of(session).import_files([path]) == {}
+    assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 1250, -450]
 
 
-def test_a_file_is_not_taken_again_with_day_and_month_turned(session: Session, tmp_path: Path) -> None:
+def test_a_file_is_not_taken_again_with_day_and_month_turned(session: MatchingSession, tmp_path: Path) -> None:
     assert not take_rows(session, tmp_path, "2027-02-10,5.00,,a\n2027-02-11,6.00,,b")
     assert "the other way round" in take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,6.00,,b")
     assert not take_rows(session, tmp_path, "2027-10-02,5.00,,a\n2027-11-02,7.00,,b")
 
 
-def test_an_opening_balance_that_is_not_ours_is_told(session: Session, client: ListedClient, tmp_path: Path) -> None:
-    session.take_all([saved(tmp_path, "1.sta", of_a_day(1, 10000, day=9))])
-    assert "add up to 0.00" in before_first(session.matched())
+def test_an_opening_balance_that_is_not_ours_is_told(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
+    session.import_files([saved(tmp_path, "1.sta", of_a_day(1, 10000, day=9))])
+    assert "add up to 0.00" in describe_opening_difference(session.reconcile())
     pay(client, 8000, "F-1")
-    assert balances_of(session.matched())["opening"] == {"bank": 10000, "ours": 8000}
-    assert "opens with 100.00, and our `earlier` entries add up to 80.00" in before_first(session.matched())
+    assert compare_balances(session.reconcile())["opening"] == {"bank": 10000, "ours": 8000}
+    assert "opens with 100.00, and our `earlier` entries add up to 80.00" in describe_opening_difference(
+        session.reconcile()
+    )
     pay(client, 2000, "F-2")
-    assert not before_first(session.matched())
+    assert not describe_opening_difference(session.reconcile())
 
 
-def refusals(session: Session, **flags: bool) -> list[str]:
+def refusals(session: MatchingSession, **flags: bool) -> list[str]:
     """Try to repair each open line, and return why not."""
-    found, told = session.matched(), []
-    for item in (one for one in found.decision.linked if one.lines):
+    found, told = session.reconcile(), []
+    for item in (one for one in found.decision.linked_items if one.lines):
         try:
             session.repair(found, item, OTHER, **flags)
             told.append("")
-        except Refused as why:
+        except MatchingError as why:
             told.append(str(why))
     return told
 
 
-def test_a_csv_adds_nothing_to_days_that_statements_have_told(session: Session, tmp_path: Path) -> None:
-    assert session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 60, 40) + statement(2, 4, 100, -25))]) == {}
+def test_a_csv_adds_nothing_to_days_that_statements_have_told(session: MatchingSession, tmp_path: Path) -> None:
+    assert (
+        session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, 60, 40) + statement(2, 4, 100, -25))]) == {}
+    )
     repair_all(session)
     for row in ("2027-01-02,100.00,,both", "2027-01-03,-25.00,,by value"):
         assert "statements already cover 2027-01-02 to 2027-01-04" in take_rows(session, tmp_path, row)
@@ -986,23 +1037,23 @@ def test_a_csv_adds_nothing_to_days_that_statements_have_told(session: Session, 
     assert ("may report this payment twice" in twice, new) == (True, "")
 
 
-def test_a_statement_is_not_repaired_where_a_csv_of_its_day_was(session: Session, tmp_path: Path) -> None:
+def test_a_statement_is_not_repaired_where_a_csv_of_its_day_was(session: MatchingSession, tmp_path: Path) -> None:
     assert not take_rows(session, tmp_path, "2027-01-02,100.00,,both\n2027-01-02,3.00,,open")
-    found = session.matched()
-    session.repair(found, found.decision.linked[0], OTHER)
-    assert session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 63, 40, -9))]) == {}
+    found = session.reconcile()
+    session.repair(found, found.decision.linked_items[0], OTHER)
+    assert session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, 63, 40, -9))]) == {}
     assert ["twice" in one for one in refusals(session)] == [True, True, True, False]
 
 
 @pytest.mark.parametrize(("amount", "text"), [(600, ""), (617, "Teilzahlung"), (617, ""), (50, "")])
 def test_what_the_bank_tells_in_parts_is_not_repaired(
-    session: Session, client: ListedClient, tmp_path: Path, amount: int, text: str
+    session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str
 ) -> None:
     pay(client, 1000_00, "INV-70001")
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, amount, text=text))])
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, amount, text=text))])
     assert "may be a part of the open entry" in refusals(session)[0]
     assert not any(refusals(session, checked=True))
-    session.take_all([saved(tmp_path, "2.sta", statement(2, 3, amount, 1000 - amount))])
+    session.import_files([saved(tmp_path, "2.sta", statement(2, 3, amount, 1000 - amount))])
     assert "it adds up to the open entry" in refusals(session, checked=True)[0]
 
 
@@ -1015,24 +1066,24 @@ def test_what_the_bank_tells_in_parts_is_not_repaired(
     ],
 )
 def test_a_line_is_not_repaired_beside_an_open_entry_that_it_looks_like(
-    session: Session, client: ListedClient, tmp_path: Path, amount: int, text: str, why: str
+    session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str, why: str
 ) -> None:
     pay(client, 500_00, "10115")
     pay(client, 80_00, "10116")
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, amount, text=text))])
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, amount, text=text))])
     assert why in refusals(session)[0]
 
 
-def test_a_month_s_statement_misses_none_of_its_days(session: Session, tmp_path: Path) -> None:
+def test_a_month_s_statement_misses_none_of_its_days(session: MatchingSession, tmp_path: Path) -> None:
     days = statement(1, 1, 0, 5) + statement(2, 2, 5, 6)
     month = statement(12, 9, 0, 5, 6, 7).replace("270109C5", "270101C5").replace("270109C6", "270102C6")
     for told in (days, month.replace("C270109EUR0", "C270101EUR0")):
-        assert session.take_all([saved(tmp_path, "1.sta", told)]) == {}
-    assert (len(session.lines), session.missing()) == (3, [])
+        assert session.import_files([saved(tmp_path, "1.sta", told)]) == {}
+    assert (len(session.lines), session.find_missing_statements()) == (3, [])
 
 
 def test_balances_and_pending_rows_of_a_bank_s_csv_are_no_payments(
-    session: Session, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    session: MatchingSession, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     rows = ["2027-01-02,1.00,,a", "2027-01-03,2.00,,Umsatz vorgemerkt", "2027-01-02,3.00,,closing balance"]
     assert not take_rows(session, tmp_path, "\n".join([*rows, "2027-01-01,9.00,Anfangssaldo,", "Kontostand:,13.00,,"]))
@@ -1040,29 +1091,29 @@ def test_balances_and_pending_rows_of_a_bank_s_csv_are_no_payments(
     assert "left out: 1 row marked 'umsatz vorgemerkt', 1 row marked 'anfangssaldo'" in capsys.readouterr().err
 
 
-def test_a_batch_that_the_numbers_skip_is_named(session: Session, tmp_path: Path) -> None:
+def test_a_batch_that_the_numbers_skip_is_named(session: MatchingSession, tmp_path: Path) -> None:
     for number in (7, 9, 500):
-        assert session.take_all([saved(tmp_path, "a.csv", ADYEN.replace(",7,2027", f",{number},2027"))]) == {}
-    assert skipped_batches(session.lines) == "no file had the batch 8: import its report"
+        assert session.import_files([saved(tmp_path, "a.csv", ADYEN.replace(",7,2027", f",{number},2027"))]) == {}
+    assert describe_skipped_batches(session.lines) == "no file had the batch 8: import its report"
     ours = cast(ListedClient, session._client).post_transfer(Transfer(OURS, OTHER, 7, 1, effective_at=DAY + 2 * DAY_NS))
-    found = session.matched()
-    item = Item(State.MISSING_THERE, (), (found.entries.ids.index(ours.id),), -7)
-    assert any("are missing, and may include it" in one.words for one in session._doubts(found, item, ()))
+    found = session.reconcile()
+    item = OpenItem(MatchState.MISSING_THERE, (), (found.entries.ids.index(ours.id),), -7)
+    assert any("are missing, and may include it" in one.message for one in session._collect_objections(found, item, ()))
 
 
 def test_most_of_a_batch_with_a_charge_is_not_repaired_and_a_fee_beside_it_is(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     for amount in (1000_00, 2100_00, 3300_00, 4700_00, 5900_00):
         pay(client, amount, "sale")
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 13693, 9))])
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, 13693, 9))])
     batch, fee = refusals(session)
     assert ("some of 5 open entries" in batch, fee) == (True, "")
 
 
 @pytest.mark.parametrize("seed", seeds(6, 200))
 def test_right_books_stay_right_however_the_bank_cuts_and_joins_their_entries(
-    session: Session, client: ListedClient, tmp_path: Path, seed: int
+    session: MatchingSession, client: ListedClient, tmp_path: Path, seed: int
 ) -> None:
     """Only some of the parts are told so far, less what banks kept."""
     chance = random.Random(seed)
@@ -1071,36 +1122,36 @@ def test_right_books_stay_right_however_the_bank_cuts_and_joins_their_entries(
         pay(client, 100 * amount, "sale")
     cuts = sorted(chance.sample(range(0, sum(ours), 41), chance.randint(2, 3)))
     told = [after - before - chance.randint(0, 9) for before, after in pairwise(cuts)]
-    assert session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, *told))]) == {}
+    assert session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, *told))]) == {}
     assert all(refusals(session))
 
 
-def test_many_small_lines_may_be_one_entry(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_many_small_lines_may_be_one_entry(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
     pay(client, 5000_01, "sales of the day")
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, *range(20, 30)))])
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, *range(20, 30)))])
     assert all(refusals(session))
 
 
 def test_an_entry_is_not_taken_out_that_an_open_line_may_have(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = pay(client, 300_00, "sale")
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 817) + statement(2, 9, 817))])
-    found = session.matched()
-    item = item_of(found.decision, found.lines, found.entries, ours)
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, 817) + statement(2, 9, 817))])
+    found = session.reconcile()
+    item = find_open_item(found.decision, found.lines, found.entries, ours)
     assert item is not None
-    with pytest.raises(Refused, match="may be a part of the open line"):
+    with pytest.raises(MatchingError, match="may be a part of the open line"):
         session.repair(found, item, OTHER)
 
 
 @pytest.mark.parametrize("days", [0, 1])
 def test_what_is_posted_again_is_not_taken_out_while_the_bank_may_tell_it(
-    session: Session, client: ListedClient, tmp_path: Path, days: int
+    session: MatchingSession, client: ListedClient, tmp_path: Path, days: int
 ) -> None:
     pay(client, 100_00, "F-1")
-    session.take_all([one_line(tmp_path, 100, "F-1")])
+    session.import_files([one_line(tmp_path, 100, "F-1")])
     client.post_transfer(Transfer(OURS, OTHER, 100_00, 1, reference="F-1", effective_at=DAY + days * DAY_NS))
-    with pytest.raises(Refused, match="statements end on 2027-01-02, and a later one may include it"):
+    with pytest.raises(MatchingError, match="statements end on 2027-01-02, and a later one may include it"):
         repair_all(session)
 
 
@@ -1109,28 +1160,28 @@ def test_what_is_posted_again_is_not_taken_out_while_the_bank_may_tell_it(
     [(3, 20, "lines from 2027-01-01 to 2027-01-20 are missing"), (2, 5, "a later one may include it"), (2, 6, "")],
 )
 def test_an_entry_is_not_taken_out_that_a_missing_statement_or_one_after_the_weekend_may_have(
-    session: Session, client: ListedClient, tmp_path: Path, number: int, day: int, why: str
+    session: MatchingSession, client: ListedClient, tmp_path: Path, number: int, day: int, why: str
 ) -> None:
     pay(client, 49_00, "F-1")  # on a Saturday
-    assert session.take_all([saved(tmp_path, "1.sta", statement(1, 1, 0) + statement(number, day, 0))]) == {}
-    with pytest.raises(Refused, match=why) if why else nullcontext():
-        assert repair_all(session) == [(State.MISSING_THERE, -49_00)]
+    assert session.import_files([saved(tmp_path, "1.sta", statement(1, 1, 0) + statement(number, day, 0))]) == {}
+    with pytest.raises(MatchingError, match=why) if why else nullcontext():
+        assert repair_all(session) == [(MatchState.MISSING_THERE, -49_00)]
 
 
 @pytest.mark.parametrize(("amount", "is_part"), [(61, True), (91, False)])
 def test_the_rest_of_a_named_first_part_is_waited_for(
-    session: Session, client: ListedClient, tmp_path: Path, amount: int, is_part: bool
+    session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, is_part: bool
 ) -> None:
     pay(client, 100_00, "F-1")
-    session.take_all([one_line(tmp_path, amount, "F-1")])
+    session.import_files([one_line(tmp_path, amount, "F-1")])
     assert ("a later one may include it" in refusals(session)[0]) == is_part
 
 
 def test_a_line_may_be_of_what_was_under_way_at_the_opening(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 1000_00, "sale")
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 5, 0, 617))])
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 5, 0, 617))])
     assert "may be a part" in refusals(session)[0]
 
 
@@ -1148,12 +1199,12 @@ def test_a_line_may_be_of_what_was_under_way_at_the_opening(
     ],
 )
 def test_a_bank_s_own_line_is_repaired_while_payments_are_under_way(
-    session: Session, client: ListedClient, tmp_path: Path, amount: int, text: str, is_posted: bool
+    session: MatchingSession, client: ListedClient, tmp_path: Path, amount: int, text: str, is_posted: bool
 ) -> None:
     pay(client, 310_07, "sale")
     for units in (100_01, 450_03):
         client.post_transfer(Transfer(OTHER, OURS, units, 1, effective_at=DAY))
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 500, amount, text=text))])
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 500, amount, text=text))])
     assert (refusals(session) == [""]) == is_posted
 
 
@@ -1167,95 +1218,95 @@ def test_a_bank_s_own_line_is_repaired_while_payments_are_under_way(
     ids=["MT940", "camt.053", "BAI2"],
 )
 def test_a_bank_s_code_says_what_is_its_fee_and_earlier_versions_lines_are_known_without(
-    session: Session, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str
+    session: MatchingSession, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, content: str
 ) -> None:
     path = saved(tmp_path, "a.txt", content)
-    session.take_all([path])
-    assert [is_own(one) for one in session.lines[-2:]] == [False, True]
-    other = Session(session._server, session._client, Chosen(OTHER, None, 3))
+    session.import_files([path])
+    assert [is_fee_or_interest(one) for one in session.lines[-2:]] == [False, True]
+    other = MatchingSession(session._server, session._client, MatchOptions(OTHER, None, 3))
     with monkeypatch.context() as earlier:
-        earlier.setattr("apps.matching.lines.is_own", lambda _: True)
-        other.take_all([path])
-    assert other.take_all([path]) == {}
-    assert [is_own(one) for one in other.lines] == [False] * len(session.lines)
-    other.forget([path])
+        earlier.setattr("apps.matching.lines.is_fee_or_interest", lambda _: True)
+        other.import_files([path])
+    assert other.import_files([path]) == {}
+    assert [is_fee_or_interest(one) for one in other.lines] == [False] * len(session.lines)
+    other.withdraw_files([path])
     assert other.lines == []
 
 
 def test_the_side_on_which_money_comes_in_is_changed_unless_less_matches_then(
-    session: Session, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    session: MatchingSession, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    def anew() -> Session:
-        return Session(session._server, session._client, Chosen(OURS, None, 3))
+    def anew() -> MatchingSession:
+        return MatchingSession(session._server, session._client, MatchOptions(OURS, None, 3))
 
-    session.take_all([saved(tmp_path, "a.xml", CAMT)])
-    found = session.matched()
-    repair = session.repair(found, found.decision.linked[1], OTHER)
+    session.import_files([saved(tmp_path, "a.xml", CAMT)])
+    found = session.reconcile()
+    repair = session.repair(found, found.decision.linked_items[1], OTHER)
     client.post_transfer(Transfer(OTHER, OURS, 1250, 1, reference="INVOICE-17", effective_at=DAY))
     for side in (Side.CREDIT, Side.CREDIT):
         anew().change_side(side)
-        assert anew().comes_in is side
+        assert anew().money_in_side is side
     assert "reverse the 1 repair from before" in capsys.readouterr().err
     client.post_transfer(repair.reverse())
     session.read_lines()
-    assert states(session) == states(anew()) == {State.MATCHED: 1, State.MISSING_HERE: 1}
-    with pytest.raises(Refused, match="1 of our entries match as it is, and 0 would then"):
+    assert states(session) == states(anew()) == {MatchState.MATCHED: 1, MatchState.MISSING_HERE: 1}
+    with pytest.raises(MatchingError, match="1 of our entries match as it is, and 0 would then"):
         session.change_side(Side.DEBIT)
-    assert session.comes_in is anew().comes_in is Side.CREDIT
-    session.forget([tmp_path / "a.xml"])
+    assert session.money_in_side is anew().money_in_side is Side.CREDIT
+    session.withdraw_files([tmp_path / "a.xml"])
     for side in (Side.DEBIT, Side.CREDIT):
         anew().change_side(side)
-        assert anew().comes_in is side
+        assert anew().money_in_side is side
 
 
-def test_another_invoice_is_no_part(session: Session, client: ListedClient, tmp_path: Path) -> None:
+def test_another_invoice_is_no_part(session: MatchingSession, client: ListedClient, tmp_path: Path) -> None:
     pay(client, 100_00, "INV-70001")
-    session.take_all([one_line(tmp_path, 50, "INV-70002")])
+    session.import_files([one_line(tmp_path, 50, "INV-70002")])
     assert refusals(session) == [""]
 
 
 def test_a_first_file_is_refused_where_all_is_the_other_way_round(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     pay(client, 100_00, "F-1")
-    wrong = Session(session._server, cast(Client, client), Chosen(OURS, Side.CREDIT, 3))
-    assert "say --money-in debits" in str(wrong.take_all([one_line(tmp_path, 100, "F-1")]))
-    assert again_of(session).take_all([one_line(tmp_path, 100, "F-1")]) == {}
+    wrong = MatchingSession(session._server, cast(Client, client), MatchOptions(OURS, Side.CREDIT, 3))
+    assert "say --money-in debits" in str(wrong.import_files([one_line(tmp_path, 100, "F-1")]))
+    assert again_of(session).import_files([one_line(tmp_path, 100, "F-1")]) == {}
 
 
 @pytest.mark.parametrize("reference", ["F-1", ""])
 def test_what_is_the_other_way_round_is_not_repaired_while_nothing_matches(
-    session: Session, client: ListedClient, tmp_path: Path, reference: str
+    session: MatchingSession, client: ListedClient, tmp_path: Path, reference: str
 ) -> None:
     pay(client, 70_00, "F-1")
-    assert session.take_all([one_line(tmp_path, -70, reference)]) == {}
+    assert session.import_files([one_line(tmp_path, -70, reference)]) == {}
     assert "was --money-in wrong?" in refusals(session, checked=bool(reference))[0]
     pay(client, 5_00, "F-2")
-    assert session.take_all([saved(tmp_path, "b.xml", next_day("5.00", "F-2", "30.00", "35.00"))]) == {}
+    assert session.import_files([saved(tmp_path, "b.xml", next_day("5.00", "F-2", "30.00", "35.00"))]) == {}
     assert refusals(session) == [""]
 
 
 def test_the_accept_that_is_printed_adds_up_or_says_what_is_left(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
     ours = [pay(client, amount, "sale") for amount in (30_00, 50_00)]
     both = saved(tmp_path, "1.sta", statement(1, 2, 0, 21, 59))
-    session.take_all([both])
+    session.import_files([both])
     lines = [id_text(one.id) for one in session.lines]
     told = refusals(session)[0]
     assert f"lines {lines[0]} and {lines[1]} together may be" in told
     assert "the lines are 21.00, 59.00" in told
     assert all(f"match accept {one} {' '.join(map(id_text, ours))}" in told for one in lines)
-    session.forget([both])
-    session.take_all([saved(tmp_path, "1.sta", statement(1, 2, 0, 79))])
+    session.withdraw_files([both])
+    session.import_files([saved(tmp_path, "1.sta", statement(1, 2, 0, 79))])
     assert "says so, which leaves a difference of -1.00" in refusals(session)[0]
 
 
-def test_a_repair_may_have_the_date_of_its_line(session: Session, tmp_path: Path) -> None:
-    session.take_all([one_line(tmp_path, 100, "F-1")])
-    found = session.matched()
-    repair = session.repair(found, found.decision.linked[0], OTHER, dated=True)
-    assert (session.matched().entries.day(0), repair.flags) == (date(2027, 1, 2), Flag.LATE)
+def test_a_repair_may_have_the_date_of_its_line(session: MatchingSession, tmp_path: Path) -> None:
+    session.import_files([one_line(tmp_path, 100, "F-1")])
+    found = session.reconcile()
+    repair = session.repair(found, found.decision.linked_items[0], OTHER, dated=True)
+    assert (session.reconcile().entries.day(0), repair.flags) == (date(2027, 1, 2), Flag.LATE)
 
 
 MIXED = camt(
@@ -1265,83 +1316,89 @@ MIXED = camt(
 )
 
 
-def test_lines_are_booked_in_the_order_of_their_file(session: Session, client: ListedClient, tmp_path: Path) -> None:
-    session.take_all([saved(tmp_path, "a.xml", MIXED)])
-    assert [one.amount for one in session.books.lines()] == [10000, 800, -300, 500, -200]
+def test_lines_are_booked_in_the_order_of_their_file(
+    session: MatchingSession, client: ListedClient, tmp_path: Path
+) -> None:
+    session.import_files([saved(tmp_path, "a.xml", MIXED)])
+    assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, 800, -300, 500, -200]
     again = again_of(session)
-    again.take_all([saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))])
-    assert len(list(client.find_accounts(ledger=2, reference=session.books.statements))) == 1
+    again.import_files([saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))])
+    assert len(list(client.find_accounts(ledger=2, reference=session.statement_ledger.statements))) == 1
     part = camt(entry("8.00", payment("F-8.00")) + entry("-3.00", payment("F--3.00")), closing="105.00")
-    again.take_all([saved(tmp_path, "part.xml", part)])
-    assert len(again.books.lines()) == 6, "a part of the day has no new lines"
+    again.import_files([saved(tmp_path, "part.xml", part)])
+    assert len(again.statement_ledger.load_lines()) == 6, "a part of the day has no new lines"
 
 
 @pytest.mark.parametrize("is_taken_again", [False, True])
 def test_what_an_earlier_version_booked_in_another_order_is_taken_back(
-    session: Session, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_taken_again: bool
+    session: MatchingSession,
+    client: ListedClient,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    is_taken_again: bool,
 ) -> None:
     first = saved(tmp_path, "a.xml", MIXED)
     with monkeypatch.context() as earlier:
-        earlier.setattr(Books, "_find_other_side", lambda *_: id_of_name("banks of ledger 2").bytes)
-        session.take_all([first])
+        earlier.setattr(StatementLedger, "_find_counter_account", lambda *_: id_of_name("banks of ledger 2").bytes)
+        session.import_files([first])
     again = again_of(session)
     assert [one.amount for one in again.lines] == [10000, -200, 500, -300, 800]
     (told,) = again.files.values()
     assert len(told) < 4, "the order of the file is not that of booking"
     if is_taken_again:
-        again.take_all([first])
+        again.import_files([first])
         assert {len(told) for told in again_of(session).files.values()} == {4}
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
-    again.take_all([later])
-    with pytest.raises(Refused, match="lines of 2027-01-03 were imported after it"):
-        again_of(session).forget([first])
-    again_of(session).forget([first, later])
-    assert session.books.lines() == []
-    assert session.books.files() == {}
+    again.import_files([later])
+    with pytest.raises(MatchingError, match="lines of 2027-01-03 were imported after it"):
+        again_of(session).withdraw_files([first])
+    again_of(session).withdraw_files([first, later])
+    assert session.statement_ledger.load_lines() == []
+    assert session.statement_ledger.load_files() == {}
 
 
 def test_what_an_earlier_version_took_back_in_part_goes_with_the_rest(
-    session: Session, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path = saved(tmp_path, "a.xml", MIXED)
     with monkeypatch.context() as earlier:
-        earlier.setattr(Books, "_find_other_side", lambda *_: id_of_name("banks of ledger 2").bytes)
-        session.take_all([path])
-    session.books.take_back([one for one in session.lines[1:] if one.amount > 0])
+        earlier.setattr(StatementLedger, "_find_counter_account", lambda *_: id_of_name("banks of ledger 2").bytes)
+        session.import_files([path])
+    session.statement_ledger.withdraw_lines([one for one in session.lines[1:] if one.amount > 0])
     (file,) = session.files
-    session.books.forget_file(file, 2)
-    again_of(session).forget([path])
-    assert session.books.lines() == []
+    session.statement_ledger.delete_file(file, 2)
+    again_of(session).withdraw_files([path])
+    assert session.statement_ledger.load_lines() == []
 
 
-def test_later_files_are_forgotten_first(session: Session, tmp_path: Path) -> None:
+def test_later_files_are_forgotten_first(session: MatchingSession, tmp_path: Path) -> None:
     first = saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-8")), opening="100.00", closing="108.00"))
     later = saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00"))
-    session.take_all([first, later])
+    session.import_files([first, later])
     with pytest.raises(
-        Refused, match=r"a\.xml: lines of 2027-01-03 were imported after it: forget the files that have"
+        MatchingError, match=r"a\.xml: lines of 2027-01-03 were imported after it: forget the files that have"
     ):
-        session.forget([first])
+        session.withdraw_files([first])
     lines = entry("8.00", payment("F-8")) + entry("1.00", payment("F-7"))
-    with pytest.raises(Refused, match="not all of its lines were imported"):
-        session.forget([saved(tmp_path, "other.xml", camt(lines, opening="100.00", closing="109.00"))])
-    session.forget([later])
+    with pytest.raises(MatchingError, match="not all of its lines were imported"):
+        session.withdraw_files([saved(tmp_path, "other.xml", camt(lines, opening="100.00", closing="109.00"))])
+    session.withdraw_files([later])
     assert [one.amount for one in session.lines] == [10000, 800]
-    session.take_all([later])
-    session.forget([first, later])
+    session.import_files([later])
+    session.withdraw_files([first, later])
     assert session.lines == []
 
 
 def test_what_is_posted_by_hand_on_the_accounts_of_statements_is_no_line(
-    session: Session, client: ListedClient, tmp_path: Path
+    session: MatchingSession, client: ListedClient, tmp_path: Path
 ) -> None:
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
-    lines = session.books.lines()
-    session.books.accept(lines[-1].id, [pay(client, 800, "one")], 2)
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-1"))))])
+    lines = session.statement_ledger.load_lines()
+    session.statement_ledger.accept(lines[-1].id, [pay(client, 800, "one")], 2)
     for account in {as_id(one) for one in client.made}:
         client.post_transfer(Transfer(OTHER, account, 1, 2, description="by hand"))
-    assert session.books.lines() == lines
-    assert len(session.books.accepted()) == 1
+    assert session.statement_ledger.load_lines() == lines
+    assert len(session.statement_ledger.load_accepted_pairs()) == 1
 
 
 def of_a_day(number: int, opening: int, *amounts: int, day: int = 4) -> str:
@@ -1356,52 +1413,54 @@ def of_a_day(number: int, opening: int, *amounts: int, day: int = 4) -> str:
     return f":20:S\n:25:NL1\n:28C:{number}/1\n:60F:{balance(opening)}\n{fee}{told}:62F:{closing}\n-\n"
 
 
-def test_an_equal_line_of_another_statement_is_not_taken_back(session: Session, tmp_path: Path) -> None:
+def test_an_equal_line_of_another_statement_is_not_taken_back(session: MatchingSession, tmp_path: Path) -> None:
     morning = saved(tmp_path, "m.sta", of_a_day(1, 10000, 500))
     evening = saved(tmp_path, "e.sta", of_a_day(2, 9490, 700))
     for _ in range(2):
         for path in (morning, evening):
-            assert session.take_all([path]) == {}
-        with pytest.raises(Refused, match=r"m\.sta: lines of 2027-01-04 were imported after it"):
-            session.forget([morning])
+            assert session.import_files([path]) == {}
+        with pytest.raises(MatchingError, match=r"m\.sta: lines of 2027-01-04 were imported after it"):
+            session.withdraw_files([morning])
         for _ in range(2):
-            session.forget([evening])
-            assert [one.amount for one in session.books.lines()] == [10000, -10, -500]
-        assert session.take_all([evening]) == {}
-        session.forget([evening, morning])
-        assert session.books.lines() == []
+            session.withdraw_files([evening])
+            assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, -10, -500]
+        assert session.import_files([evening]) == {}
+        session.withdraw_files([evening, morning])
+        assert session.statement_ledger.load_lines() == []
 
 
 @pytest.mark.parametrize("again", [False, True], ids=["by one command", "by several"])
 def test_the_file_of_a_whole_day_takes_its_own_lines_with_it_alone(
-    session: Session, tmp_path: Path, again: bool
+    session: MatchingSession, tmp_path: Path, again: bool
 ) -> None:
-    def now() -> Session:
+    def now() -> MatchingSession:
         return again_of(session) if again else session
 
     told = of_a_day(1, 10000, 500), of_a_day(2, 9490, 700)
     morning, day = saved(tmp_path, "m.sta", told[0]), saved(tmp_path, "d.sta", "".join(told))
     for _ in range(2):
-        assert now().take_all([morning]) == {}
-        assert now().take_all([day]) == {}
-        now().forget([day])
-        assert [one.amount for one in session.books.lines()] == [10000, -10, -500]
-        assert {one.number for one in session.books.numbers()} == {1}
-        assert now().take_all([day]) == {}
-        now().forget([morning])
-        assert [one.amount for one in session.books.lines()] == [10000, -10, -500, -10, -700]
-        now().forget([day])
-        assert session.books.lines() == []
-        assert session.books.numbers() == set()
+        assert now().import_files([morning]) == {}
+        assert now().import_files([day]) == {}
+        now().withdraw_files([day])
+        assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, -10, -500]
+        assert {one.number for one in session.statement_ledger.load_statement_numbers()} == {1}
+        assert now().import_files([day]) == {}
+        now().withdraw_files([morning])
+        assert [one.amount for one in session.statement_ledger.load_lines()] == [10000, -10, -500, -10, -700]
+        now().withdraw_files([day])
+        assert session.statement_ledger.load_lines() == []
+        assert session.statement_ledger.load_statement_numbers() == set()
 
 
 @pytest.mark.parametrize("names", ["abc", "bca", "cab", "cba"])
-def test_balances_say_which_statement_of_a_day_comes_first(session: Session, tmp_path: Path, names: str) -> None:
+def test_balances_say_which_statement_of_a_day_comes_first(
+    session: MatchingSession, tmp_path: Path, names: str
+) -> None:
     told = of_a_day(1, 10000, 500), of_a_day(2, 9490, 700), of_a_day(3, 8780, 600)
     paths = [saved(tmp_path, f"{name}.sta", one) for name, one in zip(names, told, strict=True)]
-    assert session.take_all(sorted(paths)) == {}
+    assert session.import_files(sorted(paths)) == {}
     assert [one.amount for one in session.lines] == [10000, -10, -500, -10, -700, -10, -600]
-    session.forget(sorted(paths))
+    session.withdraw_files(sorted(paths))
     assert session.lines == []
 
 
@@ -1410,7 +1469,7 @@ class Ended(Exception):
 
 
 def test_what_others_take_meanwhile_is_known_to_who_follows(
-    session: Session, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    session: MatchingSession, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     elsewhere, folder = tmp_path / "elsewhere", tmp_path / "folder"
     elsewhere.mkdir()
@@ -1423,12 +1482,12 @@ def test_what_others_take_meanwhile_is_known_to_who_follows(
         lambda: saved(folder, "3.sta", of_a_day(3, 8980, 500, day=3)),
         lambda: None,
         lambda: None,
-        lambda: again_of(session).take_all([second]),
+        lambda: again_of(session).import_files([second]),
         lambda: None,
-        lambda: again_of(session).forget([folder / "3.sta"]),
+        lambda: again_of(session).withdraw_files([folder / "3.sta"]),
         lambda: None,
     ]
-    session.take_all([first])
+    session.import_files([first])
 
     def pause(_: float) -> None:
         if not steps:
@@ -1436,22 +1495,22 @@ def test_what_others_take_meanwhile_is_known_to_who_follows(
         steps.pop(0)()
 
     with pytest.raises(Ended):
-        follow(session, folder, Reporter(10_000, as_json=True), pause)
+        watch_folder(session, folder, ChangeReporter(10_000, as_json=True), pause)
     said = capsys.readouterr().err
     assert said.index("not imported:") < said.index("2.sta: 2 new lines") < said.index("3.sta: 2 new lines")
-    assert {one.number for one in session.numbers} == {1, 2}, "the third one was taken back"
+    assert {one.number for one in session.statement_numbers} == {1, 2}, "the third one was taken back"
     assert session.files == again_of(session).files
 
 
 def test_who_follows_reads_all_again_once_the_cluster_was_away(
-    session: Session,
+    session: MatchingSession,
     client: ListedClient,
     tmp_path: Path,
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    monkeypatch.setattr(match_session, "LATE_NS", 0)
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-8"))))])
+    monkeypatch.setattr(match_session, "REREAD_WINDOW_NS", 0)
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-8"))))])
     pay(client, 100, "F-1")
 
     def book_behind_later_ones() -> None:
@@ -1474,27 +1533,27 @@ def test_who_follows_reads_all_again_once_the_cluster_was_away(
         steps.pop(0)()
 
     with pytest.raises(Ended):
-        follow(session, tmp_path, Reporter(10_000, as_json=False), pause)
+        watch_folder(session, tmp_path, ChangeReporter(10_000, as_json=False), pause)
     assert f"settled: {id_text(session.lines[-1].id)}" in capsys.readouterr().out
 
 
 def test_an_entry_that_a_group_heard_of_late_is_found(
-    session: Session, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    session: MatchingSession, client: ListedClient, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(match_session, "LATE_NS", 0)
-    session.take_all([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-8"))))])
+    monkeypatch.setattr(match_session, "REREAD_WINDOW_NS", 0)
+    session.import_files([saved(tmp_path, "a.xml", camt(entry("8.00", payment("F-8"))))])
     pay(client, 100, "F-1")
-    assert states(session) == {State.MISSING_HERE: 1}
+    assert states(session) == {MatchState.MISSING_HERE: 1}
     id = pay(client, 800, "F-8")
     client.posted = {id: client.posted.pop(id), **client.posted}  # under its coordinator's time
-    assert states(session) == {State.MATCHED: 1}
+    assert states(session) == {MatchState.MATCHED: 1}
     read = len(client.asked)
-    assert states(session) == {State.MATCHED: 1}
+    assert states(session) == {MatchState.MATCHED: 1}
     assert client.asked[read:] == [client.asked[-1]], "all of it is read again only if something lacks"
 
 
 def test_a_folder_is_followed(
-    session: Session, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    session: MatchingSession, client: ListedClient, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
     steps: list[Callable[[], Any]] = [
         lambda: saved(tmp_path, "b.xml", next_day("1.00", "F-9", "108.00", "109.00")),
@@ -1509,7 +1568,7 @@ def test_a_folder_is_followed(
         lambda: None,
         lambda: None,
     ]
-    session.take_all([saved(tmp_path, "0.xml", camt("", opening="100.00", closing="100.00"))])
+    session.import_files([saved(tmp_path, "0.xml", camt("", opening="100.00", closing="100.00"))])
 
     def pause(_: float) -> None:
         if not steps:
@@ -1517,7 +1576,7 @@ def test_a_folder_is_followed(
         steps.pop(0)()
 
     with pytest.raises(Ended):
-        follow(session, tmp_path, Reporter(10_000, as_json=True), pause)
+        watch_folder(session, tmp_path, ChangeReporter(10_000, as_json=True), pause)
     said = capsys.readouterr()
     told = [json.loads(line) for line in said.out.splitlines()]
     assert [one["open"]["lines"][0]["reference"] for one in told[:2]] == ["F-8", "F-9"]

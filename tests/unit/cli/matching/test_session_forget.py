@@ -7,8 +7,14 @@ from datetime import date
 
 import pytest
 
-from apps.matching.deduplicate import covered, file_id, lines_of, new_lines, own_lines
-from apps.matching.lines import Line, Refused, Statement, Stored, digest_of
+from apps.matching.deduplicate import (
+    collect_file_line_ids,
+    derive_file_id,
+    find_file_lines,
+    find_new_lines,
+    plan_withdrawal,
+)
+from apps.matching.lines import MatchingError, ParsedLine, ParsedStatement, StoredLine, hash_line
 from tests.support.seeds import seeds
 from tests.support.statement_files import EURO
 
@@ -16,13 +22,13 @@ ACCOUNT = bytes(range(16))
 FEE, SHOP, RENT = -1, -5, -7
 
 
-def statements(chance: random.Random) -> list[Statement]:
+def statements(chance: random.Random) -> list[ParsedStatement]:
     """Return statements of two days, several a day, whose lines are mostly the same ones."""
     found, held = [], 1000
     for day in (2, 2, 2, 3, 3):
         amounts = [chance.choice((FEE, SHOP, RENT)) for _ in range(chance.randint(1, 4))]
-        lines = [Line(date(2027, 1, day), amount, (), "card") for amount in amounts]
-        found.append(Statement("S", "1", held, held + sum(amounts), lines, date(2027, 1, day)))
+        lines = [ParsedLine(date(2027, 1, day), amount, (), "card") for amount in amounts]
+        found.append(ParsedStatement("S", "1", held, held + sum(amounts), lines, date(2027, 1, day)))
         held += sum(amounts)
     return found
 
@@ -31,23 +37,23 @@ class Kept:
     """The ledger of statements: what is there, and what was taken back."""
 
     def __init__(self) -> None:
-        self.lines: list[Stored] = []
-        self.gone: dict[bytes, Stored] = {}
+        self.lines: list[StoredLine] = []
+        self.gone: dict[bytes, StoredLine] = {}
 
-    def take(self, one: Statement) -> None:
-        new = new_lines(ACCOUNT, [one], self.lines, EURO, self.gone)
+    def take(self, one: ParsedStatement) -> None:
+        new = find_new_lines(ACCOUNT, [one], self.lines, EURO, self.gone)
         assert not {line.id for line in new} & ({line.id for line in self.lines} | self.gone.keys())
         self.lines += new
 
-    def forget(self, one: Statement, cut_off: int | None = None) -> None:
-        self.drop(lines_of(ACCOUNT, [one], self.lines, self.gone)[:cut_off])
+    def forget(self, one: ParsedStatement, cut_off: int | None = None) -> None:
+        self.drop(find_file_lines(ACCOUNT, [one], self.lines, self.gone)[:cut_off])
 
-    def drop(self, found: Iterable[Stored]) -> None:
+    def drop(self, found: Iterable[StoredLine]) -> None:
         self.gone |= {line.id: line for line in found}
         self.lines = [line for line in self.lines if line.id not in self.gone]
 
     def told(self) -> Counter[bytes]:
-        return Counter(digest_of(ACCOUNT, line) for line in self.lines)
+        return Counter(hash_line(ACCOUNT, line) for line in self.lines)
 
 
 @pytest.mark.parametrize("seed", seeds(20, 200))
@@ -58,13 +64,13 @@ def test_what_remains_is_as_if_only_that_had_been_taken(seed: int) -> None:
         place = chance.randrange(len(files))
         if chance.random() < 0.5:
             if place > taken and taken:
-                with pytest.raises(Refused, match="a statement is missing in between"):
+                with pytest.raises(MatchingError, match="a statement is missing in between"):
                     kept.take(files[place])
             elif place <= taken:
                 kept.take(files[place])
                 taken = max(taken, place + 1)
         elif place < taken - 1:
-            with pytest.raises(Refused, match="were imported after it"):
+            with pytest.raises(MatchingError, match="were imported after it"):
                 kept.forget(files[place])
         elif place == taken - 1:
             if chance.random() < 0.5:
@@ -90,22 +96,22 @@ def test_each_files_lines_are_its_own_however_files_overlap(seed: int) -> None:
         first = chance.randrange(len(days))
         run = first, chance.randint(first + 1, len(days))
         part, there = days[slice(*run)], told(taken)
-        file = file_id(ACCOUNT, part)
+        file = derive_file_id(ACCOUNT, part)
         if run in taken:
             left = told(taken - {run})
             if left and left != set(range(min(there), max(left) + 1)):
-                with pytest.raises(Refused, match="were imported after it"):
-                    own_lines(ACCOUNT, part, kept.lines, kept.gone, files)
+                with pytest.raises(MatchingError, match="were imported after it"):
+                    plan_withdrawal(ACCOUNT, part, kept.lines, kept.gone, files)
                 continue
-            own = own_lines(ACCOUNT, part, kept.lines, kept.gone, files)
-            assert len(own.kept) == len(left & set(range(*run)))
+            own = plan_withdrawal(ACCOUNT, part, kept.lines, kept.gone, files)
+            assert len(own.shared_statements) == len(left & set(range(*run)))
             kept.drop(own.lines)
             del files[file]
             taken.remove(run)
         elif not there or min(there) <= first <= max(there) + 1:
-            new = new_lines(ACCOUNT, part, kept.lines, EURO, kept.gone)
+            new = find_new_lines(ACCOUNT, part, kept.lines, EURO, kept.gone)
             kept.lines += new
-            files[file] = covered(ACCOUNT, part, kept.lines, new)
+            files[file] = collect_file_line_ids(ACCOUNT, part, kept.lines, new)
             taken.add(run)
         only = Kept()
         for place in sorted(told(taken)):
@@ -117,5 +123,5 @@ def test_a_file_that_was_never_taken_is_not_forgotten() -> None:
     kept, chance = Kept(), random.Random(1)
     first, second, *_ = statements(chance)
     kept.take(first)
-    with pytest.raises(Refused, match="not all of its lines were imported"):
-        kept.forget(second._replace(lines=[Line(date(2027, 1, 2), -9, (), "card")]))
+    with pytest.raises(MatchingError, match="not all of its lines were imported"):
+        kept.forget(second._replace(lines=[ParsedLine(date(2027, 1, 2), -9, (), "card")]))

@@ -12,14 +12,21 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, load_pem_private_key
 
-from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, Shape, write_new_cluster
-from apps.common.credentials import shown_to
+from apps.common.cluster_file import DEFAULT_LEDGERS, FILE_NAME, ClusterShape, write_new_cluster
+from apps.common.credentials import select_credentials
 from cli.main import posting_engine
 from cli.security import certificates
 from cli.security.certs import secure_cluster
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.rpc.security.certificates import CONSOLE, client_name, files_of, node_name, router_name, security_of
+from engine.rpc.security.certificates import (
+    CONSOLE,
+    certificate_paths,
+    client_name,
+    load_security,
+    node_name,
+    router_name,
+)
 from tests.support.runbook import advised
 
 NAMES = ("node-0-a", "node-0-b", "router-0", "console", "client-operator")
@@ -27,7 +34,7 @@ NAMES = ("node-0-a", "node-0-b", "router-0", "console", "client-operator")
 
 @pytest.fixture
 def config(tmp_path: Path) -> ClusterConfig:
-    return write_new_cluster(tmp_path, DEFAULT_LEDGERS, Shape(1, 2))
+    return write_new_cluster(tmp_path, DEFAULT_LEDGERS, ClusterShape(1, 2))
 
 
 def certs(folder: Path, *arguments: str) -> Result:
@@ -59,12 +66,12 @@ def test_one_command_makes_all_and_keeps_what_is_there(tmp_path: Path, config: C
     secure = secure_cluster(tmp_path / FILE_NAME)
     assert isinstance(secure.security, SecurityConfig)
     for name in (node_name(0, "a"), node_name(0, "b"), router_name(0), CONSOLE):
-        assert security_of(secure, name) is not None
+        assert load_security(secure, name) is not None
 
 
 def test_another_authority_signs_requests(tmp_path: Path, config: ClusterConfig) -> None:
     company = tmp_path / "company"
-    write_new_cluster(company, DEFAULT_LEDGERS, Shape(1, 1))
+    write_new_cluster(company, DEFAULT_LEDGERS, ClusterShape(1, 1))
     certs(company)
     authority = x509.load_pem_x509_certificate((company / "certificates" / "ca.pem").read_bytes())
     signer = load_pem_private_key((company / "certificates" / "ca.key").read_bytes(), None)
@@ -83,7 +90,7 @@ def test_another_authority_signs_requests(tmp_path: Path, config: ClusterConfig)
             built = built.add_extension(extension.value, extension.critical)
         (folder / f"{name}.pem").write_bytes(built.sign(signer, SHA256()).public_bytes(Encoding.PEM))  # type: ignore[arg-type]
     (folder / "ca.pem").write_bytes((company / "certificates" / "ca.pem").read_bytes())
-    assert security_of(secure_cluster(tmp_path / FILE_NAME), node_name(0, "a")) is not None
+    assert load_security(secure_cluster(tmp_path / FILE_NAME), node_name(0, "a")) is not None
 
 
 @pytest.mark.parametrize(
@@ -103,7 +110,7 @@ def test_a_node_names_what_is_wrong_with_its_certificate(tmp_path: Path, config:
     secure = secure_cluster(tmp_path / FILE_NAME)
     broken(tmp_path / "certificates")
     with pytest.raises(EngineStopped, match=sentence) as stopped:
-        security_of(secure, node_name(0, "a"))
+        load_security(secure, node_name(0, "a"))
     assert stopped.value.code is ExitCode.CONFIG_INVALID
 
 
@@ -135,14 +142,14 @@ def test_of_revocations_at_once_none_is_lost_and_each_can_be_repeated(
     tmp_path: Path, config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     certs(tmp_path, "--client", "shop")
-    folder, write, both = tmp_path / "certificates", certificates.write, threading.Barrier(2)
+    folder, write, both = tmp_path / "certificates", certificates.write_pem_file, threading.Barrier(2)
 
     def once_both_have_read(path: Path, data: bytes) -> Path:
         with contextlib.suppress(threading.BrokenBarrierError):
             both.wait(0.1)
         return write(path, data)
 
-    monkeypatch.setattr(certificates, "write", once_both_have_read)
+    monkeypatch.setattr(certificates, "write_pem_file", once_both_have_read)
     with ThreadPoolExecutor() as pool:
         list(pool.map(lambda name: certificates.revoke(folder, config.cluster_id, [name]), ("client/shop", "router/0")))
     assert len(x509.load_pem_x509_crl((folder / "revoked.pem").read_bytes())) == 2
@@ -181,7 +188,7 @@ def test_what_was_made_half_way_is_made_anew(tmp_path: Path, config: ClusterConf
     place = tmp_path / "certificates"
     (place / "node-0-a.key").write_bytes((place / "node-0-b.key").read_bytes())  # and then the disk was full
     assert "Made node-0-a.pem" in certs(tmp_path).output
-    assert security_of(secure_cluster(tmp_path / FILE_NAME), node_name(0, "a")) is not None
+    assert load_security(secure_cluster(tmp_path / FILE_NAME), node_name(0, "a")) is not None
 
 
 def test_a_process_that_moves_gets_a_certificate_with_its_new_host_beside_all_that_it_had(
@@ -224,9 +231,9 @@ def test_who_names_a_certificate_trusts_the_authority_of_the_cluster_that_is_ask
     tmp_path: Path, config: ClusterConfig
 ) -> None:
     secure = secure_cluster(tmp_path / FILE_NAME)
-    cert, key = files_of(tmp_path / "certificates", client_name("operator"))
+    cert, key = certificate_paths(tmp_path / "certificates", client_name("operator"))
     for server, is_known in ((None, True), (secure.routers[0].grpc, True), ("elsewhere.example:7000", False)):
-        shown = shown_to(server, tmp_path, None, cert, key)
+        shown = select_credentials(server, tmp_path, None, cert, key)
         assert shown is not None
         assert (shown.tls is not None) == is_known, "else gRPC asks the system's authorities"
 

@@ -68,7 +68,7 @@ async def test_a_faulty_item_holds_its_fault_and_its_neighbours_their_outcomes()
 
 async def test_no_fault_hides_that_other_outcomes_are_unknown() -> None:
     fake, batch = FakePosting(), transfers(4)
-    lost = faults.fate_unknown("group 1 does not answer")._replace(retry_after_ms=60_000)
+    lost = faults.outcome_unknown("group 1 does not answer")._replace(retry_after_ms=60_000)
     fake.item_faults = {id_of(batch[0]): deque([INVALID])} | {id_of(one): deque([lost]) for one in batch[2:]}
     async with serving(fake) as address, AsyncClient(address, timeout_s=4) as client:
         answers = await client.post_batch(batch)

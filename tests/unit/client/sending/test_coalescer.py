@@ -55,7 +55,7 @@ async def test_what_is_asked_again_and_again_leaves_room_for_other_posts() -> No
         failing = []
         for _ in range(6):
             id = new_id().bytes
-            fake.item_faults[id] = deque([faults.fate_unknown("group 1 does not answer")])
+            fake.item_faults[id] = deque([faults.outcome_unknown("group 1 does not answer")])
             failing.append(asyncio.create_task(client.post(A, B, 5, ledger=1, id=id)))
             await asyncio.sleep(0.1)
         async with asyncio.timeout(30):
@@ -141,10 +141,10 @@ async def test_a_post_that_finds_no_room_until_its_deadline_was_not_sent() -> No
 
 
 async def test_room_that_comes_as_who_waits_for_it_leaves_goes_to_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    leave = Coalescer._leave
+    leave = Coalescer._release_rows
     async with serving(FakePosting()) as address, AsyncClient(address, queue_transfers_max=1, timeout_s=60) as client:
         first, second, third = (asyncio.create_task(client.post(A, B, 5, ledger=1)) for _ in range(3))
-        monkeypatch.setattr(Coalescer, "_leave", lambda self, rows: (leave(self, rows), second.cancel()))
+        monkeypatch.setattr(Coalescer, "_release_rows", lambda self, rows: (leave(self, rows), second.cancel()))
         async with asyncio.timeout(30):
             assert (await first).posted and (await third).posted
     assert second.cancelled()

@@ -11,7 +11,7 @@ import grpc
 import pytest
 
 from engine.rpc import faults
-from engine.rpc.server import Calls, Context
+from engine.rpc.server import CallLimiter, Context
 from engine.rpc.streams import Streams
 from postingengine import Client, DeadlineExceeded, InvalidItem, InvalidRequest, Transfer, Unavailable, new_id
 from postingengine.sending import direct
@@ -33,7 +33,7 @@ def served() -> Iterator[Served]:
 
 def rows_of(client: Client) -> int:
     """Those that wait for an answer by the loop."""
-    running = client._client._running
+    running = client._client._loop_state
     return 0 if running is None else running.coalescer._rows
 
 
@@ -92,7 +92,7 @@ def test_faults_tell_what_the_engine_told(served: Served) -> None:
 def test_a_deadline_names_the_id_and_a_late_answer_is_nobody_elses(
     served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(direct, "SILENT_S_MAX", WAIT_S_MAX)
+    monkeypatch.setattr(direct, "UNRESPONSIVE_S_MAX", WAIT_S_MAX)
     late, next_one = new_id(), new_id()
     opened = asyncio.Event()
     with Client(served.address) as client:
@@ -109,7 +109,7 @@ def test_a_deadline_names_the_id_and_a_late_answer_is_nobody_elses(
 
 def test_a_silent_connection_is_left_within_an_attempt(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(direct, "ATTEMPT_S_MAX", 0.5)
-    monkeypatch.setattr(direct, "SILENT_S_MAX", 0.3)
+    monkeypatch.setattr(direct, "UNRESPONSIVE_S_MAX", 0.3)
     with Client(served.address) as client:
         assert client.post(A, B, 5, ledger=1).posted
         served.call(served.proxy.hush)
@@ -123,8 +123,8 @@ def test_after_a_pause_in_which_the_server_ended_the_call_nothing_is_sent_twice(
         client.post(A, B, 5, ledger=1)
         served.call(served.server.streams.end)
         until(lambda: served.fake.streams_ended)
-        time.sleep(2 * direct.LOOK_S_MIN)
-        served.server.streams = Streams(Calls(100), 16)
+        time.sleep(2 * direct.POLL_AFTER_IDLE_S)
+        served.server.streams = Streams(CallLimiter(100), 16)
         assert client.post(A, B, 5, ledger=1).posted
         assert not has_loop(client)
     assert served.fake.attempts == [1, 1]
@@ -163,8 +163,8 @@ def test_the_next_server_is_asked_where_one_is_gone(served: Served) -> None:
     with Client([free_address(), served.address]) as client:
         first = client.post(A, B, 5, ledger=1, timeout_s=WAIT_S_MAX)
         assert first.posted and not first.replayed
-        until(client._direct.take)
-        client._direct.let_next()
+        until(client._direct.try_acquire)
+        client._direct.release()
         assert served.proxy.connections == 1
         assert client.post(A, B, 5, ledger=1).posted
         assert served.proxy.connections == 2
@@ -196,10 +196,10 @@ def test_who_posts_while_others_do_goes_with_them(served: Served) -> None:
         posts.append(threads.submit(client.post, A, B, 5, ledger=1, timeout_s=WAIT_S_MAX))
         until(lambda: served.fake.calls_now == 2)
         assert not client._client.posts_nothing
-        client._direct._one_at_a_time.release()  # as if the first had its answer
+        client._direct._lock.release()  # as if the first had its answer
         posts.append(threads.submit(client.post, A, B, 5, ledger=1, timeout_s=WAIT_S_MAX))
         until(lambda: rows_of(client) == 2)
-        client._direct._one_at_a_time.acquire()
+        client._direct._lock.acquire()
         served.call(opened.set)
         assert all(post.result(WAIT_S_MAX).posted for post in posts)
 
@@ -207,15 +207,15 @@ def test_who_posts_while_others_do_goes_with_them(served: Served) -> None:
 def test_what_only_grpc_can_reach_is_left_to_it(served: Served, monkeypatch: pytest.MonkeyPatch) -> None:
     with Client(f"ipv4:{served.address}") as client:
         assert client.post(A, B, 5, ledger=1).posted and has_loop(client)
-    assert not direct.places_of(["127.0.0.1:1", "dns:books:2"])
-    assert direct.places_of(["[::1]:7000"]) == (direct.Place("[::1]:7000", "::1", 7000),)
+    assert not direct.parse_direct_targets(["127.0.0.1:1", "dns:books:2"])
+    assert direct.parse_direct_targets(["[::1]:7000"]) == (direct.DirectTarget("[::1]:7000", "::1", 7000),)
     monkeypatch.setenv(GRPC_PROXY, "")
-    assert not direct.places_of(["127.0.0.1:1"])
+    assert not direct.parse_direct_targets(["127.0.0.1:1"])
 
 
 def test_with_credentials_posts_go_by_grpc() -> None:
     with Client("127.0.0.1:1", credentials=grpc.ssl_channel_credentials()) as client:
-        assert not client._direct.take()
+        assert not client._direct.try_acquire()
 
 
 def test_who_closes_waits_for_a_post_that_is_under_way(served: Served) -> None:

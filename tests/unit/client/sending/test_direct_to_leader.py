@@ -10,11 +10,11 @@ import pytest
 
 from engine.rpc import faults
 from engine.rpc.faults import Reason
-from engine.rpc.server import streaming
-from engine.rpc.tcp_transport.caller_connections import LEADERS_KEY, ClientLinks, told_of
+from engine.rpc.server import wrap_stream_handler
+from engine.rpc.tcp_transport.caller_connections import LEADERS_KEY, ClientTransportServer, build_transport_metadata
 from postingengine import AsyncClient, Client, new_id
 from postingengine.sending import direct, link
-from postingengine.sending.link import LeadersPause, LinkCall, offer_in
+from postingengine.sending.link import BinaryConnection, LeaderBackoff, parse_offer_headers
 from tests.support.client_fake_server import WAIT_S_MAX, Served, until
 from tests.support.ports import free_address
 
@@ -28,26 +28,26 @@ class There:
     def __init__(self, served: Served, router: str, replicas: list[str]) -> None:
         self.served, self.fake = served, served.fake
         self.leads = True
-        handler = grpc.stream_stream_rpc_method_handler(streaming(served.server.StreamTransfers))
-        self.router = ClientLinks(router, CLUSTER, handler, None)
-        self.follower = ClientLinks(replicas[0], CLUSTER, handler, None, lambda: False)
-        self.leader = ClientLinks(replicas[1], CLUSTER, handler, None, lambda: self.leads)
+        handler = grpc.stream_stream_rpc_method_handler(wrap_stream_handler(served.server.StreamTransfers))
+        self.router = ClientTransportServer(router, CLUSTER, handler, None)
+        self.follower = ClientTransportServer(replicas[0], CLUSTER, handler, None, lambda: False)
+        self.leader = ClientTransportServer(replicas[1], CLUSTER, handler, None, lambda: self.leads)
 
     @property
-    def links(self) -> tuple[ClientLinks, ...]:
+    def links(self) -> tuple[ClientTransportServer, ...]:
         return self.router, self.follower, self.leader
 
     def step_down(self) -> None:
         """Let callers go, as a leader does that leads no longer."""
         self.leads = False
-        self.served.call(self.leader.leave)
+        self.served.call(self.leader.drain)
         until(lambda: not self.leader.links)
 
 
 @pytest.fixture
 def there() -> Iterator[There]:
     router, replicas = free_address(), [free_address(), free_address()]
-    with Served(told_of(router, CLUSTER, replicas)) as served:
+    with Served(build_transport_metadata(router, CLUSTER, replicas)) as served:
         made = There(served, router, replicas)
         for one in made.links:
             served.run(one.start())
@@ -64,7 +64,7 @@ def post(client: Client, **options: Any) -> None:
 
 def way_of(client: Client) -> str:
     call = client._direct._call
-    if not isinstance(call, LinkCall):
+    if not isinstance(call, BinaryConnection):
         return "stream"
     return "leader" if call.is_leaders else "router"
 
@@ -92,11 +92,13 @@ def test_while_nobody_leads_posts_go_by_the_routers_link_and_later_to_the_new_le
     there.leads = False
     with Client(there.served.address) as client:
         post_until(client, "router")
-        for _ in range(2 * link.POSTS_MIN):
+        for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
             post(client)
-        assert way_of(client) == "router" and client._direct._linking._coming is None  # nor is it tried again at once
+        assert (
+            way_of(client) == "router" and client._direct._upgrader._pending_connection is None
+        )  # nor is it tried again at once
         there.leads = True
-        monkeypatch.setattr(client._direct._linking, "_leaders_pause", LeadersPause())  # it is over
+        monkeypatch.setattr(client._direct._upgrader, "_leaders_pause", LeaderBackoff())  # it is over
         post_until(client, "leader")
         until(lambda: not there.router.links)
         assert set(there.fake.attempts) == {1}
@@ -106,7 +108,7 @@ def test_who_leads_no_longer_lets_its_callers_go_and_no_post_is_sent_twice(there
     with Client(there.served.address) as client:
         post_until(client, "leader")
         there.step_down()
-        time.sleep(2 * direct.LOOK_S_MIN)
+        time.sleep(2 * direct.POLL_AFTER_IDLE_S)
         post(client)
         assert way_of(client) == "stream"
         post_until(client, "router")
@@ -127,8 +129,8 @@ def test_a_leader_that_falls_silent_is_not_waited_for(there: There, monkeypatch:
         post(client, id=payment)
         assert len(there.fake.stored) == posted + 1 and there.fake.attempts[-1] == 2
         assert way_of(client) == "stream"
-        until(client._direct.take)
-        client._direct.let_next()
+        until(client._direct.try_acquire)
+        client._direct.release()
         post_until(client, "router")  # the leader is left alone for a while
 
 
@@ -142,10 +144,10 @@ def test_a_leader_that_says_to_go_elsewhere_is_left(there: There) -> None:
 
 
 def used_by(client: AsyncClient) -> str:
-    assert client._running is not None
-    stream = client._running.endpoints.current.stream
-    ways = None if stream is None else stream._ways
-    if ways is None or ways._used is None or not ways._used.is_ready:
+    assert client._loop_state is not None
+    stream = client._loop_state.endpoints.current.stream
+    ways = None if stream is None else stream._faster_transports
+    if ways is None or ways._active is None or not ways._active.is_ready:
         return "stream"
     return "leader" if ways._is_leaders else "router"
 
@@ -202,11 +204,11 @@ async def test_an_event_loop_waits_for_no_leader_that_falls_silent(
 
 
 def test_who_finds_no_steady_leader_looks_more_and_more_seldom() -> None:
-    pause, now_s, waited_s = LeadersPause(), 1000.0, []
+    pause, now_s, waited_s = LeaderBackoff(), 1000.0, []
     for lasted_s in (0.0, 1.0, 1.0, link.LEADERS_STEADY_S, 1.0):
-        pause.found(now_s)
+        pause.record_success(now_s)
         now_s += lasted_s
-        pause.begin(now_s)
+        pause.record_failure(now_s)
         began_s = now_s
         while not pause.is_over(now_s):
             now_s += 0.5
@@ -217,11 +219,11 @@ def test_who_finds_no_steady_leader_looks_more_and_more_seldom() -> None:
 @pytest.mark.parametrize("count", [1, 3, 9])
 def test_leaders_are_read_however_many_there_are(count: int) -> None:
     leaders = tuple(f"group-0-{number}.nodes.example:7301" for number in range(count))
-    (_, told), (key, named) = told_of("127.0.0.1:7001", CLUSTER, leaders)
+    (_, told), (key, named) = build_transport_metadata("127.0.0.1:7001", CLUSTER, leaders)
     length = bytes([len(named)]) if len(named) < 127 else b"\x7f" + _varint(len(named) - 127)
     headers = b"\x00\x12postingengine-link" + bytes([len(told)]) + told.encode()
     headers += b"\x00" + bytes([len(key)]) + key.encode() + length + named.encode() + b"\x00\x05other\x01x"
-    offer = offer_in(headers)
+    offer = parse_offer_headers(headers)
     assert key == LEADERS_KEY and offer is not None
     assert (offer.port, offer.leaders) == (7001, leaders)
 

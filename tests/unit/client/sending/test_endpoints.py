@@ -20,9 +20,9 @@ QUICK_MS = {"grpc.keepalive_time_ms": 300, "grpc.http2.ping_timeout_ms": 300}
 async def stream_of(client: AsyncClient) -> None:
     """Post once; return when later posts go by a stream."""
     assert (await client.post(A, B, 5, ledger=1)).posted
-    assert client._running is not None
+    assert client._loop_state is not None
     async with asyncio.timeout(WAIT_S_MAX):
-        while client._running.endpoints.current.stream is None:
+        while client._loop_state.endpoints.current.stream is None:
             await asyncio.sleep(0.002)
 
 
@@ -31,7 +31,7 @@ async def test_a_silent_connection_is_left_within_an_attempt_also_where_there_is
 ) -> None:
     for module in ("sending.coalescer", "sending.retry"):
         monkeypatch.setattr(f"postingengine.{module}.ATTEMPT_S_MAX", 0.5)
-    monkeypatch.setattr(endpoints, "SILENT_S_MAX", 0.3)
+    monkeypatch.setattr(endpoints, "UNRESPONSIVE_S_MAX", 0.3)
     fake = FakePosting()
     async with (
         ServingStreams(fake) as server,
@@ -57,7 +57,7 @@ async def test_an_idle_connection_that_went_silent_is_found_out_by_pings(monkeyp
         await stream_of(client)
         proxy.hush()
         async with asyncio.timeout(WAIT_S_MAX):
-            while client._running is not None and client._running.endpoints.current.stream is not None:
+            while client._loop_state is not None and client._loop_state.endpoints.current.stream is not None:
                 await asyncio.sleep(0.01)
 
 

@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from cli.security.certificates import Wanted, make
-from engine.rpc.security.certificates import AUTHORITY_FILE, files_of, router_name
+from cli.security.certificates import CertificateSpec, issue_certificates
+from engine.rpc.security.certificates import AUTHORITY_FILE, certificate_paths, router_name
 from tests.support.client_fakes import FakePosting, ServingStreams
 
 WAIT_S_MAX = 60.0
@@ -101,8 +101,8 @@ with Client(sys.argv[1], credentials=token_credentials(fetch_token, sys.argv[2])
 async def test_a_token_function_may_wait_for_another_greenlet(library: str, tmp_path: Path) -> None:
     if find_spec(library) is None:
         pytest.skip(f"{library} is not installed: `make setup` does it")
-    make(tmp_path, "a" * 32, [Wanted(router_name(0), ("127.0.0.1",))], 1)
-    certificate, key = (path.read_bytes() for path in files_of(tmp_path, router_name(0)))
+    issue_certificates(tmp_path, "a" * 32, [CertificateSpec(router_name(0), ("127.0.0.1",))], 1)
+    certificate, key = (path.read_bytes() for path in certificate_paths(tmp_path, router_name(0)))
     server = ServingStreams(FakePosting())
     port = server.server.add_secure_port("127.0.0.1:0", grpc.ssl_server_credentials([(key, certificate)]))
     source = f"import {library}; {PATCHES[library]}\n{TOKEN_PROGRAM}"

@@ -11,13 +11,17 @@ import pytest
 
 from engine.config import split_address
 from engine.rpc import faults
-from engine.rpc.server import streaming
-from engine.rpc.tcp_transport.caller_connections import ROUTER, ClientLinks, told_of
-from engine.rpc.tcp_transport.frames import greeting
+from engine.rpc.server import wrap_stream_handler
+from engine.rpc.tcp_transport.caller_connections import (
+    CLIENT_GREETING_GROUP,
+    ClientTransportServer,
+    build_transport_metadata,
+)
+from engine.rpc.tcp_transport.frames import encode_greeting
 from postingengine import AsyncClient, Client, InvalidRequest, Transfer, new_id
 from postingengine.sending import link, stream
-from postingengine.sending.link import LinkCall, Offer, offer_in
-from postingengine.sending.link_connection import Host, LinkConnection
+from postingengine.sending.link import BinaryConnection, TransportOffer, parse_offer_headers
+from postingengine.sending.link_connection import AsyncBinaryConnection, TransportHost
 from tests.support.client_fake_server import WAIT_S_MAX, Served, until
 from tests.support.ports import free_address
 
@@ -30,8 +34,8 @@ class Linked:
 
     def __init__(self, served: Served, address: str) -> None:
         self.served, self.fake, self.address = served, served.fake, address
-        handler = grpc.stream_stream_rpc_method_handler(streaming(served.server.StreamTransfers))
-        self.links = ClientLinks(address, CLUSTER, handler, None)
+        handler = grpc.stream_stream_rpc_method_handler(wrap_stream_handler(served.server.StreamTransfers))
+        self.links = ClientTransportServer(address, CLUSTER, handler, None)
 
     def lose(self) -> None:
         """End every connection at once."""
@@ -42,7 +46,7 @@ class Linked:
 def linked(tells: str = CLUSTER) -> Iterator[Linked]:
     """`tells`: the cluster that the stream names beside the port."""
     address = free_address()
-    with Served(told_of(address, tells)) as served:
+    with Served(build_transport_metadata(address, tells)) as served:
         made = Linked(served, address)
         served.run(made.links.start())
         try:
@@ -56,7 +60,7 @@ def post(client: Client) -> None:
 
 
 def by_link(client: Client) -> bool:
-    return isinstance(client._direct._call, LinkCall)
+    return isinstance(client._direct._call, BinaryConnection)
 
 
 def post_until_by_link(client: Client) -> None:
@@ -68,7 +72,7 @@ def post_until_by_link(client: Client) -> None:
 
 def test_who_posts_much_goes_by_link_and_each_post_is_sent_once() -> None:
     with linked() as there, Client(there.served.address) as client:
-        for _ in range(link.POSTS_MIN - 1):
+        for _ in range(link.POSTS_BEFORE_UPGRADE - 1):
             post(client)
         assert there.links.links == set()  # who posts little makes no second connection
         post_until_by_link(client)
@@ -96,14 +100,14 @@ def test_where_no_router_of_the_cluster_answers_posts_stay_on_the_stream(is_ther
     with linked(OTHER_CLUSTER) as there, Client(there.served.address) as client:
         if not is_there:
             there.served.run(there.links.stop(0))
-        for _ in range(link.POSTS_MIN):
+        for _ in range(link.POSTS_BEFORE_UPGRADE):
             post(client)
-        coming = client._direct._linking._coming
+        coming = client._direct._upgrader._pending_connection
         assert coming is not None
         until(coming.done)
-        for _ in range(2 * link.POSTS_MIN):
+        for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
             post(client)
-        assert client._direct._linking._coming is None  # nor is it tried again at once
+        assert client._direct._upgrader._pending_connection is None  # nor is it tried again at once
         assert not by_link(client)
         assert (set(there.fake.attempts), there.fake.streams_opened) == ({1}, 1)
 
@@ -122,9 +126,9 @@ def test_what_a_lost_link_leaves_open_is_asked_again_by_stream() -> None:
         there.fake.gate = lost
         post(client)
         assert len(there.fake.stored) == posted + 1
-        until(client._direct.take)
-        client._direct.let_next()
-        for _ in range(2 * link.POSTS_MIN):
+        until(client._direct.try_acquire)
+        client._direct.release()
+        for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
             post(client)
         assert not by_link(client) and not there.links.links
 
@@ -134,7 +138,7 @@ def test_a_router_that_stops_lets_its_links_go_and_no_post_is_sent_twice() -> No
         post_until_by_link(client)
         there.served.call(there.served.server.streams.end)
         until(lambda: not there.links.links)
-        time.sleep(2 * 0.01)  # `direct.LOOK_S_MIN`
+        time.sleep(2 * 0.01)  # `direct.POLL_AFTER_IDLE_S`
         there.served.call(lambda: setattr(there.served.server.streams, "_is_ending", False))
         post(client)
         assert set(there.fake.attempts) == {1}
@@ -145,16 +149,16 @@ async def post_at_once(client: AsyncClient, count: int) -> None:
     assert all(result.posted for result in results)
 
 
-def link_of(client: AsyncClient) -> stream.Stream | None:
+def link_of(client: AsyncClient) -> stream.PostingStream | None:
     """The link, while posts go by it."""
-    running = client._running
+    running = client._loop_state
     by_grpc = None if running is None else running.endpoints.current.stream
-    beside = None if by_grpc is None else by_grpc._ways
-    found = None if beside is None else beside._used
+    beside = None if by_grpc is None else by_grpc._faster_transports
+    found = None if beside is None else beside._active
     return found if found is not None and found.is_ready else None
 
 
-async def post_until_linked(client: AsyncClient) -> stream.Stream:
+async def post_until_linked(client: AsyncClient) -> stream.PostingStream:
     async with asyncio.timeout(WAIT_S_MAX):
         while (found := link_of(client)) is None:
             await client.post(A, B, 5, ledger=1)
@@ -165,9 +169,9 @@ async def test_an_event_loops_posts_go_by_link_too_and_each_is_sent_once() -> No
     with linked() as there:
         async with AsyncClient(there.served.address) as client:
             found = await post_until_linked(client)
-            before = found._number
+            before = found._batch_number
             await post_at_once(client, 300)  # more than fits what a link receives at a time
-            assert found._number > before
+            assert found._batch_number > before
             assert set(there.fake.attempts) == {1}
             assert len(there.fake.stored) == sum(map(len, there.fake.batches))
         until(lambda: there.fake.streams_ended == 2)  # in order, not by a lost connection
@@ -175,16 +179,16 @@ async def test_an_event_loops_posts_go_by_link_too_and_each_is_sent_once() -> No
 
 async def test_batches_that_an_event_loop_posts_at_once_leave_together(monkeypatch: pytest.MonkeyPatch) -> None:
     sent: list[int] = []
-    send = LinkConnection._send
+    send = AsyncBinaryConnection._flush
 
-    def counted(self: LinkConnection) -> None:
+    def counted(self: AsyncBinaryConnection) -> None:
         sent.append(len(self._unsent) // 2)  # the length and the message of each
         send(self)
 
     with linked() as there:
         async with AsyncClient(there.served.address) as client:
             await post_until_linked(client)
-            monkeypatch.setattr(LinkConnection, "_send", counted)
+            monkeypatch.setattr(AsyncBinaryConnection, "_flush", counted)
             batches = [[Transfer(A, B, 5, 1) for _ in range(40)] for _ in range(6)]
             answers = await asyncio.gather(*map(client.post_batch, batches))
             assert [len(one.results()) for one in answers] == [40] * 6
@@ -197,7 +201,7 @@ async def test_a_lost_link_leaves_an_event_loop_its_stream() -> None:
             await post_until_linked(client)
             there.lose()
             await post_at_once(client, 10)
-            for _ in range(2 * link.POSTS_MIN):
+            for _ in range(2 * link.POSTS_BEFORE_UPGRADE):
                 await client.post(A, B, 5, ledger=1)
             assert link_of(client) is None and not there.links.links
 
@@ -216,19 +220,23 @@ async def test_a_link_that_nobody_used_for_long_is_made_anew(monkeypatch: pytest
 async def test_where_no_router_answers_an_event_loop_stays_on_the_stream() -> None:
     with linked(OTHER_CLUSTER) as there:
         async with AsyncClient(there.served.address) as client:
-            for _ in range(4 * link.POSTS_MIN):
+            for _ in range(4 * link.POSTS_BEFORE_UPGRADE):
                 await client.post(A, B, 5, ledger=1)
             assert link_of(client) is None
             assert set(there.fake.attempts) == {1}
         host, port = split_address(there.address)
         with pytest.raises(ConnectionError):
-            await LinkConnection(Host(host, None), Offer(port, greeting(OTHER_CLUSTER, ROUTER))).initial_metadata()
+            await AsyncBinaryConnection(
+                TransportHost(host, None), TransportOffer(port, encode_greeting(OTHER_CLUSTER, CLIENT_GREETING_GROUP))
+            ).initial_metadata()
 
 
 async def test_a_link_that_is_given_up_while_it_comes_stays_open_nowhere() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:  # whose greeting never comes
         port = listening.getsockname()[1]
-        coming = LinkConnection(Host("127.0.0.1", None), Offer(port, greeting(CLUSTER, ROUTER)))
+        coming = AsyncBinaryConnection(
+            TransportHost("127.0.0.1", None), TransportOffer(port, encode_greeting(CLUSTER, CLIENT_GREETING_GROUP))
+        )
         coming.cancel()
         with pytest.raises(ConnectionError):
             async with asyncio.timeout(WAIT_S_MAX):
@@ -246,5 +254,5 @@ async def test_a_link_that_is_given_up_while_it_comes_stays_open_nowhere() -> No
     ],
 )
 def test_only_a_plain_port_is_an_offer(headers: bytes, port: int | None) -> None:
-    offer = offer_in(headers)
+    offer = parse_offer_headers(headers)
     assert (None if offer is None else offer.port) == port

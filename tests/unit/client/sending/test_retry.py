@@ -32,8 +32,8 @@ from postingengine import (
     Fault as ClientFault,
 )
 from postingengine.faults import Told
-from postingengine.sending.retry import Attempts, without_answer
-from postingengine.sending.stream import NotAnswered
+from postingengine.sending.retry import Attempts, describe_timeout
+from postingengine.sending.stream import AttemptFailed
 from tests.support.client_fakes import FakePosting, serving
 from tests.support.fake_time import let_pass
 from tests.support.ports import free_address
@@ -44,7 +44,7 @@ OVERLOADED = faults.overloaded("the queue is full")
 TOO_LATE = OVERLOADED._replace(retry_after_ms=60_000)
 """No further attempt fits before the deadline."""
 NO_LEADER = faults.unavailable(Reason.NOT_LEADER, "no leader is known")
-UNKNOWN_FATE = faults.fate_unknown("leadership changed")
+UNKNOWN_FATE = faults.outcome_unknown("leadership changed")
 INVALID = faults.invalid("AMOUNT_ZERO", "amount is 0", field="amount")
 FORBIDDEN = Fault(grpc.StatusCode.PERMISSION_DENIED.value[0], "ROLE_MISSING", "the role post is needed")
 
@@ -168,11 +168,11 @@ async def test_an_answer_that_never_comes_leaves_the_outcome_unknown_at_the_dead
 async def test_a_deadline_that_cuts_an_attempt_off_tells_what_the_engine_said_before() -> None:
     cut_off = Told(grpc.StatusCode.DEADLINE_EXCEEDED, "Stream removed")
     before = Told(grpc.StatusCode.RESOURCE_EXHAUSTED, "the disk is nearly full", "DISK_FULL", "no")
-    told = without_answer(cut_off, before)
+    told = describe_timeout(cut_off, before)
     assert told.message == "no answer came within the deadline; an earlier attempt failed: the disk is nearly full"
     assert told.code is grpc.StatusCode.DEADLINE_EXCEEDED and told.may_be_logged
-    assert without_answer(cut_off, None).message == "no answer came within the deadline"
-    assert without_answer(before, before) is before
+    assert describe_timeout(cut_off, None).message == "no answer came within the deadline"
+    assert describe_timeout(before, before) is before
 
 
 async def test_each_post_has_its_own_deadline_in_a_shared_call() -> None:
@@ -243,10 +243,10 @@ async def test_a_call_that_takes_longer_than_an_attempt_gets_longer_ones(
         allowed.append(timeout_s)
         await asyncio.sleep(timeout_s)
         if number < 4:
-            raise NotAnswered(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed"))
+            raise AttemptFailed(Told(grpc.StatusCode.DEADLINE_EXCEEDED, "the deadline passed"))
 
     endpoints = cast(Any, MagicMock(__len__=lambda _: 1))
-    await Attempts(endpoints, asyncio.get_running_loop().time() + 60, changes=changes).ask(slow)
+    await Attempts(endpoints, asyncio.get_running_loop().time() + 60, changes=changes).run(slow)
     assert allowed[-1] == 0.08
 
 
@@ -336,8 +336,8 @@ async def test_a_fault_that_logged_nothing_names_no_id_to_ask_again_with() -> No
 async def test_reads_wait_in_the_client_where_posts_pass_them_and_who_gets_no_turn_hears_why(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(reading, "READS_MAX", 1)
-    monkeypatch.setattr(reading, "HELD_S_MAX", 3600.0)
+    monkeypatch.setattr(reading, "CONCURRENT_READS_MAX", 1)
+    monkeypatch.setattr(reading, "SLOT_HELD_S_MAX", 3600.0)
     has_come, may_end = asyncio.Event(), asyncio.Event()
 
     class Slow(FakePosting):

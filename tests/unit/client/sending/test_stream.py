@@ -13,7 +13,7 @@ from engine.rpc.faults import Fault, Reason
 from postingengine import AsyncClient, DeadlineExceeded, Outcome, Transfer, new_id
 from postingengine import Fault as ClientFault
 from postingengine.sending.endpoints import Endpoint
-from postingengine.sending.stream import NotAnswered, Stream
+from postingengine.sending.stream import AttemptFailed, PostingStream
 from postingengine.v1 import posting_service_pb2
 from postingengine.wire import ACCEPTS, ACCEPTS_KEY, numbered_request, packed_request
 from tests.support.client_fakes import FakePosting, ServingStreams, serving
@@ -36,8 +36,8 @@ async def until(met: Callable[[], object]) -> None:
 
 
 def endpoint_of(client: AsyncClient) -> Endpoint:
-    assert client._running is not None
-    return client._running.endpoints.current
+    assert client._loop_state is not None
+    return client._loop_state.endpoints.current
 
 
 async def open_stream(client: AsyncClient) -> None:
@@ -101,7 +101,7 @@ async def test_who_has_a_result_does_not_wait_for_the_others_of_its_batch() -> N
 
 
 async def test_a_late_answer_is_nobody_s_and_the_stream_stays(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("engine.rpc.streams.LATE_S_MAX", 3600.0)  # here, the server gives up no batch
+    monkeypatch.setattr("engine.rpc.streams.TIMEOUT_GRACE_S", 3600.0)  # here, the server gives up no batch
     fake, gate = FakePosting(), asyncio.Event()
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
         await open_stream(client)
@@ -129,14 +129,14 @@ async def test_each_batch_of_a_stream_is_given_up_at_its_own_time() -> None:
         for task in (hasty, patient):
             assert not patient.done()
             let_pass(101)
-            with pytest.raises(NotAnswered, match="no answer came in time"):  # not the server's word for it
+            with pytest.raises(AttemptFailed, match="no answer came in time"):  # not the server's word for it
                 await task
         assert stream.is_ready
         gate.set()
 
 
 async def test_a_stream_that_is_silent_through_an_attempt_is_left_for_calls(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("postingengine.sending.stream.SILENT_S_MAX", ATTEMPT_S_MAX / 2)
+    monkeypatch.setattr("postingengine.sending.stream.UNRESPONSIVE_S_MAX", ATTEMPT_S_MAX / 2)
     fake, gates = FakePosting(), deque([asyncio.Event()])
     async with ServingStreams(fake) as server, AsyncClient(server.address) as client:
         await open_stream(client)
@@ -158,7 +158,7 @@ async def test_a_stream_broken_midway_leaves_one_outcome() -> None:
         posts = [asyncio.create_task(client.post(A, B, 5, ledger=1)) for _ in range(3)]
         await until(lambda: fake.calls_now == 1)
         for one in list(server.streams._open):
-            one._over.set_exception(RuntimeError("a proxy ended it"))
+            one._finished.set_exception(RuntimeError("a proxy ended it"))
         gate.set()
         results = await asyncio.gather(*posts)
     assert {result.outcome for result in results} == {Outcome.POSTED}
@@ -216,7 +216,7 @@ FAULTS = [
     faults.invalid(Reason.BATCH_LENGTH_ODD, "odd", field="packed"),
     faults.overloaded("the queue is full")._replace(retry_after_ms=5000),
     faults.unavailable(Reason.NOT_LEADER, "no leader")._replace(retry_after_ms=5000),
-    faults.fate_unknown("leadership changed")._replace(retry_after_ms=5000),
+    faults.outcome_unknown("leadership changed")._replace(retry_after_ms=5000),
     Fault(grpc.StatusCode.PERMISSION_DENIED.value[0], "ROLE_MISSING", "the role post is needed"),
 ]
 
@@ -336,11 +336,11 @@ class SlowToWrite:
 @pytest.mark.parametrize("late_s", [100, ATTEMPT_S_MAX + 100])
 async def test_a_batch_that_is_late_before_it_has_left_ends_only_a_silent_stream(late_s: float) -> None:
     call: Any = SlowToWrite()
-    stream, request = Stream(call), packed_request(bytes(128), 1)
+    stream, request = PostingStream(call), packed_request(bytes(128), 1)
     leaving, behind, patient = (asyncio.create_task(stream.post(request, one)) for one in (late_s, late_s, 3600))
     await until(lambda: call.numbers)
     let_pass(late_s + 1)
-    assert [type(one) for one in await asyncio.gather(leaving, behind, return_exceptions=True)] == [NotAnswered] * 2
+    assert [type(one) for one in await asyncio.gather(leaving, behind, return_exceptions=True)] == [AttemptFailed] * 2
     assert stream.is_ready == (late_s < ATTEMPT_S_MAX)
     call.has_left.set()
     await asyncio.wait({patient})

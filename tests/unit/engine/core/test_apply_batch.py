@@ -114,7 +114,7 @@ def test_a_commit_of_all_takes_what_is_left_and_replays_by_what_was_asked() -> N
     story.tell(follow(story, Kind.COMMIT, hold, 15, Flag.KEEP_REST))
     everything = follow(story, Kind.COMMIT, hold, AMOUNT_ALL)
     answer = story.twins.apply([everything], story.now)
-    assert answer.asked == {0: AMOUNT_ALL}
+    assert answer.requested_amounts == {0: AMOUNT_ALL}
     assert story.balances(alice) == (40, 0, 0, 0)
     assert story.tell(everything, everything._replace(amount=25)) == [
         POSTED,
@@ -256,7 +256,7 @@ def test_balancing_moves_what_is_available_overdraft_included_and_posts_zero_if_
     sweeps = [story.event(Kind.POST, alice, bob, 100, flags=Flag.BALANCING_DEBIT) for _ in range(2)]
     answer = story.twins.apply(sweeps, story.now)
     assert [result.outcome for result in answer.results] == [POSTED, POSTED]
-    assert answer.asked == {0: 100, 1: 100}
+    assert answer.requested_amounts == {0: 100, 1: 100}
     assert story.balances(alice) == (15, 10, 0, 0)
     assert story.tell(sweeps[0], sweeps[0]._replace(amount=15)) == [POSTED, Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT]
 

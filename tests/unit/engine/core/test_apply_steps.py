@@ -5,13 +5,13 @@ import pytest
 
 from engine.core.apply_batch import apply_settings
 from engine.core.apply_steps import apply_steps, replay_steps
-from engine.core.batch_io import NO_POSITION, AppliedSteps, nothing_known
-from engine.core.cross_group.plan import Plan, chain_of
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import steps_of
-from engine.core.kernel.arrays import CHAIN_HIGH
-from engine.core.ledger_state import Book
-from engine.core.model.legs import transit_id
+from engine.core.batch_io import NO_POSITION, StepBatchResult, build_empty_preload
+from engine.core.cross_group.plan import TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
+from engine.core.kernel.arrays import TRANSACTION_HIGH_WATER
+from engine.core.ledger_state import LedgerState
+from engine.core.model.legs import build_transit_id
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Flag, Kind, as_words
 from engine.exit_codes import EngineStopped
@@ -23,10 +23,10 @@ from tests.support.core_steps import FAR, OURS, STRANGER, FarStory
 def test_money_leaves_by_reserve_and_commit_over_the_transit_account() -> None:
     story = FarStory()
     chain = story.out(7)
-    assert story.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+    assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
     assert story.balances(ALICE) == (0, 10, 7, 0)
     assert story.transit() == (0, 0, 0, 7)
-    assert story.states(Order(Step.COMMIT, OURS, chain, (7,))) == [State.COMMITTED]
+    assert story.states(StepCommand(Step.COMMIT, OURS, chain, (7,))) == [State.COMMITTED]
     assert story.balances(ALICE) == (7, 10, 0, 0)
     assert story.transit() == (0, 7, 0, 0)
 
@@ -34,7 +34,7 @@ def test_money_leaves_by_reserve_and_commit_over_the_transit_account() -> None:
 def test_money_arrives_by_one_decision() -> None:
     story = FarStory()
     chain = story.incoming(7)
-    assert story.states(Order(Step.DECIDE, OURS, chain, (7,))) == [State.POSTED]
+    assert story.states(StepCommand(Step.DECIDE, OURS, chain, (7,))) == [State.POSTED]
     assert story.balances(BOB) == (0, 7, 0, 0)
     assert story.transit() == (7, 0, 0, 0)
 
@@ -42,28 +42,28 @@ def test_money_arrives_by_one_decision() -> None:
 def test_what_is_not_secured_is_refused_and_cannot_be_committed() -> None:
     story = FarStory()
     chain = story.out(11)
-    (answer,) = story.run(Order(Step.RESERVE, OURS, chain)).answers
+    (answer,) = story.run(StepCommand(Step.RESERVE, OURS, chain)).responses
     assert answer.logged is not None
     assert (answer.logged.state, answer.logged.reason) == (State.REFUSED, Outcome.INSUFFICIENT_FUNDS)
-    assert story.states(Order(Step.COMMIT, OURS, chain, (11,))) == [None]
+    assert story.states(StepCommand(Step.COMMIT, OURS, chain, (11,))) == [None]
     assert story.balances(ALICE) == (0, 10, 0, 0)
 
 
 def test_a_tombstone_stops_the_decision_that_comes_late() -> None:
     story = FarStory()
     chain = story.incoming(7)
-    abort = Order(Step.ABORT, OURS, chain, reason=Outcome.CHAIN_ABORTED)
-    answered = story.run(abort, Order(Step.DECIDE, OURS, chain, (7,)))
-    assert [one.logged and one.logged.state for one in answered.answers] == [State.TOMBSTONE, None]
-    assert answered.positions[1] == answered.answers[0].logged.position if answered.answers[0].logged else False
+    abort = StepCommand(Step.ABORT, OURS, chain, reason=Outcome.CHAIN_ABORTED)
+    answered = story.run(abort, StepCommand(Step.DECIDE, OURS, chain, (7,)))
+    assert [one.logged and one.logged.state for one in answered.responses] == [State.TOMBSTONE, None]
+    assert answered.positions[1] == answered.responses[0].logged.position if answered.responses[0].logged else False
     assert story.balances(BOB) == (0, 0, 0, 0)
 
 
 def test_repeated_and_late_steps_change_nothing() -> None:
     story = FarStory()
     chain = story.out(7)
-    reserve, commit = Order(Step.RESERVE, OURS, chain), Order(Step.COMMIT, OURS, chain, (7,))
-    release = Order(Step.RELEASE, OURS, chain)
+    reserve, commit = StepCommand(Step.RESERVE, OURS, chain), StepCommand(Step.COMMIT, OURS, chain, (7,))
+    release = StepCommand(Step.RELEASE, OURS, chain)
     answered = [State.RESERVED, State.COMMITTED]
     assert story.states(commit, reserve, reserve, commit, commit, release, reserve) == [
         *(None, answered[0], None, answered[1], None, None, None)
@@ -75,21 +75,21 @@ def test_rows_of_open_chains_are_taken_anew_once_none_is_open() -> None:
     """Whoever looks for what is open goes through all rows that were in use: after an outage these may be millions."""
     story = FarStory()
     chains = [story.out(1) for _ in range(5)]
-    story.run(*(Order(Step.RESERVE, OURS, chain) for chain in chains))
+    story.run(*(StepCommand(Step.RESERVE, OURS, chain) for chain in chains))
     counters = story.twins.book.tables.counters
-    assert counters[CHAIN_HIGH] == len(chains)
-    story.run(*(Order(Step.RELEASE, OURS, chain) for chain in chains))
+    assert counters[TRANSACTION_HIGH_WATER] == len(chains)
+    story.run(*(StepCommand(Step.RELEASE, OURS, chain) for chain in chains))
     more = [story.out(1) for _ in range(2)]
-    story.run(*(Order(Step.RESERVE, OURS, chain) for chain in more))
-    assert counters[CHAIN_HIGH] == len(more)
-    assert story.states(*(Order(Step.COMMIT, OURS, chain, (1,)) for chain in more)) == [State.COMMITTED] * 2
+    story.run(*(StepCommand(Step.RESERVE, OURS, chain) for chain in more))
+    assert counters[TRANSACTION_HIGH_WATER] == len(more)
+    assert story.states(*(StepCommand(Step.COMMIT, OURS, chain, (1,)) for chain in more)) == [State.COMMITTED] * 2
 
 
 def test_legs_that_are_secured_and_released_in_one_record_leave_nothing_reserved() -> None:
     story = FarStory()
     legs = [story.event(Kind.POST, ALICE, STRANGER, 7), story.event(Kind.POST, ALICE, STRANGER, 2)]
     chain = story.chain(*legs, sides=((OURS, FAR), (OURS, FAR)), decider=2)
-    answered = story.states(Order(Step.RESERVE, OURS, chain), Order(Step.RELEASE, OURS, chain))
+    answered = story.states(StepCommand(Step.RESERVE, OURS, chain), StepCommand(Step.RELEASE, OURS, chain))
     assert answered == [State.RESERVED, State.RELEASED]
     assert story.balances(ALICE) == (0, 10, 0, 0)
     assert story.transit() == (0, 0, 0, 0)
@@ -98,18 +98,18 @@ def test_legs_that_are_secured_and_released_in_one_record_leave_nothing_reserved
 def test_a_word_under_another_plan_is_not_obeyed() -> None:
     story = FarStory()
     chain = story.out(7)
-    other = chain_of(chain.rows, Plan(chain.plan.sides, 3))
-    story.run(Order(Step.RESERVE, OURS, chain))
-    answered = story.run(Order(Step.COMMIT, OURS, other, (7,)), Order(Step.RELEASE, OURS, other))
-    assert [one.logged for one in answered.answers] == [None, None]
-    assert story.states(Order(Step.RELEASE, OURS, chain)) == [State.RELEASED]
+    other = build_transaction(chain.rows, TransactionPlan(chain.plan.sides, 3))
+    story.run(StepCommand(Step.RESERVE, OURS, chain))
+    answered = story.run(StepCommand(Step.COMMIT, OURS, other, (7,)), StepCommand(Step.RELEASE, OURS, other))
+    assert [one.logged for one in answered.responses] == [None, None]
+    assert story.states(StepCommand(Step.RELEASE, OURS, chain)) == [State.RELEASED]
     assert story.balances(ALICE) == (0, 10, 0, 0)
 
 
 def test_an_unknown_chain_is_answered_with_nothing() -> None:
     story = FarStory()
     chain = story.out(7)
-    answered = story.run(Order(Step.RELEASE, OURS, chain), Order(Step.ASK, OURS, chain))
+    answered = story.run(StepCommand(Step.RELEASE, OURS, chain), StepCommand(Step.ASK, OURS, chain))
     assert answered.positions == [NO_POSITION, NO_POSITION]
     assert answered.rows == []
 
@@ -117,16 +117,16 @@ def test_an_unknown_chain_is_answered_with_nothing() -> None:
 def test_a_hold_elsewhere_keeps_what_an_earlier_commit_will_take() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE, timeout_or_version=9)
-    story.run(Order(Step.RESERVE, OURS, hold), Order(Step.HOLD, OURS, hold, (8,)), time_ns=BEGIN)
-    part = story.out(3, Kind.COMMIT, followed=hold.chain_id, flags=Flag.KEEP_REST)
-    story.run(Order(Step.RESERVE, OURS, part))
-    story.run(Order(Step.EXPIRE, OURS, hold, given_back=(5,)))
+    story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)), time_ns=BEGIN)
+    part = story.out(3, Kind.COMMIT, followed=hold.transaction_id, flags=Flag.KEEP_REST)
+    story.run(StepCommand(Step.RESERVE, OURS, part))
+    story.run(StepCommand(Step.EXPIRE, OURS, hold, given_back=(5,)))
     assert story.balances(ALICE) == (0, 10, 3, 0)
-    late = story.out(3, Kind.COMMIT, followed=hold.chain_id)
-    (answer,) = story.run(Order(Step.RESERVE, OURS, late)).answers
+    late = story.out(3, Kind.COMMIT, followed=hold.transaction_id)
+    (answer,) = story.run(StepCommand(Step.RESERVE, OURS, late)).responses
     assert answer.logged is not None
     assert answer.logged.reason == Outcome.RESERVATION_EXPIRED
-    assert story.states(Order(Step.COMMIT, OURS, part, (3,))) == [State.COMMITTED]
+    assert story.states(StepCommand(Step.COMMIT, OURS, part, (3,))) == [State.COMMITTED]
     assert story.balances(ALICE) == (3, 10, 0, 0)
 
 
@@ -134,8 +134,8 @@ def test_only_its_decider_lets_a_hold_expire() -> None:
     story = FarStory()
     elsewhere = story.out(8, Kind.RESERVE, timeout_or_version=1)
     here = story.incoming(5, Kind.RESERVE, timeout_or_version=1)
-    story.run(Order(Step.RESERVE, OURS, elsewhere), Order(Step.HOLD, OURS, elsewhere, (8,)), time_ns=BEGIN)
-    story.run(Order(Step.DECIDE, OURS, here, (5,)))
+    story.run(StepCommand(Step.RESERVE, OURS, elsewhere), StepCommand(Step.HOLD, OURS, elsewhere, (8,)), time_ns=BEGIN)
+    story.run(StepCommand(Step.DECIDE, OURS, here, (5,)))
     assert story.balances(BOB) == (0, 0, 0, 5)
     story.wait(2)
     story.tell()
@@ -146,20 +146,20 @@ def test_only_its_decider_lets_a_hold_expire() -> None:
 def test_a_follower_under_another_plan_is_told_the_original() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE)
-    story.run(Order(Step.RESERVE, OURS, hold), Order(Step.HOLD, OURS, hold, (8,)))
-    event = story.event(Kind.COMMIT, ALICE, STRANGER, 8, followed=hold.chain_id)
+    story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)))
+    event = story.event(Kind.COMMIT, ALICE, STRANGER, 8, followed=hold.transaction_id)
     guessed = story.chain(event, sides=((OURS, FAR),), decider=3)
-    answered = story.run(Order(Step.RESERVE, OURS, guessed))
-    assert (answered.rows, answered.answers[0].logged) == ([], None)
-    assert answered.positions == [story.model.history[hold.chain_id].position]
+    answered = story.run(StepCommand(Step.RESERVE, OURS, guessed))
+    assert (answered.rows, answered.responses[0].logged) == ([], None)
+    assert answered.positions == [story.model.history[hold.transaction_id].position]
 
 
 def test_an_ordinary_record_that_meets_a_chain_is_sent_to_its_decider() -> None:
     story = FarStory()
     hold = story.out(8, Kind.RESERVE)
-    story.run(Order(Step.RESERVE, OURS, hold), Order(Step.HOLD, OURS, hold, (8,)))
-    again = story.event(Kind.POST, ALICE, BOB, 1, id=hold.chain_id)
-    follower = story.event(Kind.RELEASE, ALICE, STRANGER, followed=hold.chain_id)
+    story.run(StepCommand(Step.RESERVE, OURS, hold), StepCommand(Step.HOLD, OURS, hold, (8,)))
+    again = story.event(Kind.POST, ALICE, BOB, 1, id=hold.transaction_id)
+    follower = story.event(Kind.RELEASE, ALICE, STRANGER, followed=hold.transaction_id)
     for event in (again, follower):
         (result,) = story.twins.apply([event], story.now).results
         assert (result.outcome, result.flags, result.group) == (0, ResultFlag.DECIDED_ELSEWHERE, FAR)
@@ -169,8 +169,8 @@ def test_an_ordinary_record_that_meets_a_chain_is_sent_to_its_decider() -> None:
 def test_what_this_group_decided_is_replayed_to_an_ordinary_record() -> None:
     story = FarStory()
     chain = story.incoming(7)
-    story.run(Order(Step.DECIDE, OURS, chain, (7,)))
-    event = story.model.history[chain.chain_id].event
+    story.run(StepCommand(Step.DECIDE, OURS, chain, (7,)))
+    event = story.model.history[chain.transaction_id].event
     (result,) = story.twins.apply([event], story.now).results
     assert (result.outcome, result.flags) == (Outcome.POSTED, ResultFlag.REPLAYED)
 
@@ -179,30 +179,33 @@ def test_legs_spend_what_earlier_legs_bring() -> None:
     story = FarStory()
     legs = (story.event(Kind.POST, STRANGER, BOB, 5), story.event(Kind.POST, BOB, STRANGER, 5))
     chain = story.chain(*legs, sides=((FAR, OURS), (OURS, 2)))
-    assert story.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+    assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
     assert story.balances(BOB) == (0, 0, 0, 5)
-    assert story.states(Order(Step.COMMIT, OURS, chain, (5, 5))) == [State.COMMITTED]
+    assert story.states(StepCommand(Step.COMMIT, OURS, chain, (5, 5))) == [State.COMMITTED]
     assert story.balances(BOB) == (5, 5, 0, 0)
 
 
 def test_callers_never_reach_the_engine_s_own_accounts() -> None:
     story = FarStory()
-    story.run(Order(Step.RESERVE, OURS, story.out(7)))
-    assert story.post(ALICE, transit_id(FAR, 1), 1) in (Outcome.ACCOUNT_ID_RESERVED, Outcome.ACCOUNT_IN_ANOTHER_GROUP)
+    story.run(StepCommand(Step.RESERVE, OURS, story.out(7)))
+    assert story.post(ALICE, build_transit_id(FAR, 1), 1) in (
+        Outcome.ACCOUNT_ID_RESERVED,
+        Outcome.ACCOUNT_IN_ANOTHER_GROUP,
+    )
 
 
-def applied_alone() -> tuple[Book, AppliedSteps]:
-    book = Book(OURS)
+def applied_alone() -> tuple[LedgerState, StepBatchResult]:
+    book = LedgerState(OURS)
     apply_settings(book, settings(), SECOND)
     story = FarStory()
-    steps = steps_of([Order(Step.RESERVE, OURS, story.out(7))])
-    applied = apply_steps(book, steps._replace(rows=steps.rows.copy()), nothing_known(1), BEGIN)
+    steps = build_steps([StepCommand(Step.RESERVE, OURS, story.out(7))])
+    applied = apply_steps(book, steps._replace(rows=steps.rows.copy()), build_empty_preload(1), BEGIN)
     return book, applied
 
 
 def test_a_damaged_block_is_not_replayed() -> None:
     _, applied = applied_alone()
-    fresh = Book(OURS)
+    fresh = LedgerState(OURS)
     apply_settings(fresh, settings(), SECOND)
     wrong = applied.rows.copy()
     wrong[0, 15] ^= np.uint64(1 << 61)

@@ -6,9 +6,9 @@ from typing import Any
 
 import pytest
 
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import ChainState, Order, State, Step
-from engine.core.cross_group.step_record import steps_of
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import build_steps
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import Event, pack
 from engine.core.records import AMOUNT_ALL, AccountFlag, Flag, Kind
@@ -47,25 +47,27 @@ class Between:
 
     def moved(self, amount: int, flags: int) -> tuple[Outcome, int]:
         event = self.payers.event(Kind.POST, ALICE, BOB, amount, flags=flags)
-        secured = hear(self.payers, Order(Step.RESERVE, OURS, plain(event, OURS, FAR)))
+        secured = hear(self.payers, StepCommand(Step.RESERVE, OURS, plain(event, OURS, FAR)))
         if secured.state is State.REFUSED:
             return Outcome(secured.reason), 0
-        decided = hear(self.cards, Order(Step.DECIDE, OURS, plain(event, FAR, OURS), secured.amounts))
+        decided = hear(self.cards, StepCommand(Step.DECIDE, OURS, plain(event, FAR, OURS), secured.amounts))
         if decided.state is State.REFUSED:
             return Outcome(decided.reason), 0
-        committed = hear(self.payers, Order(Step.COMMIT, OURS, plain(event, OURS, FAR), decided.amounts))
+        committed = hear(self.payers, StepCommand(Step.COMMIT, OURS, plain(event, OURS, FAR), decided.amounts))
         assert committed.state is State.COMMITTED
         assert self.payers.balances(ALICE)[2] == 0, "nothing stays reserved"
         return POSTED, self.payers.balances(ALICE)[0]
 
 
-def plain(event: Event, debit: int, credit: int, decider: int | None = None) -> Chain:
-    return chain_of(pack(event), Plan((Side(debit, credit),), credit if decider is None else decider))
+def plain(event: Event, debit: int, credit: int, decider: int | None = None) -> PlannedTransaction:
+    return build_transaction(
+        pack(event), TransactionPlan((LegGroups(debit, credit),), credit if decider is None else decider)
+    )
 
 
-def hear(story: Story, order: Order) -> ChainState:
+def hear(story: Story, order: StepCommand) -> TransactionState:
     """Return the word after a step that changes something."""
-    (answer,) = story.twins.apply_steps(steps_of([order], [0]), story.now).answers
+    (answer,) = story.twins.apply_steps(build_steps([order], [0]), story.now).responses
     assert answer.logged is not None
     return answer.logged
 
@@ -120,9 +122,9 @@ def test_many_can_settle_all_at_once_from_an_account_without_a_limit() -> None:
     story.create(ALICE)
     for _ in range(3):
         event = story.event(Kind.POST, ALICE, BOB, AMOUNT_ALL, flags=Flag.BALANCING_CREDIT)
-        assert hear(story, Order(Step.RESERVE, OURS, plain(event, OURS, FAR))).state is State.RESERVED
+        assert hear(story, StepCommand(Step.RESERVE, OURS, plain(event, OURS, FAR))).state is State.RESERVED
     ordinary = story.event(Kind.POST, ALICE, BOB, 1 << 100)
-    assert hear(story, Order(Step.RESERVE, OURS, plain(ordinary, OURS, FAR))).state is State.RESERVED
+    assert hear(story, StepCommand(Step.RESERVE, OURS, plain(ordinary, OURS, FAR))).state is State.RESERVED
 
 
 def test_a_reversal_of_all_gives_back_what_is_left() -> None:
@@ -143,9 +145,9 @@ def test_a_reversal_of_all_between_groups_gives_back_what_its_coordinator_has_le
     original = payers.event(Kind.POST, ALICE, BOB, 10)
 
     def move(event: Event) -> int:
-        secured = hear(payers, Order(Step.RESERVE, OURS, plain(event, OURS, FAR)))
-        decided = hear(shops, Order(Step.DECIDE, OURS, plain(event, FAR, OURS), secured.amounts))
-        hear(payers, Order(Step.COMMIT, OURS, plain(event, OURS, FAR), decided.amounts))
+        secured = hear(payers, StepCommand(Step.RESERVE, OURS, plain(event, OURS, FAR)))
+        decided = hear(shops, StepCommand(Step.DECIDE, OURS, plain(event, FAR, OURS), secured.amounts))
+        hear(payers, StepCommand(Step.COMMIT, OURS, plain(event, OURS, FAR), decided.amounts))
         return decided.amounts[0]
 
     back = original._replace(kind=Kind.REVERSE, followed=original.id)
@@ -160,12 +162,12 @@ def test_a_follower_with_swapped_accounts_is_told_that_they_differ() -> None:
     story.create(ALICE)
     hold = story.event(Kind.RESERVE, ALICE, STRANGER, 10)
     chain = plain(hold, OURS, FAR)
-    hear(story, Order(Step.RESERVE, OURS, chain))
-    hear(story, Order(Step.HOLD, OURS, chain, (10,)))
+    hear(story, StepCommand(Step.RESERVE, OURS, chain))
+    hear(story, StepCommand(Step.HOLD, OURS, chain, (10,)))
 
     def told(**fields: Any) -> Outcome:
         follower = hold._replace(id=story.new_id(), kind=Kind.COMMIT, followed=hold.id, **fields)
-        return Outcome(hear(story, Order(Step.RESERVE, OURS, plain(follower, OURS, FAR))).reason)
+        return Outcome(hear(story, StepCommand(Step.RESERVE, OURS, plain(follower, OURS, FAR))).reason)
 
     nobody = story.new_account()
     assert told(debit=STRANGER, credit=ALICE) == Outcome.FOLLOWED_DEBIT_ACCOUNT_DIFFERS

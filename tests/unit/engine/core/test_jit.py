@@ -9,20 +9,20 @@ import numpy as np
 import pytest
 
 from engine.core.apply_batch import warm_up
-from engine.core.jit import ByAddress, cache_folder, entries_kept_in, outlined
+from engine.core.jit import TupleByAddress, cache_folder, make_entry_decorator, outlined
 from engine.core.kernel.apply import apply_batch, scan_batch
 from engine.core.kernel.arrays import I64_NUMBER, U64_TYPE, WORDS_TYPE
 from engine.core.kernel.check_request import find_faults
-from engine.core.kernel.replay import replay
-from engine.core.kernel.reservations import expire_due, fill_deadlines
+from engine.core.kernel.replay import replay_event_rows
+from engine.core.kernel.reservations import expire_due, rebuild_deadline_heaps
 from engine.core.kernel.step_replay import replay_step_rows
 from engine.core.kernel.steps import apply_step_batch, scan_steps
-from engine.core.kernel.tables import find_accounts_here, find_rows, index_accounts, index_reservations
+from engine.core.kernel.tables import find_local_accounts, find_rows, index_accounts, index_reservations
 from engine.storage import jit as of_storage
 
 ENTRIES = (
-    *(apply_batch, scan_batch, fill_deadlines, find_faults, replay, expire_due),
-    *(find_accounts_here, find_rows, index_accounts, index_reservations),
+    *(apply_batch, scan_batch, rebuild_deadline_heaps, find_faults, replay_event_rows, expire_due),
+    *(find_local_accounts, find_rows, index_accounts, index_reservations),
     *(scan_steps, apply_step_batch, replay_step_rows),
 )
 
@@ -35,7 +35,7 @@ def divide(numbers: Any, other: Any) -> Any:
 def test_code_that_computes_with_floats_is_rejected_every_time(tmp_path: Path) -> None:
     for _ in range(2):
         with pytest.raises(TypeError, match="computes with floats"):
-            entries_kept_in(tmp_path)((U64_TYPE, I64_NUMBER))(divide)
+            make_entry_decorator(tmp_path)((U64_TYPE, I64_NUMBER))(divide)
 
 
 class Pair(NamedTuple):
@@ -55,7 +55,7 @@ def add_twice(pair: Any) -> Any:
 
 
 def test_helpers_see_and_change_the_arrays_of_each_call_by_their_address(tmp_path: Path) -> None:
-    compiled = entries_kept_in(tmp_path)((ByAddress([U64_TYPE, WORDS_TYPE], Pair),))(add_twice)
+    compiled = make_entry_decorator(tmp_path)((TupleByAddress([U64_TYPE, WORDS_TYPE], Pair),))(add_twice)
     for rows, last in ((1, 3), (4, 5)):
         pair = Pair(np.ones(2, np.uint64), np.full((rows, 2), last, np.uint64))
         compiled(pair)
@@ -96,22 +96,22 @@ def add(numbers: Any, other: Any) -> Any:
 
 
 def test_machine_code_is_loaded_from_a_folder_that_was_moved_and_cannot_be_written(tmp_path: Path) -> None:
-    made: Any = entries_kept_in(tmp_path / "made")((U64_TYPE, I64_NUMBER))(add)
+    made: Any = make_entry_decorator(tmp_path / "made")((U64_TYPE, I64_NUMBER))(add)
     assert sum(made.stats.cache_misses.values()) == 1
     moved = (tmp_path / "made").rename(tmp_path / "moved")
     for path in [*moved.rglob("*"), moved]:
         path.chmod(0o555 if path.is_dir() else 0o444)
-    loaded: Any = entries_kept_in(moved)((U64_TYPE, I64_NUMBER))(add)
+    loaded: Any = make_entry_decorator(moved)((U64_TYPE, I64_NUMBER))(add)
     assert sum(loaded.stats.cache_hits.values()) == 1
 
 
 def test_what_can_be_kept_nowhere_is_compiled_all_the_same(tmp_path: Path) -> None:
     (tmp_path / "file").touch()
-    compiled: Any = entries_kept_in(tmp_path / "file")((U64_TYPE, I64_NUMBER))(add)
+    compiled: Any = make_entry_decorator(tmp_path / "file")((U64_TYPE, I64_NUMBER))(add)
     assert compiled.signatures
 
 
 def test_the_cache_folder_of_storage_is_named_after_every_file_that_has_a_compiled_loop() -> None:
     files = Path(of_storage.__file__).parent.rglob("*.py")
-    assert {one for one in files if "@entry(" in one.read_text()} <= set(of_storage.SOURCES)
-    assert Path(of_storage.__file__) in of_storage.SOURCES
+    assert {one for one in files if "@entry(" in one.read_text()} <= set(of_storage.COMPILED_SOURCES)
+    assert Path(of_storage.__file__) in of_storage.COMPILED_SOURCES

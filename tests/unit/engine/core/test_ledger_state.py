@@ -8,11 +8,11 @@ import pytest
 from msgspec import structs
 
 from engine.core.apply_batch import apply_events, apply_settings, replay_rows
-from engine.core.batch_io import Applied, nothing_known
-from engine.core.ledger_state import CHUNK_ROWS, Book, iterate_accounts
+from engine.core.batch_io import BatchResult, build_empty_preload
+from engine.core.ledger_state import CHUNK_ROWS, LedgerState, iterate_accounts
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import Event, pack
-from engine.core.records import FOLLOWERS, Kind, Words, as_words
+from engine.core.records import DEPENDENT_KINDS, Kind, Words, as_words
 from engine.core.settings import Ledger, check_change
 from engine.exit_codes import EngineStopped, ExitCode
 from tests.support.core_fake_store import KnownIds
@@ -26,11 +26,11 @@ class Group:
     """A book with its store's stand-in."""
 
     def __init__(self) -> None:
-        self.book = Book(0, accounts=1, reservations=1)
+        self.book = LedgerState(0, accounts=1, reservations=1)
         self.known = KnownIds()
         self.known.add(apply_settings(self.book, SETTINGS, SECOND))
 
-    def apply(self, events: list[Event], timestamp_ns: int = SECOND) -> Applied:
+    def apply(self, events: list[Event], timestamp_ns: int = SECOND) -> BatchResult:
         batch = as_words(b"".join(map(pack, events))).copy()
         applied = apply_events(self.book, batch, self.known.known(batch), timestamp_ns)
         self.known.add(applied)
@@ -60,9 +60,9 @@ def release(number: int, original: Event) -> Event:
     )
 
 
-def restored(book: Book) -> Book:
+def restored(book: LedgerState) -> LedgerState:
     chunks = [book.account_chunk(chunk).copy() for chunk in range(-(-book.account_count // CHUNK_ROWS))]
-    return Book.restore(book.group, book.settings, book.scalars(), chunks, book.open_reservations())
+    return LedgerState.restore(book.group, book.settings, book.scalars(), chunks, book.open_reservations())
 
 
 def test_tables_grow_between_batches_and_every_account_is_found() -> None:
@@ -74,7 +74,7 @@ def test_tables_grow_between_batches_and_every_account_is_found() -> None:
     assert sum(len(part) for part in iterate_accounts(group.book)) == len(names)
     assert group.book.account(names[-1]) is not None
     assert group.book.account(name(10**6)) is None
-    assert set(group.book.place_accounts(ids_of([name(number) for number in range(1, 9000)])).tolist()) >= {-2, 0, 1}
+    assert set(group.book.locate_accounts(ids_of([name(number) for number in range(1, 9000)])).tolist()) >= {-2, 0, 1}
 
 
 def test_thousands_of_reservations_come_and_go_and_the_open_ones_are_found() -> None:
@@ -146,7 +146,7 @@ def test_accounts_that_lack_or_exceed_the_saved_count_stop_the_engine() -> None:
         scalars = group.book.scalars()
         scalars = scalars._replace(account_count=scalars.account_count + wrong)
         with pytest.raises(EngineStopped) as stopped:
-            Book.restore(0, SETTINGS, scalars, [group.book.account_rows()], group.book.open_reservations())
+            LedgerState.restore(0, SETTINGS, scalars, [group.book.account_rows()], group.book.open_reservations())
         assert stopped.value.code == ExitCode.DATA_DAMAGED
 
 
@@ -166,7 +166,7 @@ def test_rows_out_of_order_or_of_nothing_known_stop_the_engine() -> None:
     group = Group()
     names = group.accounts(5)
     rows = group.apply([Event(name(5), Kind.POST, names[0], names[1], 1, ledger=1)]).rows
-    fresh = Book(0)
+    fresh = LedgerState(0)
     apply_settings(fresh, SETTINGS, SECOND)
     for book, damaged in ((group.book, rows), (fresh, rows)):
         with pytest.raises(EngineStopped) as stopped:
@@ -198,18 +198,18 @@ def test_a_record_of_unknown_kinds_stops_the_engine_before_anything_changes(kind
     assert (group.book.account_rows().tobytes(), group.book.scalars()) == before
 
 
-@pytest.mark.parametrize("kind", sorted({*FOLLOWERS, Kind.CREATE_ACCOUNT} - {Kind.REVERSE}))
+@pytest.mark.parametrize("kind", sorted({*DEPENDENT_KINDS, Kind.CREATE_ACCOUNT} - {Kind.REVERSE}))
 def test_a_store_that_lacks_what_the_book_refers_to_stops_the_engine(kind: Kind) -> None:
     group = Group()
     alice, bob = group.accounts(6)[:2]
     original = hold(1, alice, bob)
     group.apply([original])
     event = Event(alice, kind, ledger=1)
-    if kind in FOLLOWERS:
+    if kind in DEPENDENT_KINDS:
         event = release(1, original)._replace(kind=kind, amount=0 if kind == Kind.RELEASE else 7)
     batch = as_words(pack(event)).copy()
     with pytest.raises(EngineStopped) as stopped:
-        apply_events(group.book, batch, nothing_known(1), SECOND)
+        apply_events(group.book, batch, build_empty_preload(1), SECOND)
     assert stopped.value.code == ExitCode.APPLY_FAILED
 
 
@@ -226,7 +226,7 @@ def test_read_only_knowledge_is_copied_not_refused() -> None:
     group.apply([event])
     batch = as_words(pack(event)).copy()
     known = group.known.known(batch)
-    for array in (known.id_row, known.followed_row, known.rows, known.positions, known.requested, known.chain_last):
+    for array in (known.id_row, known.original_row, known.rows, known.positions, known.requested, known.is_last_leg):
         array.flags.writeable = False
     assert apply_events(group.book, batch, known, SECOND).results["flags"].tolist() == [1]
 

@@ -3,28 +3,30 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.records import TURN, evened, signed
+from engine.core.records import COUNTER_MODULUS, to_signed, unwrap_totals
 from engine.storage.sums.audit import trial_balances
 from tests.support.core_scenario import Story
 
-AMOUNTS = st.integers(0, 8 * TURN)
+AMOUNTS = st.integers(0, 8 * COUNTER_MODULUS)
 
 
 @given(AMOUNTS, st.integers(-(1 << 127), (1 << 127) - 1))
 def test_a_difference_survives_any_number_of_turns(credits: int, difference: int) -> None:
-    assert signed((credits + difference) % TURN - credits % TURN) == difference
+    assert to_signed((credits + difference) % COUNTER_MODULUS - credits % COUNTER_MODULUS) == difference
 
 
 @given(AMOUNTS, st.integers(0, 7), st.integers(0, 7))
 def test_sums_that_are_equal_but_for_turns_are_told_as_equal(total: int, debits_lack: int, credits_lack: int) -> None:
-    debits, credits = evened(total + (7 - debits_lack) * TURN, total + (7 - credits_lack) * TURN)
-    assert debits == credits == total + (7 - min(debits_lack, credits_lack)) * TURN
+    debits, credits = unwrap_totals(
+        total + (7 - debits_lack) * COUNTER_MODULUS, total + (7 - credits_lack) * COUNTER_MODULUS
+    )
+    assert debits == credits == total + (7 - min(debits_lack, credits_lack)) * COUNTER_MODULUS
 
 
 @given(AMOUNTS, st.integers(-(1 << 126), 1 << 126))
 def test_sums_that_differ_stay_as_they_are(debits: int, difference: int) -> None:
     credits = max(0, debits + difference)
-    assert evened(debits, credits) == (debits, credits)
+    assert unwrap_totals(debits, credits) == (debits, credits)
 
 
 def test_a_ledgers_sums_may_pass_any_bound() -> None:

@@ -5,7 +5,7 @@ from typing import Any, NamedTuple
 import msgspec
 import pytest
 
-from engine.core.model.model import CONFLICTS
+from engine.core.model.model import CONFLICT_FIELDS
 from engine.core.outcomes import PRECEDENCE, Outcome, is_conflict, took_effect
 from engine.core.record_objects import NO_ID, Event
 from engine.core.records import AccountFlag, Flag, Kind
@@ -174,7 +174,7 @@ CHANGES: dict[str, Any] = {
 
 def different_from(field: str, event: Event) -> Event:
     """Change this field and all that come after it in the table."""
-    names = [listed for listed, _ in CONFLICTS]
+    names = [listed for listed, _ in CONFLICT_FIELDS]
     for listed in names[names.index(field) :]:
         if listed in ("own_flags", "is_linked"):
             event = event._replace(flags=event.flags | CHANGES[listed])
@@ -187,11 +187,11 @@ def different_from(field: str, event: Event) -> Event:
 
 def test_the_golden_table_pins_the_order_of_conflicts() -> None:
     golden = (GOLDEN / "core_conflicts.txt").read_text().split()
-    assert [outcome.name for _, outcome in CONFLICTS] == golden
+    assert [outcome.name for _, outcome in CONFLICT_FIELDS] == golden
 
 
 def test_every_conflict_tells_the_first_field_that_differs() -> None:
-    for field, outcome in CONFLICTS:
+    for field, outcome in CONFLICT_FIELDS:
         story = Story()
         debit, credit = story.new_account(), story.new_account()
         story.create(debit, credit)

@@ -10,20 +10,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from engine.core.bounds import SLOTS
-from engine.core.cross_group.plan import sides_of
-from engine.core.ledger_state import Book
-from engine.core.model.rules import Rules
-from engine.core.placement import first_hash, hash_id, slot_of, slots_of
+from engine.core.cross_group.plan import locate_accounts
+from engine.core.ledger_state import LedgerState
+from engine.core.model.rules import LedgerRules
+from engine.core.placement import compute_account_slot, compute_account_slots, hash_id, legacy_hash
 from engine.core.settings import (
-    FIRST_HASH,
-    NEWEST_HASH,
+    LEGACY_HASH_VERSION,
+    NEWEST_HASH_VERSION,
     Settings,
     SlotRange,
     check_change,
     decode_settings,
     encode_settings,
 )
-from engine.storage.ids.entries import fingerprints_of
+from engine.storage.ids.entries import fingerprint_ids
 from router.directory import Placement
 
 U64 = st.integers(0, (1 << 64) - 1)
@@ -65,12 +65,16 @@ def test_the_first_hash_stays_as_the_first_engines_had_it(low: int, high: int, s
     x = (low ^ seed ^ (high ^ seed >> 32) * ODD[1] & MASK) * ODD[0] & MASK
     x = (x ^ x >> 32) * ODD[1] & MASK
     x = (x ^ x >> 29) * ODD[0] & MASK
-    assert int(first_hash(np.uint64(low), np.uint64(high), np.uint64(seed))) == x ^ x >> 32
+    assert int(legacy_hash(np.uint64(low), np.uint64(high), np.uint64(seed))) == x ^ x >> 32
 
 
 def test_slots_are_pinned() -> None:
     account = b"an account's id."
-    assert [slot_of(account, 7), slot_of(account, 7, FIRST_HASH), slot_of(account, 7, NEWEST_HASH)] == [1438, 1438, 568]
+    assert [
+        compute_account_slot(account, 7),
+        compute_account_slot(account, 7, LEGACY_HASH_VERSION),
+        compute_account_slot(account, 7, NEWEST_HASH_VERSION),
+    ] == [1438, 1438, 568]
 
 
 @pytest.mark.parametrize("form", FORMS)
@@ -78,7 +82,7 @@ def test_ids_of_any_form_are_spread_as_random_ones(form: str) -> None:
     words = np.frombuffer(b"".join(map(FORMS[form], range(COUNT))), "<u8").reshape(-1, 2).copy()
     hashes = np.empty(COUNT, np.uint64)
     for seed in SEEDS:
-        fingerprints_of(words, np.uint64(seed), hashes)
+        fingerprint_ids(words, np.uint64(seed), hashes)
         assert len(np.unique(hashes)) == COUNT
         for part in (hashes >> np.uint64(32), hashes & np.uint64((1 << 32) - 1)):
             assert COUNT - len(np.unique(part)) < 12, "of 100,000 random numbers of 32 bits one or two meet"
@@ -90,31 +94,35 @@ def test_ids_of_any_form_are_spread_as_random_ones(form: str) -> None:
             assert 0.87 < spread < 1.13
 
 
-@pytest.mark.parametrize("version", [FIRST_HASH, NEWEST_HASH])
+@pytest.mark.parametrize("version", [LEGACY_HASH_VERSION, NEWEST_HASH_VERSION])
 def test_router_group_and_rules_place_accounts_alike(version: int) -> None:
     settings = msgspec.structs.replace(TWO_GROUPS, placement_hash=version)
     ids = [FORMS["branch, account"](number) for number in range(300)]
     words = np.frombuffer(b"".join(ids), "<u8").reshape(-1, 2).copy()
-    placement, book, rules = Placement(settings), Book(1), Rules(1)
+    placement, book, rules = Placement(settings), LedgerState(1), LedgerRules(1)
     groups = placement.groups_of_ids(ids)
-    assert groups.tolist() == [int(slot > 1000) for slot in slots_of(words, 0, 7, version)]
+    assert groups.tolist() == [int(slot > 1000) for slot in compute_account_slots(words, 0, 7, version)]
     book.adopt_settings(settings)
-    rules.settings, rules.owners = settings, placement.group_of_slot.tolist()
-    assert (book.place_accounts(words) == -2).tolist() == [rules.is_away(one) for one in ids] == (groups == 0).tolist()
+    rules.settings, rules.slot_owners = settings, placement.group_of_slot.tolist()
+    assert (
+        (book.locate_accounts(words) == -2).tolist()
+        == [rules.has_remote_home(one) for one in ids]
+        == (groups == 0).tolist()
+    )
     rows = np.zeros((300, 16), np.uint64)
     rows[:, 2:4] = words
-    assert (sides_of(rows, placement.group_of_slot, 7, version)[:, 0] == groups).all()
+    assert (locate_accounts(rows, placement.group_of_slot, 7, version)[:, 0] == groups).all()
 
 
 def test_a_cluster_keeps_the_hash_that_it_was_made_with() -> None:
-    newer = msgspec.structs.replace(TWO_GROUPS, placement_hash=NEWEST_HASH)
+    newer = msgspec.structs.replace(TWO_GROUPS, placement_hash=NEWEST_HASH_VERSION)
     assert check_change(TWO_GROUPS, TWO_GROUPS) is None
     for before, after in ((TWO_GROUPS, newer), (newer, TWO_GROUPS)):
         assert check_change(before, after) == "the hash that places accounts cannot be changed"
 
 
 def test_settings_of_the_first_hash_are_logged_as_the_first_engines_logged_them() -> None:
-    newer = msgspec.structs.replace(TWO_GROUPS, placement_hash=NEWEST_HASH)
+    newer = msgspec.structs.replace(TWO_GROUPS, placement_hash=NEWEST_HASH_VERSION)
     assert b"placement_hash" not in encode_settings(TWO_GROUPS)
     assert [decode_settings(encode_settings(one)) for one in (TWO_GROUPS, newer)] == [TWO_GROUPS, newer]
     unknown = encode_settings(newer).replace(b"placement_hash\x02", b"placement_hash\x03")

@@ -6,10 +6,10 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.inspection import inspect_log
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 
-OWNER = Identity("ab" * 16, 3, "node-a")
+OWNER = LogOwner("ab" * 16, 3, "node-a")
 RECORDS = 20
 
 

@@ -2,11 +2,11 @@
 
 from typing import Any
 
-from engine.core.reshard_history import INDEX_SHIFT
+from engine.core.reshard_history import LOG_INDEX_SHIFT
 from engine.replication import new_group_log
-from engine.replication.new_group_log import BehindCopy
+from engine.replication.new_group_log import NewGroupLog
 
-FIRST = 3 << INDEX_SHIFT
+FIRST = 3 << LOG_INDEX_SHIFT
 
 
 class Log:
@@ -26,9 +26,9 @@ class Log:
 
 
 async def test_what_comes_while_a_replica_copies_waits_in_the_log_once_it_is_much(monkeypatch: Any) -> None:
-    monkeypatch.setattr(new_group_log, "KEPT_BYTES_MAX", 250)
+    monkeypatch.setattr(new_group_log, "BUFFERED_BYTES_MAX", 250)
     inner: Any = Log()
-    log, applied = BehindCopy(inner, 3), list[tuple[int, int, bytes]]()
+    log, applied = NewGroupLog(inner, 3), list[tuple[int, int, bytes]]()
     await log.start(lambda *one: applied.append(one), 0)
     for number in (1, 2):
         inner.apply(number, 1, bytes(100))

@@ -9,12 +9,12 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import NotProposed, ReplicatedLog, Role
-from engine.replication.single_replica_log import SingleLog, SingleLogLimits
+from engine.replication.single_replica_log import SingleLogLimits, SingleReplicaLog
 from engine.replication.wal.disk import Disk
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 
-OWNER = Identity("ab" * 16, 3, "node-a")
+OWNER = LogOwner("ab" * 16, 3, "node-a")
 LIMITS = SingleLogLimits(
     in_flight_records_max=8, in_flight_bytes_max=4096, barriers_max=3, segment_bytes=1 << 16, cache_bytes=1 << 12
 )
@@ -51,7 +51,7 @@ class Replica:
     def __init__(self, folder: Path, disk: Disk | None = None, limits: SingleLogLimits = LIMITS) -> None:
         self.failures: list[EngineStopped] = []
         self.events: list[str] = []
-        self.log = SingleLog(folder, OWNER, stopped=self.failures.append, limits=limits, disk=disk)
+        self.log = SingleReplicaLog(folder, OWNER, stopped=self.failures.append, limits=limits, disk=disk)
         self.applied: list[tuple[int, int, bytes]] = []
 
     def apply(self, index: int, term: int, record: bytes | memoryview) -> None:
@@ -113,8 +113,8 @@ async def test_who_has_not_applied_all_yet_finds_the_rest_in_the_log(replica: Re
     for record in (b"one", b"two", b"three"):
         await soon(replica.propose(record))
     again = await restarted(replica, tmp_path / "log", 1)
-    assert [(one.log_index, one.record) for one in again.log.records_behind(1, 1 << 20)] == [(2, b"two"), (3, b"three")]
-    assert again.log.records_behind(3, 1 << 20) == []
+    assert [(one.log_index, one.record) for one in again.log.records_after(1, 1 << 20)] == [(2, b"two"), (3, b"three")]
+    assert again.log.records_after(3, 1 << 20) == []
     await again.log.stop()
 
 
@@ -364,7 +364,7 @@ async def test_roles_are_told(tmp_path: Path) -> None:
 async def test_a_log_at_rest_is_marked_so_that_damage_to_its_end_is_found(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.replication.single_replica_log.REST_EVERY_S", 0.01)
+    monkeypatch.setattr("engine.replication.single_replica_log.MAINTENANCE_INTERVAL_S", 0.01)
     replica = await Replica(tmp_path / "log").start()
     await soon(replica.propose(b"the very last record"))
     segment = tmp_path / "log" / "segment-0000000001"

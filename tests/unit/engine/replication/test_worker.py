@@ -8,7 +8,13 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication import worker as worker_module
-from engine.replication.worker import BRIEF_JOBS_TO_FORGIVE, BRIEF_JOBS_TO_TRUST, ImmediateWorker, Pace, ThreadWorker
+from engine.replication.worker import (
+    FAST_JOBS_AFTER_MEDIUM_JOB,
+    FAST_JOBS_AFTER_SLOW_JOB,
+    DiskSpeedTracker,
+    ImmediateWorker,
+    ThreadWorker,
+)
 
 
 class Steps:
@@ -95,7 +101,7 @@ async def test_stopping_finishes_what_was_submitted() -> None:
 
 @pytest.fixture
 def pace(monkeypatch: pytest.MonkeyPatch) -> "Clock":
-    """A clock that the test moves, for `Pace`."""
+    """A clock that the test moves, for `DiskSpeedTracker`."""
     clock = Clock()
     monkeypatch.setattr(worker_module, "time", clock)
     return clock
@@ -114,11 +120,11 @@ class Clock:
         self.now_s += self.job_s
 
 
-def trusted(clock: Clock) -> Pace:
+def trusted(clock: Clock) -> DiskSpeedTracker:
     """A pace that has seen enough brief jobs, of a disk at rest."""
-    made = Pace()
-    for _ in range(BRIEF_JOBS_TO_TRUST):
-        assert not made.may_wait()
+    made = DiskSpeedTracker()
+    for _ in range(FAST_JOBS_AFTER_SLOW_JOB):
+        assert not made.can_run_inline()
         made.run(clock.job)
     clock.now_s += 1.0
     return made
@@ -126,15 +132,17 @@ def trusted(clock: Clock) -> Pace:
 
 def test_the_loop_waits_for_a_disk_that_is_quick_and_at_rest(pace: Clock) -> None:
     made = trusted(pace)
-    assert made.may_wait()
+    assert made.can_run_inline()
     made.run(pace.job)
-    assert not made.may_wait()  # it was at work just now
+    assert not made.can_run_inline()  # it was at work just now
     pace.now_s += 1.0
-    assert made.may_wait()
+    assert made.can_run_inline()
 
 
 @pytest.mark.parametrize(
-    ("job_s", "brief_jobs"), [(0.05, BRIEF_JOBS_TO_TRUST), (0.003, BRIEF_JOBS_TO_FORGIVE)], ids=["slow", "not brief"]
+    ("job_s", "brief_jobs"),
+    [(0.05, FAST_JOBS_AFTER_SLOW_JOB), (0.003, FAST_JOBS_AFTER_MEDIUM_JOB)],
+    ids=["slow", "not brief"],
 )
 def test_one_job_that_was_not_brief_sends_the_next_ones_to_the_thread(
     pace: Clock, job_s: float, brief_jobs: int
@@ -145,14 +153,14 @@ def test_one_job_that_was_not_brief_sends_the_next_ones_to_the_thread(
     pace.job_s = 0.0001
     for _ in range(brief_jobs):
         pace.now_s += 1.0
-        assert not made.may_wait()
+        assert not made.can_run_inline()
         made.run(pace.job)
     pace.now_s += 1.0
-    assert made.may_wait()
+    assert made.can_run_inline()
 
 
 async def test_a_brief_job_runs_at_once_only_while_nothing_else_is_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Pace, "may_wait", lambda self: True)
+    monkeypatch.setattr(DiskSpeedTracker, "can_run_inline", lambda self: True)
     worker, own, threads = ThreadWorker(asyncio.get_running_loop()), threading.get_ident(), list[int]()
     over = list[EngineStopped | None]()
 

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from apps.common.cluster_reader import ClusterReader
-from apps.jobs.input_fingerprint import fix
+from apps.jobs.input_fingerprint import record_input
 from engine.config import LimitsConfig
 from engine.rpc import faults, server, sockets
 from engine.rpc.faults import CallFailed, Reason
@@ -23,10 +23,10 @@ from postingengine.faults import Told, fault_of
 from postingengine.sending import retry
 from postingengine.v1 import admin_service_pb2 as messages
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
-from router.cluster_status import Survey
-from router.fan_out import ADMIN, Caller
-from router.replicas import Replicas, now_s
-from router.subscriptions import Following
+from router.cluster_status import ClusterStatusReader
+from router.fan_out import ADMIN_METHOD_PREFIX, CallerContext
+from router.replicas import ReplicaStatusCache, now_s
+from router.subscriptions import SubscribeHandler
 from tests.simulation.groups.virtual_time import virtual_time
 from tests.simulation.groups.wire import failed
 from tests.simulation.virtual_loop import VirtualLoop
@@ -76,12 +76,12 @@ def play(work: Callable[[], Awaitable[None]]) -> None:
         loop.run_until_complete(to_the_end())
 
 
-def survey_of(*groups: Group) -> Survey:
-    return Survey({one.group: one for one in groups}, Replicas())
+def survey_of(*groups: Group) -> ClusterStatusReader:
+    return ClusterStatusReader({one.group: one for one in groups}, ReplicaStatusCache())
 
 
-async def missing(survey: Survey, within_s: float = 45.0) -> list[int]:
-    return [one.group for one in (await survey.audit(PART, Caller(now_s() + within_s))).unreachable]
+async def missing(survey: ClusterStatusReader, within_s: float = 45.0) -> list[int]:
+    return [one.group for one in (await survey.audit(PART, CallerContext(now_s() + within_s))).unreachable]
 
 
 @LATE
@@ -91,7 +91,7 @@ def test_a_late_group_is_left_out_once_and_then_waited_for(late_s: float) -> Non
         assert await missing(survey) == [1]
         await asyncio.sleep(late_s)
         assert await missing(survey) == []
-        assert not (await survey.describe(messages.DescribeClusterRequest(), Caller(now_s() + 15))).unreachable
+        assert not (await survey.describe(messages.DescribeClusterRequest(), CallerContext(now_s() + 15))).unreachable
         assert await missing(survey, 2.0) == [1], "who has no time for it is told of the others"
 
     play(work)
@@ -103,7 +103,7 @@ def test_a_group_that_was_late_and_hangs_holds_up_one_question() -> None:
         await late.describe(late.leads, 60)
         late.late_s[late.leads] = math.inf
         assert await missing(survey) == [1]
-        assert late.patience_s(late.leads, 1.0) == 1.0
+        assert late.probe_timeout_s(late.leads, 1.0) == 1.0
 
     play(work)
 
@@ -111,13 +111,13 @@ def test_a_group_that_was_late_and_hangs_holds_up_one_question() -> None:
 @LATE
 def test_a_command_with_a_long_deadline_hears_a_late_group_the_first_time(late_s: float) -> None:
     asked = list[Any]()
-    ClusterReader(lambda _, request: asked.append(request), 15.0).wait_for_late()
+    ClusterReader(lambda _, request: asked.append(request), 15.0).wait_for_slow_groups()
     assert not asked
-    ClusterReader(lambda _, request: asked.append(request), 45.0).wait_for_late()
+    ClusterReader(lambda _, request: asked.append(request), 45.0).wait_for_slow_groups()
 
     async def work() -> None:
         survey = survey_of(Group(0, 0.001, 0.001, math.inf), Group(1, late_s))
-        assert not (await survey.describe(asked[0], Caller(now_s() + 45))).unreachable
+        assert not (await survey.describe(asked[0], CallerContext(now_s() + 45))).unreachable
         assert now_s() <= 1.1 + late_s, "in virtual time: nobody waits for a follower"
         assert await missing(survey) == []
 
@@ -133,7 +133,7 @@ def test_a_silent_leader_is_left_as_soon_as_any_other_replica_can_tell(
         group.leads = group.addresses[1]
         if within_s < LATEST_S:
             await group.describe(group.addresses[2], 60)
-        assert await group.call(ADMIN + "Audit", b"", now_s() + within_s) == WHOLE
+        assert await group.call(ADMIN_METHOD_PREFIX + "Audit", b"", now_s() + within_s) == WHOLE
 
     play(work)
 
@@ -142,7 +142,7 @@ def test_a_silent_leader_is_left_as_soon_as_any_other_replica_can_tell(
 def test_who_lost_an_attempt_does_not_ask_on_by_an_old_placement(rpc: str, reason: Reason) -> None:
     with pytest.raises(CallFailed) as old:
         require_epoch(1, mock.Mock(settings=lambda: SimpleNamespace(placement_epoch=2)))
-    stale = faults.status_of(old.value.fault).SerializeToString()
+    stale = faults.fault_to_status(old.value.fault).SerializeToString()
     errors = [failed(grpc.StatusCode.UNAVAILABLE, "connection reset")]
 
     async def refuses(*_: object) -> bytes:
@@ -152,7 +152,7 @@ def test_who_lost_an_attempt_does_not_ask_on_by_an_old_placement(rpc: str, reaso
         group: Any = Group(0, 0.0)
         group.call_replica = refuses
         with pytest.raises(CallFailed) as told:
-            await group.call(ADMIN + rpc, b"", now_s() + 5)
+            await group.call(ADMIN_METHOD_PREFIX + rpc, b"", now_s() + 5)
         assert told.value.fault.reason == reason
         assert now_s() < 1, "in virtual time"
 
@@ -166,13 +166,13 @@ def test_a_subscription_to_a_late_group_begins_if_it_is_asked_for_again(late_s: 
 
     async def work() -> None:
         group = Group(0, late_s)
-        directory: Any = SimpleNamespace(groups=[0], added=set(), client=lambda _: group)
-        directory.up_to_now = lambda _: asyncio.sleep(0)
+        directory: Any = SimpleNamespace(groups=[0], added_groups=set(), client=lambda _: group)
+        directory.ensure_current = lambda _: asyncio.sleep(0)
         context: Any = SimpleNamespace(time_remaining=lambda: None, invocation_metadata=tuple, peer=str, write=write)
         with pytest.raises(EOFError):
             for _ in range(3):
                 with pytest.raises(CallFailed):
-                    await Following(directory, LimitsConfig()).tell(SubscribeRequest(), context)
+                    await SubscribeHandler(directory, LimitsConfig()).stream_events(SubscribeRequest(), context)
 
     play(work)
 
@@ -184,12 +184,12 @@ def test_a_client_gives_a_router_more_time_that_has_only_a_late_group_to_tell_of
         return SimpleNamespace(read=lambda: asyncio.sleep(2 * LATEST_S, told), cancel=lambda: None)
 
     class Endpoints(list[Any]):
-        current, leave = SimpleNamespace(subscribe=subscribe, version=0), staticmethod(lambda _: None)
+        current, fail_over = SimpleNamespace(subscribe=subscribe, version=0), staticmethod(lambda _: None)
 
     async def work() -> None:
         parts: Any = Endpoints([None]), SimpleNamespace(is_closed=False), None
         batches: AsyncIterator[Any]
-        async with aclosing(following.Following(*parts, 45.0).batches(None, {})) as batches:
+        async with aclosing(following.EventStreams(*parts, 45.0).batches(None, {})) as batches:
             assert (await anext(batches)).places[0].position == 7
 
     play(work)
@@ -233,7 +233,8 @@ def test_a_job_takes_its_own_repeat_for_no_earlier_start(was_there: bool, took_s
 
     async def work() -> None:
         assert (
-            await fix(client, mock.Mock(kind="payroll", ledger=1, key=lambda _: bytes(15) + b"7"), "", "") is is_first
+            await record_input(client, mock.Mock(kind="payroll", ledger=1, key=lambda _: bytes(15) + b"7"), "", "")
+            is is_first
         )
 
     play(work)

@@ -119,14 +119,14 @@ async def test_what_only_reads_is_not_made_to_begin_anew(monkeypatch: pytest.Mon
     async with node(answer) as one:
         client = GroupClient(0, [one])
         await client.call(METHOD, b"x", soon(600))
-        monkeypatch.setattr(group_client, "only_reads", METHOD.__eq__)
+        monkeypatch.setattr(group_client, "is_read_only", METHOD.__eq__)
         await client.call(METHOD, b"x", soon(600))
         await client.close()
     assert [one is not None and one > 2 * group_client.ATTEMPT_S_MAX for one in left_s] == [False, True]
 
 
 async def test_what_outlasts_a_connection_is_asked_again_by_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(group_client, "RETIRE_S_MAX", 0.0)
+    monkeypatch.setattr(group_client, "CHANNEL_DRAIN_S_MAX", 0.0)
     asked = asyncio.Event()
 
     async def answer(request: bytes, _: object) -> bytes:
@@ -154,7 +154,7 @@ async def test_a_group_that_waits_for_another_is_not_silent() -> None:
         with pytest.raises(CallFailed) as failed:
             await client.call(METHOD, b"", soon())
         await client.close()
-    assert (failed.value.fault.group, client.silence.is_suspected) == (3, False)
+    assert (failed.value.fault.group, client.responsiveness.is_suspected) == (3, False)
     assert failed.value.fault.message == "group 7: group 3 has not decided"
 
 
@@ -168,7 +168,7 @@ async def test_a_group_that_waits_for_another_is_not_silent() -> None:
     ],
 )
 async def test_no_later_attempt_denies_what_an_earlier_one_may_have_logged(second: Fault, logged: Logged) -> None:
-    told = [faults.fate_unknown("it is on its way"), second]
+    told = [faults.outcome_unknown("it is on its way"), second]
 
     async def tell(_: bytes, context: "grpc.aio.ServicerContext[bytes, bytes]") -> bytes:
         await faults.abort(context, told.pop(0) if told else second)
@@ -208,7 +208,7 @@ async def test_where_nobody_listens_nothing_was_sent() -> None:
 async def test_a_group_is_silent_that_leaves_unanswered_what_it_answers_soon(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(group_client, "SILENT_S", 0.0)
+    monkeypatch.setattr(group_client, "GROUP_UNRESPONSIVE_S", 0.0)
     answers = asyncio.Event()
 
     async def wait(_: bytes, __: object) -> bytes:
@@ -217,14 +217,14 @@ async def test_a_group_is_silent_that_leaves_unanswered_what_it_answers_soon(
 
     async with node(wait) as one:
         client = GroupClient(0, [one])
-        assert not client.is_silent, "nobody asked"
+        assert not client.is_unresponsive, "nobody asked"
         read = asyncio.create_task(client.call(METHOD, b"", soon()))
         await asyncio.sleep(0.01)
-        assert not client.is_silent, "a read may have to wait for other groups"
-        with client.answers_soon():
-            assert client.is_silent
+        assert not client.is_unresponsive, "a read may have to wait for other groups"
+        with client.expect_prompt_response():
+            assert client.is_unresponsive
             answers.set()
             await client.call(METHOD, b"", soon())
         await read
-        assert not client.is_silent
+        assert not client.is_unresponsive
         await client.close()

@@ -9,7 +9,7 @@ import grpc
 import pytest
 
 from engine.rpc import group_client
-from engine.rpc.group_client import GroupClient, LeaderClaim, LeaderWatch, claim_in
+from engine.rpc.group_client import GroupClient, LeaderClaim, LeaderWatch, extract_leader_claim
 from postingengine.v1.admin_service_pb2 import DescribeClusterResponse, GroupDescription, ReplicaDescription
 from tests.simulation.virtual_loop import virtually
 
@@ -143,7 +143,7 @@ class Watched:
             await asyncio.sleep(after_s)
             return b"x"
 
-        return await self.watch.answer_of(address, later())
+        return await self.watch.wait_for_response(address, later())
 
 
 def test_a_replica_is_silent_once_it_has_answered_nobody_for_long_enough() -> None:
@@ -214,7 +214,7 @@ async def test_a_caller_that_gives_up_is_cancelled_and_no_longer_waits(
         with pytest.raises(asyncio.CancelledError):
             await call
         assert not client._watch._waiting
-        await until(lambda: client._watch._looking is None)
+        await until(lambda: client._watch._check_timer is None)
 
 
 def test_a_claim_is_of_the_group_and_the_replica_that_makes_it() -> None:
@@ -222,7 +222,7 @@ def test_a_claim_is_of_the_group_and_the_replica_that_makes_it() -> None:
     member.address, member.term, member.leader = "x:2", 7, "a"
     member.addresses = {"a": "x:1", "b": "x:2"}
     described = member.description()
-    assert claim_in(described, GROUP, "x:2") == LeaderClaim(7, "x:1")
-    assert claim_in(described, GROUP + 1, "x:2") is None
+    assert extract_leader_claim(described, GROUP, "x:2") == LeaderClaim(7, "x:1")
+    assert extract_leader_claim(described, GROUP + 1, "x:2") is None
     member.leader = ""
-    assert claim_in(member.description(), GROUP, "x:2") == LeaderClaim(7, "")
+    assert extract_leader_claim(member.description(), GROUP, "x:2") == LeaderClaim(7, "")

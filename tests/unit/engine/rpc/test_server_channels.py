@@ -92,7 +92,7 @@ async def test_a_server_finds_out_that_a_caller_is_silent() -> None:
 
 @EACH
 def test_servers_allow_pings_as_often_as_callers_send_them(options: Options) -> None:
-    allowed = dict(server.options_at("127.0.0.1:1"))
+    allowed = dict(server.build_server_options("127.0.0.1:1"))
     assert allowed["grpc.keepalive_permit_without_calls"] == 1
     assert dict(options)["grpc.keepalive_time_ms"] > allowed["grpc.http2.min_ping_interval_without_data_ms"]
 
@@ -103,7 +103,9 @@ async def test_one_server_and_one_factory_of_channels_speak_tls_given_credential
     async def echo(request: bytes, _: server.Context) -> bytes:
         return request
 
-    handlers: server.Handlers = {"Echo": grpc.unary_unary_rpc_method_handler(server.counted(echo, server.Calls(1)))}
+    handlers: server.Handlers = {
+        "Echo": grpc.unary_unary_rpc_method_handler(server.wrap_unary_handler(echo, server.CallLimiter(1)))
+    }
     address = free_address()
     own = grpc.ssl_server_credentials([(key, cert)])
     serving = server.Server(address, {"test.Service": handlers}, credentials=own)
@@ -128,7 +130,7 @@ async def test_health_checks_send_calls_to_a_server_from_ready_to_leave() -> Non
     await serving.start()
     async with open_channel(address) as channel:
         check: Any = health_pb2_grpc.HealthStub(channel).Check
-        for then in (serving.ready, serving.leave, serving.ready):
+        for then in (serving.mark_ready, serving.mark_draining, serving.mark_ready):
             said.append((await check(health_pb2.HealthCheckRequest(), timeout=WAIT_S_MAX)).status)
             await then()
         said.append((await check(health_pb2.HealthCheckRequest(), timeout=WAIT_S_MAX)).status)

@@ -3,7 +3,7 @@
 import asyncio
 import gc
 
-from engine.service.background_tasks import shared
+from engine.service.background_tasks import start_shared_task
 
 
 async def test_what_nobody_waits_for_any_more_is_no_error_in_the_log() -> None:
@@ -14,7 +14,7 @@ async def test_what_nobody_waits_for_any_more_is_no_error_in_the_log() -> None:
         await failing.wait()
         raise RuntimeError
 
-    task = shared(work())
+    task = start_shared_task(work())
     waiting = asyncio.ensure_future(asyncio.shield(task))
     await asyncio.sleep(0)
     waiting.cancel()

@@ -6,10 +6,10 @@ from typing import Any
 import pytest
 
 from engine.replication.interface import LogStatus, ReplicaStatus, Role
-from engine.replication.transport.transport import Address
-from engine.service.health_monitors import QuorumWatch
+from engine.replication.transport.transport import PeerAddress
+from engine.service.health_monitors import QuorumMonitor
 
-ADDRESSES = {name: Address(f"host-{name}", 7101) for name in "abc"}
+ADDRESSES = {name: PeerAddress(f"host-{name}", 7101) for name in "abc"}
 NEVER = 1e9
 
 
@@ -19,7 +19,7 @@ class Group:
     def __init__(self) -> None:
         self.now_s, self.leader, self.silent_s = 0.0, "", {"b": NEVER, "c": NEVER}
         log: Any = self
-        self.watch = QuorumWatch(log, 0, ADDRESSES, lambda: self.now_s)
+        self.watch = QuorumMonitor(log, 0, ADDRESSES, lambda: self.now_s)
 
     def status(self) -> LogStatus:
         heard = {"a": 0.0, **self.silent_s}
@@ -29,7 +29,7 @@ class Group:
     def pass_(self, seconds: int) -> None:
         for _ in range(10 * seconds):
             self.now_s += 0.1
-            self.watch.step()
+            self.watch.check()
 
 
 def test_a_replica_names_once_whom_it_waits_for_and_who_leads_at_last(caplog: pytest.LogCaptureFixture) -> None:

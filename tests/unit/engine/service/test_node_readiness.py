@@ -8,7 +8,7 @@ import grpc
 import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
-from cli.cluster.preflight import why_needed
+from cli.cluster.preflight import wait_until_spare
 from engine.replication.interface import ReplicaStatus, Role
 from engine.rpc.server import CAUGHT_UP, LEADS, Server
 from engine.service import node as standing
@@ -23,7 +23,7 @@ class Behind:
 
     def __init__(self) -> None:
         self.log, self.seconds, self.role = self, float("inf"), Role.FOLLOWER
-        self.applier, self.commit_index, self.handed_index, self.applied = self, 9, 9, 9
+        self.applier, self.commit_index, self.delivered_index, self.applied = self, 9, 9, 9
         self.voters = tuple("abc")
         self.peers = [ReplicaStatus(one, Role.FOLLOWER, 9, 9.0 if one == "c" else 0.0) for one in self.voters]
 
@@ -38,12 +38,12 @@ class Behind:
 
 
 async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatch: Any) -> None:
-    monkeypatch.setattr(standing, "LOOK_EVERY_S", 0.01)
-    monkeypatch.setattr(standing, "BEHIND_S_MAX", 0.15)
+    monkeypatch.setattr(standing, "READINESS_POLL_INTERVAL_S", 0.01)
+    monkeypatch.setattr(standing, "CAUGHT_UP_LAG_S_MAX", 0.15)
     replica: Any = Behind()
     server = Server(address := free_address(), {})
     await server.start()
-    telling = standing.Standing(replica, server)
+    telling = standing.ReadinessReporter(replica, server)
     telling.start()
     async with grpc.aio.insecure_channel(address) as channel:
         check: Any = health_pb2_grpc.HealthStub(channel).Check
@@ -67,8 +67,8 @@ async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatc
             await until_status(CAUGHT_UP, expected)
         replica.role = Role.LEADER
         await until_status(LEADS, "SERVING")
-        assert not await why_needed(0, "c", [address], None, 0.0)
-        assert "group 0 would stop without replica b" in await why_needed(0, "b", [address], None, 0.0)
+        assert not await wait_until_spare(0, "c", [address], None, 0.0)
+        assert "group 0 would stop without replica b" in await wait_until_spare(0, "b", [address], None, 0.0)
         replica.role = Role.CANDIDATE
         await until_status(LEADS, "NOT_SERVING")
     await telling.stop()
@@ -89,25 +89,25 @@ async def test_a_replica_is_ready_once_it_has_all_that_its_leader_has(monkeypatc
 def test_a_leader_says_whom_its_group_cannot_do_without(voters: str, unheard: str, behind: str, needed: str) -> None:
     peers = [ReplicaStatus(one, Role.FOLLOWER, 3 if one in behind else 9, 2.0 * (one in unheard)) for one in "abcde"]
     status: Any = SimpleNamespace(role=Role.LEADER, voters=tuple(voters), peers=peers)
-    assert standing.needed_in(status, 8) == set(needed)
+    assert standing.find_indispensable_voters(status, 8) == set(needed)
     status.role = Role.FOLLOWER
-    assert not standing.needed_in(status, 8)
+    assert not standing.find_indispensable_voters(status, 8)
 
 
 async def test_a_leader_waits_for_nobody_where_all_stop(monkeypatch: Any) -> None:
-    monkeypatch.setattr(replica_module, "ALONE_S_MAX", 0.02)
+    monkeypatch.setattr(replica_module, "NO_PEER_TIMEOUT_S", 0.02)
     one: Any = SimpleNamespace(
         _loop=asyncio.get_running_loop(),
         leads_log=True,
         members=SimpleNamespace(peers={"a": 1, "b": 2}),
-        place=SimpleNamespace(replica=SimpleNamespace(id="a")),
-        _hears_others=lambda: Replica._hears_others(one),
+        identity=SimpleNamespace(replica=SimpleNamespace(id="a")),
+        _has_responsive_peer=lambda: Replica._has_responsive_peer(one),
     )
-    peers = [SimpleNamespace(replica="a", heard_s=0.0), SimpleNamespace(replica="b", heard_s=9.0)]
+    peers = [SimpleNamespace(replica="a", since_contact_s=0.0), SimpleNamespace(replica="b", since_contact_s=9.0)]
     one.log = SimpleNamespace(
         transfer_leadership=lambda *_: "replica b to be up", status=lambda: SimpleNamespace(peers=peers)
     )
     async with asyncio.timeout(30):
-        assert await Replica.hand_over(one, within_s=3600) == "replica b to be up"
-        peers[1].heard_s = 0.0
-        assert await Replica.hand_over(one, within_s=0.1) == "replica b to be up"
+        assert await Replica.transfer_leadership(one, within_s=3600) == "replica b to be up"
+        peers[1].since_contact_s = 0.0
+        assert await Replica.transfer_leadership(one, within_s=0.1) == "replica b to be up"

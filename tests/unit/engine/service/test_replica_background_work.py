@@ -10,7 +10,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.service import snapshots
-from engine.service.background_tasks import begun, ended
+from engine.service.background_tasks import cancel_and_wait, start_background_task
 from engine.service.replica import Replica
 from engine.service.snapshots import StoreSnapshots
 from engine.storage import snapshot
@@ -43,10 +43,10 @@ async def test_a_replica_ends_whose_upkeep_fails() -> None:
     log = SimpleNamespace(on_role_change=lambda _: None, start=start)
     applier = SimpleNamespace(start=lambda: None, put=None)
     replica: Any = SimpleNamespace(log=log, applier=applier, machine=SimpleNamespace(applied_index=0))
-    replica._keep_up, replica._failed, replica._role_changed = keep_up, stopped.append, None
-    replica._upkeep_ended = lambda upkeep: Replica._upkeep_ended(replica, upkeep)
+    replica._run_maintenance, replica._on_fatal_error, replica._role_changed = keep_up, stopped.append, None
+    replica._on_maintenance_exit = lambda upkeep: Replica._on_maintenance_exit(replica, upkeep)
     await Replica.start(replica)
-    await asyncio.wait({replica._upkeep})
+    await asyncio.wait({replica._maintenance_task})
     await asyncio.sleep(0)
     assert [one.code for one in stopped] == [ExitCode.FAILED]
     assert "what nobody thought of" in str(stopped[0])
@@ -55,7 +55,7 @@ async def test_a_replica_ends_whose_upkeep_fails() -> None:
 async def test_no_snapshot_is_made_or_collected_where_it_would_fill_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    free = [snapshots.BEGIN_TIMES * SPARE]
+    free = [snapshots.START_HEADROOM_MULTIPLIER * SPARE]
     monkeypatch.setattr(snapshots, "disk_bytes_free", lambda _: free[0])
     left = tmp_path / "snapshots" / "outgoing.new"
     left.parent.mkdir()
@@ -66,15 +66,15 @@ async def test_no_snapshot_is_made_or_collected_where_it_would_fill_the_disk(
         machine.save()
         store = StoreSnapshots(folder, IDENTITY, machine, ROOMY, SPARE)
         assert not left.exists()
-        assert store.lacks_room(4 * SPARE).startswith("free 5 MB on the disk of ")
-        store.incoming().write_bytes(bytes(4 * SPARE))  # it goes when the next one comes
-        assert not store.lacks_room(4 * SPARE)
+        assert store.explain_missing_space(4 * SPARE).startswith("free 5 MB on the disk of ")
+        store.incoming_path().write_bytes(bytes(4 * SPARE))  # it goes when the next one comes
+        assert not store.explain_missing_space(4 * SPARE)
         with pytest.raises(EngineStopped, match="MB on the disk of") as stopped:
             await store.make()
         assert stopped.value.code == ExitCode.DISK_FULL
-        assert not store.must_go()
-        free[0] = snapshots.STAY_TIMES * SPARE - 1
-        assert store.must_go().startswith("free 1 MB on the disk of ")
+        assert not store.explain_required_cleanup()
+        free[0] = snapshots.KEEP_HEADROOM_MULTIPLIER * SPARE - 1
+        assert store.explain_required_cleanup().startswith("free 1 MB on the disk of ")
         free[0] = 1 << 40
         assert (await store.make()).path.exists()
         with pytest.raises(EngineStopped, match="no longer needed"):
@@ -116,11 +116,11 @@ async def test_what_fails_beside_a_replica_is_told_and_keeps_it_from_no_clean_en
     async def fail() -> None:
         raise KeyError("what nobody thought of")
 
-    task = begun(fail(), "looking around")
+    task = start_background_task(fail(), "looking around")
     await asyncio.wait((task,))
-    await ended(task)
+    await cancel_and_wait(task)
     assert '"looking around" failed' in caplog.text
     assert "what nobody thought of" in caplog.text
-    await ended(begun(asyncio.sleep(60), "sleeping"))
-    await ended(None)
+    await cancel_and_wait(start_background_task(asyncio.sleep(60), "sleeping"))
+    await cancel_and_wait(None)
     assert caplog.text.count("failed and will not run") == 1

@@ -6,10 +6,10 @@ import pytest
 
 from engine.config import ClusterConfig, GroupConfig, ReplicaConfig
 from engine.core.settings import Ledger
-from engine.replication.transport.messages import TELLS_ADDRESSES, AddressesTold
-from engine.replication.transport.transport import Address
-from engine.rpc.group_client import GroupClient, client_of
-from engine.service.replica_identity import Members
+from engine.replication.transport.messages import ADDRESSES_FEATURE_TAG, AddressAnnouncement
+from engine.replication.transport.transport import PeerAddress
+from engine.rpc.group_client import GroupClient, create_group_client
+from engine.service.replica_identity import GroupAddresses
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
@@ -39,15 +39,15 @@ def config() -> ClusterConfig:
 
 
 def test_a_replica_that_has_moved_is_known_by_its_new_addresses() -> None:
-    members = Members(config(), 0, "a")
+    members = GroupAddresses(config(), 0, "a")
     assert members.address_of("b") == "192.0.2.2:7201"
-    assert not members.has_heard("b")
-    members.heard("b", [*MOVED, "said by later releases"])
+    assert not members.has_announced("b")
+    members.record_peer_addresses("b", [*MOVED, "said by later releases"])
     assert members.address_of("b") == "192.0.2.9:7201"
-    assert members.peers["b"] == Address("192.0.2.9", 7101)
-    assert members.has_heard("b")
-    members.left("b")
-    assert not members.has_heard("b")
+    assert members.peers["b"] == PeerAddress("192.0.2.9", 7101)
+    assert members.has_announced("b")
+    members.on_peer_disconnected("b")
+    assert not members.has_announced("b")
     assert members.address_of("b") == "192.0.2.9:7201"
 
 
@@ -64,24 +64,24 @@ def test_a_replica_that_has_moved_is_known_by_its_new_addresses() -> None:
     ],
 )
 def test_an_address_that_leads_nowhere_from_here_is_not_taken_over(said: list[str]) -> None:
-    members = Members(config(), 0, "a")
-    members.heard("b", said)
-    members.heard("z", MOVED)
+    members = GroupAddresses(config(), 0, "a")
+    members.record_peer_addresses("b", said)
+    members.record_peer_addresses("z", MOVED)
     assert [one.grpc for one in members.replicas] == [f"192.0.2.{number}:7201" for number in (1, 2, 3)]
 
 
 def test_replicas_tell_each_other_when_they_connect_unless_one_is_older(make_bench: Any) -> None:
-    members = Members(config(), 0, "a")
+    members = GroupAddresses(config(), 0, "a")
     bench = make_bench(addresses=members)
-    assert bench.told(AddressesTold, "b") == [AddressesTold(list(members.own))]
-    bench.receive("b", AddressesTold(MOVED))
+    assert bench.told(AddressAnnouncement, "b") == [AddressAnnouncement(list(members.own))]
+    bench.receive("b", AddressAnnouncement(MOVED))
     assert members.address_of("b") == "192.0.2.9:7201"
-    assert members.has_heard("b")
-    bench.log._reception.disconnected("b")
-    assert not members.has_heard("b")
-    bench.transport.handshake.judge(hello("b", boot=NEW.replace(TELLS_ADDRESSES, bytes(4))))
-    bench.log._reception.connected("b")
-    assert len(bench.told(AddressesTold, "b")) == 1
+    assert members.has_announced("b")
+    bench.log._transport_listener.disconnected("b")
+    assert not members.has_announced("b")
+    bench.transport.handshake.validate_hello(hello("b", boot=NEW.replace(ADDRESSES_FEATURE_TAG, bytes(4))))
+    bench.log._transport_listener.connected("b")
+    assert len(bench.told(AddressAnnouncement, "b")) == 1
 
 
 def described(*served: tuple[str, ServedAt | None]) -> DescribeClusterResponse:
@@ -100,15 +100,15 @@ class Described(GroupClient):
 
 async def test_callers_of_a_group_go_where_its_replicas_say() -> None:
     known = config()
-    client = client_of(known, known.groups[0], make=Described)
+    client = create_group_client(known, known.groups[0], factory=Described)
     assert isinstance(client, Described)
-    assert client.callers == [f"192.0.2.{number}:7501" for number in (1, 2, 3)]
+    assert client.direct_post_addresses == [f"192.0.2.{number}:7501" for number in (1, 2, 3)]
     client.said = described(
         ("a", ServedAt(api="192.0.2.9:7201", callers="192.0.2.9:7501")), ("b", None), ("d", ServedAt(api="new:1"))
     )
-    await client.look_around()
+    await client.refresh_addresses()
     assert client.addresses == ("192.0.2.9:7201", "192.0.2.2:7201", "192.0.2.3:7201", "new:1")
     assert client.leader == "192.0.2.9:7201"
-    assert client.callers == [f"192.0.2.{number}:7501" for number in (9, 2, 3)]
-    assert client.behind("192.0.2.1:7201") == client.addresses[0]
+    assert client.direct_post_addresses == [f"192.0.2.{number}:7501" for number in (9, 2, 3)]
+    assert client.next_address("192.0.2.1:7201") == client.addresses[0]
     await client.close()

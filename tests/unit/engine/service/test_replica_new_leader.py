@@ -9,16 +9,16 @@ from typing import Any
 import pytest
 
 from engine.core.log_record import RecordKind, encode_log_record
-from engine.core.settings import Cut
-from engine.core.settings_change import CutSlots
-from engine.replication.interface import records_behind
-from engine.replication.wal.segmented_log import Entry
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots
+from engine.replication.interface import read_records_after
+from engine.replication.wal.segmented_log import LogEntry
 from engine.service import replica
 from engine.service.replica import Replica
 from tests.support.storage_histories import change_record
 
 TICK = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=1, callers=[])
-CUT = change_record(CutSlots(Cut(0, 1, ((2048, 4095),))))
+CUT = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))))
 NO_OP = b"\0"
 
 
@@ -30,8 +30,8 @@ class Log:
     def __init__(self, *records: bytes) -> None:
         self._records, self.last_index = records, len(records)
 
-    def entry_at(self, index: int) -> Entry:
-        return Entry(index, 1, self._records[index - 1], 0)
+    def entry_at(self, index: int) -> LogEntry:
+        return LogEntry(index, 1, self._records[index - 1], 0)
 
 
 def may_be_placed_anew(*unapplied: bytes) -> bool:
@@ -39,9 +39,9 @@ def may_be_placed_anew(*unapplied: bytes) -> bool:
     log = Log(CUT, TICK, *unapplied)
     follower: Any = SimpleNamespace(
         machine=SimpleNamespace(applied_index=2),
-        log=SimpleNamespace(records_behind=lambda index, bytes_max: records_behind(log, index, bytes_max)),
+        log=SimpleNamespace(records_after=lambda index, bytes_max: read_records_after(log, index, bytes_max)),
     )
-    return Replica._may_be_placed_anew(follower)
+    return Replica._may_have_unapplied_change(follower)
 
 
 def test_accounts_may_have_moved_in_any_record_that_is_not_applied(monkeypatch: pytest.MonkeyPatch) -> None:

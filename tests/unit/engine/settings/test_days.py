@@ -10,14 +10,14 @@ import msgspec
 import pytest
 
 from apps.common.values import parse_time
-from engine.core.business_days import Calendar, CloseDay, ClosedDay, Days, day_text, encode_days
+from engine.core.business_days import Calendar, CalendarState, CloseDay, ClosedDay, encode_days, format_day_ordinal
 from engine.core.outcomes import Outcome
 from engine.core.records import Flag, Kind
 from engine.core.settings import Ledger, Settings, SlotRange, decode_settings, encode_settings
-from engine.core.settings_change import changed, decode_change, described
+from engine.core.settings_change import apply_settings_change, decode_change, describe_settings
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
-from engine.settings.days import DayChanges, business_day_at, calendar_message, ending
+from engine.settings.days import DayChanges, business_day_at, calendar_message, compute_cutoff
 from postingengine.v1.admin_service_pb2 import BusinessCalendar, ChangeCalendarRequest, CloseDayRequest
 from tests.support.core_histories import SECOND, settings
 from tests.support.core_scenario import BEGIN, Story
@@ -50,18 +50,18 @@ CHRISTMAS: Final = Calendar(1, "Europe/Berlin", 1080, (6, 7), HOLIDAYS)
 )
 def test_a_day_ends_by_the_clocks_of_its_zone(zone: str, ends: int, day: str, until: str) -> None:
     calendar = Calendar(zone=zone, ends=ends)
-    ended = ending(calendar, date.fromisoformat(day).toordinal())
+    ended = compute_cutoff(calendar, date.fromisoformat(day).toordinal())
     assert ended.cut_ns + 1 == parse_time(until)
-    assert day_text(business_day_at(calendar, ended.cut_ns)) == day
-    assert day_text(business_day_at(calendar, ended.cut_ns + 1)) > day
+    assert format_day_ordinal(business_day_at(calendar, ended.cut_ns)) == day
+    assert format_day_ordinal(business_day_at(calendar, ended.cut_ns + 1)) > day
 
 
 def test_a_calendar_or_a_close_is_stored_only_where_there_is_one() -> None:
     assert b"days" not in encode_settings(FIRST)
     assert encode_days(FIRST.days) == b""
-    later = msgspec.structs.replace(FIRST, days=Days(CHRISTMAS, (ClosedDay(740_000, NOON),)))
+    later = msgspec.structs.replace(FIRST, days=CalendarState(CHRISTMAS, (ClosedDay(740_000, NOON),)))
     assert decode_settings(encode_settings(later)) == later
-    assert described(later).items() - described(FIRST).items() == {
+    assert describe_settings(later).items() - describe_settings(FIRST).items() == {
         ("business days", "until 18:00 Europe/Berlin, without Sat, Sun, 2026-12-24, 2026-12-25"),
         ("closed through", "2027-01-19"),
     }
@@ -73,10 +73,10 @@ def test_a_calendar_or_a_close_is_stored_only_where_there_is_one() -> None:
 @pytest.mark.parametrize("ends", [30, 1080, 1440])
 def test_a_date_means_the_business_day_of_that_name_in_any_zone(zone: str, ends: int) -> None:
     day = date(2026, 12, 17)
-    closed = ending(Calendar(zone=zone, ends=ends), day.toordinal())
-    assert closed.has(parse_time("2026-12-17"))
-    assert not closed.has(parse_time("2026-12-18"))
-    assert (closed.has(closed.cut_ns), closed.has(closed.cut_ns + 2)) == (True, False)
+    closed = compute_cutoff(Calendar(zone=zone, ends=ends), day.toordinal())
+    assert closed.covers(parse_time("2026-12-17"))
+    assert not closed.covers(parse_time("2026-12-18"))
+    assert (closed.covers(closed.cut_ns), closed.covers(closed.cut_ns + 2)) == (True, False)
 
 
 def test_what_is_dated_in_a_closed_day_is_refused_unless_it_is_late() -> None:
@@ -86,7 +86,7 @@ def test_what_is_dated_in_a_closed_day_is_refused_unless_it_is_late() -> None:
     hold = story.event(Kind.RESERVE, alice, bob, 5, effective_at=BEGIN)
     before = story.event(Kind.POST, alice, bob, 5, effective_at=BEGIN)
     assert story.tell(hold, before) == [Outcome.POSTED] * 2
-    closed = Days(closed=(ClosedDay(1, BEGIN),))
+    closed = CalendarState(closed=(ClosedDay(1, BEGIN),))
     story.wait(1)
     story.twins.settings(msgspec.structs.replace(settings(), days=closed), story.now)
     commit = story.event(Kind.COMMIT, alice, bob, 5, followed=hold.id, effective_at=BEGIN)
@@ -104,7 +104,7 @@ def test_what_is_dated_in_a_closed_day_is_refused_unless_it_is_late() -> None:
 class Groups:
     """Each group's settings, changed in the order in which requests happen to arrive; their clocks differ."""
 
-    def __init__(self, rng: Random, silence: float = 0.0, days: Days = FIRST.days) -> None:
+    def __init__(self, rng: Random, silence: float = 0.0, days: CalendarState = FIRST.days) -> None:
         self.settings = [msgspec.structs.replace(FIRST, days=days)] * GROUPS
         self._rng, self.silence, self.now_ns, self.begun_ns = rng, silence, NOON, 0
         self.with_limits: int | None = None
@@ -117,9 +117,9 @@ class Groups:
         if request.change:
             change, before = decode_change(request.change), self.settings[group]
             time_ns = self.now_ns - self._rng.randint(0, 2) * DAY_NS  # its time may be behind
-            self.settings[group] = changed(before, change, time_ns) or before
+            self.settings[group] = apply_settings_change(before, change, time_ns) or before
             after = self.settings[group]
-            assert after == before or not isinstance(change, CloseDay) or after.days.last.cut_ns < time_ns
+            assert after == before or not isinstance(change, CloseDay) or after.days.last_closed.cut_ns < time_ns
         days = self.settings[group].days
         await self._a_while()
         answer = ChangeLedgersResponse(days=encode_days(days), begun=0 if days.closed else self.begun_ns)
@@ -167,8 +167,8 @@ async def live(seed: int) -> None:
 async def test_a_deadline_that_passes_while_a_group_s_time_is_waited_for_says_so(
     monkeypatch: pytest.MonkeyPatch, answering_s: float, words: str
 ) -> None:
-    monkeypatch.setattr("engine.settings.days.PAUSE_S", 0.0)
-    monkeypatch.setattr("engine.settings.days.ANSWERING_S", answering_s)
+    monkeypatch.setattr("engine.settings.days.CLOCK_POLL_INTERVAL_S", 0.0)
+    monkeypatch.setattr("engine.settings.days.RECENT_RESPONSE_S", answering_s)
     unchanged = ChangeLedgersResponse(days=encode_days(FIRST.days))
     closes: list[ChangeLedgersResponse | Fault] = [AWAY, unchanged]
 
@@ -183,7 +183,7 @@ async def test_a_deadline_that_passes_while_a_group_s_time_is_waited_for_says_so
 async def test_whatever_falls_silent_no_group_closes_another_day_than_the_first(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr("engine.settings.days.PAUSE_S", 0.0)
+    monkeypatch.setattr("engine.settings.days.CLOCK_POLL_INTERVAL_S", 0.0)
     for seed in range(SEEDS):
         await live(seed)
 
@@ -199,8 +199,8 @@ async def test_whatever_falls_silent_no_group_closes_another_day_than_the_first(
     ],
 )
 async def test_a_day_that_is_not_the_next_or_not_over_is_refused(day: str, words: str) -> None:
-    closed = ending(CHRISTMAS, date(2026, 12, 18).toordinal())
-    groups = Groups(Random(1), days=Days(CHRISTMAS, (closed,)))
+    closed = compute_cutoff(CHRISTMAS, date(2026, 12, 18).toordinal())
+    groups = Groups(Random(1), days=CalendarState(CHRISTMAS, (closed,)))
     with pytest.raises(CallFailed) as refused:
         await groups.close(day)
     assert words in refused.value.fault.message
@@ -271,7 +271,7 @@ async def test_no_calendar_frees_limits_over_time_twice(before, after, refused_a
 
 
 async def test_the_first_day_of_a_cluster_is_the_first_to_close_also_once_it_is_over() -> None:
-    groups = Groups(Random(1), days=Days(CHRISTMAS))
+    groups = Groups(Random(1), days=CalendarState(CHRISTMAS))
     groups.begun_ns = NOON
     for days in range(3):
         groups.now_ns = NOON + days * DAY_NS

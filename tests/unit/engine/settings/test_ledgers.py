@@ -12,10 +12,10 @@ from typing import Final
 import pytest
 
 from engine.core.settings import Ledger, Settings, SlotRange
-from engine.core.settings_change import changed, decode_change
+from engine.core.settings_change import apply_settings_change, decode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest, ChangeLedgersResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, unavailable
-from engine.settings.ledgers import LedgerChanges, in_use, ledger_messages
+from engine.settings.ledgers import LedgerChanges, ledger_messages, open_ledgers
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, RenameLedgerRequest
 
 GROUPS: Final = 3
@@ -38,7 +38,9 @@ class Groups:
         if self._rng.random() < self.silence:
             return AWAY
         if request.change:
-            self.settings[group] = changed(self.settings[group], decode_change(request.change)) or self.settings[group]
+            self.settings[group] = (
+                apply_settings_change(self.settings[group], decode_change(request.change)) or self.settings[group]
+            )
             self.check()
         settings = self.settings[group]
         await self._a_while()
@@ -49,7 +51,7 @@ class Groups:
     def check(self) -> None:
         """What one group makes accounts in every group knows, as the same ledger."""
         for settings in self.settings:
-            for ledger in in_use(settings):
+            for ledger in open_ledgers(settings):
                 known = [(one.ledger, one.scale) for other in self.settings for one in other.ledgers]
                 assert known.count((ledger.ledger, ledger.scale)) == GROUPS, self.settings
 

@@ -7,14 +7,14 @@ import lmdb
 import msgspec
 import pytest
 
-from engine.core.account_metadata import Beside, SetBeside
+from engine.core.account_metadata import AccountMetadata, SetAccountMetadata
 from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.settings_change import encode_change
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.account_metadata import DATABASE, StoredBeside
+from engine.storage.account_metadata import DATABASE, AccountMetadataStore
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
-from engine.storage.archive.rebuild import rebuild
+from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.environment import DATABASES_MAX
 from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
@@ -34,38 +34,42 @@ from tests.support.storage_histories import (
 
 ALICE, BOB, CASH, NOTE = map(number_id, (1, 2, 3, 4))
 FIRST = [
-    (ALICE, Beside(1, "alice")),
-    (BOB, Beside(1, "bob")),
-    (CASH, Beside(1, "Assets:Cash")),
-    (NOTE, Beside(1, "", "match")),
+    (ALICE, AccountMetadata(1, "alice")),
+    (BOB, AccountMetadata(1, "bob")),
+    (CASH, AccountMetadata(1, "Assets:Cash")),
+    (NOTE, AccountMetadata(1, "", "match")),
 ]
-LATER = [(BOB, Beside(3, "alice")), (ALICE, Beside(1, "too late")), (BOB, Beside(2, "robert"))]
+LATER = [
+    (BOB, AccountMetadata(3, "alice")),
+    (ALICE, AccountMetadata(1, "too late")),
+    (BOB, AccountMetadata(2, "robert")),
+]
 HELD = {
-    ALICE: Beside(1, "alice"),
-    BOB: Beside(3, "alice"),
-    CASH: Beside(1, "Assets:Cash"),
-    NOTE: Beside(1, "", "match"),
+    ALICE: AccountMetadata(1, "alice"),
+    BOB: AccountMetadata(3, "alice"),
+    CASH: AccountMetadata(1, "Assets:Cash"),
+    NOTE: AccountMetadata(1, "", "match"),
 }
 
 
-def beside_record(accounts: list[tuple[bytes, Beside]]) -> bytes:
-    extra = encode_change(SetBeside(tuple(accounts)))
+def beside_record(accounts: list[tuple[bytes, AccountMetadata]]) -> bytes:
+    extra = encode_change(SetAccountMetadata(tuple(accounts)))
     return encode_log_record(RecordKind.CHANGE, b"", timestamp_ns=GENESIS_NS + 1, callers=[], extra=extra)
 
 
 def names(
-    beside: StoredBeside, name: str, *, begins: bool = False, count: int = 10, log_index: int = 1 << 62
+    beside: AccountMetadataStore, name: str, *, begins: bool = False, count: int = 10, log_index: int = 1 << 62
 ) -> list[bytes]:
     found, behind = list[bytes](), b""
     while True:
-        page, behind = beside.find(name, begins=begins, behind=behind, count=count, log_index=log_index)
+        page, behind = beside.find(name, is_prefix=begins, cursor=behind, count=count, log_index=log_index)
         found += page
         if not behind:
             return found
 
 
-def check(beside: StoredBeside) -> None:
-    assert beside.of([*HELD, number_id(99)]) == HELD
+def check(beside: AccountMetadataStore) -> None:
+    assert beside.read([*HELD, number_id(99)]) == HELD
     for count in (1, 10):
         assert names(beside, "alice", count=count) == [ALICE, BOB]
         assert names(beside, "a", begins=True, count=count) == [ALICE, BOB]
@@ -75,7 +79,7 @@ def check(beside: StoredBeside) -> None:
 
 def check_folder(folder: Path) -> None:
     with opened(folder, ROOMY) as machine:
-        check(machine.store.beside)
+        check(machine.store.account_metadata)
     verify(folder)
 
 
@@ -84,9 +88,9 @@ def test_the_newest_name_holds_wherever_the_journal_is(tmp_path: Path) -> None:
         apply_all(machine, [settings_record(), beside_record(FIRST)])
         machine.save()
         apply_all(machine, [settings_record(), beside_record(FIRST), beside_record(LATER)])
-        assert machine.store.beside.of(HELD) == HELD
+        assert machine.store.account_metadata.read(HELD) == HELD
         machine.save()
-        check(machine.store.beside)
+        check(machine.store.account_metadata)
         back_up(tmp_path / "archive", {0: machine})
         write_snapshot(machine.store, IDENTITY, tmp_path / "snapshot")
     check_folder(tmp_path / "old")
@@ -95,7 +99,7 @@ def test_the_newest_name_holds_wherever_the_journal_is(tmp_path: Path) -> None:
     check_folder(tmp_path / "new")
     with open_folder(tmp_path / "restored", IDENTITY) as folder:
         (archived,) = read_manifest(tmp_path / "archive").groups
-        rebuild(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+        rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
     check_folder(tmp_path / "restored")
 
 
@@ -116,11 +120,13 @@ def test_a_name_that_was_altered_is_found_and_a_store_without_any_is_read(tmp_pa
     ):
         transaction.drop(environment.open_db(DATABASE, txn=transaction))
     with Store(tmp_path / "store", readonly=True) as store:
-        assert (store.beside.of(HELD), names(store.beside, "", begins=True)) == ({}, [])
+        assert (store.account_metadata.read(HELD), names(store.account_metadata, "", begins=True)) == ({}, [])
 
 
 def test_what_stands_beside_accounts_looks_so_in_the_log_for_ever() -> None:
-    record = encode_change(SetBeside(((ALICE, Beside(1, "alice")), (NOTE, Beside(2, "", "match")))))
+    record = encode_change(
+        SetAccountMetadata(((ALICE, AccountMetadata(1, "alice")), (NOTE, AccountMetadata(2, "", "match"))))
+    )
     accounts = [[ALICE, {"version": 1, "name": "alice"}], [NOTE, {"version": 2, "kept_by": "match"}]]
     assert msgspec.msgpack.decode(record) == {"type": "set beside accounts", "accounts": accounts}
 
@@ -133,12 +139,12 @@ def test_a_search_sorts_by_the_names_as_of_any_log_index(
     generator, choices = random.Random(7), ["", "a", "ab", "b", "ba"]
     current = {number_id(number): generator.choice(choices) for number in range(1, 7)}
     with opened(tmp_path, ROOMY) as machine:
-        first_names = [(account, Beside(1, name)) for account, name in current.items()]
+        first_names = [(account, AccountMetadata(1, name)) for account, name in current.items()]
         apply_all(machine, [settings_record(), beside_record(first_names)])
         history = {machine.applied_index: dict(current)}
         for record in range(1, 30):
             renames = [
-                (generator.choice(list(current)), Beside(10 * record + number, generator.choice(choices)))
+                (generator.choice(list(current)), AccountMetadata(10 * record + number, generator.choice(choices)))
                 for number in range(8)
             ]
             apply_all(machine, [beside_record(renames)])
@@ -148,8 +154,8 @@ def test_a_search_sorts_by_the_names_as_of_any_log_index(
         for log_index, names_then in history.items():
             by_name = sorted((name, account) for account, name in names_then.items() if name)
             for prefix, count in (("", 1), ("", 4), ("a", 2)):
-                found = names(machine.store.beside, prefix, begins=True, count=count, log_index=log_index)
+                found = names(machine.store.account_metadata, prefix, begins=True, count=count, log_index=log_index)
                 assert found == [account for name, account in by_name if name.startswith(prefix)]
-            found = names(machine.store.beside, "b", count=1, log_index=log_index)
+            found = names(machine.store.account_metadata, "b", count=1, log_index=log_index)
             assert found == [account for name, account in by_name if name == "b"]
     verify(tmp_path)

@@ -6,10 +6,10 @@ import numpy as np
 import pytest
 
 from engine.core.outcomes import Outcome
-from engine.core.records import AMOUNT_ALL, RECORD, Flag, Kind
-from engine.storage.batch_loader import Loader
+from engine.core.records import AMOUNT_ALL, RECORD_DTYPE, Flag, Kind
+from engine.storage.batch_loader import BatchLoader
 from engine.storage.state_machine import StateMachine
-from engine.storage.sums.day_reservations import followed_after
+from engine.storage.sums.day_reservations import scan_settled_reservations
 from tests.support.storage_histories import GENESIS_NS, ROOMY, History, Rows, apply_all, number_id, opened, record_of
 
 HOLDS = 40
@@ -18,7 +18,7 @@ S = 1_000_000_000
 
 def holds(history: History, rng: np.random.Generator) -> Rows:
     """RESERVEs in ledger 1, every third for a second or two."""
-    rows = np.zeros(HOLDS, RECORD)
+    rows = np.zeros(HOLDS, RECORD_DTYPE)
     accounts = [account for account in history.accounts if history.ledger_of[account] == 1]
     for number, row in enumerate(rows):
         debit, credit = rng.permutation(len(accounts))[:2]
@@ -64,7 +64,7 @@ def test_what_follows_open_holds_ends_as_by_the_journal(
 ) -> None:
     with opened(tmp_path / "book", ROOMY) as machine:
         by_book, state_hash = lives(machine, seed), machine.state_hash
-    monkeypatch.setattr(Loader, "known_here", Loader.known)
+    monkeypatch.setattr(BatchLoader, "load_for_events", BatchLoader.load_from_lookup)
     with opened(tmp_path / "journal", ROOMY) as machine:
         assert lives(machine, seed) == by_book
         assert machine.state_hash == state_hash
@@ -81,7 +81,7 @@ def test_the_journal_is_not_asked_for_open_holds(tmp_path: Path, monkeypatch: py
         rows = reserved[[result[2] == Outcome.POSTED for result in made]][::-1].copy()
         rows["followed"], rows["kind"], rows["timeout_s"] = rows["id"], Kind.COMMIT, 0
         rows["id"] = [number_id(100 + number) for number in range(len(rows))]
-        monkeypatch.setattr(Loader, "stored_at", None)
+        monkeypatch.setattr(BatchLoader, "stored_rows_at", None)
         (results,) = apply_all(machine, [record_of(rows, GENESIS_NS + S + 1)])
         assert {result[2] for result in results} == {Outcome.POSTED}
         assert machine.book.open_reservation_count == 0
@@ -100,7 +100,7 @@ def test_what_ended_in_the_last_moment_of_a_day_was_not_open_at_its_end(tmp_path
         machine.save()
         journal, end = machine.store.journal, machine.head.next_position
         assert [result[2] for result in results[0]] == [Outcome.POSTED] * 2
-        found = followed_after(journal, None, end - 1, end)
+        found = scan_settled_reservations(journal, None, end - 1, end)
         assert found is not None
-        assert found.names.tobytes() == reserved["id"][1].tobytes()
-        assert followed_after(journal, found, end - 1, end) is None
+        assert found.ids.tobytes() == reserved["id"][1].tobytes()
+        assert scan_settled_reservations(journal, found, end - 1, end) is None

@@ -6,11 +6,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.ledger_state import CHUNK_ROWS, Book
+from engine.core.ledger_state import CHUNK_ROWS, LedgerState
 from engine.core.records import Words
 from engine.storage import checkpoint as copied_book
 from engine.storage import state_machine
-from engine.storage.checkpoint import BookCopy
+from engine.storage.checkpoint import LedgerStateCopy
 from engine.storage.verify.verify import verify
 from tests.support.step_histories import world
 from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
@@ -25,8 +25,8 @@ def joined(parts: list[Words]) -> Words:
 class Checked:
     """A copy that is brought up to date after each record, by the marks of what has changed alone."""
 
-    def __init__(self, book: Callable[[], Book]) -> None:
-        self._book, self._copy = book, BookCopy(book())
+    def __init__(self, book: Callable[[], LedgerState]) -> None:
+        self._book, self._copy = book, LedgerStateCopy(book())
         book().tables.dirty_accounts[:] = 1
 
     def __call__(self, _: object = None) -> None:
@@ -60,9 +60,9 @@ def test_all_that_steps_between_groups_change_is_marked(tmp_path: Path, seed: in
 def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, patience: int
 ) -> None:
-    monkeypatch.setattr(copied_book, "AGAIN_PER_NEW", 1)
-    monkeypatch.setattr(copied_book, "PATIENCE", patience)
-    monkeypatch.setattr(state_machine, "COPIED_PER_SAVE", 1)
+    monkeypatch.setattr(copied_book, "RECOPIES_PER_FIRST_COPY", 1)
+    monkeypatch.setattr(copied_book, "EXTRA_COPY_STEPS", patience)
+    monkeypatch.setattr(state_machine, "CHUNKS_COPIED_PER_SAVE", 1)
     records = make_records(4, 40, accounts=ACCOUNTS)
     copied = []
     with opened(tmp_path, ROOMY) as machine:
@@ -86,9 +86,9 @@ def test_a_checkpoint_that_is_copied_between_records_is_true_at_one_of_them(
 
 
 def test_where_all_changes_all_the_time_the_rest_is_copied_at_once() -> None:
-    book = Book(0, accounts=ACCOUNTS)
+    book = LedgerState(0, accounts=ACCOUNTS)
     book.tables.counters[0] = ACCOUNTS
-    copy, steps = BookCopy(book), 0
+    copy, steps = LedgerStateCopy(book), 0
     book.tables.dirty_accounts[:] = 1
     while not copy.step(book, 1):
         book.tables.dirty_accounts[:] = 1

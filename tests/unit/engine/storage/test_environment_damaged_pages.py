@@ -9,7 +9,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode, JournalDamaged
 from engine.storage.environment import check_pages
-from engine.storage.folder import FILE, fatal_errors_noted, open_existing
+from engine.storage.folder import FATAL_ERROR_FILE, open_existing, record_fatal_errors
 from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
 
 PAGE_BYTES = 4096
@@ -42,8 +42,8 @@ def test_no_row_is_read_of_a_block_that_the_disk_has_altered(tmp_path: Path, row
     with opened(tmp_path, ROOMY) as machine:  # from now on rows are read from the store
         journal = machine.store.journal
         headers = [block.header for block in journal.blocks_from(0)]
-        largest = max(headers, key=lambda one: one.rows)
-        assert (largest.rows > 1000) == (rows_max > 1000)
+        largest = max(headers, key=lambda one: one.row_count)
+        assert (largest.row_count > 1000) == (rows_max > 1000)
         last = largest.end_position - 1
         asked = np.array([last], np.uint64)
         row = journal.rows_at(asked).tobytes()
@@ -55,8 +55,8 @@ def test_no_row_is_read_of_a_block_that_the_disk_has_altered(tmp_path: Path, row
             at = data.find(row, at + 1)
         with path.open("r+b") as file:
             file.write(data)
-        journal.check_again()
-        for read in (journal.rows_at, journal.booked_at, lambda _: next(journal.blocks_from(last))):
+        journal.reset_verified_pages()
+        for read in (journal.rows_at, journal.rows_with_booking_times, lambda _: next(journal.blocks_from(last))):
             with pytest.raises(JournalDamaged, match="hash does not match"):
                 read(asked)
         machine.abandon()
@@ -94,7 +94,7 @@ def test_a_page_of_the_wrong_type_is_damage_to_whoever_starts(folder: Path) -> N
 def test_a_process_that_fell_over_a_page_has_the_next_one_check_the_store(folder: Path) -> None:
     fell = subprocess.run([sys.executable, "-c", FALLS, str(folder)], check=False, timeout=60)
     assert fell.returncode < 0
-    assert "Segmentation fault" in (folder / FILE).read_text()
+    assert "Segmentation fault" in (folder / FATAL_ERROR_FILE).read_text()
     whole = (folder / "store" / "data.mdb").read_bytes()
     damaged = bytearray(whole)
     for at in tree_pages(whole):  # of any single one it depends on the store's databases whether it is in use
@@ -104,12 +104,12 @@ def test_a_process_that_fell_over_a_page_has_the_next_one_check_the_store(folder
         with (
             open_existing(folder) as held,
             pytest.raises(EngineStopped) as stopped,
-            fatal_errors_noted(held),
+            record_fatal_errors(held),
         ):
             pytest.fail("the store was not checked")
         assert stopped.value.code == ExitCode.DATA_DAMAGED
     (folder / "store" / "data.mdb").write_bytes(whole)
     check_pages(folder / "store")
     for _ in range(2):
-        with open_existing(folder) as held, fatal_errors_noted(held):
-            assert not (folder / FILE).exists() or not (folder / FILE).stat().st_size
+        with open_existing(folder) as held, record_fatal_errors(held):
+            assert not (folder / FATAL_ERROR_FILE).exists() or not (folder / FATAL_ERROR_FILE).stat().st_size

@@ -5,8 +5,8 @@ from pathlib import Path
 import lmdb
 import pytest
 
-from engine.storage.environment import open_environment, writing
-from engine.storage.store import ResidentPages
+from engine.storage.environment import open_environment, write_transaction
+from engine.storage.store import ResidentMemoryLimiter
 from tests.support.storage_histories import ROOMY, History, apply_all, opened
 
 VALUES = 64
@@ -16,18 +16,18 @@ BOUND = 8 << 20
 
 def test_too_many_pages_are_given_back_and_can_be_read_again(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 26) as environment:
-        pages = ResidentPages(tmp_path, BOUND)
-        pages.give_back()
-        with writing(environment, tmp_path) as transaction:
+        pages = ResidentMemoryLimiter(tmp_path, BOUND)
+        pages.release_pages()
+        with write_transaction(environment, tmp_path) as transaction:
             for number in range(VALUES):
                 transaction.put(number.to_bytes(8, "big"), bytes([number]) * VALUE_BYTES)
         assert read_all(environment, VALUES // 8) == VALUES // 8
         few = resident_bytes(tmp_path)
-        pages.bound()
+        pages.enforce_limit()
         assert resident_bytes(tmp_path) == few > 1 << 20
         assert read_all(environment) == VALUES
         assert resident_bytes(tmp_path) > BOUND
-        pages.bound()
+        pages.enforce_limit()
         assert resident_bytes(tmp_path) < 1 << 20
         assert read_all(environment) == VALUES
 

@@ -9,7 +9,7 @@ from engine.core.log_record import decode_log_record
 from engine.core.record_objects import unpack
 from engine.core.records import Kind
 from engine.storage import events
-from engine.storage.events import Filter, Place, Reader, askers
+from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter, read_row_callers
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
@@ -43,7 +43,7 @@ def lived(machine: StateMachine) -> dict[int, dict[bytes, set[str]]]:
 def test_a_name_is_told_only_where_it_is_certain(machine: StateMachine) -> None:
     asked, known, unknown = lived(machine), 0, 0
     for block in machine.store.journal.blocks_from(0):
-        names, by = askers(block)
+        names, by = read_row_callers(block)
         whole = len(asked[block.header.log_index])
         for row, number in zip(block.rows, by.tolist(), strict=True):
             who = asked[block.header.log_index].get(row[:2].tobytes(), set())
@@ -58,37 +58,37 @@ def test_a_name_is_told_only_where_it_is_certain(machine: StateMachine) -> None:
 
 def test_answers_that_are_cut_anywhere_join_to_the_same(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> None:
     lived(machine)
-    reader = Reader(0, Filter(with_refusals=True))
-    whole = reader.read(machine.store.journal, Place(0))
+    reader = EventReader(0, JournalEventFilter(with_refusals=True))
+    whole = reader.read(machine.store.journal, JournalEventCursor(0))
     assert whole.is_end
     for bound in (1, 7):
         monkeypatch.setattr(events, "EVENTS_MAX", bound)
-        place, packed, positions = Place(0), b"", list[int]()
+        place, packed, positions = JournalEventCursor(0), b"", list[int]()
         while True:
             part = reader.read(machine.store.journal, place)
             assert len(part.positions) <= bound
-            packed, place = packed + part.packed, part.place
+            packed, place = packed + part.packed, part.cursor
             positions += part.positions.tolist()
             before = list(unpack(packed))[-1:]
             assert place.before_ns == (before[0].timestamp if before else 0)
             if part.is_end:
                 break
         assert (packed, positions) == (whole.packed, whole.positions.tolist())
-        assert place == whole.place
+        assert place == whole.cursor
 
 
 def test_an_answer_comes_in_time_however_slowly_the_journal_is_read(
     machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lived(machine)
-    reader = Reader(0, Filter(with_refusals=True))
-    whole, times = reader.read(machine.store.journal, Place(0)), count()
-    monkeypatch.setattr(events, "monotonic", lambda: next(times) * events.READ_S_MAX)  # so much for each block
-    place, packed, answers = Place(0), b"", 0
-    while place.position < whole.place.position:
+    reader = EventReader(0, JournalEventFilter(with_refusals=True))
+    whole, times = reader.read(machine.store.journal, JournalEventCursor(0)), count()
+    monkeypatch.setattr(events, "monotonic", lambda: next(times) * events.SCAN_TIME_S_MAX)  # so much for each block
+    place, packed, answers = JournalEventCursor(0), b"", 0
+    while place.position < whole.cursor.position:
         part = reader.read(machine.store.journal, place)
-        assert part.place > place
-        place, packed, answers = part.place, packed + part.packed, answers + 1
+        assert part.cursor > place
+        place, packed, answers = part.cursor, packed + part.packed, answers + 1
     assert packed == whole.packed
     assert answers > RECORDS / 3
 
@@ -97,13 +97,17 @@ def test_events_of_accounts_are_the_same_however_many_are_looked_at_together(
     machine: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     lived(machine)
-    whole = list(unpack(Reader(0, Filter()).read(machine.store.journal, Place(0)).packed))
+    whole = list(unpack(EventReader(0, JournalEventFilter()).read(machine.store.journal, JournalEventCursor(0)).packed))
     created = [one.id for one in whole if one.kind == Kind.CREATE_ACCOUNT]
     for accounts in (created[:1], created[1:4]):
         wanted, told = set(accounts), set[bytes]()
-        for few in (0, events.FEW_ROWS, 10**6):
-            monkeypatch.setattr(events, "FEW_ROWS", few)
-            told.add(Reader(0, Filter(accounts=frozenset(wanted))).read(machine.store.journal, Place(0)).packed)
+        for few in (0, events.PYTHON_LOOP_ROWS_MAX, 10**6):
+            monkeypatch.setattr(events, "PYTHON_LOOP_ROWS_MAX", few)
+            told.add(
+                EventReader(0, JournalEventFilter(accounts=frozenset(wanted)))
+                .read(machine.store.journal, JournalEventCursor(0))
+                .packed
+            )
         (packed,) = told
         assert [one.id for one in unpack(packed)] == [
             one.id
@@ -113,45 +117,55 @@ def test_events_of_accounts_are_the_same_however_many_are_looked_at_together(
 
 
 def test_events_of_ledgers_are_told_and_no_others(machine: StateMachine, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(events, "READ_S_MAX", 3600)
+    monkeypatch.setattr(events, "SCAN_TIME_S_MAX", 3600)
     lived(machine)
-    whole = list(unpack(Reader(0, Filter()).read(machine.store.journal, Place(0)).packed))
+    whole = list(unpack(EventReader(0, JournalEventFilter()).read(machine.store.journal, JournalEventCursor(0)).packed))
     there = {one.ledger for one in whole}
     assert len(there) > 1
     for ledgers in (*({one} for one in there), there, {min(there), 1 << 31}, {0xFFFFFFFF}):
-        found = Reader(0, Filter(ledgers=frozenset(ledgers))).read(machine.store.journal, Place(0))
+        found = EventReader(0, JournalEventFilter(ledgers=frozenset(ledgers))).read(
+            machine.store.journal, JournalEventCursor(0)
+        )
         assert list(unpack(found.packed)) == [one for one in whole if one.ledger in ledgers]
 
 
 def test_nothing_is_told_that_was_booked_before_the_time_asked_for(machine: StateMachine) -> None:
     lived(machine)
-    whole = list(unpack(Reader(0, Filter(with_refusals=True)).read(machine.store.journal, Place(0)).packed))
+    whole = list(
+        unpack(
+            EventReader(0, JournalEventFilter(with_refusals=True))
+            .read(machine.store.journal, JournalEventCursor(0))
+            .packed
+        )
+    )
     for at in range(0, len(whole), 40):
         from_ns = whole[at].timestamp
-        reader = Reader(0, Filter(with_refusals=True, from_ns=from_ns))
-        found = reader.read(machine.store.journal, Place(0))
+        reader = EventReader(0, JournalEventFilter(with_refusals=True, from_ns=from_ns))
+        found = reader.read(machine.store.journal, JournalEventCursor(0))
         assert list(unpack(found.packed)) == [one for one in whole if one.timestamp >= from_ns]
         assert found.positions[0] == at
 
 
 def test_what_is_applied_is_told_before_it_is_saved_and_the_same_as_later(machine: StateMachine) -> None:
-    history, reader = History(5), Reader(0, Filter(with_refusals=True))
+    history, reader = History(5), EventReader(0, JournalEventFilter(with_refusals=True))
     records = [*history.first_records(), *(history.record() for _ in range(20))]
-    place, told, journal = Place(0), b"", machine.store.journal
+    place, told, journal = JournalEventCursor(0), b"", machine.store.journal
     for index, record in enumerate(records, 1):
         machine.apply(index, 1, record)
         if index % 7 == 0:
             machine.save()
         found = reader.read(journal, place)
-        assert found.is_end and found.place.position == machine.head.next_position
-        assert reader.read(journal, Place(place.position)).packed == found.packed, "also where the block is looked for"
-        told, place = told + found.packed, found.place
+        assert found.is_end and found.cursor.position == machine.head.next_position
+        assert reader.read(journal, JournalEventCursor(place.position)).packed == found.packed, (
+            "also where the block is looked for"
+        )
+        told, place = told + found.packed, found.cursor
         last_ns = place.before_ns
-        assert journal.applied_behind(last_ns) == place.position
-        assert journal.applied_behind(last_ns - 1) == max(0, place.position - 1)
+        assert journal.applied_position_after_time(last_ns) == place.position
+        assert journal.applied_position_after_time(last_ns - 1) == max(0, place.position - 1)
     assert journal.last_header().log_index < len(records)  # type: ignore[union-attr]
     machine.save()
-    assert reader.read(journal, Place(0)).packed == told
+    assert reader.read(journal, JournalEventCursor(0)).packed == told
 
 
 def test_what_is_saved_and_leaves_memory_while_somebody_reads_is_told_too(tmp_path: Path) -> None:
@@ -160,12 +174,12 @@ def test_what_is_saved_and_leaves_memory_while_somebody_reads_is_told_too(tmp_pa
         records = make_records(5, 60)
         apply_all(machine, records[:10])
         machine.save()
-        blocks = machine.store.journal.applied_from(0)
+        blocks = machine.store.journal.applied_blocks_from(0)
         read = [next(blocks).header.log_index]
         for record in records[10:-1]:
             apply_all(machine, [record])
             machine.save()
         apply_all(machine, records[-1:])
-        assert machine.store.journal.recent.after(10) is None
+        assert machine.store.journal.recent.blocks_after(10) is None
         read += [block.header.log_index for block in blocks]
         assert read == list(range(1, len(records) + 1))

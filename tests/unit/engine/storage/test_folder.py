@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import open_environment, writing
-from engine.storage.folder import Identity, open_existing, open_folder, read_identity
+from engine.storage.environment import open_environment, write_transaction
+from engine.storage.folder import FolderIdentity, open_existing, open_folder, read_identity
 from tests.support.paths import ROOT
 
-OURS = Identity("0" * 32, 0, "g0r0")
+OURS = FolderIdentity("0" * 32, 0, "g0r0")
 
 
 def test_a_new_folder_is_claimed_and_opens_again(tmp_path: Path) -> None:
@@ -23,10 +23,11 @@ def test_a_new_folder_is_claimed_and_opens_again(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    "other", [Identity("1" * 32, 0, "g0r0"), Identity("0" * 32, 1, "g0r0"), Identity("0" * 32, 0, "x")]
+    "other",
+    [FolderIdentity("1" * 32, 0, "g0r0"), FolderIdentity("0" * 32, 1, "g0r0"), FolderIdentity("0" * 32, 0, "x")],
 )
 def test_a_folder_of_another_cluster_group_or_replica_is_refused_and_left_alone(
-    tmp_path: Path, other: Identity
+    tmp_path: Path, other: FolderIdentity
 ) -> None:
     open_folder(tmp_path, OURS).close()
     with pytest.raises(EngineStopped, match="belongs to replica g0r0") as stopped:
@@ -80,7 +81,7 @@ def test_a_missing_folder_is_named(tmp_path: Path) -> None:
 
 def test_a_full_map_is_named_and_nothing_of_the_transaction_stays(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 20) as environment:
-        with pytest.raises(EngineStopped) as stopped, writing(environment, tmp_path) as transaction:
+        with pytest.raises(EngineStopped) as stopped, write_transaction(environment, tmp_path) as transaction:
             transaction.put(b"first", b"small")
             transaction.put(b"second", bytes(2 << 20))
         assert stopped.value.code == ExitCode.MAP_FULL
@@ -97,7 +98,7 @@ def test_a_write_cut_short_by_a_full_disk_is_named(tmp_path: Path, monkeypatch: 
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
         resource.setrlimit(resource.RLIMIT_FSIZE, (200_000, hard))
         try:
-            with pytest.raises(EngineStopped) as stopped, writing(environment, tmp_path) as transaction:
+            with pytest.raises(EngineStopped) as stopped, write_transaction(environment, tmp_path) as transaction:
                 transaction.put(b"key", os.urandom(400_000))
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))

@@ -8,8 +8,8 @@ import numpy as np
 import pytest
 
 from engine.storage import read_ahead
-from engine.storage.environment import open_environment, writing
-from engine.storage.read_ahead import ValuesAhead
+from engine.storage.environment import open_environment, write_transaction
+from engine.storage.read_ahead import ValuePrefetcher
 
 SIZES = (100, 3000, 5000, 70_000, 300_000)
 
@@ -19,15 +19,15 @@ def test_the_system_is_told_where_each_large_value_lies(tmp_path: Path, monkeypa
     monkeypatch.setattr(read_ahead, "advise", lambda first, size, _: told.append((first, first + size)))
     environment = open_environment(tmp_path, map_bytes_max=1 << 24)
     database = environment.open_db(b"values")
-    with writing(environment, tmp_path) as transaction:
+    with write_transaction(environment, tmp_path) as transaction:
         for size in SIZES:
             transaction.put(b"%d" % size, bytes(size), db=database)
-    ahead = ValuesAhead(environment)
+    ahead = ValuePrefetcher(environment)
     with environment.begin(db=database, buffers=True) as transaction, transaction.cursor() as cursor:
         for size in SIZES:
             told.clear()
             assert cursor.set_key(b"%d" % size)
-            ahead.read(cursor)
+            ahead.prefetch(cursor)
             first = np.frombuffer(cursor.value(), np.uint8).ctypes.data
             if size > 2048:
                 assert [(start <= first, end >= first + size, end - start < size + 9000) for start, end in told] == [
@@ -41,10 +41,10 @@ def test_the_system_is_told_where_each_large_value_lies(tmp_path: Path, monkeypa
 def test_a_large_value_is_had_without_asking_for_all_of_it(tmp_path: Path) -> None:
     environment = open_environment(tmp_path, map_bytes_max=1 << 24)
     database = environment.open_db(b"values")
-    with writing(environment, tmp_path) as transaction:
+    with write_transaction(environment, tmp_path) as transaction:
         for size in SIZES:
             transaction.put(b"%d" % size, bytes(number % 251 for number in range(size)), db=database)
-    ahead, asked = ValuesAhead(environment), list[int]()
+    ahead, asked = ValuePrefetcher(environment), list[int]()
 
     class Asked:
         """A cursor that notes which values LMDB is asked for."""
@@ -52,14 +52,14 @@ def test_a_large_value_is_had_without_asking_for_all_of_it(tmp_path: Path) -> No
         def __init__(self, cursor: lmdb.Cursor) -> None:
             self.key, self._cursor = cursor.key, cursor
 
-        def value(self) -> bytes:
+        def lazy_value(self) -> bytes:
             asked.append(len(self._cursor.value()))
             return self._cursor.value()
 
     with environment.begin(db=database, buffers=True) as transaction, transaction.cursor() as cursor:
         for size in SIZES:
             assert cursor.set_key(b"%d" % size)
-            value = ahead.value(cast("lmdb.Cursor", Asked(cursor)))
+            value = ahead.lazy_value(cast("lmdb.Cursor", Asked(cursor)))
             assert value.readonly and value == cursor.value()
     environment.close()
     assert asked == [100]

@@ -9,9 +9,9 @@ import pytest
 from engine.core.log_record import decode_log_record
 from engine.core.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.ids.entries import WIDTH, Family
-from engine.storage.ids.index import IdLimits
-from engine.storage.ids.runs import keys_in
+from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
+from engine.storage.ids.index import IdIndexLimits
+from engine.storage.ids.runs import read_part_keys
 from engine.storage.verify.verify import verify
 from tests.support.id_index import Ids, flip_bit, rows_of
 from tests.support.storage_histories import ROOMY, apply_all, make_records, opened
@@ -55,15 +55,18 @@ def test_a_head_of_another_block_is_damage(tmp_path: Path) -> None:
 @pytest.mark.parametrize("byte", [0, 8, 14])
 def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(tmp_path: Path, byte: int) -> None:
     """The bytes are of its fingerprint, its position, and a position behind the end."""
-    limits = ROOMY._replace(recent_rows=8, ids=IdLimits(newest_entries=8192, part_bytes=1 << 18))
+    limits = ROOMY._replace(recent_rows=8, ids=IdIndexLimits(newest_entries=8192, part_bytes=1 << 18))
     records = make_records(4, 20, rows_max=2000)
     with opened(tmp_path, limits) as machine:
         for record in records:
             apply_all(machine, [record])
             machine.save()
         head = machine.head
-        part = machine._ids.stored.runs[Family.IDS][0].parts[0]
-        keys, wanted = keys_in(part), machine._ids._keys_of(decode_log_record(records[2]).rows[-1:, :2].copy())
+        part = machine._ids.stored_runs.runs[EntryFamily.IDS][0].parts[0]
+        keys, wanted = (
+            read_part_keys(part),
+            machine._ids._fingerprint_ids(decode_log_record(records[2]).rows[-1:, :2].copy()),
+        )
         flip_bit(tmp_path / "store", part.address + 16 * int(np.searchsorted(keys, wanted[0])) + byte)
         with pytest.raises(EngineStopped, match="restart this replica") as stopped:
             apply_all(machine, records[2:3])
@@ -74,16 +77,16 @@ def test_an_id_that_the_disk_alters_while_it_is_asked_for_is_not_posted_again(tm
 
 
 def test_what_was_reversed_is_not_forgotten_as_the_disk_alters_it(tmp_path: Path) -> None:
-    ids = Ids(tmp_path, IdLimits(newest_entries=8192, part_bytes=1 << 18))
+    ids = Ids(tmp_path, IdIndexLimits(newest_entries=8192, part_bytes=1 << 18))
     for first in (1, 8001):
         names = np.arange(first, first + 8000, dtype=np.uint64)
         ids.add(rows_of(names + np.uint64(1 << 20), Kind.REVERSE, names))
-    while ids.known.stored._waiting:
+    while ids.known.stored_runs._unsaved_runs:
         ids.save()
     reversed_ids = rows_of(np.arange(1, 8001, dtype=np.uint64))[:, :2].copy()
-    assert ids.known.followed(reversed_ids).reversed[:, 0].all()
-    part = ids.known.stored.runs[Family.FOLLOWED][0].parts[0]
-    flip_bit(tmp_path, part.address + 8 * (WIDTH[Family.FOLLOWED] * 3000 + 3))
+    assert ids.known.read_dependent_totals(reversed_ids).reversed[:, 0].all()
+    part = ids.known.stored_runs.runs[EntryFamily.FOLLOWED][0].parts[0]
+    flip_bit(tmp_path, part.address + 8 * (ENTRY_WORDS[EntryFamily.FOLLOWED] * 3000 + 3))
     with pytest.raises(EngineStopped, match="restart this replica"):
-        ids.known.followed(reversed_ids)
+        ids.known.read_dependent_totals(reversed_ids)
     ids.close()

@@ -6,19 +6,19 @@ import numpy as np
 import pytest
 
 from engine.storage import retry_log
-from engine.storage.retry_log import NOTE, Repeats
+from engine.storage.retry_log import RETRY_ENTRY, RetryLog
 
 
 def noted(folder: Path, position: int) -> list[int]:
     """Return the log indexes of the records that asked again."""
-    found: list[int] = Repeats(folder).of(np.array([position], np.uint64))["log_index"].tolist()
+    found: list[int] = RetryLog(folder).read(np.array([position], np.uint64))["log_index"].tolist()
     return found
 
 
 def test_notes_are_found_by_position_and_a_record_applied_again_counts_once(tmp_path: Path) -> None:
     assert noted(tmp_path, 7) == []
     for log_index, positions in ((3, [7, 8]), (4, [7]), (4, [7]), (0, [7]), (0, [7])):
-        Repeats(tmp_path).note(np.array(positions, np.uint64), log_index)
+        RetryLog(tmp_path).append(np.array(positions, np.uint64), log_index)
     assert noted(tmp_path, 7) == [3, 4, 0, 0]
     assert noted(tmp_path, 8) == [3]
 
@@ -26,21 +26,21 @@ def test_notes_are_found_by_position_and_a_record_applied_again_counts_once(tmp_
 def test_old_notes_make_room_and_what_was_cut_off_spoils_no_later_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(retry_log, "BYTES_MAX", 2 * NOTE.itemsize)
+    monkeypatch.setattr(retry_log, "RETRY_LOG_BYTES_MAX", 2 * RETRY_ENTRY.itemsize)
     for log_index in range(1, 6):
-        Repeats(tmp_path).note(np.array([7], np.uint64), log_index)
+        RetryLog(tmp_path).append(np.array([7], np.uint64), log_index)
     assert noted(tmp_path, 7) == [3, 4, 5]
-    with (tmp_path / retry_log.FILE).open("ab") as file:
+    with (tmp_path / retry_log.RETRY_LOG_FILE).open("ab") as file:
         file.write(b"cut")
-    Repeats(tmp_path).note(np.array([7], np.uint64), 6)
+    RetryLog(tmp_path).append(np.array([7], np.uint64), 6)
     assert noted(tmp_path, 7) == [5, 6], "and those before went when the file was full again"
 
 
 def test_nobody_is_kept_from_posting_by_a_file_that_cannot_be_written(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    (tmp_path / retry_log.FILE).mkdir()
-    notes = Repeats(tmp_path)
+    (tmp_path / retry_log.RETRY_LOG_FILE).mkdir()
+    notes = RetryLog(tmp_path)
     for _ in range(2):
-        notes.note(np.array([7], np.uint64), 1)
+        notes.append(np.array([7], np.uint64), 1)
     assert [one.levelname for one in caplog.records] == ["WARNING"]

@@ -9,15 +9,15 @@ import msgspec
 import numpy as np
 import pytest
 
-from engine.core.batch_io import Known
-from engine.core.records import RECORD, Kind, as_records, as_words
-from engine.core.settings import Cut
-from engine.core.settings_change import CutSlots
+from engine.core.batch_io import PreloadedRows
+from engine.core.records import RECORD_DTYPE, Kind, as_records, as_words
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import DATA_FILE, seal, writing
+from engine.storage.environment import DATA_FILE, seal, write_transaction
 from engine.storage.folder import open_folder
 from engine.storage.ids import index, run_store
-from engine.storage.ids.index import IdLimits
+from engine.storage.ids.index import IdIndexLimits
 from engine.storage.jit import MappedWords
 from engine.storage.journal.block import decode_header
 from engine.storage.recovery import open_state_machine
@@ -83,7 +83,7 @@ def test_a_clean_stop_leaves_nothing_to_roll_forward(tmp_path: Path) -> None:
         machine, recovered = open_state_machine(folder, 0, ROOMY)
         assert (recovered.blocks_replayed, recovered.log_index) == (0, head.log_index)
         assert machine.head == head
-        assert f"{head.next_position} journal rows" in recovered.sentence()
+        assert f"{head.next_position} journal rows" in recovered.format_summary()
         machine.close()
 
 
@@ -96,7 +96,7 @@ def test_a_checkpoint_is_spread_over_several_saves(tmp_path: Path) -> None:
         assert machine._checkpoints.manifest.log_index == 0
         machine.save()
         assert not machine._checkpoints.in_progress
-        assert machine._checkpoints.manifest.log_index == 2
+        assert machine._checkpoints.read_manifest.log_index == 2
 
 
 def test_checkpoints_begin_by_bytes_of_journal(tmp_path: Path) -> None:
@@ -113,7 +113,7 @@ def test_a_checkpoint_has_the_accounts_that_there_are_when_a_cut_has_changed_all
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, make_records(4, 0, accounts=9_000))
         machine.checkpoint()
-        cut = CutSlots(Cut(source=0, group=1, slots=((2048, 4095),)))
+        cut = MoveSlots(SlotCutover(source=0, group=1, slots=((2048, 4095),)))
         apply_all(machine, [change_record(cut)])
         accounts = machine.book.account_rows().copy()
         machine.close()
@@ -167,10 +167,10 @@ def test_rows_that_are_not_saved_are_known_however_many(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY._replace(recent_rows=8)) as machine:
         apply_all(machine, make_records(2, 30, rows_max=60))
         rows = np.arange(machine.head.next_position, dtype=np.uint64)
-        unsaved = machine.loader.stored_at(rows)
+        unsaved = machine.loader.stored_rows_at(rows)
         assert machine.synced_log_index == 0
         machine.save()
-        assert all(map(np.array_equal, unsaved, machine.loader.stored_at(rows)))
+        assert all(map(np.array_equal, unsaved, machine.loader.stored_rows_at(rows)))
         assert machine.store.journal.recent.start > 0
 
 
@@ -185,12 +185,12 @@ def test_between_the_halves_of_applying_a_record_nothing_else_may_be_done(tmp_pa
     for number, step in enumerate(steps):
         with opened(tmp_path / str(number)) as machine:
             apply_all(machine, records[:-2])
-            machine.judge(4, 1, records[-2])
+            machine.begin_apply(4, 1, records[-2])
             assert machine.applied_index == 3
             with pytest.raises(EngineStopped) as stopped:
                 step(machine)
             assert stopped.value.code == ExitCode.APPLY_FAILED
-            machine.pack()
+            machine.finish_apply()
             assert machine.applied_index == 4
             step(machine)
 
@@ -200,7 +200,7 @@ def test_what_was_judged_and_not_packed_is_not_saved_when_the_process_ends(tmp_p
     with opened(tmp_path) as machine:
         apply_all(machine, records[:-1])
         machine.save()
-        machine.judge(5, 1, records[-1])
+        machine.begin_apply(5, 1, records[-1])
         machine.close()
     with opened(tmp_path) as machine:
         assert machine.applied_index == 4
@@ -242,7 +242,7 @@ def test_space_runs_short_before_the_map_or_the_disk_is_full(tmp_path: Path) -> 
         assert "disk" in str(store.space(1 << 62).nearly_full)
         filler = 0
         while store.space(0).nearly_full is None:
-            with writing(store.environment, tmp_path) as transaction:
+            with write_transaction(store.environment, tmp_path) as transaction:
                 transaction.put(b"filler %d" % filler, bytes(1 << 20))
             filler += 1
         space = store.space(0)
@@ -255,7 +255,7 @@ def test_a_nearly_full_map_is_kept_for_what_is_logged(tmp_path: Path) -> None:
     history = History(9)
     with opened(tmp_path, TINY._replace(map_bytes_max=2 << 20)) as machine:
         apply_all(machine, history.first_records())
-        while not machine.store.is_map_short:
+        while not machine.store.is_map_nearly_full:
             apply_all(machine, [history.record()])
             machine.save()
         generation = machine._checkpoints.manifest.generation
@@ -313,7 +313,7 @@ def test_a_block_that_does_not_follow_the_checkpoint_is_damage(tmp_path: Path) -
         checkpoint = machine._checkpoints.manifest
         apply_all(machine, [History(7).record()])
         machine.save()
-    with Store(tmp_path / "one" / "store") as store, writing(store.environment, store.folder) as transaction:
+    with Store(tmp_path / "one" / "store") as store, write_transaction(store.environment, store.folder) as transaction:
         other = msgspec.structs.replace(checkpoint, hash=bytes(32))
         transaction.put(b"checkpoint", seal(other), db=store.state)
     with pytest.raises(EngineStopped, match="does not follow") as stopped, opened(tmp_path / "one"):
@@ -326,14 +326,14 @@ def events(*rows: dict[str, object]) -> bytes:
 
 
 def packed(*rows: dict[str, object]) -> Rows:
-    records = np.zeros(len(rows), RECORD)
+    records = np.zeros(len(rows), RECORD_DTYPE)
     for row, fields in zip(records, rows, strict=True):
         for name, value in fields.items():
             row[name] = value  # type: ignore[assignment]
     return records
 
 
-def load(machine: StateMachine, *rows: dict[str, object]) -> Known:
+def load(machine: StateMachine, *rows: dict[str, object]) -> PreloadedRows:
     return machine.loader.load(as_words(packed(*rows).tobytes()).copy())
 
 
@@ -349,7 +349,7 @@ def seven(machine: StateMachine) -> StateMachine:
 
 def test_rows_applied_and_not_yet_saved_are_known(seven: StateMachine) -> None:
     known = load(seven, {"id": number_id(8), "kind": Kind.COMMIT, "followed": number_id(7)})
-    assert (known.id_row.tolist(), known.followed_row.tolist()) == ([-1], [0])
+    assert (known.id_row.tolist(), known.original_row.tolist()) == ([-1], [0])
     assert known.positions.tolist() == [seven.head.next_position - 1]
     assert known.ended.tolist() == [0]
 
@@ -358,7 +358,7 @@ def test_a_row_named_by_several_records_is_loaded_once(seven: StateMachine) -> N
     follow = {"kind": Kind.REVERSE, "followed": number_id(7)}
     known = load(seven, *({"id": number_id(number), **follow} for number in (7, 8, 9)))
     assert known.id_row.tolist() == [0, -1, -1]
-    assert known.followed_row.tolist() == [0, 0, 0]
+    assert known.original_row.tolist() == [0, 0, 0]
     assert len(known.rows) == 1
 
 
@@ -380,8 +380,8 @@ def test_transfers_are_found_by_id_and_strangers_are_not(tmp_path: Path) -> None
         transfers = np.flatnonzero(~np.isin(kinds, [Kind.EXPIRE, Kind.CREATE_ACCOUNT, Kind.SETTINGS]))
         ids = rows[transfers, 0:2]
         assert len(transfers) > 300
-        assert machine.loader.positions_of(ids).tolist() == transfers.tolist()
-        assert set(machine.loader.positions_of(ids + np.uint64(1 << 50)).tolist()) == {-1}
+        assert machine.loader.find_positions(ids).tolist() == transfers.tolist()
+        assert set(machine.loader.find_positions(ids + np.uint64(1 << 50)).tolist()) == {-1}
 
 
 def test_whoever_posts_never_waits_for_merged_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -391,14 +391,14 @@ def test_whoever_posts_never_waits_for_merged_ids(tmp_path: Path, monkeypatch: p
         threads.add(threading.current_thread().name.split("_")[0])
         return _without_checksum(*value)
 
-    _without_checksum = run_store._without_checksum
-    monkeypatch.setattr(run_store, "_without_checksum", map_it)
+    _without_checksum = run_store._map_part
+    monkeypatch.setattr(run_store, "_map_part", map_it)
     with opened(tmp_path) as machine:
         for record in make_records(4, 60):
             apply_all(machine, [record])
             machine.begin_save(nobody)
         machine.end_save(wait=True)
-        assert any(run.level for runs in machine._ids.stored.runs.values() for run in runs)
+        assert any(run.level for runs in machine._ids.stored_runs.runs.values() for run in runs)
         assert threads == {"save"}
 
 
@@ -409,9 +409,9 @@ def test_a_start_reads_each_part_of_the_ids_once(tmp_path: Path, monkeypatch: py
             apply_all(machine, [record])
             machine.save()
     read: list[str] = []
-    has_checksum, keys_in = run_store.has_checksum, index.keys_in
-    monkeypatch.setattr(run_store, "has_checksum", lambda value: (read.append("checked"), has_checksum(value))[1])
-    monkeypatch.setattr(index, "keys_in", lambda part: (read.append("known"), keys_in(part))[1])
+    has_checksum, keys_in = run_store.has_valid_checksum, index.read_part_keys
+    monkeypatch.setattr(run_store, "has_valid_checksum", lambda value: (read.append("checked"), has_checksum(value))[1])
+    monkeypatch.setattr(index, "read_part_keys", lambda part: (read.append("known"), keys_in(part))[1])
     with opened(tmp_path):
         known = read.count("known")
     assert known > 5
@@ -420,7 +420,7 @@ def test_a_start_reads_each_part_of_the_ids_once(tmp_path: Path, monkeypatch: py
 
 @pytest.mark.parametrize("is_freed_wrongly", [False, True])
 def test_ids_are_made_anew_unless_lmdb_would_free_the_pages_of_others(tmp_path: Path, is_freed_wrongly: bool) -> None:
-    limits = ROOMY._replace(ids=IdLimits(newest_entries=512, part_bytes=8 << 10, filter_keys=64))
+    limits = ROOMY._replace(ids=IdIndexLimits(newest_entries=512, part_bytes=8 << 10, filter_keys=64))
     with opened(tmp_path, limits) as machine:
         for record in make_records(4, 120):
             apply_all(machine, [record])
@@ -453,7 +453,7 @@ def test_an_id_altered_before_the_checkpoint_is_damage(tmp_path: Path) -> None:
         cursor.last()
         cursor.prev()
         data = bytearray(cursor.value())
-        data[decode_header(bytes(data)).rows_at] ^= 1
+        data[decode_header(bytes(data)).rows_offset] ^= 1
         cursor.put(cursor.key(), bytes(data))
     with pytest.raises(EngineStopped, match=r"block at position \d+ .* is damaged") as stopped, opened(tmp_path, ROOMY):
         pass
@@ -473,7 +473,7 @@ def test_an_id_that_the_disk_has_altered_is_not_posted_again(tmp_path: Path) -> 
             cursor.next()
         data = bytearray(cursor.value())
         header = decode_header(bytes(data))
-        data[header.rows_at] ^= 1
+        data[header.rows_offset] ^= 1
         cursor.put(cursor.key(), bytes(data))
     with opened(tmp_path) as machine:
         assert machine._ids.covered_position > header.end_position

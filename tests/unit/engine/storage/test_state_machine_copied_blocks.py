@@ -6,7 +6,7 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import read_manifest
-from engine.storage.archive.reader import ArchivedJournal
+from engine.storage.archive.reader import ArchivedJournalReader
 from engine.storage.recovery import StoreLimits
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
@@ -17,11 +17,11 @@ from tests.support.storage_histories import ROOMY, TINY, apply_all, make_records
 LATER = 1 << 63
 
 
-def take_new(journal: ArchivedJournal, archive: Path, source: StateMachine, target: StateMachine) -> None:
+def take_new(journal: ArchivedJournalReader, archive: Path, source: StateMachine, target: StateMachine) -> None:
     """Archive what is new of one machine, and have the other one take it."""
     (group,) = back_up(archive, {source.book.group: source}).groups
     while blocks := journal.next_blocks(group, LATER):
-        target.take(blocks)
+        target.replay_blocks(blocks)
         target.save()
     assert target.head == source.head
     assert (target.book.account_rows() == source.book.account_rows()).all()
@@ -31,7 +31,7 @@ def take_new(journal: ArchivedJournal, archive: Path, source: StateMachine, targ
 def test_blocks_make_the_store_that_their_records_made(tmp_path: Path, limits: StoreLimits) -> None:
     records, archive = make_records(5, 60), tmp_path / "archive"
     with opened(tmp_path / "one", limits) as one, opened(tmp_path / "other", limits) as other:
-        journal = ArchivedJournal(archive, 0, 0)
+        journal = ArchivedJournalReader(archive, 0, 0)
         for first in range(0, 40, 10):
             apply_all(one, records[first : first + 10])
             take_new(journal, archive, one, other)
@@ -46,7 +46,7 @@ def test_what_groups_did_together_is_taken_over_too(tmp_path: Path) -> None:
         for group, source in enumerate(made.machines):
             with opened_group(tmp_path / f"other{group}", group, ROOMY) as other:
                 archive = tmp_path / f"archive{group}"
-                take_new(ArchivedJournal(archive, group, 0), archive, source, other)
+                take_new(ArchivedJournalReader(archive, group, 0), archive, source, other)
                 known = len(made.logs[group])
                 made.run(40)
                 for logged in made.logs[group][known:]:
@@ -58,9 +58,9 @@ def test_a_block_that_does_not_follow_is_refused(tmp_path: Path) -> None:
     with opened(tmp_path / "one", ROOMY) as one, opened(tmp_path / "other", ROOMY) as other:
         apply_all(one, make_records(5, 10))
         (group,) = back_up(tmp_path / "archive", {0: one}).groups
-        _, second, *_ = ArchivedJournal(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
+        _, second, *_ = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
         with pytest.raises(EngineStopped) as stopped:
-            other.take([second])
+            other.replay_blocks([second])
         assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
@@ -68,13 +68,13 @@ def test_what_came_before_a_block_that_does_not_follow_is_taken(tmp_path: Path) 
     with opened(tmp_path / "one", TINY) as one, opened(tmp_path / "other", TINY) as other:
         apply_all(one, make_records(5, 30))
         (group,) = back_up(tmp_path / "archive", {0: one}).groups
-        blocks = ArchivedJournal(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
+        blocks = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
         with pytest.raises(EngineStopped, match="does not follow"):
-            other.take([*blocks[:20], blocks[21]])
+            other.replay_blocks([*blocks[:20], blocks[21]])
         assert other.applied_index == 20
-        other.take(blocks[20:], lambda: other.applied_index == 25)
+        other.replay_blocks(blocks[20:], lambda: other.applied_index == 25)
         assert other.applied_index == 25
-        other.take(blocks[25:])
+        other.replay_blocks(blocks[25:])
         assert other.state_hash == one.state_hash
         other.close()
     assert verify(tmp_path / "other").head.log_index == len(blocks)
@@ -85,9 +85,9 @@ def test_a_journal_is_read_on_from_any_block_up_to_a_moment(tmp_path: Path) -> N
         apply_all(one, make_records(5, 40))
         back_up(tmp_path / "archive", {0: one})
     (group,) = read_manifest(tmp_path / "archive").groups
-    every = ArchivedJournal(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
-    assert ArchivedJournal(tmp_path / "archive", 0, 7).next_blocks(group, LATER) == every[7:]
-    assert ArchivedJournal(tmp_path / "archive", 0, 0).next_blocks(group, group.last_ns - 1) == every[:-1]
+    every = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
+    assert ArchivedJournalReader(tmp_path / "archive", 0, 7).next_blocks(group, LATER) == every[7:]
+    assert ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, group.last_ns - 1) == every[:-1]
 
 
 def test_files_of_which_all_is_known_are_not_read_again(tmp_path: Path) -> None:
@@ -95,6 +95,6 @@ def test_files_of_which_all_is_known_are_not_read_again(tmp_path: Path) -> None:
         apply_all(machine, make_records(6, 60))
         (group,) = back_up(tmp_path / "archive", {0: machine}).groups
     assert len(group.parts) > 2
-    known = ArchivedJournal(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
+    known = ArchivedJournalReader(tmp_path / "archive", 0, 0).next_blocks(group, LATER)
     (tmp_path / "archive" / "group-0" / group.parts[0].name).unlink()
-    assert ArchivedJournal(tmp_path / "archive", 0, group.log_index - 1).next_blocks(group, LATER) == known[-1:]
+    assert ArchivedJournalReader(tmp_path / "archive", 0, group.log_index - 1).next_blocks(group, LATER) == known[-1:]

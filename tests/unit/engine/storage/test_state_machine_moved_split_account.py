@@ -8,13 +8,13 @@ from typing import Any
 import numpy as np
 import pytest
 
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.records import RECORD, Flag, Kind
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.records import RECORD_DTYPE, Flag, Kind
 from engine.core.settings_change import AnnounceLedger
 from engine.storage.checkpoint import Checkpoints
-from engine.storage.cross_group.open_transactions import open_chains
-from engine.storage.cross_group.transaction_states import StateReader
+from engine.storage.cross_group.open_transactions import list_open_transactions
+from engine.storage.cross_group.transaction_states import TransactionStateReader
 from tests.support.resharding_histories import NEW, SOURCE, SplitWorld
 from tests.support.step_histories import GROUPS, opened_group
 from tests.support.storage_histories import ROOMY, change_record, number_id, record_of
@@ -37,7 +37,7 @@ def lived(tmp_path: Path) -> Iterator[SplitWorld]:
 
 def _row(world: SplitWorld, name: bytes, group: int, kind: Kind, **fields: Any) -> Any:
     """A transfer within a group; at the source, from the split account."""
-    row = np.zeros(1, RECORD)
+    row = np.zeros(1, RECORD_DTYPE)
     row["id"], row["kind"], row["ledger"], row["amount_low"] = name, kind, 1, 7
     row["debit"] = world.split[0] if group == SOURCE else world.accounts[group][0]
     row["credit"] = world.accounts[group][1]
@@ -46,22 +46,22 @@ def _row(world: SplitWorld, name: bytes, group: int, kind: Kind, **fields: Any) 
     return row
 
 
-def _chain(world: SplitWorld, kind: Kind) -> Chain:
+def _chain(world: SplitWorld, kind: Kind) -> PlannedTransaction:
     """What was held is paid, and something in another group with it."""
     paid = _row(world, number_id(2), SOURCE, Kind.COMMIT, followed=HELD, flags=Flag.LINKED)
     beside = _row(world, number_id(3), OTHER, kind, timeout_s=5 if kind is Kind.RESERVE else 0)
-    sides = Side(SOURCE, SOURCE), Side(OTHER, OTHER)
-    return chain_of(paid.tobytes() + beside.tobytes(), Plan(sides, SOURCE))
+    sides = LegGroups(SOURCE, SOURCE), LegGroups(OTHER, OTHER)
+    return build_transaction(paid.tobytes() + beside.tobytes(), TransactionPlan(sides, SOURCE))
 
 
 @pytest.mark.parametrize("kind", [Kind.POST, Kind.RESERVE])
 def test_what_a_dead_router_left_is_ended(lived: SplitWorld, kind: Kind) -> None:
     chain, (source, other) = _chain(lived, kind), lived.machines[:2]
-    (reserved,) = lived._send(OTHER, [Order(Step.RESERVE, OTHER, chain)])
+    (reserved,) = lived._send(OTHER, [StepCommand(Step.RESERVE, OTHER, chain)])
     assert reserved is not None and reserved.state is State.RESERVED
-    (left,) = other.open_chains(-1, 10)
-    lived.recover(OTHER, left.logged)
-    assert not other.book.open_chain_count
+    (left,) = other.list_open_transactions(-1, 10)
+    lived.recover(OTHER, left.stored_state)
+    assert not other.book.open_transaction_count
     assert source.book.find_reservations(np.frombuffer(HELD, "<u8").reshape(1, 2))[0] < 0, "it was paid"
     lived.let_expire()
     assert not other.book.open_reservation_count
@@ -69,9 +69,9 @@ def test_what_a_dead_router_left_is_ended(lived: SplitWorld, kind: Kind) -> None
 
 def test_a_start_reads_it_as_it_was_laid_out(lived: SplitWorld) -> None:
     chain, other = _chain(lived, Kind.POST), lived.machines[OTHER]
-    lived._send(OTHER, [Order(Step.RESERVE, OTHER, chain)])
+    lived._send(OTHER, [StepCommand(Step.RESERVE, OTHER, chain)])
     lived.log(OTHER, change_record(AnnounceLedger(3, "GBP", 2), lived._tick()))
     other.checkpoint()
     book = Checkpoints(other.store).load(OTHER)
-    (left,) = open_chains(book, StateReader(book, other.loader.ids, other.store.journal), -1, 10)
-    assert left.logged.chain.plan == chain.plan
+    (left,) = list_open_transactions(book, TransactionStateReader(book, other.loader.ids, other.store.journal), -1, 10)
+    assert left.stored_state.transaction.plan == chain.plan

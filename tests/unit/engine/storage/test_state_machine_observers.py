@@ -39,7 +39,7 @@ def test_a_watcher_goes_on_watching_what_a_snapshot_put_in_the_place_of_the_stat
         watcher = Watcher(machine)
         machine.abandon()
         state, _ = open_state(folder, IDENTITY.group, TINY)
-        machine.go_on_from(state)
+        machine.switch_to_state(state)
         assert machine.applied_index == 15
         before = machine.book.next_position
         for index, record in enumerate(records[15:], machine.applied_index + 1):

@@ -5,16 +5,23 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from engine.core.log_record import READS, LogRecordDamaged, RecordKind, decode_log_record, encode_log_record, kind_of
+from engine.core.log_record import (
+    READABLE_VERSIONS,
+    LogRecordDamaged,
+    RecordKind,
+    decode_log_record,
+    encode_log_record,
+    read_record_kind,
+)
 from engine.core.settings import Ledger, Settings, decode_settings, encode_settings
 from engine.core.settings_change import (
     AnnounceLedger,
-    Change,
     OpenLedger,
     RenameLedger,
-    changed,
+    SettingsChange,
+    apply_settings_change,
     decode_change,
-    described,
+    describe_settings,
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.folder import open_folder
@@ -27,9 +34,9 @@ POUNDS = AnnounceLedger(3, "GBP", 2)
 BOTH = (POUNDS, OpenLedger(3))
 
 
-def behind(*changes: Change, settings: Settings = SETTINGS) -> Settings:
+def behind(*changes: SettingsChange, settings: Settings = SETTINGS) -> Settings:
     for change in changes:
-        settings = changed(settings, change) or settings
+        settings = apply_settings_change(settings, change) or settings
     return settings
 
 
@@ -56,8 +63,8 @@ def test_a_ledger_is_known_before_accounts_are_made_in_it() -> None:
     ],
     ids=str,
 )
-def test_what_is_so_already_or_cannot_be_changes_nothing(change: Change) -> None:
-    assert changed(behind(*BOTH), change) is None
+def test_what_is_so_already_or_cannot_be_changes_nothing(change: SettingsChange) -> None:
+    assert apply_settings_change(behind(*BOTH), change) is None
 
 
 def test_a_code_is_corrected_and_nothing_else_of_the_ledger() -> None:
@@ -66,9 +73,9 @@ def test_a_code_is_corrected_and_nothing_else_of_the_ledger() -> None:
 
 
 def test_each_setting_is_told_by_its_name() -> None:
-    before, after = described(SETTINGS), described(behind(POUNDS))
+    before, after = describe_settings(SETTINGS), describe_settings(behind(POUNDS))
     assert after.items() - before.items() == {("ledger 3", "GBP:2, not in use yet")}
-    assert described(behind(*BOTH))["ledger 3"] == "GBP:2"
+    assert describe_settings(behind(*BOTH))["ledger 3"] == "GBP:2"
     assert before["slots of group 0"] == "0-4095"
 
 
@@ -148,7 +155,7 @@ def test_an_engine_stops_at_a_kind_of_record_that_it_does_not_know(
         machine.save()
         machine.abandon()
     monkeypatch.delitem(decode_log_record.__globals__["_KINDS"], int(RecordKind.CHANGE))
-    for read in (decode_log_record, kind_of):
+    for read in (decode_log_record, read_record_kind):
         with pytest.raises(LogRecordDamaged, match="kind 4 are unknown to this engine: upgrade it"):
             read(record)
     with (
@@ -160,6 +167,6 @@ def test_an_engine_stops_at_a_kind_of_record_that_it_does_not_know(
 
 
 def test_a_stored_block_of_later_rules_is_not_replayed_by_these() -> None:
-    record = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=1, callers=[], version=READS[-1] + 1)
+    record = encode_log_record(RecordKind.EVENTS, b"", timestamp_ns=1, callers=[], version=READABLE_VERSIONS[-1] + 1)
     with pytest.raises(LogRecordDamaged, match="is unknown to this engine"):
-        kind_of(record)
+        read_record_kind(record)

@@ -7,19 +7,25 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import StepRecord, encode_steps, steps_of
-from engine.core.cross_group.step_responses import ON_RECORD, AnsweredState, answered_state, answered_states, answers_of
-from engine.core.kernel.open_transactions import BODY
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import StepRecord, build_steps, encode_steps
+from engine.core.cross_group.step_responses import (
+    ON_RECORD,
+    ReportedState,
+    build_step_responses,
+    read_state,
+    read_states,
+)
+from engine.core.kernel.open_transactions import FIELD_HASH
 from engine.core.log_record import RecordKind, encode_log_record
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.records import Kind, as_records, as_words
 from engine.core.settings import Ledger, Settings, SlotRange, encode_settings
-from engine.storage.folder import Identity, open_folder
+from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.journal import rows as stored_rows
 from engine.storage.journal.block import Block
-from engine.storage.journal.step_rows import words_of_ids
+from engine.storage.journal.step_rows import ids_to_words
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
@@ -27,13 +33,13 @@ from tests.support.protocol_rows import laid_out, row
 from tests.support.step_histories import plain_answer, world
 
 SETTINGS = Settings("5a" * 16, 7, (Ledger(1, "EUR", 2),), (SlotRange(0, 0, 2047), SlotRange(1, 2048, 4095)))
-HERE = next(f"here{n}" for n in range(99) if slot_of(f"here{n}".encode().ljust(16, b"\0"), 7) < 2048)
-THERE = next(f"there{n}" for n in range(99) if slot_of(f"there{n}".encode().ljust(16, b"\0"), 7) >= 2048)
+HERE = next(f"here{n}" for n in range(99) if compute_account_slot(f"here{n}".encode().ljust(16, b"\0"), 7) < 2048)
+THERE = next(f"there{n}" for n in range(99) if compute_account_slot(f"there{n}".encode().ljust(16, b"\0"), 7) >= 2048)
 
 
 @pytest.fixture
 def machine(tmp_path: Path):
-    with open_folder(tmp_path / "data", Identity("5a" * 16, 0, "a")) as folder:
+    with open_folder(tmp_path / "data", FolderIdentity("5a" * 16, 0, "a")) as folder:
         found, _ = open_state_machine(folder, 0)
         apply(found, RecordKind.SETTINGS, b"", encode_settings(SETTINGS))
         account = bytearray(row(HERE, debit="", credit=""))
@@ -48,31 +54,33 @@ def apply(machine: StateMachine, kind: RecordKind, rows: bytes, extra: bytes):
     return machine.apply(at, 1, encode_log_record(kind, rows, timestamp_ns=at, callers=[], extra=extra))
 
 
-def state_after(machine: StateMachine, order: Order) -> State:
+def state_after(machine: StateMachine, order: StepCommand) -> State:
     """The group's state after a record with this one step."""
-    record = steps_of([order])
+    record = build_steps([order])
     rows = np.ascontiguousarray(record.rows).tobytes()
-    logged = answered_state(apply(machine, RecordKind.STEPS, rows, encode_steps(record)), 0, order.chain, 0)
+    logged = read_state(apply(machine, RecordKind.STEPS, rows, encode_steps(record)), 0, order.transaction, 0)
     return State.NONE if logged is None else logged.state
 
 
 @pytest.mark.parametrize("last", [State.COMMITTED, State.RELEASED])
 def test_a_secured_chain_hears_its_end_in_a_later_record(machine: StateMachine, last: State) -> None:
     chain = laid_out(row("t1", debit=HERE, credit=THERE), sides=((0, 1),))
-    assert state_after(machine, Order(Step.RESERVE, 0, chain)) is State.RESERVED
+    assert state_after(machine, StepCommand(Step.RESERVE, 0, chain)) is State.RESERVED
     step = Step.COMMIT if last is State.COMMITTED else Step.RELEASE
-    assert state_after(machine, Order(step, 0, chain, (30,) if step is Step.COMMIT else ())) is last
-    assert not machine.open_chains(-1, 1)
+    assert state_after(machine, StepCommand(step, 0, chain, (30,) if step is Step.COMMIT else ())) is last
+    assert not machine.list_open_transactions(-1, 1)
 
 
 PAID = laid_out(row("t1", debit=HERE, credit=THERE), sides=((0, 1),))
-RESERVE, COMMIT = Order(Step.RESERVE, 0, PAID), Order(Step.COMMIT, 0, PAID, (30,))
+RESERVE, COMMIT = StepCommand(Step.RESERVE, 0, PAID), StepCommand(Step.COMMIT, 0, PAID, (30,))
 
 
-def states_after(machine: StateMachine, record: StepRecord, chains: Sequence[Chain]) -> list[tuple[State, bool]]:
+def states_after(
+    machine: StateMachine, record: StepRecord, chains: Sequence[PlannedTransaction]
+) -> list[tuple[State, bool]]:
     """The group's state after a record, for each step, and whether the step changed it."""
     answers = apply(machine, RecordKind.STEPS, np.ascontiguousarray(record.rows).tobytes(), encode_steps(record))
-    states = answered_states(answers, chains, 0)
+    states = read_states(answers, chains, 0)
     rows = zip(states, (answers.answers["flags"] & ON_RECORD) == 0, strict=True)
     return [(State.NONE if logged is None else logged.state, bool(one)) for logged, one in rows]
 
@@ -82,7 +90,7 @@ def states_after(machine: StateMachine, record: StepRecord, chains: Sequence[Cha
 )
 def test_a_commit_with_another_body_than_the_one_on_record_changes_nothing(machine: StateMachine, field: str) -> None:
     state_after(machine, RESERVE)
-    record = steps_of([COMMIT])
+    record = build_steps([COMMIT])
     as_records(record.rows)[field] = as_records(as_words(row("t2", code=7, ledger=2, effective_at=3, amount=29)))[field]
     if field == "leg":
         as_records(record.rows)[field] = 1
@@ -93,14 +101,14 @@ def test_a_commit_with_another_body_than_the_one_on_record_changes_nothing(machi
 
 def test_a_commit_between_other_groups_than_those_on_record_changes_nothing(machine: StateMachine) -> None:
     state_after(machine, RESERVE)
-    record = steps_of([COMMIT])
+    record = build_steps([COMMIT])
     record.sides[:] = ((0, 2),)
     assert states_after(machine, record, [PAID]) == [(State.RESERVED, False)]
 
 
 def test_a_commit_that_comes_twice_in_one_record_is_told_from_the_first(machine: StateMachine) -> None:
     state_after(machine, RESERVE)
-    found = states_after(machine, steps_of([COMMIT, COMMIT]), [PAID, PAID])
+    found = states_after(machine, build_steps([COMMIT, COMMIT]), [PAID, PAID])
     assert found == [(State.COMMITTED, True), (State.COMMITTED, False)]
 
 
@@ -112,14 +120,14 @@ def test_a_reversal_sees_how_its_original_ended_in_the_very_same_record(
 ) -> None:
     state_after(machine, RESERVE)
     back = laid_out(row("r1", debit=HERE, credit=THERE, followed="t1", kind=Kind.REVERSE), sides=((0, 1),))
-    end = COMMIT if last is Step.COMMIT else Order(last, 0, PAID)
-    found = states_after(machine, steps_of([end, Order(Step.RESERVE, 0, back)]), [PAID, back])
+    end = COMMIT if last is Step.COMMIT else StepCommand(last, 0, PAID)
+    found = states_after(machine, build_steps([end, StepCommand(Step.RESERVE, 0, back)]), [PAID, back])
     assert found[1] == (reversal, True)
 
 
 def test_a_chain_that_was_saved_without_its_body_is_looked_up(machine: StateMachine) -> None:
     state_after(machine, RESERVE)
-    machine.book.tables.chains[:, BODY] = 0
+    machine.book.tables.transactions[:, FIELD_HASH] = 0
     assert state_after(machine, COMMIT) is State.COMMITTED
 
 
@@ -131,14 +139,14 @@ def test_an_id_given_to_a_leg_of_each_transaction_is_looked_up_as_quickly_as_eve
     def states_of(last: str, *names: str) -> list[tuple[State, bool]]:
         legs = [[row(name, debit=HERE, credit=THERE) for name in (one, last)] for one in names]
         chains = [laid_out(*both, sides=((0, 1), (0, 1))) for both in legs]
-        return states_after(machine, steps_of([Order(Step.RESERVE, 0, chain) for chain in chains]), chains)
+        return states_after(machine, build_steps([StepCommand(Step.RESERVE, 0, chain) for chain in chains]), chains)
 
     assert states_of("fee", "t0") == [(State.RESERVED, True)]
     assert states_of("fee", "t1") == [(State.REFUSED, True)]
     assert states_of("fee", "t2", "t3", "t4") == [(State.REFUSED, True)] * 3
     assert states_of("tax", "t5", "t6") == [(State.RESERVED, True), (State.REFUSED, True)]
     names = np.frombuffer(b"".join(name.ljust(16, b"\0") for name in (b"fee", b"t3", b"tax")), np.uint64)
-    assert machine.loader.ids.find_ids(names.reshape(-1, 2).copy()).numbers.tolist() == [0, 1, 2]
+    assert machine.loader.ids.find_ids(names.reshape(-1, 2).copy()).key_indexes.tolist() == [0, 1, 2]
     machine.checkpoint()
     verify(shutil.copytree(tmp_path / "data", tmp_path / "copy"))
 
@@ -148,7 +156,7 @@ def test_open_chains_are_told_without_reading_their_block_for_each_or_again(
 ) -> None:
     """While a group is down, tens of thousands wait for it, of blocks of thousands, and workers ask all the time."""
     chains = [laid_out(row(f"t{number}", debit=HERE, credit=THERE), sides=((0, 1),)) for number in range(30)]
-    states_after(machine, steps_of([Order(Step.RESERVE, 0, chain) for chain in chains]), chains)
+    states_after(machine, build_steps([StepCommand(Step.RESERVE, 0, chain) for chain in chains]), chains)
     read, decode = list[int](), stored_rows.decode_block
 
     def noted(data: bytes) -> Block:
@@ -156,18 +164,18 @@ def test_open_chains_are_told_without_reading_their_block_for_each_or_again(
         return decode(data)
 
     def told() -> list[bytes]:
-        opened = machine.open_chains(-1, 20)
-        opened += machine.open_chains(opened[-1].position, 20)
-        assert {one.logged.state for one in opened} <= {State.RESERVED}
-        return [one.logged.chain.digest for one in opened]
+        opened = machine.list_open_transactions(-1, 20)
+        opened += machine.list_open_transactions(opened[-1].position, 20)
+        assert {one.stored_state.state for one in opened} <= {State.RESERVED}
+        return [one.stored_state.transaction.digest for one in opened]
 
     monkeypatch.setattr(stored_rows, "decode_block", noted)
     assert told() == told() == [chain.digest for chain in chains]
     assert len(read) == 1
-    ended = [Order(Step.COMMIT, 0, chain, (30,)) for chain in chains[5:]]
-    states_after(machine, steps_of(ended), chains[5:])
+    ended = [StepCommand(Step.COMMIT, 0, chain, (30,)) for chain in chains[5:]]
+    states_after(machine, build_steps(ended), chains[5:])
     assert told() == [chain.digest for chain in chains[:5]]
-    assert len(machine._open_chains._secured) == 5, "what has ended is forgotten"
+    assert len(machine._open_transactions._prepared_cache) == 5, "what has ended is forgotten"
 
 
 @pytest.mark.parametrize("splits", [False, True])
@@ -175,16 +183,21 @@ def test_states_told_together_are_those_told_one_by_one(tmp_path: Path, *, split
     with world(tmp_path, 8, 700, splits=splits) as made:
         told = set[int]()
         for group, machine in enumerate(made.machines):
-            states = machine.loader.chain_states
+            states = machine.loader.transaction_states
             chains = [chain for chain in made.chains if group in chain.groups]
-            steps = steps_of([Order(Step.ASK, group, chain) for chain in chains])
-            first = states.first_positions(words_of_ids(steps.steps["chain_id"])).tolist()
+            steps = build_steps([StepCommand(Step.ASK, group, chain) for chain in chains])
+            first = states.find_first_positions(ids_to_words(steps.steps["chain_id"])).tolist()
             known = [states.state_at(position) if position >= 0 else None for position in first]
-            one_by_one = answers_of(
-                AnsweredState(logged, ON_RECORD, chain.digest) for logged, chain in zip(known, chains, strict=True)
+            one_by_one = build_step_responses(
+                ReportedState(logged, ON_RECORD, chain.digest) for logged, chain in zip(known, chains, strict=True)
             )
-            assert plain_answer(machine.asked(steps)) == plain_answer(one_by_one)
-            told.update(hold.state for logged in known if logged and logged.chain.legs == 1 for hold in logged.holds)
+            assert plain_answer(machine.read_stored_responses(steps)) == plain_answer(one_by_one)
+            told.update(
+                hold.state
+                for logged in known
+                if logged and logged.transaction.leg_count == 1
+                for hold in logged.reservations
+            )
         assert told >= {State.HELD, State.EXPIRED}
 
 
@@ -193,17 +206,17 @@ def test_overdue_holds_are_told_page_by_page_and_as_they_are(machine: StateMachi
     rows = [row(name, debit=HERE, credit=THERE, kind=Kind.RESERVE, timeout_s=1) for name in names]
     chains = [laid_out(one, sides=((0, 1),)) for one in rows]
     for step, amounts in ((Step.RESERVE, ()), (Step.HOLD, (30,))):
-        states_after(machine, steps_of([Order(step, 0, chain, amounts) for chain in chains]), chains)
+        states_after(machine, build_steps([StepCommand(step, 0, chain, amounts) for chain in chains]), chains)
 
     def told() -> list[bytes]:
-        found, opened = list[bytes](), machine.overdue(1 << 62)
+        found, opened = list[bytes](), machine.find_overdue(1 << 62)
         for first in range(0, len(opened), 50):
-            page = machine.told(opened[first : first + 50])
-            assert {hold.state for one in page for hold in one.logged.holds} == {State.HELD}
-            found += [one.logged.chain.digest for one in page]
+            page = machine.describe_open(opened[first : first + 50])
+            assert {hold.state for one in page for hold in one.stored_state.reservations} == {State.HELD}
+            found += [one.stored_state.transaction.digest for one in page]
         return found
 
     assert told() == told() == [chain.digest for chain in chains]
-    expired = Order(Step.EXPIRE, 0, chains[0], given_back=(30,))
+    expired = StepCommand(Step.EXPIRE, 0, chains[0], given_back=(30,))
     assert state_after(machine, expired) is State.HELD
     assert told() == [chain.digest for chain in chains[1:]]

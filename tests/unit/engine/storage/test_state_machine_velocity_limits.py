@@ -9,17 +9,24 @@ from random import Random
 import numpy as np
 import pytest
 
-from engine.core.business_days import DAY_NS, Calendar, DayEnds, Days, periods_at
+from engine.core.business_days import DAY_NS, Calendar, CalendarState, DayEnds, find_period_ends
 from engine.core.ledger_state import CHUNK_ROWS
 from engine.core.limit_zones import LimitZone
 from engine.core.record_objects import Event, pack
 from engine.core.records import Kind, as_words
-from engine.core.velocity_limits import NO_LIMIT, allowance_in, is_limit, limits_in, with_limits, without_limits
+from engine.core.velocity_limits import (
+    NO_LIMIT,
+    decode_limits,
+    decode_velocity_row,
+    is_encodable_limit,
+    with_limits,
+    without_limits,
+)
 from engine.exit_codes import EngineStopped
-from engine.settings.days import business_day_at, day_ends, ending
+from engine.settings.days import business_day_at, compute_cutoff, day_ends
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
-from engine.storage.archive.rebuild import rebuild
+from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.folder import open_folder
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
@@ -48,7 +55,7 @@ def record(events: Iterable[Event], time_ns: int = GENESIS_NS) -> bytes:
 
 
 def counted(machine: StateMachine) -> object:
-    return machine.book.allowance_rows().tolist(), machine.book.day_ends, machine.book.zones, machine.state_hash
+    return machine.book.velocity_rows().tolist(), machine.book.day_ends, machine.book.zones, machine.state_hash
 
 
 def test_limits_look_so_in_a_row_for_ever_and_are_no_account_or_date_to_others() -> None:
@@ -60,9 +67,14 @@ def test_limits_look_so_in_a_row_for_ever_and_are_no_account_or_date_to_others()
     assert words[0, [4, 5, 8, 9, 12]].tolist() == [
         one | (last >> 11 * at & 2047) << 53 for at, one in enumerate(fields)
     ]
-    assert (command.flags, limits_in(command)) == (128, limits)
+    assert (command.flags, decode_limits(command)) == (128, limits)
     assert without_limits(words).tobytes() == pack(plain)
-    assert [is_limit(one) for one in (10**14 + 1, 10**14 + 10, 18 * 10**37, NO_LIMIT)] == [False, True, False, True]
+    assert [is_encodable_limit(one) for one in (10**14 + 1, 10**14 + 10, 18 * 10**37, NO_LIMIT)] == [
+        False,
+        True,
+        False,
+        True,
+    ]
 
 
 @pytest.mark.parametrize("zone", ["UTC", "Europe/Berlin", "America/Santiago", "Pacific/Kiritimati"])
@@ -70,8 +82,10 @@ def test_days_end_for_limits_when_they_do_for_closing_though_apply_knows_no_zone
     random, calendar = Random(zone), Calendar(1, zone, 150, (6, 7))
     ends = None if zone == "UTC" else day_ends(calendar, 2024)
     for time_ns in (GENESIS_NS + random.randrange(9000 * DAY_NS) for _ in range(100)):
-        cut_ns = ending(calendar, business_day_at(calendar, time_ns)).cut_ns
-        assert [periods_at(Days(calendar), ends, at)[0] == cut_ns for at in (time_ns, cut_ns, cut_ns + 1)] == [
+        cut_ns = compute_cutoff(calendar, business_day_at(calendar, time_ns)).cut_ns
+        assert [
+            find_period_ends(CalendarState(calendar), ends, at)[0] == cut_ns for at in (time_ns, cut_ns, cut_ns + 1)
+        ] == [
             True,
             True,
             False,
@@ -83,8 +97,8 @@ def test_a_weekend_at_the_end_of_a_month_belongs_to_the_next() -> None:
         return int(datetime(2026, month, day, tzinfo=UTC).timestamp()) * 10**9
 
     calendar = Calendar(weekend=(6, 7))
-    assert periods_at(Days(calendar), None, ns(5, 5)) == (ns(5, 6) - 1, ns(5, 30) - 1)
-    assert periods_at(Days(calendar), None, ns(5, 30)) == (ns(6, 2) - 1, ns(7, 1) - 1)
+    assert find_period_ends(CalendarState(calendar), None, ns(5, 5)) == (ns(5, 6) - 1, ns(5, 30) - 1)
+    assert find_period_ends(CalendarState(calendar), None, ns(5, 30)) == (ns(6, 2) - 1, ns(7, 1) - 1)
 
 
 @pytest.mark.parametrize("seed", seeds(1, 8))
@@ -114,7 +128,7 @@ def test_what_counts_is_the_same_after_kills_in_snapshots_and_restored(tmp_path:
         install_snapshot(tmp_path / "snapshot", folder, IDENTITY)
     with open_folder(tmp_path / "restored", IDENTITY) as folder:
         (archived,) = read_manifest(tmp_path / "archive").groups
-        rebuild(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+        rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
     for name in ("whole", "killed", "new", "restored"):
         with opened(tmp_path / name, ROOMY) as machine:
             assert counted(machine) == right
@@ -143,15 +157,15 @@ def test_a_checkpoint_has_allowances_with_their_chunk_and_for_nobody_else(tmp_pa
     names = [number_id(1 + number) for number in range(CHUNK_ROWS + 2)]
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record(), record(Event(one, Kind.CREATE_ACCOUNT, ledger=1) for one in names)])
-        assert not machine.book.tables.allowances.size
+        assert not machine.book.tables.velocity_rows.size
         apply_all(machine, [record(map(limiting, (names[-1], names[0])))])
         machine.checkpoint()
         apply_all(machine, [record([Event(b"p" * 16, Kind.POST, names[-1], names[-2], 7, ledger=1)])])
         assert machine.book.dirty_account_chunks() == [1]
         machine.close()
     with opened(tmp_path, ROOMY) as machine:
-        rows = machine.book.allowance_rows()
-        assert [allowance_in(row).day.spent for row in rows.tolist()] == [7, 0, 0, 0]
+        rows = machine.book.velocity_rows()
+        assert [decode_velocity_row(row).day.spent for row in rows.tolist()] == [7, 0, 0, 0]
         rows[0, 6] += np.uint64(1)
         with pytest.raises(EngineStopped, match="other usage of them"):
             check_checkpoint(machine._checkpoints, 0, machine.book)

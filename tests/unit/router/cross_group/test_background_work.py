@@ -11,13 +11,13 @@ from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import as_words
 from engine.rpc.faults import Logged
-from engine.rpc.steps import SentAs
+from engine.rpc.steps import StepRequestOptions
 from router.cross_group import background_work as chains_unfinished
-from router.cross_group.background_work import Part, Unfinished
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.classify import Rows
-from router.cross_group.dispatch import BatchRun, TellRows
-from router.cross_group.network import Network
+from router.cross_group.background_work import BackgroundWork, RunningPart
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.classify import RowIndexes
+from router.cross_group.dispatch import BatchDispatcher, PartialResultsCallback
+from router.cross_group.network import GroupNetwork
 from router.split.funds import contended
 from tests.model.ledger import Account
 from tests.simulation.virtual_loop import virtually
@@ -37,18 +37,22 @@ class Shared:
     def __init__(self) -> None:
         accounts = {(group, name): Account(credits=1000) for group, names in enumerate(NAMES) for name in names}
         self.network = FakeNetwork(FakeGroups(2, accounts), 1, Weather())
-        self.router: Network = self.network.router()
-        self.unfinished = Unfinished(self.network.down.__contains__)
+        self.router: GroupNetwork = self.network.router()
+        self.unfinished = BackgroundWork(self.network.down.__contains__)
 
     async def post(
-        self, *rows: bytes, attempt: int = 1, recent: RecentIds | None = None, tell: TellRows | None = None
-    ) -> BatchAnswers:
+        self,
+        *rows: bytes,
+        attempt: int = 1,
+        recent: RecentIds | None = None,
+        tell: PartialResultsCallback | None = None,
+    ) -> BatchResults:
         until_s = asyncio.get_running_loop().time() + WITHIN_S
         words = as_words(bytearray(b"".join(rows)))
-        run = BatchRun(words, self.router, SentAs((), 1, attempt), until_s, recent)
+        run = BatchDispatcher(words, self.router, StepRequestOptions((), 1, attempt), until_s, recent)
         return await run.run_shared(self.unfinished, tell)
 
-    async def until_told(self, *rows: bytes) -> BatchAnswers:
+    async def until_told(self, *rows: bytes) -> BatchResults:
         """Ask again, as clients do."""
         for attempt in range(2, 1000):
             answers = await self.post(*rows, attempt=attempt)
@@ -57,11 +61,11 @@ class Shared:
         raise AssertionError("it never ended")
 
 
-def outcomes(answers: BatchAnswers) -> list[int]:
+def outcomes(answers: BatchResults) -> list[int]:
     return answers.results["outcome"].tolist()  # type: ignore[no-any-return]
 
 
-def is_replayed(answers: BatchAnswers) -> list[bool]:
+def is_replayed(answers: BatchResults) -> list[bool]:
     return [bool(flags & ResultFlag.REPLAYED) for flags in answers.results["flags"].tolist()]
 
 
@@ -88,8 +92,8 @@ def test_what_is_done_with_is_told_before_what_takes_two_groups() -> None:
     async def work() -> None:
         shared, told = Shared(), []
 
-        def tell(answers: BatchAnswers, rows: Rows) -> None:
-            first = answers.so_far(rows)
+        def tell(answers: BatchResults, rows: RowIndexes) -> None:
+            first = answers.partial_response(rows)
             told.append((rows.tolist(), first.results["outcome"].tolist(), first.log_indexes))
 
         other = row("stays, too", debit=B2, credit=B3)
@@ -120,7 +124,7 @@ def test_what_a_busy_group_takes_long_for_is_waited_for() -> None:
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
-        shared.unfinished = Unfinished(lambda _: False)
+        shared.unfinished = BackgroundWork(lambda _: False)
         asked = asyncio.create_task(shared.post(CROSSING))
         await asyncio.sleep(WITHIN_S / 2)
         assert not asked.done()
@@ -156,7 +160,9 @@ def test_what_some_call_was_told_is_a_replay_for_all_others(attempt: int) -> Non
         await shared.post(CROSSING, INSIDE)
         shared.network.down.clear()
         words, until_s = as_words(bytearray(CROSSING)), asyncio.get_running_loop().time() + WITHIN_S
-        alone = BatchRun(words, shared.router, SentAs((), 1, attempt), until_s, unfinished=shared.unfinished)
+        alone = BatchDispatcher(
+            words, shared.router, StepRequestOptions((), 1, attempt), until_s, unfinished=shared.unfinished
+        )
         assert outcomes(await alone.run()) == [Outcome.POSTED]
         assert is_replayed(await shared.post(CROSSING, attempt=3)) == [True]
 
@@ -180,7 +186,7 @@ def test_what_nobody_asks_for_is_forgotten() -> None:
         shared = Shared()
         shared.network.down.add(1)
         await shared.post(CROSSING, INSIDE)
-        await asyncio.sleep(WITHIN_S + 2 * chains_unfinished.KEPT_S)
+        await asyncio.sleep(WITHIN_S + 2 * chains_unfinished.RESULT_RETENTION_S)
         assert not shared.unfinished.rows
 
     run(work())
@@ -190,7 +196,7 @@ def test_beyond_the_bound_a_batch_is_waited_for(monkeypatch: pytest.MonkeyPatch)
     async def work() -> None:
         shared = Shared()
         shared.network.down.add(1)
-        monkeypatch.setattr(chains_unfinished, "ROWS_MAX", 1)
+        monkeypatch.setattr(chains_unfinished, "BACKGROUND_ROWS_MAX", 1)
         assert list((await shared.post(CROSSING, INSIDE)).faults) == [0]
         assert shared.unfinished.rows == 1
         begun_s = asyncio.get_running_loop().time()
@@ -220,13 +226,13 @@ def test_what_was_denied_when_it_ended_is_in_doubt_for_who_asks_later() -> None:
     """It may have been posted since, through another router."""
 
     async def work() -> None:
-        unfinished, words, ended = Unfinished(lambda _: False), as_words(bytearray(CROSSING)), BatchAnswers(1)
+        unfinished, words, ended = BackgroundWork(lambda _: False), as_words(bytearray(CROSSING)), BatchResults(1)
         rows, task = np.array([0]), asyncio.create_task(asyncio.sleep(0))
         ended.fail(rows, contended())
         assert ended.faults[0].logged is Logged.NO
-        unfinished.leave(words, ended, Part(rows, {0, 1}, task))
+        unfinished.continue_in_background(words, ended, RunningPart(rows, {0, 1}, task))
         await task
-        answers = await unfinished.settle(words, BatchAnswers(1), [], unfinished.again(words, 2))
+        answers = await unfinished.wait_for_parts(words, BatchResults(1), [], unfinished.find_running(words, 2))
         assert answers.faults[0].logged is Logged.UNKNOWN
 
     run(work())

@@ -6,10 +6,10 @@ import pytest
 from engine.core.outcomes import ResultFlag
 from engine.core.records import Flag, Kind, Words
 from engine.rpc.faults import Logged
-from engine.rpc.responses import no_results
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.classify import Sorted, sort_chains
-from router.cross_group.network import LocalAnswers
+from engine.rpc.responses import empty_results
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.classify import ClassifiedBatch, classify_batch
+from router.cross_group.network import LocalPostResponse
 from router.split.funds import contended
 
 
@@ -21,11 +21,11 @@ def batch(*linked: bool) -> Words:
     return words
 
 
-def rows_of(found: Sorted) -> dict[str, object]:
+def rows_of(found: ClassifiedBatch) -> dict[str, object]:
     return {
         "local": {group: rows.tolist() for group, rows in found.local.items()},
-        "batched": {(part.other, part.decider): part.rows.tolist() for part in found.batched},
-        "individual": [rows.tolist() for rows in found.individual],
+        "batched": {(part.participant, part.coordinator): part.rows.tolist() for part in found.batched},
+        "individual": [rows.tolist() for rows in found.general],
     }
 
 
@@ -34,7 +34,7 @@ def sides(*pairs: tuple[int, int]) -> np.ndarray:  # type: ignore[type-arg]
 
 
 def test_single_transfers_go_by_pairs_of_groups() -> None:
-    found = sort_chains(batch(*[False] * 6), sides((0, 0), (0, 1), (1, 0), (1, 1), (0, 1), (2, 0)))
+    found = classify_batch(batch(*[False] * 6), sides((0, 0), (0, 1), (1, 0), (1, 1), (0, 1), (2, 0)))
     assert rows_of(found) == {
         "local": {0: [0], 1: [3]},
         "batched": {(0, 1): [1, 4], (1, 0): [2], (2, 0): [5]},
@@ -43,24 +43,24 @@ def test_single_transfers_go_by_pairs_of_groups() -> None:
 
 
 def test_a_chain_whose_legs_lie_in_one_group_is_local() -> None:
-    found = sort_chains(batch(True, False, False), sides((1, 1), (1, 1), (0, 1)))
+    found = classify_batch(batch(True, False, False), sides((1, 1), (1, 1), (0, 1)))
     assert rows_of(found) == {"local": {1: [0, 1]}, "batched": {(0, 1): [2]}, "individual": []}
 
 
 @pytest.mark.parametrize("legs", [((0, 0), (1, 1)), ((0, 1), (0, 1)), ((0, 0), (0, 1))])
 def test_a_chain_that_reaches_another_group_is_driven_by_itself(legs: tuple[tuple[int, int], ...]) -> None:
-    found = sort_chains(batch(False, True, False, False), sides((0, 0), *legs, (1, 1)))
+    found = classify_batch(batch(False, True, False, False), sides((0, 0), *legs, (1, 1)))
     assert rows_of(found) == {"local": {0: [0], 1: [3]}, "batched": {}, "individual": [[1, 2]]}
 
 
 def test_no_rows_are_no_chains() -> None:
-    assert rows_of(sort_chains(batch(), sides())) == {"local": {}, "batched": {}, "individual": []}
+    assert rows_of(classify_batch(batch(), sides())) == {"local": {}, "batched": {}, "individual": []}
 
 
 @pytest.mark.parametrize(("follows_lost", "logged"), [(True, Logged.UNKNOWN), (False, Logged.NO)])
 def test_a_row_that_was_short_is_not_denied_while_an_attempt_is_lost(follows_lost: bool, logged: Logged) -> None:
-    answers, rows, short = BatchAnswers(1), np.arange(1), no_results(1)
+    answers, rows, short = BatchResults(1), np.arange(1), empty_results(1)
     short["flags"] = ResultFlag.SHORT
-    answers.take_local(0, rows, LocalAnswers(short, [], 0, follows_lost))
+    answers.store_local(0, rows, LocalPostResponse(short, [], 0, follows_lost))
     answers.fail(rows, contended())
     assert answers.faults[0].logged is logged

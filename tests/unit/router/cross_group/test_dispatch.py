@@ -10,8 +10,8 @@ from engine.core.cross_group.states import State
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from engine.rpc.faults import Logged, Reason
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.network import Network
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.network import GroupNetwork
 from tests.model.ledger import DEBITS_LIMITED, Account
 from tests.support.fake_network import FakeNetwork
 from tests.support.fake_router import FINE, FUNDS, NAMES, STORM, post, run, world
@@ -19,7 +19,7 @@ from tests.support.protocol_rows import linked, row
 from tests.support.seeds import seeds
 
 
-async def post_and_settle(net: FakeNetwork, router: Network, *rows: bytes) -> list[int]:
+async def post_and_settle(net: FakeNetwork, router: GroupNetwork, *rows: bytes) -> list[int]:
     batch = await post(router, *rows)
     await router.background.drain()
     await net.settle()
@@ -27,7 +27,7 @@ async def post_and_settle(net: FakeNetwork, router: Network, *rows: bytes) -> li
     return batch.results["outcome"].tolist()  # type: ignore[no-any-return]
 
 
-def flags(batch: BatchAnswers) -> list[int]:
+def flags(batch: BatchResults) -> list[int]:
     return batch.results["flags"].tolist()  # type: ignore[no-any-return]
 
 
@@ -246,7 +246,7 @@ async def history(groups: int, seed: int) -> None:
     check_rest(net, groups)
 
 
-def check_same(first: BatchAnswers, last: BatchAnswers) -> None:
+def check_same(first: BatchResults, last: BatchResults) -> None:
     """I3: whatever was told at any time, by any router, is told again."""
     assert not last.stale and {fault.reason for fault in last.faults.values()} <= {"CHAIN_OF_SEVERAL_DECIDERS"}
     for at, outcome in enumerate(first.results["outcome"].tolist()):

@@ -9,17 +9,23 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.cross_group.states import State, Step
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.cross_group.step_responses import IN_DOUBT, SHORT, AnsweredState, answers_of, blank_answers
+from engine.core.cross_group.step_responses import (
+    IN_DOUBT,
+    SHORT,
+    ReportedState,
+    blank_step_responses,
+    build_step_responses,
+)
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import Words, as_words
-from engine.rpc.faults import CallFailed, Fault, Logged, Reason, fate_unknown, overloaded, stale_placement
-from engine.rpc.steps import Replies, SentAs
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.dispatch import BatchRun
-from router.cross_group.network import LocalAnswers, Network
+from engine.rpc.faults import CallFailed, Fault, Logged, Reason, outcome_unknown, overloaded, stale_placement
+from engine.rpc.steps import StepReplies, StepRequestOptions
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.network import GroupNetwork, LocalPostResponse
 from router.cross_group.step_sender import Sender
 from router.split.funds import Funds, Need, Ruling, Verdict
 from router.split.shortfall_retry import REQUEST_ROWS_MAX
@@ -35,7 +41,7 @@ SINGLE = row("t1", debit=A1, credit=B1)
 CHAIN = linked(row("c1", debit=A1, credit=B1), row("c2", debit=A2, credit=B2))
 BUSY = CallFailed(overloaded("too much waits"))
 
-Says = Callable[[Step, int], Replies | CallFailed | None]
+Says = Callable[[Step, int], StepReplies | CallFailed | None]
 """What a group answers to so many steps instead of its own answer."""
 
 
@@ -48,15 +54,17 @@ class Way:
         self.sent: list[tuple[Step, int]] = []
         """Steps with the placement that they went by."""
 
-    async def ask(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+    async def send_once(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
         said = self._said(record, sent_as)
-        return said or await self._sender.ask(record, sent_as, deadline_s)
+        return said or await self._sender.send_once(record, sent_as, deadline_s)
 
-    async def insist(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+    async def send_with_retries(
+        self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
+    ) -> StepReplies:
         said = self._said(record, sent_as)
-        return said or await self._sender.insist(record, sent_as, deadline_s)
+        return said or await self._sender.send_with_retries(record, sent_as, deadline_s)
 
-    def _said(self, record: StepRecord, sent_as: SentAs) -> Replies | None:
+    def _said(self, record: StepRecord, sent_as: StepRequestOptions) -> StepReplies | None:
         step = Step(int(record.steps["step"][0]))
         self.sent.append((step, sent_as.placement_epoch))
         said = self.says(step, len(record.steps))
@@ -75,21 +83,23 @@ class Cluster:
         network = FakeNetwork(FakeGroups(groups, accounts), 1, Weather()).router()
         self.ways = [Way(network.sender_of(at)) for at in range(groups)]
         funds = Funds(self._away, self._away)
-        self.network: Network = network._replace(
-            sender_of=self.ways.__getitem__, splits=network.splits._replace(funds=funds, read_rests=self._away)
+        self.network: GroupNetwork = network._replace(
+            sender_of=self.ways.__getitem__, splits=network.splits._replace(funds=funds, read_remaining=self._away)
         )
 
-    async def post(self, rows: bytes) -> BatchAnswers:
+    async def post(self, rows: bytes) -> BatchResults:
         until_s = asyncio.get_running_loop().time() + 5.0
-        return await BatchRun(as_words(bytearray(rows)), self.network, SentAs((), EPOCH), until_s).run()
+        return await BatchDispatcher(
+            as_words(bytearray(rows)), self.network, StepRequestOptions((), EPOCH), until_s
+        ).run()
 
     async def _away(self, *_: object, **__: object) -> Any:
         raise BUSY
 
 
-def unsettled(flag: int) -> Replies:
+def unsettled(flag: int) -> StepReplies:
     """Nothing is logged: it is in doubt, or short."""
-    return Replies(answers_of([AnsweredState(None, flag, reason=Outcome.INSUFFICIENT_FUNDS)]), 0)
+    return StepReplies(build_step_responses([ReportedState(None, flag, reason=Outcome.INSUFFICIENT_FUNDS)]), 0)
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
@@ -130,7 +140,7 @@ def test_what_a_group_may_have_reserved_is_not_denied_where_anothers_bucket_cann
         cluster = Cluster(3)
         first, second, last = (names_in(at, 3, 1, "account")[0] for at in range(3))
         cluster.ways[0].says = lambda *_: unsettled(SHORT)
-        cluster.ways[1].says = lambda *_: CallFailed(fate_unknown("no answer"))
+        cluster.ways[1].says = lambda *_: CallFailed(outcome_unknown("no answer"))
         answers = await cluster.post(linked(row("c1", debit=first, credit=last), row("c2", debit=second, credit=last)))
         assert [fault.logged for fault in answers.faults.values()] == [Logged.UNKNOWN] * 2
 
@@ -167,15 +177,15 @@ def test_of_many_that_are_refused_together_only_those_are_denied_that_the_group_
         words = as_words(bytearray(row(debit=A1, credit=A2) * count))
         words[:, 0] = np.arange(1, count + 1)
 
-        async def short(_: int, rows: Words, *__: object) -> LocalAnswers:
-            results = np.zeros(len(rows), RESULT)
+        async def short(_: int, rows: Words, *__: object) -> LocalPostResponse:
+            results = np.zeros(len(rows), RESULT_DTYPE)
             results["flags"], results["timestamp"] = ResultFlag.SHORT, Outcome.INSUFFICIENT_FUNDS
-            return LocalAnswers(results, [], 1)
+            return LocalPostResponse(results, [], 1)
 
-        def refuse(_: Step, steps: int) -> Replies | CallFailed:
-            told = blank_answers(steps)
-            told.answers["state"], told.answers["reason"] = State.TOMBSTONE, Outcome.INSUFFICIENT_FUNDS
-            return BUSY if len(cluster.ways[0].sent) > 1 else Replies(told, 2)
+        def refuse(_: Step, steps: int) -> StepReplies | CallFailed:
+            told = blank_step_responses(steps)
+            told.entries["state"], told.entries["reason"] = State.TOMBSTONE, Outcome.INSUFFICIENT_FUNDS
+            return BUSY if len(cluster.ways[0].sent) > 1 else StepReplies(told, 2)
 
         cluster.network = cluster.network._replace(
             post_local=short, splits=cluster.network.splits._replace(funds=cast(Funds, Penniless()))
@@ -202,14 +212,14 @@ class Penniless:
 
 
 def test_what_is_on_record_is_denied_by_no_later_placement() -> None:
-    rows, again = np.array([1, 2]), BatchAnswers(2)
-    answers = BatchAnswers(3)
+    rows, again = np.array([1, 2]), BatchResults(2)
+    answers = BatchResults(3)
     answers.recorded.add(2)
     again.fail(np.arange(2), BUSY.fault)
-    answers.take_over(rows, again)
+    answers.merge_retry(rows, again)
     assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
     answers.stale = [1, 2]
-    answers.give_up(rows, overloaded("too late", reason=Reason.PLACEMENT_STALE))
+    answers.fail_stale_rows(rows, overloaded("too late", reason=Reason.PLACEMENT_STALE))
     assert [_told(answers.faults[row]) for row in (1, 2)] == [(1, Logged.NO), (2, Logged.UNKNOWN)]
 
 

@@ -12,11 +12,11 @@ from engine.core.id_tables import RecentIds
 from engine.core.outcomes import Outcome
 from engine.core.records import as_words
 from engine.rpc.faults import CallFailed, stale_placement
-from engine.rpc.steps import ANY_PLACEMENT, Replies, SentAs
-from router.cross_group.background_work import Unfinished
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.dispatch import BatchRun
-from router.cross_group.network import Network
+from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
+from router.cross_group.background_work import BackgroundWork
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.network import GroupNetwork
 from router.cross_group.step_sender import StepSender
 from tests.support.fake_router import NAMES, run, world
 from tests.support.protocol_rows import linked, row
@@ -24,12 +24,14 @@ from tests.support.protocol_rows import linked, row
 (A1, A2, *_), (B1, B2, *_) = NAMES[2]
 
 
-async def post(router: Network, recent: RecentIds, *rows: bytes) -> BatchAnswers:
+async def post(router: GroupNetwork, recent: RecentIds, *rows: bytes) -> BatchResults:
     until_s = asyncio.get_running_loop().time() + 30.0
-    return await BatchRun(as_words(bytearray(b"".join(rows))), router, SentAs((), 1), until_s, recent).run()
+    return await BatchDispatcher(
+        as_words(bytearray(b"".join(rows))), router, StepRequestOptions((), 1), until_s, recent
+    ).run()
 
 
-def outcomes(batch: BatchAnswers) -> list[Outcome]:
+def outcomes(batch: BatchResults) -> list[Outcome]:
     assert not batch.faults
     return [Outcome(outcome) for outcome in batch.results["outcome"].tolist()]
 
@@ -54,8 +56,8 @@ def test_so_it_is_within_one_batch(is_shared: bool) -> None:
         net = world()
         words = as_words(bytearray(b"".join(row("t1", debit=one, credit=other) for one, other in ((A1, A2), (B1, B2)))))
         until_s = asyncio.get_running_loop().time() + 30.0
-        posting = BatchRun(words, net.router(), SentAs((), 1), until_s, RecentIds())
-        told = await (posting.run_shared(Unfinished(lambda _: False)) if is_shared else posting.run())
+        posting = BatchDispatcher(words, net.router(), StepRequestOptions((), 1), until_s, RecentIds())
+        told = await (posting.run_shared(BackgroundWork(lambda _: False)) if is_shared else posting.run())
         assert outcomes(told) == [Outcome.POSTED, Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT]
 
     run(work())
@@ -91,9 +93,11 @@ def test_what_a_group_has_on_record_itself_stays_so_whatever_another_one_has() -
 
 
 def test_who_has_an_id_is_found_by_an_old_placement_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    ask = StepSender.ask
+    ask = StepSender.send_once
 
-    async def of_a_newer_one(self: StepSender, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+    async def of_a_newer_one(
+        self: StepSender, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float
+    ) -> StepReplies:
         if sent_as.placement_epoch != ANY_PLACEMENT:
             raise CallFailed(stale_placement("a group was added"))
         return await ask(self, record, sent_as, deadline_s)
@@ -102,7 +106,7 @@ def test_who_has_an_id_is_found_by_an_old_placement_too(monkeypatch: pytest.Monk
         net, recent = world(), RecentIds()
         router = net.router()
         assert outcomes(await post(router, recent, row("t1", debit=A1, credit=A2))) == [Outcome.POSTED]
-        monkeypatch.setattr(StepSender, "ask", of_a_newer_one)
+        monkeypatch.setattr(StepSender, "send_once", of_a_newer_one)
         told = await post(router, recent, row("t1", debit=B1, credit=B2))
         assert not told.stale, "it would be posted again, and nobody asked"
         assert outcomes(told) == [Outcome.ID_REUSED_WITH_DIFFERENT_DEBIT_ACCOUNT]
@@ -112,7 +116,7 @@ def test_who_has_an_id_is_found_by_an_old_placement_too(monkeypatch: pytest.Monk
 
 def test_the_first_group_of_an_id_is_remembered() -> None:
     recent, words = RecentIds(), as_words(bytearray(row("t1") + row("t2")))
-    assert recent.note(words, np.array([[0, 1], [2, 2]], np.uint16)) == {}
-    assert recent.note(words, np.array([[1, 3], [2, 2]], np.uint16)) == {}
-    assert recent.note(words, np.array([[0, 0], [2, 5]], np.uint16)) == {0: {1}}
-    assert recent.note(words, np.array([[3, 4], [2, 2]], np.uint16)) == {0: {0, 1}}
+    assert recent.check_and_record(words, np.array([[0, 1], [2, 2]], np.uint16)) == {}
+    assert recent.check_and_record(words, np.array([[1, 3], [2, 2]], np.uint16)) == {}
+    assert recent.check_and_record(words, np.array([[0, 0], [2, 5]], np.uint16)) == {0: {1}}
+    assert recent.check_and_record(words, np.array([[3, 4], [2, 2]], np.uint16)) == {0: {0, 1}}

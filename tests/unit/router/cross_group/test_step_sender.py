@@ -5,45 +5,45 @@ import asyncio
 import numpy as np
 import pytest
 
-from engine.core.cross_group.plan import Side, chain_of
-from engine.core.cross_group.states import Order, Step
-from engine.core.cross_group.step_record import StepRecord, steps_of
-from engine.core.cross_group.step_responses import blank_answers
+from engine.core.cross_group.plan import LegGroups, build_transaction
+from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.step_record import StepRecord, build_steps
+from engine.core.cross_group.step_responses import blank_step_responses
 from engine.rpc.faults import CallFailed, Fault, Logged, Reason, invalid, overloaded, stale_placement
-from engine.rpc.steps import ANY_PLACEMENT, Replies, SentAs
+from engine.rpc.steps import ANY_PLACEMENT, StepReplies, StepRequestOptions
 from engine.service.api.peers import STEPS_MAX
 from router.cross_group import step_sender as chains_sending
 from router.cross_group.dispatch import BATCHED_RUN_ROWS_MAX
-from router.cross_group.network import LARGE_ROWS, BackgroundCommits
-from router.cross_group.step_sender import FRESH_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender
+from router.cross_group.network import IMMEDIATE_COMMIT_ROWS_MIN, BackgroundCommits
+from router.cross_group.step_sender import NEW_TRANSACTION_REQUESTS_MAX, REQUEST_ROWS_TARGET, StepSender
 from tests.support.fake_time import let_pass
 from tests.support.protocol_rows import laid_out, row
 
-AS_ALICE = SentAs((("caller", "alice"),), 1)
-AS_BOB = SentAs((("caller", "bob"),), 1)
+AS_ALICE = StepRequestOptions((("caller", "alice"),), 1)
+AS_BOB = StepRequestOptions((("caller", "bob"),), 1)
 
 
 def step(name: str = "t1") -> StepRecord:
-    return steps_of([Order(Step.RESERVE, 0, laid_out(row(name), sides=((0, 1),)))])
+    return build_steps([StepCommand(Step.RESERVE, 0, laid_out(row(name), sides=((0, 1),)))])
 
 
 class Group:
     """Answers each step with its number in the request as position."""
 
     def __init__(self) -> None:
-        self.requests: list[tuple[SentAs, int]] = []
+        self.requests: list[tuple[StepRequestOptions, int]] = []
         self.open = asyncio.Event()
         self.open.set()
         self.failures: list[CallFailed] = []
 
-    async def send(self, record: StepRecord, sent_as: SentAs, deadline_s: float) -> Replies:
+    async def send(self, record: StepRecord, sent_as: StepRequestOptions, deadline_s: float) -> StepReplies:
         self.requests.append((sent_as, len(record.steps)))
         await self.open.wait()
         if self.failures:
             raise self.failures.pop()
-        answers = blank_answers(len(record.steps))
-        answers.answers["position"] = np.arange(len(record.steps))
-        return Replies(answers, 7)
+        answers = blank_step_responses(len(record.steps))
+        answers.entries["position"] = np.arange(len(record.steps))
+        return StepReplies(answers, 7)
 
 
 def soon(seconds: float = 5.0) -> float:
@@ -53,16 +53,16 @@ def soon(seconds: float = 5.0) -> float:
 async def test_what_is_asked_in_one_turn_goes_in_one_request_and_each_gets_its_own_answers() -> None:
     group = Group()
     sender = StepSender(0, group.send)
-    replies = await asyncio.gather(*(sender.ask(step(f"t{at}"), AS_ALICE, soon()) for at in range(50)))
+    replies = await asyncio.gather(*(sender.send_once(step(f"t{at}"), AS_ALICE, soon()) for at in range(50)))
     assert [size for _, size in group.requests] == [50]
-    assert [one.answers.answers["position"].tolist() for one in replies] == [[at] for at in range(50)]
+    assert [one.answers.entries["position"].tolist() for one in replies] == [[at] for at in range(50)]
     assert {one.log_index for one in replies} == {7}
 
 
 async def test_callers_do_not_share_a_request() -> None:
     group = Group()
     sender = StepSender(0, group.send)
-    await asyncio.gather(*(sender.ask(step(), sent_as, soon()) for sent_as in (AS_ALICE, AS_ALICE, AS_BOB)))
+    await asyncio.gather(*(sender.send_once(step(), sent_as, soon()) for sent_as in (AS_ALICE, AS_ALICE, AS_BOB)))
     assert group.requests == [(AS_ALICE, 2), (AS_BOB, 1)]
 
 
@@ -71,14 +71,14 @@ async def test_while_as_many_requests_as_may_are_on_their_way_the_rest_waits_and
     group.open.clear()
     sender = StepSender(0, group.send)
     asked = []
-    for at in range(FRESH_REQUESTS_MAX + 20):
-        asked.append(asyncio.create_task(sender.ask(step(f"t{at}"), AS_ALICE, soon())))
+    for at in range(NEW_TRANSACTION_REQUESTS_MAX + 20):
+        asked.append(asyncio.create_task(sender.send_once(step(f"t{at}"), AS_ALICE, soon())))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-    assert len(group.requests) == FRESH_REQUESTS_MAX
+    assert len(group.requests) == NEW_TRANSACTION_REQUESTS_MAX
     group.open.set()
     await asyncio.gather(*asked)
-    assert [size for _, size in group.requests] == [1] * FRESH_REQUESTS_MAX + [20]
+    assert [size for _, size in group.requests] == [1] * NEW_TRANSACTION_REQUESTS_MAX + [20]
 
 
 async def test_what_is_on_record_goes_before_what_is_not() -> None:
@@ -87,30 +87,32 @@ async def test_what_is_on_record_goes_before_what_is_not() -> None:
     sender = StepSender(0, group.send)
     later = AS_ALICE._replace(placement_epoch=ANY_PLACEMENT)
     asked = []
-    for sent_as in [AS_ALICE] * (FRESH_REQUESTS_MAX + 1) + [later]:
-        asked.append(asyncio.create_task(sender.ask(step(), sent_as, soon())))
+    for sent_as in [AS_ALICE] * (NEW_TRANSACTION_REQUESTS_MAX + 1) + [later]:
+        asked.append(asyncio.create_task(sender.send_once(step(), sent_as, soon())))
         await asyncio.sleep(0)
         await asyncio.sleep(0)
     await asyncio.sleep(0.01)
-    assert [sent_as for sent_as, _ in group.requests] == [AS_ALICE] * FRESH_REQUESTS_MAX + [later]
+    assert [sent_as for sent_as, _ in group.requests] == [AS_ALICE] * NEW_TRANSACTION_REQUESTS_MAX + [later]
     group.open.set()
     await asyncio.gather(*asked)
-    assert len(group.requests) == FRESH_REQUESTS_MAX + 2
+    assert len(group.requests) == NEW_TRANSACTION_REQUESTS_MAX + 2
 
 
 async def test_a_deadline_says_whether_anything_was_sent() -> None:
     group = Group()
     group.open.clear()
     sender = StepSender(0, group.send)
-    asked = [asyncio.create_task(sender.ask(step(), AS_ALICE if at % 2 else AS_BOB, soon(60))) for at in range(20)]
-    while len(group.requests) < FRESH_REQUESTS_MAX:
+    asked = [
+        asyncio.create_task(sender.send_once(step(), AS_ALICE if at % 2 else AS_BOB, soon(60))) for at in range(20)
+    ]
+    while len(group.requests) < NEW_TRANSACTION_REQUESTS_MAX:
         await asyncio.sleep(0)
     let_pass(61)
     found = await asyncio.gather(*asked, return_exceptions=True)
     faults = [one.fault for one in found if isinstance(one, CallFailed)]
     sent = [fault.logged for fault in faults if fault.reason == Reason.FATE_UNKNOWN]
     unsent = [fault.logged for fault in faults if fault.reason == Reason.GROUP_UNREACHABLE]
-    assert (len(sent), len(unsent)) == (FRESH_REQUESTS_MAX, 20 - FRESH_REQUESTS_MAX)
+    assert (len(sent), len(unsent)) == (NEW_TRANSACTION_REQUESTS_MAX, 20 - NEW_TRANSACTION_REQUESTS_MAX)
     assert set(sent) == {Logged.UNKNOWN} and set(unsent) == {Logged.NO}
 
 
@@ -118,7 +120,9 @@ async def test_too_much_is_refused_before_it_is_sent(monkeypatch: pytest.MonkeyP
     monkeypatch.setattr(chains_sending, "WAITING_ROWS_MAX", 3)
     group = Group()
     sender = StepSender(0, group.send)
-    found = await asyncio.gather(*(sender.ask(step(), AS_ALICE, soon()) for _ in range(5)), return_exceptions=True)
+    found = await asyncio.gather(
+        *(sender.send_once(step(), AS_ALICE, soon()) for _ in range(5)), return_exceptions=True
+    )
     refused = [one.fault.reason for one in found if isinstance(one, CallFailed)]
     assert refused == [Reason.OVERLOADED] * 2
     assert [size for _, size in group.requests] == [3]
@@ -128,7 +132,9 @@ async def test_a_request_that_fails_fails_for_all_who_shared_it() -> None:
     group = Group()
     group.failures = [CallFailed(overloaded("too much"))]
     sender = StepSender(0, group.send)
-    found = await asyncio.gather(*(sender.ask(step(), AS_ALICE, soon()) for _ in range(3)), return_exceptions=True)
+    found = await asyncio.gather(
+        *(sender.send_once(step(), AS_ALICE, soon()) for _ in range(3)), return_exceptions=True
+    )
     assert [one.fault.reason for one in found if isinstance(one, CallFailed)] == [Reason.OVERLOADED] * 3
 
 
@@ -140,7 +146,9 @@ async def test_a_step_that_is_not_taken_does_not_spoil_those_that_went_with_it(f
     wrong = CallFailed(fault)
     group.failures = [wrong, wrong]  # of the whole request, and then of the first one alone
     sender = StepSender(0, group.send)
-    found = await asyncio.gather(*(sender.ask(step(), AS_ALICE, soon()) for _ in range(3)), return_exceptions=True)
+    found = await asyncio.gather(
+        *(sender.send_once(step(), AS_ALICE, soon()) for _ in range(3)), return_exceptions=True
+    )
     assert [isinstance(one, CallFailed) for one in found] == [True, False, False]
     assert [size for _, size in group.requests] == [3, 1, 1, 1]
 
@@ -149,7 +157,9 @@ async def test_what_an_earlier_leader_may_have_logged_is_not_denied_by_asking_a_
     group, full = Group(), overloaded("no room", reason=Reason.DISK_NEARLY_FULL)
     group.failures = [CallFailed(full), CallFailed(full), CallFailed(full._replace(logged=Logged.UNKNOWN))]
     sender = StepSender(0, group.send)
-    found = await asyncio.gather(*(sender.ask(step(), AS_ALICE, soon()) for _ in range(2)), return_exceptions=True)
+    found = await asyncio.gather(
+        *(sender.send_once(step(), AS_ALICE, soon()) for _ in range(2)), return_exceptions=True
+    )
     assert [one.fault.logged for one in found if isinstance(one, CallFailed)] == [Logged.UNKNOWN] * 2
 
 
@@ -157,15 +167,17 @@ async def test_who_insists_asks_again_with_another_attempt_but_not_under_an_old_
     group = Group()
     sender = StepSender(0, group.send)
     group.failures = [CallFailed(overloaded("too much")), CallFailed(overloaded("too much"))]
-    await sender.insist(step(), AS_ALICE, soon())
+    await sender.send_with_retries(step(), AS_ALICE, soon())
     assert [sent_as.attempt for sent_as, _ in group.requests] == [1, 2, 3]
     group.failures = [CallFailed(stale_placement("old"))]
     with pytest.raises(CallFailed):
-        await sender.insist(step(), AS_ALICE, soon())
+        await sender.send_with_retries(step(), AS_ALICE, soon())
 
 
 def test_what_is_sent_is_small_enough_for_a_server() -> None:
-    chain = chain_of(row("t1") * 8190, laid_out(row(), sides=((0, 1),)).plan._replace(sides=(Side(0, 1),) * 8190))
+    chain = build_transaction(
+        row("t1") * 8190, laid_out(row(), sides=((0, 1),)).plan._replace(sides=(LegGroups(0, 1),) * 8190)
+    )
     largest = 2 * len(chain.rows) + 2 * 8190 * (64 + 4 + 40)
     assert largest < 4 << 20
 
@@ -180,18 +192,18 @@ async def test_who_waits_for_what_is_sent_behind_answers_does_not_wait_for_what_
 
     async def finish(_: float) -> None:
         done.append(1)
-        background.send(LARGE_ROWS, finish)  # under load there is always more
+        background.schedule(IMMEDIATE_COMMIT_ROWS_MIN, finish)  # under load there is always more
         await asyncio.sleep(0)
 
-    background.send(LARGE_ROWS, finish)
-    await background.sent(loop.time() + 30.0)
+    background.schedule(IMMEDIATE_COMMIT_ROWS_MIN, finish)
+    await background.wait_for_pending(loop.time() + 30.0)
     assert done
 
     async def hang(_: float) -> None:
         await asyncio.Event().wait()
 
-    background.send(LARGE_ROWS, hang)
-    await background.sent(loop.time())
-    background.send = lambda *_: None  # type: ignore[method-assign]
+    background.schedule(IMMEDIATE_COMMIT_ROWS_MIN, hang)
+    await background.wait_for_pending(loop.time())
+    background.schedule = lambda *_: None  # type: ignore[method-assign]
     for task in set(background._running):
         task.cancel()

@@ -11,25 +11,25 @@ from typing import Any, TypeVar, cast
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
-from engine.core.cross_group.states import ChainState, State
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.cross_group.states import State, TransactionState
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.cross_group.step_responses import SHORT, AnsweredState, answers_of, blank_answers
+from engine.core.cross_group.step_responses import SHORT, ReportedState, blank_step_responses, build_step_responses
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AccountFlag, Words, as_words
-from engine.core.split.buckets import Presence
-from engine.core.split.pools import Bucket, Counters, Pull, Side
+from engine.core.split.buckets import AccountPresence
+from engine.core.split.pools import AccountCounters, AccountSide, BucketBalances, BucketMove
 from engine.rpc.faults import CallFailed, Logged, Reason, unavailable
-from engine.rpc.steps import Replies, SentAs
-from router.cross_group.background_work import ROWS_MAX, Unfinished
-from router.cross_group.claims import Claims
-from router.cross_group.dispatch import BatchRun
-from router.cross_group.general_driver import IndividualChain, ShortAt
-from router.cross_group.network import BackgroundCommits, LocalAnswers, Network
+from engine.rpc.steps import StepReplies, StepRequestOptions
+from router.cross_group.background_work import BACKGROUND_ROWS_MAX, BackgroundWork
+from router.cross_group.claims import IdClaimRegistry
+from router.cross_group.dispatch import BatchDispatcher
+from router.cross_group.general_driver import BucketUnderfunded, GeneralDriver
+from router.cross_group.network import BackgroundCommits, GroupNetwork, LocalPostResponse
 from router.cross_group.step_sender import StepSender
-from router.split.buckets import Buckets, Held
+from router.split.buckets import BucketManager, BucketReport
 from router.split.funds import Funds, Late, Need, Ruling, SplitState, Verdict, Want, Whole, _Account
-from router.split.map import Split, SplitMap
+from router.split.map import SplitEntry, SplitMap
 from router.split.required_amount import Rests
 from router.split.shortfall_retry import ChainRelief
 from tests.simulation.virtual_loop import virtually
@@ -72,7 +72,7 @@ class Bank:
         if self.is_down:
             raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "down"))
         buckets = tuple(
-            Bucket(group, DEBITS, Counters(self.debits[group], got, 0, 0), _share(self.moved[group]))
+            BucketBalances(group, DEBITS, AccountCounters(self.debits[group], got, 0, 0), _share(self.moved[group]))
             for group, got in enumerate(self.credits)
         )
         if self.between:
@@ -80,12 +80,12 @@ class Bank:
             self.credits[group] += amount
         return SplitState(account, 1, 0, 0, buckets, {}, {}, {})
 
-    async def move(self, _: SplitState, side: Side, pulls: Sequence[Pull], __: float) -> int:
+    async def move(self, _: SplitState, side: AccountSide, pulls: Sequence[BucketMove], __: float) -> int:
         await asyncio.sleep(0.01)
-        posted = [pull for pull in pulls if self.pool(pull.giver) >= pull.amount]
+        posted = [pull for pull in pulls if self.pool(pull.source) >= pull.amount]
         for pull in posted:
-            self.moved[pull.giver] -= pull.amount
-            self.moved[pull.taker] += pull.amount
+            self.moved[pull.source] -= pull.amount
+            self.moved[pull.destination] += pull.amount
         self.moves += len(posted)
         return len(posted)
 
@@ -96,12 +96,12 @@ class Bank:
         return True
 
 
-def _share(moved: int) -> Counters:
-    return Counters(max(0, -moved), max(0, moved), 0, 0)
+def _share(moved: int) -> AccountCounters:
+    return AccountCounters(max(0, -moved), max(0, moved), 0, 0)
 
 
 def need(bank: Bank, group: int, *amounts: int, **more: bool) -> Need:
-    return Need(ACCOUNT, Side.DEBIT, group, tuple(Want(one, **more) for one in amounts), bank.funds.ticket())
+    return Need(ACCOUNT, AccountSide.DEBIT, group, tuple(Want(one, **more) for one in amounts), bank.funds.ticket())
 
 
 async def verdicts(bank: Bank, one: Need) -> list[Verdict]:
@@ -240,30 +240,30 @@ def test_who_asks_for_too_much_keeps_nobody_from_what_there_is() -> None:
 
 def test_what_a_chain_has_reserved_is_not_kept_for_it_as_well_while_another_group_is_away() -> None:
     chain = laid_out(row("t1", amount=60), row("t2", debit="carol", credit="dave"), sides=((0, 0), (1, 1)))
-    short, reserved = blank_answers(1), ChainState(chain, State.RESERVED, (60, 30))
-    short.answers["flags"], short.answers["reason"] = SHORT, Outcome.INSUFFICIENT_FUNDS
-    told = [short, answers_of([AnsweredState(reserved, 0)])]
+    short, reserved = blank_step_responses(1), TransactionState(chain, State.RESERVED, (60, 30))
+    short.entries["flags"], short.entries["reason"] = SHORT, Outcome.INSUFFICIENT_FUNDS
+    told = [short, build_step_responses([ReportedState(reserved, 0)])]
 
     async def never(*_: object) -> Rests:
         raise AssertionError("nothing depends on what is left elsewhere")
 
-    async def send(group: int) -> Replies:
+    async def send(group: int) -> StepReplies:
         if group == 1:
             await asyncio.sleep(30)
             raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "down"))
-        return Replies(told.pop(0), 1)
+        return StepReplies(told.pop(0), 1)
 
     async def work() -> None:
         bank, loop = Bank(0, 100), asyncio.get_running_loop()
-        driven = IndividualChain(chain, lambda at: StepSender(at, lambda *_: send(at)), SentAs((), 1), 0)
+        driven = GeneralDriver(chain, lambda at: StepSender(at, lambda *_: send(at)), StepRequestOptions((), 1), 0)
         relief = ChainRelief(driven, bank.funds, never)
-        with pytest.raises(ShortAt) as caught:
-            await driven.until_answered(loop.time() + 20)
+        with pytest.raises(BucketUnderfunded) as caught:
+            await driven.drive_to_decision(loop.time() + 20)
         assert (await relief.relieve(caught.value, loop.time() + 20)).verdict is Verdict.ASK_AGAIN
-        waiting = asyncio.create_task(driven.until_answered(loop.time() + 20))
+        waiting = asyncio.create_task(driven.drive_to_decision(loop.time() + 20))
         await asyncio.sleep(1)
         assert bank.spend(0, 60)
-        other = Need(chain.rows[16:32], Side.DEBIT, 0, (Want(40),), bank.funds.ticket())
+        other = Need(chain.rows[16:32], AccountSide.DEBIT, 0, (Want(40),), bank.funds.ticket())
         assert (await bank.funds.relieve(other, loop.time() + 1))[0].verdict is Verdict.ASK_AGAIN
         with pytest.raises(CallFailed):
             await waiting
@@ -277,7 +277,7 @@ def test_many_callers_spend_one_account_to_zero_without_one_false_refusal() -> N
     async def spender(bank: Bank, group: int, counts: dict[str, int]) -> None:
         while True:
             ticket = bank.funds.ticket()
-            one = Need(ACCOUNT, Side.DEBIT, group, (Want(1),), ticket)
+            one = Need(ACCOUNT, AccountSide.DEBIT, group, (Want(1),), ticket)
             while not bank.spend(group, 1):
                 left = sum(bank.pool(at) for at in range(len(bank.credits)))
                 told = (await bank.funds.relieve(one, asyncio.get_running_loop().time() + 60))[0]
@@ -312,39 +312,49 @@ def test_an_account_that_is_always_short_remembers_a_bounded_number_of_callers(m
     run(work())
 
 
-class Slowly(Buckets):
+class Slowly(BucketManager):
     """The router's buckets of one account over three groups that take their time; payments of it run in group 1."""
 
     def __init__(self, *answers_s: float) -> None:
-        placement = SimpleNamespace(groups_of_ids=lambda ids: np.zeros(len(ids), int), single=None, epoch=1)
+        placement = SimpleNamespace(groups_of_ids=lambda ids: np.zeros(len(ids), int), single_group=None, epoch=1)
         directory: Any = SimpleNamespace(groups=[0, 1, 2], placement=placement)
         super().__init__(directory, cast(Any, None), BackgroundCommits())
-        self.map = SplitMap([Split(id_of(SHOP), 1)])
+        self.map = SplitMap([SplitEntry(id_of(SHOP), 1)])
         self.money, self.answers_s, self.reads = [10, 10, 1000], answers_s, 0
-        self.claims = Claims()
+        self.claims = IdClaimRegistry()
         self.on_record: dict[bytes, int] = {}
         """Outcomes by id."""
         senders = [StepSender(group, partial(self.refused, group)) for group in range(3)]
-        self.network = Network(
-            senders.__getitem__, self.post_local, group_of_slot(3), HASH_SEED, self.background, self.splits()
+        self.network = GroupNetwork(
+            senders.__getitem__, self.post_local, group_of_slot(3), HASH_SEED, self.background, self.posting_services()
         )
 
-    async def held(
+    async def read_group(
         self, group: int, accounts: Sequence[bytes], deadline_s: float, *, whole: Whole = None
-    ) -> tuple[list[Held], int]:
+    ) -> tuple[list[BucketReport], int]:
         self.reads += 1
         await asyncio.sleep(self.answers_s[group])
-        return [Held(Presence.BUCKET, 1, 0, 1, 1, b"", Bucket(group, DEBITS, Counters(0, self.money[group], 0, 0)))], 1
+        return [
+            BucketReport(
+                AccountPresence.BUCKET,
+                1,
+                0,
+                1,
+                1,
+                b"",
+                BucketBalances(group, DEBITS, AccountCounters(0, self.money[group], 0, 0)),
+            )
+        ], 1
 
-    async def moved(self, state: SplitState, side: Side, pull: Pull, *_: object) -> bool:
-        await asyncio.sleep(self.answers_s[pull.giver] + self.answers_s[pull.taker])
-        self.money[pull.giver] -= pull.amount
-        self.money[pull.taker] += pull.amount
+    async def post_move(self, state: SplitState, side: AccountSide, move: BucketMove, *_: object) -> bool:
+        await asyncio.sleep(self.answers_s[move.source] + self.answers_s[move.destination])
+        self.money[move.source] -= move.amount
+        self.money[move.destination] += move.amount
         return True
 
-    async def post_local(self, group: int, words: Words, deadline_s: float, _: int) -> LocalAnswers:
+    async def post_local(self, group: int, words: Words, deadline_s: float, _: int) -> LocalPostResponse:
         await asyncio.sleep(self.answers_s[group])
-        (word,), results = words, np.zeros(1, RESULT)
+        (word,), results = words, np.zeros(1, RESULT_DTYPE)
         id, amount = word[:2].tobytes(), int(word[6])
         results["flags"] = ResultFlag.REPLAYED if id in self.on_record else 0
         if id not in self.on_record and self.money[group] >= amount:
@@ -354,21 +364,23 @@ class Slowly(Buckets):
             results["outcome"] = self.on_record[id]
         else:
             results["flags"], results["timestamp"] = ResultFlag.SHORT, Outcome.INSUFFICIENT_FUNDS
-        return LocalAnswers(results, [], 1)
+        return LocalPostResponse(results, [], 1)
 
-    async def refused(self, group: int, record: StepRecord, _: SentAs, __: float) -> Replies:
+    async def refused(self, group: int, record: StepRecord, _: StepRequestOptions, __: float) -> StepReplies:
         await asyncio.sleep(self.answers_s[group])
-        answers = blank_answers(1)
-        answers.answers["state"], answers.answers["reason"] = State.TOMBSTONE, record.steps["reason"]
+        answers = blank_step_responses(1)
+        answers.entries["state"], answers.entries["reason"] = State.TOMBSTONE, record.steps["reason"]
         self.on_record[record.steps["chain_id"][0].tobytes()] = int(record.steps["reason"][0])
-        return Replies(answers, 1)
+        return StepReplies(answers, 1)
 
     async def pay(self, amount: int) -> tuple[int, bool]:
         """Ask again every few seconds, as clients do; return the outcome, and whether it was a replay."""
-        words, unfinished = as_words(row(debit=SHOP, credit=BUYER, amount=amount)), Unfinished(bool)
+        words, unfinished = as_words(row(debit=SHOP, credit=BUYER, amount=amount)), BackgroundWork(bool)
         for attempt in range(1, 20):
             until_s = asyncio.get_running_loop().time() + 2.75
-            run = BatchRun(words, self.network, SentAs((), 1, attempt), until_s, None, self.claims, unfinished)
+            run = BatchDispatcher(
+                words, self.network, StepRequestOptions((), 1, attempt), until_s, None, self.claims, unfinished
+            )
             answers = await run.run()
             if not answers.faults:
                 return int(answers.results["outcome"][0]), bool(answers.results["flags"][0] & ResultFlag.REPLAYED)
@@ -412,32 +424,38 @@ def test_a_late_answer_that_nobody_waits_for_does_not_keep_the_router_turning() 
 class NeverEnough(Slowly):
     """Any chain over groups finds a bucket short."""
 
-    async def refused(self, _: int, record: StepRecord, __: SentAs, ___: float) -> Replies:
-        answers = blank_answers(len(record.steps))
-        answers.answers["flags"], answers.answers["reason"] = SHORT, Outcome.INSUFFICIENT_FUNDS
-        return Replies(answers, 1)
+    async def refused(self, _: int, record: StepRecord, __: StepRequestOptions, ___: float) -> StepReplies:
+        answers = blank_step_responses(len(record.steps))
+        answers.entries["flags"], answers.entries["reason"] = SHORT, Outcome.INSUFFICIENT_FUNDS
+        return StepReplies(answers, 1)
 
 
-@pytest.mark.parametrize("rows_max", [ROWS_MAX, 60, 20])
+@pytest.mark.parametrize("rows_max", [BACKGROUND_ROWS_MAX, 60, 20])
 def test_chains_that_wait_on_for_money_hold_no_more_than_themselves(
     rows_max: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also where callers repeat themselves without saying so."""
 
     async def work() -> None:
-        monkeypatch.setattr("router.cross_group.dispatch.ROWS_MAX", rows_max)
-        buckets, unfinished, until_s = NeverEnough(0, 0, 60), Unfinished(bool), asyncio.get_running_loop().time() + 1
+        monkeypatch.setattr("router.cross_group.dispatch.BACKGROUND_ROWS_MAX", rows_max)
+        buckets, unfinished, until_s = (
+            NeverEnough(0, 0, 60),
+            BackgroundWork(bool),
+            asyncio.get_running_loop().time() + 1,
+        )
         legs = [row(f"{chain}/{leg}", debit=SHOP, credit=BUYER, amount=500) for chain in range(20) for leg in "ab"]
         words = as_words(b"".join(linked(*legs[at : at + 2]) for at in range(0, len(legs), 2)))
         for _ in range(2):
             until_s += 1
-            run = BatchRun(words, buckets.network, SentAs((), 1), until_s, None, buckets.claims, unfinished)
+            run = BatchDispatcher(
+                words, buckets.network, StepRequestOptions((), 1), until_s, None, buckets.claims, unfinished
+            )
             answers = await run.run()
             assert {row: (one.item, one.logged) for row, one in answers.faults.items()} == {
                 row: (row, Logged.UNKNOWN) for row in range(len(words))
             }
-        held = {id(one.answers): len(one.answers.results) for one in unfinished._left.values()}
-        assert sum(held.values()) == len(unfinished._left) == min(len(words), rows_max)
+        held = {id(one.results): len(one.results.results) for one in unfinished._rows_by_id.values()}
+        assert sum(held.values()) == len(unfinished._rows_by_id) == min(len(words), rows_max)
         assert unfinished.rows == min(2 * len(words), rows_max)
         await asyncio.sleep(60)
         assert not unfinished.rows

@@ -11,14 +11,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.cross_group.plan import sides_of
+from engine.core.cross_group.plan import locate_accounts
 from engine.core.records import as_words
-from engine.core.split.buckets import BUCKET_STATE, Presence, side_of
+from engine.core.split.buckets import BUCKET_STATE, AccountPresence, route_transfer
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from router.cross_group.classify import internal_alone
+from router.cross_group.classify import confine_internal_accounts
 from router.cross_group.network import BackgroundCommits
-from router.split.buckets import Buckets
-from router.split.map import Split, SplitMap
+from router.split.buckets import BucketManager
+from router.split.map import SplitEntry, SplitMap
 from tests.support.fake_groups import id_of
 from tests.support.fake_network import HASH_SEED, group_of_slot, names_in
 from tests.support.protocol_rows import linked, row
@@ -31,18 +31,18 @@ SLOTS = group_of_slot(3)
 
 def routed(split: list[str], *rows: bytes) -> tuple[list[list[int]], list[bool]]:
     words = as_words(bytearray(b"".join(rows)))
-    splits = SplitMap(Split(id_of(name), 100 + number) for number, name in enumerate(split))
-    found = splits.routed(words, sides_of(words, SLOTS, HASH_SEED))
-    return found.sides.tolist(), ([False] * len(words) if found.by_map is None else found.by_map.tolist())
+    splits = SplitMap(SplitEntry(id_of(name), 100 + number) for number, name in enumerate(split))
+    found = splits.route_batch(words, locate_accounts(words, SLOTS, HASH_SEED))
+    return found.sides.tolist(), ([False] * len(words) if found.routed_by_map is None else found.routed_by_map.tolist())
 
 
 @given(st.lists(st.sampled_from(NAMES), unique=True), st.lists(st.permutations(NAMES), min_size=1, max_size=20))
 def test_every_transfer_by_itself_runs_where_the_rule_says(split: list[str], pairs: list[list[str]]) -> None:
     sides, by_map = routed(split, *(row(debit=pair[0], credit=pair[1]) for pair in pairs))
-    splits = SplitMap(Split(id_of(name), 100 + number) for number, name in enumerate(split))
+    splits = SplitMap(SplitEntry(id_of(name), 100 + number) for number, name in enumerate(split))
     for side, placed, pair in zip(sides, by_map, pairs, strict=True):
-        accounts = [splits.placed(id_of(name), HOMES[name]) for name in pair[:2]]
-        assert side == list(side_of(*accounts))
+        accounts = [splits.account_placement(id_of(name), HOMES[name]) for name in pair[:2]]
+        assert side == list(route_transfer(*accounts))
         assert placed == any(name in split for name in pair[:2])
 
 
@@ -54,8 +54,8 @@ def test_chains_of_several_legs_run_at_the_homes_of_their_accounts() -> None:
 
 def test_a_map_without_splits_looks_at_nothing() -> None:
     homes = np.zeros((1, 2), np.uint16)
-    found = SplitMap().routed(np.zeros((1, 16), np.uint64), homes)
-    assert found.sides is homes and found.by_map is None
+    found = SplitMap().route_batch(np.zeros((1, 16), np.uint64), homes)
+    assert found.sides is homes and found.routed_by_map is None
 
 
 @pytest.mark.parametrize("form", ["same first half", "same second half", "two numbers"])
@@ -65,10 +65,10 @@ def test_ids_of_any_form_are_told_apart(form: str) -> None:
     accounts = [bytes(8) + one if form == "same first half" else one + bytes(8) for one in ids]
     if form == "two numbers":
         accounts = [struct.pack(">QQ", 1 + number // 10, 1 + number % 10) for number in range(300)]
-    splits = SplitMap(Split(account, number + 1) for number, account in enumerate(accounts[:200]))
+    splits = SplitMap(SplitEntry(account, number + 1) for number, account in enumerate(accounts[:200]))
     rows = b"".join(bytes(16) + account + bytes(96) for account in accounts)
-    found = splits.routed(as_words(bytearray(rows)), np.ones((300, 2), np.uint16))
-    assert found.by_map is not None and found.by_map.tolist() == [True] * 200 + [False] * 100
+    found = splits.route_batch(as_words(bytearray(rows)), np.ones((300, 2), np.uint16))
+    assert found.routed_by_map is not None and found.routed_by_map.tolist() == [True] * 200 + [False] * 100
 
 
 def test_a_row_that_names_an_account_of_the_engine_lies_on_one_group_with_its_chain() -> None:
@@ -77,16 +77,16 @@ def test_a_row_that_names_an_account_of_the_engine_lies_on_one_group_with_its_ch
     hostile = row("c2", debit=b, credit=a)
     hostile = hostile[:32] + share + hostile[48:]
     words = as_words(bytearray(linked(row("c1", debit=a, credit=b), hostile) + row("t", debit=a, credit=b)))
-    sides = internal_alone(words, np.array([[0, 1], [1, 2], [0, 1]], np.uint16))
+    sides = confine_internal_accounts(words, np.array([[0, 1], [1, 2], [0, 1]], np.uint16))
     assert sides.tolist() == [[2, 2], [2, 2], [0, 1]]
 
 
 async def test_a_router_that_ends_reads_the_directory_no_more(monkeypatch: pytest.MonkeyPatch) -> None:
     """It would find its channels closed, and nobody would hear of that."""
-    directory, asked = SimpleNamespace(placement=SimpleNamespace(single=None)), asyncio.Future[None]()
-    buckets, is_asked = Buckets(cast(Any, directory), cast(Any, None), BackgroundCommits()), asyncio.Event()
+    directory, asked = SimpleNamespace(placement=SimpleNamespace(single_group=None)), asyncio.Future[None]()
+    buckets, is_asked = BucketManager(cast(Any, directory), cast(Any, None), BackgroundCommits()), asyncio.Event()
     monkeypatch.setattr(buckets, "_read", lambda *_: is_asked.set() or asked)
-    fresh = asyncio.create_task(buckets.keep_fresh())
+    fresh = asyncio.create_task(buckets.refresh_periodically())
     await is_asked.wait()
     fresh.cancel()
     await asyncio.wait({fresh})
@@ -95,12 +95,12 @@ async def test_a_router_that_ends_reads_the_directory_no_more(monkeypatch: pytes
 
 async def test_who_looks_for_a_split_account_gets_a_map_that_has_it_or_a_fault(monkeypatch: pytest.MonkeyPatch) -> None:
     """By a map without it a COMMIT would be refused for good, as following nothing."""
-    account, directory = id_of("account"), SimpleNamespace(placement=SimpleNamespace(single=None))
-    buckets, told = Buckets(cast(Any, directory), cast(Any, None), BackgroundCommits()), list[bool]()
-    held = SimpleNamespace(presence=Presence.BUCKET)
-    monkeypatch.setattr(buckets, "home_of", lambda _: 1)
-    monkeypatch.setattr(buckets, "held", lambda *_: _soon(([held], 1)))
-    monkeypatch.setattr(buckets, "make", lambda *_: _soon(None))
+    account, directory = id_of("account"), SimpleNamespace(placement=SimpleNamespace(single_group=None))
+    buckets, told = BucketManager(cast(Any, directory), cast(Any, None), BackgroundCommits()), list[bool]()
+    held = SimpleNamespace(presence=AccountPresence.BUCKET)
+    monkeypatch.setattr(buckets, "home_group", lambda _: 1)
+    monkeypatch.setattr(buckets, "read_group", lambda *_: _soon(([held], 1)))
+    monkeypatch.setattr(buckets, "sync_buckets", lambda *_: _soon(None))
 
     async def read(*_: object) -> SimpleNamespace:
         if not told.pop(0):
@@ -112,9 +112,9 @@ async def test_who_looks_for_a_split_account_gets_a_map_that_has_it_or_a_fault(m
     monkeypatch.setattr(buckets, "_read", read)
     told += [False] * 3
     with pytest.raises(CallFailed, match="group 0 did not return the list of split accounts"):
-        await buckets.find([account], 0.0)
+        await buckets.fetch_map([account], 0.0)
     told += [False, False, True]
-    assert account in await buckets.find([account], 0.0)
+    assert account in await buckets.fetch_map([account], 0.0)
 
 
 async def _soon(found: T) -> T:

@@ -6,14 +6,14 @@ from typing import Any
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy
 from engine.core.records import AccountFlag
-from engine.core.split.pools import Bucket, Counters, Pull, Side, pool_of
+from engine.core.split.pools import AccountCounters, AccountSide, BucketBalances, BucketMove, spendable_amount
 from postingengine.v1.admin_service_pb2 import GroupHeat, HotAccount, ReportHeatResponse
 from router.split.funds import SplitState
-from router.split.map import Split, SplitMap
-from router.split.rebalancing import MINUTE_NS, ROUND_S, Rebalancing
+from router.split.map import SplitEntry, SplitMap
+from router.split.rebalancing import MINUTE_NS, ROUND_INTERVAL_S, Rebalancer
 
 DEBITS = AccountFlag.DEBITS_MUST_NOT_EXCEED_CREDITS
-ROUND_NS = int(ROUND_S * 10**9)
+ROUND_NS = int(ROUND_INTERVAL_S * 10**9)
 START_NS = 1_000 * MINUTE_NS
 
 
@@ -21,9 +21,9 @@ class Groups:
     """The buckets of one account in memory; equal ids move once."""
 
     def __init__(self, *credits: int) -> None:
-        self.buckets = [Bucket(at, DEBITS, Counters(0, money, 0, 0)) for at, money in enumerate(credits)]
+        self.buckets = [BucketBalances(at, DEBITS, AccountCounters(0, money, 0, 0)) for at, money in enumerate(credits)]
         self.ids: set[tuple[int, int, bytes]] = set()
-        self.moves: list[Pull] = []
+        self.moves: list[BucketMove] = []
 
     def state(self) -> SplitState:
         return SplitState(b"a" * 16, 1, 0, 0, tuple(self.buckets), {}, {}, {})
@@ -32,21 +32,21 @@ class Groups:
         one = self.buckets[group]
         self.buckets[group] = one._replace(head=one.head._replace(debits_posted=one.head.debits_posted + amount))
 
-    async def moved(self, _: SplitState, __: Side, pull: Pull, nonce: bytes, ___: float) -> bool:
-        name = (pull.giver, pull.taker, nonce)
+    async def moved(self, _: SplitState, __: AccountSide, pull: BucketMove, nonce: bytes, ___: float) -> bool:
+        name = (pull.source, pull.destination, nonce)
         if name in self.ids:
             return False
         self.ids.add(name)
         self.moves.append(pull)
-        giver, taker = self.buckets[pull.giver], self.buckets[pull.taker]
+        giver, taker = self.buckets[pull.source], self.buckets[pull.destination]
         given, got = giver.share.debits_posted + pull.amount, taker.share.credits_posted + pull.amount
-        self.buckets[pull.giver] = giver._replace(share=giver.share._replace(debits_posted=given))
-        self.buckets[pull.taker] = taker._replace(share=taker.share._replace(credits_posted=got))
+        self.buckets[pull.source] = giver._replace(share=giver.share._replace(debits_posted=given))
+        self.buckets[pull.destination] = taker._replace(share=taker.share._replace(credits_posted=got))
         return True
 
 
-def rebalancing(groups: Groups) -> Rebalancing:
-    return Rebalancing(SimpleNamespace(), groups, SimpleNamespace())  # type: ignore[arg-type]
+def rebalancing(groups: Groups) -> Rebalancer:
+    return Rebalancer(SimpleNamespace(), groups, SimpleNamespace())  # type: ignore[arg-type]
 
 
 async def test_under_a_steady_load_a_bucket_moves_at_most_once_a_minute_and_ends_near_its_demand() -> None:
@@ -59,22 +59,22 @@ async def test_under_a_steady_load_a_bucket_moves_at_most_once_a_minute_and_ends
             groups.spend(group, amount)
         for router in routers:
             before = len(groups.moves)
-            await router.balance(groups.state(), now_ns, 0.0)
+            await router.rebalance(groups.state(), now_ns, 0.0)
             for pull in groups.moves[before:]:
-                key = (pull.taker, now_ns // MINUTE_NS)
+                key = (pull.destination, now_ns // MINUTE_NS)
                 by_minute[key] = by_minute.get(key, 0) + 1
     assert groups.moves and max(by_minute.values()) == 1
-    assert {pull.giver for pull in groups.moves} == {0}
-    pools = [pool_of(one, Side.DEBIT) for one in groups.buckets]
+    assert {pull.source for pull in groups.moves} == {0}
+    pools = [spendable_amount(one, AccountSide.DEBIT) for one in groups.buckets]
     assert pools[1] > 2 * pools[2] > 0
 
 
 async def test_what_force_took_from_one_bucket_is_paid_by_the_others_so_that_nobody_spends_it_again() -> None:
     groups = Groups(50, 30, 0)
     groups.spend(2, 60)
-    await rebalancing(groups).balance(groups.state(), START_NS, 0.0)
-    assert groups.moves == [Pull(0, 2, 50), Pull(1, 2, 10)]
-    assert [pool_of(one, Side.DEBIT) for one in groups.buckets] == [0, 20, 0]
+    await rebalancing(groups).rebalance(groups.state(), START_NS, 0.0)
+    assert groups.moves == [BucketMove(0, 2, 50), BucketMove(1, 2, 10)]
+    assert [spendable_amount(one, AccountSide.DEBIT) for one in groups.buckets] == [0, 20, 0]
 
 
 async def test_an_account_without_a_limit_is_left_alone() -> None:
@@ -83,7 +83,7 @@ async def test_an_account_without_a_limit_is_left_alone() -> None:
     router = rebalancing(groups)
     for number in range(5):
         groups.spend(1, 10)
-        await router.balance(groups.state(), START_NS + number * ROUND_NS, 0.0)
+        await router.rebalance(groups.state(), START_NS + number * ROUND_NS, 0.0)
     assert not groups.moves
 
 
@@ -103,14 +103,14 @@ async def split_by(policy: HotAccountsPolicy, advised: Sequence[bytes], accounts
 
     async def one(account: bytes, _: float) -> None:
         split.append(account)
-        buckets.map = SplitMap(Split(name, number + 1) for number, name in enumerate(split))
+        buckets.map = SplitMap(SplitEntry(name, number + 1) for number, name in enumerate(split))
 
     config = SimpleNamespace(hot_accounts=HotAccountsConfig(policy=policy, accounts_max=accounts_max))
     directory = SimpleNamespace(
         config=config, groups=[0, 1], client=[Advising(*advised), Advising(*advised)].__getitem__
     )
-    router = Rebalancing(directory, buckets, SimpleNamespace(split=one))  # type: ignore[arg-type]
-    await router._split_hot_ones()
+    router = Rebalancer(directory, buckets, SimpleNamespace(split=one))  # type: ignore[arg-type]
+    await router._split_hot_accounts()
     return split
 
 

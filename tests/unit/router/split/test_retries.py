@@ -9,8 +9,8 @@ import pytest
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT_ALL, Flag, Kind
 from engine.rpc.faults import CallFailed, Logged, Reason, unavailable
-from router.cross_group.batch_results import BatchAnswers
-from router.cross_group.network import Network
+from router.cross_group.batch_results import BatchResults
+from router.cross_group.network import GroupNetwork
 from tests.model.ledger import Account
 from tests.support.fake_groups import FakeGroups
 from tests.support.fake_network import FakeNetwork, Weather, names_in
@@ -45,13 +45,13 @@ def external(net: FakeNetwork, name: str) -> tuple[int, int, int]:
     )
 
 
-async def post(net: FakeNetwork, router: Network, *rows: bytes, deadline_s: float = 30.0) -> BatchAnswers:
+async def post(net: FakeNetwork, router: GroupNetwork, *rows: bytes, deadline_s: float = 30.0) -> BatchResults:
     """Post, and what was laid out by an old map again by the newest one."""
     batch = await post_once(router, *rows, deadline_s=deadline_s)
     return await post_once(net.router(net.split), *rows, deadline_s=deadline_s) if batch.stale else batch
 
 
-async def settled(net: FakeNetwork, *routers: Network) -> None:
+async def settled(net: FakeNetwork, *routers: GroupNetwork) -> None:
     for router in routers:
         await router.background.drain()
     await net.settle()
@@ -129,7 +129,7 @@ def test_a_commit_is_not_refused_while_nobody_says_whether_its_account_was_split
         await post(net, net.router([A]), row("r1", debit=A, credit=B, amount=100, kind=Kind.RESERVE))
         commit = row("f1", debit=A, credit=B, amount=100, followed="r1", kind=Kind.COMMIT)
         old = net.router()
-        batch = await post_once(old._replace(splits=old.splits._replace(find=away)), commit)
+        batch = await post_once(old._replace(splits=old.splits._replace(fetch_map=away)), commit)
         assert batch.faults[0].logged is Logged.UNKNOWN
         assert (await post(net, old, commit)).results["outcome"].tolist() == [Outcome.POSTED]
 

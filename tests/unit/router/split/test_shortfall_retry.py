@@ -7,16 +7,16 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from engine.core.cross_group.plan import Side as Groups
-from engine.core.cross_group.plan import lay_out_alone
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import StepRecord, steps_of
-from engine.core.cross_group.step_responses import ON_RECORD, OTHER_CHAIN, SHORT, blank_answers
+from engine.core.cross_group.plan import LegGroups as Groups
+from engine.core.cross_group.plan import plan_in_one_group
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import StepRecord, build_steps
+from engine.core.cross_group.step_responses import ON_RECORD, OTHER_TRANSACTION, SHORT, blank_step_responses
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.records import AMOUNT_ALL, Flag, Kind, Words, as_words
-from engine.core.split.pools import Side
+from engine.core.split.pools import AccountSide
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.steps import Replies, SentAs
+from engine.rpc.steps import StepReplies, StepRequestOptions
 from router.cross_group.step_sender import StepSender
 from router.split.funds import Want
 from router.split.required_amount import Draw, draw_of, legs_of, single_wants, sources_for, want_of
@@ -24,7 +24,7 @@ from router.split.shortfall_retry import refuse_alone
 from tests.support.protocol_rows import row
 
 GROUP = 3
-SENT_AS = SentAs((), 7)
+SENT_AS = StepRequestOptions((), 7)
 SHORT_OF_MONEY = int(Outcome.INSUFFICIENT_FUNDS)
 
 
@@ -41,15 +41,15 @@ class Group:
         """By row of the first record: what is on record, and the answer's flags."""
         self.sender = StepSender(GROUP, self.send)
 
-    async def send(self, record: StepRecord, _: SentAs, __: float) -> Replies:
+    async def send(self, record: StepRecord, _: StepRequestOptions, __: float) -> StepReplies:
         self.records.append(record)
-        told = blank_answers(len(record.steps))
-        one = told.answers
+        told = blank_step_responses(len(record.steps))
+        one = told.entries
         one["state"], one["reason"] = State.TOMBSTONE, record.steps["reason"]
         one["position"], one["timestamp"] = np.arange(len(one)) + 100, np.arange(len(one)) + 500
         for at, (state, flags) in self.states.items():
             one["state"][at], one["flags"][at] = state, flags
-        return Replies(told, 42)
+        return StepReplies(told, 42)
 
     async def refuse(self, words: Words):  # type: ignore[no-untyped-def]
         reasons = np.full(len(words), SHORT_OF_MONEY, np.uint16)
@@ -60,8 +60,8 @@ async def test_what_is_sent_for_many_is_what_the_driver_sends_for_each() -> None
     group = Group()
     rows = [row(f"t{number}", debit="a", credit="b", amount=number + 1) for number in range(20)]
     await group.refuse(batch(*rows))
-    chains = [lay_out_alone(one, [Groups(GROUP, GROUP)]) for one in rows]
-    alone = steps_of([Order(Step.ABORT, GROUP, chain, reason=SHORT_OF_MONEY) for chain in chains])  # type: ignore[arg-type]
+    chains = [plan_in_one_group(one, [Groups(GROUP, GROUP)]) for one in rows]
+    alone = build_steps([StepCommand(Step.ABORT, GROUP, chain, reason=SHORT_OF_MONEY) for chain in chains])  # type: ignore[arg-type]
     (sent,) = group.records
     assert sent.steps.tobytes() == alone.steps.tobytes() and sent.rows.tobytes() == alone.rows.tobytes()
     assert sent.sides.tolist() == alone.sides.tolist() and not len(sent.amounts)
@@ -71,7 +71,7 @@ async def test_only_what_was_refused_as_asked_is_told() -> None:
     group = Group()
     group.states = {
         1: (State.POSTED, ON_RECORD),
-        2: (State.REFUSED, ON_RECORD | OTHER_CHAIN),
+        2: (State.REFUSED, ON_RECORD | OTHER_TRANSACTION),
         3: (State.REFUSED, ON_RECORD),
         4: (State.NONE, SHORT),
     }
@@ -87,7 +87,7 @@ async def test_only_what_was_refused_as_asked_is_told() -> None:
 
 
 async def test_a_group_out_of_reach_is_a_fault_and_no_refusal() -> None:
-    async def down(*_: object) -> Replies:
+    async def down(*_: object) -> StepReplies:
         raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "down"))
 
     group = Group()
@@ -135,7 +135,7 @@ def test_what_follows_needs_what_is_left_of_what_it_follows() -> None:
     give_back = row("v", debit="p", credit="s", amount=AMOUNT_ALL, followed="t", kind=Kind.REVERSE)
     release = row("r", debit="s", credit="p", amount=0, followed="t", kind=Kind.RELEASE)
     spend = row("x", debit="s", credit="p", amount=100)
-    draw = Draw(S, Side.DEBIT)
+    draw = Draw(S, AccountSide.DEBIT)
     for rows, found in ((give_back, 40), (release + spend, 60), (spend + release, 100), (spend + give_back, 140)):
         legs = legs_of(rows)
         assert sources_for(legs, draw) == list(rest)
@@ -145,7 +145,7 @@ def test_what_follows_needs_what_is_left_of_what_it_follows() -> None:
 
 def test_what_balances_another_account_needs_what_that_one_has() -> None:
     legs = legs_of(row("x", debit="s", credit="p", amount=100, flags=Flag.BALANCING_DEBIT))
-    full, balanced = Draw(P, Side.CREDIT), Draw(S, Side.DEBIT)
+    full, balanced = Draw(P, AccountSide.CREDIT), Draw(S, AccountSide.DEBIT)
     assert sources_for(legs, full) == [balanced] and not sources_for(legs, balanced)
     assert want_of(legs, 0, full, {balanced: 30}) == Want(30)
     assert want_of(legs, 0, balanced) == Want(100, is_exact=False, is_balancing=True)

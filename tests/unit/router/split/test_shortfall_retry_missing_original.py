@@ -4,16 +4,16 @@ unknown.
 
 import pytest
 
-from engine.core.cross_group.batched_transactions import batched_table
-from engine.core.cross_group.states import ChainState, State, Step
+from engine.core.cross_group.batched_transactions import build_batched_table
+from engine.core.cross_group.states import State, Step, TransactionState
 from engine.core.cross_group.step_record import StepRecord
-from engine.core.cross_group.step_responses import IN_DOUBT, AnsweredState, answers_of
+from engine.core.cross_group.step_responses import IN_DOUBT, ReportedState, build_step_responses
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind, as_words
 from engine.rpc.faults import CallFailed
-from engine.rpc.steps import Replies, SentAs
-from router.cross_group.general_driver import IndividualChain
-from router.cross_group.vectorized_driver import BatchedRun, Ways
+from engine.rpc.steps import StepReplies, StepRequestOptions
+from router.cross_group.general_driver import GeneralDriver
+from router.cross_group.vectorized_driver import SenderPair, VectorizedDriver
 from tests.simulation.virtual_loop import virtually
 from tests.support.protocol_rows import laid_out, row
 
@@ -26,25 +26,27 @@ class Groups:
     def __init__(self) -> None:
         self.asked: list[Step] = []
 
-    async def ask(self, record: StepRecord, _: SentAs, __: float) -> Replies:
+    async def send_once(self, record: StepRecord, _: StepRequestOptions, __: float) -> StepReplies:
         (step,) = (Step(int(one)) for one in record.steps["step"])
         self.asked.append(step)
         assert len(self.asked) < 9, "it is asked again and again"
         if step is Step.RESERVE:
-            return Replies(answers_of([AnsweredState(None, IN_DOUBT, reason=Outcome.INSUFFICIENT_FUNDS)]), 0)
-        logged = ChainState(
+            return StepReplies(
+                build_step_responses([ReportedState(None, IN_DOUBT, reason=Outcome.INSUFFICIENT_FUNDS)]), 0
+            )
+        logged = TransactionState(
             CHAIN, State.TOMBSTONE, reason=int(record.steps["reason"][0]), leg=int(record.steps["leg"][0])
         )
-        return Replies(answers_of([AnsweredState(logged, 0)]), 1)
+        return StepReplies(build_step_responses([ReportedState(logged, 0)]), 1)
 
-    insist = ask
+    send_with_retries = send_once
 
 
 def test_it_is_not_asked_again_and_again_what_is_in_doubt() -> None:
     async def work() -> None:
         groups = Groups()
-        driven = IndividualChain(CHAIN, lambda _: groups, SentAs((), 1), 0)  # type: ignore[arg-type, return-value]
-        await driven.refuse_missing(1, 30.0)
+        driven = GeneralDriver(CHAIN, lambda _: groups, StepRequestOptions((), 1), 0)  # type: ignore[arg-type, return-value]
+        await driven.refuse_missing_original(1, 30.0)
         assert groups.asked == [Step.RESERVE, Step.ABORT]
         assert (driven.states[1].reason, driven.states[1].leg) == (Outcome.FOLLOWED_MISSING, 1)
 
@@ -56,21 +58,23 @@ def test_groups_are_asked_seldom_for_what_they_cannot_judge_for_long(is_batched:
     class Doubts:
         group = asked = 0
 
-        async def ask(self, record: StepRecord, _: SentAs, __: float) -> Replies:
+        async def send_once(self, record: StepRecord, _: StepRequestOptions, __: float) -> StepReplies:
             self.asked += 1
-            return Replies(answers_of([AnsweredState(None, IN_DOUBT)] * len(record.steps)), 0)
+            return StepReplies(build_step_responses([ReportedState(None, IN_DOUBT)] * len(record.steps)), 0)
 
-        insist = ask
+        send_with_retries = send_once
 
     async def work() -> int:
-        doubts, sent_as = Doubts(), SentAs((), 1)
+        doubts, sent_as = Doubts(), StepRequestOptions((), 1)
         if is_batched:
-            run = BatchedRun(as_words(row("t") + row("u")), Ways(doubts, doubts), batched_table(), sent_as, 0)
-            await run.until_answered(30.0)
+            run = VectorizedDriver(
+                as_words(row("t") + row("u")), SenderPair(doubts, doubts), build_batched_table(), sent_as, 0
+            )
+            await run.drive_to_decision(30.0)
             assert sorted(run.faults) == [0, 1]
         else:
             with pytest.raises(CallFailed):
-                await IndividualChain(CHAIN, lambda _: doubts, sent_as, 0).until_answered(30.0)
+                await GeneralDriver(CHAIN, lambda _: doubts, sent_as, 0).drive_to_decision(30.0)
         return doubts.asked
 
     assert 10 < virtually(work()) < 50

@@ -9,10 +9,10 @@ import msgspec
 import pytest
 
 from engine.config import ClusterConfig, LimitsConfig
-from engine.rpc.process.new_groups import READ_AGAIN, knows, only_adds_groups
-from engine.rpc.process.process import Lifetime
+from engine.rpc.process.new_groups import RELOAD_SIGNAL, groups_health_name, only_adds_groups
+from engine.rpc.process.process import ProcessLifetime
 from engine.service.node import serve_node
-from engine.service.replica_identity import Place
+from engine.service.replica_identity import ReplicaIdentity
 from postingengine.v1.admin_service_pb2 import DescribeClusterRequest
 from tests.support.joining_group import has_joined, joining
 from tests.support.running_cluster import routing, two_groups
@@ -43,7 +43,16 @@ def test_only_a_group_more_is_taken_over_by_who_runs(tmp_path: Path) -> None:
         (one, replace(two, limits=LimitsConfig(calls_max=17))),
     ):
         assert not only_adds_groups(before, after)
-    assert len({knows(one), knows(two), knows(replace(two, groups=(elsewhere, other)))}) == 3
+    assert (
+        len(
+            {
+                groups_health_name(one),
+                groups_health_name(two),
+                groups_health_name(replace(two, groups=(elsewhere, other))),
+            }
+        )
+        == 3
+    )
 
 
 async def test_who_runs_gives_accounts_to_a_group_that_was_added_since(
@@ -51,20 +60,20 @@ async def test_who_runs_gives_accounts_to_a_group_that_was_added_since(
 ) -> None:
     caplog.set_level(logging.INFO)
     before, after = with_one_more(tmp_path)
-    path, lifetime = write_cluster(before, tmp_path), Lifetime()
-    place = Place(before, 0, before.groups[0].replicas[0], file=path)
+    path, lifetime = write_cluster(before, tmp_path), ProcessLifetime()
+    place = ReplicaIdentity(before, 0, before.groups[0].replicas[0], config_path=path)
     serving = asyncio.create_task(serve_node(place, lifetime))
     try:
         async with routing(before) as cluster:
             accounts = [identity(number) for number in range(1, 17)]
             await cluster.node.make_accounts(*accounts)
             path.write_bytes(b"groups: [")
-            os.kill(os.getpid(), READ_AGAIN)
+            os.kill(os.getpid(), RELOAD_SIGNAL)
             while "keeps its previous configuration" not in caplog.text:
                 await asyncio.sleep(0.01)
             write_cluster(after, tmp_path)
-            os.kill(os.getpid(), READ_AGAIN)
-            await cluster.router._new_groups.read(path)
+            os.kill(os.getpid(), RELOAD_SIGNAL)
+            await cluster.router._new_groups.reload(path)
             async with joining(after), asyncio.timeout(WAIT_S_MAX):
                 while not await has_joined(cluster):
                     await asyncio.sleep(0.01)

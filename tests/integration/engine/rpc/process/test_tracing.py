@@ -185,33 +185,33 @@ def test_the_standard_samplers_select_requests(
     monkeypatch.setenv("OTEL_TRACES_SAMPLER", sampler)
     monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", argument)
     with receiving(monkeypatch):
-        process = tracing.tracing_of("router/0")
+        process = tracing.set_up_tracing("router/0")
         assert process is not None
         process.close()
-    assert tuple(map(process.wants, ("", SAMPLED, UNSAMPLED))) == expected
+    assert tuple(map(process.should_sample, ("", SAMPLED, UNSAMPLED))) == expected
 
 
 def test_the_ratio_sampler_keeps_the_same_traces_in_every_process(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("OTEL_TRACES_SAMPLER", "traceidratio")
     monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", "0.25")
     with receiving(monkeypatch):
-        router, node = tracing.tracing_of("router/0"), tracing.tracing_of("node/0/a")
+        router, node = tracing.set_up_tracing("router/0"), tracing.set_up_tracing("node/0/a")
         assert router is not None and node is not None
-        started_by_router = [router.begin("request", "", {}).traceparent for _ in range(100)]
+        started_by_router = [router.start_span("request", "", {}).traceparent for _ in range(100)]
         router.close()
         node.close()
-    assert all(map(node.wants, started_by_router))
+    assert all(map(node.should_sample, started_by_router))
     generator, library_sampler = random.Random(1), TraceIdRatioBased(0.25)
     for trace_id in (generator.getrandbits(128) for _ in range(100)):
         is_sampled = library_sampler.should_sample(None, trace_id, "request").decision.is_sampled()
-        assert node.wants(f"00-{trace_id:032x}-{PARENT}-01") == is_sampled
+        assert node.should_sample(f"00-{trace_id:032x}-{PARENT}-01") == is_sampled
 
 
 @pytest.mark.parametrize(("name", "value"), [("OTEL_SDK_DISABLED", "true"), ("OTEL_TRACES_EXPORTER", "none")])
 def test_the_standard_switches_turn_tracing_off(monkeypatch: pytest.MonkeyPatch, name: str, value: str) -> None:
     monkeypatch.setenv(name, value)
     with receiving(monkeypatch):
-        assert tracing.tracing_of("router/0") is None
+        assert tracing.set_up_tracing("router/0") is None
 
 
 async def test_histograms_name_a_trace_to_whoever_takes_them(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -238,10 +238,10 @@ def test_off_nothing_is_made_and_without_the_library_it_is_said(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.delenv("OTEL_EXPORTER_OTLP_ENDPOINT", raising=False)
-    assert tracing.tracing_of("router/0") is None and not caplog.records
+    assert tracing.set_up_tracing("router/0") is None and not caplog.records
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_ENDPOINT", "anywhere")
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
-    assert tracing.tracing_of("router/0") is None
+    assert tracing.set_up_tracing("router/0") is None
     assert "posting-engine[tracing]" in caplog.text
 
 
@@ -250,7 +250,7 @@ def test_a_share_that_is_none_is_refused(
     said: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setenv("OTEL_TRACES_SAMPLER_ARG", said)
-    assert tracing._share() == 0.0
+    assert tracing._read_sample_ratio() == 0.0
     assert "from 0 to 1" in caplog.text
 
 
@@ -269,7 +269,7 @@ def test_a_collector_that_takes_nothing_does_not_keep_a_process_from_ending(monk
     provider, exporter = TracerProvider(shutdown_on_exit=False), Stuck()
     provider.add_span_processor(BatchSpanProcessor(exporter))
     made = tracing.Tracing(provider, 1.0, exporter.shutdown)
-    with made.serving(f"/{POST}", ""):
+    with made.server_span(f"/{POST}", ""):
         pass
     made.close()
     assert seen == [True]
@@ -288,6 +288,6 @@ def test_what_is_sent_is_of_the_protocol_that_is_asked_for(
     monkeypatch.setattr(tracing.importlib, "import_module", module)
     for protocol in ("grpc", "http/protobuf", "http/json"):
         monkeypatch.setenv(tracing.PROTOCOL, protocol)
-        assert tracing.tracing_of("router/0") is None
+        assert tracing.set_up_tracing("router/0") is None
     assert [name.split(".")[-2] for name in asked] == ["grpc", "http"]
     assert "use grpc or http/protobuf" in caplog.text

@@ -13,15 +13,15 @@ from click.testing import CliRunner
 
 from apps.common.connection import status_of
 from cli.main import posting_engine
-from cli.security.certificates import callers, make
+from cli.security.certificates import build_client_specs, issue_certificates
 from engine.config import ClusterConfig, SecurityConfig
-from engine.core.roles import PER_LEDGER, Role
+from engine.core.roles import PER_LEDGER_ROLES, Role
 from engine.exit_codes import ExitCode
 from engine.peer.v1 import peer_service_pb2
-from engine.rpc.faults import Reason, fault_of
-from engine.rpc.security.access import NEEDS
+from engine.rpc.faults import Reason, fault_from_status
+from engine.rpc.security.access import ROLE_REQUIREMENTS
 from engine.rpc.security.callers import CALLER_KEY
-from engine.rpc.security.certificates import client_name, router_name, uri_of
+from engine.rpc.security.certificates import client_name, router_name, spiffe_uri
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import day_report_pb2, entry_sums_pb2, event_pb2, finding_pb2, history_pb2
 from postingengine.v1 import posting_service_pb2 as posting
@@ -42,7 +42,7 @@ ALICE, BOB, NEW = identity(1), identity(3), identity(2)
 HOT, DOLLARS = identity(4), identity(5)
 """An account to be split, and one of the other ledger."""
 NOBODY = "nobody"
-AS_A_ROUTER = ((CALLER_KEY, uri_of(CLUSTER_ID, router_name(0))),)
+AS_A_ROUTER = ((CALLER_KEY, spiffe_uri(CLUSTER_ID, router_name(0))),)
 """What routers say of whom they ask for: every call of these tests claims to be one's."""
 
 PAYMENT = posting.PostTransfersRequest(transfers=[transfer(100, ALICE, BOB)])
@@ -133,9 +133,9 @@ def rpcs() -> set[str]:
 
 def test_every_call_of_the_contract_has_a_role_and_those_between_nodes_have_none() -> None:
     assert rpcs() == set(CALLS)
-    assert {f"/postingengine.v1.{name}" for name in rpcs()} == set(NEEDS)
+    assert {f"/postingengine.v1.{name}" for name in rpcs()} == set(ROLE_REQUIREMENTS)
     peers = peer_service_pb2.DESCRIPTOR.services_by_name["PeerService"]
-    assert not any(f"/{peers.full_name}/{method.name}" in NEEDS for method in peers.methods)
+    assert not any(f"/{peers.full_name}/{method.name}" in ROLE_REQUIREMENTS for method in peers.methods)
 
 
 @pytest_asyncio.fixture(scope="module", loop_scope="module")
@@ -144,13 +144,13 @@ async def cluster(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Run
     folder: Path = tmp_path_factory.mktemp("cluster")
     config = secured(two_groups(folder), folder)
     assert isinstance(config.security, SecurityConfig)
-    names = [*Role, *map(here, PER_LEDGER), *map(elsewhere, PER_LEDGER), NOBODY]
-    make(Path(config.security.folder), config.cluster_id, callers(map(str, names)), DAYS)
-    held = [(str(role), role, 0) for role in Role] + [(here(role), role, HERE) for role in PER_LEDGER]
-    held += [(elsewhere(role), role, ELSEWHERE) for role in PER_LEDGER]
+    names = [*Role, *map(here, PER_LEDGER_ROLES), *map(elsewhere, PER_LEDGER_ROLES), NOBODY]
+    issue_certificates(Path(config.security.folder), config.cluster_id, build_client_specs(map(str, names)), DAYS)
+    held = [(str(role), role, 0) for role in Role] + [(here(role), role, HERE) for role in PER_LEDGER_ROLES]
+    held += [(elsewhere(role), role, ELSEWHERE) for role in PER_LEDGER_ROLES]
     held += [(str(Role.FORCE), Role.POST, 0), (here(Role.FORCE), Role.POST, HERE)]
     grants = [
-        RoleGrant(name=uri_of(config.cluster_id, client_name(name)), role=role, ledger=ledger)
+        RoleGrant(name=spiffe_uri(config.cluster_id, client_name(name)), role=role, ledger=ledger)
         for name, role, ledger in held
     ]
     async with running(config, shown_by(config, client_name("admin")).credentials) as served:
@@ -172,7 +172,7 @@ async def reason(config: ClusterConfig, address: str, who: str, call: str, reque
                 await stream.initial_metadata()  # a denied one has ended by now: gRPC itself fails what it is sent
                 if not stream.done():
                     await stream.write(data)
-                fault = fault_of(posting.StreamTransfersResponse.FromString(await stream.read()).fault)
+                fault = fault_from_status(posting.StreamTransfersResponse.FromString(await stream.read()).fault)
                 return "" if fault is None else fault.reason
             if call.endswith("Subscribe"):
                 following = channel.unary_stream(path)(data, timeout=WAIT_S)
@@ -181,7 +181,7 @@ async def reason(config: ClusterConfig, address: str, who: str, call: str, reque
                 return ""
             await channel.unary_unary(path)(data, timeout=WAIT_S, metadata=AS_A_ROUTER)
         except grpc.aio.AioRpcError as error:
-            fault = fault_of(status_of(error))
+            fault = fault_from_status(status_of(error))
             return error.code().name if fault is None else fault.reason
     return ""
 
@@ -204,7 +204,7 @@ async def test_a_call_is_served_to_those_who_have_its_role_in_its_ledger_and_to_
         served |= {here(role) for role in allowed}
     if call in FOR_ANYBODY | IN_PARTS:
         served |= {elsewhere(role) for role in allowed}
-    everybody = {NOBODY, *map(str, Role), *map(here, PER_LEDGER), *map(elsewhere, PER_LEDGER)}
+    everybody = {NOBODY, *map(str, Role), *map(here, PER_LEDGER_ROLES), *map(elsewhere, PER_LEDGER_ROLES)}
     before = await cluster.journal_rows()
     for who in everybody - served:
         assert await reason(config, address, who, call, request) == Reason.ROLE_MISSING, who
@@ -227,9 +227,9 @@ async def test_who_reads_one_ledger_ends_nobodys_subscription(cluster: Running) 
 @pytest.mark.parametrize("kind", [posting.ListEntriesRequest, posting.GetBalanceAtRequest])
 def test_a_stale_read_waits_for_no_majority_that_tells_the_ledger(kind: Any) -> None:
     stale = Consistency(stale=Consistency.Stale())
-    need = NEEDS[f"/postingengine.v1.PostingService/{kind.__name__.removesuffix('Request')}"]
-    assert need.account_of is not None
-    asked = need.account_of(kind(account=ALICE, consistency=stale).SerializeToString())
+    need = ROLE_REQUIREMENTS[f"/postingengine.v1.PostingService/{kind.__name__.removesuffix('Request')}"]
+    assert need.build_account_lookup is not None
+    asked = need.build_account_lookup(kind(account=ALICE, consistency=stale).SerializeToString())
     assert posting.GetAccountsRequest.FromString(asked) == posting.GetAccountsRequest(ids=[ALICE], consistency=stale)
 
 
@@ -240,7 +240,7 @@ async def test_what_has_no_role_is_for_nodes_and_routers_alone(cluster: Running)
     for address in (cluster.config.routers[0].grpc, cluster.config.groups[0].replicas[0].grpc):
         admin_of_all = shown_by(cluster.config, client_name(str(Role.ADMIN))).credentials
         for path in await asyncio.to_thread(served_at, address, admin_of_all):
-            if path in NEEDS or path.startswith(FOR_TOOLS):
+            if path in ROLE_REQUIREMENTS or path.startswith(FOR_TOOLS):
                 continue
             refused.add(path)
             for who in (NOBODY, *Role):

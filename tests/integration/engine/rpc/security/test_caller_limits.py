@@ -8,7 +8,7 @@ import grpc
 import msgspec
 import pytest
 
-from cli.security.certificates import callers, make
+from cli.security.certificates import build_client_specs, issue_certificates
 from engine.config import LimitsConfig, SecurityConfig
 from engine.rpc.faults import CallFailed, Fault
 from engine.rpc.security import caller_limits
@@ -62,13 +62,13 @@ def test_a_caller_posts_as_fast_as_it_may_and_is_told_when_to_come_again() -> No
 
 
 def test_callers_are_not_remembered_without_end(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(caller_limits, "CALLERS_MAX", 10)
+    monkeypatch.setattr(caller_limits, "TRACKED_CALLERS_MAX", 10)
     limits = CallerLimits(LimitsConfig())
     limits.enter("stays", 100)
     for number in range(100):
         limits.enter(f"{number}", 100)
         limits.leave(f"{number}", 100)
-    assert len(limits._uses) <= 11
+    assert len(limits._usage_by_caller) <= 11
     limits.leave("stays", 100)
 
 
@@ -79,7 +79,7 @@ async def test_a_cluster_refuses_the_caller_who_takes_more_and_serves_the_others
     monkeypatch.setattr("router.server.CallerLimits", partial(CallerLimits, now_s=Clock()))
     config = secured(two_groups(tmp_path, caller_transfers_per_s_max=1), tmp_path)
     assert isinstance(config.security, SecurityConfig)
-    make(Path(config.security.folder), config.cluster_id, callers(["storm", "other"]), DAYS)
+    issue_certificates(Path(config.security.folder), config.cluster_id, build_client_specs(["storm", "other"]), DAYS)
     config = msgspec.structs.replace(config)
     request = GetAccountsRequest(ids=[identity(1)]).SerializeToString()
 

@@ -13,11 +13,11 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
-from cli.security.certificates import AUTHORITY_KEY, Wanted
+from cli.security.certificates import AUTHORITY_KEY, CertificateSpec
 from engine.config import ClusterConfig
 from engine.peer.v1.peer_service_pb2 import FindIdsRequest
 from engine.rpc.security.certificates import client_name, router_name
-from engine.rpc.tcp_transport.frames import greeting
+from engine.rpc.tcp_transport.frames import encode_greeting
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ChangeRolesRequest, ReadSettingsRequest, RoleGrant
 from tests.support.running_cluster import running, two_groups
 from tests.support.running_node import channel_to
@@ -84,14 +84,14 @@ async def test_roles_belong_to_the_name_that_a_company_gives(
 async def test_a_router_of_another_cluster_is_a_mere_caller(
     config: ClusterConfig, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    stranger = of_another_cluster(config, tmp_path, Wanted(router_name(0), ()))
+    stranger = of_another_cluster(config, tmp_path, CertificateSpec(router_name(0), ()))
     node = config.groups[0].replicas[0]
     asked = FindIdsRequest(cluster_id=config.cluster_id, group=0, ids=bytes(16)).SerializeToString()
     async with running(config, shown_by(config, client_name("shop")).credentials):
         async with channel_to(node.grpc, stranger.credentials) as channel:
             with pytest.raises(grpc.aio.AioRpcError, match="only nodes and routers"):
                 await channel.unary_unary(FIND_IDS)(asked, timeout=WAIT_S)
-        greets = greeting(config.cluster_id, 0)
+        greets = encode_greeting(config.cluster_id, 0)
         for shown, is_refused in ((shown_by(config, "router/0"), False), (stranger, True)):
             await asyncio.to_thread(heard, str(node.link), greets, shown.context)
             assert (f"spiffe://{OTHER_CLUSTER}/router/0'] is not a router or node" in caplog.text) == is_refused

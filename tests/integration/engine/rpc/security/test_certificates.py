@@ -11,20 +11,20 @@ import grpc
 import msgspec
 import pytest
 
-from cli.security.certificates import Wanted
+from cli.security.certificates import CertificateSpec
 from engine.config import ClusterConfig, RouterConfig, metrics_address, split_address
 from engine.peer.v1.peer_service_pb2 import FindIdsRequest
 from engine.replication.transport.frames import encode_frame
 from engine.replication.transport.transport import AsyncioTransport
 from engine.rpc import sockets
 from engine.rpc.process import process as open_files
-from engine.rpc.process.logs import Refused
-from engine.rpc.security.callers import name_in
-from engine.rpc.security.certificates import node_name, security_of, unprotected
-from engine.rpc.tcp_transport.client import Links
-from engine.rpc.tcp_transport.frames import STEP, greeting
+from engine.rpc.process.logs import RefusedConnectionLog
+from engine.rpc.security.callers import get_certificate_name
+from engine.rpc.security.certificates import load_security, node_name, unprotected_port_warnings
+from engine.rpc.tcp_transport.client import ReplicaConnectionPool
+from engine.rpc.tcp_transport.frames import STEP, encode_greeting
 from engine.service.group_log import peer_security
-from engine.service.replica_identity import Place
+from engine.service.replica_identity import ReplicaIdentity
 from postingengine.certificates import credentials_of
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ReadSettingsRequest
 from postingengine.v1.outcome_pb2 import Outcome
@@ -94,7 +94,7 @@ async def test_metrics_say_when_the_certificate_expires(config: ClusterConfig) -
 async def test_the_peer_port_speaks_to_the_very_replica_that_its_certificate_names(
     config: ClusterConfig, tmp_path: Path
 ) -> None:
-    place = Place(config, 0, config.groups[0].replicas[0], security_of(config, node_name(0, "a")))
+    place = ReplicaIdentity(config, 0, config.groups[0].replicas[0], load_security(config, node_name(0, "a")))
     one, here = Side("a"), free_peer()
     end = AsyncioTransport("a", {"a": here, "b": free_peer()}, security=peer_security(place))
     await end.start(one, one)
@@ -102,7 +102,7 @@ async def test_the_peer_port_speaks_to_the_very_replica_that_its_certificate_nam
         for shown, answer in (
             (shown_by(config, "node/0/b"), b"a" * 16),
             (shop(config), b"does not stand for"),
-            (of_another_cluster(config, tmp_path, Wanted(node_name(0, "b"), ())), b"does not stand for"),
+            (of_another_cluster(config, tmp_path, CertificateSpec(node_name(0, "b"), ())), b"does not stand for"),
         ):
             said = await asyncio.to_thread(heard, f"{here.host}:{here.port}", encode_frame(hello("b")), shown.context)
             assert answer in said
@@ -171,13 +171,13 @@ def test_a_key_that_others_may_read_is_refused(config: ClusterConfig) -> None:
 
 def test_a_plain_cluster_says_so_where_other_machines_reach_it(tmp_path: Path, config: ClusterConfig) -> None:
     plain = two_groups(tmp_path)
-    assert unprotected(plain) == []
+    assert unprotected_port_warnings(plain) == []
     reached = msgspec.structs.replace(plain, routers=(RouterConfig(grpc="192.0.2.1:7000"),))
-    (said,) = unprotected(reached)
+    (said,) = unprotected_port_warnings(reached)
     assert said.startswith("anyone who can reach 192.0.2.1:7000 may post, because no port uses TLS")
-    assert unprotected(msgspec.structs.replace(reached, security=config.security)) == []
+    assert unprotected_port_warnings(msgspec.structs.replace(reached, security=config.security)) == []
     by_link = (RouterConfig(grpc=plain.routers[0].grpc, link="192.0.2.1:7001"),)
-    (said,) = unprotected(msgspec.structs.replace(plain, routers=by_link))
+    (said,) = unprotected_port_warnings(msgspec.structs.replace(plain, routers=by_link))
     assert said.startswith("anyone who can reach 192.0.2.1:7001 may post")
 
 
@@ -194,15 +194,15 @@ async def test_a_plain_cluster_says_so_at_its_start_and_in_describe(
 async def test_both_sides_say_why_there_is_no_link(
     config: ClusterConfig, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.rpc.security.certificates.REFUSED", Refused())
-    here = security_of(config, node_name(0, "a"))
-    elsewhere = security_of(secured(two_groups(tmp_path / "elsewhere"), tmp_path / "elsewhere"), node_name(0, "a"))
+    monkeypatch.setattr("engine.rpc.security.certificates.REFUSED_CONNECTIONS", RefusedConnectionLog())
+    here = load_security(config, node_name(0, "a"))
+    elsewhere = load_security(secured(two_groups(tmp_path / "elsewhere"), tmp_path / "elsewhere"), node_name(0, "a"))
     assert here is not None and elsewhere is not None
     host, port = split_address(address := free_address())
-    server = await sockets.listen(asyncio.Protocol, host, port, elsewhere.listening)
-    links = Links(greeting(config.cluster_id, 0), {"api": address}, here.dialling)
+    server = await sockets.listen(asyncio.Protocol, host, port, elsewhere.server_context)
+    links = ReplicaConnectionPool(encode_greeting(config.cluster_id, 0), {"api": address}, here.client_context)
     try:
-        assert links.ready("api", STEP) is None
+        assert links.get_ready_connection("api", STEP) is None
         await until(lambda: "there is no link to the replica at api: its certificate is not" in caplog.text, "a reason")
         stranger = strangers(config, tmp_path)["expired"]
         async with running(config, shop(config).credentials):
@@ -229,7 +229,7 @@ def resident_bytes() -> int:
 
 @pytest.mark.long
 async def test_a_thousand_who_never_agree_on_tls_cost_little_and_callers_are_served(config: ClusterConfig) -> None:
-    open_files.raise_limit()
+    open_files.raise_open_files_limit()
     async with running(config, shop(config).credentials) as cluster:
         for name, (address, says, caller) in ports_of(config).items():
             before = resident_bytes()
@@ -258,4 +258,4 @@ async def test_a_thousand_who_never_agree_on_tls_cost_little_and_callers_are_ser
     ],
 )
 def test_a_name_is_the_certificates_and_looks_like_no_other(shown: dict[str, list[bytes]], name: str) -> None:
-    assert name_in(shown) == name
+    assert get_certificate_name(shown) == name

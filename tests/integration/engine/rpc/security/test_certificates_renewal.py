@@ -8,9 +8,9 @@ from typing import Any
 import grpc
 import pytest
 
-from cli.security.certificates import AUTHORITY_KEY, callers, make, processes_of
+from cli.security.certificates import AUTHORITY_KEY, build_client_specs, build_process_specs, issue_certificates
 from engine.config import ClusterConfig
-from engine.rpc.security.certificates import AUTHORITY_FILE, Security, node_name, security_of
+from engine.rpc.security.certificates import AUTHORITY_FILE, Security, load_security, node_name
 from postingengine import AsyncClient
 from postingengine.v1.outcome_pb2 import Outcome
 from tests.support.running_cluster import running, two_groups
@@ -57,21 +57,21 @@ class Load:
 async def test_an_authority_is_exchanged_under_a_running_cluster(
     config: ClusterConfig, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.rpc.security.certificates.LOOK_S", 0.05)
+    monkeypatch.setattr("engine.rpc.security.certificates.RELOAD_INTERVAL_S", 0.05)
     reads: list[str] = []
-    read = Security._read
-    monkeypatch.setattr(Security, "_read", lambda one: (reads.append(one.name), read(one))[1])
+    read = Security._load_credentials
+    monkeypatch.setattr(Security, "_load_credentials", lambda one: (reads.append(one.name), read(one))[1])
     folder = shop(config).ca.parent
     before = Path(shutil.copytree(folder, tmp_path / "before"))
     old = Shown(*(before / path.name for path in shop(config) if path is not None))
-    wanted = [*processes_of(config), *callers(["shop"])]
+    wanted = [*build_process_specs(config), *build_client_specs(["shop"])]
     async with running(config, old.credentials) as cluster:
         (here,), (there,) = cluster.accounts(0), cluster.accounts(1)
         await cluster.node.make_accounts(here, there)
         load = Load(config, here, there)
         # Trust both authorities, then show what the new one signed, then forget the old one.
         new = tmp_path / "new"
-        make(new, config.cluster_id, wanted, DAYS)
+        issue_certificates(new, config.cluster_id, wanted, DAYS)
         both = (before / AUTHORITY_FILE).read_bytes() + (new / AUTHORITY_FILE).read_bytes()
         for step in ("both", "exchanged", "new"):
             reads.clear()
@@ -96,16 +96,16 @@ async def test_an_authority_is_exchanged_under_a_running_cluster(
 def test_a_changed_certificate_that_would_not_do_is_not_used(
     config: ClusterConfig, caplog: pytest.LogCaptureFixture
 ) -> None:
-    security = security_of(config, node_name(0, "a"))
+    security = load_security(config, node_name(0, "a"))
     assert security is not None
     expires_s = security.expires_s
     cert = shop(config).ca.parent / "node-0-a.pem"
     cert.write_text("half a fil")
-    security.look()
+    security.reload_if_changed()
     assert "the changed certificate is not used" in caplog.text
     assert security.expires_s == expires_s
-    make(cert.parent, config.cluster_id, processes_of(config), DAYS + 5, renew=True)
-    security.look()
+    issue_certificates(cert.parent, config.cluster_id, build_process_specs(config), DAYS + 5, renew=True)
+    security.reload_if_changed()
     assert security.expires_s > expires_s
 
 
@@ -113,11 +113,11 @@ def test_grpc_is_given_a_certificate_once(config: ClusterConfig, monkeypatch: py
     """Given the same again at each handshake, it frees what others still use, and many at a time end the process."""
     asked: list[Any] = []
     monkeypatch.setattr(grpc, "dynamic_ssl_server_credentials", lambda _, newest, __: asked.append(newest))
-    security = security_of(config, node_name(0, "a"))
+    security = load_security(config, node_name(0, "a"))
     assert security is not None
     security.token_credentials()
     assert [newest() for newest in asked] == [None, None]
-    make(shop(config).ca.parent, config.cluster_id, processes_of(config), DAYS + 5, renew=True)
-    security.look()
+    issue_certificates(shop(config).ca.parent, config.cluster_id, build_process_specs(config), DAYS + 5, renew=True)
+    security.reload_if_changed()
     assert all(newest() is not None for newest in asked)
     assert [newest() for newest in asked] == [None, None]

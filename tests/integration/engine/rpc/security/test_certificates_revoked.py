@@ -12,18 +12,18 @@ import grpc
 import pytest
 
 from apps.common.connection import status_of
-from cli.security.certificates import AUTHORITY_KEY, callers, make, processes_of, revoke
+from cli.security.certificates import AUTHORITY_KEY, build_client_specs, build_process_specs, issue_certificates, revoke
 from engine.config import ClusterConfig, SecurityConfig
 from engine.exit_codes import EngineStopped
-from engine.rpc.faults import Reason, fault_of
+from engine.rpc.faults import Reason, fault_from_status
 from engine.rpc.security.certificates import (
     AUTHORITY_FILE,
     REVOKED_FILE,
-    OlderList,
+    OutdatedCrlError,
     Security,
     client_name,
+    load_security,
     node_name,
-    security_of,
 )
 from postingengine import AsyncClient, EventKind, NotAllowed
 from postingengine.v1.event_pb2 import SubscribeRequest
@@ -40,10 +40,10 @@ BRIEF_DAYS = 1
 
 @pytest.fixture
 def config(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ClusterConfig:
-    monkeypatch.setattr("engine.rpc.security.certificates.LOOK_S", 0.05)
-    monkeypatch.setattr("engine.rpc.security.callers.LOOK_AGAIN_S", 0.05)
+    monkeypatch.setattr("engine.rpc.security.certificates.RELOAD_INTERVAL_S", 0.05)
+    monkeypatch.setattr("engine.rpc.security.callers.STREAM_RECHECK_INTERVAL_S", 0.05)
     found = secured(two_groups(tmp_path), tmp_path)
-    make(folder_of(found), found.cluster_id, callers(["other"]), DAYS)
+    issue_certificates(folder_of(found), found.cluster_id, build_client_specs(["other"]), DAYS)
     return found
 
 
@@ -65,7 +65,7 @@ async def failure(channel: grpc.aio.Channel) -> str:
     try:
         await channel.unary_unary("/postingengine.v1.PostingService/ListLedgers")(b"", timeout=WAIT_S)
     except grpc.aio.AioRpcError as error:
-        fault = fault_of(status_of(error))
+        fault = fault_from_status(status_of(error))
         return error.code().name if fault is None else fault.reason
     return ""
 
@@ -106,7 +106,7 @@ async def test_a_running_client_goes_on_once_a_revoked_certificate_was_made_anew
             with pytest.raises(NotAllowed, match="your certificate was revoked"):
                 while True:
                     await client.ledgers()
-            make(folder_of(config), config.cluster_id, callers(["shop"]), DAYS)
+            issue_certificates(folder_of(config), config.cluster_id, build_client_specs(["shop"]), DAYS)
             assert all(await asyncio.gather(*(client.ledgers() for _ in range(5))))
 
 
@@ -122,9 +122,9 @@ async def test_who_has_a_new_certificate_hears_nothing_of_the_end_of_the_old_one
         await cluster.node.make_accounts(first)
         assert (await anext(events)).id == first
         shutil.copy(cert, cert.with_name("client-before.pem"))
-        make(folder_of(config), config.cluster_id, callers(["shop"]), DAYS, renew=True)
+        issue_certificates(folder_of(config), config.cluster_id, build_client_specs(["shop"]), DAYS, renew=True)
         revoke(folder_of(config), config.cluster_id, [client_name("before")])
-        coming, asked = asyncio.create_task(anext(events)), client._run().endpoints.current
+        coming, asked = asyncio.create_task(anext(events)), client._get_loop_state().endpoints.current
         async with asyncio.timeout(WAIT_S):
             while not (asked.version or coming.done()):  # it shows the new one
                 await asyncio.sleep(0.01)
@@ -136,7 +136,7 @@ async def test_a_certificate_that_expires_ends_what_it_had_open(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     clock = ExpiryClock(monkeypatch)
-    make(folder_of(config), config.cluster_id, callers(["brief"]), BRIEF_DAYS)
+    issue_certificates(folder_of(config), config.cluster_id, build_client_specs(["brief"]), BRIEF_DAYS)
     brief = shown_by(config, client_name("brief"))
     async with (
         running(config, shown_by(config, client_name("other")).credentials) as cluster,
@@ -185,10 +185,10 @@ def test_a_list_of_the_authority_before_names_nobody_who_could_get_in(
     revoke(folder_of(config), config.cluster_id, [client_name("shop")])
     for name in (AUTHORITY_FILE, AUTHORITY_KEY):
         (folder_of(config) / name).unlink()
-    monkeypatch.setattr("cli.security.certificates.CLOCKS_APART", -timedelta(seconds=1))
-    make(folder_of(config), config.cluster_id, processes_of(config), DAYS, renew=True)
+    monkeypatch.setattr("cli.security.certificates.CLOCK_SKEW_ALLOWANCE", -timedelta(seconds=1))
+    issue_certificates(folder_of(config), config.cluster_id, build_process_specs(config), DAYS, renew=True)
     time.sleep(1.1)  # until it is valid
-    security = security_of(config, node_name(0, "a"))
+    security = load_security(config, node_name(0, "a"))
     assert security is not None
     assert not security.revoked
     assert "remove it" in caplog.text
@@ -199,10 +199,10 @@ def test_a_list_of_another_authority_is_refused(config: ClusterConfig, tmp_path:
     listed = revoke(folder_of(other), other.cluster_id, [client_name("shop")])
     (folder_of(config) / REVOKED_FILE).write_bytes(listed.read_bytes())
     with pytest.raises(EngineStopped, match="is not signed by a trusted CA"):
-        security_of(config, node_name(0, "a"))
+        load_security(config, node_name(0, "a"))
     (folder_of(config) / REVOKED_FILE).write_text("half a li")
     with pytest.raises(EngineStopped, match="is not a certificate revocation list"):
-        security_of(config, node_name(0, "a"))
+        load_security(config, node_name(0, "a"))
     with pytest.raises(EngineStopped, match="cannot be read"):
         Security(config.cluster_id, folder_of(config), node_name(0, "a"), tmp_path / "nowhere.pem")
 
@@ -211,16 +211,16 @@ def test_what_was_revoked_does_not_count_again_when_its_authority_is_taken_out(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     revoke(folder_of(config), config.cluster_id, [client_name("shop")])
-    security = security_of(config, node_name(0, "a"))
+    security = load_security(config, node_name(0, "a"))
     assert security is not None
     named = security.revoked
 
     def by_nobody_known(*_: object) -> frozenset[int]:
-        raise OlderList("the list is signed by nobody who is trusted")
+        raise OutdatedCrlError("the list is signed by nobody who is trusted")
 
     monkeypatch.setattr("engine.rpc.security.certificates.read_revoked", by_nobody_known)
     os.utime(folder_of(config) / AUTHORITY_FILE)
-    security.look()
+    security.reload_if_changed()
     assert "are no longer trusted" in caplog.text
     assert "accepted again" not in caplog.text
     assert security.revoked == named

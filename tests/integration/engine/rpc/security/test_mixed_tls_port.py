@@ -6,8 +6,8 @@ import grpc
 import msgspec
 import pytest
 
-from engine.config import PlainText, RouterConfig, SecurityConfig
-from engine.rpc.security.certificates import unprotected
+from engine.config import PlainTextMode, RouterConfig, SecurityConfig
+from engine.rpc.security.certificates import unprotected_port_warnings
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, ChangeRolesRequest, ReadSettingsRequest, RoleGrant
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.posting_service_pb2 import ListLedgersRequest
@@ -19,8 +19,8 @@ from tests.support.secure_cluster import secured, shop
 WAIT_S = 20.0
 
 
-@pytest.mark.parametrize("plain", [PlainText.PREFERRED, PlainText.ACCEPTED])
-async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, plain: PlainText) -> None:
+@pytest.mark.parametrize("plain", [PlainTextMode.PREFERRED, PlainTextMode.ACCEPTED])
+async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, plain: PlainTextMode) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     assert isinstance(config.security, SecurityConfig)
     config = msgspec.structs.replace(config, security=msgspec.structs.replace(config.security, plain=plain))
@@ -43,6 +43,8 @@ async def test_both_kinds_of_callers_are_served_at_every_port(tmp_path: Path, pl
 
 def test_it_is_said_that_plain_text_is_still_taken(tmp_path: Path) -> None:
     reached = msgspec.structs.replace(two_groups(tmp_path), routers=(RouterConfig(grpc="192.0.2.1:7000"),))
-    for plain, said in ((PlainText.ACCEPTED, ["remove `plain` from `security`"]), (PlainText.REFUSED, [])):
+    for plain, said in ((PlainTextMode.ACCEPTED, ["remove `plain` from `security`"]), (PlainTextMode.REFUSED, [])):
         config = msgspec.structs.replace(reached, security=SecurityConfig(plain=plain))
-        assert [one in told for one, told in zip(said, unprotected(config), strict=True)] == [True] * len(said)
+        assert [one in told for one, told in zip(said, unprotected_port_warnings(config), strict=True)] == [True] * len(
+            said
+        )

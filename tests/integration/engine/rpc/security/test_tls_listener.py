@@ -10,7 +10,7 @@ from engine.config import ClusterConfig, split_address
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc import sockets
 from engine.rpc.security import tls_listener
-from engine.rpc.security.certificates import node_name, security_of
+from engine.rpc.security.certificates import load_security, node_name
 from tests.support.ports import free_address
 from tests.support.running_cluster import two_groups, until
 from tests.support.secure_cluster import secured, shop
@@ -56,18 +56,18 @@ def plainly(address: str, says: bytes) -> bytes:
 async def test_the_oldest_who_have_not_agreed_leave_and_callers_are_served(
     config: ClusterConfig, monkeypatch: pytest.MonkeyPatch, says: bytes
 ) -> None:
-    monkeypatch.setattr(tls_listener, "UNFINISHED_MAX", 4)
-    security = security_of(config, node_name(0, "a"))
+    monkeypatch.setattr(tls_listener, "PENDING_HANDSHAKES_MAX", 4)
+    security = load_security(config, node_name(0, "a"))
     assert security is not None
     address = free_address()
-    door = await sockets.listen(Greets, *split_address(address), security.listening)
-    assert isinstance(door, tls_listener.Door)
+    door = await sockets.listen(Greets, *split_address(address), security.server_context)
+    assert isinstance(door, tls_listener.TlsListener)
     storm = []
     try:
         for _ in range(STORM):
             storm.append(await asyncio.to_thread(socket.create_connection, split_address(address), WAIT_S))
             storm[-1].sendall(says)
-        await until(lambda: len(door._unfinished) == 4, "some to leave")
+        await until(lambda: len(door._pending_handshakes) == 4, "some to leave")
         assert await asyncio.to_thread(welcomed, config, address) == b"welcome"
         assert await asyncio.to_thread(storm[0].recv, 1) == b"", "the oldest has left"
     finally:
@@ -75,19 +75,19 @@ async def test_the_oldest_who_have_not_agreed_leave_and_callers_are_served(
             one.close()
         door.close()
         await door.wait_closed()
-    assert not door._unfinished
+    assert not door._pending_handshakes
 
 
 async def test_a_port_takes_plain_text_only_while_a_cluster_is_switched_over(config: ClusterConfig) -> None:
-    security = security_of(config, node_name(0, "a"))
+    security = load_security(config, node_name(0, "a"))
     assert security is not None
     for takes_plain, answer in ((False, b""), (True, b"welcome")):
         address = free_address()
-        door = await sockets.listen(Greets, *split_address(address), security.listening, takes_plain=takes_plain)
+        door = await sockets.listen(Greets, *split_address(address), security.server_context, accepts_plain=takes_plain)
         assert await asyncio.to_thread(plainly, address, b"hello") == answer
         assert await asyncio.to_thread(welcomed, config, address) == b"welcome"
         with pytest.raises(EngineStopped) as taken:
-            await sockets.listen(Greets, *split_address(address), security.listening)
+            await sockets.listen(Greets, *split_address(address), security.server_context)
         assert taken.value.code is ExitCode.ADDRESS_IN_USE
         door.close()
         await door.wait_closed()

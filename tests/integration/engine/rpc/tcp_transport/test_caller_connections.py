@@ -10,20 +10,20 @@ import grpc
 import msgspec
 import pytest
 
-from engine.config import PlainText, SecurityConfig, split_address
-from engine.rpc.server import Calls, Context, streaming
+from engine.config import PlainTextMode, SecurityConfig, split_address
+from engine.rpc.server import CallLimiter, Context, wrap_stream_handler
 from engine.rpc.streams import NumberedBatch, Streams
 from engine.rpc.tcp_transport import caller_connections as client_links
 from engine.rpc.tcp_transport.caller_connections import (
+    CLIENT_GREETING_GROUP,
     MESSAGE_BYTES_MAX,
+    QUEUED_MESSAGES_MAX,
     RECEIVE_BYTES,
-    ROUTER,
-    UNREAD_MAX,
-    ClientLinks,
+    ClientTransportServer,
 )
-from engine.rpc.tcp_transport.frames import greeting
+from engine.rpc.tcp_transport.frames import encode_greeting
 from postingengine import Client, NotAllowed
-from postingengine.sending.link import LinkCall
+from postingengine.sending.link import BinaryConnection
 from postingengine.v1.admin_service_pb2 import ChangeRolesRequest, RoleGrant
 from postingengine.v1.posting_service_pb2 import StreamTransfersRequest
 from tests.support.ports import free_address
@@ -42,9 +42,9 @@ class Served:
     def __init__(self) -> None:
         self.address = free_address()
         self.posted = 0
-        self.streams = Streams(Calls(100), IN_FLIGHT_MAX)
-        handler = grpc.stream_stream_rpc_method_handler(streaming(self.serve))
-        self.links = ClientLinks(self.address, CLUSTER, handler, None)
+        self.streams = Streams(CallLimiter(100), IN_FLIGHT_MAX)
+        handler = grpc.stream_stream_rpc_method_handler(wrap_stream_handler(self.serve))
+        self.links = ClientTransportServer(self.address, CLUSTER, handler, None)
 
     async def serve(self, context: Context) -> None:
         await self.streams.serve(context, self.post)
@@ -92,7 +92,7 @@ async def served() -> AsyncIterator[Served]:
 @asynccontextmanager
 async def calling(served: Served, says: bytes | None = None) -> AsyncIterator[Caller]:
     reader, writer = await asyncio.open_connection(*split_address(served.address), limit=1 << 12)
-    greets = greeting(CLUSTER, ROUTER)
+    greets = encode_greeting(CLUSTER, CLIENT_GREETING_GROUP)
     try:
         assert await reader.readexactly(len(greets)) == greets
         writer.write(greets if says is None else says)
@@ -115,7 +115,7 @@ async def test_a_caller_that_reads_nothing_has_no_more_batches_served_than_its_s
             await asyncio.sleep(0.2)
         assert 0 < seen < count
         (link,) = served.links.links
-        assert len(link._call._messages) <= UNREAD_MAX + 1  # the rest waits at the caller's
+        assert len(link._call._messages) <= QUEUED_MESSAGES_MAX + 1  # the rest waits at the caller's
         async with calling(served) as other:
             other.send(batch(1))
             assert ANSWER in await other.receive()
@@ -127,9 +127,11 @@ async def test_a_caller_that_reads_nothing_has_no_more_batches_served_than_its_s
 @pytest.mark.parametrize(
     "says",
     [
-        greeting(CLUSTER, 0),  # a router's to a node
-        greeting(CLUSTER, ROUTER) + struct.pack("<I", MESSAGE_BYTES_MAX) + bytes(MESSAGE_BYTES_MAX),
-        greeting(CLUSTER, ROUTER) + struct.pack("<I", 1) + b"\xff",  # no message of the stream
+        encode_greeting(CLUSTER, 0),  # a router's to a node
+        encode_greeting(CLUSTER, CLIENT_GREETING_GROUP)
+        + struct.pack("<I", MESSAGE_BYTES_MAX)
+        + bytes(MESSAGE_BYTES_MAX),
+        encode_greeting(CLUSTER, CLIENT_GREETING_GROUP) + struct.pack("<I", 1) + b"\xff",  # no message of the stream
     ],
 )
 async def test_who_breaks_the_rules_is_left_and_disturbs_nobody(served: Served, says: bytes) -> None:
@@ -160,7 +162,7 @@ async def test_there_are_no_more_links_than_allowed(served: Served) -> None:
         first.send(batch(1))
         await first.receive()
         reader, writer = await asyncio.open_connection(*split_address(served.address))
-        writer.write(greeting(CLUSTER, ROUTER))
+        writer.write(encode_greeting(CLUSTER, CLIENT_GREETING_GROUP))
         assert await Caller(reader, writer).ended()
         writer.close()
         first.send(batch(2))
@@ -190,14 +192,14 @@ async def test_a_router_that_stops_answers_by_link_what_it_has(served: Served) -
 
 async def post_until_by_link(client: Client, debit: bytes, credit: bytes) -> None:
     async with asyncio.timeout(WAIT_S_MAX):
-        while not isinstance(client._direct._call, LinkCall):
+        while not isinstance(client._direct._call, BinaryConnection):
             await asyncio.to_thread(client.post, debit, credit, 1, ledger=1)
 
 
 async def test_while_a_cluster_is_switched_over_to_tls_links_take_both_kinds_of_callers(tmp_path: Path) -> None:
     config = secured(two_groups(tmp_path), tmp_path)
     assert isinstance(config.security, SecurityConfig)
-    both = msgspec.structs.replace(config.security, plain=PlainText.ACCEPTED)
+    both = msgspec.structs.replace(config.security, plain=PlainTextMode.ACCEPTED)
     known = shop(config)
     async with running(msgspec.structs.replace(config, security=both), known.credentials) as cluster:
         here, there = cluster.accounts(0, 2)
@@ -219,4 +221,4 @@ async def test_a_caller_needs_its_role_by_link_too(tmp_path: Path) -> None:
             await cluster.node.admin.ChangeRoles(ChangeRolesRequest(grant=[own], policy="enforced"), timeout=WAIT_S_MAX)
             with pytest.raises(NotAllowed, match="client/shop lacks the role post"):
                 await asyncio.to_thread(client.post, here, there, 1, ledger=1)
-            assert isinstance(client._direct._call, LinkCall)
+            assert isinstance(client._direct._call, BinaryConnection)

@@ -13,37 +13,37 @@ import pytest
 from engine.rpc import faults, group_client
 from engine.rpc.batch import read_batch
 from engine.rpc.faults import CallFailed, Logged, Reason
-from engine.rpc.group_client import GroupClient, client_of
-from engine.rpc.server import Calls
+from engine.rpc.group_client import GroupClient, create_group_client
+from engine.rpc.server import CallLimiter
 from engine.rpc.tcp_transport import server as link_server
-from engine.rpc.tcp_transport.client import Links
+from engine.rpc.tcp_transport.client import ReplicaConnectionPool
 from engine.rpc.tcp_transport.frames import (
-    ANNOUNCEMENT,
+    ANNOUNCEMENT_CALL,
     CANCEL,
+    COALESCE_PASSES_MAX,
     FRAME_BYTES_MAX,
-    GATHERED_PASSES_MAX,
     GREETING,
+    IMMEDIATE_SEND_BYTES_MAX,
     LARGE_FRAME_BYTES,
-    LONE_BYTES_MAX,
     METHODS,
     POST_TRANSFERS,
-    READS,
+    READ_METHODS,
     STEP,
     FrameProtocol,
-    Kind,
-    encode_answer,
+    ResponseKind,
+    encode_greeting,
     encode_request,
-    greeting,
+    encode_response,
 )
-from engine.rpc.tcp_transport.server import LinkServer
+from engine.rpc.tcp_transport.server import ReplicaTransportServer
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest, PostTransfersRequest, PostTransfersResponse
 from tests.support.ports import free_address
 from tests.support.running_node import CLUSTER_ID, cluster, identity, running_node, transfer
 
 API = "127.0.0.1:1"
 """Nobody answers there: what comes back came by link."""
-HELLO = greeting(CLUSTER_ID, 0)
-ANNOUNCED = encode_answer(ANNOUNCEMENT, Kind.ANSWER, b"?") + bytes([len(METHODS)])
+HELLO = encode_greeting(CLUSTER_ID, 0)
+ANNOUNCED = encode_response(ANNOUNCEMENT_CALL, ResponseKind.ANSWER, b"?") + bytes([len(METHODS)])
 """What a replica says behind its greeting."""
 
 Behaviour = Callable[[bytes, Any], Awaitable[bytes]]
@@ -56,7 +56,7 @@ async def echo(data: bytes, _: Any) -> bytes:
 @asynccontextmanager
 async def serving(behaviour: Behaviour = echo, *, calls_max: int = 100) -> AsyncIterator[str]:
     address = free_address()
-    server = LinkServer(address, HELLO, dict.fromkeys(METHODS, behaviour), Calls(calls_max))
+    server = ReplicaTransportServer(address, HELLO, dict.fromkeys(METHODS, behaviour), CallLimiter(calls_max))
     await server.start()
     try:
         yield address
@@ -68,10 +68,10 @@ async def serving(behaviour: Behaviour = echo, *, calls_max: int = 100) -> Async
 async def linked(*addresses: str, greets_with: bytes = HELLO) -> AsyncIterator[GroupClient]:
     """A client whose links are open."""
     apis = [f"127.0.0.1:{number}" for number in range(1, len(addresses) + 1)]
-    links = Links(greets_with, dict(zip(apis, addresses, strict=True)))
+    links = ReplicaConnectionPool(greets_with, dict(zip(apis, addresses, strict=True)))
     client = GroupClient(0, apis, links)
     async with asyncio.timeout(30):
-        while not all(links.ready(api, POST_TRANSFERS) for api in apis):
+        while not all(links.get_ready_connection(api, POST_TRANSFERS) for api in apis):
             await asyncio.sleep(0.005)
     yield client
     await client.close()
@@ -122,10 +122,10 @@ async def test_frames_go_together_while_each_pass_of_the_loop_brings_more_and_a_
     assert len(transport.seen) == 2
     await asyncio.sleep(0)
     assert transport.seen[2:] == [b"f1f2f" + bytes(LARGE_FRAME_BYTES + 1) + b"f4f5"]
-    protocol.write(b"f", bytes(LONE_BYTES_MAX + 1))
+    protocol.write(b"f", bytes(IMMEDIATE_SEND_BYTES_MAX + 1))
     assert len(transport.seen) == 3
     await asyncio.sleep(0)
-    assert transport.seen[3:] == [b"f" + bytes(LONE_BYTES_MAX + 1)]
+    assert transport.seen[3:] == [b"f" + bytes(IMMEDIATE_SEND_BYTES_MAX + 1)]
     protocol.write(b"f", b"6", is_alone=False)
     protocol.close()
     assert transport.seen[4:] == [b"f6", b"closed"]
@@ -140,10 +140,10 @@ async def test_frames_wait_for_no_more_than_so_many_others() -> None:
             asyncio.get_running_loop().call_soon(write_on, left - 1)  # as a reader begins the next before it answers
             protocol.write(b"", b"1", is_alone=False)
 
-    write_on(GATHERED_PASSES_MAX + 5)
-    while len(b"".join(transport.seen[1:])) < GATHERED_PASSES_MAX + 5:
+    write_on(COALESCE_PASSES_MAX + 5)
+    while len(b"".join(transport.seen[1:])) < COALESCE_PASSES_MAX + 5:
         await asyncio.sleep(0)
-    assert list(map(len, transport.seen[1:])) == [GATHERED_PASSES_MAX + 2, 3]
+    assert list(map(len, transport.seen[1:])) == [COALESCE_PASSES_MAX + 2, 3]
 
 
 async def test_the_records_of_a_large_batch_arrive_where_they_need_not_be_copied() -> None:
@@ -233,8 +233,8 @@ async def test_a_call_that_is_given_up_is_given_up_at_the_replica() -> None:
 
 
 async def test_a_call_that_is_given_up_before_it_began_is_forgotten() -> None:
-    server = LinkServer(None, HELLO, dict.fromkeys(METHODS, echo), Calls(1))
-    link, transport = link_server._Link(server), Writes()
+    server = ReplicaTransportServer(None, HELLO, dict.fromkeys(METHODS, echo), CallLimiter(1))
+    link, transport = link_server._PeerConnection(server), Writes()
     link.connection_made(transport)
     asked = encode_request(7, 0, 1000, (), b"x") + b"x" + encode_request(7, CANCEL, 0, (), b"")
     said = HELLO + asked + encode_request(8, 0, 1000, (), b"y") + b"y"
@@ -277,8 +277,8 @@ async def test_a_bug_behind_a_link_leaves_the_fate_unknown() -> None:
 @pytest.mark.parametrize(
     "said",
     [
-        greeting("f" * 32, 0),
-        greeting(CLUSTER_ID, 1),
+        encode_greeting("f" * 32, 0),
+        encode_greeting(CLUSTER_ID, 1),
         b"GET / HTTP/1.1\r\nHost: a.long.name.of.somebody.else\r\n\r\n",
         HELLO + (FRAME_BYTES_MAX + 1).to_bytes(4, "little"),
         HELLO + (3).to_bytes(4, "little") + b"abc",
@@ -299,9 +299,9 @@ async def test_whoever_is_no_link_of_this_group_is_closed_and_disturbs_nobody(sa
 
 async def test_a_link_to_another_cluster_is_never_used() -> None:
     async with serving() as address:
-        links = Links(greeting("e" * 32, 0), {API: address})
+        links = ReplicaConnectionPool(encode_greeting("e" * 32, 0), {API: address})
         for _ in range(20):
-            assert links.ready(API, POST_TRANSFERS) is None
+            assert links.get_ready_connection(API, POST_TRANSFERS) is None
             await asyncio.sleep(0.01)
         await links.close()
 
@@ -320,23 +320,27 @@ async def test_reads_have_a_link_of_their_own_to_replicas_that_take_them() -> No
         links = client._links
         assert links is not None
         async with asyncio.timeout(30):
-            while links.ready(API, READS[0]) is None:
+            while links.get_ready_connection(API, READ_METHODS[0]) is None:
                 await asyncio.sleep(0.005)
-        assert links.ready(API, READS[0]) is links.ready(API, READS[-1]) is not links.ready(API, POST_TRANSFERS)
-        assert await client.call(READS[0], b"x", soon()) == b"x"
+        assert (
+            links.get_ready_connection(API, READ_METHODS[0])
+            is links.get_ready_connection(API, READ_METHODS[-1])
+            is not links.get_ready_connection(API, POST_TRANSFERS)
+        )
+        assert await client.call(READ_METHODS[0], b"x", soon()) == b"x"
 
 
 async def test_a_replica_of_an_earlier_release_is_not_asked_for_reads_by_link(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(link_server._Link, "greeted", lambda link: link._ungreeted.cancel())
+    monkeypatch.setattr(link_server._PeerConnection, "on_greeting", lambda link: link._greeting_timer.cancel())
     async with serving() as address, linked(address) as client:
         links = client._links
         assert links is not None
         async with asyncio.timeout(30):
             while len(links._links) < 2:
-                assert links.ready(API, READS[0]) is None
+                assert links.get_ready_connection(API, READ_METHODS[0]) is None
                 await asyncio.sleep(0.005)
         assert await client.call(POST_TRANSFERS, b"x", soon()) == b"x"
-        assert links.ready(API, READS[0]) is None
+        assert links.get_ready_connection(API, READ_METHODS[0]) is None
 
 
 async def test_an_answer_that_is_too_long_says_so_and_ends_no_other_call() -> None:
@@ -351,9 +355,9 @@ async def test_an_answer_that_is_too_long_says_so_and_ends_no_other_call() -> No
 
 
 async def test_only_the_hot_paths_go_by_link() -> None:
-    links = Links(HELLO, {API: "127.0.0.1:2"})
-    assert links.ready(API, "/postingengine.v1.AdminService/DescribeCluster") is None
-    assert links.ready("127.0.0.1:9", POST_TRANSFERS) is None
+    links = ReplicaConnectionPool(HELLO, {API: "127.0.0.1:2"})
+    assert links.get_ready_connection(API, "/postingengine.v1.AdminService/DescribeCluster") is None
+    assert links.get_ready_connection("127.0.0.1:9", POST_TRANSFERS) is None
     await links.close()
 
 
@@ -361,12 +365,12 @@ async def test_a_node_answers_by_link_what_it_answers_by_grpc(tmp_path: Path) ->
     config = cluster(tmp_path)
     section = config.groups[0]
     async with running_node(config):
-        client = client_of(config, section)
+        client = create_group_client(config, section)
         plain = GroupClient(0, [section.replicas[0].grpc])
         request = PostTransfersRequest(packed=bytes(128)).SerializeToString()
         by_grpc = await plain.call(POST_TRANSFERS, request, soon())
         assert client._links is not None
-        while (link := client._links.ready(section.replicas[0].grpc, POST_TRANSFERS)) is None:
+        while (link := client._links.get_ready_connection(section.replicas[0].grpc, POST_TRANSFERS)) is None:
             await asyncio.sleep(0.01)
         by_link = await link.call(POST_TRANSFERS, request, 5.0, ())
         await client.close()
@@ -377,7 +381,7 @@ async def test_a_node_answers_by_link_what_it_answers_by_grpc(tmp_path: Path) ->
 
 async def test_a_port_in_use_is_told_by_name(tmp_path: Path) -> None:
     async with serving() as address:
-        server = LinkServer(address, HELLO, dict.fromkeys(METHODS, echo), Calls(1))
+        server = ReplicaTransportServer(address, HELLO, dict.fromkeys(METHODS, echo), CallLimiter(1))
         with pytest.raises(Exception, match=f"{address} is in use"):
             await server.start()
 
@@ -385,7 +389,7 @@ async def test_a_port_in_use_is_told_by_name(tmp_path: Path) -> None:
 async def test_without_a_link_grpc_serves(tmp_path: Path) -> None:
     config = cluster(tmp_path)
     async with running_node(config):
-        client = client_of(config, config.groups[0])  # its link is only being dialled
+        client = create_group_client(config, config.groups[0])  # its link is only being dialled
         answer = await client.call(POST_TRANSFERS, PostTransfersRequest(packed=bytes(128)).SerializeToString(), soon())
         await client.close()
     assert PostTransfersResponse.FromString(answer).faults
@@ -398,7 +402,7 @@ async def test_nothing_is_posted_in_another_cluster_that_got_the_port(tmp_path: 
     async with running_node(other) as node:
         debit, credit = identity(1), identity(2)
         await node.make_accounts(debit, credit)
-        client = client_of(own, own.groups[0])
+        client = create_group_client(own, own.groups[0])
         request = PostTransfersRequest(transfers=[transfer(7, debit, credit)]).SerializeToString()
         with pytest.raises(grpc.aio.AioRpcError, match="belongs to another cluster"):
             await client.describe(own.groups[0].replicas[0].grpc, 5.0)  # as routers do every few seconds

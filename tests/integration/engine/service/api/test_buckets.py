@@ -7,18 +7,18 @@ from typing import Any
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind
-from engine.core.split.buckets import Presence, bucket_row, bucket_states, is_share_id, share_id
+from engine.core.split.buckets import AccountPresence, build_bucket_row, is_share_id, share_id, view_bucket_states
 from engine.peer.v1.peer_service_pb2 import (
     MakeBucketsRequest,
     MakeBucketsResponse,
     ReadBucketsRequest,
     ReadBucketsResponse,
 )
-from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault, Reason, fault_of
+from engine.rpc.faults import FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault, Reason, fault_from_status
 from engine.rpc.group_client import SPLIT_EPOCH_KEY
 from engine.service.api import buckets
 from postingengine.v1.account_pb2 import AccountFlag as AccountFlagMessage
@@ -39,14 +39,14 @@ async def call(groups: Groups, group: int, method: str, request: Any) -> bytes:
 
 async def make(groups: Groups, group: int, *rows: bytes) -> list[tuple[int, int]]:
     answer = await call(groups, group, "MakeBuckets", MakeBucketsRequest(rows=b"".join(rows), attempt=1))
-    results = np.frombuffer(MakeBucketsResponse.FromString(answer).results, RESULT)
+    results = np.frombuffer(MakeBucketsResponse.FromString(answer).results, RESULT_DTYPE)
     return [(int(one["outcome"]), int(one["flags"])) for one in results]
 
 
 async def read(groups: Groups, group: int, *ids: bytes, **options: Any) -> tuple[list[Any], ReadBucketsResponse]:
     answer = await call(groups, group, "ReadBuckets", ReadBucketsRequest(ids=b"".join(ids), **options))
     response = ReadBucketsResponse.FromString(answer)
-    return list(bucket_states(response.buckets)), response
+    return list(view_bucket_states(response.buckets)), response
 
 
 async def post(groups: Groups, group: int, *transfers: Any, metadata: Any = BY_DIRECTORY) -> Any:
@@ -55,7 +55,7 @@ async def post(groups: Groups, group: int, *transfers: Any, metadata: Any = BY_D
 
 
 def row_of(account: bytes, flags: int = LIMITED, **fields: int) -> bytes:
-    return bucket_row(account, **{"ledger": 1, "code": 0, "flags": flags, "version": 1, **fields})
+    return build_bucket_row(account, **{"ledger": 1, "code": 0, "flags": flags, "version": 1, **fields})
 
 
 async def failed(calling: Any) -> Fault:
@@ -70,7 +70,7 @@ async def test_buckets_are_made_at_home_and_elsewhere_and_serve_transfers_there(
         limited = AccountFlagMessage.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS
         await groups.nodes[HOME].make_accounts(split, flags=[limited])
         response = await post(groups, AWAY, transfer(1, here, split, 5), transfer(2, here, split, 6))
-        faults = [fault_of(result.fault) for result in response.results]
+        faults = [fault_from_status(result.fault) for result in response.results]
         assert [(one.code, one.reason) for one in faults if one] == [(FAILED_PRECONDITION, Reason.BUCKET_MISSING)] * 2
         for group in (HOME, AWAY):
             assert await make(groups, group, row_of(split)) == [(Outcome.BUCKET_MADE, 0)]
@@ -80,7 +80,7 @@ async def test_buckets_are_made_at_home_and_elsewhere_and_serve_transfers_there(
         response = await post(groups, AWAY, transfer(3, split, here, 4), transfer(4, split, here, 9))
         assert [result.outcome for result in response.results] == [Outcome.POSTED, 0]
         ((home,), _), ((away,), at) = await read(groups, HOME, split), await read(groups, AWAY, split)
-        assert (home["presence"], away["presence"]) == (Presence.BUCKET, Presence.BUCKET)
+        assert (home["presence"], away["presence"]) == (AccountPresence.BUCKET, AccountPresence.BUCKET)
         assert (away["credits_posted_low"], away["debits_posted_low"]) == (11, 4)
         assert (home["group"], away["group"], home["epoch"] > 0, away["epoch"] > 0) == (HOME, AWAY, True, True)
         assert is_share_id(away["share_id"].tobytes())
@@ -91,14 +91,14 @@ async def test_buckets_are_made_at_home_and_elsewhere_and_serve_transfers_there(
 async def test_what_a_group_lacks_or_has_unsplit_is_said(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         found, _ = await read(groups, HOME, groups.debit, groups.credit, b"nobody's account", share_id(0, 1))
-        expected = [Presence.ACCOUNT, Presence.ABSENT, Presence.ABSENT, Presence.INTERNAL]
-        assert [Presence(int(one["presence"])) for one in found] == expected
+        expected = [AccountPresence.ACCOUNT, AccountPresence.ABSENT, AccountPresence.ABSENT, AccountPresence.INTERNAL]
+        assert [AccountPresence(int(one["presence"])) for one in found] == expected
         assert found[1]["id"].tobytes() == groups.credit
 
 
 async def test_the_directory_comes_in_pages_by_epoch(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(buckets, "BUCKETS_PAGE_MAX", 3)
-    monkeypatch.setattr(buckets, "LOOKED_AT", 2)
+    monkeypatch.setattr(buckets, "ACCOUNTS_PER_SCAN", 2)
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         assert (await read(groups, AWAY))[0] == []
         accounts = accounts_of(groups.config, HOME, 7)
@@ -123,7 +123,7 @@ async def test_a_chain_of_which_one_leg_lacks_its_bucket_is_not_logged_at_all(tm
         before = await log_index(groups, AWAY)
         legs = transfer(1, here, other, flags=[Flag.LINKED]), transfer(2, here, far)
         response = await post(groups, AWAY, *legs, transfer(3, here, other, amount=0))
-        reasons = [fault.reason for fault in (fault_of(one.fault) for one in response.results) if fault]
+        reasons = [fault.reason for fault in (fault_from_status(one.fault) for one in response.results) if fault]
         assert reasons == [Reason.BUCKET_MISSING, Reason.BUCKET_MISSING, "AMOUNT_ZERO"]
         assert await log_index(groups, AWAY) == before
         response = await post(groups, AWAY, transfer(4, here, far), metadata=())

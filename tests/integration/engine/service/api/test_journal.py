@@ -8,10 +8,10 @@ import pytest
 from apps.common.connection import status_of
 from engine.core.settings_change import BecomeCluster, encode_change
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
-from engine.rpc.faults import Reason, fault_of
+from engine.rpc.faults import Reason, fault_from_status
 from engine.settings.ledgers import CHANGE_LEDGERS
 from engine.storage.archive.manifest import ArchivedGroup
-from engine.storage.archive.writer import GroupWriter
+from engine.storage.archive.writer import GroupArchiveWriter
 from postingengine.v1.admin_service_pb2 import MarkTimeRequest, ReadJournalRequest
 from tests.support.running_node import CLUSTER_ID, cluster, identity, running_node, transfer
 
@@ -31,11 +31,11 @@ async def test_a_journal_is_read_from_any_byte_on_up_to_a_mark(tmp_path: Path) -
         for skip_bytes in (1, 127, 128, 1000, len(whole) - 1, len(whole)):
             part = await node.admin.ReadJournal(ReadJournalRequest(**here, skip_bytes=skip_bytes), timeout=CALL_S)
             assert part.blocks == whole[skip_bytes:]
-        writer = GroupWriter(tmp_path, ArchivedGroup(0), len(whole))
+        writer = GroupArchiveWriter(tmp_path, ArchivedGroup(0), len(whole))
         writer.add(whole)
         writer.close()
         assert writer.archived.log_index >= mark
-        assert writer.place.skip_bytes == 0
+        assert writer.cursor.skip_bytes == 0
 
 
 @pytest.mark.parametrize("wrong", [{"cluster_id": "1" * 32, "group": 0}, {"cluster_id": CLUSTER_ID, "group": 1}])
@@ -44,7 +44,7 @@ async def test_who_means_another_group_gets_nothing(tmp_path: Path, wrong: dict[
         for call, request in (("MarkTime", MarkTimeRequest(**wrong)), ("ReadJournal", ReadJournalRequest(**wrong))):
             with pytest.raises(grpc.aio.AioRpcError) as failed:
                 await getattr(node.admin, call)(request, timeout=CALL_S)
-            fault = fault_of(status_of(failed.value))
+            fault = fault_from_status(status_of(failed.value))
             assert fault is not None
             assert fault.reason == Reason.CLUSTER_DIFFERS
 
@@ -55,6 +55,6 @@ async def test_no_call_gives_a_running_cluster_another_id(tmp_path: Path) -> Non
         request = ChangeLedgersRequest(cluster_id=CLUSTER_ID, group=0, change=change).SerializeToString()
         with pytest.raises(grpc.aio.AioRpcError) as failed:
             await node.channel.unary_unary(CHANGE_LEDGERS)(request, timeout=CALL_S)
-        fault = fault_of(status_of(failed.value))
+        fault = fault_from_status(status_of(failed.value))
         assert fault is not None
         assert fault.reason == Reason.REQUEST_INVALID

@@ -10,15 +10,15 @@ import grpc
 import msgspec
 import pytest
 
-from engine.core.cross_group.plan import Plan, Side, chain_of
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import StepRecord, steps_of
+from engine.core.cross_group.plan import LegGroups, TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import StepRecord, build_steps
 from engine.core.records import Kind
 from engine.core.settings import Settings
 from engine.rpc.faults import ABORTED, FAILED_PRECONDITION, INVALID_ARGUMENT, CallFailed, Fault
 from engine.rpc.group_client import EPOCH_KEY, GroupClient
 from engine.rpc.steps import ANY_PLACEMENT
-from engine.service.reading.audit import own_legs, sum_up
+from engine.service.reading.audit import legs_in_group, sum_legs
 from engine.service.replica import Replica
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
 from postingengine.v1.types_pb2 import Consistency
@@ -35,15 +35,15 @@ async def failed(sending: Any) -> Fault:
 async def test_steps_by_rpc_reserve_decide_and_commit(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chains = [groups.chain(number) for number in range(50)]
-        states = await groups.send(0, *(Order(Step.RESERVE, 0, chain) for chain in chains))
+        states = await groups.send(0, *(StepCommand(Step.RESERVE, 0, chain) for chain in chains))
         assert {logged.state for logged in states if logged} == {State.RESERVED}
         assert (await groups.audits())[0].trial_balances[0].debits_reserved.low == 250
         as_it_is = Consistency(stale=Consistency.Stale())
         assert await groups.balance(0, groups.debit, as_it_is) == (0, 0), "nobody holds anything"
-        states = await groups.send(1, *(Order(Step.DECIDE, 1, chain, (5,)) for chain in chains))
+        states = await groups.send(1, *(StepCommand(Step.DECIDE, 1, chain, (5,)) for chain in chains))
         assert {logged.state for logged in states if logged} == {State.POSTED}
         assert await groups.balance(1, groups.credit) == (250, 0)
-        states = await groups.send(0, *(Order(Step.COMMIT, 0, chain, (5,)) for chain in chains))
+        states = await groups.send(0, *(StepCommand(Step.COMMIT, 0, chain, (5,)) for chain in chains))
         assert {logged.state for logged in states if logged} == {State.COMMITTED}
         assert await groups.balance(0, groups.debit) == (-250, 0)
 
@@ -53,17 +53,19 @@ async def test_what_is_on_record_is_answered_without_logging_it_again(tmp_path: 
         known, new = groups.chain(1), groups.chain(2)
         await groups.reserve(known)
         before = await log_index(groups, 0)
-        order = Order(Step.RESERVE, 0, known)
+        order = StepCommand(Step.RESERVE, 0, known)
         assert [logged.state for logged in await groups.send(0, order, attempt=2) if logged] == [State.RESERVED]
         assert [logged.state for logged in await groups.send(0, order, epoch=ANY_PLACEMENT, attempt=2) if logged] == [
             State.RESERVED
         ]
         await groups.states(known)
         assert await log_index(groups, 0) - before <= 2, "only the reads' own barriers"
-        states = await groups.send(0, Order(Step.RESERVE, 0, new), order, Order(Step.ASK, 0, new), attempt=2)
-        assert [(logged.state, logged.chain.chain_id) if logged else None for logged in states] == [
-            (State.RESERVED, new.chain_id),
-            (State.RESERVED, known.chain_id),
+        states = await groups.send(
+            0, StepCommand(Step.RESERVE, 0, new), order, StepCommand(Step.ASK, 0, new), attempt=2
+        )
+        assert [(logged.state, logged.transaction.transaction_id) if logged else None for logged in states] == [
+            (State.RESERVED, new.transaction_id),
+            (State.RESERVED, known.transaction_id),
             None,
         ]
         assert await groups.states(new) == [State.RESERVED, State.NONE]
@@ -72,7 +74,7 @@ async def test_what_is_on_record_is_answered_without_logging_it_again(tmp_path: 
 async def test_what_is_not_meant_for_a_group_is_told_so_and_not_logged(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)
-        order = Order(Step.RESERVE, 0, chain)
+        order = StepCommand(Step.RESERVE, 0, chain)
         fault = await failed(groups.send(0, order, cluster_id="f" * 32))
         assert (fault.code, fault.reason, fault.logged) == (FAILED_PRECONDITION, "CLUSTER_DIFFERS", "no")
         other = groups.clients[0]
@@ -81,13 +83,13 @@ async def test_what_is_not_meant_for_a_group_is_told_so_and_not_logged(tmp_path:
         assert (fault.code, fault.reason) == (FAILED_PRECONDITION, "CLUSTER_DIFFERS")
         await groups.clients[0].close()
         groups.clients[0] = other
-        record = steps_of([order])
+        record = build_steps([order])
         fault = await failed(groups.send(0, order, record=record._replace(steps=record.steps[:0])))
         assert (fault.code, fault.reason) == (INVALID_ARGUMENT, "STEPS_UNREADABLE")
         empty = StepRecord(record.rows[:0], record.steps[:0], record.sides[:0], record.amounts)
         assert (await failed(groups.send(0, record=empty))).reason == "BATCH_EMPTY"
-        moved = chain_of(chain.rows, Plan((Side(0, 0),), 1))
-        assert (await failed(groups.send(1, Order(Step.RESERVE, 1, moved)))).reason == "PLAN_DIFFERS"
+        moved = build_transaction(chain.rows, TransactionPlan((LegGroups(0, 0),), 1))
+        assert (await failed(groups.send(1, StepCommand(Step.RESERVE, 1, moved)))).reason == "PLAN_DIFFERS"
         assert await groups.states(chain) == [State.NONE, State.NONE]
 
 
@@ -107,11 +109,11 @@ def newer_placement(monkeypatch: pytest.MonkeyPatch) -> None:
 async def test_a_newer_placement_refuses_what_an_old_one_laid_out_but_not_what_is_on_record(tmp_path: Path) -> None:
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)
-        fault = await failed(groups.send(0, Order(Step.RESERVE, 0, chain), epoch=6))
+        fault = await failed(groups.send(0, StepCommand(Step.RESERVE, 0, chain), epoch=6))
         assert (fault.code, fault.reason, fault.logged) == (ABORTED, "PLACEMENT_STALE", "no")
-        assert await groups.send(0, Order(Step.ASK, 0, chain), epoch=7) == [None]
+        assert await groups.send(0, StepCommand(Step.ASK, 0, chain), epoch=7) == [None]
         for epoch in (7, ANY_PLACEMENT):
-            (logged,) = await groups.send(0, Order(Step.RESERVE, 0, chain), epoch=epoch)
+            (logged,) = await groups.send(0, StepCommand(Step.RESERVE, 0, chain), epoch=epoch)
             assert logged is not None
             assert logged.state is State.RESERVED
 
@@ -136,7 +138,7 @@ async def test_a_courier_ends_what_a_router_left_in_each_state(tmp_path: Path) -
         poor = groups.chain(3, credit=accounts_of(groups.config, 1, 2)[1])
         for chain in (reserved, decided, poor):
             await groups.reserve(chain)
-        await groups.send(1, Order(Step.DECIDE, 1, decided, (5,)))
+        await groups.send(1, StepCommand(Step.DECIDE, 1, decided, (5,)))
         await groups.until(groups.at_rest, "nothing is open")
         assert await groups.states(reserved) == [State.COMMITTED, State.POSTED]
         assert await groups.states(decided) == [State.COMMITTED, State.POSTED]
@@ -149,14 +151,14 @@ async def test_a_hold_over_groups_expires_in_both_without_any_traffic(tmp_path: 
     later_ns = [0]
     async with running(tmp_path, lambda: time.time_ns() + later_ns[0], courier_grace_ms=1) as groups:
         hold = groups.chain(1, kind=Kind.RESERVE, timeout_s=1000)
-        await groups.send(0, Order(Step.RESERVE, 0, hold))
+        await groups.send(0, StepCommand(Step.RESERVE, 0, hold))
         await groups.until(lambda: groups.are(hold, State.HELD, State.HELD), "both hold it")
         assert await groups.balance(0, groups.debit) == (0, 5)
         later_ns[0] = 1000 * 10**9
         await groups.until(groups.at_rest, "it has expired in both")
         assert await groups.balance(0, groups.debit) == (0, 0)
-        states = [(await groups.send(group, Order(Step.ASK, group, hold)))[0] for group in range(GROUPS)]
-        assert [logged.holds[0].state for logged in states if logged] == [State.EXPIRED, State.EXPIRED]
+        states = [(await groups.send(group, StepCommand(Step.ASK, group, hold)))[0] for group in range(GROUPS)]
+        assert [logged.reservations[0].state for logged in states if logged] == [State.EXPIRED, State.EXPIRED]
         assert all(audit.balanced for audit in await groups.audits())
 
 
@@ -166,22 +168,22 @@ async def test_what_is_open_is_listed_with_who_is_waited_for_and_audited_as_pend
         for chain in chains:
             await groups.reserve(chain)
         hold = groups.chain(9, kind=Kind.RESERVE)
-        await groups.send(0, Order(Step.RESERVE, 0, hold))
-        (decided,) = await groups.send(1, Order(Step.DECIDE, 1, hold, (5,)))
+        await groups.send(0, StepCommand(Step.RESERVE, 0, hold))
+        (decided,) = await groups.send(1, StepCommand(Step.DECIDE, 1, hold, (5,)))
         assert decided is not None
-        await groups.send(0, Order(Step.HOLD, 0, hold, (5,)))
+        await groups.send(0, StepCommand(Step.HOLD, 0, hold, (5,)))
         pages = [page async for page in groups.open_pages(0, size=2)]
         assert [[one.id for one in page.chains] for page in pages] == [
-            [chains[0].chain_id, chains[1].chain_id],
-            [chains[2].chain_id],
+            [chains[0].transaction_id, chains[1].transaction_id],
+            [chains[2].transaction_id],
         ]
-        assert [[one.id for one in page.reservations] for page in pages] == [[], [hold.chain_id]]
+        assert [[one.id for one in page.reservations] for page in pages] == [[], [hold.transaction_id]]
         assert pages[1].reservations[0].decider == 1
         first = pages[0].chains[0]
         assert (first.group, first.decider, list(first.groups), list(first.waits_for)) == (0, 1, [0, 1], [1])
         assert first.timestamp > 0
         (leg,) = first.legs
-        assert (leg.id, leg.amount.low, leg.debit_group, leg.credit_group) == (chains[0].chain_id, 5, 0, 1)
+        assert (leg.id, leg.amount.low, leg.debit_group, leg.credit_group) == (chains[0].transaction_id, 5, 0, 1)
         audits = await groups.audits()
         assert [(audit.balanced, audit.open_chains) for audit in audits] == [(True, 3), (True, 0)]
         assert await groups.transits() == [{(1, 1): (0, 15)}, {(0, 1): (0, 0)}]
@@ -191,20 +193,20 @@ async def test_batched_chains_are_audited_together_as_they_would_be_one_by_one(t
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         kinds = [Kind.POST] * 5 + [Kind.RESERVE] * 3
         chains = [groups.chain(number, kind=kind) for number, kind in enumerate(kinds)]
-        await groups.send(0, *(Order(Step.RESERVE, 0, chain) for chain in chains))
+        await groups.send(0, *(StepCommand(Step.RESERVE, 0, chain) for chain in chains))
         hold = groups.chain(20, kind=Kind.RESERVE)
         await groups.reserve(hold)
-        await groups.send(1, Order(Step.DECIDE, 1, hold, (5,)))
-        await groups.send(0, Order(Step.HOLD, 0, hold, (5,)))
-        ends = groups.chain(21, kind=Kind.COMMIT, followed=hold.chain_id)
-        states = await groups.send(0, Order(Step.RESERVE, 0, ends))
+        await groups.send(1, StepCommand(Step.DECIDE, 1, hold, (5,)))
+        await groups.send(0, StepCommand(Step.HOLD, 0, hold, (5,)))
+        ends = groups.chain(21, kind=Kind.COMMIT, followed=hold.transaction_id)
+        states = await groups.send(0, StepCommand(Step.RESERVE, 0, ends))
         assert [logged.state for logged in states if logged] == [State.RESERVED]
-        by_one = sum_up(9, [list(own_legs(chain, (5,), 0)) for chain in (*chains, ends)])
+        by_one = sum_legs(9, [list(legs_in_group(chain, (5,), 0)) for chain in (*chains, ends)])
         audit = (await groups.audits())[0]
         (balance,) = audit.trial_balances
         assert (audit.open_chains, by_one.pending) == (9, {(1, 1): 30})
         assert (await groups.transits())[0] == {(1, 1): (0, 30)}
-        assert balance.debits_reserved.low == by_one.secured[1] + 5 == 45
+        assert balance.debits_reserved.low == by_one.prepared[1] + 5 == 45
         assert audit.balanced
 
 

@@ -10,14 +10,14 @@ import grpc
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
-from engine.core.ledger_state import Book
+from engine.core.batch_io import RESULT_DTYPE
+from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome
 from engine.core.records import Flag, Words
 from engine.replication.wal.disk import Disk
-from engine.replication.worker import Pace
-from engine.rpc.faults import fault_of, fault_of_error
-from engine.rpc.message_codec import words_of_transfers
+from engine.replication.worker import DiskSpeedTracker
+from engine.rpc.faults import fault_from_rpc_error, fault_from_status
+from engine.rpc.message_codec import transfers_to_rows
 from engine.rpc.texts import Texts
 from engine.service.replica import Replica
 from engine.service.writing.submission import Caller, Submission
@@ -47,10 +47,10 @@ async def test_typed_and_packed_batches_give_the_same_outcomes(node: Node) -> No
         Outcome.CREDIT_ACCOUNT_UNKNOWN,
         Outcome.POSTED,
     ]
-    words, faults = words_of_transfers(transfers, {})
+    words, faults = transfers_to_rows(transfers, {})
     assert not faults
     response = await node.posting.PostTransfers(PostTransfersRequest(packed=words.tobytes()), timeout=5)
-    packed = np.frombuffer(response.packed_results, RESULT)
+    packed = np.frombuffer(response.packed_results, RESULT_DTYPE)
     assert packed["outcome"].tolist() == [one.outcome for one in typed]
     assert packed["position"].tolist() == [one.position for one in typed]
     assert packed["timestamp"].tolist() == [one.timestamp for one in typed]
@@ -95,7 +95,7 @@ async def test_a_bad_item_is_named_and_spares_its_neighbours(
         bad.ClearField("amount")
     results = await node.post(transfer(1, ALICE, BOB, 5), bad)
     assert results[0].outcome == Outcome.POSTED
-    fault = fault_of(results[1].fault)
+    fault = fault_from_status(results[1].fault)
     assert fault is not None
     assert (fault.reason, fault.field, fault.item, fault.logged) == (reason, field, 1, "no")
     audit = await node.admin.Audit(_nothing("AuditRequest"), timeout=5)
@@ -132,7 +132,7 @@ async def test_what_depends_on_state_is_a_refusal_that_burns_the_id(node: Node) 
 
 
 async def test_a_batch_that_cannot_be_read_fails_as_a_call_and_logs_nothing(node: Node) -> None:
-    words, _ = words_of_transfers([transfer(1, ALICE, BOB, 1)], {})
+    words, _ = transfers_to_rows([transfer(1, ALICE, BOB, 1)], {})
     packed = words.tobytes()
     post = node.raw("PostTransfers")
     cases = [
@@ -148,7 +148,7 @@ async def test_a_batch_that_cannot_be_read_fails_as_a_call_and_logs_nothing(node
         with pytest.raises(grpc.aio.AioRpcError) as failed:
             await post(request, timeout=5)
         assert failed.value.code() is grpc.StatusCode.INVALID_ARGUMENT
-        fault = fault_of_error(failed.value)
+        fault = fault_from_rpc_error(failed.value)
         assert fault is not None
         assert (fault.reason, fault.logged) == (reason, "no")
     with pytest.raises(grpc.aio.AioRpcError) as failed:
@@ -157,11 +157,11 @@ async def test_a_batch_that_cannot_be_read_fails_as_a_call_and_logs_nothing(node
 
 
 async def test_a_packed_record_with_unknown_flags_is_a_fault_of_its_own(node: Node) -> None:
-    words, _ = words_of_transfers([transfer(1, ALICE, BOB, 1), transfer(2, ALICE, BOB, 1)], {})
+    words, _ = transfers_to_rows([transfer(1, ALICE, BOB, 1), transfer(2, ALICE, BOB, 1)], {})
     words[1, 15] |= np.uint64(0x80 << 24)
     words[0, 15] &= ~np.uint64(Flag.LINKED << 24)
     response = await node.posting.PostTransfers(PostTransfersRequest(packed=words.tobytes()), timeout=5)
-    assert np.frombuffer(response.packed_results, RESULT)["outcome"].tolist() == [Outcome.POSTED, 0]
+    assert np.frombuffer(response.packed_results, RESULT_DTYPE)["outcome"].tolist() == [Outcome.POSTED, 0]
     assert [fault.index for fault in response.faults] == [1]
 
 
@@ -175,7 +175,7 @@ async def test_a_stream_answers_each_batch_by_its_number(node: Node) -> None:
     answers = {answer.batch_number: answer async for answer in stream}
     assert set(answers) == set(range(41))
     assert all(answers[number].results.results[0].outcome == Outcome.POSTED for number in range(40))
-    assert fault_of(answers[40].fault).reason == "BATCH_LENGTH_ODD"  # type: ignore[union-attr]
+    assert fault_from_status(answers[40].fault).reason == "BATCH_LENGTH_ODD"  # type: ignore[union-attr]
 
 
 async def test_batches_of_many_callers_share_log_records(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -193,7 +193,9 @@ async def test_batches_of_many_callers_share_log_records(node: Node, monkeypatch
         return submission
 
     before = (await node.admin.DescribeCluster(_nothing("DescribeClusterRequest"))).groups[0].replicas[0]
-    monkeypatch.setattr(Pace, "may_wait", lambda _: False)  # else the loop itself might wait for the disk
+    monkeypatch.setattr(
+        DiskSpeedTracker, "can_run_inline", lambda _: False
+    )  # else the loop itself might wait for the disk
     monkeypatch.setattr(Disk, "sync", held)
     monkeypatch.setattr(Replica, "post", counted)
     calls = [node.post(transfer(1000 + number, ALICE, BOB, 1), timeout=WAIT_S_MAX) for number in range(CALLERS)]
@@ -228,7 +230,7 @@ async def test_after_an_outage_what_is_due_has_ended_before_anything_is_posted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Though it is more than one log record ends: else what has money would be refused for want of it."""
-    monkeypatch.setitem(Book.__init__.__kwdefaults__, "expiries_per_record_max", 2)
+    monkeypatch.setitem(LedgerState.__init__.__kwdefaults__, "expiries_per_record_max", 2)
     config, now_ns = cluster(tmp_path, tick_ms=60_000), [time.time_ns()]
     async with running_node(config, clock_ns=lambda: now_ns[0]) as node:
         await node.make_accounts(ALICE, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])

@@ -12,16 +12,16 @@ from prometheus_client.metrics_core import Metric
 
 from engine.config import ClusterConfig, RouterConfig, split_address
 from engine.replication.interface import Role
-from engine.rpc.server import streaming
-from engine.rpc.tcp_transport.caller_connections import ROUTER
-from engine.rpc.tcp_transport.frames import greeting
+from engine.rpc.server import wrap_stream_handler
+from engine.rpc.tcp_transport.caller_connections import CLIENT_GREETING_GROUP
+from engine.rpc.tcp_transport.frames import encode_greeting
 from engine.service.api import callers as api_callers
-from engine.service.node import CallersOfLeader
+from engine.service.node import DirectPostListener
 from engine.service.replica import Replica
 from postingengine import Client
 from postingengine.sending import direct
-from postingengine.sending.link import LinkCall
-from router.direct_post_metrics import LeadersFigures
+from postingengine.sending.link import BinaryConnection
+from router.direct_post_metrics import DirectPostMetrics
 from tests.support.ports import free_address
 from tests.support.running_cluster import routing, running, two_groups
 from tests.support.running_node import cluster, identity, running_node
@@ -45,7 +45,7 @@ def figure(metrics: dict[str, Metric], name: str, **labels: str) -> float:
 
 def is_at_leader(client: Client) -> bool:
     call = client._direct._call
-    return isinstance(call, LinkCall) and call.is_leaders
+    return isinstance(call, BinaryConnection) and call.is_leaders
 
 
 @pytest.mark.parametrize("is_secure", [False, True])
@@ -59,9 +59,9 @@ async def test_lone_posts_reach_a_leader_that_has_all_accounts_and_count_as_a_ro
         config = secured(config, tmp_path)
         known = shop(config)
         shown, credentials = {"ca": known.ca, "cert": known.cert, "key": known.key}, known.credentials
-    figures, posted = LeadersFigures(), 0
+    figures, posted = DirectPostMetrics(), 0
     client = Client(router.grpc, **shown)  # type: ignore[arg-type]
-    monkeypatch.setattr(direct, "LEADER_SILENT_S_MAX", WAIT_S_MAX)  # a busy machine is no silent leader
+    monkeypatch.setattr(direct, "LEADER_RESPONSE_S_MAX", WAIT_S_MAX)  # a busy machine is no silent leader
     async with running_node(config, credentials=credentials, caller_figures=figures) as node:
         await node.make_accounts(ALICE, BOB)
         async with routing(config, credentials), asyncio.timeout(WAIT_S_MAX):
@@ -74,7 +74,9 @@ async def test_lone_posts_reach_a_leader_that_has_all_accounts_and_count_as_a_ro
             told = {one.name: one for one in figures.metrics()}
             assert figure(told, "router_transfers", outcome="posted") == 10
             assert figure(told, "router_requests", method="StreamTransfers", outcome="answered") == 10
-            monkeypatch.setattr(api_callers, "owns_all", lambda *_: False)  # as if a new group had taken some over
+            monkeypatch.setattr(
+                api_callers, "owns_all_slots", lambda *_: False
+            )  # as if a new group had taken some over
             assert (await asyncio.to_thread(client.post, ALICE, BOB, 1, ledger=1)).posted
             assert not is_at_leader(client)
     await asyncio.to_thread(client.close)  # the node has stopped clean before, with the caller still there
@@ -84,7 +86,7 @@ async def test_a_leader_of_some_accounts_serves_no_callers_itself(tmp_path: Path
     config = with_port(two_groups(tmp_path))
     async with running(config), asyncio.timeout(WAIT_S_MAX):
         reader, writer = await asyncio.open_connection(*split_address(str(config.groups[0].replicas[0].callers)))
-        writer.write(greeting(config.cluster_id, ROUTER))
+        writer.write(encode_greeting(config.cluster_id, CLIENT_GREETING_GROUP))
         assert await reader.read() == b""
         writer.close()
 
@@ -93,7 +95,7 @@ class ScriptedReplica:
     """One that leads, or not, as the test says."""
 
     def __init__(self, config: ClusterConfig) -> None:
-        self.place = SimpleNamespace(config=config, group=0, replica=config.groups[0].replicas[0], security=None)
+        self.identity = SimpleNamespace(config=config, group=0, replica=config.groups[0].replicas[0], security=None)
         slots = [SimpleNamespace(group=0)]
         self.machine = SimpleNamespace(book=SimpleNamespace(settings=SimpleNamespace(slots=slots)))
         self.log, self.is_leader = self, True
@@ -104,20 +106,20 @@ class ScriptedReplica:
 
 async def test_who_leads_no_longer_ends_its_links_and_takes_none(tmp_path: Path) -> None:
     config = with_port(cluster(tmp_path))
-    replica, greets = ScriptedReplica(config), greeting(config.cluster_id, ROUTER)
+    replica, greets = ScriptedReplica(config), encode_greeting(config.cluster_id, CLIENT_GREETING_GROUP)
 
     async def read_to_the_end(context: Any) -> None:
         assert await context.read() is grpc.aio.EOF
 
-    handler: Any = grpc.stream_stream_rpc_method_handler(streaming(read_to_the_end))
-    callers = CallersOfLeader(cast(Replica, replica), handler)
+    handler: Any = grpc.stream_stream_rpc_method_handler(wrap_stream_handler(read_to_the_end))
+    callers = DirectPostListener(cast(Replica, replica), handler)
     await callers.start()
     async with asyncio.timeout(WAIT_S_MAX):
         address = split_address(str(config.groups[0].replicas[0].callers))
         reader, writer = await asyncio.open_connection(*address)
         writer.write(greets)
         assert await reader.readexactly(len(greets)) == greets
-        while not any(one.serving for one in callers._links.links):
+        while not any(one.stream_task for one in callers._connections.links):
             await asyncio.sleep(0)
         replica.is_leader = False
         replica.changed(Role.FOLLOWER, 2)

@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind
-from engine.rpc.faults import Logged, fault_of
+from engine.rpc.faults import Logged, fault_from_status
 from engine.service.recovery.worker import RecoveryWorker
 from postingengine.v1.account_pb2 import AccountUpdate
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, UpdateAccountsRequest
@@ -49,11 +49,11 @@ async def test_a_freeze_holds_at_once_and_is_answered_when_what_was_under_way_is
         await until_frozen(groups)
         await asyncio.sleep(0.3)  # Gives a premature response the time to arrive.
         assert not freezing.done()
-        (logged,) = await groups.send(0, Order(Step.RESERVE, 0, later))
+        (logged,) = await groups.send(0, StepCommand(Step.RESERVE, 0, later))
         assert logged is not None
         assert (logged.state, logged.reason) == (State.REFUSED, Outcome.DEBIT_ACCOUNT_FROZEN)
         decided = await decide(groups, before)
-        await groups.send(0, Order(Step.COMMIT, 0, before, (5,)), record=told(before, decided))
+        await groups.send(0, StepCommand(Step.COMMIT, 0, before, (5,)), record=told(before, decided))
         frozen = await freezing
         assert frozen.outcome == Outcome.ACCOUNT_UPDATED
         assert decided <= frozen.timestamp <= time.time_ns()
@@ -64,13 +64,13 @@ async def test_a_freeze_names_the_group_that_keeps_a_payment_open_until_it_is_as
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         chain = groups.chain(1)
         await groups.reserve(chain)
-        fault = fault_of((await freeze(groups, timeout=1)).fault)
+        fault = fault_from_status((await freeze(groups, timeout=1)).fault)
         assert fault is not None
         assert (fault.logged, fault.item) == (Logged.UNKNOWN, 0)
         assert "group 1 has not reported the outcome" in fault.message
         assert (await freeze(groups, timeout=1)).HasField("fault")
         decided = await decide(groups, chain)
-        await groups.send(0, Order(Step.COMMIT, 0, chain, (5,)), record=told(chain, decided))
+        await groups.send(0, StepCommand(Step.COMMIT, 0, chain, (5,)), record=told(chain, decided))
         frozen = await freeze(groups)
         assert frozen.outcome == Outcome.ACCOUNT_UPDATED
         assert frozen.timestamp >= decided
@@ -81,5 +81,5 @@ async def test_a_freeze_waits_for_no_hold(tmp_path: Path) -> None:
         hold = groups.chain(1, Kind.RESERVE)
         await groups.reserve(hold)
         await decide(groups, hold, State.HELD)
-        await groups.send(0, Order(Step.HOLD, 0, hold, (5,)))
+        await groups.send(0, StepCommand(Step.HOLD, 0, hold, (5,)))
         assert (await freeze(groups)).outcome == Outcome.ACCOUNT_UPDATED

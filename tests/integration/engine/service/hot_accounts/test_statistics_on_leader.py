@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import HotAccountsConfig, HotAccountsPolicy
-from engine.rpc.faults import fault_of
+from engine.rpc.faults import fault_from_status
 from postingengine.v1.admin_service_pb2 import ReportHeatRequest
 from tests.support.runbook import advised
 from tests.support.running_node import WAIT_S_MAX, Node, cluster, identity, running_node, transfer
@@ -44,7 +44,7 @@ async def test_where_the_policy_is_off_the_answer_says_so(tmp_path: Path) -> Non
     async with running_node(config) as node:
         await post_some(node)
         (heat,) = (await node.admin.ReportHeat(ReportHeatRequest(), timeout=WAIT_S_MAX)).groups
-    fault = fault_of(heat.fault)
+    fault = fault_from_status(heat.fault)
     assert fault is not None
     assert fault.reason == "HEAT_NOT_MEASURED"
     assert not heat.accounts

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import metrics_address, parse_config
-from engine.core.ledger_state import Book
+from engine.core.ledger_state import LedgerState
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.rpc.faults import CallFailed
 from engine.rpc.process.metrics import Histogram, MetricsServer
@@ -128,14 +128,14 @@ async def test_reservations_older_than_a_week_are_counted_as_stale(
 
 
 async def test_large_tables_are_looked_through_part_by_part(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(many_rows, "PART_ROWS", 2)
-    parts, look = list[bool](), many_rows.ReservationAges.look
+    monkeypatch.setattr(many_rows, "ROWS_PER_SCAN", 2)
+    parts, look = list[bool](), many_rows.ReservationAges.scan_chunk
 
-    def noted(ages: many_rows.ReservationAges, book: Book, stale_ns: int) -> bool:
+    def noted(ages: many_rows.ReservationAges, book: LedgerState, stale_ns: int) -> bool:
         parts.append(look(ages, book, stale_ns))
         return parts[-1]
 
-    monkeypatch.setattr(many_rows.ReservationAges, "look", noted)
+    monkeypatch.setattr(many_rows.ReservationAges, "scan_chunk", noted)
     monkeypatch.setattr(exposition, "STALE_RESERVATION_S", 0)
     address = free_address()
     async with running_node(with_metrics(cluster(tmp_path), address)) as node:

@@ -10,10 +10,10 @@ from typing import Any
 import grpc
 import pytest
 
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import steps_of
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
 from engine.core.records import Kind
-from engine.rpc.faults import fault_of_error
+from engine.rpc.faults import fault_from_rpc_error
 from engine.service.recovery.worker import RecoveryWorker
 from postingengine.v1.history_pb2 import GetTransferHistoryRequest, TransferEvent
 from postingengine.v1.posting_service_pb2 import GetAccountsRequest, GetBalanceAtRequest, ListEntriesRequest
@@ -85,10 +85,10 @@ async def test_what_is_under_way_is_waited_for_and_what_begins_later_is_neither_
         assert await stale_balance(groups) == (0, 0)
         await groups.reserve(second)
         decided = await decide(groups, first)
-        await groups.send(0, Order(Step.COMMIT, 0, first, (5,)), record=told(first, decided))
+        await groups.send(0, StepCommand(Step.COMMIT, 0, first, (5,)), record=told(first, decided))
         assert await reads[0] == (-5, 0)
         assert not reads[1].done() or reads[1].result() == -5
-        await groups.send(0, Order(Step.RELEASE, 0, second))
+        await groups.send(0, StepCommand(Step.RELEASE, 0, second))
         assert await reads[1] == -5
 
 
@@ -123,7 +123,7 @@ async def test_a_transfers_life_leaves_out_balances_that_may_change(tmp_path: Pa
         assert signed((await life(groups, 8)).debit_balance) == -1
         assert not (await life(groups, 9)).HasField("debit_balance")
         decided = await decide(groups, chain)
-        await groups.send(0, Order(Step.COMMIT, 0, chain, (5,)), record=told(chain, decided))
+        await groups.send(0, StepCommand(Step.COMMIT, 0, chain, (5,)), record=told(chain, decided))
         assert (await life(groups, 9)).HasField("debit_balance")
 
 
@@ -184,7 +184,7 @@ async def test_past_the_deadline_a_read_names_the_group_that_is_away_and_a_stale
 async def failure(call: Callable[[], Any]) -> str:
     with pytest.raises(grpc.aio.AioRpcError) as raised:
         await call()
-    fault = fault_of_error(raised.value)
+    fault = fault_from_rpc_error(raised.value)
     assert fault is not None
     return fault.message
 
@@ -228,10 +228,10 @@ async def test_right_after_its_deadline_nobody_sees_a_hold(tmp_path: Path) -> No
     async with running(tmp_path, courier_grace_ms=NEVER_MS) as groups:
         hold = groups.chain(1, Kind.RESERVE, timeout_s=1)
         await groups.reserve(hold)
-        (logged,) = await groups.send(1, Order(Step.DECIDE, 1, hold, (5,)))
+        (logged,) = await groups.send(1, StepCommand(Step.DECIDE, 1, hold, (5,)))
         assert logged is not None
-        record = steps_of([Order(Step.HOLD, 0, hold, (5,))], [logged.timestamp_ns])
-        await groups.send(0, Order(Step.HOLD, 0, hold, (5,)), record=record)
+        record = build_steps([StepCommand(Step.HOLD, 0, hold, (5,))], [logged.timestamp_ns])
+        await groups.send(0, StepCommand(Step.HOLD, 0, hold, (5,)), record=record)
         assert await groups.balance(0, groups.debit) == (0, 5)
         await asyncio.sleep((logged.timestamp_ns + S - time.time_ns()) / S)
         assert [await groups.balance(0, groups.debit), await groups.balance(1, groups.credit)] == [(0, 0), (0, 0)]

@@ -13,11 +13,11 @@ import grpc
 import pytest
 
 from apps.common.values import day_start_ns
-from apps.jobs.interest import Terms, weights
+from apps.jobs.interest import InterestTerms, compute_weights
 from engine.core.records import Kind
 from engine.storage.journal.block import Block
 from engine.storage.journal.journal import Journal
-from engine.storage.sums.date_sum_cache import FILE
+from engine.storage.sums.date_sum_cache import CACHE_FILE
 from postingengine.v1.outcome_pb2 import Outcome
 from postingengine.v1.transfer_pb2 import TransferFlag
 from tests.support.business_days import close_now
@@ -140,7 +140,7 @@ def begun(monkeypatch: pytest.MonkeyPatch) -> list[int]:
 async def test_later_questions_read_what_came_since(tmp_path: Path, begun: list[int]) -> None:
     """The sums by date are kept, those of accounts are added up anew: all dates together, both are the same."""
     config = two_groups(tmp_path)
-    files = [Path(group.replicas[0].folder) / FILE for group in config.groups]
+    files = [Path(group.replicas[0].folder) / CACHE_FILE for group in config.groups]
     async with running(config) as cluster:
         accounts, others = [*cluster.accounts(0, 2), *cluster.accounts(1, 2)], [cluster.accounts(1, 3)[2]]
         await cluster.node.make_accounts(*accounts, code=CODE)
@@ -173,7 +173,7 @@ async def test_what_accounts_earned_later_follows_from_what_is_kept_of_earlier_d
 ) -> None:
     config = two_groups(tmp_path)
     folders = [Path(group.replicas[0].folder) for group in config.groups]
-    terms = [Terms(FIRST, Decimal("2.5"), "ACT/365"), Terms(DAYS[2], Decimal(3), "30E/360")]
+    terms = [InterestTerms(FIRST, Decimal("2.5"), "ACT/365"), InterestTerms(DAYS[2], Decimal(3), "30E/360")]
     async with running(config) as cluster:
         accounts, others = [*cluster.accounts(0, 3), *cluster.accounts(1, 3)], [cluster.accounts(1, 4)[3]]
         await cluster.node.make_accounts(*accounts[1:], code=CODE)
@@ -182,7 +182,12 @@ async def test_what_accounts_earned_later_follows_from_what_is_kept_of_earlier_d
         kept = list[Path]()
 
         async def compare(day: date) -> None:
-            asked = {"date": str(day), "first_date": str(FIRST), "weights": weights(terms, day), "paid_by": others[0]}
+            asked = {
+                "date": str(day),
+                "first_date": str(FIRST),
+                "weights": compute_weights(terms, day),
+                "paid_by": others[0],
+            }
             begun.clear()
             found = await ask(cluster, **asked)
             assert (min(begun) > 0) == bool(kept), "the journal is read from the beginning once"
@@ -198,7 +203,7 @@ async def test_what_accounts_earned_later_follows_from_what_is_kept_of_earlier_d
                 file.write_bytes(data)
             if day == DAYS[1]:  # one more account; and an earlier day, for which that of now does not count
                 await cluster.node.make_accounts(accounts[0], code=CODE)
-                earlier = asked | {"date": str(FIRST), "weights": weights(terms, FIRST)}
+                earlier = asked | {"date": str(FIRST), "weights": compute_weights(terms, FIRST)}
                 assert by_account((await ask(cluster, **earlier)).accounts)
                 assert [(file, file.read_bytes()) for file in kept] == was
 

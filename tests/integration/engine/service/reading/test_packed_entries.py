@@ -6,8 +6,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from apps.matching.entries import Columns, columns_of, pages_of
-from engine.rpc.faults import fault_of_error
+from apps.matching.entries import EntryPage, read_entry_pages, to_entry_page
+from engine.rpc.faults import fault_from_rpc_error
 from postingengine.messages import entry_of
 from postingengine.v1.posting_service_pb2 import ListEntriesRequest, ListEntriesResponse
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -52,10 +52,10 @@ async def test_rows_tell_what_entries_tell(node: Node) -> None:
     packed = await read_all(node, packed=True, size=4)
     assert [page.HasField("packed") for page in packed] == [True, True]
     assert not any(page.entries for page in packed)
-    first, second = pages_of(answering(packed), ALICE)
-    whole = columns_of(listed)
-    assert first == columns_of(listed[:4])
-    assert second == columns_of(listed[4:])
+    first, second = read_entry_pages(answering(packed), ALICE)
+    whole = to_entry_page(listed)
+    assert first == to_entry_page(listed[:4])
+    assert second == to_entry_page(listed[4:])
     assert whole.amounts == [-((1 << 100) + 5), 7, 9, -6, -3, 1]
     assert whole.keys == [b"invoice-00000042", "invoice 43", identity(5), b"", b"", "invoice 43"]
 
@@ -69,7 +69,7 @@ async def test_pages_that_an_older_router_lost_are_asked_for_again(node: Node) -
         asked.append(request.packed)
         return ListEntriesResponse() if request.packed else plain
 
-    assert [page.amounts for page in pages_of(read, ALICE)] == [[-5]]
+    assert [page.amounts for page in read_entry_pages(read, ALICE)] == [[-5]]
     assert asked == [True, False]
 
 
@@ -77,15 +77,15 @@ async def test_the_rows_of_nobody_are_refused(node: Node) -> None:
     for account, reason in ((b"x", "ID_LENGTH_INVALID"), (b"", "ID_LENGTH_INVALID"), (BOB[::-1], "ACCOUNT_NOT_FOUND")):
         with pytest.raises(grpc.aio.AioRpcError) as error:
             await node.posting.ListEntries(ListEntriesRequest(account=account, packed=True), timeout=WAIT_S_MAX)
-        fault = fault_of_error(error.value)
+        fault = fault_from_rpc_error(error.value)
         assert fault is not None
         assert fault.reason == reason
 
 
 def test_entries_that_came_twice_are_kept_once() -> None:
-    twice = Columns([b"a", b"b", b"a"], [1, 2, 1], [0, 0, 0], [0, 0, 0], ["x", "y", "x"], {1: "told"}, {1: b"z"}, 5)
-    assert twice.without({b"a"}) == Columns([b"b"], [2], [0], [0], ["y"], {0: "told"}, {0: b"z"}, 5)
-    assert twice.without(()).ids == [b"a", b"b"]
+    twice = EntryPage([b"a", b"b", b"a"], [1, 2, 1], [0, 0, 0], [0, 0, 0], ["x", "y", "x"], {1: "told"}, {1: b"z"}, 5)
+    assert twice.drop_known({b"a"}) == EntryPage([b"b"], [2], [0], [0], ["y"], {0: "told"}, {0: b"z"}, 5)
+    assert twice.drop_known(()).ids == [b"a", b"b"]
 
 
 async def test_split_accounts_tell_their_entries_one_by_one(tmp_path: Path) -> None:
@@ -100,7 +100,7 @@ async def test_split_accounts_tell_their_entries_one_by_one(tmp_path: Path) -> N
             )
             for account in (split, here)
         }
-        amounts = {one: [page.amounts for page in pages_of(answering([answers[one]]), one)] for one in answers}
+        amounts = {one: [page.amounts for page in read_entry_pages(answering([answers[one]]), one)] for one in answers}
         assert [sorted(page) for page in amounts[split]] == [[5, 7]]
         assert amounts[here] == [[-5]]
         assert [answers[one].HasField("packed") for one in (split, here)] == [False, True]

@@ -10,8 +10,8 @@ import pytest
 
 from engine.core.outcomes import Outcome
 from engine.replication.interface import ReplicaStatus, Role
-from engine.replication.single_replica_log import SingleLog
-from engine.rpc.faults import fault_of, fault_of_error
+from engine.replication.single_replica_log import SingleReplicaLog
+from engine.rpc.faults import fault_from_rpc_error, fault_from_status
 from engine.storage.views.views import Views
 from postingengine.v1 import admin_service_pb2 as admin
 from postingengine.v1 import posting_service_pb2 as posting
@@ -46,7 +46,7 @@ def signed(number: Any) -> int:
 async def failed(call: Any) -> tuple[grpc.StatusCode, str]:
     with pytest.raises(grpc.aio.AioRpcError) as error:
         await call
-    fault = fault_of_error(error.value)
+    fault = fault_from_rpc_error(error.value)
     assert fault is not None
     return error.value.code(), fault.reason
 
@@ -65,7 +65,7 @@ async def test_an_account_reads_back_whole_with_its_read_point(node: Node) -> No
     assert (joined(bob.state.balances.debits_reserved), signed(bob.state.balances.available)) == (10, 20)
     assert list(bob.state.account.flags) == [AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS]
     assert bob.state.version == 1
-    assert fault_of(nobody.fault).reason == "ACCOUNT_NOT_FOUND"  # type: ignore[union-attr]
+    assert fault_from_status(nobody.fault).reason == "ACCOUNT_NOT_FOUND"  # type: ignore[union-attr]
     assert alice.read_at.log_index > 0
     assert not alice.read_at.HasField("stale_ms")
 
@@ -81,7 +81,7 @@ async def test_a_stale_read_says_how_old_it_may_be(node: Node) -> None:
 async def test_a_stale_list_says_since_when_it_may_lack_something(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     asked = posting.ListEntriesRequest(account=ALICE)
     assert not (await node.posting.ListEntries(asked, timeout=WAIT_S_MAX)).read_at.HasField("stale_ms")
-    monkeypatch.setattr(Views, "_step", lambda _: False)  # the read models stay behind
+    monkeypatch.setattr(Views, "_index_next_blocks", lambda _: False)  # the read models stay behind
     await node.post(transfer(1, ALICE, BOB))
     await asyncio.sleep(0.2)
     asked.consistency.CopyFrom(STALE)
@@ -127,7 +127,7 @@ async def test_transfers_read_back_with_their_chain_and_their_reservation(node: 
     assert held.stored.reservation_state == ReservationState.RESERVATION_STATE_COMMITTED
     assert joined(commit.stored.transfer.amount) == (1 << 128) - 1
     assert joined(commit.stored.moved) == 8
-    assert fault_of(missing.fault).reason == "TRANSFER_NOT_FOUND"  # type: ignore[union-attr]
+    assert fault_from_status(missing.fault).reason == "TRANSFER_NOT_FOUND"  # type: ignore[union-attr]
 
 
 async def test_a_read_of_at_least_a_log_index_sees_that_write(node: Node) -> None:
@@ -277,14 +277,14 @@ async def test_overdraft_and_closing_go_through_updates(node: Node) -> None:
 async def test_nothing_is_logged_of_names_and_limits_while_a_replica_would_stop_at_them(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    card, status = identity(7), SingleLog.status
-    earlier = ReplicaStatus("c", Role.FOLLOWER, 0, 0.0, is_earlier=True)
+    card, status = identity(7), SingleReplicaLog.status
+    earlier = ReplicaStatus("c", Role.FOLLOWER, 0, 0.0, is_older_release=True)
 
     async def name() -> str:
         return (await node.posting.GetAccounts(posting.GetAccountsRequest(ids=[card]))).accounts[0].state.account.name
 
     with monkeypatch.context() as mixed:
-        mixed.setattr(SingleLog, "status", lambda log: status(log)._replace(peers=(*status(log).peers, earlier)))
+        mixed.setattr(SingleReplicaLog, "status", lambda log: status(log)._replace(peers=(*status(log).peers, earlier)))
         assert [one.outcome for one in await node.make_accounts(card, name="card")] == [Outcome.ACCOUNT_CREATED]
         assert await name() == ""
         for change in ({"name": "other"}, {"debit_limits": {"day_max": {"low": 5}}}):
@@ -323,4 +323,4 @@ async def test_accounts_have_names_by_which_they_are_found_and_what_commands_kee
     for name in ("two\nlines", "\u0958" * 85):  # each of these 85 letters is kept as two
         asked = posting.CreateAccountsRequest(accounts=[Account(id=identity(9), ledger=1, name=name)])
         (refused,) = (await node.posting.CreateAccounts(asked, timeout=WAIT_S_MAX)).results
-        assert fault_of(refused.fault).field == "name"  # type: ignore[union-attr]
+        assert fault_from_status(refused.fault).field == "name"  # type: ignore[union-attr]

@@ -11,12 +11,12 @@ from unittest.mock import AsyncMock, MagicMock
 import numpy as np
 import pytest
 
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import ChainState, Order, State, Step
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
 from engine.core.outcomes import Outcome
-from engine.core.records import LAST, TIMESTAMP, Kind, Words
+from engine.core.records import LAST_WORD, TIMESTAMP, Kind, Words
 from engine.service.recovery import refusals
-from engine.service.reused_ids.worker import ReachedGroups
+from engine.service.reused_ids.worker import RpcGroupLookup
 from engine.storage.cross_group import unreported_refusals
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import GetTransfersRequest
@@ -28,19 +28,19 @@ from tests.support.running_node import WAIT_S_MAX, running_node, transfer
 
 @pytest.fixture(autouse=True)
 def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(refusals, "EVERY_S", 0.02)
+    monkeypatch.setattr(refusals, "CHECK_INTERVAL_S", 0.02)
 
 
 @pytest.fixture
 def asked(monkeypatch: pytest.MonkeyPatch) -> Counter[bytes]:
     """How often a coordinator was asked for each id."""
-    found, find_ids = Counter[bytes](), ReachedGroups.find_ids
+    found, find_ids = Counter[bytes](), RpcGroupLookup.find_ids
 
-    async def watched(self: ReachedGroups, other: int, ids: Words) -> Sequence[int]:
+    async def watched(self: RpcGroupLookup, other: int, ids: Words) -> Sequence[int]:
         found.update(one.tobytes() for one in ids)
         return await find_ids(self, other, ids)
 
-    monkeypatch.setattr(ReachedGroups, "find_ids", watched)
+    monkeypatch.setattr(RpcGroupLookup, "find_ids", watched)
     return found
 
 
@@ -50,9 +50,11 @@ async def be_poor(groups: Groups) -> None:
     await groups.nodes[0].make_accounts(groups.debit, flags=[AccountFlag.ACCOUNT_FLAG_DEBITS_MUST_NOT_EXCEED_CREDITS])
 
 
-async def refuse(groups: Groups, *chains: Chain) -> list[ChainState]:
+async def refuse(groups: Groups, *chains: PlannedTransaction) -> list[TransactionState]:
     """Have group 0 refuse chains, as routers do that die then."""
-    states = [logged for logged in await groups.send(0, *(Order(Step.RESERVE, 0, one) for one in chains)) if logged]
+    states = [
+        logged for logged in await groups.send(0, *(StepCommand(Step.RESERVE, 0, one) for one in chains)) if logged
+    ]
     assert [logged.state for logged in states] == [State.REFUSED] * len(chains)
     return states
 
@@ -61,12 +63,12 @@ async def test_a_refusal_that_no_router_carried_gets_its_outcome(tmp_path: Path)
     async with running(tmp_path, courier_grace_ms=1) as groups:
         await be_poor(groups)
         alone, legs = groups.chain(1), linked(*(groups.chain(number).rows for number in (2, 3)))
-        several = chain_of(legs, Plan((Side(0, 1),) * 2, 1))
+        several = build_transaction(legs, TransactionPlan((LegGroups(0, 1),) * 2, 1))
         await refuse(groups, alone, several)
         await groups.until(lambda: groups.are(alone, State.REFUSED, State.TOMBSTONE), "both know the transfer")
         await groups.until(lambda: groups.are(several, State.REFUSED, State.TOMBSTONE), "both know the chain")
         found = await groups.nodes[1].posting.GetTransfers(
-            GetTransfersRequest(ids=[alone.chain_id]), timeout=WAIT_S_MAX
+            GetTransfersRequest(ids=[alone.transaction_id]), timeout=WAIT_S_MAX
         )
         assert found.transfers[0].stored.outcome == Outcome.INSUFFICIENT_FUNDS
 
@@ -97,12 +99,12 @@ async def test_what_coordinators_know_is_asked_once_and_sent_to_nobody(tmp_path:
         await be_poor(groups)
         known, unknown = [groups.chain(number) for number in range(100)], groups.chain(100)
         reason = int(Outcome.INSUFFICIENT_FUNDS)
-        await groups.send(1, *(Order(Step.ABORT, 1, one, reason=reason) for one in known))
+        await groups.send(1, *(StepCommand(Step.ABORT, 1, one, reason=reason) for one in known))
         await refuse(groups, *known)
         await groups.until(lambda: _is(len(asked) == len(known)), "all were asked for")
         await refuse(groups, unknown)
         await groups.until(lambda: groups.are(unknown, State.REFUSED, State.TOMBSTONE), "both know it")
-        assert {asked[one.chain_id] for one in known} == {1}
+        assert {asked[one.transaction_id] for one in known} == {1}
 
 
 async def test_what_follows_a_transfer_that_its_coordinator_alone_has_is_left_to_its_caller(tmp_path: Path) -> None:
@@ -121,14 +123,14 @@ async def test_what_follows_a_transfer_that_its_coordinator_alone_has_is_left_to
 
 
 def test_of_too_many_refusals_the_newest_are_kept_and_one_that_took_a_place_is_not_forgotten_for_it() -> None:
-    kept, rows = unreported_refusals.RefusedSteps(), np.zeros((unreported_refusals.KEPT_MAX, 16), np.uint64)
-    rows[:, TIMESTAMP], rows[:, LAST] = 1, Step.RESERVE << 61 | Outcome.INSUFFICIENT_FUNDS << 32
-    kept.note(rows, 0)
-    places, entries = kept.since(0, 1)
-    kept.note(rows[:5], unreported_refusals.KEPT_MAX)
-    kept.forget(places[:6], entries[:6])
-    assert sorted(kept.since(0, 1)[1][:, unreported_refusals.POSITION]) == list(
-        range(6, unreported_refusals.KEPT_MAX + 5)
+    kept, rows = unreported_refusals.UnreportedRefusals(), np.zeros((unreported_refusals.REFUSALS_MAX, 16), np.uint64)
+    rows[:, TIMESTAMP], rows[:, LAST_WORD] = 1, Step.RESERVE << 61 | Outcome.INSUFFICIENT_FUNDS << 32
+    kept.record_rows(rows, 0)
+    places, entries = kept.list_refusals(0, 1)
+    kept.record_rows(rows[:5], unreported_refusals.REFUSALS_MAX)
+    kept.remove(places[:6], entries[:6])
+    assert sorted(kept.list_refusals(0, 1)[1][:, unreported_refusals.POSITION_WORD]) == list(
+        range(6, unreported_refusals.REFUSALS_MAX + 5)
     )
 
 
@@ -136,7 +138,7 @@ def test_a_coordinator_that_is_silent_keeps_no_other_one_from_being_asked_again(
     async def story() -> None:
         replica, groups, asked = MagicMock(), MagicMock(), list[int]()
         replica.machine.head.next_position = 0
-        due = np.arange(2), np.zeros((2, unreported_refusals.WORDS), np.uint64), np.array([1, 2])
+        due = np.arange(2), np.zeros((2, unreported_refusals.ENTRY_WORDS), np.uint64), np.array([1, 2])
         replica.applier.run = AsyncMock(return_value=due)
 
         async def find_ids(other: int, _: Any) -> list[int]:
@@ -145,7 +147,7 @@ def test_a_coordinator_that_is_silent_keeps_no_other_one_from_being_asked_again(
             return [0]
 
         groups.find_ids = find_ids
-        one = refusals.Refusals(replica, groups, lambda _: None)
+        one = refusals.RefusalReporter(replica, groups, lambda _: None)
         one.start()
         await asyncio.sleep(5)
         await one.stop()

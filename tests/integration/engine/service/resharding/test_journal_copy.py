@@ -12,11 +12,11 @@ import pytest
 from engine.config import ClusterConfig
 from engine.rpc.faults import CallFailed, overloaded
 from engine.service.resharding import journal_copy
-from engine.service.resharding.cutover_driver import BEHIND_RECORDS_MAX, Taking
-from engine.service.resharding.journal_copy import Copied, Copying
-from engine.service.resharding.peer_clients import _reader
+from engine.service.resharding.cutover_driver import COPY_LAG_RECORDS_MAX, CutoverDriver
+from engine.service.resharding.journal_copy import JournalCopier, SourceJournalPage
+from engine.service.resharding.peer_clients import _build_journal_reader
 from engine.storage.journal.block import GENESIS_HASH, HEADER, HEADER_BYTES, MAGIC
-from engine.storage.journal.pages import Place
+from engine.storage.journal.pages import JournalCopyCursor
 from postingengine.v1.admin_service_pb2 import ReadJournalResponse
 from tests.support.running_cluster import two_groups
 
@@ -41,10 +41,17 @@ async def test_who_asks_for_the_same_again_gets_it_from_another_replica(tmp_path
         asked.append(address)
         return ReadJournalResponse(blocks=b"damaged", saved_log_index=9).SerializeToString()
 
-    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1))
+    replica: Any = SimpleNamespace(identity=SimpleNamespace(config=splitting(tmp_path), group=1))
     neighbours: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))
-    read = _reader(replica, neighbours, 0)
-    for place in (Place(3, 30), Place(4, 40), Place(4, 40), Place(5, 50), Place(5, 50, 7), Place(5, 50)):
+    read = _build_journal_reader(replica, neighbours, 0)
+    for place in (
+        JournalCopyCursor(3, 30),
+        JournalCopyCursor(4, 40),
+        JournalCopyCursor(4, 40),
+        JournalCopyCursor(5, 50),
+        JournalCopyCursor(5, 50, 7),
+        JournalCopyCursor(5, 50),
+    ):
         await read(place)
     assert "".join(asked) == "bbaaab"
 
@@ -56,10 +63,10 @@ async def test_who_has_nothing_new_is_not_asked_for_ever(tmp_path: Path) -> None
         asked.append(address)
         return ReadJournalResponse(blocks=b"" if address == "b" else b"new", saved_log_index=9).SerializeToString()
 
-    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1))
+    replica: Any = SimpleNamespace(identity=SimpleNamespace(config=splitting(tmp_path), group=1))
     neighbours: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))
-    read = _reader(replica, neighbours, 0)
-    for place in (Place(3, 30), Place(3, 30), Place(4, 40)):
+    read = _build_journal_reader(replica, neighbours, 0)
+    for place in (JournalCopyCursor(3, 30), JournalCopyCursor(3, 30), JournalCopyCursor(4, 40)):
         await read(place)
     assert "".join(asked) == "baa"
 
@@ -71,14 +78,14 @@ async def test_accounts_stay_while_the_replica_that_is_copied_is_far_behind_its_
         return answer
 
     answers: Iterator[int | CallFailed] = iter(
-        (5, 5 + BEHIND_RECORDS_MAX, 6 + BEHIND_RECORDS_MAX, CallFailed(overloaded("busy")))
+        (5, 5 + COPY_LAG_RECORDS_MAX, 6 + COPY_LAG_RECORDS_MAX, CallFailed(overloaded("busy")))
     )
     replica: Any = SimpleNamespace(machine=SimpleNamespace(applied_index=5))
     tell: Any = None
-    taking = Taking(replica, 0, None, tell, newest)
-    assert [await taking._has_nearly_all(0.001) for _ in range(4)] == [True, True, False, False]
+    taking = CutoverDriver(replica, 0, None, tell, newest)
+    assert [await taking._wait_for_catch_up(0.001) for _ in range(4)] == [True, True, False, False]
     answers = iter((1000,))
-    waiting = asyncio.create_task(taking._has_nearly_all(60))
+    waiting = asyncio.create_task(taking._wait_for_catch_up(60))
     await asyncio.sleep(0)
     replica.machine.applied_index = 1000  # however far the leader is by then
     assert await waiting
@@ -87,63 +94,71 @@ async def test_accounts_stay_while_the_replica_that_is_copied_is_far_behind_its_
 async def test_a_copy_survives_what_is_no_block_and_is_not_near_while_nobody_answers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(journal_copy, "PAUSE_S", 0)
-    book, failed, seen = SimpleNamespace(is_copied=True), list[Exception](), list[tuple[bool, int]]()
-    answers = iter((Copied(b"", 5), None, Copied(b"x" * HEADER_BYTES, 5), Copied(ENDLESS, 5), Copied(b"", 5)))
+    monkeypatch.setattr(journal_copy, "READ_RETRY_DELAY_S", 0)
+    book, failed, seen = SimpleNamespace(is_source_copy=True), list[Exception](), list[tuple[bool, int]]()
+    answers = iter(
+        (
+            SourceJournalPage(b"", 5),
+            None,
+            SourceJournalPage(b"x" * HEADER_BYTES, 5),
+            SourceJournalPage(ENDLESS, 5),
+            SourceJournalPage(b"", 5),
+        )
+    )
 
-    async def read(place: Place) -> Copied | None:
-        seen.append((copy.is_near, place.skip_bytes))
-        book.is_copied = len(seen) < 5
+    async def read(place: JournalCopyCursor) -> SourceJournalPage | None:
+        seen.append((copy.is_caught_up, place.skip_bytes))
+        book.is_source_copy = len(seen) < 5
         return next(answers)
 
     replica: Any = SimpleNamespace(
-        place=SimpleNamespace(config=splitting(tmp_path), group=1),
+        identity=SimpleNamespace(config=splitting(tmp_path), group=1),
         machine=SimpleNamespace(book=book, head=SimpleNamespace(log_index=5, next_position=50)),
-        applier=SimpleNamespace(jumped_to=lambda _: None),
-        begin_own=lambda: None,
+        applier=SimpleNamespace(skip_to=lambda _: None),
+        start_serving_accounts=lambda: None,
         fail=failed.append,
     )
     log: Any = SimpleNamespace(release=lambda: None)
-    copy = Copying(replica, log, read)
+    copy = JournalCopier(replica, log, read)
     await copy._run()
     assert (failed, seen) == ([], [(False, 0), (True, 0), (False, 0), (False, 0), (False, 0)])
 
 
 async def test_the_estimate_leaves_out_how_long_nobody_answered(tmp_path: Path) -> None:
-    async def read(_: Place) -> Copied:
-        return Copied(b"", 1005)
+    async def read(_: JournalCopyCursor) -> SourceJournalPage:
+        return SourceJournalPage(b"", 1005)
 
     head = SimpleNamespace(log_index=5, next_position=50)
-    machine = SimpleNamespace(book=SimpleNamespace(is_copied=True), head=head)
-    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
+    machine = SimpleNamespace(book=SimpleNamespace(is_source_copy=True), head=head)
+    replica: Any = SimpleNamespace(identity=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
     log: Any = SimpleNamespace()
-    copy = Copying(replica, log, read)
-    copy._begun_s -= 3600
-    await copy._step()
+    copy = JournalCopier(replica, log, read)
+    copy._started_s -= 3600
+    await copy._copy_next_page()
     head.log_index = 505
-    copy._note(5, 1005)
+    copy._record_progress(5, 1005)
     assert int(log.copying.split()[-2]) < 3600
 
 
 def test_what_is_sound_before_a_damaged_block_is_taken() -> None:
     replica: Any = None
-    copy = Copying(replica, replica, replica)
+    copy = JournalCopier(replica, replica, replica)
     sound = HEADER.pack(MAGIC, 1, 0, 0, 5, 1, 1, 50, 0, 0, 0, 0, GENESIS_HASH, GENESIS_HASH)
-    assert copy._cut_off(sound + sound[:9]) == [sound]
-    assert copy._cut_off(sound[9:] + ENDLESS) == [sound]
-    assert copy._cut_off(sound) == [sound]
+    assert copy._extract_blocks(sound + sound[:9]) == [sound]
+    assert copy._extract_blocks(sound[9:] + ENDLESS) == [sound]
+    assert copy._extract_blocks(sound) == [sound]
 
 
 @pytest.mark.parametrize(("arriving", "share"), [(0, 0.1), (40, 0.1), (120, 0.4), (800, 1.0)])
 def test_a_copy_takes_as_much_of_the_time_as_it_needs_to_arrive(arriving: int, share: float) -> None:
     """It copies 1,000 records a second, and so many come."""
     replica: Any = None
-    copy, copied, saved, taken = Copying(replica, replica, replica), 0, 20_000, 0.0
+    copy, copied, saved, taken = JournalCopier(replica, replica, replica), 0, 20_000, 0.0
     for _ in range(300):
-        if (part := min(500, saved - copied)) > journal_copy.PART_BLOCKS:
-            taken = copy._share_at(copied, saved, is_far=True)
+        if (part := min(500, saved - copied)) > journal_copy.CHUNK_BLOCKS_MAX:
+            taken = copy._update_duty_cycle(copied, saved, is_far=True)
             copied, saved = copied + part, saved + int(arriving * part / 1000 / taken)
-    assert (saved - copied <= journal_copy.PART_BLOCKS, taken) == (True, share)
+    assert (saved - copied <= journal_copy.CHUNK_BLOCKS_MAX, taken) == (True, share)
 
 
 @pytest.mark.parametrize(("rows", "share"), [(1, 0.1), (8000, 1.0)])
@@ -151,7 +166,7 @@ async def test_single_posts_hurry_no_copy_of_bulk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, rows: int, share: float
 ) -> None:
     """While three records of 8,000 rows are copied, twenty of so many come."""
-    monkeypatch.setattr(journal_copy, "NEAR_S", 0)
+    monkeypatch.setattr(journal_copy, "READ_INTERVAL_S", 0)
     head = SimpleNamespace(log_index=5, next_position=50)
 
     async def call_replica(*_: object) -> bytes:
@@ -160,19 +175,23 @@ async def test_single_posts_hurry_no_copy_of_bulk(
         told = ReadJournalResponse(saved_log_index=900 + come, saved_position=900 * 8000 + come * rows)
         return told.SerializeToString()
 
-    monkeypatch.setattr(journal_copy, "NEAR_BYTES", -1)
-    machine = SimpleNamespace(book=SimpleNamespace(is_copied=True), head=head)
-    replica: Any = SimpleNamespace(place=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
+    monkeypatch.setattr(journal_copy, "UNTHROTTLED_PAGE_BYTES_MAX", -1)
+    machine = SimpleNamespace(book=SimpleNamespace(is_source_copy=True), head=head)
+    replica: Any = SimpleNamespace(identity=SimpleNamespace(config=splitting(tmp_path), group=1), machine=machine)
     others: Any = SimpleNamespace(client=lambda _: SimpleNamespace(call_replica=call_replica))
-    copy = Copying(replica, others, _reader(replica, others, 0))
+    copy = JournalCopier(replica, others, _build_journal_reader(replica, others, 0))
     for _ in range(6):
-        await copy._step()
-    assert copy._share == share
+        await copy._copy_next_page()
+    assert copy._duty_cycle == share
 
 
 def test_a_copy_that_rests_saves_little_at_a_time() -> None:
     small, large = [b"s"] * 150, [b"l" * (100 << 10)] * 5
-    assert [len(part) for part in Copying._parts(small, rests=True)] == [64, 64, 22]
-    assert [len(part) for part in Copying._parts(large, rests=True)] == [2, 2, 1]
-    assert Copying._parts(small, rests=False) == [small]
-    assert Copying._parts([], rests=True) == Copying._parts([], rests=False) == []
+    assert [len(part) for part in JournalCopier._split_into_chunks(small, is_throttled=True)] == [64, 64, 22]
+    assert [len(part) for part in JournalCopier._split_into_chunks(large, is_throttled=True)] == [2, 2, 1]
+    assert JournalCopier._split_into_chunks(small, is_throttled=False) == [small]
+    assert (
+        JournalCopier._split_into_chunks([], is_throttled=True)
+        == JournalCopier._split_into_chunks([], is_throttled=False)
+        == []
+    )

@@ -12,31 +12,31 @@ import numpy as np
 import pytest
 
 from engine.config import ClusterConfig, initial_settings
-from engine.core.settings import Cut, Settings
+from engine.core.settings import Settings, SlotCutover
 from engine.core.settings_change import (
-    AwaitCut,
-    Awaited,
+    AwaitCutover,
     BecomeCluster,
-    Change,
-    CutSlots,
-    awaited_behind,
+    MoveSlots,
+    PendingCutover,
+    SettingsChange,
     decode_change,
     encode_change,
+    update_pending_cutover,
 )
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import ChangeLedgersRequest
 from engine.rpc.faults import UNAVAILABLE, CallFailed, Fault, Reason, unavailable
-from engine.rpc.process.process import Lifetime
+from engine.rpc.process.process import ProcessLifetime
 from engine.service.api.ledgers import change_ledgers
 from engine.service.node import serve_node
-from engine.service.replica_identity import Place
-from engine.service.resharding.cutover_participant import Asking, give_up
-from engine.service.writing.cross_group_pause import PAUSE_S_MAX, ChainPause
-from engine.storage.folder import Identity, open_folder
+from engine.service.replica_identity import ReplicaIdentity
+from engine.service.resharding.cutover_participant import StalledCutoverMonitor, log_attempt_abandoned
+from engine.service.writing.cross_group_pause import PAUSE_S_MAX, CrossGroupPause
+from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from postingengine.v1.admin_service_pb2 import AddLedgerRequest, DescribeClusterRequest, ReadDaysRequest
 from postingengine.v1.event_pb2 import GroupPosition, SubscribeRequest, SubscribeResponse
-from router.subscriptions import Following
+from router.subscriptions import SubscribeHandler
 from tests.support.fake_time import let_pass
 from tests.support.running_cluster import routing, two_groups
 from tests.support.running_node import Node, channel_to, identity, running_node
@@ -55,45 +55,45 @@ def splitting(tmp_path: Path, splits: int | None) -> ClusterConfig:
 @pytest.mark.parametrize("began_as_copy", [True, False])
 async def test_a_file_that_says_otherwise_how_the_data_began_is_refused(tmp_path: Path, began_as_copy: bool) -> None:
     config = splitting(tmp_path, None if began_as_copy else 0)
-    place = Place(config, 1, config.groups[1].replicas[0])
-    with open_folder(Path(place.replica.folder), Identity(config.cluster_id, 1, "a")) as folder:
+    place = ReplicaIdentity(config, 1, config.groups[1].replicas[0])
+    with open_folder(Path(place.replica.folder), FolderIdentity(config.cluster_id, 1, "a")) as folder:
         machine, _ = open_state_machine(folder, 1, source=0 if began_as_copy else None)
         machine.apply(1, 1, settings_record(initial_settings(config)))
         machine.close()
     with pytest.raises(EngineStopped, match=r"splits.* restore the original setting") as refused:
-        await serve_node(place, Lifetime())
+        await serve_node(place, ProcessLifetime())
     assert refused.value.code == ExitCode.CONFIG_INVALID
 
 
 async def test_settings_wait_until_everybody_knows_of_a_new_group(tmp_path: Path) -> None:
     with opened(tmp_path / "data") as machine:
         made_ns = GENESIS_NS + 60 * 10**9
-        apply_all(machine, [settings_record(), change_record(CutSlots(Cut(0, 1, ((2048, 4095),))), made_ns)])
+        apply_all(machine, [settings_record(), change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), made_ns)])
         applier = cast(Any, Idle())
-        made, elected = (ChainPause(machine, applier, two_groups(tmp_path)) for _ in range(2))
-        made.end(1, is_cut=True)
+        made, elected = (CrossGroupPause(machine, applier, two_groups(tmp_path)) for _ in range(2))
+        made.end(1, is_cutover=True)
         for pause, now_ns in ((made, made_ns + 11 * 10**9), (elected, made_ns + 9 * 10**9)):
             with pytest.raises(CallFailed, match="retry in 10 s"):
-                await pause.require_settled(now_ns)
-        await elected.require_settled(made_ns + 11 * 10**9)
+                await pause.require_no_recent_cutover(now_ns)
+        await elected.require_no_recent_cutover(made_ns + 11 * 10**9)
 
 
 class Idle:
     """An apply thread, a book in which nothing is open, and a log that takes every change at once."""
 
-    open_chain_count = group = 0
+    open_transaction_count = group = 0
     settings: Settings | None = None
-    awaited: Awaited | None = None
+    pending_cutover: PendingCutover | None = None
     placement_epoch, logged = 2, 0
 
-    def has_slots_of(self, _: int) -> bool:
+    def group_has_slots(self, _: int) -> bool:
         return False
 
     async def change(self, extra: bytes, _: str, *, frees: bool = False) -> None:
         change = decode_change(extra)
-        assert isinstance(change, AwaitCut) and frees is change.is_over, "others wait for that"
+        assert isinstance(change, AwaitCutover) and frees is change.is_over, "others wait for that"
         self.logged += 1
-        self.awaited = awaited_behind(self.awaited, change, self.logged)
+        self.pending_cutover = update_pending_cutover(self.pending_cutover, change, self.logged)
 
     @property
     def book(self) -> "Idle":
@@ -105,49 +105,49 @@ class Idle:
 
 async def test_what_begins_while_accounts_move_waits_for_that(tmp_path: Path) -> None:
     idle = cast(Any, Idle())
-    pause = ChainPause(idle, idle, two_groups(tmp_path))
+    pause = CrossGroupPause(idle, idle, two_groups(tmp_path))
     loop = asyncio.get_running_loop()
 
     def submission(**kind: bool) -> Any:
         return SimpleNamespace(caller=SimpleNamespace(epoch=1), deadline_s=loop.time() + 60, **kind)
 
-    await pause.begin(1)
-    await pause.over(submission(begins=False, only_begins=False))  # another group has it on record
+    await pause.pause_and_drain(1)
+    await pause.wait_until_allowed(submission(begins=False, only_begins=False))  # another group has it on record
     with pytest.raises(CallFailed, match="about to move"):  # another group may have to wait for it
-        await pause.over(submission(begins=True, only_begins=False))
-    begun = asyncio.create_task(pause.over(submission(begins=True, only_begins=True)))
+        await pause.wait_until_allowed(submission(begins=True, only_begins=False))
+    begun = asyncio.create_task(pause.wait_until_allowed(submission(begins=True, only_begins=True)))
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    assert pause.is_on and not begun.done()
+    assert pause.is_active and not begun.done()
     pause.end(1)
     await begun
-    assert not pause.is_on
+    assert not pause.is_active
 
 
 def test_whoever_leads_next_finds_that_accounts_are_about_to_move(tmp_path: Path) -> None:
     folder, moment_ns = tmp_path / "data", GENESIS_NS + 60 * 10**9
-    cut = CutSlots(Cut(0, 1, ((2048, 4095),)))
+    cut = MoveSlots(SlotCutover(0, 1, ((2048, 4095),)))
     with opened(folder) as machine:
-        apply_all(machine, [settings_record(), change_record(AwaitCut(1, source=0), moment_ns)])
-        awaited = machine.book.awaited
-        assert awaited == Awaited(1, 0, moment_ns)
+        apply_all(machine, [settings_record(), change_record(AwaitCutover(1, source=0), moment_ns)])
+        awaited = machine.book.pending_cutover
+        assert awaited == PendingCutover(1, 0, moment_ns)
         machine.close()
     for change, left in (
-        (AwaitCut(2, is_over=True), awaited),
-        (AwaitCut(1, is_over=True), None),
-        (AwaitCut(1, source=0), Awaited(1, 0, moment_ns + 3)),
+        (AwaitCutover(2, is_over=True), awaited),
+        (AwaitCutover(1, is_over=True), None),
+        (AwaitCutover(1, source=0), PendingCutover(1, 0, moment_ns + 3)),
         (BecomeCluster("1" * 32), None),
-        (AwaitCut(1, source=0), Awaited(1, 0, moment_ns + 5)),
+        (AwaitCutover(1, source=0), PendingCutover(1, 0, moment_ns + 5)),
         (cut, None),
-        (AwaitCut(1, source=0), None),
+        (AwaitCutover(1, source=0), None),
     ):
         moment_ns += 1
         with opened(folder) as machine:
             apply_all(machine, [change_record(change, moment_ns)])
-            assert machine.book.awaited == left
+            assert machine.book.pending_cutover == left
             machine.close()
         with opened(folder) as machine:
-            assert machine.book.awaited == left
+            assert machine.book.pending_cutover == left
 
 
 def splitting_both(tmp_path: Path) -> ClusterConfig:
@@ -163,72 +163,81 @@ async def test_what_goes_to_a_group_that_may_have_given_accounts_away_waits_unti
     idle: Any = Idle()
     idle.settings = msgspec.structs.replace(initial_settings(two_groups(tmp_path)), placement_epoch=2)
     idle.group = 1
-    pause = ChainPause(idle, idle, splitting_both(tmp_path))
+    pause = CrossGroupPause(idle, idle, splitting_both(tmp_path))
 
     def begins(other: int, epoch: int) -> Any:
         record = SimpleNamespace(sides=np.array([[1, other]], np.uint16))
         caller = SimpleNamespace(epoch=epoch)
-        return pause.over(cast(Any, SimpleNamespace(caller=caller, begins=True, only_begins=False, record=record)))
+        return pause.wait_until_allowed(
+            cast(
+                Any, SimpleNamespace(caller=caller, starts_transaction=True, only_starts_transfers=False, record=record)
+            )
+        )
 
     await begins(0, 2)
-    idle.awaited = Awaited(2, 0, 5)  # as its log says
+    idle.pending_cutover = PendingCutover(2, 0, 5)  # as its log says
     with pytest.raises(CallFailed, match="about to move"):
         await begins(0, 2)
     await begins(3, 2)
     await begins(0, 3)  # by a router that knows more
-    asked, unasked = list[tuple[int, Change]](), unavailable(Reason.GROUP_UNKNOWN, "the own cluster.yml lacks it")
+    asked, unasked = (
+        list[tuple[int, SettingsChange]](),
+        unavailable(Reason.GROUP_UNKNOWN, "the own cluster.yml lacks it"),
+    )
     says = [unavailable(Reason.NOT_READY, "accounts are just moving"), unasked, None]
 
-    async def ask(group: int, change: Change) -> Fault | None:
+    async def ask(group: int, change: SettingsChange) -> Fault | None:
         asked.append((group, change))
         return says.pop(0)
 
-    replica: Any = SimpleNamespace(chain_pause=pause, place=SimpleNamespace(group=1), machine=idle, batcher=idle)
+    replica: Any = SimpleNamespace(
+        cross_group_pause=pause, identity=SimpleNamespace(group=1), machine=idle, batcher=idle
+    )
     for is_over in (False, False, True):
-        await Asking(replica, ask).settle(Awaited(2, 0, 5))
-        assert (idle.awaited is None) is is_over
-    assert asked == [(0, AwaitCut(2, is_over=True, source=0))] * 3
+        await StalledCutoverMonitor(replica, ask).resolve_attempt(PendingCutover(2, 0, 5))
+        assert (idle.pending_cutover is None) is is_over
+    assert asked == [(0, AwaitCutover(2, is_over=True, source=0))] * 3
     await begins(0, 2)
-    idle.awaited = Awaited(2, 0, 6)  # announced anew since it was asked
-    await give_up(replica, Awaited(2, 0, 5), "")
-    assert idle.awaited == Awaited(2, 0, 6)
-    pause.await_anew(60.0)
-    pause.await_anew()  # it leads again, and the patience of an earlier attempt counts no more
-    assert pause.due() is None
+    idle.pending_cutover = PendingCutover(2, 0, 6)  # announced anew since it was asked
+    await log_attempt_abandoned(replica, PendingCutover(2, 0, 5), "")
+    assert idle.pending_cutover == PendingCutover(2, 0, 6)
+    pause.restart_overdue_timer(60.0)
+    pause.restart_overdue_timer()  # it leads again, and the patience of an earlier attempt counts no more
+    assert pause.overdue_attempt() is None
     let_pass(PAUSE_S_MAX)
-    assert pause.due() == Awaited(2, 0, 6)
+    assert pause.overdue_attempt() == PendingCutover(2, 0, 6)
 
 
 async def test_new_groups_get_their_accounts_one_after_another(tmp_path: Path) -> None:
     idle: Any = Idle()
     config = splitting_both(tmp_path)
-    pause, place = ChainPause(idle, idle, config), SimpleNamespace(config=config, group=0)
+    pause, place = CrossGroupPause(idle, idle, config), SimpleNamespace(config=config, group=0)
     leader: Any = SimpleNamespace(
-        is_leader=True, chain_pause=pause, place=place, barrier=AsyncMock(), applier=idle, placement_epoch=2
+        is_leader=True, cross_group_pause=pause, identity=place, barrier=AsyncMock(), applier=idle, placement_epoch=2
     )
     leader.machine = leader.batcher = idle
 
-    async def told(change: AwaitCut, epoch: int | None) -> int:
+    async def told(change: AwaitCutover, epoch: int | None) -> int:
         request = ChangeLedgersRequest(change=encode_change(change))
         return (await change_ledgers(leader, request, "", 0.0, epoch)).as_of
 
     with pytest.raises(CallFailed, match="not all groups know of the previously added group"):
-        await told(AwaitCut(2), 1)
-    assert await told(AwaitCut(2), 2) == 1, "the name of the attempt"
+        await told(AwaitCutover(2), 1)
+    assert await told(AwaitCutover(2), 2) == 1, "the name of the attempt"
     with pytest.raises(CallFailed, match="accounts are moving to group 2"):
-        await told(AwaitCut(3), 2)
-    await told(AwaitCut(3, is_over=True), None)
-    assert idle.awaited == Awaited(2, 0, 1)
-    await told(AwaitCut(2, is_over=True), 2)
-    assert await told(AwaitCut(3), 2) == 3
+        await told(AwaitCutover(3), 2)
+    await told(AwaitCutover(3, is_over=True), None)
+    assert idle.pending_cutover == PendingCutover(2, 0, 1)
+    await told(AwaitCutover(2, is_over=True), 2)
+    assert await told(AwaitCutover(3), 2) == 3
 
 
 async def test_events_of_a_group_that_a_router_does_not_know_yet_are_asked_for_again(tmp_path: Path) -> None:
     config = splitting(tmp_path, 0)
-    directory = cast(Any, SimpleNamespace(groups=[0], added={1}, up_to_now=AsyncMock()))
+    directory = cast(Any, SimpleNamespace(groups=[0], added_groups={1}, ensure_current=AsyncMock()))
     context = cast(Any, SimpleNamespace(time_remaining=lambda: None))
     with pytest.raises(CallFailed) as refused:
-        await Following(directory, config.limits).tell(SubscribeRequest(groups=[1]), context)
+        await SubscribeHandler(directory, config.limits).stream_events(SubscribeRequest(groups=[1]), context)
     assert refused.value.fault.code == UNAVAILABLE
     assert refused.value.fault.retry_after_ms is not None
 
@@ -250,11 +259,11 @@ class Told:
     def __init__(self, group: int, answered: Callable[[], None]) -> None:
         self.group, self._answered, self._is_told = group, answered, False
 
-    def behind(self, address: str) -> str:
+    def next_address(self, address: str) -> str:
         return address
 
-    def patience_s(self, _: str, least_s: float) -> float:
-        return least_s
+    def probe_timeout_s(self, _: str, minimum_s: float) -> float:
+        return minimum_s
 
     async def describe(self, *_: object) -> None:
         """It is of this cluster."""
@@ -274,13 +283,15 @@ class Told:
 
 
 async def test_who_begins_to_follow_while_a_group_gets_its_accounts_hears_of_it_too(tmp_path: Path) -> None:
-    directory = cast(Any, SimpleNamespace(groups=[0], added={1}, up_to_now=AsyncMock()))
+    directory = cast(Any, SimpleNamespace(groups=[0], added_groups={1}, ensure_current=AsyncMock()))
     told = asyncio.Event()
     clients = [Told(0, lambda: directory.groups.append(1)), Told(1, told.set)]
     directory.client = clients.__getitem__
     context = cast(Any, SimpleNamespace(write=AsyncMock(), time_remaining=lambda: None, invocation_metadata=tuple))
     context.peer = str
-    telling = asyncio.create_task(Following(directory, splitting(tmp_path, 0).limits).tell(SubscribeRequest(), context))
+    telling = asyncio.create_task(
+        SubscribeHandler(directory, splitting(tmp_path, 0).limits).stream_events(SubscribeRequest(), context)
+    )
     async with asyncio.timeout(20):
         await told.wait()
     telling.cancel()
@@ -289,10 +300,10 @@ async def test_who_begins_to_follow_while_a_group_gets_its_accounts_hears_of_it_
 
 async def test_it_copies_and_says_so_until_the_other_groups_know_of_it(tmp_path: Path) -> None:
     config = splitting(tmp_path, 0)
-    new, lifetime = config.groups[1].replicas[0], Lifetime()
+    new, lifetime = config.groups[1].replicas[0], ProcessLifetime()
     async with running_node(msgspec.structs.replace(config, groups=config.groups[:1])) as old:
         await old.make_accounts(identity(1), identity(2))
-        serving = asyncio.create_task(serve_node(Place(config, 1, new), lifetime))
+        serving = asyncio.create_task(serve_node(ReplicaIdentity(config, 1, new), lifetime))
         async with channel_to(new.grpc) as channel, asyncio.timeout(60):
             told = None
             while told is None or "journal: 0 log records are left" not in told.replicas[0].copying:

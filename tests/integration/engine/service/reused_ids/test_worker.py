@@ -21,11 +21,11 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.peer.v1.peer_service_pb2 import ReadReusedIdsRequest, ReadReusedIdsResponse
 from engine.peer.v1.peer_service_pb2_grpc import PeerServiceStub
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.rpc.message_codec import words_of_ids
+from engine.rpc.message_codec import ids_to_words
 from engine.service.reused_ids import worker
 from engine.service.reused_ids import worker as reading
-from engine.service.reused_ids.findings import KEPT_MAX, Findings, Reached
-from engine.service.reused_ids.worker import FILE, Batch, ReusedIds, read_batch
+from engine.service.reused_ids.findings import LISTED_PAIRS_MAX, ComparisonCursor, ReusedIdFindings
+from engine.service.reused_ids.worker import FINDINGS_FILE, PostedIdBatch, ReusedIdDetector, read_batch
 from engine.storage.store import Store
 from postingengine import AsyncClient, Client
 from postingengine.v1.admin_service_pb2 import AuditRequest
@@ -87,7 +87,7 @@ async def metrics(cluster: Running) -> dict[str, float]:
 
 def saved(folder: Path) -> list[tuple[Path, ReadReusedIdsResponse]]:
     """What the groups have written down."""
-    return [(path, ReadReusedIdsResponse.FromString(path.read_bytes())) for path in folder.rglob(FILE)]
+    return [(path, ReadReusedIdsResponse.FromString(path.read_bytes())) for path in folder.rglob(FINDINGS_FILE)]
 
 
 async def told_to_followers(config: ClusterConfig, group: int) -> int:
@@ -109,7 +109,7 @@ def amounts_in_python(address: str) -> list[int]:
 async def test_an_id_posted_in_two_groups_is_found_kept_and_named_until_one_of_the_two_is_reversed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(worker, "LOOK_AGAIN_S", 0.1)
+    monkeypatch.setattr(worker, "REFRESH_INTERVAL_S", 0.1)
     config = two_groups(tmp_path)
     async with running(config) as cluster:
         (a, b), (c, d) = cluster.accounts(0, 2), cluster.accounts(1, 2)
@@ -165,25 +165,27 @@ async def test_what_groups_post_together_is_no_reused_id(tmp_path: Path, monkeyp
         nothing = ("reused_ids_total", "reused_ids_open", "reused_ids_lag_rows", "oldest_exception_seconds")
         assert counted == dict.fromkeys(nothing, 0)
     with Store(tmp_path / "data" / "store", readonly=True, map_bytes_max=1 << 30) as store:
-        whole = read_batch(store, 1, Reached())
+        whole = read_batch(store, 1, ComparisonCursor())
         assert ids_of(whole.ids) == [alone.id, held.id]
         assert whole.is_last
-        decided_here = ids_of(read_batch(store, 9, Reached()).ids)
+        decided_here = ids_of(read_batch(store, 9, ComparisonCursor()).ids)
         assert decided_here == [one.id for one in (alone, to_0, held, *linked)]
-        monkeypatch.setattr(reading, "BLOCKS_MAX", 1)
+        monkeypatch.setattr(reading, "BLOCKS_PER_READ_MAX", 1)
         assert part_by_part(store, 0) == decided_here, "nothing is missed, and nothing read twice"
-        later = [part_by_part(store, since) for since in range(1, whole.reached.position)]
+        later = [part_by_part(store, since) for since in range(1, whole.cursor.position)]
         assert all(found == decided_here[len(decided_here) - len(found) :] for found in later)
         assert [one.id for one in linked] in later, "a new group begins behind what it copied"
-        assert read_batch(store, 9, Reached(1 << 40, 1 << 40)).reached == whole.reached, "an older folder was restored"
+        assert read_batch(store, 9, ComparisonCursor(1 << 40, 1 << 40)).cursor == whole.cursor, (
+            "an older folder was restored"
+        )
 
 
 def part_by_part(store: Store, since: int) -> list[bytes]:
-    after, found, is_last = Reached(), list[bytes](), False
+    after, found, is_last = ComparisonCursor(), list[bytes](), False
     while not is_last:
         batch = read_batch(store, 9, after, since)
-        assert batch.is_last or batch.reached > after
-        after, is_last = batch.reached, batch.is_last
+        assert batch.is_last or batch.cursor > after
+        after, is_last = batch.cursor, batch.is_last
         found += ids_of(batch.ids)
     return found
 
@@ -211,11 +213,11 @@ class Told:
         self.asked: list[tuple[int, list[bytes]]] = []
         self.leader, self.saved = ReadReusedIdsResponse(), b""
 
-    async def read_batch(self, other: int, after: Reached) -> Batch | None:
+    async def read_batch(self, other: int, after: ComparisonCursor) -> PostedIdBatch | None:
         fresh = self.groups[0][after.position :][:2]
         end = after.position + len(fresh)
-        ids = words_of_ids([one.transfer.id for one in fresh])
-        return Batch(ids, Reached(end, end), is_last=end == len(self.groups[0]))
+        ids = ids_to_words([one.transfer.id for one in fresh])
+        return PostedIdBatch(ids, ComparisonCursor(end, end), is_last=end == len(self.groups[0]))
 
     async def find_ids(self, other: int, ids: Words) -> Sequence[int]:
         if other in self.silent:
@@ -223,27 +225,29 @@ class Told:
         self.asked.append((other, ids_of(ids)))
         return range(len(ids))
 
-    async def transfers(self, group: int, ids: Sequence[bytes]) -> dict[bytes, StoredTransfer]:
+    async def fetch_transfers(self, group: int, ids: Sequence[bytes]) -> dict[bytes, StoredTransfer]:
         return {one.transfer.id: one for one in self.groups[group] if one.transfer.id in ids}
 
-    async def ask_leader(self) -> ReadReusedIdsResponse:
+    async def fetch_leader_findings(self) -> ReadReusedIdsResponse:
         return self.leader
 
     async def save(self, findings: bytes) -> None:
         self.saved = findings
 
 
-def working(told: Told, findings: Findings, *, leads: bool = True) -> ReusedIds:
-    return ReusedIds(0, lambda: range(1, len(told.groups)), told, findings, is_leader=lambda: leads, every_s=0.01)
+def working(told: Told, findings: ReusedIdFindings, *, leads: bool = True) -> ReusedIdDetector:
+    return ReusedIdDetector(
+        0, lambda: range(1, len(told.groups)), told, findings, is_leader=lambda: leads, every_s=0.01
+    )
 
 
-async def compare_all(one: ReusedIds) -> None:
+async def compare_all(one: ReusedIdDetector) -> None:
     while await one.compare():
         pass
 
 
-def numbers(findings: Findings) -> list[int]:
-    return [int.from_bytes(one.own.transfer.id, "big") for one in findings.said.reused_ids]
+def numbers(findings: ReusedIdFindings) -> list[int]:
+    return [int.from_bytes(one.own.transfer.id, "big") for one in findings.report.reused_ids]
 
 
 async def test_only_what_both_groups_decided_and_posted_and_nobody_undid_is_a_reused_id() -> None:
@@ -256,16 +260,20 @@ async def test_only_what_both_groups_decided_and_posted_and_nobody_undid_is_a_re
         stored(5, 1, **released),
         stored(6, 1, amount=9, reversed=Uint128(low=8)),
     ]
-    findings = Findings()
+    findings = ReusedIdFindings()
     await compare_all(working(Told([stored(number, 0) for number in range(1, 8)], others), findings))
     assert numbers(findings) == [1, 6]
 
 
 async def test_a_group_that_is_away_is_asked_later_from_where_it_was_and_holds_up_nobody() -> None:
-    told, findings = Told([stored(number, 0) for number in range(5)], [], [stored(4, 2)]), Findings()
+    told, findings = Told([stored(number, 0) for number in range(5)], [], [stored(4, 2)]), ReusedIdFindings()
     told.silent = {1}
     await compare_all(working(told, findings))
-    assert (findings.reached(1), findings.reached(2), numbers(findings)) == (Reached(), Reached(5, 5), [4])
+    assert (findings.get_cursor(1), findings.get_cursor(2), numbers(findings)) == (
+        ComparisonCursor(),
+        ComparisonCursor(5, 5),
+        [4],
+    )
     assert findings.lag(5, [1, 2]) == 5
     told.silent, told.asked = set(), []
     await compare_all(working(told, findings))
@@ -274,17 +282,17 @@ async def test_a_group_that_is_away_is_asked_later_from_where_it_was_and_holds_u
 
 
 async def test_the_next_leader_goes_on_where_the_last_one_told_it_to_be() -> None:
-    told, led = Told([stored(number, 0) for number in range(4)], [stored(1, 1), stored(5, 1)]), Findings()
+    told, led = Told([stored(number, 0) for number in range(4)], [stored(1, 1), stored(5, 1)]), ReusedIdFindings()
     await compare_all(working(told, led))
-    told.leader, follows = led.said, Findings()
+    told.leader, follows = led.report, ReusedIdFindings()
     follower = working(told, follows, leads=False)
     follower.start()
     async with asyncio.timeout(10):
         while not told.saved:
             await asyncio.sleep(0.001)
     await follower.stop()
-    restarted = Findings()
-    restarted.said = ReadReusedIdsResponse.FromString(told.saved)
+    restarted = ReusedIdFindings()
+    restarted.report = ReadReusedIdsResponse.FromString(told.saved)
     told.groups[0].extend(stored(number, 0) for number in (4, 5))
     told.asked = []
     await compare_all(working(told, restarted))
@@ -293,14 +301,14 @@ async def test_the_next_leader_goes_on_where_the_last_one_told_it_to_be() -> Non
 
 
 async def test_so_many_are_listed_and_all_are_counted() -> None:
-    both = [[stored(number, group) for number in range(1, KEPT_MAX + 4)] for group in range(2)]
-    findings = Findings()
+    both = [[stored(number, group) for number in range(1, LISTED_PAIRS_MAX + 4)] for group in range(2)]
+    findings = ReusedIdFindings()
     await compare_all(working(Told(*both), findings))
-    assert (len(findings.said.reused_ids), findings.said.found) == (KEPT_MAX, KEPT_MAX + 3)
+    assert (len(findings.report.reused_ids), findings.report.found) == (LISTED_PAIRS_MAX, LISTED_PAIRS_MAX + 3)
 
 
 async def test_a_full_disk_ends_neither_the_search_nor_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    told, findings = Told([stored(1, 0)], [stored(1, 1)]), Findings()
+    told, findings = Told([stored(1, 0)], [stored(1, 1)]), ReusedIdFindings()
     monkeypatch.setattr(told, "save", AsyncMock(side_effect=OSError("no space left")))
     one = working(told, findings)
     one.start()
@@ -313,7 +321,7 @@ async def test_a_full_disk_ends_neither_the_search_nor_the_process(monkeypatch: 
 
 def test_a_group_that_takes_a_minute_to_fail_keeps_no_other_pair_from_being_found() -> None:
     async def story() -> None:
-        told, findings = Told([stored(number, 0) for number in range(9)], [], [stored(8, 2)]), Findings()
+        told, findings = Told([stored(number, 0) for number in range(9)], [], [stored(8, 2)]), ReusedIdFindings()
         find_ids, tries = told.find_ids, list[int]()
 
         async def silent(other: int, ids: Words) -> Sequence[int]:

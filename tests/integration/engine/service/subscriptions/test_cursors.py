@@ -15,13 +15,13 @@ from click.testing import CliRunner
 from cli.main import posting_engine
 from engine.core.settings_change import (
     SUBSCRIPTIONS_MAX,
-    ForgetPlace,
-    KeepPlace,
-    KeptPlace,
+    DeleteCursor,
+    SaveCursor,
+    SubscriptionCursor,
+    apply_cursor_change,
     encode_change,
-    places_behind,
 )
-from engine.rpc.faults import CallFailed, Reason, fault_of_error, unavailable
+from engine.rpc.faults import CallFailed, Reason, fault_from_rpc_error, unavailable
 from engine.service.replica import Replica
 from engine.service.subscriptions import cursors
 from engine.storage.folder import open_folder
@@ -31,7 +31,7 @@ from postingengine import AsyncClient, Client, EventKind, Fault, following, subs
 from postingengine.events import Place as EventPlace
 from postingengine.events import cursor_of
 from postingengine.faults import Told
-from postingengine.sending.stream import NotAnswered
+from postingengine.sending.stream import AttemptFailed
 from postingengine.v1.admin_service_pb2 import (
     DescribeClusterResponse,
     GroupDescription,
@@ -39,26 +39,26 @@ from postingengine.v1.admin_service_pb2 import (
     SubscriptionPlace,
 )
 from postingengine.v1.event_pb2 import GroupPosition, KeepPlaceRequest, KeepPlaceResponse, SubscribeResponse
-from router.subscriptions import KeptPlaces, kept_place
+from router.subscriptions import CursorHandler, resolve_placeholder
 from tests.simulation.virtual_loop import virtually
 from tests.support.running_cluster import Running, running, two_groups, until
 from tests.support.running_node import identity
 from tests.support.storage_histories import IDENTITY, TINY, History, apply_all, change_record, opened
 
-BOOKS, MAIL = KeptPlace("books", 7, 70), KeptPlace("mail", 9, 90)
+BOOKS, MAIL = SubscriptionCursor("books", 7, 70), SubscriptionCursor("mail", 9, 90)
 WAIT_S = 20.0
 
 
 def test_a_subscription_moves_on_ends_and_finds_no_room_beyond_the_bound() -> None:
-    both = places_behind(places_behind((), KeepPlace(MAIL)), KeepPlace(BOOKS))
+    both = apply_cursor_change(apply_cursor_change((), SaveCursor(MAIL)), SaveCursor(BOOKS))
     assert both == (BOOKS, MAIL)
-    later = KeptPlace("books", 8, 80)
-    assert places_behind(both, KeepPlace(later)) == (later, MAIL)
-    assert places_behind(both, ForgetPlace("books")) == (MAIL,)
-    assert places_behind(both, ForgetPlace("nobody")) == both
-    full = tuple(KeptPlace(f"s{number:03}", 0, 0) for number in range(SUBSCRIPTIONS_MAX))
-    assert places_behind(full, KeepPlace(MAIL)) == full
-    assert places_behind(full, KeepPlace(KeptPlace("s001", 5, 5)))[1].position == 5
+    later = SubscriptionCursor("books", 8, 80)
+    assert apply_cursor_change(both, SaveCursor(later)) == (later, MAIL)
+    assert apply_cursor_change(both, DeleteCursor("books")) == (MAIL,)
+    assert apply_cursor_change(both, DeleteCursor("nobody")) == both
+    full = tuple(SubscriptionCursor(f"s{number:03}", 0, 0) for number in range(SUBSCRIPTIONS_MAX))
+    assert apply_cursor_change(full, SaveCursor(MAIL)) == full
+    assert apply_cursor_change(full, SaveCursor(SubscriptionCursor("s001", 5, 5)))[1].position == 5
 
 
 @pytest.mark.parametrize("checkpoint", [False, True], ids=["from the journal", "from a checkpoint"])
@@ -66,7 +66,12 @@ def test_places_survive_restarts_without_a_row_in_the_journal(tmp_path: Path, ch
     history = History(3)
     with opened(tmp_path / "data", TINY) as machine:
         apply_all(machine, history.first_records())
-        for change in (KeepPlace(BOOKS), KeepPlace(MAIL), ForgetPlace("mail"), KeepPlace(KeptPlace("books", 8, 80))):
+        for change in (
+            SaveCursor(BOOKS),
+            SaveCursor(MAIL),
+            DeleteCursor("mail"),
+            SaveCursor(SubscriptionCursor("books", 8, 80)),
+        ):
             apply_all(machine, [history.record() for _ in range(3)])
             rows = machine.head.next_position
             apply_all(machine, [change_record(change, history.time_ns)])
@@ -81,7 +86,7 @@ def test_places_survive_restarts_without_a_row_in_the_journal(tmp_path: Path, ch
     for folder_path in (tmp_path / "data", tmp_path / "other"):
         with opened(folder_path, TINY) as machine:
             assert machine.head == head
-            assert machine.book.places == (KeptPlace("books", 8, 80),)
+            assert machine.book.cursors == (SubscriptionCursor("books", 8, 80),)
             machine.close()
         verify(folder_path)
 
@@ -89,7 +94,7 @@ def test_places_survive_restarts_without_a_row_in_the_journal(tmp_path: Path, ch
 class OneAway:
     """What asks three groups, the last of which is silent."""
 
-    def asker(self, _: object) -> Any:
+    def bind_caller(self, _: object) -> Any:
         async def ask(_: str, group: int, request: KeepPlaceRequest, __: object) -> KeepPlaceResponse:
             if group == 2:
                 await asyncio.sleep(7.0)
@@ -100,19 +105,19 @@ class OneAway:
 
 
 def test_a_subscription_begins_while_a_group_is_away_and_goes_on_there_once_it_is_back() -> None:
-    kept = KeptPlaces(cast(Any, SimpleNamespace(groups=[0, 1, 2])), cast(Any, OneAway()))
+    kept = CursorHandler(cast(Any, SimpleNamespace(groups=[0, 1, 2])), cast(Any, OneAway()))
 
     async def take() -> tuple[Any, float]:
         request = KeepPlaceRequest(subscription="books", action=cursors.TAKE, instance=bytes(16))
-        answer = KeepPlaceResponse.FromString(await kept.keep(request.SerializeToString(), cast(Any, None)))
+        answer = KeepPlaceResponse.FromString(await kept.serve(request.SerializeToString(), cast(Any, None)))
         return answer.places, asyncio.get_running_loop().time()
 
     (*there, away), took_s = virtually(take())
     assert ([one.position for one in there], away.group, took_s) == ([70, 71], 2, 0.5)
     own = [SubscriptionPlace(subscription=name, position=at, time=9) for at, name in enumerate(("mail", "books"))]
     said = DescribeClusterResponse(groups=[GroupDescription(group=2, subscriptions=own)])
-    assert kept_place(away, said) == GroupPosition(group=2, position=1, time=9)
-    assert kept_place(there[0], said) == there[0]
+    assert resolve_placeholder(away, said) == GroupPosition(group=2, position=1, time=9)
+    assert resolve_placeholder(there[0], said) == there[0]
 
 
 def test_the_first_group_is_the_last_to_forget() -> None:
@@ -124,9 +129,9 @@ def test_the_first_group_is_the_last_to_forget() -> None:
         asked.append(group)
         return KeepPlaceResponse()
 
-    groups: Any = SimpleNamespace(groups=[0, 1, 2], asker=lambda _: ask)
+    groups: Any = SimpleNamespace(groups=[0, 1, 2], bind_caller=lambda _: ask)
     request = KeepPlaceRequest(subscription="books", action=cursors.FORGET, instance=bytes(16))
-    virtually(KeptPlaces(groups, groups).keep(request.SerializeToString(), cast(Any, None)))
+    virtually(CursorHandler(groups, groups).serve(request.SerializeToString(), cast(Any, None)))
     assert asked == [1, 2, 0]
 
 
@@ -237,22 +242,22 @@ async def test_subscriptions_are_listed_with_how_far_they_are_and_forgotten(clus
 async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it_is_silent(
     cluster: Running, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    hold = cursors.Places._hold
+    hold = cursors.SubscriptionCursors._update_lease
 
-    def held(self: cursors.Places, request: KeepPlaceRequest) -> None:
+    def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest) -> None:
         try:
             hold(self, request)
         except CallFailed:  # its time is up once the other one was refused thrice
             refused.append(request)
             if len(refused) == 3:
-                self._holders["books"] = self._holders["books"]._replace(until_s=0.0)
+                self._leases["books"] = self._leases["books"]._replace(until_s=0.0)
             raise
 
     refused = list[KeepPlaceRequest]()
-    monkeypatch.setattr(cursors, "HELD_S", 3600.0)
-    monkeypatch.setattr(cursors.Places, "_hold", held)
-    monkeypatch.setattr(subscriptions, "WAIT_S", 0.1)
-    monkeypatch.setattr(subscriptions, "KEPT_S", 3600.0)  # the first one is never heard of again
+    monkeypatch.setattr(cursors, "LEASE_S", 3600.0)
+    monkeypatch.setattr(cursors.SubscriptionCursors, "_update_lease", held)
+    monkeypatch.setattr(subscriptions, "ACQUIRE_INTERVAL_S", 0.1)
+    monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 3600.0)  # the first one is never heard of again
     sent = await paid(cluster, 6)
     async with AsyncClient(cluster.node.address) as client:
         events = client.events(0, subscription="books", kinds=[EventKind.POST])
@@ -265,19 +270,19 @@ async def test_one_instance_is_told_while_the_others_say_that_they_wait_until_it
 
 
 async def test_an_instance_learns_that_another_one_took_over(cluster: Running, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cursors, "HELD_S", 0.0)
-    monkeypatch.setattr(subscriptions, "KEPT_S", 0.05)
-    hold = cursors.Places._hold
+    monkeypatch.setattr(cursors, "LEASE_S", 0.0)
+    monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 0.05)
+    hold = cursors.SubscriptionCursors._update_lease
     async with AsyncClient(cluster.node.address) as client:
-        endpoints = client._run().endpoints
+        endpoints = client._get_loop_state().endpoints
         async with subscriptions.Subscription(endpoints, "books") as first:
 
-            def held(self: cursors.Places, request: KeepPlaceRequest) -> None:
+            def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest) -> None:
                 if request.instance != first._instance:  # no sooner: the first one would hold on for ever
-                    monkeypatch.setattr(cursors, "HELD_S", 3600.0)
+                    monkeypatch.setattr(cursors, "LEASE_S", 3600.0)
                 hold(self, request)
 
-            monkeypatch.setattr(cursors.Places, "_hold", held)
+            monkeypatch.setattr(cursors.SubscriptionCursors, "_update_lease", held)
             async with subscriptions.Subscription(endpoints, "books"):
                 with pytest.raises(Fault, match="another instance has the subscription books"):
                     for _ in range(400):
@@ -289,17 +294,17 @@ async def test_who_lost_a_subscription_stands_by_and_goes_on_where_that_is_left(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As after a machine stood still, while another instance took over."""
-    monkeypatch.setattr(cursors, "HELD_S", 0.0)
-    monkeypatch.setattr(subscriptions, "KEPT_S", 0.05)
-    hold, instances, lost = cursors.Places._hold, list[bytes](), list[bytes]()
+    monkeypatch.setattr(cursors, "LEASE_S", 0.0)
+    monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 0.05)
+    hold, instances, lost = cursors.SubscriptionCursors._update_lease, list[bytes](), list[bytes]()
 
-    def held(self: cursors.Places, request: KeepPlaceRequest) -> None:
+    def held(self: cursors.SubscriptionCursors, request: KeepPlaceRequest) -> None:
         instances.append(request.instance)
         if request.instance in lost:
-            raise CallFailed(cursors._taken(request.subscription, 0.0))
+            raise CallFailed(cursors._lease_taken_fault(request.subscription, 0.0))
         hold(self, request)
 
-    monkeypatch.setattr(cursors.Places, "_hold", held)
+    monkeypatch.setattr(cursors.SubscriptionCursors, "_update_lease", held)
     sent = await paid(cluster, 6)
     async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S):
         events = client.events(0, subscription="books", kinds=[EventKind.POST])
@@ -324,7 +329,7 @@ async def test_a_subscription_that_is_forgotten_while_it_is_followed_keeps_all_i
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Else the next instance would miss what comes in a group at rest until it begins."""
-    monkeypatch.setattr(subscriptions, "KEPT_S", 0.05)
+    monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 0.05)
     await paid(cluster, 6)
     await at_rest(cluster)
     async with AsyncClient(cluster.node.address) as client, asyncio.timeout(WAIT_S):
@@ -347,12 +352,12 @@ async def test_a_subscription_that_was_forgotten_keeps_all_its_places_while_even
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """They come in the first group alone, whose place was there again each time it was asked."""
-    monkeypatch.setattr(subscriptions, "KEPT_S", 3600.0)
+    monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 3600.0)
     begin = {0: EventPlace(1, 1), 1: EventPlace(1, 1)}
     later: Any = SimpleNamespace(cursor=cursor_of({**begin, 0: EventPlace(2, 2)}))
     await paid(cluster, 6)
     async with AsyncClient(cluster.node.address) as client:
-        async with subscriptions.Subscription(client._run().endpoints, "books") as kept:
+        async with subscriptions.Subscription(client._get_loop_state().endpoints, "books") as kept:
             await kept.begin(begin)
             said = await cluster.command("subscriptions", "forget", "books")
             assert said.startswith("A consumer is using subscription books")
@@ -363,23 +368,25 @@ async def test_a_subscription_that_was_forgotten_keeps_all_its_places_while_even
 
 async def test_whoever_keeps_often_is_logged_now_and_then(cluster: Running, monkeypatch: pytest.MonkeyPatch) -> None:
     await paid(cluster, 2)
-    logged = list[KeptPlace]()
+    logged = list[SubscriptionCursor]()
 
-    async def log(self: cursors.Places, change: KeepPlace, identity: str) -> None:
+    async def log(self: cursors.SubscriptionCursors, change: SaveCursor, identity: str) -> None:
         logged.append(change.place)
-        await self._replica.batcher.change(encode_change(change), identity)
+        await self._replica.batcher.log_change(encode_change(change), identity)
 
-    async def moved(self: cursors.Places, name: str, to: GroupPosition, *more: Any, **options: Any) -> None:
+    async def moved(
+        self: cursors.SubscriptionCursors, name: str, to: GroupPosition, *more: Any, **options: Any
+    ) -> None:
         came.append(to.position)
         await move(self, name, to, *more, **options)
 
     async def until_due(_: float) -> None:
         await until(lambda: len(came) == 31, "all have come")
 
-    came, move = list[int](), cursors.Places._move
-    monkeypatch.setattr(cursors.Places, "_log", log)
-    monkeypatch.setattr(cursors.Places, "_move", moved)
-    monkeypatch.setattr(cursors, "LOGGED_S_MIN", 3600.0)
+    came, move = list[int](), cursors.SubscriptionCursors._log_cursor
+    monkeypatch.setattr(cursors.SubscriptionCursors, "_log_change", log)
+    monkeypatch.setattr(cursors.SubscriptionCursors, "_log_cursor", moved)
+    monkeypatch.setattr(cursors, "LOG_INTERVAL_S_MIN", 3600.0)
     monkeypatch.setattr(cursors, "asyncio", SimpleNamespace(**vars(asyncio) | {"sleep": until_due}))
 
     async def keep(position: int) -> int:
@@ -431,7 +438,7 @@ async def test_what_cannot_be_kept_is_said(cluster: Running, asked: dict[str, An
     await cluster.node.posting.KeepPlace(KeepPlaceRequest(**good), timeout=WAIT_S)  # type: ignore[arg-type]
     with pytest.raises(grpc.aio.AioRpcError) as error:
         await cluster.node.posting.KeepPlace(KeepPlaceRequest(**{**good, **asked}), timeout=WAIT_S)  # type: ignore[arg-type]
-    fault = fault_of_error(error.value)
+    fault = fault_from_rpc_error(error.value)
     assert fault is not None
     assert fault.reason == reason
 
@@ -440,22 +447,22 @@ async def test_names_without_end_are_refused_and_not_remembered(
     cluster: Running, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(cursors, "SUBSCRIPTIONS_MAX", 3)
-    monkeypatch.setattr(cursors, "HELD_S", 0.0)
-    made = list[cursors.Places]()
-    hold = cursors.Places._hold
+    monkeypatch.setattr(cursors, "LEASE_S", 0.0)
+    made = list[cursors.SubscriptionCursors]()
+    hold = cursors.SubscriptionCursors._update_lease
 
-    def seen(self: cursors.Places, request: KeepPlaceRequest) -> None:
+    def seen(self: cursors.SubscriptionCursors, request: KeepPlaceRequest) -> None:
         made.append(self)
         hold(self, request)
 
-    monkeypatch.setattr(cursors.Places, "_hold", seen)
+    monkeypatch.setattr(cursors.SubscriptionCursors, "_update_lease", seen)
 
     async def ask(name: str, action: int, *at: GroupPosition) -> str:
         request = KeepPlaceRequest(subscription=name, instance=identity(1), action=action, places=at)  # type: ignore[arg-type]
         try:
             await cluster.node.posting.KeepPlace(request, timeout=WAIT_S)
         except grpc.aio.AioRpcError as error:
-            fault = fault_of_error(error)
+            fault = fault_from_rpc_error(error)
             assert fault is not None
             return fault.message
         return ""
@@ -465,8 +472,8 @@ async def test_names_without_end_are_refused_and_not_remembered(
         assert await ask(f"left {number}", cursors.LEAVE) == ""
         assert await ask(f"kept and ended {number}", cursors.KEEP, GroupPosition()) == ""
         assert await ask(f"kept and ended {number}", cursors.FORGET) == ""
-    assert len(made[0]._holders) <= 3
-    assert len(made[0]._moves) <= 3
+    assert len(made[0]._leases) <= 3
+    assert len(made[0]._updates) <= 3
     for number in range(3):
         assert await ask(f"kept {number}", cursors.KEEP, GroupPosition()) == ""
     head = made[0]._replica.machine.head
@@ -488,10 +495,12 @@ async def test_a_new_leader_forgets_what_it_has_yet_to_apply() -> None:
 
     book, place = SimpleNamespace(places=()), SimpleNamespace(group=0)
     machine, batcher = SimpleNamespace(book=book), SimpleNamespace(change=change)
-    leader: Any = SimpleNamespace(machine=machine, batcher=batcher, place=place, is_leader=True, read=read)
+    leader: Any = SimpleNamespace(machine=machine, batcher=batcher, identity=place, is_leader=True, read=read)
     request = KeepPlaceRequest(subscription="books", instance=identity(1), action=cursors.FORGET)
-    await cursors.Places(leader).keep(request, "alice", asyncio.get_running_loop().time() + WAIT_S)
-    assert logged == [encode_change(ForgetPlace("books"))]
+    await cursors.SubscriptionCursors(leader).handle_request(
+        request, "alice", asyncio.get_running_loop().time() + WAIT_S
+    )
+    assert logged == [encode_change(DeleteCursor("books"))]
 
 
 async def test_a_blocking_client_leaves_the_subscription_to_the_next(cluster: Running) -> None:
@@ -520,7 +529,7 @@ class Outages:
     def __len__(self) -> int:
         return 1
 
-    def leave(self, _: object) -> None:
+    def fail_over(self, _: object) -> None:
         pass
 
     async def call(self, *_: object) -> bytes:
@@ -528,9 +537,9 @@ class Outages:
         step = self.script.pop(0) if self.script and now_s >= self.back_s else "granted"
         self.back_s, self.is_closed = now_s + 60 if step == "away" else self.back_s, self.is_closed or step == "closed"
         if now_s < self.back_s:
-            raise NotAnswered(Told(grpc.StatusCode.UNAVAILABLE, "group 0 has no leader"))
+            raise AttemptFailed(Told(grpc.StatusCode.UNAVAILABLE, "group 0 has no leader"))
         if step in ("taken", "closed"):
-            raise NotAnswered(Told(grpc.StatusCode.FAILED_PRECONDITION, "taken", subscriptions.TAKEN))
+            raise AttemptFailed(Told(grpc.StatusCode.FAILED_PRECONDITION, "taken", subscriptions.TAKEN))
         return KeepPlaceResponse(places=self.kept).SerializeToString()
 
     async def answers(self, *_: object) -> AsyncIterator[tuple[SubscribeResponse, bytes]]:
@@ -555,12 +564,12 @@ class Outages:
 def test_whoever_was_answered_once_waits_for_a_server_that_is_away_at_each_step_of_a_subscription(
     script: str, is_new: bool, wanted: Any, ends: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(subscriptions, "KEPT_S", 3600.0)
-    monkeypatch.setattr(following, "_answers", Outages.answers)
+    monkeypatch.setattr(subscriptions, "RENEW_INTERVAL_S", 3600.0)
+    monkeypatch.setattr(following, "_stream_responses", Outages.answers)
     server: Any = Outages(script, [] if is_new else [GroupPosition(position=7, time=70)])
 
     async def first() -> str:
-        told = following.Following(server, server, server, 10.0).batches(None, {"subscription": "books", **wanted})
+        told = following.EventStreams(server, server, server, 10.0).batches(None, {"subscription": "books", **wanted})
         async with aclosing(told):
             return (await anext(told)).cursor
 

@@ -13,7 +13,7 @@ import pytest
 from engine.core.outcomes import Outcome
 from engine.core.record_objects import Event, unpack
 from engine.core.records import Kind
-from engine.replication.single_replica_log import SingleLog
+from engine.replication.single_replica_log import SingleReplicaLog
 from engine.service.subscriptions import publisher
 from postingengine.v1.event_pb2 import EventKind, GroupPosition, SubscribeRequest, SubscribeResponse
 from postingengine.v1.transfer_pb2 import TransferKind
@@ -102,7 +102,7 @@ async def test_from_now_on_only_what_comes_and_with_a_mark_while_nothing_does(no
 
 
 async def test_what_comes_later_and_was_booked_before_the_time_asked_for_is_not_told(node: Node) -> None:
-    ahead_ns = publisher.AHEAD_NS_MAX * 9 // 10
+    ahead_ns = publisher.START_TIME_AHEAD_NS_MAX * 9 // 10
     early = [Told(node, from_time=time.time_ns() + ahead_ns)]
     early.append(Told(node, begin=[GroupPosition(group=0, time=time.time_ns() + ahead_ns)]))
     for told in early:
@@ -119,7 +119,7 @@ async def test_a_replica_finds_a_recent_time_once_it_has_heard_what_is_committed
 ) -> None:
     ages_s = [1.0] * 5
     monkeypatch.setattr(publisher, "CATCH_UP_S_MAX", 3600.0)
-    monkeypatch.setattr(SingleLog, "staleness_s", lambda _: ages_s.pop() if ages_s else 0.0)
+    monkeypatch.setattr(SingleReplicaLog, "staleness_s", lambda _: ages_s.pop() if ages_s else 0.0)
     assert (await Told(node, from_time=time.time_ns()).one()).next[0].position == 4
     assert not ages_s
 
@@ -127,7 +127,7 @@ async def test_a_replica_finds_a_recent_time_once_it_has_heard_what_is_committed
 async def test_a_replica_that_may_know_nothing_new_does_not_begin_to_tell(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(SingleLog, "staleness_s", lambda _: publisher.STALE_S_MAX + 1)
+    monkeypatch.setattr(SingleReplicaLog, "staleness_s", lambda _: publisher.STALE_S_MAX + 1)
     told = Told(node, begin=[GroupPosition(group=0, position=1)])
     with pytest.raises(grpc.aio.AioRpcError, match="has lost contact with its group's leader"):
         await told.one()
@@ -135,7 +135,7 @@ async def test_a_replica_that_may_know_nothing_new_does_not_begin_to_tell(
 
 
 async def test_who_reads_the_past_hears_at_once_where_it_ends(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(publisher, "MARK_S", 3600.0)
+    monkeypatch.setattr(publisher, "PROGRESS_MARK_INTERVAL_S", 3600.0)
     told = Told(node, from_time=0, codes=[9])
     assert (await told.one()).next[0].position == 0
     end = await asyncio.wait_for(told.one(), WAIT_S_MAX)

@@ -11,8 +11,8 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.replication.interface import ClockReading, ReplicaStatus, ReplicatedLog, Role
-from engine.service.health_monitors import ClockWatch
-from engine.service.writing.clock import BROUGHT_AHEAD_NS_MAX, GroupClock, since_boot_ns
+from engine.service.health_monitors import ClockMonitor
+from engine.service.writing.clock import REMOTE_TIME_AHEAD_NS_MAX, GroupClock, since_boot_ns
 from tests.support.metrics_scrape import figures, with_metrics
 from tests.support.ports import free_address
 from tests.support.runbook import advised
@@ -36,19 +36,21 @@ class Clocks:
     def hear(self, peer: str, wall: int, group: int = 0, *, leads: bool = False, took: int = 0) -> None:
         """A peer answers; its clocks are given as they are when the answer arrives."""
         asked = self.steady - took
-        self.clock.heard(peer, ClockReading(wall - took // 2, group and group - took // 2), asked, leads=leads)
+        self.clock.record_peer_reading(
+            peer, ClockReading(wall - took // 2, group and group - took // 2), asked, leads=leads
+        )
 
 
 def test_a_time_that_steps_bring_is_followed_up_to_its_bound() -> None:
     clock = Clocks(replicas=1).clock
     assert clock.stamp_ns() == clock.stamp_ns(NOW - 1) == NOW
-    assert clock.stamp_ns(NOW + BROUGHT_AHEAD_NS_MAX) == NOW + BROUGHT_AHEAD_NS_MAX
-    assert clock.stamp_ns(NOW + BROUGHT_AHEAD_NS_MAX + 1) == NOW
+    assert clock.stamp_ns(NOW + REMOTE_TIME_AHEAD_NS_MAX) == NOW + REMOTE_TIME_AHEAD_NS_MAX
+    assert clock.stamp_ns(NOW + REMOTE_TIME_AHEAD_NS_MAX + 1) == NOW
 
 
 def test_a_jump_between_two_comparisons_reaches_no_record() -> None:
     clocks = Clocks(replicas=1)
-    clocks.clock.lead(NOW)
+    clocks.clock.start_leading(NOW)
     clocks.wall += DAY
     clocks.pass_(S)
     assert clocks.clock.stamp_ns() == NOW + S
@@ -57,16 +59,16 @@ def test_a_jump_between_two_comparisons_reaches_no_record() -> None:
 def test_without_a_steady_clock_beside_it_a_clock_is_followed() -> None:
     wall = [NOW]
     clock = GroupClock(lambda: wall[0])
-    clock.lead(NOW)
+    clock.start_leading(NOW)
     wall[0] += DAY
-    clock.keep(NOW, leads=True)
+    clock.synchronize(NOW, leads=True)
     assert clock.stamp_ns() == NOW + DAY
 
 
 def test_a_new_leader_that_was_started_anew_goes_on_from_what_its_peers_know() -> None:
     clocks = Clocks(wall=NOW + DAY)
     clocks.hear("b", NOW + DAY, NOW)  # all clocks jumped, and time went on
-    clocks.clock.lead(NOW - S)
+    clocks.clock.start_leading(NOW - S)
     assert clocks.clock.stamp_ns() == NOW
     assert clocks.clock.reading() == (NOW + DAY, NOW)
 
@@ -75,24 +77,24 @@ def test_a_new_leader_that_was_started_anew_goes_on_from_what_its_peers_know() -
 def test_of_two_clocks_the_earliest_that_is_not_behind_the_log_is_believed(other: int, last_record: int) -> None:
     clocks = Clocks()
     clocks.hear("b", other)
-    clocks.clock.lead(last_record)
+    clocks.clock.start_leading(last_record)
     assert clocks.clock.stamp_ns() == NOW
     assert clocks.clock.reading().group_ns == 0  # but nobody else is told so
     clocks.hear("c", NOW + S)
-    clocks.clock.keep(last_record, leads=True)
+    clocks.clock.synchronize(last_record, leads=True)
     assert clocks.clock.reading().group_ns == NOW
 
 
 def test_an_answer_that_took_long_or_is_old_says_nothing() -> None:
     clocks = Clocks()
     clocks.hear("b", NOW + DAY, took=2 * S)
-    assert not clocks.clock.right_peers()
+    assert not clocks.clock.peers_in_sync()
     clocks.hear("b", NOW + 4 * S, took=S)
     clocks.hear("c", NOW + DAY)
-    clocks.clock.keep(0, leads=False)
-    assert clocks.clock.right_peers() == {"b"}
+    clocks.clock.synchronize(0, leads=False)
+    assert clocks.clock.peers_in_sync() == {"b"}
     clocks.pass_(11 * S)
-    assert not clocks.clock.right_peers()
+    assert not clocks.clock.peers_in_sync()
 
 
 def test_a_follower_takes_the_time_of_its_leader_and_keeps_it_when_it_leads() -> None:
@@ -100,17 +102,17 @@ def test_a_follower_takes_the_time_of_its_leader_and_keeps_it_when_it_leads() ->
     clocks.hear("b", NOW, NOW + 60 * S, leads=True)
     clocks.hear("c", NOW, NOW + 59 * S)
     clocks.pass_(30 * S)  # nobody leads for so long that answers no longer count
-    clocks.clock.lead(0)
+    clocks.clock.start_leading(0)
     assert clocks.clock.stamp_ns() == NOW + 90 * S
 
 
 def test_where_no_peer_can_be_compared_time_goes_on() -> None:
     clocks = Clocks()
-    clocks.clock.lead(NOW)
+    clocks.clock.start_leading(NOW)
     clocks.wall += DAY
     for _ in range(100):
         clocks.pass_(S)
-        clocks.clock.keep(clocks.clock.stamp_ns(), leads=True)
+        clocks.clock.synchronize(clocks.clock.stamp_ns(), leads=True)
     assert clocks.clock.stamp_ns() == pytest.approx(NOW + 110 * S, abs=S)
 
 
@@ -131,7 +133,7 @@ class LogWithPeers:
 
 def test_a_leader_whose_clock_stays_wrong_asks_the_best_follower_with_a_right_one_ever_more_seldom() -> None:
     clocks, log = Clocks(replicas=5, wall=NOW + DAY), LogWithPeers()
-    watch = ClockWatch(
+    watch = ClockMonitor(
         clocks.clock,
         cast(ReplicatedLog, log),
         replica="a",
@@ -145,9 +147,9 @@ def test_a_leader_whose_clock_stays_wrong_asks_the_best_follower_with_a_right_on
             clocks.hear(peer, clocks.wall - DAY)
         clocks.hear("d", clocks.wall)
         if not tenth:
-            watch.lead()
+            watch.on_elected()
         before = len(log.asked)
-        watch.step(leads=True)
+        watch.check(leads=True)
         asked_s += [tenth / 10] * (len(log.asked) - before)
         clocks.pass_(S // 10)
     assert set(log.asked) == {("b", "e")}  # c is silent, the clock of d is wrong too

@@ -7,13 +7,13 @@ from typing import Any
 
 import pytest
 
-from engine.core.cross_group.states import Order, Step
+from engine.core.cross_group.states import Step, StepCommand
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind
-from engine.rpc.faults import CallFailed, Logged, Reason, fault_of, overloaded
+from engine.rpc.faults import CallFailed, Logged, Reason, fault_from_status, overloaded
 from engine.service.recovery.worker import RecoveryWorker
 from engine.service.writing.batcher import Batcher
-from engine.service.writing.in_doubt import InDoubt
+from engine.service.writing.in_doubt import InDoubtResolver
 from engine.service.writing.submission import Submission
 from postingengine.v1.account_pb2 import AccountFlag
 from postingengine.v1.posting_service_pb2 import PostTransfersRequest
@@ -44,7 +44,7 @@ async def test_in_a_shared_batch_a_payer_in_doubt_keeps_nobody_waiting(
             async with asyncio.timeout(SOON_S):
                 answer = await node.posting.PostTransfers(request, timeout=LONG_S)
             assert [one.outcome for one in answer.results] == outcomes
-            fault = fault_of(answer.results[0].fault)
+            fault = fault_from_status(answer.results[0].fault)
             assert fault is not None and (fault.reason, fault.logged) == (Reason.GROUP_UNREACHABLE, Logged.NO)
             assert "group 1 has not decided yet" in fault.message
 
@@ -74,11 +74,11 @@ async def test_what_was_posted_stays_so_where_who_is_in_doubt_cannot_be_asked_ag
             return True
 
         monkeypatch.setattr(Batcher, "post", post_once)
-        monkeypatch.setattr(InDoubt, "_changed", at_once)
+        monkeypatch.setattr(InDoubtResolver, "_wait_for_change", at_once)
         request = PostTransfersRequest(transfers=[transfer(2, payer, shop, 8), transfer(3, bank, shop, 1)])
         answer = await node.posting.PostTransfers(request, timeout=SOON_S)
         assert [one.outcome for one in answer.results] == [0, Outcome.POSTED]
-        fault = fault_of(answer.results[0].fault)
+        fault = fault_from_status(answer.results[0].fault)
         assert fault is not None and (fault.reason, fault.logged) == (Reason.OVERLOADED, Logged.NO)
 
 
@@ -88,9 +88,9 @@ def test_calls_are_kept_in_order_only_while_something_may_be_in_doubt(reason: st
     if reason in ("chain", "hold"):
         story.reserve(hold := story.out(1, Kind.RESERVE, timeout_or_version=1))
     if reason == "hold":
-        story.run(Order(Step.HOLD, OURS, hold, (1,)), time_ns=story.now)
+        story.run(StepCommand(Step.HOLD, OURS, hold, (1,)), time_ns=story.now)
         story.wait(0.5)
     machine: Any = SimpleNamespace(book=story.twins.book, head=SimpleNamespace(term=1))
     status: Any = SimpleNamespace(term=1 + (reason == "term"), peers=())
-    in_doubt = InDoubt(machine, machine, machine, machine, lambda: story.now)
-    assert in_doubt.keeps_order(lambda: status, reason == "steps") == (reason != "none")
+    in_doubt = InDoubtResolver(machine, machine, machine, machine, lambda: story.now)
+    assert in_doubt.needs_ordered_record(lambda: status, reason == "steps") == (reason != "none")

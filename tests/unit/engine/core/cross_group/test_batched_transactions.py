@@ -5,10 +5,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.cross_group.batched_transactions import GIVES_BACK, batched_digests, batched_families, batched_table
-from engine.core.cross_group.driver import answer, next_steps
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import ChainState, Hold, State, Step
+from engine.core.cross_group.batched_transactions import (
+    RETURNS_FUNDS_FAMILY,
+    batched_digests,
+    batched_families,
+    build_batched_table,
+)
+from engine.core.cross_group.driver import next_steps, reportable_decision
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import ReservationState, State, Step, TransactionState
 from engine.core.records import CALLER_TRANSFER_KINDS, Kind, as_words
 from tests.support.protocol_rows import laid_out, row
 
@@ -16,43 +21,45 @@ A, B = 0, 1
 CHAINS = {kind: laid_out(row(kind=kind), sides=((A, B),)) for kind in CALLER_TRANSFER_KINDS}
 
 
-def logged(state: State, chain: Chain) -> ChainState:
-    return ChainState(chain, state, (30,), holds=tuple(Hold(State.HELD, 30) for _ in chain.holds))
+def logged(state: State, chain: PlannedTransaction) -> TransactionState:
+    return TransactionState(
+        chain, state, (30,), reservations=tuple(ReservationState(State.HELD, 30) for _ in chain.reservation_legs)
+    )
 
 
 @pytest.mark.parametrize("kind", sorted(CHAINS), ids=lambda kind: kind.name)
 def test_the_table_of_batched_chains_is_the_driver(kind: Kind) -> None:
-    table, chain = batched_table(), CHAINS[kind]
+    table, chain = build_batched_table(), CHAINS[kind]
     (family,) = batched_families(as_words(chain.rows))
     for other in State:
         for decider in State:
             states = {at: logged(state, chain) for at, state in ((A, other), (B, decider)) if state}
             expected = [Step(table.step[family, other, decider])]
             assert [order.step for order in next_steps(chain, states)] == (expected if expected != [Step.NONE] else [])
-            assert table.answered[family, other, decider] == (answer(chain, states) is not None)
+            assert table.can_respond[family, other, decider] == (reportable_decision(chain, states) is not None)
 
 
 def test_a_batch_takes_its_steps_from_the_table() -> None:
-    table = batched_table()
+    table = build_batched_table()
     other = np.array([State.NONE, State.RESERVED, State.REFUSED, State.RESERVED, State.COMMITTED], np.uint8)
     decider = np.array([State.NONE, State.NONE, State.NONE, State.POSTED, State.POSTED], np.uint8)
     expected = [Step.RESERVE, Step.DECIDE, Step.ABORT, Step.COMMIT, Step.NONE]
     assert table.step[0, other, decider].tolist() == expected
-    assert table.answered[0, other, decider].tolist() == [False, False, False, True, True]
+    assert table.can_respond[0, other, decider].tolist() == [False, False, False, True, True]
 
 
 @pytest.mark.parametrize("kind", [Kind.COMMIT, Kind.RELEASE])
 def test_who_ends_a_hold_says_so_only_once_every_group_has(kind: Kind) -> None:
     """What it frees, or brings, may be needed at once: by who pays the money back, for one."""
-    table, chain = batched_table(), CHAINS[kind]
+    table, chain = build_batched_table(), CHAINS[kind]
     (family,) = batched_families(as_words(chain.rows))
     told = logged(State.POSTED, chain)
     for other in (State.RESERVED, State.COMMITTED):
         for given_back in (0, 1):
             states = {A: logged(other, chain), B: told._replace(given_back=(given_back,))}
             answered = other is State.COMMITTED or (kind is Kind.RELEASE and not given_back)
-            assert (answer(chain, states) is not None) == answered
-            assert table.answered[GIVES_BACK if given_back else family, other, State.POSTED] == answered
+            assert (reportable_decision(chain, states) is not None) == answered
+            assert table.can_respond[RETURNS_FUNDS_FAMILY if given_back else family, other, State.POSTED] == answered
 
 
 @given(st.lists(st.tuples(st.integers(0, 1023), st.integers(0, 1023)), max_size=9), st.data())
@@ -60,7 +67,7 @@ def test_digests_of_a_batch_are_those_of_its_chains(pairs: list[tuple[int, int]]
     packed = data.draw(st.binary(min_size=128 * len(pairs), max_size=128 * len(pairs)))
     sides = np.array(pairs, np.uint16).reshape(-1, 2)
     chains = [
-        chain_of(packed[at * 128 :][:128], Plan((Side(debit, credit),), credit))
+        build_transaction(packed[at * 128 :][:128], TransactionPlan((LegGroups(debit, credit),), credit))
         for at, (debit, credit) in enumerate(pairs)
     ]
     found = batched_digests(as_words(packed), sides)

@@ -5,7 +5,7 @@ import pytest
 
 from engine.core.cross_group.batched_transactions import batched_digests
 from engine.core.cross_group.digests import HEAD_WORDS, LANES, ROW_WORDS, digest_all
-from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, Plan, Side, chain_of
+from engine.core.cross_group.plan import DIGEST_BYTES, DIGEST_PERSON, LegGroups, TransactionPlan, build_transaction
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, LANES - 1, LANES, LANES + 1, 5 * LANES + 7])
@@ -28,7 +28,10 @@ def test_a_few_chains_and_many_have_the_digests_of_their_plans(count: int) -> No
     words[:, 15] &= np.uint64(0xFFFF_FFFF_00FF_FFFF)  # no flags: a chain of one leg each
     sides, deciders = source.integers(0, 1024, (count, 2), np.uint16), source.integers(0, 1024, count, np.uint16)
     found = batched_digests(words, sides, deciders)
-    plans = [Plan((Side(*side),), decider) for side, decider in zip(sides.tolist(), deciders.tolist(), strict=True)]
+    plans = [
+        TransactionPlan((LegGroups(*side),), decider)
+        for side, decider in zip(sides.tolist(), deciders.tolist(), strict=True)
+    ]
     assert [one.tobytes() for one in found] == [
-        chain_of(row.tobytes(), plan).digest for row, plan in zip(words, plans, strict=True)
+        build_transaction(row.tobytes(), plan).digest for row, plan in zip(words, plans, strict=True)
     ]

@@ -1,8 +1,8 @@
 """Tests that the cross-group transaction driver chooses the right steps and outcome for each known state."""
 
-from engine.core.cross_group.driver import ROUTER, Facts, answer, next_steps, outcomes
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import ChainState, Hold, Order, State, Step
+from engine.core.cross_group.driver import ROUTER_CONTEXT, DriverContext, leg_outcomes, next_steps, reportable_decision
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import ReservationState, State, Step, StepCommand, TransactionState
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind
 from tests.support.protocol_rows import laid_out, row
@@ -14,18 +14,20 @@ HOLD = laid_out(row(kind=Kind.RESERVE), sides=((A, B),))
 LOCAL = laid_out(row(), sides=((B, B),))
 
 
-def logged(state: State, chain: Chain = PLAIN, amount: int = 30) -> ChainState:
-    holds = tuple(Hold(State.HELD, amount) for _ in chain.holds)
-    return ChainState(chain, state, (amount,) * chain.legs, holds=holds)
+def logged(state: State, chain: PlannedTransaction = PLAIN, amount: int = 30) -> TransactionState:
+    holds = tuple(ReservationState(State.HELD, amount) for _ in chain.reservation_legs)
+    return TransactionState(chain, state, (amount,) * chain.leg_count, reservations=holds)
 
 
 def refused(
-    chain: Chain, state: State = State.REFUSED, reason: int = Outcome.INSUFFICIENT_FUNDS, leg: int = 0
-) -> ChainState:
-    return ChainState(chain, state, reason=reason, leg=leg)
+    chain: PlannedTransaction, state: State = State.REFUSED, reason: int = Outcome.INSUFFICIENT_FUNDS, leg: int = 0
+) -> TransactionState:
+    return TransactionState(chain, state, reason=reason, leg=leg)
 
 
-def steps(own: Chain, states: dict[int, ChainState], facts: Facts = ROUTER) -> list[tuple[Step, int]]:
+def steps(
+    own: PlannedTransaction, states: dict[int, TransactionState], facts: DriverContext = ROUTER_CONTEXT
+) -> list[tuple[Step, int]]:
     return [(order.step, order.group) for order in next_steps(own, states, facts)]
 
 
@@ -34,7 +36,7 @@ def test_a_chain_is_reserved_everywhere_but_at_its_decider() -> None:
 
 
 def test_a_chain_in_one_group_is_decided_at_once() -> None:
-    assert next_steps(LOCAL, {}) == (Order(Step.DECIDE, B, LOCAL),)
+    assert next_steps(LOCAL, {}) == (StepCommand(Step.DECIDE, B, LOCAL),)
 
 
 def test_a_group_that_answered_is_not_asked_again() -> None:
@@ -42,18 +44,18 @@ def test_a_group_that_answered_is_not_asked_again() -> None:
 
 
 def test_the_secured_amounts_are_decided_each_leg_by_the_least() -> None:
-    states = {A: ChainState(WIDE, State.RESERVED, (20, 30)), C: ChainState(WIDE, State.RESERVED, (30, 10))}
-    assert next_steps(WIDE, states) == (Order(Step.DECIDE, B, WIDE, (20, 10)),)
+    states = {A: TransactionState(WIDE, State.RESERVED, (20, 30)), C: TransactionState(WIDE, State.RESERVED, (30, 10))}
+    assert next_steps(WIDE, states) == (StepCommand(Step.DECIDE, B, WIDE, (20, 10)),)
 
 
 def test_a_refusal_is_carried_to_the_decider() -> None:
     states = {A: refused(WIDE, leg=1), C: logged(State.RESERVED, WIDE)}
-    assert next_steps(WIDE, states) == (Order(Step.ABORT, B, WIDE, reason=Outcome.INSUFFICIENT_FUNDS, leg=1),)
+    assert next_steps(WIDE, states) == (StepCommand(Step.ABORT, B, WIDE, reason=Outcome.INSUFFICIENT_FUNDS, leg=1),)
 
 
 def test_what_was_decided_is_committed_where_it_is_reserved() -> None:
-    states = {A: logged(State.RESERVED), B: ChainState(PLAIN, State.POSTED, (20,))}
-    assert next_steps(PLAIN, states) == (Order(Step.COMMIT, A, PLAIN, (20,)),)
+    states = {A: logged(State.RESERVED), B: TransactionState(PLAIN, State.POSTED, (20,))}
+    assert next_steps(PLAIN, states) == (StepCommand(Step.COMMIT, A, PLAIN, (20,)),)
 
 
 def test_a_decided_hold_is_marked() -> None:
@@ -71,9 +73,9 @@ def test_nothing_is_sent_when_all_is_done() -> None:
 
 
 def test_an_expired_hold_tells_the_others_what_it_gave_back() -> None:
-    expired = ChainState(HOLD, State.HELD, (30,), holds=(Hold(State.EXPIRED, 0, 25),))
+    expired = TransactionState(HOLD, State.HELD, (30,), reservations=(ReservationState(State.EXPIRED, 0, 25),))
     states = {A: logged(State.HELD, HOLD), B: expired}
-    assert next_steps(HOLD, states) == (Order(Step.EXPIRE, A, HOLD, given_back=(25,)),)
+    assert next_steps(HOLD, states) == (StepCommand(Step.EXPIRE, A, HOLD, given_back=(25,)),)
 
 
 def test_a_router_that_finds_a_chain_ended_asks_the_decider_how() -> None:
@@ -86,26 +88,26 @@ def test_a_router_that_finds_a_chain_ended_asks_the_decider_how() -> None:
 
 def test_only_the_courier_of_a_reservation_aborts_by_deadline() -> None:
     states = {A: logged(State.RESERVED, WIDE)}
-    assert steps(WIDE, states, Facts(A, overdue=True)) == [(Step.ABORT, B)]
-    assert steps(WIDE, states, Facts(A)) == [(Step.RESERVE, C)]
-    assert steps(WIDE, states, Facts(None, overdue=True)) == [(Step.RESERVE, C)]
-    assert steps(WIDE, states | {C: refused(WIDE)}, Facts(C, overdue=True)) == [(Step.ABORT, B)]
-    assert steps(WIDE, {A: logged(State.RESERVED, WIDE)}, Facts(C, overdue=True)) == [(Step.RESERVE, C)]
+    assert steps(WIDE, states, DriverContext(A, is_overdue=True)) == [(Step.ABORT, B)]
+    assert steps(WIDE, states, DriverContext(A)) == [(Step.RESERVE, C)]
+    assert steps(WIDE, states, DriverContext(None, is_overdue=True)) == [(Step.RESERVE, C)]
+    assert steps(WIDE, states | {C: refused(WIDE)}, DriverContext(C, is_overdue=True)) == [(Step.ABORT, B)]
+    assert steps(WIDE, {A: logged(State.RESERVED, WIDE)}, DriverContext(C, is_overdue=True)) == [(Step.RESERVE, C)]
 
 
 def test_two_groups_always_end_forward() -> None:
-    assert steps(PLAIN, {A: logged(State.RESERVED)}, Facts(A, overdue=True)) == [(Step.DECIDE, B)]
+    assert steps(PLAIN, {A: logged(State.RESERVED)}, DriverContext(A, is_overdue=True)) == [(Step.DECIDE, B)]
 
 
 def test_what_is_reserved_everywhere_is_decided_however_late() -> None:
     states = {A: logged(State.RESERVED, WIDE), C: logged(State.RESERVED, WIDE)}
-    assert steps(WIDE, states, Facts(A, overdue=True)) == [(Step.DECIDE, B)]
+    assert steps(WIDE, states, DriverContext(A, is_overdue=True)) == [(Step.DECIDE, B)]
 
 
 def test_a_courier_asks_for_a_hold_only_when_it_is_due() -> None:
     states = {A: logged(State.HELD, HOLD)}
-    assert steps(HOLD, states, Facts(A)) == []
-    assert steps(HOLD, states, Facts(A, overdue=True)) == [(Step.ASK, B)]
+    assert steps(HOLD, states, DriverContext(A)) == []
+    assert steps(HOLD, states, DriverContext(A, is_overdue=True)) == [(Step.ASK, B)]
 
 
 # ---- other plans and other bodies ----
@@ -116,83 +118,86 @@ OTHER_BODY = laid_out(row(amount=31), sides=((A, B),))
 
 def test_a_plan_on_record_is_driven_and_the_own_one_is_not() -> None:
     orders = next_steps(OTHER_PLAN, {B: logged(State.POSTED)})
-    assert [(order.step, order.group, order.chain) for order in orders] == [(Step.COMMIT, A, PLAIN)]
+    assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.COMMIT, A, PLAIN)]
 
 
 def test_a_reservation_of_a_plan_that_the_decider_does_not_name_is_released() -> None:
     states = {B: logged(State.POSTED), C: logged(State.RESERVED, OTHER_PLAN), A: logged(State.COMMITTED)}
     orders = next_steps(OTHER_PLAN, states)
-    assert [(order.step, order.group, order.chain) for order in orders] == [(Step.RELEASE, C, OTHER_PLAN)]
+    assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.RELEASE, C, OTHER_PLAN)]
 
 
 def test_another_body_on_record_is_a_refusal_to_carry() -> None:
     elsewhere = laid_out(row(amount=31, credit="carol"), sides=((A, C),))
     orders = next_steps(elsewhere, {A: logged(State.COMMITTED)})
-    abort = Order(Step.ABORT, C, elsewhere, reason=Outcome.ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT)
+    abort = StepCommand(Step.ABORT, C, elsewhere, reason=Outcome.ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT)
     assert abort in orders
 
 
 def test_of_two_bodies_under_one_id_the_one_on_record_is_decided_before_the_other_is_refused() -> None:
     late = laid_out(row(amount=31), sides=((A, B),))
     on_record = {A: logged(State.RESERVED)}
-    assert [(order.step, order.chain) for order in next_steps(late, on_record)] == [(Step.DECIDE, PLAIN)]
-    assert answer(late, on_record) is None
+    assert [(order.step, order.transaction) for order in next_steps(late, on_record)] == [(Step.DECIDE, PLAIN)]
+    assert reportable_decision(late, on_record) is None
     turned_down = {A: refused(PLAIN)}
-    assert [(order.step, order.chain) for order in next_steps(late, turned_down)] == [(Step.ABORT, PLAIN)]
+    assert [(order.step, order.transaction) for order in next_steps(late, turned_down)] == [(Step.ABORT, PLAIN)]
 
 
 def test_two_bodies_that_each_have_a_group_of_the_other_are_refused() -> None:
     one, other = (laid_out(row(amount=amount), row("t2"), sides=((A, C), (B, C))) for amount in (30, 31))
     states = {A: logged(State.RESERVED, one), B: logged(State.RESERVED, other)}
-    assert [(order.step, order.chain) for order in next_steps(one, states)] == [(Step.ABORT, one), (Step.ABORT, other)]
+    assert [(order.step, order.transaction) for order in next_steps(one, states)] == [
+        (Step.ABORT, one),
+        (Step.ABORT, other),
+    ]
 
 
 def test_a_chain_that_has_the_id_as_a_leg_is_left_to_its_own_drivers() -> None:
     whole = laid_out(row("first"), row("t1"), sides=((A, B), (A, B)))
     orders = next_steps(PLAIN, {A: logged(State.RESERVED, whole)})
-    assert [(order.step, order.group, order.chain) for order in orders] == [(Step.ABORT, B, PLAIN)]
+    assert [(order.step, order.group, order.transaction) for order in orders] == [(Step.ABORT, B, PLAIN)]
 
 
 # ---- what callers are told ----
 
 
 def test_a_groups_own_refusal_is_not_told() -> None:
-    assert answer(PLAIN, {A: refused(PLAIN)}) is None
-    told = answer(PLAIN, {A: refused(PLAIN), B: refused(PLAIN, State.TOMBSTONE)})
+    assert reportable_decision(PLAIN, {A: refused(PLAIN)}) is None
+    told = reportable_decision(PLAIN, {A: refused(PLAIN), B: refused(PLAIN, State.TOMBSTONE)})
     assert told is not None
-    assert outcomes(PLAIN, told) == (Outcome.INSUFFICIENT_FUNDS,)
+    assert leg_outcomes(PLAIN, told) == (Outcome.INSUFFICIENT_FUNDS,)
 
 
 def test_a_posted_transfer_is_told_before_its_debit_is_committed() -> None:
     posted = logged(State.POSTED)
-    assert answer(PLAIN, {A: logged(State.RESERVED), B: posted}) == posted
-    assert answer(PLAIN, {A: logged(State.COMMITTED), B: posted}) == posted
+    assert reportable_decision(PLAIN, {A: logged(State.RESERVED), B: posted}) == posted
+    assert reportable_decision(PLAIN, {A: logged(State.COMMITTED), B: posted}) == posted
 
 
 def test_a_chain_is_told_once_every_credit_is_posted() -> None:
     both = laid_out(row("t"), row("t.1"), sides=((A, C), (A, B)))
     decided = {A: logged(State.RESERVED, both), B: logged(State.POSTED, both)}
-    assert answer(both, decided | {C: logged(State.RESERVED, both)}) is None
-    assert answer(both, decided | {C: logged(State.COMMITTED, both)}) is not None
+    assert reportable_decision(both, decided | {C: logged(State.RESERVED, both)}) is None
+    assert reportable_decision(both, decided | {C: logged(State.COMMITTED, both)}) is not None
 
 
 def test_a_hold_is_told_once_it_is_marked_everywhere() -> None:
     held = logged(State.HELD, HOLD)
-    assert answer(HOLD, {A: logged(State.RESERVED, HOLD), B: held}) is None
-    assert answer(HOLD, {A: held, B: held}) == held
+    assert reportable_decision(HOLD, {A: logged(State.RESERVED, HOLD), B: held}) is None
+    assert reportable_decision(HOLD, {A: held, B: held}) == held
 
 
 def test_another_plan_of_the_body_answers_for_it() -> None:
-    told = answer(OTHER_PLAN, {A: logged(State.COMMITTED), B: logged(State.POSTED)})
+    told = reportable_decision(OTHER_PLAN, {A: logged(State.COMMITTED), B: logged(State.POSTED)})
     assert told is not None
-    assert outcomes(OTHER_PLAN, told) == (Outcome.POSTED,)
+    assert leg_outcomes(OTHER_PLAN, told) == (Outcome.POSTED,)
 
 
 def test_another_body_is_told_as_a_conflict_from_the_decider_alone() -> None:
-    assert answer(OTHER_BODY, {A: logged(State.RESERVED)}) is None
-    told = answer(OTHER_BODY, {B: logged(State.POSTED)})
+    assert reportable_decision(OTHER_BODY, {A: logged(State.RESERVED)}) is None
+    told = reportable_decision(OTHER_BODY, {B: logged(State.POSTED)})
     assert told is not None
-    assert outcomes(OTHER_BODY, told) == (Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,)
+    assert leg_outcomes(OTHER_BODY, told) == (Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT,)
 
 
 def test_what_another_body_was_refused_for_hears_the_reason_that_a_group_had_for_it() -> None:
@@ -200,29 +205,31 @@ def test_what_another_body_was_refused_for_hears_the_reason_that_a_group_had_for
     chain = laid_out(row("t"), row("t.1", kind=Kind.RELEASE, followed="t"), sides=((A, B), (A, B)))
     conflict = refused(chain, State.TOMBSTONE, Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, leg=1)
     own = refused(single, reason=Outcome.FOLLOWED_MISSING)
-    assert answer(single, {A: own, B: conflict}) == own
-    assert answer(single, {A: logged(State.RELEASED, single), B: conflict}) == conflict
-    assert answer(single, {A: own, B: conflict._replace(reason=Outcome.INSUFFICIENT_FUNDS)}) != own
+    assert reportable_decision(single, {A: own, B: conflict}) == own
+    assert reportable_decision(single, {A: logged(State.RELEASED, single), B: conflict}) == conflict
+    assert reportable_decision(single, {A: own, B: conflict._replace(reason=Outcome.INSUFFICIENT_FUNDS)}) != own
 
 
 def test_the_failed_leg_says_why_and_the_others_that_the_chain_failed() -> None:
-    told = answer(WIDE, {A: logged(State.RELEASED, WIDE), B: refused(WIDE, leg=1), C: refused(WIDE, State.TOMBSTONE)})
+    told = reportable_decision(
+        WIDE, {A: logged(State.RELEASED, WIDE), B: refused(WIDE, leg=1), C: refused(WIDE, State.TOMBSTONE)}
+    )
     assert told is not None
-    assert outcomes(WIDE, told) == (Outcome.CHAIN_FAILED, Outcome.INSUFFICIENT_FUNDS)
+    assert leg_outcomes(WIDE, told) == (Outcome.CHAIN_FAILED, Outcome.INSUFFICIENT_FUNDS)
 
 
 def test_a_refused_chain_burns_its_ids_in_every_group_before_its_caller_is_told() -> None:
     known = {A: refused(WIDE, leg=0), B: refused(WIDE, State.TOMBSTONE)}
-    assert next_steps(WIDE, known) == (Order(Step.ABORT, C, WIDE, reason=Outcome.INSUFFICIENT_FUNDS),)
-    assert answer(WIDE, known) is None
-    told = answer(WIDE, known | {C: refused(WIDE, State.TOMBSTONE)})
+    assert next_steps(WIDE, known) == (StepCommand(Step.ABORT, C, WIDE, reason=Outcome.INSUFFICIENT_FUNDS),)
+    assert reportable_decision(WIDE, known) is None
+    told = reportable_decision(WIDE, known | {C: refused(WIDE, State.TOMBSTONE)})
     assert told is not None
-    assert outcomes(WIDE, told) == (Outcome.INSUFFICIENT_FUNDS, Outcome.CHAIN_FAILED)
+    assert leg_outcomes(WIDE, told) == (Outcome.INSUFFICIENT_FUNDS, Outcome.CHAIN_FAILED)
 
 
 def test_of_two_groups_that_refuse_the_first_leg_is_told() -> None:
     states = {A: refused(WIDE, leg=1), C: refused(WIDE, leg=0, reason=Outcome.DEBIT_ACCOUNT_FROZEN)}
-    assert next_steps(WIDE, states) == (Order(Step.ABORT, B, WIDE, reason=Outcome.DEBIT_ACCOUNT_FROZEN),)
+    assert next_steps(WIDE, states) == (StepCommand(Step.ABORT, B, WIDE, reason=Outcome.DEBIT_ACCOUNT_FROZEN),)
 
 
 TURNED = laid_out(row(), sides=((A, B),), decider=A)
@@ -232,46 +239,46 @@ TURNED = laid_out(row(), sides=((A, B),), decider=A)
 def test_plans_of_one_body_that_wait_for_each_others_deciders_are_refused_for_the_reason_on_record() -> None:
     states = {A: logged(State.RELEASED), B: refused(TURNED, reason=Outcome.FOLLOWED_MISSING)}
     for own in (PLAIN, TURNED):
-        told = answer(own, states)
+        told = reportable_decision(own, states)
         assert told == states[B]
-        assert outcomes(own, told) == (Outcome.FOLLOWED_MISSING,)
+        assert leg_outcomes(own, told) == (Outcome.FOLLOWED_MISSING,)
         assert steps(own, states) == []
 
 
 def test_of_several_reasons_on_record_that_of_the_lowest_group_is_told() -> None:
     states = {A: refused(PLAIN, reason=Outcome.FOLLOWED_MISSING), B: refused(TURNED)}
-    assert [answer(own, states) for own in (PLAIN, TURNED)] == [states[A]] * 2
+    assert [reportable_decision(own, states) for own in (PLAIN, TURNED)] == [states[A]] * 2
 
 
 def test_plans_that_wait_for_each_other_and_were_only_given_back_were_aborted() -> None:
     states = {A: logged(State.RESERVED), B: logged(State.RESERVED, TURNED)}
     assert steps(PLAIN, states) == [(Step.RELEASE, A), (Step.RELEASE, B)]
     for own in (PLAIN, TURNED):
-        told = answer(own, states)
+        told = reportable_decision(own, states)
         assert told is not None
-        assert outcomes(own, told) == (Outcome.CHAIN_ABORTED,)
+        assert leg_outcomes(own, told) == (Outcome.CHAIN_ABORTED,)
 
 
 def test_a_plan_that_took_effect_is_told_though_another_coordinator_missed_what_it_follows() -> None:
     missed = refused(TURNED, State.TOMBSTONE, Outcome.FOLLOWED_MISSING)
     states = {A: missed, B: logged(State.POSTED, LOCAL)}
-    assert [answer(own, states) for own in (TURNED, LOCAL)] == [states[B]] * 2
+    assert [reportable_decision(own, states) for own in (TURNED, LOCAL)] == [states[B]] * 2
 
 
 def test_nothing_is_told_while_one_decider_may_still_decide() -> None:
-    assert answer(PLAIN, {B: refused(TURNED)}) is None
-    assert answer(TURNED, {B: refused(TURNED)}) is None
+    assert reportable_decision(PLAIN, {B: refused(TURNED)}) is None
+    assert reportable_decision(TURNED, {B: refused(TURNED)}) is None
 
 
 def test_a_plan_that_waits_for_a_group_that_has_refused_another_one_is_refused_for_the_same_reason() -> None:
     """What it follows was found late, and names a third group as its coordinator."""
     own = laid_out(row(), sides=((A, B),), decider=C)
     states = {A: refused(PLAIN, reason=Outcome.FOLLOWED_MISSING), B: logged(State.RESERVED, own)}
-    assert next_steps(own, states) == (Order(Step.ABORT, C, own, reason=Outcome.FOLLOWED_MISSING),)
+    assert next_steps(own, states) == (StepCommand(Step.ABORT, C, own, reason=Outcome.FOLLOWED_MISSING),)
     states |= {C: refused(own, State.TOMBSTONE, Outcome.FOLLOWED_MISSING)}
     assert steps(own, states) == [(Step.RELEASE, B)]
-    told = answer(own, states)
-    assert told is not None and outcomes(own, told) == (Outcome.FOLLOWED_MISSING,)
+    told = reportable_decision(own, states)
+    assert told is not None and leg_outcomes(own, told) == (Outcome.FOLLOWED_MISSING,)
 
 
 MOVED = 3
@@ -283,17 +290,17 @@ def test_what_was_decided_is_committed_though_its_decider_looks_for_accounts_in_
     reread = laid_out(row("t"), row("t.1"), sides=((MOVED, B), (C, B)))
     states = {
         A: logged(State.COMMITTED, WIDE),
-        B: ChainState(reread, State.POSTED, (20, 10)),
+        B: TransactionState(reread, State.POSTED, (20, 10)),
         C: logged(State.RESERVED, WIDE),
         MOVED: logged(State.COMMITTED, reread),
     }
-    assert next_steps(WIDE, states) == (Order(Step.COMMIT, C, WIDE, (20, 10)),)
+    assert next_steps(WIDE, states) == (StepCommand(Step.COMMIT, C, WIDE, (20, 10)),)
     states[B] = refused(reread)
-    assert next_steps(WIDE, states) == (Order(Step.RELEASE, C, WIDE),)
+    assert next_steps(WIDE, states) == (StepCommand(Step.RELEASE, C, WIDE),)
 
 
 def test_what_one_group_reads_anew_before_its_decider_does_is_not_told_as_aborted() -> None:
     own, reread = (laid_out(row("t"), row("t.1"), sides=((B, home), (A, B))) for home in (A, MOVED))
-    assert answer(own, {A: logged(State.COMMITTED, reread), B: logged(State.POSTED, own)}) is None
+    assert reportable_decision(own, {A: logged(State.COMMITTED, reread), B: logged(State.POSTED, own)}) is None
     both = dict.fromkeys((A, MOVED), logged(State.COMMITTED, reread)) | {B: logged(State.POSTED, reread)}
-    assert answer(own, both) == both[B]
+    assert reportable_decision(own, both) == both[B]

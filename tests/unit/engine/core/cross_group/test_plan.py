@@ -5,29 +5,29 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.bounds import CHAIN_GROUPS_MAX, CHAIN_LEGS_MAX, GROUPS_MAX, SLOTS
+from engine.core.bounds import CHAIN_LEGS_MAX, GROUPS_MAX, SLOTS, TRANSACTION_GROUPS_MAX
 from engine.core.cross_group.plan import (
-    Chain,
-    ChainDamaged,
-    ChainFault,
-    Original,
-    Plan,
-    Side,
-    bodies,
-    chain_of,
+    LegGroups,
+    OriginalPlacement,
+    PlanFault,
+    PlannedTransaction,
+    TransactionDecodeError,
+    TransactionPlan,
+    build_transaction,
     chain_starts,
-    decode_chain,
-    differences,
-    encode_chain,
-    followed_by,
-    is_followed,
-    lay_out,
-    lay_out_alone,
-    original_in,
-    sides_of,
+    conflict_outcomes,
+    contains_original,
+    decode_transaction,
+    encode_transaction,
+    find_original_placement,
+    locate_accounts,
+    original_ids,
+    plan_in_one_group,
+    plan_transaction,
+    rows_as_requested,
 )
 from engine.core.outcomes import Outcome
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.records import AMOUNT_ALL, Flag, Kind, as_words
 from tests.support.paths import TESTS
 from tests.support.protocol_rows import laid_out, linked, row
@@ -35,77 +35,77 @@ from tests.support.protocol_rows import laid_out, linked, row
 A, B, C = 0, 1, 2
 
 
-def chain(found: Chain | ChainFault) -> Chain:
-    assert isinstance(found, Chain)
+def chain(found: PlannedTransaction | PlanFault) -> PlannedTransaction:
+    assert isinstance(found, PlannedTransaction)
     return found
 
 
 def test_the_last_credit_account_decides() -> None:
-    one = chain(lay_out(linked(row("t"), row("t.1")), [Side(A, B), Side(B, C)]))
-    assert (one.decider, one.groups, one.others) == (C, (A, B, C), (A, B))
+    one = chain(plan_transaction(linked(row("t"), row("t.1")), [LegGroups(A, B), LegGroups(B, C)]))
+    assert (one.coordinator, one.groups, one.participants) == (C, (A, B, C), (A, B))
 
 
 def test_the_decider_takes_part_where_no_leg_runs() -> None:
-    original = {0: Original(Side(A, C), B)}
-    one = chain(lay_out(row(kind=Kind.REVERSE, followed="x"), [Side(A, C)], original))
-    assert (one.decider, one.groups) == (B, (A, B, C))
+    original = {0: OriginalPlacement(LegGroups(A, C), B)}
+    one = chain(plan_transaction(row(kind=Kind.REVERSE, followed="x"), [LegGroups(A, C)], original))
+    assert (one.coordinator, one.groups) == (B, (A, B, C))
 
 
 def test_a_chain_in_one_group_crosses_nothing() -> None:
-    one = chain(lay_out(row(), [Side(B, B)]))
-    assert not one.crosses
-    assert (one.groups, one.others) == ((B,), ())
+    one = chain(plan_transaction(row(), [LegGroups(B, B)]))
+    assert not one.is_cross_group
+    assert (one.groups, one.participants) == ((B,), ())
 
 
 def test_a_follower_takes_its_originals_sides_and_decider_whatever_the_map_says() -> None:
-    original = {0: Original(Side(A, B), C)}
-    one = chain(lay_out(row(kind=Kind.COMMIT, followed="h"), [Side(B, A)], original))
-    assert one.plan == Plan((Side(A, B),), C)
+    original = {0: OriginalPlacement(LegGroups(A, B), C)}
+    one = chain(plan_transaction(row(kind=Kind.COMMIT, followed="h"), [LegGroups(B, A)], original))
+    assert one.plan == TransactionPlan((LegGroups(A, B),), C)
 
 
 def test_a_follower_is_reserved_first_where_it_would_be_refused_as_missing() -> None:
     follower = row(kind=Kind.COMMIT, followed="h")
-    one = chain(lay_out(follower, [Side(A, C)], {0: Original(Side(A, C), B)}))
-    alone = chain(lay_out_alone(follower, [Side(A, C)]))
-    assert one.first == (C,)
+    one = chain(plan_transaction(follower, [LegGroups(A, C)], {0: OriginalPlacement(LegGroups(A, C), B)}))
+    alone = chain(plan_in_one_group(follower, [LegGroups(A, C)]))
+    assert one.first_participants == (C,)
     assert alone.groups == (C,)
 
 
 def test_a_chain_without_followers_is_reserved_everywhere_at_once() -> None:
-    one = chain(lay_out(linked(row("t"), row("t.1")), [Side(A, B), Side(B, C)]))
-    assert one.first == one.others
+    one = chain(plan_transaction(linked(row("t"), row("t.1")), [LegGroups(A, B), LegGroups(B, C)]))
+    assert one.first_participants == one.participants
 
 
 def test_money_arrives_where_a_transfer_credits_or_a_reversal_gives_back() -> None:
     legs = (row("a"), row("b", kind=Kind.RESERVE), row("c", kind=Kind.REVERSE, followed="x"))
     one = laid_out(*legs, sides=((A, B), (A, C), (3, 4)), decider=5)
-    assert one.credited == {B, 3}
-    assert one.holds == (1,)
+    assert one.credited_groups == {B, 3}
+    assert one.reservation_legs == (1,)
 
 
 def test_two_deciders_of_originals_are_a_fault() -> None:
     rows = linked(row("a", kind=Kind.COMMIT, followed="h"), row("b", kind=Kind.COMMIT, followed="i"))
-    originals = {0: Original(Side(A, B), B), 1: Original(Side(A, C), C)}
-    assert lay_out(rows, [Side(A, B), Side(A, C)], originals) is ChainFault.CHAIN_OF_SEVERAL_DECIDERS
+    originals = {0: OriginalPlacement(LegGroups(A, B), B), 1: OriginalPlacement(LegGroups(A, C), C)}
+    assert plan_transaction(rows, [LegGroups(A, B), LegGroups(A, C)], originals) is PlanFault.CHAIN_OF_SEVERAL_DECIDERS
 
 
 def test_too_many_legs_are_a_fault() -> None:
     rows = linked(*[row(f"t{leg}") for leg in range(3)]) * (CHAIN_LEGS_MAX // 3 + 1)
-    sides = [Side(A, B)] * (len(rows) // 128)
-    assert lay_out(rows, sides) is ChainFault.CHAIN_TOO_LONG
+    sides = [LegGroups(A, B)] * (len(rows) // 128)
+    assert plan_transaction(rows, sides) is PlanFault.CHAIN_TOO_LONG
 
 
 def test_the_bound_of_groups_counts_the_decider() -> None:
-    def over(groups: int) -> Chain | ChainFault:
-        sides = [Side(group, group) for group in range(groups)]
-        return lay_out(linked(*[row(f"t{group}") for group in range(groups)]), sides)
+    def over(groups: int) -> PlannedTransaction | PlanFault:
+        sides = [LegGroups(group, group) for group in range(groups)]
+        return plan_transaction(linked(*[row(f"t{group}") for group in range(groups)]), sides)
 
-    assert len(chain(over(CHAIN_GROUPS_MAX)).groups) == CHAIN_GROUPS_MAX
-    assert over(CHAIN_GROUPS_MAX + 1) is ChainFault.CHAIN_OVER_TOO_MANY_GROUPS
+    assert len(chain(over(TRANSACTION_GROUPS_MAX)).groups) == TRANSACTION_GROUPS_MAX
+    assert over(TRANSACTION_GROUPS_MAX + 1) is PlanFault.CHAIN_OVER_TOO_MANY_GROUPS
 
 
 def test_an_account_of_no_group_is_a_fault() -> None:
-    assert lay_out(row(), [Side(A, GROUPS_MAX)]) is ChainFault.GROUP_UNKNOWN
+    assert plan_transaction(row(), [LegGroups(A, GROUPS_MAX)]) is PlanFault.GROUP_UNKNOWN
 
 
 @pytest.mark.parametrize(
@@ -117,18 +117,18 @@ def test_an_account_of_no_group_is_a_fault() -> None:
     ],
 )
 def test_amounts_that_depend_on_balances_stand_alone_across_groups(leg: bytes) -> None:
-    assert lay_out(linked(row("a"), leg), [Side(A, B), Side(A, B)]) is ChainFault.BALANCING_IN_CHAIN
-    assert isinstance(lay_out(linked(row("a"), leg), [Side(B, B), Side(B, B)]), Chain)
-    assert isinstance(lay_out(leg, [Side(A, B)]), Chain)
+    assert plan_transaction(linked(row("a"), leg), [LegGroups(A, B), LegGroups(A, B)]) is PlanFault.BALANCING_IN_CHAIN
+    assert isinstance(plan_transaction(linked(row("a"), leg), [LegGroups(B, B), LegGroups(B, B)]), PlannedTransaction)
+    assert isinstance(plan_transaction(leg, [LegGroups(A, B)]), PlannedTransaction)
 
 
 def test_the_digest_names_bodies_and_plan_and_nothing_else() -> None:
-    one = chain_of(row(), Plan((Side(A, B),), B))
-    assert chain_of(row(), Plan((Side(A, B),), B), first=A).digest == one.digest
+    one = build_transaction(row(), TransactionPlan((LegGroups(A, B),), B))
+    assert build_transaction(row(), TransactionPlan((LegGroups(A, B),), B), first=A).digest == one.digest
     others = [
-        chain_of(row(amount=31), one.plan),
-        chain_of(row(), Plan((Side(C, B),), B)),
-        chain_of(row(), Plan((Side(A, B),), A)),
+        build_transaction(row(amount=31), one.plan),
+        build_transaction(row(), TransactionPlan((LegGroups(C, B),), B)),
+        build_transaction(row(), TransactionPlan((LegGroups(A, B),), A)),
     ]
     assert len({each.digest for each in (one, *others)}) == 4
     # Pinned: digests are in logs.
@@ -142,14 +142,14 @@ def test_the_digest_names_bodies_and_plan_and_nothing_else() -> None:
 )
 def test_a_chain_is_the_same_after_its_bytes(sides: list[tuple[int, int]], decider: int, data: st.DataObject) -> None:
     rows = data.draw(st.binary(min_size=128 * len(sides), max_size=128 * len(sides)))
-    one = chain_of(rows, Plan(tuple(Side(*side) for side in sides), decider))
-    other = decode_chain(encode_chain(one))
+    one = build_transaction(rows, TransactionPlan(tuple(LegGroups(*side) for side in sides), decider))
+    other = decode_transaction(encode_transaction(one))
     assert (other.rows, other.plan, other.digest, other.groups) == (one.rows, one.plan, one.digest, one.groups)
-    assert (len(encode_chain(one)) - len(rows)) % 8 == 0
+    assert (len(encode_transaction(one)) - len(rows)) % 8 == 0
 
 
 def test_damaged_bytes_are_not_a_chain() -> None:
-    good = encode_chain(laid_out(row("a"), row("b"), sides=((A, B), (B, C))))
+    good = encode_transaction(laid_out(row("a"), row("b"), sides=((A, B), (B, C))))
     header = (good[:4] + b"\0\0" + good[6:], "0 legs")
     group = (good[:8] + b"\xff\xff" + good[10:], "group 65535")
     for data, why in (
@@ -160,16 +160,16 @@ def test_damaged_bytes_are_not_a_chain() -> None:
         header,
         group,
     ):
-        with pytest.raises(ChainDamaged, match=why):
-            decode_chain(data)
+        with pytest.raises(TransactionDecodeError, match=why):
+            decode_transaction(data)
 
 
 def test_sides_follow_the_map() -> None:
     seed, group_of_slot = 7, np.zeros(SLOTS, np.uint16)
-    group_of_slot[slot_of(b"bob".ljust(16, b"\0"), seed)] = 5
+    group_of_slot[compute_account_slot(b"bob".ljust(16, b"\0"), seed)] = 5
     packed = row() + row(debit="bob", credit="alice")
-    assert sides_of(as_words(packed), group_of_slot, seed).tolist() == [[0, 5], [5, 0]]
-    assert sides_of(as_words(bytearray(packed)), group_of_slot, seed).tolist() == [[0, 5], [5, 0]]
+    assert locate_accounts(as_words(packed), group_of_slot, seed).tolist() == [[0, 5], [5, 0]]
+    assert locate_accounts(as_words(bytearray(packed)), group_of_slot, seed).tolist() == [[0, 5], [5, 0]]
 
 
 def test_chains_of_a_batch_begin_where_nothing_links() -> None:
@@ -183,7 +183,7 @@ def test_bodies_are_what_the_caller_sent() -> None:
     stored = as_words(asked).copy()
     stored[:, 13] = 1_700_000_000_000_000_000
     stored[:, 15] |= np.uint64((2 << 48) | (Outcome.CHAIN_FAILED << 32))
-    assert bodies(stored) == asked
+    assert rows_as_requested(stored) == asked
 
 
 OTHER_FIELDS = {
@@ -204,7 +204,7 @@ OTHER_FIELDS = {
 @pytest.mark.parametrize("outcome", OTHER_FIELDS, ids=lambda outcome: outcome.name)
 def test_a_conflict_names_the_field(outcome: Outcome) -> None:
     own, other = laid_out(row(), sides=((A, B),)), laid_out(OTHER_FIELDS[outcome], sides=((A, B),))
-    assert differences(own, other) == (outcome,)
+    assert conflict_outcomes(own, other) == (outcome,)
 
 
 def test_numbers_of_any_size_are_compared_as_numbers() -> None:
@@ -215,7 +215,7 @@ def test_numbers_of_any_size_are_compared_as_numbers() -> None:
         ({"effective_at": (1 << 64) - 3}, Outcome.ID_REUSED_WITH_DIFFERENT_EFFECTIVE_AT),
         ({"amount": (1 << 127) - 2}, Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT),
     ):
-        assert differences(own, laid_out(row(**top | changed), sides=((A, B),))) == (outcome,)
+        assert conflict_outcomes(own, laid_out(row(**top | changed), sides=((A, B),))) == (outcome,)
 
 
 def test_conflicts_come_in_the_order_of_the_single_group() -> None:
@@ -227,22 +227,22 @@ def test_conflicts_come_in_the_order_of_the_single_group() -> None:
 def test_the_first_field_that_differs_is_named() -> None:
     own = laid_out(row(), sides=((A, B),))
     other = laid_out(row(amount=1, code=4, credit="carol"), sides=((A, B),))
-    assert differences(own, other) == (Outcome.ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT,)
+    assert conflict_outcomes(own, other) == (Outcome.ID_REUSED_WITH_DIFFERENT_CREDIT_ACCOUNT,)
 
 
 def test_a_leg_in_another_chain_conflicts_by_its_chain_alone() -> None:
     whole = laid_out(row("a"), row("b"), sides=((A, B), (A, B)))
     alone = laid_out(row("a"), sides=((A, B),))
-    assert differences(alone, whole) == (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN,)
-    assert differences(whole, alone) == (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, Outcome.CHAIN_FAILED)
+    assert conflict_outcomes(alone, whole) == (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN,)
+    assert conflict_outcomes(whole, alone) == (Outcome.ID_REUSED_WITH_DIFFERENT_CHAIN, Outcome.CHAIN_FAILED)
 
 
 def test_a_chain_that_is_merely_followed_is_told_from_one_that_has_taken_an_id() -> None:
     original = laid_out(row("r1", kind=Kind.RESERVE), row("r2"), sides=((0, 1), (0, 1)))
     follower = laid_out(row("f1"), row("f2", followed="r1", kind=Kind.COMMIT), sides=((0, 0), (0, 0)))
     taken = laid_out(row("f2"), row("r1"), sides=((0, 1), (0, 1)))
-    assert is_followed(original, follower)
-    assert not is_followed(taken, follower) and not is_followed(follower, original)
-    assert followed_by(follower.rows) == {1: b"r1".ljust(16, b"\0")}
-    assert original_in(original, b"r1".ljust(16, b"\0")) == Original(Side(0, 1), 1)
-    assert original_in(original, b"xx".ljust(16, b"\0")) is None
+    assert contains_original(original, follower)
+    assert not contains_original(taken, follower) and not contains_original(follower, original)
+    assert original_ids(follower.rows) == {1: b"r1".ljust(16, b"\0")}
+    assert find_original_placement(original, b"r1".ljust(16, b"\0")) == OriginalPlacement(LegGroups(0, 1), 1)
+    assert find_original_placement(original, b"xx".ljust(16, b"\0")) is None

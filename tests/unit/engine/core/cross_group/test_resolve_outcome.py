@@ -5,9 +5,9 @@ from typing import Any
 
 import pytest
 
-from engine.core.cross_group.driver import answer, outcomes
-from engine.core.cross_group.resolve_outcome import Ending, Told, Word, told
-from engine.core.cross_group.states import REFUSALS, ChainState, State
+from engine.core.cross_group.driver import leg_outcomes, reportable_decision
+from engine.core.cross_group.resolve_outcome import GroupRecord, OutcomeCertainty, ResolvedOutcome, resolve_outcome
+from engine.core.cross_group.states import REFUSED_STATES, State, TransactionState
 from engine.core.outcomes import Outcome
 from tests.support.protocol_rows import laid_out, row
 
@@ -77,11 +77,11 @@ def silent_in(**said: str) -> set[int]:
 @pytest.mark.parametrize(("decider", "other", "ending", "by", "waits"), rows(TABLE))
 def test_what_two_groups_say_is_told_as_one_answer(decider: str, other: str, ending: str, by: str, waits: str) -> None:
     said = {DECIDER: decider, OTHER: other}
-    words = [Word(group, DECIDER, WORDS[one]) for group, one in said.items() if one in WORDS]
-    found = told(words, silent_in(decider=decider, other=other))
+    words = [GroupRecord(group, DECIDER, WORDS[one]) for group, one in said.items() if one in WORDS]
+    found = resolve_outcome(words, silent_in(decider=decider, other=other))
     word = words[found.best]
     name = next(name for name, outcome in WORDS.items() if outcome == word.outcome)
-    assert (name if found.ending is Ending.AS_SAID else found.ending.name) == ending
+    assert (name if found.certainty is OutcomeCertainty.AS_SAID else found.certainty.name) == ending
     assert word.group == {"decider": DECIDER, "other": OTHER}[by]
     assert found.waits_for == (None if waits == "-" else DECIDER)
 
@@ -91,32 +91,37 @@ def test_a_reservation_is_told_as_it_stands(decider: str, other: str, state: str
     groups = {"decider": DECIDER, "other": OTHER}
     said = {DECIDER: decider, OTHER: other}
     words = [
-        Word(group, DECIDER, Outcome.POSTED, State[one.upper()], homes=(OTHER, DECIDER))
+        GroupRecord(group, DECIDER, Outcome.POSTED, State[one.upper()], homes=(OTHER, DECIDER))
         for group, one in said.items()
         if one not in ("none", "silent")
     ]
-    found = told(words, silent_in(decider=decider, other=other))
-    assert words[found.best].hold is State[state.upper()]
-    assert (None if found.holder is None else words[found.holder].group) == groups.get(held_by)
+    found = resolve_outcome(words, silent_in(decider=decider, other=other))
+    assert words[found.best].reservation_state is State[state.upper()]
+    assert (None if found.still_reserved_index is None else words[found.still_reserved_index].group) == groups.get(
+        held_by
+    )
     assert found.waits_for == groups.get(waits)
 
 
 def test_what_else_took_effect_under_the_same_id_is_named() -> None:
     """Two bodies of one id that share no group can both post: whoever asks sees both."""
-    two = [Word(0, 0, Outcome.POSTED, body=b"5"), Word(1, 1, Outcome.POSTED, body=b"7")]
-    assert told(two) == Told(0, Ending.AS_SAID, None, (1,), None)
-    assert not told([two[0], Word(1, 0, Outcome.POSTED, body=b"5")]).others
+    two = [
+        GroupRecord(0, 0, Outcome.POSTED, transfer_fields=b"5"),
+        GroupRecord(1, 1, Outcome.POSTED, transfer_fields=b"7"),
+    ]
+    assert resolve_outcome(two) == ResolvedOutcome(0, OutcomeCertainty.AS_SAID, None, (1,), None)
+    assert not resolve_outcome([two[0], GroupRecord(1, 0, Outcome.POSTED, transfer_fields=b"5")]).other_posted
 
 
 def test_a_copy_of_the_past_holds_nothing() -> None:
     """A group took it over with a journal, and has none of the accounts."""
-    expired = Word(1, 1, Outcome.POSTED, State.EXPIRED, homes=(0, 1))
-    assert told([expired, Word(2, 1, Outcome.POSTED, State.HELD)]).holder is None
+    expired = GroupRecord(1, 1, Outcome.POSTED, State.EXPIRED, homes=(0, 1))
+    assert resolve_outcome([expired, GroupRecord(2, 1, Outcome.POSTED, State.HELD)]).still_reserved_index is None
 
 
 def test_groups_of_earlier_engines_decide_what_they_have_not_only_secured() -> None:
-    assert told([Word(0, None, Outcome.SECURED), Word(1, None, Outcome.POSTED)]).best == 1
-    assert told([Word(0, None, Outcome.SECURED)]).ending is Ending.OPEN
+    assert resolve_outcome([GroupRecord(0, None, Outcome.SECURED), GroupRecord(1, None, Outcome.POSTED)]).best == 1
+    assert resolve_outcome([GroupRecord(0, None, Outcome.SECURED)]).certainty is OutcomeCertainty.OPEN
 
 
 def test_whoever_was_answered_is_told_the_same_later() -> None:
@@ -124,26 +129,31 @@ def test_whoever_was_answered_is_told_the_same_later() -> None:
     chain, compared = laid_out(row(), row("t.1"), sides=((OTHER, DECIDER),) * 2), 0
     stored = {State.RESERVED: Outcome.SECURED, State.RELEASED: Outcome.UNSPECIFIED}
 
-    def word(group: int, logged: ChainState, leg: int) -> Word:
-        return Word(group, DECIDER, stored.get(logged.state, outcomes(chain, logged)[leg]))
+    def word(group: int, logged: TransactionState, leg: int) -> GroupRecord:
+        return GroupRecord(group, DECIDER, stored.get(logged.state, leg_outcomes(chain, logged)[leg]))
 
     reasons = (Outcome.INSUFFICIENT_FUNDS, Outcome.CHAIN_ABORTED)
-    logged = [ChainState(chain, state, (30, 30)) for state in (State.RESERVED, State.POSTED, State.COMMITTED)]
-    logged += [ChainState(chain, state, reason=why, leg=at) for state in REFUSALS for why in reasons for at in (0, 1)]
-    logged.append(ChainState(chain, State.RELEASED, (30, 30)))
+    logged = [TransactionState(chain, state, (30, 30)) for state in (State.RESERVED, State.POSTED, State.COMMITTED)]
+    logged += [
+        TransactionState(chain, state, reason=why, leg=at)
+        for state in REFUSED_STATES
+        for why in reasons
+        for at in (0, 1)
+    ]
+    logged.append(TransactionState(chain, State.RELEASED, (30, 30)))
     for other, decided in product(logged, logged):
-        if decided.state not in (State.POSTED, *REFUSALS) or other.state is State.POSTED:
+        if decided.state not in (State.POSTED, *REFUSED_STATES) or other.state is State.POSTED:
             continue  # a coordinator has nothing else, and nobody else has that
-        if decided.state is State.POSTED and other.state in (State.RELEASED, *REFUSALS):
+        if decided.state is State.POSTED and other.state in (State.RELEASED, *REFUSED_STATES):
             continue  # it decides only what the other one has reserved,
-        if decided.state in REFUSALS and other.state is State.COMMITTED:
+        if decided.state in REFUSED_STATES and other.state is State.COMMITTED:
             continue  # which commits only what it decided
-        known = answer(chain, {OTHER: other, DECIDER: decided})
+        known = reportable_decision(chain, {OTHER: other, DECIDER: decided})
         if known is not None:
-            for leg in range(chain.legs):
+            for leg in range(chain.leg_count):
                 words = [word(OTHER, other, leg), word(DECIDER, decided, leg)]
-                found = told(words)
-                assert found.ending is Ending.AS_SAID
-                assert words[found.best].outcome == outcomes(chain, known)[leg]
+                found = resolve_outcome(words)
+                assert found.certainty is OutcomeCertainty.AS_SAID
+                assert words[found.best].outcome == leg_outcomes(chain, known)[leg]
                 compared += 1
     assert compared

@@ -6,40 +6,40 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.batched_transactions import batched_digests
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import ChainState, Hold, Order, State, Step
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import ReservationState, State, Step, StepCommand, TransactionState
 from engine.core.cross_group.step_record import (
     STEP,
     STEP_AMOUNT,
     StepRecord,
-    StepsDamaged,
-    batched_steps,
+    StepsDecodeError,
+    build_batched_steps,
+    build_steps,
     decode_steps,
     encode_steps,
     join_steps,
-    pairs,
+    select_steps,
     sparse_amounts,
-    steps_of,
-    take_steps,
-    time_carried,
+    split_into_words,
+    step_time_ns,
 )
 from engine.core.cross_group.step_responses import (
-    ANSWER,
     ON_RECORD,
-    OTHER_CHAIN,
-    STEP_HOLD,
-    AnsweredState,
-    AnswersDamaged,
-    StepAnswers,
-    answered_state,
-    answered_states,
-    answers_of,
+    OTHER_TRANSACTION,
+    STEP_RESERVATION,
+    STEP_RESPONSE,
+    ReportedState,
+    StepResponses,
+    StepResponsesDecodeError,
     batched_amounts,
-    blank_answers,
-    decode_answers,
-    encode_answers,
-    join_answers,
-    split_answers,
+    blank_step_responses,
+    build_step_responses,
+    decode_step_responses,
+    encode_step_responses,
+    join_step_responses,
+    read_state,
+    read_states,
+    split_step_responses,
 )
 from engine.core.outcomes import Outcome
 from engine.core.records import AMOUNT_ALL, Kind, as_words
@@ -57,59 +57,68 @@ HOLDS = laid_out(
 )
 COMMIT = laid_out(row("commit", kind=Kind.COMMIT, followed="holds", amount=AMOUNT_ALL), sides=((A, C),))
 ORDERS = (
-    Order(Step.RESERVE, A, PLAIN),
-    Order(Step.DECIDE, B, PLAIN, (30,)),
-    Order(Step.COMMIT, A, PLAIN, (20,)),
-    Order(Step.HOLD, A, HOLDS, (9, 4, 30)),
-    Order(Step.COMMIT, A, COMMIT, (6,), (3,)),
-    Order(Step.ABORT, C, HOLDS, reason=Outcome.INSUFFICIENT_FUNDS, leg=1),
-    Order(Step.EXPIRE, B, HOLDS, given_back=(1 << 70,), leg=2),
-    Order(Step.RELEASE, B, HOLDS),
-    Order(Step.ASK, C, HOLDS),
+    StepCommand(Step.RESERVE, A, PLAIN),
+    StepCommand(Step.DECIDE, B, PLAIN, (30,)),
+    StepCommand(Step.COMMIT, A, PLAIN, (20,)),
+    StepCommand(Step.HOLD, A, HOLDS, (9, 4, 30)),
+    StepCommand(Step.COMMIT, A, COMMIT, (6,), (3,)),
+    StepCommand(Step.ABORT, C, HOLDS, reason=Outcome.INSUFFICIENT_FUNDS, leg=1),
+    StepCommand(Step.EXPIRE, B, HOLDS, given_back=(1 << 70,), leg=2),
+    StepCommand(Step.RELEASE, B, HOLDS),
+    StepCommand(Step.ASK, C, HOLDS),
 )
 TIMES = (77, 0, 0, 1 << 62, 0, 0, 0, 0, 0)
 WORDS = (
-    AnsweredState(ChainState(PLAIN, State.RESERVED, (20,), position=5, timestamp_ns=6), 0),
-    AnsweredState(None),
-    AnsweredState(ChainState(HOLDS, State.HELD, (9, 4, 30), holds=(Hold(State.EXPIRED, 2, 7), Hold(State.NONE, 0)))),
-    AnsweredState(ChainState(COMMIT, State.POSTED, (6,), (3,), position=1 << 40), 0),
-    AnsweredState(ChainState(HOLDS, State.REFUSED, reason=Outcome.DEBIT_ACCOUNT_FROZEN, leg=1), digest=PLAIN.digest),
+    ReportedState(TransactionState(PLAIN, State.RESERVED, (20,), position=5, timestamp_ns=6), 0),
+    ReportedState(None),
+    ReportedState(
+        TransactionState(
+            HOLDS,
+            State.HELD,
+            (9, 4, 30),
+            reservations=(ReservationState(State.EXPIRED, 2, 7), ReservationState(State.NONE, 0)),
+        )
+    ),
+    ReportedState(TransactionState(COMMIT, State.POSTED, (6,), (3,), position=1 << 40), 0),
+    ReportedState(
+        TransactionState(HOLDS, State.REFUSED, reason=Outcome.DEBIT_ACCOUNT_FROZEN, leg=1), digest=PLAIN.digest
+    ),
 )
 
 
-def same(one: StepRecord | StepAnswers, other: StepRecord | StepAnswers) -> bool:
+def same(one: StepRecord | StepResponses, other: StepRecord | StepResponses) -> bool:
     parts = [part.tobytes() if isinstance(part, np.ndarray) else part for both in (one, other) for part in both]
     return parts[: len(one)] == parts[len(one) :]
 
 
 def test_each_step_carries_the_time_that_its_group_must_know() -> None:
     words = {
-        A: ChainState(HOLDS, State.RESERVED, timestamp_ns=40),
-        B: ChainState(HOLDS, State.RESERVED, timestamp_ns=50),
-        C: ChainState(HOLDS, State.HELD, timestamp_ns=45),
+        A: TransactionState(HOLDS, State.RESERVED, timestamp_ns=40),
+        B: TransactionState(HOLDS, State.RESERVED, timestamp_ns=50),
+        C: TransactionState(HOLDS, State.HELD, timestamp_ns=45),
     }
-    told = {order.step: order for order in ORDERS} | {Step.HOLD: Order(Step.HOLD, A, HOLDS)}
-    told[Step.DECIDE] = Order(Step.DECIDE, C, HOLDS)
-    times = {step: time_carried(order, words, 77) for step, order in told.items()}
+    told = {order.step: order for order in ORDERS} | {Step.HOLD: StepCommand(Step.HOLD, A, HOLDS)}
+    told[Step.DECIDE] = StepCommand(Step.DECIDE, C, HOLDS)
+    times = {step: step_time_ns(order, words, 77) for step, order in told.items()}
     assert {step: time_ns for step, time_ns in times.items() if time_ns} == {
         Step.RESERVE: 77,
         Step.DECIDE: 50,
         Step.COMMIT: 45,
         Step.HOLD: 45,
     }
-    assert time_carried(Order(Step.HOLD, B, HOLDS), words, 77) == 50, "not before it was reserved"
-    assert time_carried(Order(Step.HOLD, B, HOLDS), {}, 77) == 0
+    assert step_time_ns(StepCommand(Step.HOLD, B, HOLDS), words, 77) == 50, "not before it was reserved"
+    assert step_time_ns(StepCommand(Step.HOLD, B, HOLDS), {}, 77) == 0
 
 
 def test_the_sizes_of_the_formats_are_for_ever() -> None:
-    assert [dtype.itemsize for dtype in (STEP, STEP_AMOUNT, ANSWER, STEP_HOLD)] == [64, 40, 48, 40]
+    assert [dtype.itemsize for dtype in (STEP, STEP_AMOUNT, STEP_RESPONSE, STEP_RESERVATION)] == [64, 40, 48, 40]
 
 
 @pytest.mark.parametrize(
     ("name", "data"),
     [
-        ("steps_1.hex", encode_steps(steps_of(ORDERS, TIMES))),
-        ("step_answers_1.hex", encode_answers(answers_of(WORDS))),
+        ("steps_1.hex", encode_steps(build_steps(ORDERS, TIMES))),
+        ("step_answers_1.hex", encode_step_responses(build_step_responses(WORDS))),
     ],
 )
 def test_the_bytes_of_version_1_are_pinned(name: str, data: bytes) -> None:
@@ -150,7 +159,7 @@ def test_batched_steps_are_read_alike_from_either_version() -> None:
 
 
 def test_steps_that_are_not_all_batched_stay_in_version_1() -> None:
-    for record in (steps_of(ORDERS, TIMES), join_steps([])):
+    for record in (build_steps(ORDERS, TIMES), join_steps([])):
         assert encode_steps(record._replace(compact=True)) == encode_steps(record)
     renamed = runs_of_batched_steps()
     renamed.steps["chain_id"][4] = renamed.steps["chain_id"][0]
@@ -158,14 +167,14 @@ def test_steps_that_are_not_all_batched_stay_in_version_1() -> None:
 
 
 def test_steps_come_back_as_they_were() -> None:
-    record = steps_of(ORDERS, TIMES)
+    record = build_steps(ORDERS, TIMES)
     assert same(decode_steps(record.rows.tobytes(), encode_steps(record)), record)
     assert same(decode_steps(record.rows, encode_steps(record)), record)
     assert same(decode_steps(b"", encode_steps(join_steps([]))), join_steps([]))
 
 
 def test_steps_carry_the_rows_and_amounts_that_their_group_needs() -> None:
-    record = steps_of(ORDERS, TIMES)
+    record = build_steps(ORDERS, TIMES)
     assert record.steps["rows"].tolist() == [1, 1, 1, 2, 1, 3, 1, 2, 3]
     assert record.steps["legs"].tolist() == [1, 1, 1, 3, 1, 3, 3, 3, 3]
     legs = (record.rows[:, 15] >> np.uint64(48)).tolist()
@@ -177,28 +186,28 @@ def test_steps_carry_the_rows_and_amounts_that_their_group_needs() -> None:
 def test_batched_steps_are_those_of_single_orders() -> None:
     chains = [laid_out(row(f"t{number}", amount=number + 1), sides=((A, B),)) for number in range(4)]
     rows, sides = as_words(b"".join(chain.rows for chain in chains)), np.array([(A, B)] * 4, np.uint16)
-    orders = [Order(Step.COMMIT, A, chain, (2,), (number,)) for number, chain in enumerate(chains)]
-    made = batched_steps(
+    orders = [StepCommand(Step.COMMIT, A, chain, (2,), (number,)) for number, chain in enumerate(chains)]
+    made = build_batched_steps(
         rows,
         sides,
         batched_digests(rows, sides),
         Step.COMMIT,
-        amounts=pairs([2] * 4),
-        given_back=pairs(range(4)),
+        amounts=split_into_words([2] * 4),
+        given_back=split_into_words(range(4)),
     )
-    assert same(made, steps_of(orders))
+    assert same(made, build_steps(orders))
 
 
 def test_steps_of_many_callers_are_joined_and_taken_apart() -> None:
-    parts = [steps_of([order], [time_ns]) for order, time_ns in zip(ORDERS, TIMES, strict=True)]
-    assert same(join_steps(parts), steps_of(ORDERS, TIMES))
+    parts = [build_steps([order], [time_ns]) for order, time_ns in zip(ORDERS, TIMES, strict=True)]
+    assert same(join_steps(parts), build_steps(ORDERS, TIMES))
     wanted = np.array([number % 2 == 0 for number in range(len(ORDERS))])
-    assert same(take_steps(steps_of(ORDERS, TIMES), wanted), steps_of(ORDERS[::2], TIMES[::2]))
-    assert len(take_steps(steps_of(ORDERS), np.zeros(len(ORDERS), np.bool_)).rows) == 0
+    assert same(select_steps(build_steps(ORDERS, TIMES), wanted), build_steps(ORDERS[::2], TIMES[::2]))
+    assert len(select_steps(build_steps(ORDERS), np.zeros(len(ORDERS), np.bool_)).rows) == 0
 
 
 def spoiled(field: str, value: int) -> StepRecord:
-    record = steps_of(ORDERS)
+    record = build_steps(ORDERS)
     steps = record.steps.copy()
     steps[field][3] = value
     return record._replace(steps=steps)
@@ -210,24 +219,24 @@ def spoiled(field: str, value: int) -> StepRecord:
         (spoiled("first_row", 1), "do not follow one another"),
         (spoiled("rows", 1), "do not follow one another"),
         (spoiled("rows", 0), "do not follow one another"),
-        (steps_of(ORDERS)._replace(amounts=np.array([(15, 0, 0, 0, 0, 0)], STEP_AMOUNT)), "not there"),
-        (steps_of(ORDERS)._replace(amounts=np.array([(1, 0, 0, 0, 0, 0)] * 2, STEP_AMOUNT)), "out of order"),
+        (build_steps(ORDERS)._replace(amounts=np.array([(15, 0, 0, 0, 0, 0)], STEP_AMOUNT)), "not there"),
+        (build_steps(ORDERS)._replace(amounts=np.array([(1, 0, 0, 0, 0, 0)] * 2, STEP_AMOUNT)), "out of order"),
     ],
 )
 def test_steps_that_do_not_fit_their_rows_are_found(record: StepRecord, why: str) -> None:
-    with pytest.raises(StepsDamaged, match=why):
+    with pytest.raises(StepsDecodeError, match=why):
         decode_steps(record.rows, encode_steps(record))
 
 
 def test_damaged_payloads_are_found() -> None:
-    record = steps_of(ORDERS)
+    record = build_steps(ORDERS)
     payload = encode_steps(record)
     for rows, data in ((record.rows, payload[:-1]), (record.rows[1:], payload), (record.rows, b"\x03" + payload[1:])):
-        with pytest.raises(StepsDamaged):
+        with pytest.raises(StepsDecodeError):
             decode_steps(rows, data)
-    with pytest.raises(StepsDamaged, match="whole number"):
+    with pytest.raises(StepsDecodeError, match="whole number"):
         decode_steps(record.rows.tobytes()[:-1], payload)
-    with pytest.raises(StepsDamaged, match="shorter than its header"):
+    with pytest.raises(StepsDecodeError, match="shorter than its header"):
         decode_steps(record.rows, b"")
 
 
@@ -238,60 +247,67 @@ def test_damaged_payloads_of_version_2_are_found() -> None:
     empty = payload[:16] + bytes(4) + payload[20:]
     shorter = payload[:16] + (1).to_bytes(4, "little") + payload[20:]
     for data in (payload[:-1], longer, empty, shorter):
-        with pytest.raises(StepsDamaged, match="runs of batched steps"):
+        with pytest.raises(StepsDecodeError, match="runs of batched steps"):
             decode_steps(record.rows, data)
-    with pytest.raises(StepsDamaged, match="runs of batched steps"):
+    with pytest.raises(StepsDecodeError, match="runs of batched steps"):
         decode_steps(record.rows[1:], payload)
     beyond = payload[:-40] + (5).to_bytes(4, "little") + payload[-36:]
-    with pytest.raises(StepsDamaged, match="not there"):
+    with pytest.raises(StepsDecodeError, match="not there"):
         decode_steps(record.rows, beyond)
 
 
-def asked() -> list[Chain]:
+def asked() -> list[PlannedTransaction]:
     return [PLAIN, PLAIN, HOLDS, COMMIT, PLAIN]
 
 
 def test_answers_come_back_as_words() -> None:
-    answers = decode_answers(encode_answers(answers_of(WORDS)))
-    found = answered_states(answers, asked(), C)
+    answers = decode_step_responses(encode_step_responses(build_step_responses(WORDS)))
+    found = read_states(answers, asked(), C)
     for number, (one, logged) in enumerate(zip(WORDS, found, strict=True)):
-        again = answered_state(answers, number, asked()[number], C)
+        again = read_state(answers, number, asked()[number], C)
         if one.logged is None or logged is None or again is None:
             assert logged is again is one.logged
         else:
-            assert again._replace(chain=logged.chain) == logged
-            assert logged._replace(chain=one.logged.chain) == one.logged
-            assert (logged.chain.rows, logged.chain.plan) == (one.logged.chain.rows, one.logged.chain.plan)
-    assert answers.answers["flags"].tolist() == [0, ON_RECORD, ON_RECORD, 0, ON_RECORD | OTHER_CHAIN]
+            assert again._replace(transaction=logged.transaction) == logged
+            assert logged._replace(transaction=one.logged.transaction) == one.logged
+            assert (logged.transaction.rows, logged.transaction.plan) == (
+                one.logged.transaction.rows,
+                one.logged.transaction.plan,
+            )
+    assert answers.entries["flags"].tolist() == [0, ON_RECORD, ON_RECORD, 0, ON_RECORD | OTHER_TRANSACTION]
 
 
 def test_holds_that_nothing_happened_to_need_no_entry() -> None:
-    for group, far in ((A, Hold(State.NONE, 0)), (C, Hold(State.HELD, 30))):
-        (logged,) = answered_states(
-            answers_of([AnsweredState(ChainState(HOLDS, State.HELD, (9, 4, 30)))]), [HOLDS], group
+    for group, far in ((A, ReservationState(State.NONE, 0)), (C, ReservationState(State.HELD, 30))):
+        (logged,) = read_states(
+            build_step_responses([ReportedState(TransactionState(HOLDS, State.HELD, (9, 4, 30)))]), [HOLDS], group
         )
         assert logged is not None
-        assert logged.holds == (Hold(State.HELD, 9), far)
+        assert logged.reservations == (ReservationState(State.HELD, 9), far)
 
 
 def test_answers_are_split_for_their_callers() -> None:
-    answers = answers_of(WORDS)
-    parts = split_answers(answers, [2, 0, 1, 2])
-    assert [len(part.answers) for part in parts] == [2, 0, 1, 2]
-    assert same(join_answers(parts), answers)
-    assert encode_answers(parts[1]) == encode_answers(blank_answers(0)) == encode_answers(join_answers([]))
-    assert answered_states(parts[3], asked()[3:], C)[0] == answered_state(answers, 3, COMMIT, C)
+    answers = build_step_responses(WORDS)
+    parts = split_step_responses(answers, [2, 0, 1, 2])
+    assert [len(part.entries) for part in parts] == [2, 0, 1, 2]
+    assert same(join_step_responses(parts), answers)
+    assert (
+        encode_step_responses(parts[1])
+        == encode_step_responses(blank_step_responses(0))
+        == encode_step_responses(join_step_responses([]))
+    )
+    assert read_states(parts[3], asked()[3:], C)[0] == read_state(answers, 3, COMMIT, C)
 
 
 def test_amounts_of_batched_answers_are_arrays() -> None:
-    answers = answers_of([*WORDS[:2], WORDS[3]])
-    amounts, given_back = batched_amounts(answers, pairs([30, 30, AMOUNT_ALL]))
+    answers = build_step_responses([*WORDS[:2], WORDS[3]])
+    amounts, given_back = batched_amounts(answers, split_into_words([30, 30, AMOUNT_ALL]))
     assert amounts.tolist() == [[20, 0], [30, 0], [6, 0]]
     assert given_back.tolist() == [[0, 0], [0, 0], [3, 0]]
 
 
 def test_damaged_answers_are_found() -> None:
-    data = encode_answers(answers_of(WORDS))
+    data = encode_step_responses(build_step_responses(WORDS))
     for damaged in (
         data[:-1],
         data + b"x",
@@ -300,19 +316,21 @@ def test_damaged_answers_are_found() -> None:
         data[:16],
         struct.pack("<HHIII", 1, 0, 9, 0, 0),
     ):
-        with pytest.raises(AnswersDamaged):
-            decode_answers(damaged)
+        with pytest.raises(StepResponsesDecodeError):
+            decode_step_responses(damaged)
 
 
 def test_amounts_are_listed_only_where_they_differ() -> None:
-    asked_for = pairs([1, 2, 3])
+    asked_for = split_into_words([1, 2, 3])
     assert sparse_amounts(asked_for, asked_for)["row"].tolist() == []
-    assert sparse_amounts(asked_for, pairs([1, 2 << 64, 3]), pairs([0, 0, 5]))["row"].tolist() == [1, 2]
+    assert sparse_amounts(asked_for, split_into_words([1, 2 << 64, 3]), split_into_words([0, 0, 5]))[
+        "row"
+    ].tolist() == [1, 2]
 
 
 def test_a_chain_answered_in_place_of_another_bears_its_own_digest() -> None:
-    other = chain_of(PLAIN.rows, Plan((Side(B, B),), B))
-    answers = answers_of([AnsweredState(ChainState(other, State.POSTED, (30,)), digest=PLAIN.digest)])
-    logged = answered_state(answers, 0, PLAIN, B)
+    other = build_transaction(PLAIN.rows, TransactionPlan((LegGroups(B, B),), B))
+    answers = build_step_responses([ReportedState(TransactionState(other, State.POSTED, (30,)), digest=PLAIN.digest)])
+    logged = read_state(answers, 0, PLAIN, B)
     assert logged is not None
-    assert logged.chain.digest == other.digest == bytes(answers.answers["digest"][0])
+    assert logged.transaction.digest == other.digest == bytes(answers.entries["digest"][0])

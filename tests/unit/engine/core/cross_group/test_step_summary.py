@@ -4,8 +4,8 @@ import numpy as np
 import pytest
 
 from engine.core.cross_group.states import Step
-from engine.core.cross_group.step_record import PAYLOAD_HEADER, StepRecord, StepsDamaged, decode_steps, encode_steps
-from engine.core.cross_group.step_summary import decided_times, outline_of, sides_of_payload
+from engine.core.cross_group.step_record import PAYLOAD_HEADER, StepRecord, StepsDecodeError, decode_steps, encode_steps
+from engine.core.cross_group.step_summary import decision_times, sides_of_payload, summarize_steps
 from tests.support.step_samples import decided_one_after_another, runs_of_batched_steps
 
 RUN_BYTES = 24
@@ -23,24 +23,24 @@ def changed(payload: bytes, at: int, byte: int) -> bytes:
 
 def test_the_runs_name_the_steps_and_the_payload_is_kept() -> None:
     payload = encode_steps(as_asked())
-    assert outline_of(as_asked(), payload) == (frozenset({Step.RESERVE, Step.COMMIT}), payload)
+    assert summarize_steps(as_asked(), payload) == (frozenset({Step.RESERVE, Step.COMMIT}), payload)
 
 
 def test_a_payload_with_amounts_is_written_anew() -> None:
     record = runs_of_batched_steps()
-    assert outline_of(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
+    assert summarize_steps(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
 
 
 def test_a_payload_of_version_1_is_written_anew() -> None:
     record = as_asked()._replace(compact=False)
-    assert outline_of(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
+    assert summarize_steps(record, encode_steps(record)) == (frozenset({Step.RESERVE, Step.COMMIT}), b"")
 
 
 @pytest.mark.parametrize("at", [2, PAYLOAD_HEADER.size + 5, PAYLOAD_HEADER.size + RUN_BYTES + 14])
 def test_a_payload_that_says_something_where_nothing_is_said_is_written_anew(at: int) -> None:
     payload = changed(encode_steps(as_asked()), at, 1)
     record = decode_steps(as_asked().rows, payload)
-    assert outline_of(record, payload).payload == b""
+    assert summarize_steps(record, payload).payload == b""
     assert encode_steps(record) == encode_steps(as_asked())
 
 
@@ -55,20 +55,20 @@ def test_a_payload_with_one_run_said_as_two_is_written_anew() -> None:
     payload = b"".join((header, first, second, runs[1:], whole[PAYLOAD_HEADER.size + 3 * RUN_BYTES :]))
     record = decode_steps(as_asked().rows, payload)
     assert encode_steps(record) == whole
-    assert outline_of(record, payload).payload == b""
+    assert summarize_steps(record, payload).payload == b""
 
 
 def test_a_payload_whose_times_count_up_is_kept_and_tells_when_each_was_decided() -> None:
     record = decided_one_after_another()
     payload = encode_steps(record)
-    assert outline_of(record, payload) == (frozenset({Step.COMMIT, Step.RELEASE}), payload)
+    assert summarize_steps(record, payload) == (frozenset({Step.COMMIT, Step.RELEASE}), payload)
     for told in (payload, encode_steps(record._replace(compact=False))):
-        times = decided_times(record.rows, told)
+        times = decision_times(record.rows, told)
         assert times is not None
         assert times.tolist() == [50, 51, 52, 53, 60, 70, 70, 0]
     reserves = as_asked()._replace(steps=as_asked().steps.copy())
     reserves.steps["step"] = Step.RESERVE
-    assert decided_times(reserves.rows, encode_steps(reserves)) is None
+    assert decision_times(reserves.rows, encode_steps(reserves)) is None
 
 
 @pytest.mark.parametrize(("run", "first", "times"), [(0, 1, 51), (0, 3, 53), (2, 1, 70)])
@@ -87,7 +87,7 @@ def test_a_payload_whose_counting_run_is_said_as_two_is_written_anew(run: int, f
     header = PAYLOAD_HEADER.pack(3, 0, 5, 8, 0)
     payload = b"".join((header, np.concatenate((runs[:run], parts, runs[run + 1 :])), whole[16 + 4 * RUN_BYTES :]))
     assert decode_steps(record.rows, payload).steps["time"].tolist() == record.steps["time"].tolist()
-    assert outline_of(record, payload).payload == b""
+    assert summarize_steps(record, payload).payload == b""
     assert encode_steps(decode_steps(record.rows, payload)) == whole
 
 
@@ -99,5 +99,5 @@ def test_sides_are_those_of_the_steps_in_either_version() -> None:
 
 
 def test_runs_that_do_not_fit_their_rows_are_damage() -> None:
-    with pytest.raises(StepsDamaged):
+    with pytest.raises(StepsDecodeError):
         sides_of_payload(as_asked().rows[:4], encode_steps(as_asked()))

@@ -7,24 +7,24 @@ from typing import Any
 import numpy as np
 import pytest
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import steps_of
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
 from engine.core.cross_group.step_responses import SHORT
 from engine.core.kernel.arrays import DEADLINE_COUNT
 from engine.core.log_record import FORMAT_VERSION, RULES_5
 from engine.core.model import rules as model_rules
-from engine.core.model.rules import Rules
-from engine.core.model.state import Account
+from engine.core.model.rules import LedgerRules
+from engine.core.model.state import ModelAccount
 from engine.core.model.steps import StepModel
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event, unpack
 from engine.core.records import AccountFlag, Flag, Kind
 from engine.core.split.buckets import (
     BUCKET_STATE,
-    Presence,
+    AccountPresence,
     bucket_request_id,
-    bucket_row,
+    build_bucket_row,
     group_of_share,
     is_internal_id,
     is_share_id,
@@ -55,7 +55,7 @@ def test_ids_of_the_engines_own_accounts_say_what_they_are() -> None:
 
 def test_a_bucket_record_carries_the_flags_that_matter_and_an_id_of_its_version() -> None:
     (event,) = unpack(
-        bucket_row(SHOP, ledger=4, code=5, flags=LIMITED | AccountFlag.BUCKET | AccountFlag.FROZEN, version=6)
+        build_bucket_row(SHOP, ledger=4, code=5, flags=LIMITED | AccountFlag.BUCKET | AccountFlag.FROZEN, version=6)
     )
     assert (event.debit, event.ledger, event.code, event.timeout_or_version) == (SHOP, 4, 5, 6)
     assert event.flags == LIMITED | AccountFlag.FROZEN
@@ -106,7 +106,7 @@ def test_commands_about_a_split_account_go_to_its_home() -> None:
 
 def test_a_bucket_made_in_a_record_serves_the_transfers_behind_it() -> None:
     story = Buckets()
-    (event,) = unpack(bucket_row(ELSEWHERE[1], ledger=1, code=0, flags=0, version=1))
+    (event,) = unpack(build_bucket_row(ELSEWHERE[1], ledger=1, code=0, flags=0, version=1))
     post = story.event(Kind.POST, BOB, ELSEWHERE[1], 1)
     assert story.tell(event, post) == [Outcome.BUCKET_MADE, Outcome.POSTED]
 
@@ -151,7 +151,7 @@ def test_a_reservation_has_one_deadline_however_many_chains_were_short_before_it
         story.tell(*events, story.event(Kind.RESERVE, BOB, CAROL, 1, **hold))
     book = story.twins.book
     assert (book.open_reservation_count, int(book.tables.counters[DEADLINE_COUNT])) == (times, times * (many + 1))
-    book.ensure_room(0, many)
+    book.ensure_capacity(0, many)
     assert int(book.tables.counters[DEADLINE_COUNT]) == times
 
 
@@ -189,7 +189,9 @@ def test_a_balancing_transfer_moves_what_it_asks_for_or_is_short() -> None:
     over = story.event(Kind.POST, SHOP, BOB, 2, flags=Flag.BALANCING_DEBIT)
     assert story.short(over) == (0, Outcome.INSUFFICIENT_FUNDS)
     alone = story.chain(over, sides=((OURS, OURS),))
-    assert story.states(Order(Step.DECIDE, OURS, alone, (1,))) == [State.POSTED], "what all buckets were proven to have"
+    assert story.states(StepCommand(Step.DECIDE, OURS, alone, (1,))) == [State.POSTED], (
+        "what all buckets were proven to have"
+    )
     assert story.balances(SHOP) == (7, 7, 0, 0)
 
 
@@ -197,9 +199,9 @@ def test_head_and_share_account_are_one_pool() -> None:
     story = Buckets()
     story.bring(SHOP, 10)
     assert story.post(SHOP, BOB, 8) == Outcome.POSTED
-    assert story.states(Order(Step.RESERVE, OURS, story.move(3, out_of=SHOP))) == [State.REFUSED]
+    assert story.states(StepCommand(Step.RESERVE, OURS, story.move(3, out_of=SHOP))) == [State.REFUSED]
     out = story.move(2, out_of=SHOP)
-    assert story.states(Order(Step.RESERVE, OURS, out)) == [State.RESERVED]
+    assert story.states(StepCommand(Step.RESERVE, OURS, out)) == [State.RESERVED]
     assert story.short(story.event(Kind.POST, SHOP, BOB, 1)) == (0, Outcome.INSUFFICIENT_FUNDS), "what moves is gone"
     assert story.balances(SHOP) == (8, 0, 0, 0)
 
@@ -210,7 +212,7 @@ def test_a_pool_counts_differences_however_much_moved_to_and_fro() -> None:
     assert story.post(SHOP, BOB, HUGE) == Outcome.POSTED
     assert story.post(BOB, SHOP, HUGE) == Outcome.POSTED
     out = story.move(HUGE, out_of=SHOP)
-    assert story.states(Order(Step.RESERVE, OURS, out)) == [State.RESERVED]
+    assert story.states(StepCommand(Step.RESERVE, OURS, out)) == [State.RESERVED]
     assert story.short(story.event(Kind.POST, SHOP, BOB, 1)) == (0, Outcome.INSUFFICIENT_FUNDS)
 
 
@@ -229,7 +231,7 @@ def test_only_a_share_account_moves_money_to_a_share_account_each_in_its_own_gro
         story.chain(story.event(Kind.POST, share_id(2, 7), own, 1), sides=((OURS, FAR),)),
     ]
     for chain in wrong:
-        (answered,) = story.run(Order(Step.RESERVE, OURS, chain)).answers
+        (answered,) = story.run(StepCommand(Step.RESERVE, OURS, chain)).responses
         assert answered.logged is not None
         assert answered.logged.reason == Outcome.ACCOUNT_ID_RESERVED
 
@@ -238,7 +240,7 @@ def test_a_step_that_is_short_stores_nothing_and_says_for_which_leg() -> None:
     story = Buckets()
     out = story.chain(story.event(Kind.POST, SHOP, b"somebody far off", 5), sides=((OURS, FAR),))
     accounts = list(story.model.accounts)
-    (answered,) = story.run(Order(Step.RESERVE, OURS, out)).answers
+    (answered,) = story.run(StepCommand(Step.RESERVE, OURS, out)).responses
     assert (answered.logged, answered.flags, answered.reason, answered.leg) == (
         None,
         SHORT,
@@ -247,7 +249,7 @@ def test_a_step_that_is_short_stores_nothing_and_says_for_which_leg() -> None:
     )
     assert list(story.model.accounts) == accounts, "no transit account that rolling forward would not make"
     story.bring(SHOP, 5)
-    assert story.states(Order(Step.RESERVE, OURS, out)) == [State.RESERVED]
+    assert story.states(StepCommand(Step.RESERVE, OURS, out)) == [State.RESERVED]
 
 
 def test_what_reservations_give_back_is_counted_and_what_they_post_is_not() -> None:
@@ -261,7 +263,7 @@ def test_what_reservations_give_back_is_counted_and_what_they_post_is_not() -> N
 
     def follow(kind: Kind, held: Event, amount: int = 0, **fields: Any) -> int:
         assert story.tell(story.event(kind, SHOP, BOB, amount, followed=held.id, **fields)) == [Outcome.POSTED]
-        return story.share(SHOP).given_back
+        return story.share(SHOP).returned_total
 
     assert follow(Kind.COMMIT, hold(10), 10) == 0
     assert follow(Kind.COMMIT, hold(10), 7) == 3
@@ -271,30 +273,30 @@ def test_what_reservations_give_back_is_counted_and_what_they_post_is_not() -> N
     hold(10, timeout_s=1)
     story.wait(2)
     story.tell()
-    assert story.share(SHOP).given_back == 3 + 4 + 10
+    assert story.share(SHOP).returned_total == 3 + 4 + 10
     again = hold(10)
     failing = linked(
         story.event(Kind.RELEASE, SHOP, BOB, followed=again.id), story.event(Kind.POST, BOB, ELSEWHERE[1], 1)
     )
     assert story.tell(*failing) == [Outcome.CHAIN_FAILED, Outcome.ACCOUNT_IN_ANOTHER_GROUP]
-    assert story.share(SHOP).given_back == 17, "a chain that failed gave nothing back"
+    assert story.share(SHOP).returned_total == 17, "a chain that failed gave nothing back"
 
 
 def test_what_a_chain_had_secured_and_did_not_come_to_is_counted() -> None:
     story = Buckets()
     story.give(ALICE, 100)
 
-    def secure(amount: int, **fields: Any) -> Chain:
+    def secure(amount: int, **fields: Any) -> PlannedTransaction:
         chain = story.out(amount, **fields)
-        assert story.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+        assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
         return chain
 
-    story.states(Order(Step.COMMIT, OURS, secure(10), (10,)))
-    assert story.share(ALICE).given_back == 0
-    story.states(Order(Step.COMMIT, OURS, secure(10, flags=Flag.BALANCING_CREDIT), (4,)))
-    assert story.share(ALICE).given_back == 6
-    story.states(Order(Step.RELEASE, OURS, secure(10)))
-    assert story.share(ALICE).given_back == 16
+    story.states(StepCommand(Step.COMMIT, OURS, secure(10), (10,)))
+    assert story.share(ALICE).returned_total == 0
+    story.states(StepCommand(Step.COMMIT, OURS, secure(10, flags=Flag.BALANCING_CREDIT), (4,)))
+    assert story.share(ALICE).returned_total == 6
+    story.states(StepCommand(Step.RELEASE, OURS, secure(10)))
+    assert story.share(ALICE).returned_total == 16
 
 
 def test_a_split_account_is_closed_once_its_pool_is_empty() -> None:
@@ -310,22 +312,22 @@ def test_a_split_account_is_closed_once_its_pool_is_empty() -> None:
 # ---- planted faults ----
 
 
-def nothing_is_given_back(self: Rules, names: object, amount: int) -> None:
+def nothing_is_given_back(self: LedgerRules, names: object, amount: int) -> None:
     """Forgets the counter."""
 
 
-def heads_alone(self: Rules, account: Account) -> list[Account]:
+def heads_alone(self: LedgerRules, account: ModelAccount) -> list[ModelAccount]:
     """Forgets what moved."""
     return [account]
 
 
-def posted_alone(self: Account) -> int:
+def posted_alone(self: ModelAccount) -> int:
     """Forgets what is reserved."""
     limited = self.flags & LIMITED
     return self.credits.posted + (self.overdraft if limited else 0) - self.debits.posted
 
 
-def refused_at_once(account: Account, reason: Outcome) -> Outcome:
+def refused_at_once(account: ModelAccount, reason: Outcome) -> Outcome:
     """Refuses without a proof."""
     return reason
 
@@ -335,11 +337,11 @@ def secured_is_not_counted(self: StepModel, received: object, word: object) -> N
 
 
 FAULTS = {
-    "give_back": (Rules, nothing_is_given_back),
-    "_pool": (Rules, heads_alone),
-    "available_to_debit": (Account, posted_alone),
-    "_short_if": (model_rules, refused_at_once),
-    "_count_freed": (StepModel, secured_is_not_counted),
+    "add_returned_amount": (LedgerRules, nothing_is_given_back),
+    "_list_pooled_accounts": (LedgerRules, heads_alone),
+    "available_to_debit": (ModelAccount, posted_alone),
+    "_mark_underfunded_if_bucket": (model_rules, refused_at_once),
+    "_refund_unused_amounts": (StepModel, secured_is_not_counted),
 }
 SEEDS = 60
 
@@ -379,11 +381,11 @@ def given_back_twice() -> None:
     story.give(ALICE, 20)
     held, chain = story.event(Kind.RESERVE, ALICE, BOB, 10), story.out(10)
     assert story.tell(held) == [Outcome.POSTED]
-    assert story.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+    assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
     given.check(story.model)
     assert story.tell(story.event(Kind.RELEASE, ALICE, BOB, followed=held.id)) == [Outcome.POSTED]
     given.check(story.model)
-    assert story.states(Order(Step.RELEASE, OURS, chain)) == [State.RELEASED]
+    assert story.states(StepCommand(Step.RELEASE, OURS, chain)) == [State.RELEASED]
     given.check(story.model)
 
 
@@ -391,13 +393,13 @@ def test_formats_of_buckets_are_for_ever() -> None:
     """A BUCKET record and what ReadBuckets tells of a bucket, as their first version had them."""
     record, state = (GOLDEN / "bucket_1.hex").read_text().split()
     account, flags = bytes(range(16)), LIMITED | AccountFlag.CLOSED
-    assert bucket_row(account, ledger=0x01020304, code=0x0506, flags=flags, version=0x0708090A).hex() == record
+    assert build_bucket_row(account, ledger=0x01020304, code=0x0506, flags=flags, version=0x0708090A).hex() == record
     fields = np.arange(1, BUCKET_STATE.itemsize // 8 + 1, dtype=np.uint64).view(BUCKET_STATE)[0]
     told = " ".join(f"{name}={fields[name].tobytes().hex()}" for name in BUCKET_STATE.names or ())
     assert hashlib.sha256(told.encode()).hexdigest() == state
     assert (Kind.BUCKET, AccountFlag.BUCKET, AccountFlag.SHARE, ResultFlag.SHORT, SHORT) == (66, 32, 64, 8, 4)
     assert (Outcome.BUCKET_MADE, Outcome.ACCOUNT_IS_INTERNAL) == (5, 156)
-    assert [presence.value for presence in Presence] == [0, 1, 2, 3]
+    assert [presence.value for presence in AccountPresence] == [0, 1, 2, 3]
 
 
 @pytest.mark.parametrize("step", [Step.RESERVE, Step.DECIDE])
@@ -409,6 +411,6 @@ def test_a_bucket_keeps_what_a_measured_step_says_that_others_owe(
     story.bring(ALICE, 10)
     event = story.event(Kind.POST, ALICE, SHOP, 4, flags=Flag.BALANCING_DEBIT)
     chain = story.chain(event, sides=((OURS, FAR),), decider=FAR if step is Step.RESERVE else OURS)
-    record = steps_of([Order(step, OURS, chain, (4,), (keeps,), Outcome.INSUFFICIENT_FUNDS)], [0])
-    assert story.twins.apply_steps(record, story.now, rules=rules).answers[0].flags == flags
+    record = build_steps([StepCommand(step, OURS, chain, (4,), (keeps,), Outcome.INSUFFICIENT_FUNDS)], [0])
+    assert story.twins.apply_steps(record, story.now, rules=rules).responses[0].flags == flags
     story.twins.restore()

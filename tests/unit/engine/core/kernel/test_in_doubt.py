@@ -5,9 +5,9 @@ from random import Random
 import pytest
 
 from engine.core.apply_batch import apply_events
-from engine.core.batch_io import nothing_known
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.ledger_state import Book
+from engine.core.batch_io import build_empty_preload
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.ledger_state import LedgerState
 from engine.core.outcomes import Outcome, ResultFlag
 from engine.core.record_objects import Event, pack
 from engine.core.records import AccountFlag, Flag, Kind, as_words
@@ -24,7 +24,7 @@ def test_money_that_may_come_back_is_neither_there_nor_lacking() -> None:
     late = story.event(Kind.POST, ALICE, BOB, 10)
     assert story.in_doubt(late) == (0, Outcome.INSUFFICIENT_FUNDS, 0)
     assert story.post_of(11) == Outcome.INSUFFICIENT_FUNDS  # however the payment ends
-    assert story.states(Order(Step.RELEASE, OURS, payment)) == [State.RELEASED]
+    assert story.states(StepCommand(Step.RELEASE, OURS, payment)) == [State.RELEASED]
     assert story.tell(late) == [Outcome.POSTED]
 
 
@@ -34,7 +34,7 @@ def test_money_that_went_is_lacking_for_good() -> None:
     story.reserve(payment)
     late = story.event(Kind.POST, ALICE, BOB, 1)
     assert story.in_doubt(late) == (0, Outcome.INSUFFICIENT_FUNDS, 0)
-    assert story.states(Order(Step.COMMIT, OURS, payment, (10,))) == [State.COMMITTED]
+    assert story.states(StepCommand(Step.COMMIT, OURS, payment, (10,))) == [State.COMMITTED]
     assert story.tell(late) == [Outcome.INSUFFICIENT_FUNDS]
 
 
@@ -48,9 +48,9 @@ def test_a_step_in_doubt_leaves_no_trace_and_is_heard_later() -> None:
     story = Doubts()
     first, second = story.out(10), story.out(4)
     story.reserve(first)
-    (answer,) = story.run(Order(Step.RESERVE, OURS, second)).answers
+    (answer,) = story.run(StepCommand(Step.RESERVE, OURS, second)).responses
     assert (answer.logged, answer.reason) == (None, Outcome.INSUFFICIENT_FUNDS)
-    assert story.states(Order(Step.RELEASE, OURS, first), Order(Step.RESERVE, OURS, second)) == [
+    assert story.states(StepCommand(Step.RELEASE, OURS, first), StepCommand(Step.RESERVE, OURS, second)) == [
         State.RELEASED,
         State.RESERVED,
     ]
@@ -66,7 +66,7 @@ def test_an_account_that_pays_its_last_money_is_not_told_to_be_full() -> None:
     )
     closing = closing._replace(flags=AccountFlag.CLOSED)
     assert story.in_doubt(closing) == (0, Outcome.ACCOUNT_NOT_EMPTY, 0)
-    assert story.states(Order(Step.COMMIT, OURS, payment, (10,))) == [State.COMMITTED]
+    assert story.states(StepCommand(Step.COMMIT, OURS, payment, (10,))) == [State.COMMITTED]
     assert story.tell(closing) == [Outcome.ACCOUNT_UPDATED]
 
 
@@ -77,7 +77,7 @@ def test_a_credit_line_in_use_by_a_payment_under_way_may_still_be_lowered() -> N
     story.reserve(payment)
     lowered = Event(kind=Kind.UPDATE_ACCOUNT, id=story.new_id(), debit=CAROL, ledger=1, timeout_or_version=1, amount=10)
     assert story.in_doubt(lowered) == (0, Outcome.LIMIT_BELOW_USE, 0)
-    assert story.states(Order(Step.RELEASE, OURS, payment)) == [State.RELEASED]
+    assert story.states(StepCommand(Step.RELEASE, OURS, payment)) == [State.RELEASED]
     assert story.tell(lowered) == [Outcome.ACCOUNT_UPDATED]
 
 
@@ -95,7 +95,7 @@ def test_a_reservation_past_its_deadline_that_another_group_ends_is_in_doubt() -
     story = Doubts()
     held = story.out(10, Kind.RESERVE, timeout_or_version=5)
     story.reserve(held)
-    story.run(Order(Step.HOLD, OURS, held, (10,)), time_ns=story.now)
+    story.run(StepCommand(Step.HOLD, OURS, held, (10,)), time_ns=story.now)
     assert story.post_of(1) == Outcome.INSUFFICIENT_FUNDS
     story.wait(6)
     late = story.event(Kind.POST, ALICE, BOB, 10)
@@ -103,7 +103,7 @@ def test_a_reservation_past_its_deadline_that_another_group_ends_is_in_doubt() -
     assert story.post_of(11) == Outcome.INSUFFICIENT_FUNDS
     story.twins.restore()
     assert story.in_doubt(late) == (0, Outcome.INSUFFICIENT_FUNDS, 0)
-    assert story.states(Order(Step.EXPIRE, OURS, held, given_back=(10,))) == [State.HELD]
+    assert story.states(StepCommand(Step.EXPIRE, OURS, held, given_back=(10,))) == [State.HELD]
     assert story.tell(late) == [Outcome.POSTED]
 
 
@@ -115,7 +115,7 @@ def test_a_chain_in_doubt_burns_none_of_its_ids() -> None:
     legs = [legs[0]._replace(amount=1, flags=1 | 8), legs[1]]  # LINKED, FORCE
     results = story.twins.apply(legs, story.now).results
     assert {(one.flags, one.position) for one in results} == {(ResultFlag.IN_DOUBT, 1)}
-    assert story.states(Order(Step.RELEASE, OURS, payment)) == [State.RELEASED]
+    assert story.states(StepCommand(Step.RELEASE, OURS, payment)) == [State.RELEASED]
     assert story.tell(*legs) == [Outcome.POSTED, Outcome.POSTED]
 
 
@@ -126,7 +126,7 @@ def test_records_of_the_first_format_are_refused_as_they_were() -> None:
     late = story.event(Kind.POST, ALICE, BOB, 10)
     story.model.rules = 1
     told = story.model.apply(pack(late), BEGIN + 1)
-    applied = apply_events(story.twins.book, as_words(pack(late)).copy(), nothing_known(1), BEGIN + 1, rules=1)
+    applied = apply_events(story.twins.book, as_words(pack(late)).copy(), build_empty_preload(1), BEGIN + 1, rules=1)
     assert told.results[0].outcome == applied.results["outcome"][0] == Outcome.INSUFFICIENT_FUNDS
 
 
@@ -136,7 +136,7 @@ def test_a_restored_book_knows_what_is_under_way() -> None:
     story.reserve(payment)
     assert story.tell(story.event(Kind.RESERVE, ALICE, BOB, 3)) == [Outcome.POSTED]
     story.twins.restore()
-    book: Book = story.twins.book
+    book: LedgerState = story.twins.book
     row = int(book.find_accounts(as_words(ALICE.ljust(128, b"\0"))[:, :2])[0])
     assert book.tables.in_doubt[row].tolist() == [6, 0, 0, 0]
     assert story.in_doubt(story.event(Kind.POST, ALICE, BOB, 7))[1] == Outcome.INSUFFICIENT_FUNDS
@@ -205,7 +205,7 @@ def test_a_call_fares_as_if_all_of_it_had_waited(seed: int) -> None:
         outcomes = dict[bytes, int]()
         for is_first in (True, False)[waits:]:
             if not is_first:
-                story.run(Order(Step.RELEASE, OURS, payment))
+                story.run(StepCommand(Step.RELEASE, OURS, payment))
             left = [one for one in events if not outcomes.get(one.id)]
             results = story.twins.apply_in_order(left, story.now, [range(len(left))]).results
             outcomes |= {one.id: result.outcome for one, result in zip(left, results, strict=True)}

@@ -2,9 +2,9 @@
 
 import pytest
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import steps_of
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
 from engine.core.log_record import FORMAT_VERSION, RULES_5
 from engine.core.outcomes import Outcome
 from engine.core.records import Flag, Kind
@@ -20,19 +20,19 @@ class HoldStory(FarStory):
     def __init__(self) -> None:
         super().__init__()
         self.hold = self.out(10, Kind.RESERVE)
-        self.run(Order(Step.RESERVE, OURS, self.hold), Order(Step.HOLD, OURS, self.hold, (10,)))
+        self.run(StepCommand(Step.RESERVE, OURS, self.hold), StepCommand(Step.HOLD, OURS, self.hold, (10,)))
 
-    def freeing(self, kind: Kind, kept: int, spent: int) -> Chain:
+    def freeing(self, kind: Kind, kept: int, spent: int) -> PlannedTransaction:
         """Commit so much of the hold, or release it, and pay from what that frees."""
-        ends = self.event(kind, ALICE, STRANGER, kept, followed=self.hold.chain_id)
+        ends = self.event(kind, ALICE, STRANGER, kept, followed=self.hold.transaction_id)
         return self.chain(ends, self.event(Kind.POST, ALICE, STRANGER, spent), sides=((OURS, FAR),) * 2)
 
-    def part(self, amount: int) -> Chain:
+    def part(self, amount: int) -> PlannedTransaction:
         """Commit a part, and keep the rest held."""
-        return self.out(amount, Kind.COMMIT, followed=self.hold.chain_id, flags=Flag.KEEP_REST)
+        return self.out(amount, Kind.COMMIT, followed=self.hold.transaction_id, flags=Flag.KEEP_REST)
 
 
-def there_and_back(story: FarStory) -> Chain:
+def there_and_back(story: FarStory) -> PlannedTransaction:
     legs = [(ALICE, STRANGER, 10), (STRANGER, ALICE, 10), (ALICE, STRANGER, 4)]
     return story.chain(*(story.event(Kind.POST, *leg) for leg in legs), sides=THERE_AND_BACK, decider=FAR)
 
@@ -40,11 +40,11 @@ def there_and_back(story: FarStory) -> Chain:
 def test_nothing_comes_between_legs_that_take_money_and_bring_it_back() -> None:
     story = FarStory()
     chain = there_and_back(story)
-    assert story.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+    assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
     assert story.balances(ALICE) == (0, 10, 10, 0)
     (between,) = story.twins.apply([story.event(Kind.POST, ALICE, BOB, 6)], story.now).results
     assert between.outcome == 0  # in doubt
-    assert story.states(Order(Step.COMMIT, OURS, chain, (10, 10, 4))) == [State.COMMITTED]
+    assert story.states(StepCommand(Step.COMMIT, OURS, chain, (10, 10, 4))) == [State.COMMITTED]
     assert story.balances(ALICE) == (14, 20, 0, 0)
     assert story.post(ALICE, BOB, 6) == Outcome.POSTED
 
@@ -53,10 +53,10 @@ def test_what_an_older_record_secured_is_freed_as_it_was() -> None:
     story = FarStory()
     for step, left in ((Step.RELEASE, (0, 10, 0, 0)), (Step.COMMIT, (14, 20, 0, 0))):
         chain = there_and_back(story)
-        story.twins.apply_steps(steps_of([Order(Step.RESERVE, OURS, chain)], [0]), story.now, rules=2)
+        story.twins.apply_steps(build_steps([StepCommand(Step.RESERVE, OURS, chain)], [0]), story.now, rules=2)
         story.twins.restore()
         assert story.balances(ALICE) == (0, 10, 4, 0)
-        story.run(Order(step, OURS, chain, (10, 10, 4)))
+        story.run(StepCommand(step, OURS, chain, (10, 10, 4)))
         assert story.balances(ALICE) == left
 
 
@@ -64,11 +64,11 @@ def test_money_that_a_chain_frees_and_spends_is_reserved_once() -> None:
     for kind, kept, spent in ((Kind.RELEASE, 0, 10), (Kind.COMMIT, 3, 7)):
         story = HoldStory()
         chain = story.freeing(kind, kept, spent)
-        (answer,) = story.run(Order(Step.RESERVE, OURS, chain)).answers
+        (answer,) = story.run(StepCommand(Step.RESERVE, OURS, chain)).responses
         assert answer.logged is not None
         assert answer.logged.given_back == (10 - kept, 0)
         assert story.balances(ALICE) == (0, 10, 10, 0)
-        decided = Order(Step.COMMIT, OURS, chain, (kept, spent), answer.logged.given_back)
+        decided = StepCommand(Step.COMMIT, OURS, chain, (kept, spent), answer.logged.given_back)
         assert story.states(decided) == [State.COMMITTED]
         assert story.balances(ALICE) == (10, 10, 0, 0)
 
@@ -76,39 +76,39 @@ def test_money_that_a_chain_frees_and_spends_is_reserved_once() -> None:
 def test_a_chain_that_is_refused_leaves_the_hold_as_it_was() -> None:
     story = HoldStory()
     chain = story.freeing(Kind.RELEASE, 0, 6)
-    story.run(Order(Step.RESERVE, OURS, chain))
+    story.run(StepCommand(Step.RESERVE, OURS, chain))
     story.twins.restore()
-    assert story.states(Order(Step.RELEASE, OURS, chain)) == [State.RELEASED]
+    assert story.states(StepCommand(Step.RELEASE, OURS, chain)) == [State.RELEASED]
     assert story.balances(ALICE) == (0, 10, 10, 0)
 
 
 def test_a_hold_that_expires_meanwhile_is_freed_once() -> None:
     story = HoldStory()
     chain = story.freeing(Kind.RELEASE, 0, 6)
-    story.run(Order(Step.RESERVE, OURS, chain))
-    story.run(Order(Step.EXPIRE, OURS, story.hold, given_back=(10,)))
-    assert story.states(Order(Step.RELEASE, OURS, chain)) == [State.RELEASED]
+    story.run(StepCommand(Step.RESERVE, OURS, chain))
+    story.run(StepCommand(Step.EXPIRE, OURS, story.hold, given_back=(10,)))
+    assert story.states(StepCommand(Step.RELEASE, OURS, chain)) == [State.RELEASED]
     assert story.balances(ALICE) == (0, 10, 0, 0)
 
 
 def test_a_chain_waits_until_it_is_known_what_it_frees() -> None:
     story = HoldStory()
     part, chain = story.part(3), story.freeing(Kind.RELEASE, 0, 7)
-    story.run(Order(Step.RESERVE, OURS, part))
-    assert story.states(Order(Step.RESERVE, OURS, chain)) == [None]
-    story.run(Order(Step.COMMIT, OURS, part, (3,)))
-    assert story.states(Order(Step.RESERVE, OURS, chain)) == [State.RESERVED]
+    story.run(StepCommand(Step.RESERVE, OURS, part))
+    assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [None]
+    story.run(StepCommand(Step.COMMIT, OURS, part, (3,)))
+    assert story.states(StepCommand(Step.RESERVE, OURS, chain)) == [State.RESERVED]
 
 
 def test_the_coordinator_refuses_a_chain_that_counts_on_more_than_it_can_free() -> None:
     story = FarStory()
     hold = story.incoming(10, Kind.RESERVE)
-    part = story.incoming(3, Kind.COMMIT, followed=hold.chain_id, flags=Flag.KEEP_REST)
-    story.run(Order(Step.DECIDE, OURS, hold, (10,)), Order(Step.DECIDE, OURS, part, (3,)))
+    part = story.incoming(3, Kind.COMMIT, followed=hold.transaction_id, flags=Flag.KEEP_REST)
+    story.run(StepCommand(Step.DECIDE, OURS, hold, (10,)), StepCommand(Step.DECIDE, OURS, part, (3,)))
     for counted_on, outcome in ((10, Outcome.CHAIN_ABORTED), (7, 0)):
-        ends = story.event(Kind.RELEASE, STRANGER, BOB, followed=hold.chain_id)
+        ends = story.event(Kind.RELEASE, STRANGER, BOB, followed=hold.transaction_id)
         chain = story.chain(ends, story.event(Kind.POST, STRANGER, BOB, 7), sides=((FAR, OURS),) * 2)
-        (answer,) = story.run(Order(Step.DECIDE, OURS, chain, (0, 7), (counted_on, 0))).answers
+        (answer,) = story.run(StepCommand(Step.DECIDE, OURS, chain, (0, 7), (counted_on, 0))).responses
         assert answer.logged is not None
         assert (answer.logged.reason, answer.logged.leg) == (outcome, 0)
     assert story.balances(BOB) == (0, 10, 0, 0)
@@ -124,10 +124,10 @@ def test_a_measured_transfer_secures_no_more_from_version_5_on(flag: Flag, rules
         story.create(CAROL)
         assert story.post(CAROL, BOB, 10) == Outcome.POSTED
         event, side = story.event(Kind.POST, STRANGER, CAROL, 7, flags=flag), (FAR, OURS)
-    order = Order(
+    order = StepCommand(
         Step.RESERVE, OURS, story.chain(event, sides=(side,), decider=FAR), (3,), reason=Outcome.INSUFFICIENT_FUNDS
     )
-    (answered,) = story.twins.apply_steps(steps_of([order], [0]), story.now, rules=rules).answers
+    (answered,) = story.twins.apply_steps(build_steps([order], [0]), story.now, rules=rules).responses
     assert answered.logged.amounts == (secured,)
     story.twins.restore()
-    assert story.states(Order(Step.COMMIT, OURS, order.chain, (secured,))) == [State.COMMITTED]
+    assert story.states(StepCommand(Step.COMMIT, OURS, order.transaction, (secured,))) == [State.COMMITTED]

@@ -6,16 +6,23 @@ from typing import Any
 import pytest
 
 from engine.replication.interface import NotProposed
-from engine.replication.raft.boot import LOG_FOLDER, Placement, boot, has_peers, meet_first_peers, this_machine
+from engine.replication.raft.boot import (
+    LOG_FOLDER,
+    ReplicaPlacement,
+    convert_to_raft_log,
+    has_peers,
+    open_log,
+    real_environment,
+)
 from engine.replication.raft.log import RaftLog
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.wal.disk import Disk
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 from tests.support.log_folders import append_records, records_of
 
-OWNER = Identity("ab" * 16, 3, "a")
-PLACEMENT = Placement(*OWNER, members=("a", "b", "c"))
+OWNER = LogOwner("ab" * 16, 3, "a")
+PLACEMENT = ReplicaPlacement(*OWNER, members=("a", "b", "c"))
 SEGMENT_BYTES = 1 << 16
 RECORDS = 5
 
@@ -48,12 +55,12 @@ async def test_all_records_are_there_and_it_decides_alone(tmp_path: Path, deaths
     assert not has_peers(folder)
     for changes in deaths:
         with pytest.raises(Dies):
-            meet_first_peers(PLACEMENT, folder, DyingDisk(changes))
+            convert_to_raft_log(PLACEMENT, folder, DyingDisk(changes))
     for _ in range(2):
-        meet_first_peers(PLACEMENT, folder, Disk())
+        convert_to_raft_log(PLACEMENT, folder, Disk())
     assert has_peers(folder)
-    machine = this_machine()._replace(segment_bytes=SEGMENT_BYTES)
-    booted = boot(PLACEMENT, folder, 0, settings=RaftSettings(), machine=machine, stop=pytest.fail)
+    machine = real_environment()._replace(segment_bytes=SEGMENT_BYTES)
+    booted = open_log(PLACEMENT, folder, 0, settings=RaftSettings(), machine=machine, stop=pytest.fail)
     try:
         assert booted.voters is not None
         assert booted.voters.members == ("a",)
@@ -67,12 +74,12 @@ def test_a_log_that_is_not_open_yet_knows_nothing_and_says_so(tmp_path: Path) ->
     """A node listens before its log is open, which may take long."""
     nobody: Any = None
     log = RaftLog(PLACEMENT, tmp_path, nobody, nobody, stop_process=print)
-    assert (log.staleness_s(), log.records_behind(0, 1), log.status().leader) == (None, [], None)
+    assert (log.staleness_s(), log.records_after(0, 1), log.status().leader) == (None, [], None)
     with pytest.raises(NotProposed):
         log.barrier(print)
 
 
 def test_a_new_folder_is_left_to_its_group(tmp_path: Path) -> None:
-    meet_first_peers(PLACEMENT, tmp_path / "log", Disk())
+    convert_to_raft_log(PLACEMENT, tmp_path / "log", Disk())
     assert not (tmp_path / "log" / LOG_FOLDER).exists()
     assert not has_peers(tmp_path / "log")

@@ -4,19 +4,19 @@ import msgspec
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.raft.boot import Placement, prepare_replacement
+from engine.replication.raft.boot import ReplicaPlacement, prepare_replacement
 from engine.replication.raft.identity import IDENTITY_FILE, decode_identity, encode_identity, make_identity
 from engine.replication.transport.messages import (
     Ack,
-    AddressesTold,
-    Applied,
+    AddressAnnouncement,
     ClockRequest,
+    HelloRefusal,
     PreVote,
     Promote,
-    Refusal,
+    ReplicaProgress,
     Vote,
+    VoterAnnouncement,
     VoteRequest,
-    VotersTold,
 )
 from tests.support.raft_harness import CLUSTER, FOLDER, GROUP, NEW, OLD, hello
 
@@ -35,7 +35,7 @@ from tests.support.raft_harness import CLUSTER, FOLDER, GROUP, NEW, OLD, hello
 )
 def test_a_stranger_is_refused_in_one_sentence_that_says_what_to_do(make_bench, greeting, reason, advice):
     bench = make_bench()
-    refusal = bench.transport.handshake.judge(greeting)
+    refusal = bench.transport.handshake.validate_hello(greeting)
     assert reason in refusal.reason
     assert advice in refusal.reason
 
@@ -44,8 +44,8 @@ def test_a_peers_folder_is_remembered_over_a_restart(make_bench):
     bench = make_bench()
     bench.power_cut()
     bench.boot()
-    assert bench.transport.handshake.judge(hello("b")) is None
-    assert bench.transport.handshake.judge(hello("b", incarnation=b"w" * 16)).wiped
+    assert bench.transport.handshake.validate_hello(hello("b")) is None
+    assert bench.transport.handshake.validate_hello(hello("b", incarnation=b"w" * 16)).wiped
 
 
 SUCCESSOR = {"incarnation": b"n" * 16, "replaces": True, "made_at_ns": 2}
@@ -56,7 +56,7 @@ SUCCESSOR = {"incarnation": b"n" * 16, "replaces": True, "made_at_ns": 2}
     [
         (OLD, False, ClockRequest(1)),
         (NEW, True, ClockRequest(1)),
-        (NEW, False, Applied(1)),
+        (NEW, False, ReplicaProgress(1)),
         (NEW, False, Ack(0, 1, False, True, True)),
         (NEW, False, PreVote(0, 0, True)),
         (NEW, False, VoteRequest(5, 10, 4)),
@@ -64,14 +64,14 @@ SUCCESSOR = {"incarnation": b"n" * 16, "replaces": True, "made_at_ns": 2}
 )
 def test_an_operators_replacement_is_accepted_and_the_old_folder_refused(make_bench, boot, is_led, said):
     bench = make_bench()
-    assert bench.transport.handshake.judge(hello("b", boot=boot, **SUCCESSOR)) is None
+    assert bench.transport.handshake.validate_hello(hello("b", boot=boot, **SUCCESSOR)) is None
     if is_led:
         bench.append(1, (0, 0), [], peer="c")
     bench.receive("b", said)
     bench.voter = False  # nobody greets by itself
     bench.power_cut()
     bench.boot()
-    judge = bench.transport.handshake.judge
+    judge = bench.transport.handshake.validate_hello
     assert judge(hello("b")).wiped
     assert judge(hello("b", incarnation=b"o" * 16, replaces=True, made_at_ns=1)).wiped
 
@@ -79,9 +79,15 @@ def test_an_operators_replacement_is_accepted_and_the_old_folder_refused(make_be
 def test_a_successor_that_no_leader_has_met_does_not_shut_out_the_folder_before_it(make_bench):
     """That may be the only way back to a majority."""
     bench = make_bench()
-    judge = bench.transport.handshake.judge
+    judge = bench.transport.handshake.validate_hello
     assert judge(hello("b", **SUCCESSOR)) is None
-    for said in (ClockRequest(1), VotersTold(0, 0, 0, [], False), AddressesTold([]), Applied(0), PreVote(0, 1, False)):
+    for said in (
+        ClockRequest(1),
+        VoterAnnouncement(0, 0, 0, [], False),
+        AddressAnnouncement([]),
+        ReplicaProgress(0),
+        PreVote(0, 1, False),
+    ):
         bench.receive("b", said)
     bench.run(3.0)
     assert judge(hello("b", blank=False)) is None
@@ -92,7 +98,7 @@ def test_a_successor_that_no_leader_has_met_does_not_shut_out_the_folder_before_
 def test_a_wiped_replica_stops_when_its_peers_know_another_folder(make_bench):
     bench = make_bench()
     own = bench.transport.handshake.hello().incarnation
-    bench.transport.handshake.refused("b", Refusal("another data folder", own, True))
+    bench.transport.handshake.refused("b", HelloRefusal("another data folder", own, True))
     assert bench.stopped[0].code is ExitCode.DATA_MISSING
     assert "replace" in str(bench.stopped[0])
 
@@ -100,7 +106,7 @@ def test_a_wiped_replica_stops_when_its_peers_know_another_folder(make_bench):
 def test_a_new_folder_in_a_living_group_neither_votes_nor_campaigns(make_bench):
     bench = make_bench(voter=False)
     for peer in ("b", "c"):
-        bench.transport.handshake.judge(hello(peer, blank=False))
+        bench.transport.handshake.validate_hello(hello(peer, blank=False))
     bench.receive("b", VoteRequest(5, 10, 4))
     bench.run(3.0)
     assert bench.told(Vote) == []
@@ -144,7 +150,7 @@ def test_what_a_peer_held_is_forgotten_with_its_connection(make_bench):
     bench.run()
     bench.acknowledge("b", 1)
     bench.transport.connected.remove("b")
-    bench.log._reception.disconnected("b")
+    bench.log._transport_listener.disconnected("b")
     assert bench.log.status().peers[1].match_index == 0
 
 
@@ -191,7 +197,7 @@ def test_a_store_without_its_log_is_refused(make_bench):
 
 def test_the_replacement_step_refuses_a_folder_in_use(tmp_path):
 
-    placement = Placement(CLUSTER, GROUP, "b", ("a", "b", "c"))
+    placement = ReplicaPlacement(CLUSTER, GROUP, "b", ("a", "b", "c"))
     prepare_replacement(placement, tmp_path / "new")
     identity = decode_identity((tmp_path / "new" / IDENTITY_FILE).read_bytes())
     assert identity.replaces
@@ -202,14 +208,14 @@ def test_the_replacement_step_refuses_a_folder_in_use(tmp_path):
 
 
 def earlier(bench) -> list[str]:
-    return sorted(one.replica for one in bench.log.status().peers if one.is_earlier)
+    return sorted(one.replica for one in bench.log.status().peers if one.is_older_release)
 
 
 @pytest.mark.parametrize("boots", [(NEW, OLD), (OLD, NEW)])
 def test_who_is_away_after_a_restart_is_of_the_release_that_it_greeted_as_last(make_bench, boots):
     bench = make_bench()
     for boot in boots:
-        bench.transport.handshake.judge(hello("b", boot=boot))
+        bench.transport.handshake.validate_hello(hello("b", boot=boot))
     bench.power_cut()
     bench.voter = False  # nobody greets
     bench.boot()
@@ -222,15 +228,15 @@ def test_a_peers_format_level_is_unknown_until_reported_and_survives_a_restart(m
 
     bench = make_bench()
     for peer in "bc":
-        bench.transport.handshake.judge(hello(peer))
+        bench.transport.handshake.validate_hello(hello(peer))
     assert levels() == {"b": 0, "c": 0}
-    bench.receive("b", Applied(0, format_level=1))
-    bench.receive("c", Applied(0))
+    bench.receive("b", ReplicaProgress(0, format_level=1))
+    bench.receive("c", ReplicaProgress(0))
     bench.power_cut()
     bench.voter = False  # no peer reconnects
     bench.boot()
     assert levels() == {"b": 1, "c": 0}
-    bench.transport.handshake.judge(hello("b", boot=OLD))
+    bench.transport.handshake.validate_hello(hello("b", boot=OLD))
     assert levels() == {"b": 0, "c": 0}
 
 

@@ -5,10 +5,10 @@ from crc32c import crc32c
 
 from engine.replication.interface import Role
 from engine.replication.raft import log as applying
-from engine.replication.raft.core import PATIENCE_MAX, REMEMBERED_S
-from engine.replication.raft.election import OUTRUN_S_MAX
-from engine.replication.raft.leadership_transfer import FAR_RECORDS
-from engine.replication.transport.messages import Ack, Append, Applied, PreVoteRequest, TimeoutNow, VoteRequest
+from engine.replication.raft.core import GAP_MEMORY_S, TIMEOUT_MULTIPLIER_MAX
+from engine.replication.raft.election import BACKLOG_CAMPAIGN_DELAY_S_MAX
+from engine.replication.raft.leadership_transfer import SIGNIFICANT_LEAD_RECORDS
+from engine.replication.transport.messages import Ack, Append, PreVoteRequest, ReplicaProgress, TimeoutNow, VoteRequest
 
 RECORD = b"record"
 
@@ -55,7 +55,7 @@ def test_a_leader_that_fell_silent_is_named_no_longer_though_nobody_else_can_be_
 def test_who_was_asked_to_take_over_does_so_whatever_the_old_leader_still_says(follower):
     said = Append(1, 1, 1, 1, [1], [len(RECORD)], [crc32c(RECORD)])
     for message, payload in ((TimeoutNow(1), b""), (said, RECORD)):  # both before it has a turn
-        follower.log._reception.received("b", message, memoryview(payload))
+        follower.log._transport_listener.received("b", message, memoryview(payload))
     follower.run(0.05)
     assert [one.term for one in follower.told(VoteRequest)][:1] == [2]
 
@@ -73,9 +73,9 @@ def test_where_leaders_are_late_and_live_followers_wait_longer_and_no_longer_tha
         follower.run(late_s)
         follower.append(1, (1, 1), [])
     assert not follower.told(PreVoteRequest), "it was nearly as late before"
-    follower.run(PATIENCE_MAX * longest_s)
+    follower.run(TIMEOUT_MULTIPLIER_MAX * longest_s)
     assert follower.told(PreVoteRequest), "now it is dead"
-    for _ in range(int(3 * REMEMBERED_S / 0.03)):
+    for _ in range(int(3 * GAP_MEMORY_S / 0.03)):
         follower.run(0.03)
         follower.append(1, (1, 1), [])
     before = len(follower.told(PreVoteRequest))
@@ -86,9 +86,9 @@ def test_where_leaders_are_late_and_live_followers_wait_longer_and_no_longer_tha
 @pytest.fixture
 def far_behind(follower):
     """It holds many records that it has not applied, as another follower has; then nobody leads."""
-    follower.append(1, (1, 1), [(1, RECORD)] * FAR_RECORDS, commit=FAR_RECORDS + 1)
+    follower.append(1, (1, 1), [(1, RECORD)] * SIGNIFICANT_LEAD_RECORDS, commit=SIGNIFICANT_LEAD_RECORDS + 1)
     follower.log.note_state_hash(1, b"hash")
-    follower.receive("c", Applied(FAR_RECORDS + 1))
+    follower.receive("c", ReplicaProgress(SIGNIFICANT_LEAD_RECORDS + 1))
     assert not follower.told(PreVoteRequest)
     return follower
 
@@ -102,28 +102,28 @@ def test_who_is_far_behind_in_applying_lets_others_lead_until_it_is_not(far_behi
 
 
 def test_where_nobody_else_leads_who_is_far_behind_does(far_behind):
-    far_behind.run(2 * OUTRUN_S_MAX)
+    far_behind.run(2 * BACKLOG_CAMPAIGN_DELAY_S_MAX)
     assert far_behind.told(PreVoteRequest)
 
 
 def test_nobody_waits_for_the_leader_that_fell_silent_though_it_has_applied_more(far_behind):
-    far_behind.receive("b", Applied(FAR_RECORDS + 1))
-    far_behind.receive("c", Applied(1))
+    far_behind.receive("b", ReplicaProgress(SIGNIFICANT_LEAD_RECORDS + 1))
+    far_behind.receive("c", ReplicaProgress(1))
     far_behind.run(far_behind.settings.election_s_max)
     assert far_behind.told(PreVoteRequest)
 
 
 def test_much_that_is_committed_at_once_is_handed_over_in_parts(follower, monkeypatch):
     """A replica that catches up answers its leader meanwhile."""
-    monkeypatch.setattr(applying, "HANDED_MAX", 3)
-    handed, advance = [], applying.Applying.advance
+    monkeypatch.setattr(applying, "DELIVERED_PER_TURN_MAX", 3)
+    handed, advance = [], applying.RecordDelivery.advance
 
     def counted(self):
         before = len(follower.applied)
         advance(self)
         handed.append(len(follower.applied) - before)
 
-    monkeypatch.setattr(applying.Applying, "advance", counted)
+    monkeypatch.setattr(applying.RecordDelivery, "advance", counted)
     follower.append(1, (1, 1), [(1, RECORD)] * 10, commit=11)
     follower.run()
     assert [log_index for log_index, _, _ in follower.applied] == list(range(1, 12))

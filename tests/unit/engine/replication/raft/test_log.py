@@ -8,22 +8,27 @@ from blake3 import blake3
 from crc32c import crc32c
 
 from engine.exit_codes import ExitCode
-from engine.replication.interface import Grade, NotProposed, Role, Trouble
+from engine.replication.interface import HealthSeverity, NotProposed, ReplicaHealth, Role
 from engine.replication.raft.leadership_transfer import (
-    FAR_RECORDS,
-    LACKS_RECORDS_MAX,
-    NEARLY_S,
-    STUCK_S_MAX,
-    UNAPPLIED_S_MAX,
+    APPLY_STALL_S_MAX,
+    CAUGHT_UP_LAG_S,
+    INHERITED_BACKLOG_S_MAX,
+    SIGNIFICANT_LEAD_RECORDS,
+    SUCCESSOR_LAG_RECORDS_MAX,
 )
-from engine.replication.raft.sender import FIRST_S_MAX, LONE_BYTES_MAX, PUT_OFF_BYTES_MAX, USUAL_RECORDS
+from engine.replication.raft.sender import (
+    DEFERRAL_S_MAX,
+    DEFERRED_BYTES_MAX,
+    RESPONSE_AVERAGE_RECORDS,
+    SMALL_RECORD_BYTES_MAX,
+)
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.messages import (
     Ack,
     Append,
-    Applied,
     PreVote,
     PreVoteRequest,
+    ReplicaProgress,
     SnapshotAck,
     SnapshotPiece,
     StaleTerm,
@@ -97,7 +102,7 @@ def test_a_lone_record_goes_to_the_quicker_follower_and_commits_without_the_othe
     rested.log.propose(b"the next", answers.append)
     rested.run(0.001)
     rested.acknowledge("b", 3)
-    rested.run(2 * FIRST_S_MAX)
+    rested.run(2 * DEFERRAL_S_MAX)
     assert (answers, appended(rested, "b"), appended(rested, "c")) == ([2, 3], [1, 2, 3], [1])
     rested.run(HEARTBEAT_S)
     assert appended(rested, "c") == [1, 2, 3]
@@ -108,7 +113,7 @@ def test_where_the_quicker_follower_does_not_answer_the_other_is_told_in_time_an
 ):
     answers = []
     rested.log.propose(b"record", answers.append)
-    rested.run(FIRST_S_MAX + 0.001)
+    rested.run(DEFERRAL_S_MAX + 0.001)
     assert appended(rested, "c") == [1, 2]
     rested.acknowledge("c", 2)
     rested.run(0.0)
@@ -127,12 +132,12 @@ def test_the_other_is_told_sooner_where_the_quicker_one_takes_much_longer_than_i
         rested.acknowledge("b", rested.log.status().last_index)
         rested.run()  # its own disk has it, too
 
-    for _ in range(4 * USUAL_RECORDS):
+    for _ in range(4 * RESPONSE_AVERAGE_RECORDS):
         post()
     while rested.log.status().last_index not in appended(rested, "c"):  # until a heartbeat has just passed
         rested.run()
     rested.log.propose(b"its disk stalls", lambda _: None)
-    rested.run(FIRST_S_MAX / 2)
+    rested.run(DEFERRAL_S_MAX / 2)
     assert (rested.log.status().last_index in appended(rested, "c")) is asks_other
 
 
@@ -141,7 +146,7 @@ def test_a_record_leaves_no_timer_behind_that_would_wake_the_leader_for_one_comm
     for _ in range(3):
         log_index, _ = rested.log.propose(b"lone", lambda _: None)
         rested.run(0.001)
-        looks.append(rested.log._sender._precedence._looks)
+        looks.append(rested.log._sender._fast_quorum._deferral_timer)
         rested.acknowledge("b", log_index)
         rested.run()  # its own disk has it, too
     assert [one.cancelled() for one in looks] == [True, True, False]
@@ -155,22 +160,22 @@ def test_records_that_follow_each_other_closely_go_to_all_at_once(rested):
 
 
 def test_a_large_record_goes_to_all_at_once(rested):
-    rested.log.propose(bytes(LONE_BYTES_MAX + 1), lambda _: None)
+    rested.log.propose(bytes(SMALL_RECORD_BYTES_MAX + 1), lambda _: None)
     rested.run(0.001)
     assert appended(rested, "b") == appended(rested, "c") == [1, 2]
 
 
 def test_a_record_of_many_small_batches_is_lone_too(rested):
-    rested.log.propose(bytes(LONE_BYTES_MAX), lambda _: None)
+    rested.log.propose(bytes(SMALL_RECORD_BYTES_MAX), lambda _: None)
     rested.run(0.001)
     assert (appended(rested, "b"), appended(rested, "c")) == ([1, 2], [1])
 
 
 def test_whoever_waits_for_many_lone_records_gets_them_before_the_next_heartbeat(rested):
-    records = PUT_OFF_BYTES_MAX // LONE_BYTES_MAX
+    records = DEFERRED_BYTES_MAX // SMALL_RECORD_BYTES_MAX
     for number in range(records + 1):
         assert appended(rested, "c") == [1], f"after {number} records"
-        log_index, _ = rested.log.propose(bytes(LONE_BYTES_MAX), lambda _: None)
+        log_index, _ = rested.log.propose(bytes(SMALL_RECORD_BYTES_MAX), lambda _: None)
         rested.run(0.001)
         rested.acknowledge("b", log_index)
         rested.run()  # its own disk has it, too
@@ -186,7 +191,7 @@ def test_followers_hear_at_once_that_a_large_record_is_committed_and_of_a_small_
         rested.run(0.001)
         return [rested.told(Append, peer)[-1].commit_index for peer in ("b", "c")]
 
-    assert committed(bytes(LONE_BYTES_MAX + 1)) == [2, 2], "also who has not acknowledged it yet"
+    assert committed(bytes(SMALL_RECORD_BYTES_MAX + 1)) == [2, 2], "also who has not acknowledged it yet"
     assert committed(b"small") == [2, 2]
 
 
@@ -265,7 +270,7 @@ def test_barriers_that_wait_together_share_one_record(leader):
     leader.run()
     assert answers == [2] * 5
     assert leader.applied == []  # a barrier is nothing to apply
-    assert leader.log.status().handed_index == leader.log.status().commit_index == 2
+    assert leader.log.status().delivered_index == leader.log.status().commit_index == 2
 
 
 def test_a_barrier_rides_on_a_record_proposed_after_it_and_never_on_one_before(leader):
@@ -393,7 +398,7 @@ def test_a_follower_whose_leader_hangs_up_asks_at_once(make_bench):
     bench.append(3, (0, 0), [(3, b"one")], commit=1)
     bench.run(0.01)
     bench.transport.connected.remove("b")
-    bench.log._reception.disconnected("b")
+    bench.log._transport_listener.disconnected("b")
     bench.run(0.12)
     assert len(bench.told(PreVoteRequest)) >= 1
 
@@ -429,7 +434,7 @@ def test_posts_do_not_wait_for_a_replica_that_cannot_take_over(leader):
     leader.log.propose(b"one", lambda _: None)
     leader.transport.drop("c")
     leader.log.transfer_leadership("c")
-    for _ in range(LACKS_RECORDS_MAX):
+    for _ in range(SUCCESSOR_LAG_RECORDS_MAX):
         leader.log.propose(b"one", lambda _: None)
     leader.log.transfer_leadership("b")
     leader.log.propose(b"one", lambda _: None)
@@ -452,18 +457,18 @@ def log_and_apply(bench, count):
 
 def test_a_leader_leads_on_until_a_follower_can_serve_and_says_what_it_waits_for(leader):
     for peer in ("b", "c"):
-        leader.receive(peer, Applied(1))
+        leader.receive(peer, ReplicaProgress(1))
     log_and_apply(leader, 1)
     last = leader.log.status().last_index
     for _ in range(20):
-        leader.run(2 * NEARLY_S / 20)
+        leader.run(2 * CAUGHT_UP_LAG_S / 20)
         for peer in ("b", "c"):
             leader.acknowledge(peer, last)
     assert leader.log.transfer_leadership("b") == f"replica b to apply what was logged: it is at record 1 of {last}"
     assert leader.log.transfer_leadership("d") == "replica d to be up"
     leader.log.propose(b"two", lambda _: None)
     leader.run()
-    leader.receive("c", Applied(last))
+    leader.receive("c", ReplicaProgress(last))
     assert "replica b" in leader.log.transfer_leadership("b")
     assert not leader.log.transfer_leadership()
     for peer in ("b", "c"):
@@ -475,17 +480,17 @@ def test_a_leader_leads_on_until_a_follower_can_serve_and_says_what_it_waits_for
 @pytest.mark.parametrize("is_outrun", [True, False])
 def test_a_new_leader_with_much_to_apply_lets_one_lead_that_has_less(make_bench, is_outrun):
     bench = make_bench()
-    bench.append(1, (0, 0), [(1, b"one")] * FAR_RECORDS, commit=FAR_RECORDS)
+    bench.append(1, (0, 0), [(1, b"one")] * SIGNIFICANT_LEAD_RECORDS, commit=SIGNIFICANT_LEAD_RECORDS)
     bench.run()
     bench.elect()
     for _ in range(10):
-        bench.run(UNAPPLIED_S_MAX / 5)
-        bench.receive("c", Applied(FAR_RECORDS if is_outrun else FAR_RECORDS - 1))
-        bench.acknowledge("c", FAR_RECORDS + 1)
+        bench.run(INHERITED_BACKLOG_S_MAX / 5)
+        bench.receive("c", ReplicaProgress(SIGNIFICANT_LEAD_RECORDS if is_outrun else SIGNIFICANT_LEAD_RECORDS - 1))
+        bench.acknowledge("c", SIGNIFICANT_LEAD_RECORDS + 1)
     assert bool(bench.told(TimeoutNow, "c")) is is_outrun
 
 
-def go_on(bench, seconds: float, **said: Applied) -> list[str]:
+def go_on(bench, seconds: float, **said: ReplicaProgress) -> list[str]:
     """Let followers hold everything for so long, and say how they are; return who was asked to lead meanwhile."""
     bench.transport.sent.clear()
     for _ in range(round(seconds / 0.02)):
@@ -499,31 +504,33 @@ def go_on(bench, seconds: float, **said: Applied) -> list[str]:
 
 def test_a_leader_that_applies_nothing_gives_way_to_who_does_and_with_more_patience_each_time(leader):
     log_index, _ = leader.log.propose(b"one", lambda _: None)
-    assert go_on(leader, 5.0, b=Applied(1), c=Applied(1)) == [], "all are busy with it"
-    assert go_on(leader, STUCK_S_MAX / 2, c=Applied(log_index)) == []
-    assert go_on(leader, STUCK_S_MAX, c=Applied(log_index)) == ["c"]
+    assert go_on(leader, 5.0, b=ReplicaProgress(1), c=ReplicaProgress(1)) == [], "all are busy with it"
+    assert go_on(leader, APPLY_STALL_S_MAX / 2, c=ReplicaProgress(log_index)) == []
+    assert go_on(leader, APPLY_STALL_S_MAX, c=ReplicaProgress(log_index)) == ["c"]
     leader.receive("c", StaleTerm(9))
     leader.elect()
-    assert go_on(leader, 1.5 * STUCK_S_MAX, c=Applied(log_index)) == []
-    assert go_on(leader, STUCK_S_MAX, c=Applied(log_index)) == ["c"]
+    assert go_on(leader, 1.5 * APPLY_STALL_S_MAX, c=ReplicaProgress(log_index)) == []
+    assert go_on(leader, APPLY_STALL_S_MAX, c=ReplicaProgress(log_index)) == ["c"]
 
 
 def test_a_leader_that_gets_on_leads_on_though_its_followers_are_quicker(leader):
     logged = [leader.log.propose(b"one", lambda _: None)[0] for _ in range(20)]
     for log_index in logged:
-        assert go_on(leader, 0.8 * STUCK_S_MAX, b=Applied(logged[-1]), c=Applied(logged[-1])) == []
+        assert (
+            go_on(leader, 0.8 * APPLY_STALL_S_MAX, b=ReplicaProgress(logged[-1]), c=ReplicaProgress(logged[-1])) == []
+        )
         leader.log.note_state_hash(log_index, b"hash")
     assert go_on(leader, 2.0) == []
 
 
-FULL = Applied(1, Grade.FULL, "its disk is full")
+FULL = ReplicaProgress(1, HealthSeverity.FULL, "its disk is full")
 
 
-@pytest.mark.parametrize("grade", [Grade.CLOCK_WRONG, Grade.DAMAGED, Grade.FULL])
+@pytest.mark.parametrize("grade", [HealthSeverity.CLOCK_WRONG, HealthSeverity.DAMAGED, HealthSeverity.FULL])
 @pytest.mark.parametrize(("troubled", "sound"), ["bc", "cb"])
 def test_leadership_goes_to_the_soundest(leader, grade, troubled, sound):
-    go_on(leader, 0.1, **{troubled: Applied(1, grade, "see to it")})
-    assert {one.replica: one.trouble.grade for one in leader.log.status().peers}[troubled] == grade
+    go_on(leader, 0.1, **{troubled: ReplicaProgress(1, grade, "see to it")})
+    assert {one.replica: one.health.severity for one in leader.log.status().peers}[troubled] == grade
     assert not leader.log.transfer_leadership()
     assert go_on(leader, 0.1) == [sound]
 
@@ -531,9 +538,9 @@ def test_leadership_goes_to_the_soundest(leader, grade, troubled, sound):
 def test_a_leader_without_room_gives_way_to_who_has_some_and_never_the_other_way(leader):
     go_on(leader, 0.1, b=FULL, c=FULL)
     assert leader.log.transfer_leadership("b") == "replica b to have room"
-    leader.log.note_trouble(Trouble(Grade.FULL, "its disk is full"))
+    leader.log.report_health(ReplicaHealth(HealthSeverity.FULL, "its disk is full"))
     assert go_on(leader, 2.0) == []
-    assert go_on(leader, 0.1, c=Applied(1)) == ["c"]
+    assert go_on(leader, 0.1, c=ReplicaProgress(1)) == ["c"]
 
 
 def test_a_transfer_that_nobody_takes_ends_and_the_leader_goes_on(make_bench):
@@ -750,7 +757,7 @@ def test_a_leader_that_nobody_answers_does_not_know_how_old_its_state_is(leader)
 def test_a_leader_goes_on_whose_log_has_dropped_all_that_is_committed(make_bench):
     bench = make_bench()
     bench.log._wal.restart_at(7, 1)
-    bench.log._core.restarted_at(7)
+    bench.log._core.restart_at(7)
     bench.elect()
     bench.run()
     assert bench.stopped == []

@@ -5,15 +5,15 @@ from functools import partial
 import pytest
 
 from engine.replication.interface import ClockReading
-from engine.replication.raft.boot import Machine
-from engine.replication.raft.peer_clocks import DATE_EVERY_S
+from engine.replication.raft.boot import HostEnvironment
+from engine.replication.raft.peer_clocks import LEADER_CLOCK_POLL_INTERVAL_S
 from engine.replication.transport.messages import (
-    COMPARES_CLOCKS,
-    Applied,
-    ClockAnswer,
+    CLOCKS_FEATURE_TAG,
     ClockRequest,
+    ClockResponse,
     PreVote,
     PreVoteRequest,
+    ReplicaProgress,
     Vote,
 )
 from tests.support import raft_harness
@@ -32,14 +32,14 @@ class ShownClock:
     def reading(self) -> ClockReading:
         return ClockReading(1000, 2000)
 
-    def heard(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
+    def record_peer_reading(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
         self.heard_of.append((peer, reading, asked_ns, leads))
 
 
 @pytest.fixture
 def clock(monkeypatch):
     shown = ShownClock()
-    monkeypatch.setattr(raft_harness, "Machine", partial(Machine, clock=shown))
+    monkeypatch.setattr(raft_harness, "HostEnvironment", partial(HostEnvironment, clock=shown))
     return shown
 
 
@@ -52,8 +52,8 @@ def bench(clock):
 
 def greet(bench: Bench, peer: str, boot: bytes) -> None:
     """A peer comes again, maybe with another release."""
-    assert bench.transport.handshake.judge(hello(peer, boot=boot)) is None
-    bench.log._reception.connected(peer)
+    assert bench.transport.handshake.validate_hello(hello(peer, boot=boot)) is None
+    bench.log._transport_listener.connected(peer)
 
 
 def test_a_peer_of_an_earlier_release_is_never_asked(bench):
@@ -62,7 +62,7 @@ def test_a_peer_of_an_earlier_release_is_never_asked(bench):
     bench.transport.sent.clear()
     bench.run(3.0)
     assert not bench.told(ClockRequest)
-    greet(bench, "b", bytes(12) + COMPARES_CLOCKS)
+    greet(bench, "b", bytes(12) + CLOCKS_FEATURE_TAG)
     assert bench.transport.sent[-1][:2] == ("b", ClockRequest(77))
     greet(bench, "b", OLD)
     bench.transport.sent.clear()
@@ -72,23 +72,23 @@ def test_a_peer_of_an_earlier_release_is_never_asked(bench):
 
 def test_peers_are_asked_once_a_second_and_told_apart_by_who_leads(bench, clock):
     for peer in "bc":
-        greet(bench, peer, bytes(12) + COMPARES_CLOCKS)
+        greet(bench, peer, bytes(12) + CLOCKS_FEATURE_TAG)
     bench.transport.sent.clear()
     bench.run(5.0)
     assert 4 <= len(bench.told(ClockRequest, "b")) <= 6
     bench.append(9, (0, 0), [])
-    bench.receive("b", ClockAnswer(77, 5, 6))
-    bench.receive("c", ClockAnswer(78, 7, 0))
+    bench.receive("b", ClockResponse(77, 5, 6))
+    bench.receive("c", ClockResponse(78, 7, 0))
     assert clock.heard_of == [("b", ClockReading(5, 6), 77, True), ("c", ClockReading(7, 0), 78, False)]
 
 
 def test_who_asks_gets_its_own_time_back(bench):
     bench.receive("c", ClockRequest(123))
-    assert bench.told(ClockAnswer, "c") == [ClockAnswer(123, 1000, 2000)]
+    assert bench.told(ClockResponse, "c") == [ClockResponse(123, 1000, 2000)]
 
 
 def test_a_hello_says_that_this_release_compares_clocks(bench):
-    assert bench.transport.handshake.hello().boot.endswith(COMPARES_CLOCKS)
+    assert bench.transport.handshake.hello().boot.endswith(CLOCKS_FEATURE_TAG)
 
 
 # Answers date what comes behind them: a state is never told to be younger than it is.
@@ -110,7 +110,7 @@ def dated(make_bench, clock):
 
 def answer(bench: Bench, peer: str) -> None:
     """A peer answers the last question that it has got."""
-    bench.receive(peer, ClockAnswer(bench.told(ClockRequest, peer)[-1].asked_ns, 5, 6))
+    bench.receive(peer, ClockResponse(bench.told(ClockRequest, peer)[-1].asked_ns, 5, 6))
 
 
 def freeze(bench: Bench) -> None:
@@ -140,7 +140,7 @@ def leading(bench: Bench) -> float | None:
 
 def test_what_a_follower_reads_after_a_freeze_does_not_make_it_younger(dated):
     bench = dated()
-    assert following(bench) < 2 * DATE_EVERY_S
+    assert following(bench) < 2 * LEADER_CLOCK_POLL_INTERVAL_S
     freeze(bench)
     bench.append(1, (1, 1), [(1, b"lay in the socket")], commit=2)
     bench.run(0.1)
@@ -149,7 +149,7 @@ def test_what_a_follower_reads_after_a_freeze_does_not_make_it_younger(dated):
     answer(bench, "b")
     bench.append(1, (2, 1), [], commit=2)
     bench.run(0.03)
-    assert bench.log.staleness_s() < 2 * DATE_EVERY_S
+    assert bench.log.staleness_s() < 2 * LEADER_CLOCK_POLL_INTERVAL_S
 
 
 def test_a_leader_that_has_committed_nothing_in_its_term_makes_nobody_younger(dated):
@@ -162,7 +162,7 @@ def test_a_leader_that_has_committed_nothing_in_its_term_makes_nobody_younger(da
 
 def test_acks_that_a_leader_reads_after_a_freeze_do_not_make_it_younger(dated):
     bench = dated()
-    assert leading(bench) < 2 * DATE_EVERY_S
+    assert leading(bench) < 2 * LEADER_CLOCK_POLL_INTERVAL_S
     freeze(bench)
     for peer in "bc":
         bench.acknowledge(peer, 1)
@@ -176,12 +176,12 @@ def test_two_of_five_that_hear_only_each_other_do_not_make_each_other_younger(da
         leader.run(0.05)
     asked = leader.told(PreVoteRequest)[-1]
     leader.receive("c", PreVote(0, asked.round, True))
-    leader.loop.call_later(0.0015, leader.log._reception.received, "c", Vote(1), memoryview(b""))
-    assert leading(leader) < 2 * DATE_EVERY_S
+    leader.loop.call_later(0.0015, leader.log._transport_listener.received, "c", Vote(1), memoryview(b""))
+    assert leading(leader) < 2 * LEADER_CLOCK_POLL_INTERVAL_S
     leader.run(0.4)
     leader.receive("b", ClockRequest(123))
     word, answered = (message for _, message, _ in leader.transport.sent[-2:])
-    assert (type(word), type(answered)) == (Applied, ClockAnswer)
+    assert (type(word), type(answered)) == (ReplicaProgress, ClockResponse)
     assert word.unconfirmed_ms >= 400
 
     follower = dated(members=tuple("abcde"))

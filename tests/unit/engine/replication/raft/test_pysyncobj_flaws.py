@@ -18,7 +18,7 @@ from engine.replication.raft.boot import LOG_FOLDER
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.messages import Ack, Append, SnapshotAck, SnapshotPiece, Vote, VoteRequest
 from engine.replication.transport.transport import AsyncioTransport
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 from tests.simulation.disk import Crash
 from tests.simulation.virtual_loop import VirtualLoop
@@ -286,7 +286,7 @@ def test_raft_row_14_the_largest_record_travels_whole(make_bench):
 def test_raft_row_15_membership_is_static(bench):
     with pytest.raises(Exception, match="dynamicMembershipChange is disabled"):
         bench.log._core.addNodeToCluster("d")
-    refusal = bench.transport.handshake.judge(hello("d"))
+    refusal = bench.transport.handshake.validate_hello(hello("d"))
     assert "not a peer" in refusal.reason
     assert set(bench.log._core.nodes) == {"b", "c"}
 
@@ -374,5 +374,5 @@ def test_the_bench_is_the_real_thing(bench):
     assert bench.log.status().role is Role.LEADER
     assert isinstance(bench.log._wal._log, SegmentedLog)
     assert isinstance(bench.loop, VirtualLoop)
-    assert bench.log._wal._log._files.identity == Identity(CLUSTER, GROUP, "a")
-    assert bench.disk.names(FOLDER / LOG_FOLDER)
+    assert bench.log._wal._log._files.identity == LogOwner(CLUSTER, GROUP, "a")
+    assert bench.disk.list_names(FOLDER / LOG_FOLDER)

@@ -5,9 +5,9 @@ from functools import partial
 import pytest
 
 from engine.replication.interface import ClockReading
-from engine.replication.raft.boot import Machine
+from engine.replication.raft.boot import HostEnvironment
 from engine.replication.raft.settings import TICK_S
-from engine.replication.transport.messages import Append, ClockAnswer, ClockRequest, StaleTerm
+from engine.replication.transport.messages import Append, ClockRequest, ClockResponse, StaleTerm
 from tests.support import raft_harness
 from tests.support.raft_harness import OLD, hello
 
@@ -21,15 +21,17 @@ class Clock:
     def reading(self) -> ClockReading:
         return ClockReading(1000, 2000)
 
-    def heard(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
+    def record_peer_reading(self, peer: str, reading: ClockReading, asked_ns: int, *, leads: bool) -> None:
         """It is as it is."""
 
 
 @pytest.fixture
 def leader(make_bench, monkeypatch):
     """It leads, both followers hold its term's first record, and no tick is near."""
-    monkeypatch.setattr(raft_harness, "Machine", partial(Machine, clock=Clock()))
-    monkeypatch.setattr("engine.replication.raft.peer_clocks.DATE_EVERY_S", 1.0)  # those questions are no round's
+    monkeypatch.setattr(raft_harness, "HostEnvironment", partial(HostEnvironment, clock=Clock()))
+    monkeypatch.setattr(
+        "engine.replication.raft.peer_clocks.LEADER_CLOCK_POLL_INTERVAL_S", 1.0
+    )  # those questions are no round's
     bench = make_bench()
     bench.elect()
     bench.run()
@@ -45,7 +47,7 @@ def questions(bench, peer: str) -> list[int]:
 
 
 def answer(bench, peer: str, number: int) -> None:
-    bench.receive(peer, ClockAnswer(number, 1, 1))
+    bench.receive(peer, ClockResponse(number, 1, 1))
 
 
 def ask(bench) -> list[int | None]:
@@ -122,8 +124,8 @@ def test_a_voter_that_knows_a_later_term_ends_the_read(leader):
 def test_a_replica_that_lost_its_memory_confirms_nothing(leader):
     """It may have voted for another leader, and not know."""
     for peer in "bc":
-        leader.log._reception.disconnected(peer)
-        leader.log._reception.connected(peer)
+        leader.log._transport_listener.disconnected(peer)
+        leader.log._transport_listener.connected(peer)
     answers = ask(leader)
     for peer in "bc":
         for number in questions(leader, peer):
@@ -138,7 +140,7 @@ def test_a_replica_that_lost_its_memory_confirms_nothing(leader):
 
 def test_followers_of_an_earlier_release_are_sent_a_record(leader):
     for peer in "bc":
-        assert leader.transport.handshake.judge(hello(peer, boot=OLD)) is None
+        assert leader.transport.handshake.validate_hello(hello(peer, boot=OLD)) is None
     answers = ask(leader)
     assert leader.log.status().last_index == 2
     leader.acknowledge("b", 2)

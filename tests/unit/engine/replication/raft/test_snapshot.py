@@ -9,7 +9,12 @@ from crc32c import crc32c
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.interface import Role
 from engine.replication.raft.settings import RaftSettings
-from engine.replication.raft.snapshot import AWAY_S_MAX, LOOK_EVERY_S, REFUSED_S_MAX, ROOM_AGAIN_S
+from engine.replication.raft.snapshot import (
+    DISK_CHECK_INTERVAL_S,
+    FIRST_PIECE_TIMEOUT_S,
+    FOLLOWER_SILENCE_S_MAX,
+    SNAPSHOT_RETRY_DELAY_S,
+)
 from engine.replication.transport.messages import Ack, Append, SnapshotAck, SnapshotPiece
 from tests.simulation.store import SNAPSHOT_FOLDER
 from tests.support.raft_harness import Bench
@@ -94,11 +99,11 @@ def test_a_leader_without_room_for_a_snapshot_leads_on_and_looks_again(
 
     leader.store.make = make
     go_on(leader)
-    leader.run(ROOM_AGAIN_S / 2)
+    leader.run(SNAPSHOT_RETRY_DELAY_S / 2)
     assert len(tries) == 1
     assert "replica c waits for a snapshot, for which this one has no room: free 7 MB" in caplog.text
     assert (leader.stopped, leader.log.status().role) == ([], Role.LEADER)
-    leader.run(ROOM_AGAIN_S)
+    leader.run(SNAPSHOT_RETRY_DELAY_S)
     assert len(tries) == 2
     assert leader.told(SnapshotPiece, "c")
 
@@ -119,7 +124,7 @@ def test_what_a_follower_does_not_take_is_dropped_and_made_anew_ever_more_seldom
     pauses = [later - earlier for earlier, later in pairwise(made_at_s)]
     assert len(pauses) >= 3
     assert all(later > 1.4 * earlier for earlier, later in pairwise(pauses))
-    leader.run(REFUSED_S_MAX * 2)
+    leader.run(FIRST_PIECE_TIMEOUT_S * 2)
     go_on(leader)
     assert leader.log.status().first_index == leader.log.status().last_index + 1
 
@@ -129,12 +134,12 @@ def test_a_follower_without_room_for_a_snapshot_collects_nothing_until_it_has(
 ) -> None:
     bench, data = make_bench(), b"a store"
     piece = SnapshotPiece(2, 9, 1, 2 * len(data), bytes(32), 0, crc32c(data))
-    bench.store.lacks_room = lambda size: f"free {size} bytes"
+    bench.store.explain_missing_space = lambda size: f"free {size} bytes"
     for _ in range(2):
         bench.receive("b", piece, data)
         assert bench.told(SnapshotAck)[-1].offset == 0
     assert caplog.text.count("has no room for a snapshot: free 14 bytes") == 1
-    bench.store.lacks_room = lambda _: ""
+    bench.store.explain_missing_space = lambda _: ""
     bench.receive("b", piece, data)
     assert bench.told(SnapshotAck)[-1].offset == len(data)
 
@@ -162,13 +167,13 @@ def test_a_snapshot_that_took_long_to_make_is_sent(leader: Bench) -> None:
 
     async def make():
         tries.append(leader.loop.time())
-        await asyncio.sleep(AWAY_S_MAX + 1.0)
+        await asyncio.sleep(FOLLOWER_SILENCE_S_MAX + 1.0)
         return await made()
 
     leader.store.make = make
     go_on(leader)
     leader.receive("c", Ack(leader.log.status().term, 1, True, False, False))
-    leader.run(AWAY_S_MAX + 2.0)
+    leader.run(FOLLOWER_SILENCE_S_MAX + 2.0)
     assert leader.told(SnapshotPiece, "c")
     assert len(tries) == 1
 
@@ -176,9 +181,9 @@ def test_a_snapshot_that_took_long_to_make_is_sent(leader: Bench) -> None:
 def test_a_follower_that_lost_what_it_had_gets_the_same_snapshot_again(small_pieces: Bench) -> None:
     """It was started again, for example, long after the first piece was sent."""
     leader = small_pieces
-    index = leader.log._snapshots_out.held_index()
+    index = leader.log._snapshots_out.pinned_index()
     term = leader.log.status().term
-    for _ in range(round(REFUSED_S_MAX) + 1):
+    for _ in range(round(FIRST_PIECE_TIMEOUT_S) + 1):
         leader.run(1.0)
         leader.receive("c", SnapshotAck(term, index, 32, False))
     leader.transport.sent.clear()
@@ -190,34 +195,34 @@ def test_a_follower_that_lost_what_it_had_gets_the_same_snapshot_again(small_pie
 def test_a_broken_connection_costs_what_was_on_its_way(small_pieces: Bench) -> None:
     leader = small_pieces
     leader.transport.drop("c")
-    leader.log._reception.disconnected("c")
+    leader.log._transport_listener.disconnected("c")
     leader.run(5.0)
-    assert leader.log._snapshots_out.held_index() is not None
+    assert leader.log._snapshots_out.pinned_index() is not None
     leader.transport.connected.append("c")
-    leader.log._reception.connected("c")
+    leader.log._transport_listener.connected("c")
     leader.run(1.0)
     assert min(one.offset for one in leader.told(SnapshotPiece, "c")) == 32
 
 
 def test_nothing_is_kept_for_a_follower_that_stays_away(small_pieces: Bench) -> None:
     small_pieces.transport.drop("c")
-    small_pieces.log._reception.disconnected("c")
-    small_pieces.run(AWAY_S_MAX + 1.0)
-    assert small_pieces.log._snapshots_out.held_index() is None
-    assert not small_pieces.disk.names(SNAPSHOT_FOLDER)
+    small_pieces.log._transport_listener.disconnected("c")
+    small_pieces.run(FOLLOWER_SILENCE_S_MAX + 1.0)
+    assert small_pieces.log._snapshots_out.pinned_index() is None
+    assert not small_pieces.disk.list_names(SNAPSHOT_FOLDER)
 
 
 def test_a_snapshot_gives_way_to_what_is_posted(small_pieces: Bench) -> None:
-    small_pieces.store.must_go = lambda: "free 1 MB"
-    small_pieces.run(LOOK_EVERY_S + 0.1)
-    assert small_pieces.log._snapshots_out.held_index() is None
-    assert not small_pieces.disk.names(SNAPSHOT_FOLDER)
-    small_pieces.store.must_go = lambda: ""
+    small_pieces.store.explain_required_cleanup = lambda: "free 1 MB"
+    small_pieces.run(DISK_CHECK_INTERVAL_S + 0.1)
+    assert small_pieces.log._snapshots_out.pinned_index() is None
+    assert not small_pieces.disk.list_names(SNAPSHOT_FOLDER)
+    small_pieces.store.explain_required_cleanup = lambda: ""
     small_pieces.receive("c", Ack(small_pieces.log.status().term, 1, True, False, False))
-    small_pieces.run(ROOM_AGAIN_S - 2.0)
-    assert small_pieces.log._snapshots_out.held_index() is None
+    small_pieces.run(SNAPSHOT_RETRY_DELAY_S - 2.0)
+    assert small_pieces.log._snapshots_out.pinned_index() is None
     small_pieces.run(3.0)
-    assert small_pieces.log._snapshots_out.held_index() is not None
+    assert small_pieces.log._snapshots_out.pinned_index() is not None
 
 
 @pytest.mark.parametrize("gives_way", [False, True])
@@ -227,11 +232,11 @@ def test_a_part_of_a_snapshot_does_not_stay_for_ever(make_bench, gives_way: bool
         SnapshotPiece(2, 9, 1, 3 * len(data), bytes(32), offset, crc32c(data)) for offset in range(0, 14, len(data))
     ]
     bench.receive("b", pieces[0], data)
-    assert bench.disk.names(SNAPSHOT_FOLDER)
+    assert bench.disk.list_names(SNAPSHOT_FOLDER)
     if gives_way:
-        bench.store.must_go = lambda: "free 1 MB"
+        bench.store.explain_required_cleanup = lambda: "free 1 MB"
         bench.receive("b", pieces[1], data)
         assert bench.told(SnapshotAck)[-1].offset == 0
     else:
-        bench.run(2 * AWAY_S_MAX + 1.0)
-    assert not bench.disk.names(SNAPSHOT_FOLDER)
+        bench.run(2 * FOLLOWER_SILENCE_S_MAX + 1.0)
+    assert not bench.disk.list_names(SNAPSHOT_FOLDER)

@@ -5,18 +5,18 @@ import pysyncobj.syncobj as library
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.interface import ChangeRefused, Grade, NotProposed, Role
-from engine.replication.raft.election import OLDER_FIRST_S
-from engine.replication.raft.membership_change import CLAIM_S
+from engine.replication.interface import HealthSeverity, MembershipChangeRefused, NotProposed, Role
+from engine.replication.raft.election import OLDER_RELEASE_PRIORITY_S
+from engine.replication.raft.membership_change import CHANGE_LOCK_S
 from engine.replication.raft.settings import RaftSettings
 from engine.replication.transport.messages import (
-    Applied,
     PreVote,
     PreVoteRequest,
     Promote,
+    ReplicaProgress,
     Vote,
+    VoterAnnouncement,
     VoteRequest,
-    VotersTold,
 )
 from tests.support.raft_harness import NEW, OLD, Bench, hello
 
@@ -26,16 +26,16 @@ ALL = ("a", "b", "c", "d")
 def greet(bench: Bench, *peers: str, boot: bytes = NEW) -> None:
     """Peers connect, of this version or of another."""
     for peer in peers:
-        assert bench.transport.handshake.judge(hello(peer, boot=boot)) is None
+        assert bench.transport.handshake.validate_hello(hello(peer, boot=boot)) is None
 
 
 def tell(bench: Bench, peer: str, term: int, made_in: int, number: int, members: tuple[str, ...]) -> None:
-    bench.receive(peer, VotersTold(term, made_in, number, list(members), False))
+    bench.receive(peer, VoterAnnouncement(term, made_in, number, list(members), False))
 
 
 def agree(bench: Bench, *peers: str) -> None:
     """Peers take over the voters that they were told last, and say so."""
-    told = bench.told(VotersTold)[-1]
+    told = bench.told(VoterAnnouncement)[-1]
     for peer in peers:
         bench.receive(peer, msgspec.structs.replace(told, asks=False))
     bench.run()
@@ -95,15 +95,15 @@ def test_a_replica_gets_its_vote_once_a_majority_knows_who_votes_and_then_counts
 
 
 def test_voters_that_would_need_a_full_disk_are_refused_unless_nothing_gets_worse(leader):
-    leader.receive("b", Applied(1, Grade.FULL, "its disk is full"))
+    leader.receive("b", ReplicaProgress(1, HealthSeverity.FULL, "its disk is full"))
     for wanted in ("b", "ab"):
-        with pytest.raises(ChangeRefused, match="each write would need replica b, and its disk is full"):
+        with pytest.raises(MembershipChangeRefused, match="each write would need replica b, and its disk is full"):
             leader.log.change_voters(wanted)
-    leader.receive("c", Applied(1, Grade.FULL, "its disk is full"))
-    with pytest.raises(ChangeRefused, match="each write would need replica b"):
+    leader.receive("c", ReplicaProgress(1, HealthSeverity.FULL, "its disk is full"))
+    with pytest.raises(MembershipChangeRefused, match="each write would need replica b"):
         leader.log.change_voters("ab")  # room at c would help no more
     assert leader.log.change_voters(ALL).waits_for
-    leader.log._changer._now = lambda: leader.loop.time() + CLAIM_S
+    leader.log._changer._now = lambda: leader.loop.time() + CHANGE_LOCK_S
     leader.transport.connected.remove("c")
     assert leader.log.change_voters("ab").waits_for
 
@@ -125,7 +125,7 @@ def test_a_replica_that_lacks_much_gets_no_vote_yet(leader):
     assert change.voters == ("a", "b", "c")
     assert change.waits_for == "d to catch up: it has record 1 of 1"
     leader.log._sender.connection_changed("d")
-    leader.receive("d", Applied(1))
+    leader.receive("d", ReplicaProgress(1))
     assert leader.log.change_voters(ALL).waits_for.endswith("record 1 of 1"), "what it says counts until its first ack"
 
 
@@ -141,29 +141,31 @@ def test_a_replica_that_lacks_much_gets_no_vote_yet(leader):
 def test_a_change_by_which_the_group_would_stop_is_refused(leader, wanted, sentence):
     leader.transport.connected.remove("c")
     leader.transport.connected.remove("d")
-    with pytest.raises(ChangeRefused, match=sentence):
+    with pytest.raises(MembershipChangeRefused, match=sentence):
         leader.log.change_voters(wanted)
 
 
 def test_a_leader_knows_who_is_of_an_earlier_release(leader):
     greet(leader, "b", boot=bytes(4) + NEW[4:])
-    assert [one.replica for one in leader.log.status().peers if one.is_earlier] == ["b"]
+    assert [one.replica for one in leader.log.status().peers if one.is_older_release] == ["b"]
     greet(leader, "b")
-    assert not any(one.is_earlier for one in leader.log.status().peers)
+    assert not any(one.is_older_release for one in leader.log.status().peers)
 
 
 def test_an_older_version_has_to_be_upgraded_first(leader):
     greet(leader, "b", boot=OLD)
-    with pytest.raises(ChangeRefused, match="b runs a version that cannot change who votes: upgrade it first"):
+    with pytest.raises(
+        MembershipChangeRefused, match="b runs a version that cannot change who votes: upgrade it first"
+    ):
         leader.log.change_voters(ALL)
 
 
 def test_of_two_operators_the_first_one_goes_on(leader):
     leader.log.change_voters(ALL)
-    with pytest.raises(ChangeRefused, match="somebody else is changing the replicas that vote to a, b, c, d"):
+    with pytest.raises(MembershipChangeRefused, match="somebody else is changing the replicas that vote to a, b, c, d"):
         leader.log.change_voters(("a", "b"))
     leader.log.change_voters(ALL)
-    leader.log._changer._now = lambda: leader.loop.time() + CLAIM_S
+    leader.log._changer._now = lambda: leader.loop.time() + CHANGE_LOCK_S
     leader.log.change_voters(("a", "b"))
 
 
@@ -180,7 +182,7 @@ def test_a_candidate_that_missed_a_change_is_told_of_it_and_gets_no_vote(make_be
     bench.receive("c", VoteRequest(4, 0, 0))
     assert not bench.told(PreVote, "c")[-1].granted
     assert bench.told(Vote, "c") == []
-    assert bench.told(VotersTold, "c")[-1].members == ["a", "b"]
+    assert bench.told(VoterAnnouncement, "c")[-1].members == ["a", "b"]
     tell(bench, "c", 4, 3, 1, ("a", "b"))
     bench.receive("c", VoteRequest(4, 0, 0))
     assert bench.told(Vote, "c") == [Vote(4)]
@@ -189,8 +191,8 @@ def test_a_candidate_that_missed_a_change_is_told_of_it_and_gets_no_vote(make_be
 def test_a_new_folder_is_told_who_votes_by_those_who_were_there_at_the_birth(make_bench):
     bench = make_bench()
     greet(bench, "b")
-    bench.log._reception.connected("b")
-    assert bench.told(VotersTold, "b")[-1].members == ["a", "b", "c"]
+    bench.log._transport_listener.connected("b")
+    assert bench.told(VoterAnnouncement, "b")[-1].members == ["a", "b", "c"]
 
 
 def test_a_new_folder_votes_only_once_it_knows_for_whom(make_bench):
@@ -229,7 +231,7 @@ def test_nobody_campaigns_unasked_because_time_passed_within_a_look_at_the_clock
 def test_replicas_of_an_older_version_lead_while_one_is_up(make_bench):
     bench = make_bench()
     greet(bench, "b", boot=OLD)
-    bench.run(0.9 * OLDER_FIRST_S)
+    bench.run(0.9 * OLDER_RELEASE_PRIORITY_S)
     assert bench.told(PreVoteRequest) == []
     greet(bench, "b")
     bench.run(0.4)
@@ -239,7 +241,7 @@ def test_replicas_of_an_older_version_lead_while_one_is_up(make_bench):
 def test_where_no_older_version_takes_the_lead_the_new_one_does(make_bench):
     bench = make_bench()
     greet(bench, "b", boot=OLD)
-    bench.run(2 * OLDER_FIRST_S)
+    bench.run(2 * OLDER_RELEASE_PRIORITY_S)
     assert bench.told(PreVoteRequest)
 
 

@@ -17,7 +17,7 @@ from engine.replication.transport.frames import (
     split_records,
 )
 from engine.replication.transport.messages import Ack, Append, Ping
-from engine.replication.transport.transport import Address, AsyncioTransport, PeerSecurity
+from engine.replication.transport.transport import AsyncioTransport, PeerAddress, PeerSecurity
 from tests.support.certificates import certificate
 from tests.support.peer_connections import Pair, Side, free_peer, until
 
@@ -65,7 +65,7 @@ async def test_a_peer_that_dials_nobody_learns_that_it_is_refused():
     assert set(one.refusals) == {"it came with another data folder"}
 
 
-async def attack(address: Address, data: bytes) -> bytes:
+async def attack(address: PeerAddress, data: bytes) -> bytes:
     """Send something to the port; return what comes back before it is closed."""
     reader, writer = await asyncio.open_connection(*address)
     writer.write(data)
@@ -103,7 +103,7 @@ async def test_what_is_no_greeting_is_refused_in_one_sentence(caplog, data, sent
 
 
 async def test_a_silent_connection_is_closed(monkeypatch):
-    monkeypatch.setattr("engine.replication.transport.transport.GREETING_S_MAX", 0.05)
+    monkeypatch.setattr("engine.replication.transport.transport.HANDSHAKE_TIMEOUT_S", 0.05)
     one = Side("a")
     end = AsyncioTransport("a", {"a": free_peer(), "b": free_peer()})
     await end.start(one, one)

@@ -6,7 +6,7 @@ from collections.abc import Callable
 import pytest
 
 from engine.replication.transport import transport
-from engine.replication.transport.connection import Connection
+from engine.replication.transport.connection import PeerConnection
 from engine.replication.transport.transport import AsyncioTransport
 from tests.support.fake_time import let_pass
 from tests.support.peer_connections import Pair, Side, free_peer
@@ -30,16 +30,16 @@ class CountingSide(Side):
 def slow_first_dial(monkeypatch: pytest.MonkeyPatch) -> None:
     """Let the loop stand still once, just after the first dialled socket has opened, past the dial's deadline."""
     monkeypatch.setattr(transport, "DIAL_S_MAX", 10.0)  # later dials have the time that they need
-    made: Callable[[Connection, asyncio.BaseTransport], None] = Connection.connection_made
+    made: Callable[[PeerConnection, asyncio.BaseTransport], None] = PeerConnection.connection_made
     stood_still: list[bool] = []
 
-    def slow(connection: Connection, socket: asyncio.BaseTransport) -> None:
+    def slow(connection: PeerConnection, socket: asyncio.BaseTransport) -> None:
         made(connection, socket)
         if connection.dialled is not None and not stood_still:
             stood_still.append(True)
             let_pass(11)
 
-    monkeypatch.setattr(Connection, "connection_made", slow)
+    monkeypatch.setattr(PeerConnection, "connection_made", slow)
 
 
 async def test_a_dial_that_was_given_up_after_its_socket_opened_leaves_one_steady_connection(
@@ -56,15 +56,15 @@ async def test_a_dial_that_was_given_up_after_its_socket_opened_leaves_one_stead
 
 
 async def test_a_connection_lost_before_its_dial_returned_is_dialled_again(monkeypatch: pytest.MonkeyPatch) -> None:
-    made, lost = Connection.connection_made, list[bool]()
+    made, lost = PeerConnection.connection_made, list[bool]()
 
-    def lose_the_first(connection: Connection, socket: asyncio.BaseTransport) -> None:
+    def lose_the_first(connection: PeerConnection, socket: asyncio.BaseTransport) -> None:
         made(connection, socket)
         if connection.dialled is not None and not lost:
             lost.append(True)
             connection.abort()
 
-    monkeypatch.setattr(Connection, "connection_made", lose_the_first)
+    monkeypatch.setattr(PeerConnection, "connection_made", lose_the_first)
     async with Pair(CountingSide("a"), CountingSide("b")) as pair:
         await pair.met()
         assert lost
@@ -76,7 +76,7 @@ async def test_a_connection_that_is_replaced_is_not_dialled_again() -> None:
         await pair.met()
         before = pair.ends["b"]._connections["a"]
         await asyncio.get_running_loop().create_connection(
-            lambda: Connection(pair.ends["b"], "a"), *pair.ends["b"]._addresses["a"]
+            lambda: PeerConnection(pair.ends["b"], "a"), *pair.ends["b"]._addresses["a"]
         )
         await asyncio.sleep(STEADY_S)
         assert one.peers == ["b"]

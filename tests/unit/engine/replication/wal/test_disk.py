@@ -9,10 +9,10 @@ import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.wal.disk import BUFFERS_PER_WRITE_MAX, Disk
-from engine.replication.wal.segment_format import Identity
+from engine.replication.wal.segment_format import LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 
-OWNER = Identity("ab" * 16, 3, "node-a")
+OWNER = LogOwner("ab" * 16, 3, "node-a")
 
 
 def failing(code: int) -> Callable[..., int]:
@@ -120,9 +120,9 @@ def test_a_file_takes_the_place_of_another_and_goes(tmp_path: Path) -> None:
     disk.close(disk.open(tmp_path / "a", create=True))
     disk.close(disk.open(tmp_path / "b", create=True))
     disk.rename(tmp_path / "a", tmp_path / "b")
-    assert disk.names(tmp_path) == ["b"]
+    assert disk.list_names(tmp_path) == ["b"]
     disk.remove(tmp_path / "b")
-    assert disk.names(tmp_path) == []
+    assert disk.list_names(tmp_path) == []
 
 
 def test_a_folder_is_made_with_those_above_it(tmp_path: Path) -> None:

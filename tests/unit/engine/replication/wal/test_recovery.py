@@ -9,10 +9,10 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.replication.wal.segment_format import (
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
-    Identity,
+    LogOwner,
     RecordKind,
-    headers_after,
-    seed_of,
+    compute_crc_seed,
+    scan_record_headers,
     size_on_disk,
 )
 from engine.replication.wal.segmented_log import SegmentedLog
@@ -58,7 +58,7 @@ def covered_bytes(image: Image, number: int) -> list[int]:
     """Offsets in a segment that a checksum covers, up to the last record but the closing mark."""
     content = image.files[segment_path(number)]
     covered = list(range(SEGMENT_HEADER_BYTES))
-    for offset, header in headers_after(content, 0, seed_of(SALT, number)):
+    for offset, header in scan_record_headers(content, 0, compute_crc_seed(SALT, number)):
         if header.kind != RecordKind.MARK:
             covered.extend(range(offset, offset + RECORD_HEADER_BYTES + header.length))
     return covered
@@ -144,7 +144,10 @@ def test_sound_records_of_the_last_group_behind_a_torn_one_are_no_proof_of_damag
 
 def test_what_was_dropped_is_told() -> None:
     disk, hole = last_group_torn(0.3)
-    sound = [header for _, header in headers_after(bytes(disk.content(segment_path(1))), hole, seed_of(SALT, 1))]
+    sound = [
+        header
+        for _, header in scan_record_headers(bytes(disk.content(segment_path(1))), hole, compute_crc_seed(SALT, 1))
+    ]
     log = open_log(disk)
     assert log.recovered.dropped.records >= len(sound) > 0
     assert log.recovered.dropped.bytes >= sum(size_on_disk(header.length) for header in sound)
@@ -177,7 +180,7 @@ def test_bytes_of_a_recycled_segment_are_never_taken_for_records() -> None:
     for _ in range(10):
         append_records(log, 20)
         log.start_sync()
-        log.forget_to(log.last_index)
+        log.discard_through(log.last_index)
     append_records(log, 1)
     log.start_sync()
     disk.close_all()
@@ -191,7 +194,7 @@ def test_bytes_of_a_recycled_segment_are_never_taken_for_records() -> None:
 @pytest.mark.parametrize(
     "other", [OWNER._replace(cluster_id="cd" * 16), OWNER._replace(group=4), OWNER._replace(replica="node-b")]
 )
-def test_the_log_of_another_is_refused(other: Identity) -> None:
+def test_the_log_of_another_is_refused(other: LogOwner) -> None:
     image = closed_log(5)
     with pytest.raises(EngineStopped, match="belongs to replica node-a of group 3") as stopped:
         SegmentedLog.open(FOLDER, other, disk=MemoryDisk(image), segment_bytes=SEGMENT_BYTES)
@@ -242,7 +245,7 @@ def test_a_segment_in_the_making_is_left_behind_by_nobody() -> None:
     log = open_log(disk)
     append_records(log, 1)
     log.close()
-    assert "new" not in disk.names(FOLDER)
+    assert "new" not in disk.list_names(FOLDER)
 
 
 def test_a_scrap_of_another_size_is_not_used() -> None:

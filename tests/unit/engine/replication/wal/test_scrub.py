@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.replication.wal.scrub import read_again
-from engine.replication.wal.segment_format import SEGMENT_HEADER_BYTES, Identity
+from engine.replication.wal.scrub import scrub_segments
+from engine.replication.wal.segment_format import SEGMENT_HEADER_BYTES, LogOwner
 from engine.replication.wal.segmented_log import SegmentedLog
 
 SEGMENT_BYTES = 4096
@@ -19,7 +19,7 @@ RECORD_BYTES = 500
 @pytest.fixture
 def log(tmp_path: Path) -> Iterator[SegmentedLog]:
     """Three segments and the beginning of a fourth."""
-    made = SegmentedLog.open(tmp_path, Identity("ab" * 16, 0, "a"), segment_bytes=SEGMENT_BYTES)
+    made = SegmentedLog.open(tmp_path, LogOwner("ab" * 16, 0, "a"), segment_bytes=SEGMENT_BYTES)
     while len(list(tmp_path.glob("segment-*"))) < 4:
         made.append(1, bytes(RECORD_BYTES))
         made.sync_now()
@@ -28,11 +28,11 @@ def log(tmp_path: Path) -> Iterator[SegmentedLog]:
 
 
 def test_what_the_log_has_left_is_read_and_no_more(log: SegmentedLog, tmp_path: Path) -> None:
-    left = sum(read_again(tmp_path))
+    left = sum(scrub_segments(tmp_path))
     assert 2 * (SEGMENT_BYTES - SEGMENT_HEADER_BYTES - 2 * RECORD_BYTES) < left <= 3 * SEGMENT_BYTES
     newest = max(tmp_path.glob("segment-*"))
     newest.write_bytes(bytes(SEGMENT_BYTES))  # the log says itself what became of the segment in which it writes
-    assert sum(read_again(tmp_path)) >= 2 * (SEGMENT_BYTES - SEGMENT_HEADER_BYTES - 2 * RECORD_BYTES)
+    assert sum(scrub_segments(tmp_path)) >= 2 * (SEGMENT_BYTES - SEGMENT_HEADER_BYTES - 2 * RECORD_BYTES)
 
 
 @pytest.mark.parametrize("offset", [SEGMENT_HEADER_BYTES, 1000, 2500])
@@ -42,7 +42,7 @@ def test_a_byte_that_changed_is_named(log: SegmentedLog, tmp_path: Path, offset:
     data[offset] ^= 1
     path.write_bytes(data)
     with pytest.raises(EngineStopped) as stopped:
-        sum(read_again(tmp_path))
+        sum(scrub_segments(tmp_path))
     assert stopped.value.code is ExitCode.DATA_DAMAGED
     assert str(path) in str(stopped.value)
 
@@ -59,15 +59,15 @@ def test_what_the_disk_cannot_read_is_damage(
 
     monkeypatch.setattr(os, "pread", fails_behind_the_header)
     with pytest.raises(EngineStopped, match=r"segment-0000000001 cannot be read \(Input/output error\)") as stopped:
-        sum(read_again(tmp_path))
+        sum(scrub_segments(tmp_path))
     monkeypatch.undo()
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
 def test_a_segment_that_is_forgotten_meanwhile_is_no_damage(log: SegmentedLog, tmp_path: Path) -> None:
     first = min(tmp_path.glob("segment-*"))
-    reading = read_again(tmp_path)
+    reading = scrub_segments(tmp_path)
     first.unlink()
-    log.forget_to(log.last_index)
+    log.discard_through(log.last_index)
     log.sync_now()
     assert sum(reading) <= 3 * SEGMENT_BYTES

@@ -8,11 +8,12 @@ import pytest
 from engine.replication.wal.segment_format import (
     RECORD_HEADER_BYTES,
     SEGMENT_HEADER_BYTES,
-    Identity,
+    LogOwner,
     RecordHeader,
     RecordKind,
     SegmentHeader,
     StartOfSegment,
+    compute_crc_seed,
     decode_record,
     decode_record_header,
     decode_segment_header,
@@ -20,11 +21,10 @@ from engine.replication.wal.segment_format import (
     encode_record_header,
     encode_segment_header,
     encode_start,
-    headers_after,
-    place_of,
-    position_of,
-    seed_of,
+    pack_position,
+    scan_record_headers,
     size_on_disk,
+    unpack_position,
 )
 from engine.replication.wal.segmented_log import SegmentedLog
 from tests.support.crash_images import Image
@@ -33,7 +33,7 @@ from tests.support.paths import TESTS
 
 GOLDEN: Final = TESTS / "golden" / "log_segment_1.hex"
 FOLDER: Final = Path("/log")
-OWNER: Final = Identity("00112233445566778899aabbccddeeff", 7, "node-ä")
+OWNER: Final = LogOwner("00112233445566778899aabbccddeeff", 7, "node-ä")
 SALT: Final = 0x01020304
 SEGMENT_BYTES: Final = 2048
 HEADER: Final = RecordHeader(payload_crc=1, length=2, kind=RecordKind.ENTRY, log_index=3, term=4, synced_to=5)
@@ -58,7 +58,7 @@ def write_every_kind(disk: MemoryDisk) -> SegmentedLog:
     log.truncate_from(3)
     log.append(2, b"third")
     log.start_sync()
-    log.forget_to(1)
+    log.discard_through(1)
     log.reset(9, 2)
     log.append(3, bytes(range(200)))
     log.close()
@@ -98,7 +98,7 @@ def test_checksums_are_crc32c_and_a_record_header_starts_from_its_seed() -> None
 
 
 def test_every_kind_stands_in_the_golden_file() -> None:
-    kinds = {header.kind for _, header in headers_after(golden_bytes(), 0, SALT + 1)}
+    kinds = {header.kind for _, header in scan_record_headers(golden_bytes(), 0, SALT + 1)}
     assert kinds == set(RecordKind)
 
 
@@ -131,14 +131,14 @@ def test_any_flipped_byte_of_a_segment_header_is_seen() -> None:
 @pytest.mark.parametrize("replica, cluster", [("r" * 65, "ab" * 16), ("r", "ab" * 15)])
 def test_an_identity_that_does_not_fit_is_refused(replica: str, cluster: str) -> None:
     with pytest.raises(ValueError, match="64 bytes"):
-        encode_segment_header(SegmentHeader(1, Identity(cluster, 0, replica), 1, 0, 4096))
+        encode_segment_header(SegmentHeader(1, LogOwner(cluster, 0, replica), 1, 0, 4096))
 
 
 def test_a_record_header_comes_back_only_under_its_own_seed() -> None:
-    encoded = encode_record_header(seed_of(SALT, 1), HEADER)
+    encoded = encode_record_header(compute_crc_seed(SALT, 1), HEADER)
     assert len(encoded) == RECORD_HEADER_BYTES
-    assert decode_record_header(encoded, 0, seed_of(SALT, 1)) == HEADER
-    assert all(decode_record_header(encoded, 0, seed_of(SALT, number)) is None for number in range(2, 2000))
+    assert decode_record_header(encoded, 0, compute_crc_seed(SALT, 1)) == HEADER
+    assert all(decode_record_header(encoded, 0, compute_crc_seed(SALT, number)) is None for number in range(2, 2000))
 
 
 def test_any_flipped_byte_of_a_record_is_seen() -> None:
@@ -156,18 +156,18 @@ def test_a_record_that_is_cut_short_is_not_sound() -> None:
 def test_headers_are_found_on_multiples_of_eight_whatever_stands_between() -> None:
     header = encode_record_header(9, HEADER)
     data = b"\xf1REC" + bytes(4) + header + b"\xf1RE" + bytes(5) + header + bytes(1) + header
-    assert [offset for offset, _ in headers_after(data, 0, 9)] == [8, 64]
+    assert [offset for offset, _ in scan_record_headers(data, 0, 9)] == [8, 64]
 
 
 def test_a_start_record_tells_where_the_log_came_from() -> None:
-    start = StartOfSegment(position_of(4, 4096), 17, 5, None)
+    start = StartOfSegment(pack_position(4, 4096), 17, 5, None)
     assert decode_start(encode_start(start)) == start
     assert decode_start(encode_start(start._replace(voted_for="b"))).voted_for == "b"
 
 
 def test_positions_grow_with_the_log() -> None:
-    assert place_of(position_of(3, 4096)) == (3, 4096)
-    assert position_of(3, (1 << 32) - 1) < position_of(4, 0)
+    assert unpack_position(pack_position(3, 4096)) == (3, 4096)
+    assert pack_position(3, (1 << 32) - 1) < pack_position(4, 0)
 
 
 def test_records_are_padded_to_multiples_of_eight() -> None:

@@ -42,7 +42,7 @@ def test_a_new_log_is_empty() -> None:
     log = open_log(MemoryDisk())
     assert (log.base_index, log.first_index, log.last_index, log.durable_index) == (0, 1, 0, 0)
     assert (log.term, log.voted_for, log.term_at(0)) == (0, None, 0)
-    assert not log.recovered.began
+    assert not log.recovered.has_segments
 
 
 def test_records_come_back_by_index_with_their_term() -> None:
@@ -53,13 +53,13 @@ def test_records_come_back_by_index_with_their_term() -> None:
     log = reopened(disk, log)
     assert records_of(log) == [record_of(number) for number in range(1, 6)]
     assert [log.term_at(index) for index in range(6)] == [0, 1, 1, 1, 4, 4]
-    assert (log.last_term, log.payload_bytes, log.recovered.began) == (4, 480, True)
+    assert (log.last_term, log.payload_bytes, log.recovered.has_segments) == (4, 480, True)
 
 
 def test_an_index_that_is_not_held_is_an_index_error() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 3)
-    log.forget_to(1)
+    log.discard_through(1)
     for index in (-1, 0, 4):
         with pytest.raises(IndexError):
             log.term_at(index)
@@ -174,7 +174,7 @@ def test_truncating_behind_the_end_changes_nothing() -> None:
 def test_what_is_forgotten_cannot_be_truncated() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 3)
-    log.forget_to(2)
+    log.discard_through(2)
     with pytest.raises(ValueError, match="forgotten"):
         log.truncate_from(2)
 
@@ -205,7 +205,7 @@ def test_forgetting_sets_the_base_and_keeps_its_term() -> None:
     log = open_log(disk)
     append_records(log, 2, term=1)
     append_records(log, 2, term=2)
-    log.forget_to(3)
+    log.discard_through(3)
     log = reopened(disk, log)
     assert (log.base_index, log.term_at(3), log.first_index) == (3, 2, 4)
     assert records_of(log) == [record_of(4)]
@@ -215,7 +215,7 @@ def test_all_may_be_forgotten_and_the_log_goes_on() -> None:
     disk = MemoryDisk()
     log = open_log(disk)
     append_records(log, 3)
-    log.forget_to(3)
+    log.discard_through(3)
     assert (log.first_index, log.last_index, log.last_term) == (4, 3, 1)
     append_records(log, 1)
     log = reopened(disk, log)
@@ -225,11 +225,11 @@ def test_all_may_be_forgotten_and_the_log_goes_on() -> None:
 def test_forgetting_stays_within_the_log() -> None:
     log = open_log(MemoryDisk())
     append_records(log, 3)
-    log.forget_to(2)
-    log.forget_to(1)
+    log.discard_through(2)
+    log.discard_through(1)
     assert log.base_index == 2
     with pytest.raises(ValueError, match="ends at 3"):
-        log.forget_to(4)
+        log.discard_through(4)
 
 
 def test_a_full_segment_is_followed_by_the_next() -> None:
@@ -255,8 +255,8 @@ def test_forgotten_segments_are_recycled_and_the_folder_stays_small() -> None:
     for _ in range(50):
         append_records(log, 20)
         log.start_sync()
-        log.forget_to(log.last_index - 1)
-    assert len([name for name in disk.names(FOLDER) if name != "lock"]) <= 4
+        log.discard_through(log.last_index - 1)
+    assert len([name for name in disk.list_names(FOLDER) if name != "lock"]) <= 4
     assert sum(isinstance(event.operation, Resize) for event in disk.trace.events) <= 4
     assert records_of(reopened(disk, log)) == [record_of(1000)]
 
@@ -267,7 +267,7 @@ def test_no_segment_goes_before_the_record_that_allows_it_is_durable() -> None:
     append_records(log, 60)
     log.start_sync()
     worker.run_all()
-    log.forget_to(60)
+    log.discard_through(60)
     assert 1 in segment_numbers(disk)
     worker.run_all()
     assert 1 not in segment_numbers(disk)
@@ -279,7 +279,7 @@ def test_a_log_tells_whether_forgetting_would_free_anything() -> None:
     log.start_sync()
     assert not log.frees_segments(5)
     assert log.frees_segments(59)
-    log.forget_to(59)
+    log.discard_through(59)
     assert not log.frees_segments(59)
     assert not log.frees_segments(61)
 
@@ -374,9 +374,9 @@ def test_a_resting_log_is_marked_once() -> None:
     append_records(log, 1)
     log.start_sync()
     before = len(disk.trace.events)
-    log.rest()
+    log.maintain()
     marked = len(disk.trace.events)
-    log.rest()
+    log.maintain()
     assert before < marked == len(disk.trace.events)
 
 
@@ -384,7 +384,7 @@ def test_a_busy_log_is_not_marked() -> None:
     worker = StepWorker()
     log = open_log(MemoryDisk(), worker)
     append_records(log, 1)
-    log.rest()
+    log.maintain()
     assert not worker.jobs
 
 
@@ -414,7 +414,7 @@ def test_space_that_came_back_is_found() -> None:
     worker.run_all()
     assert log.disk_full
     disk.capacity_bytes = None
-    log.rest()
+    log.maintain()
     worker.run_all()
     assert not log.disk_full
 

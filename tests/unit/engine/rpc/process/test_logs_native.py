@@ -8,7 +8,7 @@ import sys
 import pytest
 
 from engine.rpc.process import logs as refused
-from engine.rpc.process.logs import Refused, retell
+from engine.rpc.process.logs import RefusedConnectionLog, filter_native_line
 
 EXPIRED = "CERTIFICATE_VERIFY_FAILED: certificate has expired"
 ASSERTION = "mdb.c:1: Assertion 'mp->mp_pgno' failed"
@@ -36,24 +36,24 @@ def written(reason: str) -> bytes:
 def test_a_refused_handshake_is_told_in_a_sentence(
     reason: str, sentence: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("engine.rpc.process.logs.REFUSED", Refused())
-    assert retell(written(reason)) == b""
+    monkeypatch.setattr("engine.rpc.process.logs.REFUSED_CONNECTIONS", RefusedConnectionLog())
+    assert filter_native_line(written(reason)) == b""
     assert caplog.messages == [f"a connection was refused: {sentence}"]
-    assert retell(b"anything else\n") == b"anything else\n"
+    assert filter_native_line(b"anything else\n") == b"anything else\n"
 
 
 def test_the_same_reason_is_told_now_and_then_with_how_often(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told = Refused()
+    told = RefusedConnectionLog()
     for _ in range(500):
-        told.tell("it speaks no TLS")
-    told.tell("it showed no certificate")
+        told.report("it speaks no TLS")
+    told.report("it showed no certificate")
     assert caplog.messages == [
         f"a connection was refused: {one}" for one in ("it speaks no TLS", "it showed no certificate")
     ]
-    monkeypatch.setattr(refused, "TELL_AGAIN_S", 0.0)
-    told.tell("it speaks no TLS")
+    monkeypatch.setattr(refused, "REFUSAL_LOG_INTERVAL_S", 0.0)
+    told.report("it speaks no TLS")
     assert caplog.messages[-1] == "a connection was refused: it speaks no TLS (499 more since this was last logged)"
 
 

@@ -18,7 +18,7 @@ LINE = b"x" * 59 + b"\n"
 
 @pytest.fixture
 def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    monkeypatch.setattr(log_file, "BYTES_MAX", 600)
+    monkeypatch.setattr(log_file, "LOG_FILE_BYTES_MAX", 600)
     return tmp_path / "node.log"
 
 
@@ -26,14 +26,14 @@ def path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
 def kept(path: Path) -> Iterator[tuple[LogFile, int]]:
     """The log file of a process, and a descriptor that writes to it."""
     one, descriptor = LogFile(), open_log(path)
-    one.keep(path)
+    one.enable_rotation(path)
     yield one, descriptor
     os.close(descriptor)
 
 
 def write(kept: tuple[LogFile, int], line: bytes) -> None:
     one, descriptor = kept
-    one.make_room(descriptor)
+    one.rotate_if_needed(descriptor)
     os.write(descriptor, line)
 
 
@@ -55,7 +55,7 @@ def test_a_full_log_is_renamed_and_no_line_lost_until_there_are_too_many(path: P
 
 def test_two_processes_of_one_log_go_on_in_the_same_file(path: Path, kept: tuple[LogFile, int]) -> None:
     other = LogFile(), open_log(path)
-    other[0].keep(path)
+    other[0].enable_rotation(path)
     for number in range(12):
         write(kept if number < 11 else other, LINE)
     assert [one.stat().st_size for one in files(path)] == [10 * len(LINE), 2 * len(LINE)]
@@ -80,8 +80,8 @@ def test_a_log_that_cannot_be_renamed_goes_on(path: Path, kept: tuple[LogFile, i
 
 
 def test_python_logs_to_the_new_file(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log_file, "OWN", LogFile())
-    log_file.OWN.keep(path)
+    monkeypatch.setattr(log_file, "PROCESS_LOG_FILE", LogFile())
+    log_file.PROCESS_LOG_FILE.enable_rotation(path)
     with os.fdopen(open_log(path), "w") as stream:
         handler = LogHandler(stream)
         for number in range(11):
@@ -92,9 +92,9 @@ def test_python_logs_to_the_new_file(path: Path, monkeypatch: pytest.MonkeyPatch
 async def test_a_process_that_starts_begins_a_new_file_where_the_old_one_is_full(tmp_path: Path) -> None:
     server, output = ForkServer(tmp_path / "fork-server.log"), tmp_path / "node.log"
     with output.open("wb") as full:
-        full.truncate(log_file.BYTES_MAX)
+        full.truncate(log_file.LOG_FILE_BYTES_MAX)
     async with asyncio.timeout(WAITS_S_MAX):
         await (await fork(server, ["--version"], output)).wait()
     server.close()
     assert "version" in output.read_text()
-    assert output.with_name("node.log.1").stat().st_size == log_file.BYTES_MAX
+    assert output.with_name("node.log.1").stat().st_size == log_file.LOG_FILE_BYTES_MAX

@@ -7,14 +7,14 @@ import numpy as np
 import pytest
 
 from engine.config import LimitsConfig
-from engine.core.records import RECORD, Flag, Kind, Words
-from engine.core.roles import GRANTS_MAX, Grant, Policy, Role, Roles, problem_with
+from engine.core.records import RECORD_DTYPE, Flag, Kind, Words
+from engine.core.roles import GRANTS_MAX, Grant, Policy, Role, Roles, check_roles
 from engine.core.settings import Settings, decode_settings, encode_settings
-from engine.core.settings_change import SetRoles, changed, decode_change, described, encode_change
+from engine.core.settings_change import SetRoles, apply_settings_change, decode_change, describe_settings, encode_change
 from engine.rpc.faults import CallFailed, Reason
-from engine.rpc.process.metrics import exposition
+from engine.rpc.process.metrics import render_metrics
 from engine.rpc.security import access
-from engine.rpc.security.access import Access
+from engine.rpc.security.access import AccessControl
 from engine.rpc.security.caller_limits import CallerLimits, CallerRules
 from tests.support.storage_histories import SETTINGS
 
@@ -27,12 +27,12 @@ def with_roles(version: int, *grants: Grant, policy: Policy = Policy.ENFORCED) -
 
 
 def behind(settings: Settings, roles: Roles) -> Settings:
-    return changed(settings, decode_change(encode_change(SetRoles(roles)))) or settings
+    return apply_settings_change(settings, decode_change(encode_change(SetRoles(roles)))) or settings
 
 
 def transfers(*items: tuple[int, int]) -> Words:
     """Rows in these ledgers, with these flags."""
-    rows = np.zeros(len(items), RECORD)
+    rows = np.zeros(len(items), RECORD_DTYPE)
     rows["kind"] = Kind.POST
     rows["ledger"], rows["flags"] = zip(*items, strict=True)
     return rows.view(np.uint64).reshape(-1, 16)
@@ -55,21 +55,21 @@ def test_a_group_takes_over_newer_roles_only() -> None:
     ids=["no administrator", "an administrator of one ledger", "too many"],
 )
 def test_no_group_takes_over_what_no_cluster_can_have(roles: Roles, problem: str) -> None:
-    assert problem in str(problem_with(roles))
+    assert problem in str(check_roles(roles))
     assert behind(SETTINGS, roles) == SETTINGS
 
 
 def test_settings_without_roles_are_stored_as_before_there_were_any() -> None:
     assert b"roles" not in encode_settings(SETTINGS)
     assert b"roles" not in msgspec.msgpack.encode(SETTINGS)
-    assert not any("roles" in name for name in described(SETTINGS))
+    assert not any("roles" in name for name in describe_settings(SETTINGS))
     settings = behind(SETTINGS, with_roles(1))
     assert decode_settings(encode_settings(settings)) == settings
 
 
 def lacking(grants: tuple[Grant, ...], words: Words) -> list[int]:
     """Which transfers `bob` may not post."""
-    faults = Access(CLUSTER, lambda: with_roles(1, *grants)).denied_transfers("bob", words)
+    faults = AccessControl(CLUSTER, lambda: with_roles(1, *grants)).denied_transfers("bob", words)
     assert {one.reason for one in faults} <= {Reason.ROLE_MISSING}
     return [one.item for one in faults if one.item is not None]
 
@@ -102,8 +102,8 @@ def test_exempting_a_transfer_from_limits_needs_the_role_force(count: int) -> No
 def test_a_policy_that_is_tried_denies_nothing_and_says_what_it_would(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(access, "WARNED_MAX", 2)
-    tried = Access(CLUSTER, lambda: with_roles(1, policy=Policy.TRIAL))
+    monkeypatch.setattr(access, "WARNING_ENTRIES_MAX", 2)
+    tried = AccessControl(CLUSTER, lambda: with_roles(1, policy=Policy.TRIAL))
     with caplog.at_level(logging.WARNING):
         for _ in range(3):
             assert tried.denied_transfers("bob", transfers((1, 0))) == []
@@ -115,12 +115,12 @@ def test_a_policy_that_is_tried_denies_nothing_and_says_what_it_would(
         for number in range(10):
             tried.require(f"caller {number}", (Role.READ,))
     assert tried.denied == {(Role.POST, "trial"): 3, (Role.AUDIT, "trial"): 3, (Role.READ, "trial"): 10}
-    assert len(tried._warned) <= 2, "callers are not remembered without end"
+    assert len(tried._warned_at_s) <= 2, "callers are not remembered without end"
 
 
 def test_roles_count_from_the_moment_that_they_changed() -> None:
     holds = [with_roles(1)]
-    checked = Access(CLUSTER, lambda: holds[-1])
+    checked = AccessControl(CLUSTER, lambda: holds[-1])
     name = f"spiffe://{CLUSTER}/client/shop"
     with pytest.raises(CallFailed, match=r"^client/shop lacks the role read in ledger 1: .* --ledger 1`$"):
         checked.require(name, (Role.READ,), [1])
@@ -131,9 +131,11 @@ def test_roles_count_from_the_moment_that_they_changed() -> None:
 
 
 def test_metrics_count_who_was_turned_away_by_role_and_policy() -> None:
-    rules = CallerRules(Access(CLUSTER, lambda: with_roles(1, policy=Policy.TRIAL)), CallerLimits(LimitsConfig()))
+    rules = CallerRules(
+        AccessControl(CLUSTER, lambda: with_roles(1, policy=Policy.TRIAL)), CallerLimits(LimitsConfig())
+    )
     for _ in range(2):
         rules.access.require("bob", (Role.READ,))
-    told = exposition(rules.metrics()).decode()
+    told = render_metrics(rules.metrics()).decode()
     assert 'posting_engine_denied_total{policy="trial",role="read"} 2.0' in told
     assert "posting_engine_refused_by_share_total 0.0" in told

@@ -7,15 +7,21 @@ from typing import Any, cast
 import numpy as np
 import pytest
 
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import ChainState, Hold, Order, State, Step
-from engine.core.cross_group.step_record import StepRecord, steps_of
-from engine.core.cross_group.step_responses import IN_DOUBT, AnsweredState, StepAnswers, answered_states, answers_of
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import ReservationState, State, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import StepRecord, build_steps
+from engine.core.cross_group.step_responses import (
+    IN_DOUBT,
+    ReportedState,
+    StepResponses,
+    build_step_responses,
+    read_states,
+)
 from engine.core.records import Kind
 from engine.rpc.faults import CallFailed, Reason, unavailable
-from engine.service.api.transaction_steps import LINKED_MAX, step
+from engine.service.api.transaction_steps import MULTI_LEG_PER_JOB_MAX, handle_steps
 from engine.service.replica import Replica
-from engine.service.writing.in_doubt import StepsInDoubt
+from engine.service.writing.in_doubt import InDoubtStepCache
 from engine.service.writing.submission import Caller
 from tests.simulation.virtual_loop import virtually
 from tests.support.protocol_rows import laid_out, row
@@ -23,60 +29,62 @@ from tests.support.protocol_rows import laid_out, row
 ME = Caller("me", 1)
 
 
-def chain(number: int, amount: int = 30) -> Chain:
+def chain(number: int, amount: int = 30) -> PlannedTransaction:
     return laid_out(row(f"t{number}", amount=amount), sides=((0, 1),))
 
 
 class Record:
     """A replica of group 0 that has some states on record; what it logs becomes RESERVED."""
 
-    def __init__(self, *states: ChainState, leads: bool = True) -> None:
-        self.states = {logged.chain.chain_id: logged for logged in states}
+    def __init__(self, *states: TransactionState, leads: bool = True) -> None:
+        self.states = {logged.transaction.transaction_id: logged for logged in states}
         self.is_leader = leads
         self.logged: list[bytes] = []
         self.looked: list[bytes] = []
         self.applier = self
         self.machine = self
-        self.place = SimpleNamespace(group=0)
+        self.identity = SimpleNamespace(group=0)
         self.duplicates, self.applied_index = 0, 7
-        self.unapplied: list[ChainState] = []
+        self.unapplied: list[TransactionState] = []
         """Committed by an earlier leader."""
-        self.steps_in_doubt = StepsInDoubt(cast(Any, self), cast(Any, self), lambda: 1)
+        self.steps_in_doubt = InDoubtStepCache(cast(Any, self), cast(Any, self), lambda: 1)
 
-    def not_leading(self) -> Any:
+    def not_leader_fault(self) -> Any:
         return unavailable(Reason.NOT_LEADER, "ask another")
 
     def note_duplicates(self, transfers: int) -> None:
         self.duplicates += transfers
 
-    async def accounts_come(self, deadline_s: float) -> None:
+    async def wait_for_accounts(self, deadline_s: float) -> None:
         """They are here."""
 
     async def barrier(self) -> None:
-        self.states.update({logged.chain.chain_id: logged for logged in self.unapplied})
+        self.states.update({logged.transaction.transaction_id: logged for logged in self.unapplied})
 
     async def run(self, job: Any) -> Any:
         return job()
 
-    def asked(self, record: StepRecord) -> StepAnswers:
+    def asked(self, record: StepRecord) -> StepResponses:
         self.looked += ids(record)
         return self._answers(record)
 
     async def step(self, record: StepRecord, caller: Caller, deadline_s: float) -> Any:
         self.logged += ids(record)
         for one in ids(record):
-            self.states.setdefault(one, ChainState(chain(int(one.rstrip(b"\0")[1:])), State.RESERVED, (30,)))
-        return SimpleNamespace(whole_answer=lambda: self._answers(record), record=record, log_index=9)
+            self.states.setdefault(one, TransactionState(chain(int(one.rstrip(b"\0")[1:])), State.RESERVED, (30,)))
+        return SimpleNamespace(joined_responses=lambda: self._answers(record), record=record, log_index=9)
 
-    def _answers(self, record: StepRecord) -> StepAnswers:
+    def _answers(self, record: StepRecord) -> StepResponses:
         digests = [one.tobytes() for one in record.steps["digest"]]
         pairs = zip(ids(record), digests, strict=True)
-        return answers_of(AnsweredState(self.states.get(one), digest=digest) for one, digest in pairs)
+        return build_step_responses(ReportedState(self.states.get(one), digest=digest) for one, digest in pairs)
 
-    async def send(self, *orders: Order, looks_first: bool) -> tuple[list[ChainState | None], int]:
+    async def send(self, *orders: StepCommand, looks_first: bool) -> tuple[list[TransactionState | None], int]:
         deadline_s = asyncio.get_running_loop().time() + 5
-        stepped = await step(cast(Replica, self), steps_of(orders), ME, deadline_s, looks_first=looks_first)
-        return answered_states(stepped.answers, [order.chain for order in orders], 0), stepped.log_index
+        stepped = await handle_steps(
+            cast(Replica, self), build_steps(orders), ME, deadline_s, check_stored_first=looks_first
+        )
+        return read_states(stepped.answers, [order.transaction for order in orders], 0), stepped.log_index
 
 
 class Doubtful(Record):
@@ -84,21 +92,21 @@ class Doubtful(Record):
 
     def __init__(self) -> None:
         super().__init__()
-        self.book = self.chains_ended = self
+        self.book = self.transaction_waiter = self
         self.is_open = True
 
     def find_accounts(self, accounts: Any) -> Any:
         return np.arange(len(accounts))
 
-    def under_way(self, *_: Any) -> Any:
+    def find_unresolved_on(self, *_: Any) -> Any:
         return np.full((int(self.is_open), 4), 7)
 
-    overdue_on = under_way
+    find_overdue_on = find_unresolved_on
 
-    def still_open(self, opened: Any) -> Any:
+    def check_still_open(self, opened: Any) -> Any:
         return np.full(len(opened), self.is_open)
 
-    def opened_at(self, *_: Any) -> list[Any]:
+    def describe_oldest_open(self, *_: Any) -> list[Any]:
         return []
 
     def drive(self, _: list[Any]) -> None:
@@ -107,11 +115,11 @@ class Doubtful(Record):
     def now_ns(self) -> int:
         return 1
 
-    def _answers(self, record: StepRecord) -> StepAnswers:
+    def _answers(self, record: StepRecord) -> StepResponses:
         answers = super()._answers(record)
         if self.is_open:
-            doubtful = [one == chain(1).chain_id for one in ids(record)]
-            answers.answers["flags"][doubtful] = IN_DOUBT
+            doubtful = [one == chain(1).transaction_id for one in ids(record)]
+            answers.entries["flags"][doubtful] = IN_DOUBT
         return answers
 
 
@@ -123,21 +131,23 @@ def names(found: list[bytes]) -> list[str]:
     return [one.rstrip(b"\0").decode() for one in found]
 
 
-def reserve(number: int, amount: int = 30) -> Order:
-    return Order(Step.RESERVE, 0, chain(number, amount))
+def reserve(number: int, amount: int = 30) -> StepCommand:
+    return StepCommand(Step.RESERVE, 0, chain(number, amount))
 
 
 async def test_a_first_try_is_logged_without_looking() -> None:
-    record = Record(ChainState(chain(1), State.RESERVED, (30,)))
+    record = Record(TransactionState(chain(1), State.RESERVED, (30,)))
     _, log_index = await record.send(reserve(1), reserve(2), looks_first=False)
     assert (names(record.logged), record.looked, log_index) == (["t1", "t2"], [], 9)
 
 
 async def test_what_is_on_record_is_not_logged_again_and_all_answers_come_in_order() -> None:
-    record = Record(*(ChainState(chain(number), State.RELEASED, (30,)) for number in (2, 3, 5)))
+    record = Record(*(TransactionState(chain(number), State.RELEASED, (30,)) for number in (2, 3, 5)))
     states, log_index = await record.send(*(reserve(number) for number in range(1, 7)), looks_first=True)
     assert names(record.logged) == ["t1", "t4", "t6"]
-    assert [logged.chain.chain_id for logged in states if logged] == [chain(number).chain_id for number in range(1, 7)]
+    assert [logged.transaction.transaction_id for logged in states if logged] == [
+        chain(number).transaction_id for number in range(1, 7)
+    ]
     assert [logged.state for logged in states if logged] == [
         State.RESERVED,
         State.RELEASED,
@@ -152,23 +162,27 @@ async def test_what_is_on_record_is_not_logged_again_and_all_answers_come_in_ord
 async def test_linked_transfers_are_looked_up_some_at_a_time(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each is read by itself: a full batch of them, sent again, would keep everybody else waiting for a second."""
     pairs = [laid_out(row(f"t{number}"), row(f"u{number}"), sides=((0, 1), (0, 1))) for number in range(150)]
-    orders = [order for number, pair in enumerate(pairs) for order in (Order(Step.RESERVE, 0, pair), reserve(number))]
-    record, jobs = Record(*(ChainState(pair, State.RESERVED, (30, 30)) for pair in pairs)), list[int]()
+    orders = [
+        order for number, pair in enumerate(pairs) for order in (StepCommand(Step.RESERVE, 0, pair), reserve(number))
+    ]
+    record, jobs = Record(*(TransactionState(pair, State.RESERVED, (30, 30)) for pair in pairs)), list[int]()
     answer = record.asked
 
-    def asked(part: StepRecord) -> StepAnswers:
+    def asked(part: StepRecord) -> StepResponses:
         jobs.append(int((part.steps["legs"] > 1).sum()))
         return answer(part)
 
     monkeypatch.setattr(record, "asked", asked)
     states, _ = await record.send(*orders, looks_first=True)
-    assert [logged.chain.digest for logged in states if logged] == [pair.digest for pair in pairs for _ in range(2)]
-    assert sum(jobs) == len(pairs) and max(jobs) <= LINKED_MAX
+    assert [logged.transaction.digest for logged in states if logged] == [
+        pair.digest for pair in pairs for _ in range(2)
+    ]
+    assert sum(jobs) == len(pairs) and max(jobs) <= MULTI_LEG_PER_JOB_MAX
 
 
 async def test_nothing_is_logged_where_everything_is_on_record() -> None:
-    record = Record(ChainState(chain(1), State.COMMITTED, (30,)))
-    states, log_index = await record.send(reserve(1), Order(Step.COMMIT, 0, chain(1), (30,)), looks_first=True)
+    record = Record(TransactionState(chain(1), State.COMMITTED, (30,)))
+    states, log_index = await record.send(reserve(1), StepCommand(Step.COMMIT, 0, chain(1), (30,)), looks_first=True)
     assert [logged.state for logged in states if logged] == [State.COMMITTED] * 2
     assert (record.logged, log_index) == ([], record.applied_index), "who reads its own writes needs that"
     assert record.duplicates == 1, "a COMMIT is no caller's"
@@ -187,26 +201,26 @@ async def test_nothing_is_logged_where_everything_is_on_record() -> None:
     ],
 )
 async def test_a_step_is_logged_unless_the_word_on_record_ignores_it(state: State, kind: Step, is_logged: bool) -> None:
-    holds = (Hold(State.HELD, 30),) if state is State.HELD else ()
+    holds = (ReservationState(State.HELD, 30),) if state is State.HELD else ()
     amounts = () if state is State.REFUSED else (30,)
     own = laid_out(row("t1", kind=Kind.RESERVE), sides=((0, 1),)) if holds else chain(1)
-    record = Record(ChainState(own, state, amounts, holds=holds))
+    record = Record(TransactionState(own, state, amounts, reservations=holds))
     given_back = (30,) if kind is Step.EXPIRE else ()
-    await record.send(Order(kind, 0, own, amounts, given_back), looks_first=True)
+    await record.send(StepCommand(kind, 0, own, amounts, given_back), looks_first=True)
     assert bool(record.logged) == is_logged
 
 
 async def test_another_chain_on_record_is_the_answer_whatever_the_step() -> None:
-    record = Record(ChainState(chain(1), State.RESERVED, (30,)))
-    states, _ = await record.send(Order(Step.COMMIT, 0, chain(1, amount=31), (31,)), looks_first=True)
+    record = Record(TransactionState(chain(1), State.RESERVED, (30,)))
+    states, _ = await record.send(StepCommand(Step.COMMIT, 0, chain(1, amount=31), (31,)), looks_first=True)
     assert record.logged == []
     assert states[0] is not None
-    assert states[0].chain.digest == chain(1).digest
+    assert states[0].transaction.digest == chain(1).digest
 
 
 async def test_to_ask_never_logs() -> None:
-    record = Record(ChainState(chain(2), State.RESERVED, (30,)))
-    asks = [Order(Step.ASK, 0, chain(number)) for number in (1, 2)]
+    record = Record(TransactionState(chain(2), State.RESERVED, (30,)))
+    asks = [StepCommand(Step.ASK, 0, chain(number)) for number in (1, 2)]
     states, log_index = await record.send(*asks, looks_first=False)
     assert [logged and logged.state for logged in states] == [None, State.RESERVED]
     assert (record.logged, log_index) == ([], record.applied_index)
@@ -217,14 +231,14 @@ async def test_to_ask_never_logs() -> None:
 
 async def test_who_asks_a_new_leader_hears_of_what_it_has_not_applied_yet() -> None:
     record = Record()
-    record.unapplied = [ChainState(chain(1), State.RESERVED, (30,))]
-    states, _ = await record.send(Order(Step.ASK, 0, chain(1)), looks_first=False)
+    record.unapplied = [TransactionState(chain(1), State.RESERVED, (30,))]
+    states, _ = await record.send(StepCommand(Step.ASK, 0, chain(1)), looks_first=False)
     assert [logged and logged.state for logged in states] == [State.RESERVED]
 
 
 async def test_a_follower_answers_nothing() -> None:
     with pytest.raises(CallFailed) as failed:
-        await Record(leads=False).send(Order(Step.ASK, 0, chain(1)), looks_first=True)
+        await Record(leads=False).send(StepCommand(Step.ASK, 0, chain(1)), looks_first=True)
     assert failed.value.fault.reason == Reason.NOT_LEADER
 
 
@@ -234,9 +248,9 @@ def test_what_cannot_be_judged_is_logged_again_once_that_may_help() -> None:
 
         async def logged(*numbers: int) -> list[str]:
             record.logged.clear()
-            steps = steps_of([reserve(number) for number in numbers])
-            stepped = await step(cast(Replica, record), steps, ME, 1e9, looks_first=False)
-            doubts = (stepped.answers.answers["flags"] & IN_DOUBT != 0).tolist()
+            steps = build_steps([reserve(number) for number in numbers])
+            stepped = await handle_steps(cast(Replica, record), steps, ME, 1e9, check_stored_first=False)
+            doubts = (stepped.answers.entries["flags"] & IN_DOUBT != 0).tolist()
             assert doubts == [number == 1 and record.is_open for number in numbers]
             return names(record.logged)
 

@@ -6,14 +6,14 @@ import numpy as np
 import pytest
 
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
-from engine.core.cross_group.plan import Chain
-from engine.core.cross_group.states import Order, Step
-from engine.core.cross_group.step_record import StepRecord, encode_steps, join_steps, steps_of
+from engine.core.cross_group.plan import PlannedTransaction
+from engine.core.cross_group.states import Step, StepCommand
+from engine.core.cross_group.step_record import StepRecord, build_steps, encode_steps, join_steps
 from engine.core.log_record import Caller as RecordCaller
 from engine.core.log_record import RecordKind, encode_log_record
 from engine.core.records import Kind
 from engine.rpc.faults import INVALID_ARGUMENT, CallFailed, Fault
-from engine.service.api.transaction_steps import STEP_ROWS_MAX, require_sound
+from engine.service.api.transaction_steps import STEP_ROWS_MAX, validate_steps
 from tests.support.protocol_rows import laid_out, row
 
 PLAIN = laid_out(row("t1"), sides=((0, 1),))
@@ -22,15 +22,15 @@ LONG = laid_out(
 )
 
 
-def step(kind: Step, group: int, chain: Chain = PLAIN) -> StepRecord:
+def step(kind: Step, group: int, chain: PlannedTransaction = PLAIN) -> StepRecord:
     reason = 70 if kind is Step.ABORT else 0
     back = (1,) if kind is Step.EXPIRE else ()
-    return steps_of([Order(kind, group, chain, given_back=back, reason=reason)])
+    return build_steps([StepCommand(kind, group, chain, given_back=back, reason=reason)])
 
 
 def fault(record: StepRecord, group: int) -> Fault:
     with pytest.raises(CallFailed) as failed:
-        require_sound(record, group)
+        validate_steps(record, group)
     found = failed.value.fault
     assert found.code == INVALID_ARGUMENT
     assert found.logged == "no"
@@ -54,12 +54,12 @@ GOOD = [
 
 
 @pytest.mark.parametrize(("kind", "group", "chain"), GOOD)
-def test_what_drivers_send_is_sound(kind: Step, group: int, chain: Chain) -> None:
-    require_sound(step(kind, group, chain), group)
+def test_what_drivers_send_is_sound(kind: Step, group: int, chain: PlannedTransaction) -> None:
+    validate_steps(step(kind, group, chain), group)
 
 
 def test_steps_of_many_chains_are_sound_together() -> None:
-    require_sound(join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, LONG), step(Step.COMMIT, 0)]), 0)
+    validate_steps(join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, LONG), step(Step.COMMIT, 0)]), 0)
 
 
 @pytest.mark.parametrize(
@@ -79,7 +79,7 @@ def test_a_step_for_another_group_is_told_so(kind: Step, meant_for: int, sent_to
 
 
 @pytest.mark.parametrize("chain", [PLAIN, LONG])
-def test_another_digest_than_that_of_bodies_and_plan_is_told_with_its_step(chain: Chain) -> None:
+def test_another_digest_than_that_of_bodies_and_plan_is_told_with_its_step(chain: PlannedTransaction) -> None:
     record = join_steps([step(Step.RESERVE, 0), step(Step.RESERVE, 0, chain)])
     steps = record.steps.copy()
     steps["digest"][1] = np.void(bytes(16))
@@ -142,15 +142,15 @@ def test_more_groups_than_a_chain_may_take_are_told() -> None:
     legs = [row(f"c{number}", debit=f"a{number}", credit=f"a{number + 1}") for number in range(20)]
     chain = laid_out(*legs, sides=tuple((number, number + 1) for number in range(20)))
     assert fault(step(Step.RESERVE, 0, chain), 0).reason == "PLAN_DIFFERS"
-    require_sound(step(Step.ASK, 0, chain), 0)  # it may have come to take so many since it was posted
+    validate_steps(step(Step.ASK, 0, chain), 0)  # it may have come to take so many since it was posted
 
 
 def test_a_chain_whose_later_steps_would_not_fit_into_a_record_is_refused_before_it_is_reserved() -> None:
     legs = [row(f"c{number}", amount=9) for number in range(STEP_ROWS_MAX + 1)]
     fits = laid_out(*legs[:-1], sides=((0, 1),) * STEP_ROWS_MAX)
-    require_sound(step(Step.RESERVE, 0, fits), 0)
+    validate_steps(step(Step.RESERVE, 0, fits), 0)
     back = (1,) * STEP_ROWS_MAX
-    commit = steps_of([Order(Step.COMMIT, 0, fits, (8,) * STEP_ROWS_MAX, back)])
+    commit = build_steps([StepCommand(Step.COMMIT, 0, fits, (8,) * STEP_ROWS_MAX, back)])
     caller = RecordCaller(0, STEP_ROWS_MAX, "x" * IDENTITY_BYTES_MAX, 1)
     record = encode_log_record(
         RecordKind.STEPS, commit.rows.tobytes(), timestamp_ns=1, callers=[caller], extra=encode_steps(commit)
@@ -164,5 +164,5 @@ def test_a_leg_that_runs_elsewhere_than_the_one_that_it_follows_is_told() -> Non
     hold = row("t", kind=Kind.RESERVE)
     legs = (hold, row("t.1", kind=Kind.COMMIT, followed="t"))
     fitting, other = laid_out(*legs, sides=((0, 1), (0, 1))), laid_out(*legs, sides=((0, 1), (1, 1)))
-    require_sound(steps_of([Order(Step.DECIDE, 1, fitting)]), 1)
-    assert fault(steps_of([Order(Step.DECIDE, 1, other)]), 1).reason == "PLAN_DIFFERS"
+    validate_steps(build_steps([StepCommand(Step.DECIDE, 1, fitting)]), 1)
+    assert fault(build_steps([StepCommand(Step.DECIDE, 1, other)]), 1).reason == "PLAN_DIFFERS"

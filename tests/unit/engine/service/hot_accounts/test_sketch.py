@@ -9,9 +9,9 @@ from hypothesis import strategies as st
 
 from engine.core.bounds import SLOTS
 from engine.core.cross_group.states import Step
-from engine.core.placement import slot_of
+from engine.core.placement import compute_account_slot
 from engine.core.records import Kind, Words
-from engine.service.hot_accounts.sketch import COUNTERS_MAX, ROWS_COUNTED_MAX, Sketch
+from engine.service.hot_accounts.sketch import COUNTERS_MAX, ROWS_COUNTED_MAX, HeavyHitterSketch
 
 SEED = 77
 ALL_OURS = np.ones(SLOTS, np.bool_)
@@ -29,10 +29,10 @@ def rows_of(pairs: list[tuple[int, int]], kind: Kind = Kind.POST, step: Step = S
     return rows
 
 
-def noted(*batches: Words, counters_max: int = COUNTERS_MAX) -> Sketch:
-    sketch = Sketch(counters_max)
+def noted(*batches: Words, counters_max: int = COUNTERS_MAX) -> HeavyHitterSketch:
+    sketch = HeavyHitterSketch(counters_max)
     for rows in batches:
-        sketch.note(rows, ALL_OURS, SEED)
+        sketch.count_rows(rows, ALL_OURS, SEED)
     return sketch
 
 
@@ -55,22 +55,22 @@ def test_no_count_is_too_high_and_none_lacks_more_than_it_says(
 
 def test_memory_and_counters_stay_as_they_are_however_many_accounts_come() -> None:
     rng = np.random.default_rng(1)
-    sketch = Sketch()
+    sketch = HeavyHitterSketch()
     before = sketch.nbytes
     for _ in range(200):
-        sketch.note(rows_of(list(map(tuple, rng.integers(1, 1 << 40, (100, 2)).tolist()))), ALL_OURS, SEED)
+        sketch.count_rows(rows_of(list(map(tuple, rng.integers(1, 1 << 40, (100, 2)).tolist()))), ALL_OURS, SEED)
     assert sketch.nbytes == before < 150_000
     assert len(sketch.top(1 << 20)) <= COUNTERS_MAX
 
 
 def test_the_hot_accounts_of_long_records_are_found_with_their_sides_about_right() -> None:
     rng = np.random.default_rng(2)
-    sketch = Sketch()
+    sketch = HeavyHitterSketch()
     for _ in range(100):
         cold = rng.integers(1000, 100_000, (1024, 2))
         cold[::2, 1] = 1  # half of all transfers credit account 1: every other row, a rhythm
         cold[rng.random(1024) < 0.1, 0] = 2
-        sketch.note(rows_of(list(map(tuple, cold.tolist()))), ALL_OURS, SEED)
+        sketch.count_rows(rows_of(list(map(tuple, cold.tolist()))), ALL_OURS, SEED)
     first, second = sketch.top(2)
     assert (first.account, second.account) == (account(1), account(2))
     assert sketch.transfers == pytest.approx(100 * 1024, rel=0.01)
@@ -87,15 +87,15 @@ def test_equal_rows_give_equal_sketches() -> None:
 
 def test_only_accounts_of_this_group_are_counted_and_what_crosses_is_told() -> None:
     ours = ALL_OURS.copy()
-    ours[slot_of(account(2), SEED)] = False
-    sketch = Sketch()
-    sketch.note(rows_of([(1, 2), (1, 3), (2, 1)], step=Step.RESERVE), ours, SEED)
+    ours[compute_account_slot(account(2), SEED)] = False
+    sketch = HeavyHitterSketch()
+    sketch.count_rows(rows_of([(1, 2), (1, 3), (2, 1)], step=Step.RESERVE), ours, SEED)
     first, second = sketch.top(5)
-    assert (first.account, first.debits, first.credits, first.crossing) == (account(1), 2, 1, 2)
-    assert (second.account, second.credits, second.crossing) == (account(3), 1, 0)
-    assert (sketch.transfers, sketch.crossing) == (3, 2)
-    sketch.note(rows_of([(1, 2)]), ours, SEED)  # in one group: account 2 is split, and has a bucket here
-    assert (sketch.transfers, sketch.crossing) == (4, 2)
+    assert (first.account, first.debits, first.credits, first.cross_group) == (account(1), 2, 1, 2)
+    assert (second.account, second.credits, second.cross_group) == (account(3), 1, 0)
+    assert (sketch.transfers, sketch.cross_group_transfers) == (3, 2)
+    sketch.count_rows(rows_of([(1, 2)]), ours, SEED)  # in one group: account 2 is split, and has a bucket here
+    assert (sketch.transfers, sketch.cross_group_transfers) == (4, 2)
 
 
 @pytest.mark.parametrize(
@@ -115,5 +115,5 @@ def test_a_cleared_sketch_knows_nothing() -> None:
     sketch = noted(rows_of([(1, 2)]))
     sketch.clear()
     assert (sketch.top(5), sketch.transfers) == ((), 0)
-    sketch.note(rows_of([(3, 4)]), ALL_OURS, SEED)
+    sketch.count_rows(rows_of([(3, 4)]), ALL_OURS, SEED)
     assert [one.entries for one in sketch.top(5)] == [1, 1]

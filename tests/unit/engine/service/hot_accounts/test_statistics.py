@@ -8,12 +8,19 @@ import pytest
 
 from engine.config import HotAccountsConfig, HotAccountsPolicy, parse_config
 from engine.core.bounds import SLOTS
-from engine.core.ledger_state import Book
+from engine.core.ledger_state import LedgerState
 from engine.core.records import AccountFlag, Kind, Words
 from engine.core.split.buckets import share_id
 from engine.exit_codes import EngineStopped
-from engine.service.hot_accounts.sketch import Counted
-from engine.service.hot_accounts.statistics import NS_PER_S, Advice, HotAccountStatistics, Window, advise, hot_accounts
+from engine.service.hot_accounts.sketch import AccountActivity
+from engine.service.hot_accounts.statistics import (
+    NS_PER_S,
+    ActivityWindow,
+    HotAccountStatistics,
+    SplitAdvice,
+    advise,
+    find_hot_accounts,
+)
 from tests.support.paths import ROOT
 
 POLICY = HotAccountsConfig(share_percent_min=10, transfers_per_s_min=100, windows_min=2, accounts_max=2)
@@ -24,15 +31,15 @@ def account(number: int) -> bytes:
     return number.to_bytes(16, "little")
 
 
-def counted(number: int, debits: int, credits: int = 0, crossing: int = 0) -> Counted:
-    return Counted(account(number), debits, credits, crossing, 0)
+def counted(number: int, debits: int, credits: int = 0, crossing: int = 0) -> AccountActivity:
+    return AccountActivity(account(number), debits, credits, crossing, 0)
 
 
-def window(*accounts: Counted, transfers: int = 10_000, seconds: int = 10) -> Window:
-    return Window(seconds * NS_PER_S, transfers, 0, accounts)
+def window(*accounts: AccountActivity, transfers: int = 10_000, seconds: int = 10) -> ActivityWindow:
+    return ActivityWindow(seconds * NS_PER_S, transfers, 0, accounts)
 
 
-def said(seen: Window, windows: int = 2, *, groups: int = 2, flags: int = 0) -> list[Advice]:
+def said(seen: ActivityWindow, windows: int = 2, *, groups: int = 2, flags: int = 0) -> list[SplitAdvice]:
     hot, flagged = ({one.account: number for one in seen.accounts} for number in (windows, flags))
     return list(advise(seen, hot, flagged, groups, POLICY))
 
@@ -77,7 +84,7 @@ def test_a_limited_account_is_told_what_its_split_costs() -> None:
         (window(counted(1, 4000)), 9, 1, "the cluster has one group, in which a hot account costs nothing extra"),
     ],
 )
-def test_every_account_that_is_left_is_told_why(seen: Window, windows: int, groups: int, reason: str) -> None:
+def test_every_account_that_is_left_is_told_why(seen: ActivityWindow, windows: int, groups: int, reason: str) -> None:
     (advice,) = said(seen, windows, groups=groups)
     assert not advice.split
     assert advice.reason == f"leave it: {reason}"
@@ -86,7 +93,7 @@ def test_every_account_that_is_left_is_told_why(seen: Window, windows: int, grou
 def test_what_is_split_already_or_internal_is_left() -> None:
     (advice,) = said(window(counted(1, 4000)), flags=AccountFlag.BUCKET)
     assert (advice.split, advice.reason) == (False, "leave it: it is split already")
-    share = Counted(share_id(0, 7), 4000, 0, 4000, 0)
+    share = AccountActivity(share_id(0, 7), 4000, 0, 4000, 0)
     (advice,) = said(window(share))
     assert not advice.split
     assert advice.reason.startswith("leave it: it is a system account")
@@ -99,8 +106,8 @@ def test_no_more_accounts_are_to_be_split_than_the_policy_allows_the_hottest_fir
 
 
 def test_a_window_in_which_nothing_happened_has_no_hot_accounts() -> None:
-    empty = Window(0, 0, 0, ())
-    assert hot_accounts(empty, POLICY) == []
+    empty = ActivityWindow(0, 0, 0, ())
+    assert find_hot_accounts(empty, POLICY) == []
     assert said(empty) == []
 
 
@@ -118,7 +125,7 @@ class Leader:
     """A book of one group, whose replica may lead or not."""
 
     def __init__(self, policy: HotAccountsConfig) -> None:
-        book = Book(0)
+        book = LedgerState(0)
         book.tables.slot_is_ours[:] = np.ones(SLOTS, np.bool_)
         self.leads, self.clock = True, Clock()
         self.heat = HotAccountStatistics(policy, lambda: book, lambda: self.leads, groups=2, clock_ns=self.clock)
@@ -127,7 +134,7 @@ class Leader:
         rows: Words = np.zeros((len(pairs), 16), np.uint64)
         rows[:, 2], rows[:, 4] = np.array(pairs, np.uint64).T
         rows[:, 15] = np.uint64(1 | Kind.POST << 16)
-        self.heat.note(rows)
+        self.heat.record_rows(rows)
 
     def later(self, seconds: int) -> None:
         self.clock.now_ns += seconds * NS_PER_S
@@ -155,7 +162,7 @@ def test_an_account_is_to_be_split_once_it_was_hot_for_so_many_windows_on_end() 
     for pairs in ([(1, 2)], [(1, 3)], [(4, 5)], [(1, 3)], [(1, 3)], [(1, 3)]):
         leader.apply(*pairs)
         leader.later(1)
-        splits.append(any(one.split and one.counted.account == account(1) for one in leader.heat.report(10).advice))
+        splits.append(any(one.split and one.activity.account == account(1) for one in leader.heat.report(10).advice))
     assert splits == [False, True, False, False, True, True]
 
 

@@ -5,10 +5,10 @@ from typing import Any
 
 import pytest
 
-from engine.core.cross_group.plan import Chain, Plan, Side
-from engine.core.cross_group.states import Order, State, Step
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan
+from engine.core.cross_group.states import State, Step, StepCommand
 from engine.core.records import Kind
-from engine.service.reading.audit import OnTheWay, own_legs, sum_up
+from engine.service.reading.audit import OpenTransactionTotals, legs_in_group, sum_legs
 from tests.model.ledger import Account
 from tests.support.fake_groups import FakeGroups
 from tests.support.fake_network import names_in
@@ -20,10 +20,10 @@ NAMES = [names_in(at, GROUPS, 2, "account") for at in range(GROUPS)]
 HOME = {name: at for at in range(GROUPS) for name in NAMES[at]}
 
 
-def audited(groups: FakeGroups, at: int) -> OnTheWay:
+def audited(groups: FakeGroups, at: int) -> OpenTransactionTotals:
     """What an audit of one group of the model adds up, chain by chain."""
     states = [logged for group, logged in groups.open_states() if group == at and logged.state is State.RESERVED]
-    return sum_up(len(states), [list(own_legs(logged.chain, logged.amounts, at)) for logged in states])
+    return sum_legs(len(states), [list(legs_in_group(logged.transaction, logged.amounts, at)) for logged in states])
 
 
 def world() -> FakeGroups:
@@ -40,15 +40,15 @@ def transit(groups: FakeGroups, at: int, peer: int) -> int:
     return int(account.credits - account.debits)
 
 
-def random_chain(groups: FakeGroups, source: random.Random, number: int) -> Chain:
+def random_chain(groups: FakeGroups, source: random.Random, number: int) -> PlannedTransaction:
     legs, sides = [], []
     for leg in range(source.choice((1, 1, 2, 3, 4))):
         debit, credit = source.sample(sorted(HOME), 2)
         kind = source.choice((Kind.POST, Kind.POST, Kind.RESERVE))
         fields: dict[str, Any] = {"debit": debit, "credit": credit, "amount": source.randint(1, 50), "kind": kind}
         legs.append(row(f"c{number}-{leg}", **fields))
-        sides.append(Side(HOME[debit], HOME[credit]))
-    return groups.chain(linked(*legs), Plan(tuple(sides), sides[-1].credit))
+        sides.append(LegGroups(HOME[debit], HOME[credit]))
+    return groups.chain(linked(*legs), TransactionPlan(tuple(sides), sides[-1].credit))
 
 
 @pytest.mark.parametrize("seed", seeds(5, 60))
@@ -56,11 +56,11 @@ def test_what_open_chains_secure_is_what_is_reserved_for_them(seed: int) -> None
     groups, source = world(), random.Random(seed)
     for number in range(12):
         chain = random_chain(groups, source, number)
-        for at in chain.others:
-            groups.run(at, Order(Step.RESERVE, at, chain))
+        for at in chain.participants:
+            groups.run(at, StepCommand(Step.RESERVE, at, chain))
     for at in range(GROUPS):
         found = audited(groups, at)
-        assert [found.secured.get(1, 0)] * 2 == reserved(groups, at)
+        assert [found.prepared.get(1, 0)] * 2 == reserved(groups, at)
 
 
 @pytest.mark.parametrize("seed", seeds(5, 60))
@@ -68,16 +68,16 @@ def test_what_is_pending_is_what_the_transit_balances_move_by(seed: int) -> None
     groups, source = world(), random.Random(seed)
     chains = [random_chain(groups, source, number) for number in range(12)]
     for chain in chains:
-        for at in chain.others:
-            groups.run(at, Order(Step.RESERVE, at, chain))
+        for at in chain.participants:
+            groups.run(at, StepCommand(Step.RESERVE, at, chain))
     found = [audited(groups, at) for at in range(GROUPS)]
     before = {(at, peer): transit(groups, at, peer) for at in range(GROUPS) for peer in range(GROUPS) if at != peer}
     for chain in chains:
-        for at in chain.others:
-            logged, _ = groups.run(at, Order(Step.ASK, at, chain))
+        for at in chain.participants:
+            logged, _ = groups.run(at, StepCommand(Step.ASK, at, chain))
             assert logged is not None
-            step = Step.HOLD if chain.holds else Step.COMMIT
-            groups.run(at, Order(step, at, chain, logged.amounts))
+            step = Step.HOLD if chain.reservation_legs else Step.COMMIT
+            groups.run(at, StepCommand(step, at, chain, logged.amounts))
     for (at, peer), balance in before.items():
         assert transit(groups, at, peer) - balance == found[at].pending.get((peer, 1), 0)
 

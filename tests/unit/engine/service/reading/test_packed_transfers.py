@@ -6,13 +6,13 @@ import numpy as np
 from hypothesis import given
 from hypothesis import strategies as st
 
-from engine.core.batch_io import Ended
+from engine.core.batch_io import ReservationEnd
 from engine.core.cross_group.states import State
 from engine.core.outcomes import Outcome, took_effect
 from engine.core.record_objects import NO_ID, Event, pack
 from engine.core.records import Flag, Kind, as_words
-from engine.rpc.message_codec import id_if_any
-from engine.service.reading.packed_transfers import BYTES_MAX, Columns, stored_transfers
+from engine.rpc.message_codec import id_or_empty
+from engine.service.reading.packed_transfers import TRANSFER_BYTES_MAX, TransferColumns, stored_transfers
 from postingengine.amounts import uint128
 from postingengine.v1.transfer_pb2 import ChainState, ReservationState, StoredTransfer, Transfer, TransferFlag
 
@@ -44,8 +44,8 @@ def stored_by_hand(event: Event, requested: int, back: int, position: int, said:
         ledger=event.ledger,
         kind=event.kind,  # type: ignore[arg-type]
         flags=[flag for flag in TransferFlag.values() if flag & event.flags],
-        followed=id_if_any(event.followed),
-        reference=id_if_any(event.reference),
+        followed=id_or_empty(event.followed),
+        reference=id_or_empty(event.reference),
         code=event.code,
         timeout_s=event.timeout_or_version,
         effective_at=event.effective_at,
@@ -92,7 +92,7 @@ def test_each_transfer_is_told_as_protobuf_builds_it(data: st.DataObject) -> Non
         drawn = [data.draw(st.sampled_from(values)) for _ in range(count * int(np.prod(shape)))]
         return np.array(drawn, dtype).reshape(count, *shape)
 
-    columns = Columns(
+    columns = TransferColumns(
         as_words(bytearray(b"".join(map(pack, events)))),
         several(LONG, np.uint64, 2),
         several(LONG, np.uint64, 2),
@@ -100,14 +100,16 @@ def test_each_transfer_is_told_as_protobuf_builds_it(data: st.DataObject) -> Non
         several((HERE, 0, 700), np.uint16),
         several(tuple(State), np.uint8),
         several((0, 1), np.bool_),
-        several((Ended.OPEN, Ended.COMMITTED, Ended.RELEASED, Ended.EXPIRED), np.uint8),
+        several(
+            (ReservationEnd.OPEN, ReservationEnd.COMMITTED, ReservationEnd.RELEASED, ReservationEnd.EXPIRED), np.uint8
+        ),
     )
     told = stored_transfers(columns, HERE)
     asked, back = ([low | high << 64 for low, high in one.tolist()] for one in (columns.requested, columns.reversed))
     said = zip(*(one.tolist() for one in columns[4:]), strict=True)
     expected = map(stored_by_hand, events, asked, back, columns.positions.tolist(), said)
     assert told == list(expected)
-    assert all(len(one.SerializeToString()) + 3 <= BYTES_MAX for one in told)
+    assert all(len(one.SerializeToString()) + 3 <= TRANSFER_BYTES_MAX for one in told)
 
 
 def test_the_largest_transfer_has_room() -> None:
@@ -116,15 +118,15 @@ def test_the_largest_transfer_has_room() -> None:
     kind_and_outcome = np.uint64(0xFFFF_0001_3F02_FFFF)  # a RESERVE that took effect, with every flag
     rows[:, 15] = kind_and_outcome
     numbers = np.full(2, HERE, np.uint16), np.zeros(2, np.uint8), np.zeros(2, np.bool_), np.full(2, 3, np.uint8)
-    told = stored_transfers(Columns(rows, most, most, most[:, 0].copy(), *numbers), HERE)
+    told = stored_transfers(TransferColumns(rows, most, most, most[:, 0].copy(), *numbers), HERE)
     assert len(told) == 2
     assert told[0] == told[1]
-    assert len(told[0].SerializeToString()) + 5 <= BYTES_MAX
+    assert len(told[0].SerializeToString()) + 5 <= TRANSFER_BYTES_MAX
 
 
 def test_nothing_is_told_of_none() -> None:
     none, words = np.empty(0, np.uint64), np.empty((0, 16), np.uint64)
-    columns = Columns(
+    columns = TransferColumns(
         *(words, words[:, :2], words[:, :2], none),
         *(none.astype(np.uint16), none.astype(np.uint8), none.astype(np.bool_), none.astype(np.uint8)),
     )

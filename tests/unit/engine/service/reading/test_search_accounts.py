@@ -23,9 +23,9 @@ def test_an_account_that_the_journal_is_yet_to_get_is_listed_the_next_time(tmp_p
             return len(ids), behind
 
         apply_all(machine, [settings])
-        machine.judge(machine.applied_index + 1, 1, creation)
+        machine.begin_apply(machine.applied_index + 1, 1, creation)
         assert found() == (0, None)
-        machine.pack()
+        machine.finish_apply()
         assert found() == (ACCOUNTS, None)
 
 
@@ -42,5 +42,5 @@ def test_a_table_that_grows_while_it_is_listed_has_an_end(tmp_path: Path) -> Non
     with opened(tmp_path / "data") as machine:
         apply_all(machine, [*History(1, ACCOUNTS).first_records()])
         book: Any = Growing(machine.book.account_rows())
-        found = found_accounts._scan(book, ListAccountsRequest(), -1, 100, machine.book.next_position)
-    assert (len(found.positions), found.behind) == (ACCOUNTS, None)
+        found = found_accounts._scan_account_table(book, ListAccountsRequest(), -1, 100, machine.book.next_position)
+    assert (len(found.positions), found.resume_after) == (ACCOUNTS, None)

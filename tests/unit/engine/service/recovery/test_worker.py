@@ -9,18 +9,18 @@ from typing import Any, cast
 import pytest
 
 from engine.core.cross_group.driver import next_steps
-from engine.core.cross_group.plan import Chain, Plan, Side
-from engine.core.cross_group.states import ChainState, Order, State, Step, is_open
-from engine.core.cross_group.step_record import StepRecord, steps_of
-from engine.core.cross_group.step_responses import SHORT, StepAnswers, blank_answers, encode_answers
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan
+from engine.core.cross_group.states import State, Step, StepCommand, TransactionState, is_open
+from engine.core.cross_group.step_record import StepRecord, build_steps
+from engine.core.cross_group.step_responses import SHORT, StepResponses, blank_step_responses, encode_step_responses
 from engine.core.outcomes import Outcome
 from engine.core.records import Kind
 from engine.peer.v1.peer_service_pb2 import StepResponse
 from engine.rpc.faults import CallFailed, Fault, Reason, invalid, overloaded, stale_placement, unavailable
-from engine.rpc.steps import SentAs
+from engine.rpc.steps import StepRequestOptions
 from engine.service.recovery import group_clients, worker
-from engine.service.recovery.outbox import Errand, Outbox
-from engine.service.recovery.worker import OpenChain, RecoveryWorker
+from engine.service.recovery.outbox import Outbox, PendingCommand
+from engine.service.recovery.worker import RecoverableTransaction, RecoveryWorker
 from tests.model.ledger import DEBITS_LIMITED, FROZEN, Account
 from tests.simulation.virtual_loop import virtually
 from tests.support.fake_groups import FakeGroups
@@ -53,9 +53,9 @@ class Cluster:
         self.workers = [self._worker(at) for at in range(GROUPS)]
 
     def _worker(self, at: int) -> RecoveryWorker:
-        async def page(after: int, count: int, _: Set[int]) -> Sequence[OpenChain]:
+        async def page(after: int, count: int, _: Set[int]) -> Sequence[RecoverableTransaction]:
             opened = [
-                OpenChain(number, self.deadline_ns, logged)
+                RecoverableTransaction(number, self.deadline_ns, logged)
                 for number, (group, logged) in enumerate(self.groups.open_states())
                 if group == at and number > after
             ]
@@ -68,27 +68,27 @@ class Cluster:
             at, [page], self._sender, is_leader=lambda: self.leads, clock_ns=clock_ns, grace_ns=GRACE_NS
         )
 
-    def _sender(self, to: int) -> Callable[[StepRecord], Coroutine[Any, Any, StepAnswers]]:
+    def _sender(self, to: int) -> Callable[[StepRecord], Coroutine[Any, Any, StepResponses]]:
         send = self.network._sender(to)
 
-        async def deliver(record: StepRecord) -> StepAnswers:
+        async def deliver(record: StepRecord) -> StepResponses:
             self.sent.append((to, [Step(kind) for kind in record.steps["step"]]))
             if to in self.down:
                 await asyncio.sleep(0.01)
                 raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "down"))
             if to in self.short and set(record.steps["step"]) == {Step.DECIDE}:
-                answers = blank_answers(len(record.steps))
-                answers.answers["flags"], answers.answers["reason"] = SHORT, Outcome.CREDIT_LIMIT_EXCEEDED
+                answers = blank_step_responses(len(record.steps))
+                answers.entries["flags"], answers.entries["reason"] = SHORT, Outcome.CREDIT_LIMIT_EXCEEDED
                 return answers
-            replies = await send(record, SentAs((), 0), asyncio.get_running_loop().time() + 5)
-            told: StepAnswers = replies.answers
+            replies = await send(record, StepRequestOptions((), 0), asyncio.get_running_loop().time() + 5)
+            told: StepResponses = replies.answers
             return told
 
         return deliver
 
-    def route(self, chain: Chain, *steps: Step) -> None:
+    def route(self, chain: PlannedTransaction, *steps: Step) -> None:
         """A router that dies once it has sent these steps."""
-        states: dict[int, ChainState] = {}
+        states: dict[int, TransactionState] = {}
         for step in steps:
             for order in next_steps(chain, states):
                 if order.step is step:
@@ -96,10 +96,10 @@ class Cluster:
                     assert logged is not None
                     states[order.group] = logged
 
-    def logged(self, at: int, chain: Chain) -> ChainState | None:
-        return self.groups.run(at, Order(Step.ASK, at, chain))[0]
+    def logged(self, at: int, chain: PlannedTransaction) -> TransactionState | None:
+        return self.groups.run(at, StepCommand(Step.ASK, at, chain))[0]
 
-    def states(self, chain: Chain) -> list[State]:
+    def states(self, chain: PlannedTransaction) -> list[State]:
         states = [self.logged(at, chain) for at in chain.groups]
         return [State.NONE if logged is None else logged.state for logged in states]
 
@@ -107,12 +107,12 @@ class Cluster:
         await asyncio.sleep(after_s)
         for at in workers or range(GROUPS):
             await self.workers[at].scan()
-            await self.workers[at].at_rest()
+            await self.workers[at].wait_until_idle()
 
-    def chain(self, *rows: bytes, sides: tuple[tuple[int, int], ...], decider: int) -> Chain:
-        return self.groups.chain(b"".join(rows), Plan(tuple(Side(*side) for side in sides), decider))
+    def chain(self, *rows: bytes, sides: tuple[tuple[int, int], ...], decider: int) -> PlannedTransaction:
+        return self.groups.chain(b"".join(rows), TransactionPlan(tuple(LegGroups(*side) for side in sides), decider))
 
-    def plain(self, name: str, **fields: Any) -> Chain:
+    def plain(self, name: str, **fields: Any) -> PlannedTransaction:
         return self.chain(row(name, debit=A, credit=B, **fields), sides=((0, 1),), decider=1)
 
 
@@ -174,7 +174,7 @@ def test_a_follower_drives_nothing() -> None:
     virtually(story())
 
 
-def three(cluster: Cluster) -> Chain:
+def three(cluster: Cluster) -> PlannedTransaction:
     """A chain from A over B to C, which decides."""
     rows = linked(row("t1", debit=A, credit=B), row("t2", debit=B, credit=C))
     return cluster.chain(rows, sides=((0, 1), (1, 2)), decider=2)
@@ -184,7 +184,7 @@ def test_three_groups_end_forward_before_the_deadline() -> None:
     async def story() -> None:
         cluster = Cluster()
         chain = three(cluster)
-        cluster.groups.run(0, Order(Step.RESERVE, 0, chain))
+        cluster.groups.run(0, StepCommand(Step.RESERVE, 0, chain))
         await cluster.scan(0)
         assert cluster.states(chain) == [State.COMMITTED, State.COMMITTED, State.POSTED]
 
@@ -195,7 +195,7 @@ def test_past_the_deadline_the_holder_of_one_reservation_has_it_aborted() -> Non
     async def story() -> None:
         cluster = Cluster()
         chain = three(cluster)
-        cluster.groups.run(0, Order(Step.RESERVE, 0, chain))
+        cluster.groups.run(0, StepCommand(Step.RESERVE, 0, chain))
         cluster.deadline_ns = 2
         await cluster.scan(0)
         assert cluster.states(chain) == [State.RELEASED, State.TOMBSTONE, State.TOMBSTONE]
@@ -211,10 +211,10 @@ def test_the_chain_of_what_is_followed_is_no_word_for_the_follower(caplog: pytes
     async def story() -> None:
         cluster = Cluster()
         original = cluster.groups.local(row("o1", debit=B, credit=B2), 1)
-        cluster.groups.run(1, Order(Step.DECIDE, 1, original))
+        cluster.groups.run(1, StepCommand(Step.DECIDE, 1, original))
         legs = linked(row("f1", debit=A, credit=C), row("f2", debit=B, credit=B2, kind=Kind.REVERSE, followed="o1"))
         chain = cluster.chain(legs, sides=((0, 2), (1, 1)), decider=2)
-        cluster.groups.run(0, Order(Step.RESERVE, 0, chain))
+        cluster.groups.run(0, StepCommand(Step.RESERVE, 0, chain))
         await cluster.scan(0)
         assert cluster.sent == [(1, [Step.RESERVE])]
         assert cluster.states(chain)[0] is State.RESERVED
@@ -234,14 +234,14 @@ def test_hundreds_of_chains_go_in_a_handful_of_requests() -> None:
         await cluster.scan(0)
         assert not cluster.groups.open_states()
         assert len(cluster.sent) <= 8
-        assert cluster.workers[0].driven == 300
+        assert cluster.workers[0].completed_attempts == 300
 
     virtually(story())
 
 
 def test_a_group_that_is_down_keeps_only_its_own_chains_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(worker, "PAGE_CHAINS_MAX", 8)
-    monkeypatch.setattr(worker, "ACTIVE_CHAINS_MAX", 16)
+    monkeypatch.setattr(worker, "PAGE_TRANSACTIONS_MAX", 8)
+    monkeypatch.setattr(worker, "ACTIVE_TRANSACTIONS_MAX", 16)
 
     async def story() -> None:
         cluster = Cluster()
@@ -271,19 +271,23 @@ def test_a_group_without_room_for_reservations_hears_what_frees_money_all_the_sa
     async def work() -> None:
         delivered, refused, requests = list[int](), list[int](), list[int]()
 
-        async def send(record: StepRecord) -> StepAnswers:
+        async def send(record: StepRecord) -> StepResponses:
             requests.append(len(record.steps))
             if Step.RESERVE in record.steps["step"]:
                 raise CallFailed(overloaded("the disk is nearly full", reason=Reason.DISK_NEARLY_FULL))
-            return blank_answers(len(record.steps))
+            return blank_step_responses(len(record.steps))
 
         outbox = Outbox(1, send)
         for at in range(60):
-            order = Order(Step.COMMIT if at % 30 else Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),)), (30,))
-            outbox.put(Errand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at)))
+            order = StepCommand(
+                Step.COMMIT if at % 30 else Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),)), (30,)
+            )
+            outbox.put(
+                PendingCommand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at))
+            )
         await asyncio.sleep(1)
         assert (refused, len(delivered), requests) == ([0, 30], 58, [58, 2])
-        assert outbox.answers, "it is not away"
+        assert outbox.is_responsive, "it is not away"
 
     virtually(work())
 
@@ -295,15 +299,19 @@ def test_a_group_is_tried_again_though_the_oldest_that_wait_for_it_wait_for_anot
         cluster = Cluster()
         read_all = cluster.workers[0]._pages[0]
 
-        async def page(after: int, count: int, silent: Set[int]) -> Sequence[OpenChain]:
+        async def page(after: int, count: int, silent: Set[int]) -> Sequence[RecoverableTransaction]:
             found = await read_all(after, count, silent)
-            return [one for one in found if one.logged.chain is stuck or one.logged.chain.decider not in silent]
+            return [
+                one
+                for one in found
+                if one.logged.transaction is stuck or one.logged.transaction.coordinator not in silent
+            ]
 
         cluster.workers[0]._pages = [page]
         both = linked(row("s1", debit=A, credit=B2, amount=1), row("s2", debit=A, credit=C, amount=1))
         stuck = cluster.chain(both, sides=((0, 1), (0, 2)), decider=2)
         free = cluster.chain(row("t1", debit=A, credit=C, amount=1), sides=((0, 2),), decider=2)
-        cluster.groups.run(0, Order(Step.RESERVE, 0, stuck))
+        cluster.groups.run(0, StepCommand(Step.RESERVE, 0, stuck))
         cluster.route(free, Step.RESERVE)
         cluster.down = {1, 2}
         await cluster.scan(0)
@@ -344,7 +352,7 @@ def test_a_hold_is_told_from_when_its_timeout_counts() -> None:
         cluster.route(chain, Step.RESERVE)
         send = cluster._sender(0)
 
-        async def watched(record: StepRecord) -> StepAnswers:
+        async def watched(record: StepRecord) -> StepResponses:
             times.extend(int(step["time"]) for step in record.steps if step["step"] == Step.HOLD)
             return await send(record)
 
@@ -362,9 +370,9 @@ def test_a_group_that_says_nonsense_ends_nothing() -> None:
         cluster = Cluster()
         cluster.route(cluster.plain("t1"), Step.RESERVE)
 
-        async def nonsense(record: StepRecord) -> StepAnswers:
+        async def nonsense(record: StepRecord) -> StepResponses:
             whole = await cluster._sender(1)(record)
-            return whole._replace(answers=whole.answers[:0])
+            return whole._replace(entries=whole.entries[:0])
 
         cluster.workers[0]._senders = lambda _: nonsense
         await cluster.scan(0)
@@ -381,9 +389,9 @@ def test_a_chain_that_a_bucket_is_short_for_waits_for_money_and_is_not_asked_abo
         cluster.route(chain, Step.RESERVE)
         cluster.short = {1}
         await cluster.scan()
-        await cluster.scan(after_s=worker.SHORT_AGAIN_S / 2)
+        await cluster.scan(after_s=worker.SHORTFALL_RETRY_DELAY_S / 2)
         assert cluster.sent == [(1, [Step.DECIDE])]
-        await cluster.scan(after_s=worker.SHORT_AGAIN_S)
+        await cluster.scan(after_s=worker.SHORTFALL_RETRY_DELAY_S)
         assert cluster.sent == [(1, [Step.DECIDE])] * 2
         assert cluster.states(chain) == [State.RESERVED, State.NONE]
         cluster.short.clear()
@@ -402,9 +410,9 @@ def test_a_chain_that_a_bucket_stays_short_for_is_aborted_behind_its_deadline(de
         cluster.route(chain, Step.RESERVE)
         cluster.short = {1}
         await cluster.scan()
-        await cluster.scan(after_s=worker.SHORT_ENDS_AFTER_S / 2)
+        await cluster.scan(after_s=worker.SHORTFALL_ABORT_AFTER_S / 2)
         assert cluster.states(chain) == [State.RESERVED, State.NONE]
-        await cluster.scan(after_s=worker.SHORT_ENDS_AFTER_S / 2)
+        await cluster.scan(after_s=worker.SHORTFALL_ABORT_AFTER_S / 2)
         if deadline_s:
             assert cluster.states(chain) == [State.RESERVED, State.NONE], "a router may be bringing the money"
             await cluster.scan(after_s=deadline_s)
@@ -414,7 +422,7 @@ def test_a_chain_that_a_bucket_stays_short_for_is_aborted_behind_its_deadline(de
         assert logged.reason == Outcome.CHAIN_ABORTED
         assert cluster.groups.account(0, A) == Account(credits=FUNDS, flags=DEBITS_LIMITED)
         await cluster.scan()
-        assert cluster.workers[0]._short == {}, "what has ended is forgotten"
+        assert cluster.workers[0]._shortfalls == {}, "what has ended is forgotten"
 
     virtually(story())
 
@@ -428,16 +436,16 @@ async def test_a_group_that_gives_no_answer_in_time_has_more_time_for_the_next(m
         now_s[0] += min(takes_s, given[-1])
         if given[-1] < takes_s:
             raise CallFailed(unavailable(Reason.GROUP_UNREACHABLE, "no answer"))
-        return StepResponse(answers=encode_answers(blank_answers(1))).SerializeToString()
+        return StepResponse(answers=encode_step_responses(blank_step_responses(1))).SerializeToString()
 
     monkeypatch.setattr(group_clients, "time", SimpleNamespace(monotonic=lambda: now_s[0]))
-    replica: Any = SimpleNamespace(place=SimpleNamespace(group=0, config=SimpleNamespace(cluster_id="")))
-    others = group_clients.Neighbours(replica)
+    replica: Any = SimpleNamespace(identity=SimpleNamespace(group=0, config=SimpleNamespace(cluster_id="")))
+    others = group_clients.PeerGroupClients(replica)
     others._clients[1] = cast(Any, SimpleNamespace(group=1, call=call))
-    send = others.way_to(1)
+    send = others.get_sender(1)
     for _ in range(6):
         with contextlib.suppress(CallFailed):
-            await send(steps_of([Order(Step.ASK, 1, laid_out(row(), sides=((0, 1),)))]))
+            await send(build_steps([StepCommand(Step.ASK, 1, laid_out(row(), sides=((0, 1),)))]))
     assert given == [2, 4, 8, 16, 18, 18]
 
 
@@ -500,13 +508,17 @@ def test_a_slow_group_is_asked_to_reserve_though_there_is_always_more_to_commit(
     async def story() -> None:
         answered = list[Step]()
 
-        async def send(record: StepRecord) -> StepAnswers:
+        async def send(record: StepRecord) -> StepResponses:
             await asyncio.sleep(0.3)
-            return blank_answers(len(record.steps))
+            return blank_step_responses(len(record.steps))
 
         outbox, chain = Outbox(1, send), laid_out(row(), sides=((1, 0),))
         for step in (Step.COMMIT, Step.RESERVE, *[Step.COMMIT] * 20):
-            outbox.put(Errand(Order(step, 1, chain, (30,)), 1, lambda one, *_: answered.append(one.order.step), print))
+            outbox.put(
+                PendingCommand(
+                    StepCommand(step, 1, chain, (30,)), 1, lambda one, *_: answered.append(one.command.step), print
+                )
+            )
             await asyncio.sleep(0.1)
         outbox.close()
         assert answered[:2] == [Step.COMMIT, Step.RESERVE]
@@ -518,19 +530,21 @@ def test_a_slow_group_is_asked_to_reserve_though_there_is_always_more_to_commit(
 def test_a_step_that_a_group_never_takes_fails_alone(fault: Fault) -> None:
     async def work() -> None:
         delivered, refused, requests = list[int](), list[int](), list[int]()
-        orders = [Order(Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),))) for at in range(64)]
+        orders = [StepCommand(Step.RESERVE, 1, laid_out(row(f"t{at}"), sides=((1, 0),))) for at in range(64)]
 
-        async def send(record: StepRecord) -> StepAnswers:
+        async def send(record: StepRecord) -> StepResponses:
             requests.append(len(record.steps))
-            if orders[5].chain.chain_id in record.steps["chain_id"].tolist():
+            if orders[5].transaction.transaction_id in record.steps["chain_id"].tolist():
                 raise CallFailed(fault)
-            return blank_answers(len(record.steps))
+            return blank_step_responses(len(record.steps))
 
         outbox = Outbox(1, send)
         for at, order in enumerate(orders):
-            outbox.put(Errand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at)))
+            outbox.put(
+                PendingCommand(order, 1, lambda *_, at=at: delivered.append(at), lambda _, at=at: refused.append(at))
+            )
         await asyncio.sleep(1)
-        assert (refused, len(delivered), outbox.answers) == ([5], 63, True)
+        assert (refused, len(delivered), outbox.is_responsive) == ([5], 63, True)
         assert len(requests) < 20
 
     virtually(work())

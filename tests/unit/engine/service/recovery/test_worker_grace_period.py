@@ -5,11 +5,11 @@ import numpy as np
 from engine.config import LimitsConfig
 from engine.core.records import Words
 from engine.service.recovery.worker import (
-    GRACES_MAX,
-    POSITION,
-    REMEMBERED_NS,
-    STANDSTILL_NS,
-    TIMESTAMP,
+    GRACE_MULTIPLIER_MAX,
+    POSITION_COLUMN,
+    SLOWEST_DURATION_TTL_NS,
+    STALL_NS,
+    TIMESTAMP_COLUMN,
     GracePeriod,
 )
 
@@ -21,13 +21,13 @@ NOW = 1000 * SECOND
 def opened(*reserved_s: float) -> Words:
     """Chains that were reserved so many seconds behind `NOW`, at positions in that order."""
     rows = np.zeros((len(reserved_s), 16), np.uint64)
-    rows[:, POSITION] = [int(1000 * second) for second in reserved_s]
-    rows[:, TIMESTAMP] = [NOW + int(second * SECOND) for second in reserved_s]
+    rows[:, POSITION_COLUMN] = [int(1000 * second) for second in reserved_s]
+    rows[:, TIMESTAMP_COLUMN] = [NOW + int(second * SECOND) for second in reserved_s]
     return rows
 
 
 def look(grace: GracePeriod, at_s: float, *reserved_s: float) -> float:
-    grace.look(opened(*reserved_s), NOW + int(at_s * SECOND))
+    grace.update(opened(*reserved_s), NOW + int(at_s * SECOND))
     return grace.grace_ns / SECOND
 
 
@@ -56,14 +56,14 @@ def test_patience_is_bounded() -> None:
         look(grace, now / 10, *(one for one, end in zip(reserved, ended, strict=True) if one <= now / 10 < end))
         for now in range(120)
     ]
-    assert max(found) == GRACES_MAX * 2.0
+    assert max(found) == GRACE_MULTIPLIER_MAX * 2.0
 
 
 def test_one_slow_chain_is_forgotten() -> None:
     grace = GracePeriod(GRACE)
     look(grace, 1.9, 0.0)
     assert look(grace, 2.0) == 4.0
-    assert look(grace, 2.1 + REMEMBERED_NS / SECOND) == 2.0
+    assert look(grace, 2.1 + SLOWEST_DURATION_TTL_NS / SECOND) == 2.0
 
 
 def looks(grace: GracePeriod, first_s: float, last_s: float, *reserved_s: float) -> list[float]:
@@ -80,7 +80,7 @@ def test_where_nothing_ends_any_more_chains_have_their_least_grace() -> None:
     assert look(grace, 2.0, 1.9) == 4.0
     found = looks(grace, 2.1, 5.0, 1.9, 2.0)  # the router died at 2.0
     waited_s = [2.1 + number / 10 for number, grace in enumerate(found) if 2.1 + number / 10 - 1.9 >= grace]
-    assert waited_s[0] <= 1.9 + 2.0 + STANDSTILL_NS / SECOND + 0.11
+    assert waited_s[0] <= 1.9 + 2.0 + STALL_NS / SECOND + 0.11
 
 
 def test_a_dead_router_among_living_ones_is_no_reason_to_wait_longer_than_the_bound() -> None:
@@ -92,11 +92,11 @@ def test_a_dead_router_among_living_ones_is_no_reason_to_wait_longer_than_the_bo
         if now_s - left_open >= look(grace, now_s, left_open, *young):
             ended.append(now_s)
     assert ended
-    assert ended[0] - left_open <= GRACES_MAX * 2.0
+    assert ended[0] - left_open <= GRACE_MULTIPLIER_MAX * 2.0
 
 
 def test_the_bound_leaves_time_to_end_within_five_seconds() -> None:
-    assert GRACES_MAX * LimitsConfig().courier_grace_ms / 1000 + 0.5 < 5.0
+    assert GRACE_MULTIPLIER_MAX * LimitsConfig().courier_grace_ms / 1000 + 0.5 < 5.0
 
 
 def test_time_in_which_nobody_looked_does_not_count() -> None:

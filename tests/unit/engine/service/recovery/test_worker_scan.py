@@ -6,9 +6,14 @@ from typing import Any, cast
 
 import numpy as np
 
-from engine.service.recovery.outbox import PROBE_ORDERS_MAX
-from engine.service.recovery.worker import NONE_BEFORE, OpenPages
-from engine.storage.cross_group.open_transactions import DECIDER, POSITION, OpenAt, OpenChain
+from engine.service.recovery.outbox import PROBE_COMMANDS_MAX
+from engine.service.recovery.worker import FIRST_PAGE_CURSOR, OpenTransactionPager
+from engine.storage.cross_group.open_transactions import (
+    COORDINATOR_COLUMN,
+    POSITION_COLUMN,
+    OpenReferences,
+    OpenTransaction,
+)
 
 AWAY, WELL = 1, 2
 
@@ -18,38 +23,45 @@ class Machine:
 
     def __init__(self, count: int) -> None:
         numbers = np.arange(count)
-        self.opened: OpenAt = np.stack((numbers, numbers * 10, np.where(numbers % 2, AWAY, WELL), numbers), axis=1)
-        self.book = SimpleNamespace(open_chain_count=count, open_reservation_count=count)
+        self.opened: OpenReferences = np.stack(
+            (numbers, numbers * 10, np.where(numbers % 2, AWAY, WELL), numbers), axis=1
+        )
+        self.book = SimpleNamespace(open_transaction_count=count, open_reservation_count=count)
         self.looks = self.read = 0
 
     def open_ages(self) -> Any:
         return np.zeros((0, 2), np.uint64)
 
-    def waiting(self, _: int) -> OpenAt:
+    def waiting(self, _: int) -> OpenReferences:
         self.looks += 1
         return self.opened
 
     overdue = waiting
 
-    def told(self, found: OpenAt) -> list[OpenChain]:
+    def told(self, found: OpenReferences) -> list[OpenTransaction]:
         self.read += len(found)
-        return [OpenChain(cast(Any, decider), 0, at) for at, decider in found[:, [POSITION, DECIDER]].tolist()]
+        return [
+            OpenTransaction(cast(Any, decider), 0, at)
+            for at, decider in found[:, [POSITION_COLUMN, COORDINATOR_COLUMN]].tolist()
+        ]
 
 
-def pages(machine: Machine) -> OpenPages:
+def pages(machine: Machine) -> OpenTransactionPager:
     async def run(job: Callable[[], object]) -> object:
         return job()
 
     place = SimpleNamespace(config=SimpleNamespace(limits=SimpleNamespace(courier_grace_ms=1)))
     applier = SimpleNamespace(run=run)
-    return OpenPages(cast(Any, SimpleNamespace(machine=machine, applier=applier, place=place, now_ns=lambda: 10**18)))
+    return OpenTransactionPager(
+        cast(Any, SimpleNamespace(machine=machine, applier=applier, identity=place, now_ns=lambda: 10**18))
+    )
 
 
 async def scanned(machine: Machine, silent: set[int]) -> list[list[int]]:
     """Each chain that a scan of both sorts comes to: the group that decides it, and its position."""
     found, reading = list[list[int]](), pages(machine)
-    for read_page in (reading.chains, reading.overdue_holds):
-        after = NONE_BEFORE
+    for read_page in (reading.read_transactions, reading.read_overdue_reservations):
+        after = FIRST_PAGE_CURSOR
         while page := await read_page(after, 100, silent):
             found += [[cast(Any, one.logged), one.position] for one in page]
             after = page[-1].position
@@ -58,12 +70,12 @@ async def scanned(machine: Machine, silent: set[int]) -> list[list[int]]:
 
 async def test_a_scan_looks_once_and_comes_to_each_chain_once() -> None:
     machine = Machine(1000)
-    assert await scanned(machine, set()) == 2 * machine.opened[:, [DECIDER, POSITION]].tolist()
+    assert await scanned(machine, set()) == 2 * machine.opened[:, [COORDINATOR_COLUMN, POSITION_COLUMN]].tolist()
     assert (machine.looks, machine.read) == (2, 2000)
 
 
 async def test_of_what_a_silent_group_decides_a_few_are_tried_and_the_rest_is_not_read() -> None:
     machine = Machine(1000)
     deciders = [decider for decider, _ in await scanned(machine, {AWAY})]
-    assert (deciders.count(WELL), deciders.count(AWAY)) == (1000, 2 * PROBE_ORDERS_MAX)
+    assert (deciders.count(WELL), deciders.count(AWAY)) == (1000, 2 * PROBE_COMMANDS_MAX)
     assert machine.read == len(deciders)

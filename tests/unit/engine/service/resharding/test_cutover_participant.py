@@ -9,32 +9,34 @@ import msgspec
 import pytest
 
 from engine.core.bounds import SLOTS
-from engine.core.reshard_history import slots_behind
-from engine.core.settings import Cut, Settings, SlotRange
-from engine.core.settings_change import AwaitCut, Awaited, Change, CutSlots
-from engine.rpc.faults import CallFailed, Fault, fate_unknown, overloaded
-from engine.service.resharding.cutover_driver import Taking
-from engine.service.resharding.cutover_participant import make_cut
-from engine.service.writing.cross_group_pause import ChainPause
+from engine.core.reshard_history import reassign_slots
+from engine.core.settings import Settings, SlotCutover, SlotRange
+from engine.core.settings_change import AwaitCutover, MoveSlots, PendingCutover, SettingsChange
+from engine.rpc.faults import CallFailed, Fault, outcome_unknown, overloaded
+from engine.service.resharding.cutover_driver import CutoverDriver
+from engine.service.resharding.cutover_participant import log_cutover
+from engine.service.writing.cross_group_pause import CrossGroupPause
 
-CUT = Cut(0, 1, ((2048, 4095),))
+CUT = SlotCutover(0, 1, ((2048, 4095),))
 BEFORE = Settings(cluster_id="", hash_seed=0, ledgers=(), slots=(SlotRange(0, 0, SLOTS - 1),))
 
 
 class Leader:
     """A replica whose log takes a change once it is let."""
 
-    is_leader, place = True, SimpleNamespace(group=0)
+    is_leader, identity = True, SimpleNamespace(group=0)
 
     def __init__(self) -> None:
         self.now, self.asked, self.takes = BEFORE, 0, asyncio.Event()
         self.batcher = self
         self.log = SimpleNamespace(barrier=lambda _: None)
-        self.book = SimpleNamespace(group=0, settings=None, open_chain_count=0, awaited=Awaited(CUT.group, 0, 7))
+        self.book = SimpleNamespace(
+            group=0, settings=None, open_transaction_count=0, pending_cutover=PendingCutover(CUT.group, 0, 7)
+        )
         self.applier = self.machine = self
         groups = [SimpleNamespace(group=group, splits=source) for group, source in ((0, None), (1, 0), (2, 1))]
         myself: Any = self
-        self.chain_pause = ChainPause(myself, myself, cast(Any, SimpleNamespace(groups=groups)))
+        self.cross_group_pause = CrossGroupPause(myself, myself, cast(Any, SimpleNamespace(groups=groups)))
 
     def settings(self) -> Settings:
         return self.now
@@ -48,16 +50,16 @@ class Leader:
     async def replace_placement(self, *_: object) -> None:
         self.asked += 1
         await self.takes.wait()
-        self.now = msgspec.structs.replace(BEFORE, slots=slots_behind(BEFORE, CUT), cuts=(CUT,), placement_epoch=2)
+        self.now = msgspec.structs.replace(BEFORE, slots=reassign_slots(BEFORE, CUT), cuts=(CUT,), placement_epoch=2)
 
 
 async def test_who_asks_again_waits_for_the_cut_that_is_under_way() -> None:
     leader: Any = Leader()
     for _ in range(2):
         with pytest.raises(TimeoutError):
-            await asyncio.wait_for(make_cut(leader, CutSlots(CUT), ""), 0.01)
+            await asyncio.wait_for(log_cutover(leader, MoveSlots(CUT), ""), 0.01)
     leader.takes.set()
-    await make_cut(leader, CutSlots(CUT), "")
+    await log_cutover(leader, MoveSlots(CUT), "")
     assert leader.asked == 1
     assert leader.now.cuts == (CUT,)
 
@@ -65,34 +67,34 @@ async def test_who_asks_again_waits_for_the_cut_that_is_under_way() -> None:
 async def test_a_cut_is_not_known_before_the_one_that_it_follows() -> None:
     leader: Any = Leader()
     leader.takes.set()
-    following = CutSlots(Cut(1, 2, ((3072, 4095),), position=250))
+    following = MoveSlots(SlotCutover(1, 2, ((3072, 4095),), position=250))
     with pytest.raises(CallFailed, match="added earlier; retry"):
-        await make_cut(leader, following, "")
-    await make_cut(leader, CutSlots(CUT), "")
-    await make_cut(leader, CutSlots(CUT), "")
+        await log_cutover(leader, following, "")
+    await log_cutover(leader, MoveSlots(CUT), "")
+    await log_cutover(leader, MoveSlots(CUT), "")
     assert leader.asked == 1
 
 
 async def test_nothing_moves_once_the_other_groups_wait_for_it_no_more() -> None:
     leader: Any = Leader()
     leader.takes.set()
-    for awaited, attempt_ns in ((None, 0), (Awaited(2, 0, 7), 7), (Awaited(CUT.group, 0, 8), 7)):
-        leader.book.awaited = awaited
+    for awaited, attempt_ns in ((None, 0), (PendingCutover(2, 0, 7), 7), (PendingCutover(CUT.group, 0, 8), 7)):
+        leader.book.pending_cutover = awaited
         with pytest.raises(CallFailed, match="announce a new attempt"):
-            await make_cut(leader, CutSlots(CUT), "", attempt_ns=attempt_ns)
+            await log_cutover(leader, MoveSlots(CUT), "", attempt_ns=attempt_ns)
     assert not leader.asked
-    await make_cut(leader, CutSlots(CUT), "", attempt_ns=8)
+    await log_cutover(leader, MoveSlots(CUT), "", attempt_ns=8)
     assert leader.asked
 
 
 async def test_another_cut_is_not_taken_for_the_one_that_is_under_way() -> None:
     leader: Any = Leader()
     with pytest.raises(TimeoutError):
-        await asyncio.wait_for(make_cut(leader, CutSlots(CUT), ""), 0.01)
+        await asyncio.wait_for(log_cutover(leader, MoveSlots(CUT), ""), 0.01)
     with pytest.raises(CallFailed, match="different new group; retry shortly"):
-        await make_cut(leader, CutSlots(Cut(0, 2, ((1024, 2047),))), "")
+        await log_cutover(leader, MoveSlots(SlotCutover(0, 2, ((1024, 2047),))), "")
     leader.takes.set()
-    await make_cut(leader, CutSlots(CUT), "")
+    await log_cutover(leader, MoveSlots(CUT), "")
 
 
 @pytest.mark.parametrize("is_sure", [True, False])
@@ -100,19 +102,19 @@ async def test_who_asked_for_a_cut_without_an_answer_does_not_tell_others_that_n
     settings = msgspec.structs.replace(BEFORE, slots=(SlotRange(0, 0, 4000), SlotRange(2, 4001, SLOTS - 1)))
     asked, told_over = list[int](), list[int]()
 
-    async def tell(group: int, change: Change, _: float) -> Fault | None:
-        if isinstance(change, CutSlots):
+    async def tell(group: int, change: SettingsChange, _: float) -> Fault | None:
+        if isinstance(change, MoveSlots):
             asked.append(group)
-            return fate_unknown("no answer before the deadline")
-        if isinstance(change, AwaitCut) and change.is_over and asked:
+            return outcome_unknown("no answer before the deadline")
+        if isinstance(change, AwaitCutover) and change.is_over and asked:
             told_over.append(group)
             return None if is_sure or group else overloaded("accounts are just moving")
         return None
 
-    async def run(_: object) -> Cut:
+    async def run(_: object) -> SlotCutover:
         return CUT
 
     machine = SimpleNamespace(book=SimpleNamespace(settings=settings), applied_index=0)
     replica: Any = SimpleNamespace(machine=machine, applier=SimpleNamespace(run=run))
-    assert not await Taking(replica, 0, None, tell)._cut()
+    assert not await CutoverDriver(replica, 0, None, tell)._attempt_cutover()
     assert told_over == ([0, 2] if is_sure else [0])

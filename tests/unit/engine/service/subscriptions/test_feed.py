@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from engine.rpc.faults import CallFailed, Reason
-from engine.service.subscriptions.feed import Feed
-from engine.storage.events import Filter, Place, Reader
+from engine.service.subscriptions.feed import JournalFeed
+from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.folder import open_folder
 from engine.storage.recovery import open_state_machine
 from tests.support.storage_histories import IDENTITY, ROOMY, History
@@ -22,23 +22,23 @@ async def test_nobody_reads_while_a_snapshot_takes_the_place_of_the_store(tmp_pa
             machine.apply(index, 1, record)
         machine.save()
         replica: Any = SimpleNamespace(
-            machine=machine, applier=SimpleNamespace(is_followed=False, on_apply=[], on_save=[])
+            machine=machine, applier=SimpleNamespace(has_subscribers=False, on_apply=[], on_save=[])
         )
-        feed, reader = Feed(replica), Reader(0, Filter())
-        before = await feed.read(reader, Place(0))
+        feed, reader = JournalFeed(replica), EventReader(0, JournalEventFilter())
+        before = await feed.read(reader, JournalEventCursor(0))
         assert len(before.positions) == 13
         await asyncio.to_thread(feed.suspend)
         with pytest.raises(CallFailed) as refused:
-            await feed.read(reader, Place(0))
+            await feed.read(reader, JournalEventCursor(0))
         assert refused.value.fault.reason == Reason.NOT_READY
         feed.resume()
-        assert (await feed.read(reader, Place(0))).packed == before.packed
+        assert (await feed.read(reader, JournalEventCursor(0))).packed == before.packed
 
         applied = feed.applied.count
-        waiting = asyncio.create_task(feed.applied.behind(applied, 3600.0))
+        waiting = asyncio.create_task(feed.applied.wait_for_change(applied, 3600.0))
         await asyncio.sleep(0)
-        feed.applied.tell()
+        feed.applied.notify()
         await asyncio.wait_for(waiting, 30.0)
-        await asyncio.wait_for(feed.applied.behind(applied, 3600.0), 30.0)  # it came before it was waited for
+        await asyncio.wait_for(feed.applied.wait_for_change(applied, 3600.0), 30.0)  # it came before it was waited for
         await asyncio.to_thread(feed.close)
         machine.close()

@@ -5,15 +5,15 @@ from pathlib import Path
 import pytest
 
 from engine.service.subscriptions import publisher as processors
-from engine.service.subscriptions.publisher import FULL_BYTES_PER_S, Processors
+from engine.service.subscriptions.publisher import THROTTLED_BYTES_PER_S, CpuThrottle
 
 
 def test_who_tells_events_pauses_only_while_somebody_posts_and_no_processor_is_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told, stat = Processors(), tmp_path / "stat"
-    monkeypatch.setattr(processors, "_STAT", stat)
-    monkeypatch.setattr(processors, "LOOK_S", 0.0)
+    told, stat = CpuThrottle(), tmp_path / "stat"
+    monkeypatch.setattr(processors, "_PROC_STAT", stat)
+    monkeypatch.setattr(processors, "CPU_SAMPLE_INTERVAL_S", 0.0)
 
     monkeypatch.setattr(processors, "_TICKS_PER_S", 100)
     busy, idle, waiting, own_s = 1000, 1000, 0, 0.0
@@ -27,8 +27,8 @@ def test_who_tells_events_pauses_only_while_somebody_posts_and_no_processor_is_i
         for share in idle_shares:
             busy, idle, own_s = busy + 100 - share, idle + share, own_s + own / 100
             stat.write_text(f"cpu  {busy} 0 0 {idle} {waiting} 0 0 0 0 0\ncpu0 1 2 3 4 5 6 7 8 9 10\n")
-            told.posted()
-            found.append(told.pause_s(FULL_BYTES_PER_S))
+            told.on_record_applied()
+            found.append(told.pause_s(THROTTLED_BYTES_PER_S))
         return found
 
     half_load, full_load = [56, 27, 5, 3, 0, 0, 30, 47, 46, 76], [7, 24, 9, 1, 10, 22, 8, 6]
@@ -36,15 +36,15 @@ def test_who_tells_events_pauses_only_while_somebody_posts_and_no_processor_is_i
     assert not any(pauses(*full_load, own=5)), "others have filled them"
     assert pauses(*full_load)[-1] == 1
     assert all(pauses(*full_load)), "a full load stays"
-    told.posted()
-    assert told.pause_s(FULL_BYTES_PER_S) == 1, "no time has passed"
+    told.on_record_applied()
+    assert told.pause_s(THROTTLED_BYTES_PER_S) == 1, "no time has passed"
     assert pauses(30, 30, 0) == [1, 0, 0], "there is room again"
     assert pauses(*full_load)[-1] == 1
     waiting += 100
     assert pauses(0) == [0], "who waits for a disk leaves the processor to others"
     assert pauses(*full_load)[-1] == 1
-    monkeypatch.setattr(processors, "OLD_S", 0.0)
-    assert told.pause_s(FULL_BYTES_PER_S) == 0, "nobody posts any more"
+    monkeypatch.setattr(processors, "SAMPLE_EXPIRY_S", 0.0)
+    assert told.pause_s(THROTTLED_BYTES_PER_S) == 0, "nobody posts any more"
     assert not any(pauses(*full_load)), "it was long ago that anybody posted"
     stat.unlink()
     assert told.pause_s(0) == 0
@@ -55,8 +55,8 @@ def test_who_posts_less_than_of_late_leaves_room_whatever_takes_the_processors(
 ) -> None:
     """Nobody who follows waits because ids are merged."""
     rows, busy, now_s, stat = 1, 1000, 100.0, tmp_path / "stat"
-    told = Processors(lambda: rows)
-    monkeypatch.setattr(processors, "_STAT", stat)
+    told = CpuThrottle(lambda: rows)
+    monkeypatch.setattr(processors, "_PROC_STAT", stat)
     monkeypatch.setattr(processors.time, "process_time", lambda: busy / 100)
     monkeypatch.setattr(processors.time, "monotonic", lambda: now_s)
 
@@ -66,8 +66,8 @@ def test_who_posts_less_than_of_late_leaves_room_whatever_takes_the_processors(
         for _ in range(looks):
             rows, busy, now_s = rows + per_s // 2, busy + 100, now_s + 0.5
             stat.write_text(f"cpu  {busy} 0 0 0 0 0 0 0 0 0\n")
-            told.posted()
-            found.append(told.pause_s(FULL_BYTES_PER_S))
+            told.on_record_applied()
+            found.append(told.pause_s(THROTTLED_BYTES_PER_S))
         return found
 
     assert pauses(400_000, 10)[-1] == 1

@@ -17,11 +17,11 @@ from engine.service.writing import applier as applier_module
 from engine.service.writing import applier as delayed
 from engine.service.writing import applier as small_records
 from engine.service.writing.applier import BULK_BYTES_MAX, DELAYED_BYTES_MAX, Applier
-from engine.service.writing.submission import Answer
+from engine.service.writing.submission import RecordResults
 from tests.support.scripted_log import ScriptedLog
 
 HANDED = 5
-SMALL, LARGE = b"record", bytes(small_records.HERE_BYTES_MAX + 1)
+SMALL, LARGE = b"record", bytes(small_records.INLINE_RECORD_BYTES_MAX + 1)
 WAIT_S_MAX = 30.0
 SLOW_S = 0.01
 
@@ -29,8 +29,8 @@ SLOW_S = 0.01
 @pytest.fixture(autouse=True)
 def never_slow(monkeypatch: pytest.MonkeyPatch) -> None:
     """However long the machine lets a record take, it counts as quick, and an idle thread leaves the machine alone."""
-    monkeypatch.setattr(small_records, "HERE_S_MAX", 3600.0)
-    monkeypatch.setattr(applier_module, "IDLE_S", 3600.0)
+    monkeypatch.setattr(small_records, "INLINE_DURATION_S_MAX", 3600.0)
+    monkeypatch.setattr(applier_module, "IDLE_MAINTENANCE_INTERVAL_S", 3600.0)
 
 
 class Machine:
@@ -74,7 +74,7 @@ async def test_a_record_that_waits_takes_nothing_back_that_was_told():
 async def test_what_a_snapshot_brought_is_told_before_the_log_counts_it():
     machine = Machine()
     installed = applier(machine)
-    installed.jumped_to(9)
+    installed.skip_to(9)
     machine.applied_index = 9
     assert installed.applied_through(HANDED) == 9
 
@@ -93,15 +93,15 @@ class Noting:
         """Up to which record each save under way is, and what tells that it is written."""
 
     def apply(self, log_index: int, term: int, record: bytes) -> str:
-        results = self.judge(log_index, term, record)
-        self.pack()
+        results = self.begin_apply(log_index, term, record)
+        self.finish_apply()
         return results
 
     def prepare(self, record: bytes) -> None:
         assert self.judged is None
         self.prepared.append(record)
 
-    def judge(self, log_index: int, term: int, record: bytes) -> str:
+    def begin_apply(self, log_index: int, term: int, record: bytes) -> str:
         assert self.judged is None
         if record == b"bad":
             raise EngineStopped(ExitCode.APPLY_FAILED, "bad")
@@ -111,7 +111,7 @@ class Noting:
         self.judged = (log_index, record)
         return "done"
 
-    def pack(self) -> None:
+    def finish_apply(self) -> None:
         if self.judged is not None:
             if self.judged[1] == b"cannot be packed":
                 raise EngineStopped(ExitCode.APPLY_FAILED, "not packed")
@@ -121,12 +121,12 @@ class Noting:
         assert self.judged is None
         self.saved_index = self.applied_index
 
-    def begin_save(self, written: Callable[[], None]) -> bool:
+    def begin_save(self, on_done: Callable[[], None]) -> bool:
         if self.saved_index == self.applied_index:
             return False
-        self.saving.append((self.applied_index, written))
+        self.saving.append((self.applied_index, on_done))
         if not self.saves_slowly:
-            written()
+            on_done()
         return True
 
     def end_save(self) -> None:
@@ -150,7 +150,7 @@ class Bench:
             group_records_max=group_records_max,
         )
 
-    def _answered(self, answers: Iterable[Answer]) -> None:
+    def _answered(self, answers: Iterable[RecordResults]) -> None:
         answered = [one.log_index for one in answers]
         self.told += answered
         self.applied_when_told += [self.machine.applied_index] * len(answered)
@@ -185,7 +185,7 @@ def _is_here() -> bool:
 @asynccontextmanager
 async def running(*, leads: bool = True, group_records_max: int = 100) -> AsyncIterator[Bench]:
     bench = Bench(group_records_max)
-    bench.applier.hurry(leads)
+    bench.applier.set_leading(leads)
     bench.applier.start()
     yield bench
     await bench.applier.stop()
@@ -218,7 +218,7 @@ async def test_what_was_judged_here_is_packed_before_the_next_record_is():
 
 
 async def test_what_was_answered_is_packed_while_the_log_has_the_next_record(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(small_records, "UNPACKED_S_MAX", 3600.0)
+    monkeypatch.setattr(small_records, "PACK_DELAY_S_MAX", 3600.0)
     async with running() as bench:
         bench.put(SMALL)
         await bench.told_all(1)
@@ -274,7 +274,7 @@ async def test_a_small_record_is_prepared_while_nothing_else_is_done():
 
 async def test_what_follows_a_large_record_waits_for_it():
     bench = Bench(100)
-    bench.applier.hurry(True)
+    bench.applier.set_leading(True)
     bench.put(LARGE, SMALL, SMALL)  # before the thread can have done with the first
     bench.applier.start()
     await bench.told_all(3)
@@ -293,10 +293,10 @@ async def test_small_and_large_ones_in_turn_are_told_in_order():
 async def test_an_answer_waits_for_no_read_that_came_after_the_record():
     """Reads that wait for what the answer brings about would ask again and again, and hold it back for ever."""
     bench = Bench(group_records_max=100)
-    bench.applier.hurry(True)
+    bench.applier.set_leading(True)
     bench.applier.put(1, 1, LARGE)
     told = threading.Event()
-    bench.applier._answered = lambda _: told.set()
+    bench.applier._on_results = lambda _: told.set()
     read = asyncio.ensure_future(bench.applier.run(lambda: told.wait(WAIT_S_MAX)))
     await asyncio.sleep(0)  # both are queued
     bench.applier.start()
@@ -307,22 +307,25 @@ async def test_an_answer_waits_for_no_read_that_came_after_the_record():
 async def test_after_a_record_that_waited_for_the_disk_the_next_ones_go_to_the_thread(
     monkeypatch: pytest.MonkeyPatch,
 ):
-    monkeypatch.setattr(small_records, "HERE_S_MAX", SLOW_S / 2)
+    monkeypatch.setattr(small_records, "INLINE_DURATION_S_MAX", SLOW_S / 2)
     reads = itertools.count(1)
     monkeypatch.setattr(small_records, "disk_reads", lambda: next(reads))
     async with running() as bench:
         bench.put(b"slow")
-        for number in range(small_records.HERE_AGAIN_RECORDS + 1):
+        for number in range(small_records.INLINE_BACKOFF_RECORDS + 1):
             await bench.told_all(number + 1)
             await bench.applier.run(lambda: None)
             await asyncio.sleep(0.005)  # the thread counts what it has done after it has told it
             bench.put(SMALL)
-        assert bench.here[: small_records.HERE_AGAIN_RECORDS + 1] == [True] + [False] * small_records.HERE_AGAIN_RECORDS
-        await bench.told_all(small_records.HERE_AGAIN_RECORDS + 2)
+        assert (
+            bench.here[: small_records.INLINE_BACKOFF_RECORDS + 1]
+            == [True] + [False] * small_records.INLINE_BACKOFF_RECORDS
+        )
+        await bench.told_all(small_records.INLINE_BACKOFF_RECORDS + 2)
 
 
 async def test_a_record_that_waited_for_the_processor_alone_sends_none_to_the_thread(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(small_records, "HERE_S_MAX", SLOW_S / 2)
+    monkeypatch.setattr(small_records, "INLINE_DURATION_S_MAX", SLOW_S / 2)
     monkeypatch.setattr(small_records, "disk_reads", lambda: 0)
     async with running() as bench:
         bench.put(b"slow", SMALL, SMALL)
@@ -339,7 +342,7 @@ async def test_what_is_applied_here_is_saved_by_the_thread_once_there_is_enough(
 
 
 async def test_records_are_applied_and_answered_while_others_are_saved(monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr(applier_module, "SAVE_S_MAX", 0.0)
+    monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 0.0)
     async with running() as bench:
         bench.machine.saves_slowly = True
         saved = asyncio.Event()
@@ -377,7 +380,7 @@ async def test_a_short_read_runs_here_behind_what_was_applied():
 
 async def test_a_short_read_waits_for_what_the_thread_has_to_do():
     bench = Bench(group_records_max=100)
-    bench.applier.hurry(True)
+    bench.applier.set_leading(True)
     bench.put(LARGE)
     read = asyncio.ensure_future(bench.applier.run(lambda: (bench.machine.applied_index, _is_here()), is_short=True))
     for _ in range(3):
@@ -424,12 +427,12 @@ async def test_a_follower_applies_at_once_what_a_read_or_leadership_waits_for_an
         bench.put(SMALL)
         assert await bench.applier.run(lambda: bench.machine.applied_index) == 1
         bench.put(SMALL)
-        bench.applier.hurry(True)
+        bench.applier.set_leading(True)
         assert bench.applier._queued == 3
-        bench.applier.hurry(False)
+        bench.applier.set_leading(False)
         bench.put(bytes(BULK_BYTES_MAX + 1))
         assert bench.applier._queued == 4
-        bench.applier.is_followed = True
+        bench.applier.has_subscribers = True
         bench.put(bytes(DELAYED_BYTES_MAX + 1))
         assert bench.applier._queued == 5
         await bench.told_all(4)
@@ -456,7 +459,7 @@ async def test_only_a_leaders_apply_thread_interrupts_others(leads: bool):
     [
         (False, 3, None, [1, 2]),
         (False, 6, None, [2, 3, 4, 5]),
-        (False, 3, bytes(applier_module.LONE_BYTES_MAX + 1), []),
+        (False, 3, bytes(applier_module.SINGLE_POST_BYTES_MAX + 1), []),
         (False, 3, "a read", []),
         (True, 3, None, []),
     ],
@@ -464,13 +467,13 @@ async def test_only_a_leaders_apply_thread_interrupts_others(leads: bool):
 async def test_a_follower_rests_between_lone_posts_unless_anything_waits_or_it_falls_behind(
     monkeypatch: pytest.MonkeyPatch, leads: bool, lone: int, behind: bytes | str | None, rests_behind: list[int]
 ):
-    monkeypatch.setattr(applier_module, "LONE_BEHIND_MAX", 4)
+    monkeypatch.setattr(applier_module, "SINGLE_POST_BACKLOG_MAX", 4)
     rests = list[int]()
-    monkeypatch.setattr(threads.Pieces, "rest", lambda _: rests.append(bench.machine.applied_index))
+    monkeypatch.setattr(threads.TimeSlicer, "pause_if_due", lambda _: rests.append(bench.machine.applied_index))
     async with running(leads=leads) as bench:
         with bench.applier._turn_lock:  # until all is queued
             bench.put(*[SMALL] * lone, *[behind] * isinstance(behind, bytes))
-            bench.applier.hurry(leads)
+            bench.applier.set_leading(leads)
             read = asyncio.ensure_future(bench.applier.run(list) if behind == "a read" else asyncio.sleep(0))
             await asyncio.sleep(0)
         await read
@@ -480,18 +483,18 @@ async def test_a_follower_rests_between_lone_posts_unless_anything_waits_or_it_f
 
 @pytest.mark.parametrize(("piece_s", "rests"), [(0.0, 2), (3600.0, 0)])
 def test_a_rest_comes_once_a_piece_is_done(monkeypatch: pytest.MonkeyPatch, piece_s: float, rests: int):
-    slept, pieces = list[float](), threads.Pieces()
-    monkeypatch.setattr(threads, "PIECE_S", piece_s)
+    slept, pieces = list[float](), threads.TimeSlicer()
+    monkeypatch.setattr(threads, "TIME_SLICE_S", piece_s)
     monkeypatch.setattr(threads, "time", SimpleNamespace(perf_counter=time.perf_counter, sleep=slept.append))
-    pieces.rest()
-    pieces.rest()
-    assert slept == [threads.REST_S] * rests
+    pieces.pause_if_due()
+    pieces.pause_if_due()
+    assert slept == [threads.PAUSE_S] * rests
 
 
 async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
-        bench.applier.is_followed = True
+        bench.applier.has_subscribers = True
         bench.put(SMALL)
         async with asyncio.timeout(WAIT_S_MAX):
             while bench.machine.applied_index < 1:
@@ -500,7 +503,7 @@ async def test_a_follower_applies_by_itself_soon_what_somebody_follows(monkeypat
 
 async def test_a_follower_saves_soon_what_somebody_waits_for(monkeypatch: pytest.MonkeyPatch):
     monkeypatch.setattr(delayed, "DELAY_S_MAX", 3600.0)
-    monkeypatch.setattr(applier_module, "SAVE_S_MAX", 3600.0)
+    monkeypatch.setattr(applier_module, "SAVE_DELAY_S_MAX", 3600.0)
     async with running(leads=False) as bench:
         bench.applier.save_soon(3600.0)
         bench.put(SMALL)

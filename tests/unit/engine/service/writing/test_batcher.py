@@ -4,21 +4,21 @@ import numpy as np
 import pytest
 
 from engine.config import LimitsConfig
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_TARGET
 from engine.core.log_record import FORMAT_VERSION, RULES_6
 from engine.core.records import Flag, Kind, Words
 from engine.exit_codes import ExitCode
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, UNAVAILABLE, CallFailed, Reason, unavailable
-from engine.service.writing.batcher import AGAIN_S
+from engine.service.writing.batcher import APPLY_CHECK_RETRY_S
 from engine.service.writing.submission import (
     RECORD_WAIT_S_MAX,
-    Answer,
     Caller,
     DuplicateTally,
-    Flight,
     Priority,
+    ProposalTracker,
+    RecordResults,
     Submission,
 )
 from engine.service.writing.transfer_queue import TransferQueue
@@ -48,10 +48,10 @@ class Bench(BatcherBench):
     def answer_next(self) -> None:
         """Commit and answer the oldest record."""
         index, record = self.log.commit_next()
-        results = np.zeros(len(record.rows), RESULT)
+        results = np.zeros(len(record.rows), RESULT_DTYPE)
         results["position"] = record.rows[:, 0]
         results["outcome"] = 1
-        self.batcher.answered([Answer(index, TERM, results)])
+        self.batcher.deliver_results([RecordResults(index, TERM, results)])
 
 
 async def answered(bench: Bench, *tasks: "asyncio.Task[Submission]") -> list[Submission]:
@@ -309,7 +309,7 @@ async def test_what_a_timer_ended_before_the_clock_has_its_deadline_is_not_taken
     early = queue.admit(rows(2), ME, loop.time() + 60)
     queue.expire(early)
     assert queue.next_record() is None
-    assert (queue.waits, queue.waiting_rows) == (False, 0)
+    assert (queue.has_pending, queue.waiting_rows) == (False, 0)
     assert [part.fault.reason for part in early.done.result().missing] == ["DEADLINE_PASSED"]
 
 
@@ -336,7 +336,7 @@ async def test_what_expired_behind_a_record_without_a_fate_holds_up_nobody() -> 
     await bench.settle()
     let_pass(RECORD_WAIT_S_MAX + 1)
     await refused(first)
-    bench.batcher.give_up_overdue()
+    bench.batcher.fail_overdue()
     await bench.settle()
     bench.post(rows(1, first=60))
     await bench.settle()
@@ -355,7 +355,7 @@ async def test_what_a_caller_gave_up_is_not_logged() -> None:
     bench.answer_next()
     await bench.settle()
     assert not bench.log.proposed
-    assert await bench.batcher.drained(0.1)
+    assert await bench.batcher.wait_until_drained(0.1)
     await running
 
 
@@ -363,10 +363,12 @@ async def test_an_answer_counts_by_log_index_and_term_whether_or_not_the_log_has
     bench = Bench()
     task = bench.post(rows(1))
     await bench.settle()
-    (index, _, _), results = bench.log.proposed[0], np.ones(1, RESULT)
-    bench.batcher.answered([Answer(index, TERM + 1, np.zeros(1, RESULT))])  # another leader's record took the place
+    (index, _, _), results = bench.log.proposed[0], np.ones(1, RESULT_DTYPE)
+    bench.batcher.deliver_results(
+        [RecordResults(index, TERM + 1, np.zeros(1, RESULT_DTYPE))]
+    )  # another leader's record took the place
     assert bench.batcher.in_flight == 1
-    bench.batcher.answered([Answer(index, TERM, results)])
+    bench.batcher.deliver_results([RecordResults(index, TERM, results)])
     assert (await task).results["outcome"].tolist() == [1]
     bench.log.commit_next()
     assert bench.batcher.in_flight == 0
@@ -390,10 +392,10 @@ async def test_nothing_follows_a_new_placement_by_the_old_one_however_long_that_
     for _ in range(2):
         await bench.settle()
         let_pass(RECORD_WAIT_S_MAX + 1)
-        bench.batcher.give_up_overdue()
+        bench.batcher.fail_overdue()
         await bench.settle()
         assert (await refused(bench.post(rows(1)))).fault.reason == "PLACEMENT_STALE"
-        let_pass(AGAIN_S)
+        let_pass(APPLY_CHECK_RETRY_S)
     await bench.settle()
     while bench.log.proposed:
         bench.answer_next()
@@ -439,7 +441,7 @@ async def test_a_stop_ends_what_waits_and_lets_what_is_logged_end() -> None:
     bench = Bench(log_record_bytes_target=128, log_records_in_flight_max=1)
     logged, waiting = bench.post(rows(1)), bench.post(rows(1, first=50))
     await bench.settle()
-    bench.batcher.give_up_waiting(unavailable(Reason.STOPPING, "stopping"))
+    bench.batcher.fail_queued(unavailable(Reason.STOPPING, "stopping"))
     assert (await waiting).missing[0].fault.reason == "STOPPING"
     assert not logged.done()
     bench.answer_next()
@@ -458,19 +460,19 @@ async def test_a_batcher_that_breaks_ends_the_process_instead_of_leading_in_sile
 
 async def test_an_answer_that_cannot_be_told_ends_the_process(monkeypatch: pytest.MonkeyPatch) -> None:
     bench = Bench()
-    monkeypatch.setattr(Flight, "answered", lambda *_: 1 // 0)
-    bench.batcher.answered([])
+    monkeypatch.setattr(ProposalTracker, "deliver_results", lambda *_: 1 // 0)
+    bench.batcher.deliver_results([])
     assert [stopped.code for stopped in expected_failures()] == [ExitCode.FAILED]
 
 
 async def test_a_call_that_is_kept_in_order_goes_whole_and_in_no_record_of_others() -> None:
     bench = Bench()
-    bench.batcher.keeps_order = lambda _: True
+    bench.batcher.needs_ordered_record = lambda _: True
     calls = (rows(1), ME), (rows(2, first=2), Caller("many", 1, is_shared=True)), (rows(8190, first=4), ME)
     tasks = [bench.post(*one) for one in calls]
     await bench.settle()
     records = [bench.log.commit_next()[1] for _ in range(2)]
-    told = [(one.version, len(one.rows), one.in_order.tolist()) for one in records]
+    told = [(one.version, len(one.rows), one.ordered_ranges.tolist()) for one in records]
     assert told == [(FORMAT_VERSION, 3, []), (RULES_6, 8190, [[0, 8190]])]
     for task in tasks:
         task.cancel()

@@ -6,8 +6,8 @@ from collections.abc import AsyncIterator
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
-from engine.service.writing.submission import Answer, Caller
+from engine.core.batch_io import RESULT_DTYPE
+from engine.service.writing.submission import Caller, RecordResults
 from tests.support.batcher_harness import BatcherBench
 from tests.support.fake_time import let_pass, standing_still
 from tests.support.scripted_log import TERM
@@ -44,9 +44,9 @@ class Bench(BatcherBench):
         """Answer the only record on its way once it took its time; return how many rows it had."""
         let_pass(TOOK_S)
         index, record = self.log.commit_next()
-        results = np.zeros(len(record.rows), RESULT)
+        results = np.zeros(len(record.rows), RESULT_DTYPE)
         results["outcome"] = 1
-        self.batcher.answered([Answer(index, TERM, results)])
+        self.batcher.deliver_results([RecordResults(index, TERM, results)])
         await self.settle()
         return len(record.rows)
 

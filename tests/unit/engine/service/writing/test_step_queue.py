@@ -3,18 +3,18 @@ import asyncio
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.bounds import IDENTITY_BYTES_MAX, LOG_RECORD_BYTES_MAX
-from engine.core.cross_group.plan import Chain, Plan, Side, chain_of
-from engine.core.cross_group.states import ChainState, Order, State, Step
-from engine.core.cross_group.step_record import StepRecord, batched_steps, decode_steps, steps_of
-from engine.core.cross_group.step_responses import AnsweredState, StepAnswers, answered_states, answers_of
+from engine.core.cross_group.plan import LegGroups, PlannedTransaction, TransactionPlan, build_transaction
+from engine.core.cross_group.states import State, Step, StepCommand, TransactionState
+from engine.core.cross_group.step_record import StepRecord, build_batched_steps, build_steps, decode_steps
+from engine.core.cross_group.step_responses import ReportedState, StepResponses, build_step_responses, read_states
 from engine.core.log_record import RecordKind
 from engine.core.records import RECORD_BYTES, Flag, Kind
 from engine.replication.interface import NotProposed
 from engine.rpc.faults import RESOURCE_EXHAUSTED, CallFailed, Fault, Reason, overloaded, unavailable
 from engine.service.writing.step_queue import StepSubmission, slice_steps
-from engine.service.writing.submission import Answer, Caller, Submission
+from engine.service.writing.submission import Caller, RecordResults, Submission
 from tests.support.batcher_harness import BatcherBench
 from tests.support.scripted_log import TERM
 
@@ -23,7 +23,7 @@ ROUTER = Caller("router", 1)
 LONG = Caller("x" * IDENTITY_BYTES_MAX, 1)
 
 
-def chain(number: int, legs: int = 1, amount: int = 5) -> Chain:
+def chain(number: int, legs: int = 1, amount: int = 5) -> PlannedTransaction:
     """A chain from group 0 to group 1, which decides."""
     rows = bytearray()
     for leg in range(legs):
@@ -34,12 +34,12 @@ def chain(number: int, legs: int = 1, amount: int = 5) -> Chain:
         row[112], row[122] = 1, Kind.POST
         row[123] = Flag.LINKED if leg < legs - 1 else 0
         rows += row
-    return chain_of(bytes(rows), Plan((Side(0, 1),) * legs, 1))
+    return build_transaction(bytes(rows), TransactionPlan((LegGroups(0, 1),) * legs, 1))
 
 
 def steps(kind: Step, *numbers: int, amounts: tuple[int, ...] = (), legs: int = 1) -> StepRecord:
     group = 0 if kind in (Step.RESERVE, Step.COMMIT, Step.RELEASE) else 1
-    return steps_of([Order(kind, group, chain(number, legs), amounts) for number in numbers])
+    return build_steps([StepCommand(kind, group, chain(number, legs), amounts) for number in numbers])
 
 
 class Bench(BatcherBench):
@@ -65,11 +65,13 @@ class Bench(BatcherBench):
         """Commit and answer the oldest record: each state has the chain's number as its position."""
         index, record = self.log.commit_next()
         if record.kind == RecordKind.EVENTS:
-            self.batcher.answered([Answer(index, TERM, np.zeros(len(record.rows), RESULT))])
+            self.batcher.deliver_results([RecordResults(index, TERM, np.zeros(len(record.rows), RESULT_DTYPE))])
             return
         numbers = numbers_of(decode_steps(record.rows, record.extra))
-        states = [ChainState(chain(number), State.RESERVED, (5,), position=number) for number in numbers]
-        self.batcher.answered([Answer(index, TERM, answers_of(AnsweredState(logged) for logged in states))])
+        states = [TransactionState(chain(number), State.RESERVED, (5,), position=number) for number in numbers]
+        self.batcher.deliver_results(
+            [RecordResults(index, TERM, build_step_responses(ReportedState(logged) for logged in states))]
+        )
 
 
 def numbers_of(record: StepRecord) -> list[int]:
@@ -77,8 +79,8 @@ def numbers_of(record: StepRecord) -> list[int]:
 
 
 def positions(submission: StepSubmission) -> list[int]:
-    answers: StepAnswers = submission.whole_answer()
-    return answers.answers["position"].tolist()
+    answers: StepResponses = submission.joined_responses()
+    return answers.entries["position"].tolist()
 
 
 async def refused(task: "asyncio.Task[StepSubmission]") -> Fault:
@@ -111,7 +113,7 @@ async def test_a_large_batch_becomes_a_handful_of_records_and_one_answer() -> No
     done = await task
     assert positions(done) == list(range(1, 751))
     assert done.log_index == 3
-    states = answered_states(done.whole_answer(), [chain(number) for number in range(1, 751)], 0)
+    states = read_states(done.joined_responses(), [chain(number) for number in range(1, 751)], 0)
     assert all(logged is not None and logged.amounts == (5,) for logged in states)
 
 
@@ -120,7 +122,9 @@ def batched(count: int, first: int = 1) -> StepRecord:
     rows = np.zeros((count, 16), np.uint64)
     rows[:, 0] = np.arange(first, first + count)
     sides = np.full((count, 2), (0, 1), np.uint16)
-    return batched_steps(rows, sides, np.zeros((count, 16), np.uint8), Step.RESERVE, time_ns=7)._replace(compact=True)
+    return build_batched_steps(rows, sides, np.zeros((count, 16), np.uint8), Step.RESERVE, time_ns=7)._replace(
+        compact=True
+    )
 
 
 async def test_batched_steps_of_large_batches_share_a_record_of_twice_as_many() -> None:
@@ -262,14 +266,14 @@ async def test_draining_waits_for_steps_too() -> None:
     bench = Bench()
     task = bench.step(steps(Step.RESERVE, 1))
     await bench.settle()
-    assert not await bench.batcher.drained(0.01)
+    assert not await bench.batcher.wait_until_drained(0.01)
     bench.answer_next()
     await task
-    assert await bench.batcher.drained(0.01)
+    assert await bench.batcher.wait_until_drained(0.01)
 
 
 def test_a_slice_of_steps_has_its_own_rows_sides_and_amounts() -> None:
-    whole = steps_of([Order(Step.DECIDE, 1, chain(number, 2), (number, 5)) for number in range(1, 6)])
+    whole = build_steps([StepCommand(Step.DECIDE, 1, chain(number, 2), (number, 5)) for number in range(1, 6)])
     part = slice_steps(whole, 1, 4)
     assert numbers_of(part) == [2, 3, 4]
     assert part.steps["first_row"].tolist() == [0, 2, 4]

@@ -5,15 +5,15 @@ from unittest.mock import AsyncMock, Mock
 import numpy as np
 import pytest
 
-from engine.core.batch_io import RESULT
+from engine.core.batch_io import RESULT_DTYPE
 from engine.core.log_record import RecordKind
 from engine.core.records import Words
-from engine.core.texts import decode_texts, reference_value
+from engine.core.texts import decode_texts, encode_reference_text
 from engine.replication.interface import NotProposed
-from engine.rpc.faults import CallFailed, Logged, Reason, fate_unknown, unavailable
+from engine.rpc.faults import CallFailed, Logged, Reason, outcome_unknown, unavailable
 from engine.rpc.texts import GroupTexts, Texts
 from engine.service.writing import text_queue
-from engine.service.writing.submission import Answer, Caller
+from engine.service.writing.submission import Caller, RecordResults
 from postingengine.texts import reference_of
 from tests.support.batcher_harness import BatcherBench
 from tests.support.scripted_log import TERM
@@ -24,7 +24,7 @@ AWAY = unavailable(Reason.NOT_LEADER, "another one leads")
 
 
 def texts(*words: str) -> Texts:
-    return {reference_of(one): reference_value(one) for one in words}
+    return {reference_of(one): encode_reference_text(one) for one in words}
 
 
 def rows(first: int) -> Words:
@@ -63,10 +63,10 @@ async def test_what_was_logged_is_not_logged_again_unless_it_may_be_lost() -> No
     bench.post(1, texts("a"))
     await bench.settle()
     bench.batcher._texts.put(texts("a"))
-    assert not bench.batcher._texts.waits
-    bench.batcher.give_up_waiting(AWAY)
+    assert not bench.batcher._texts.has_pending
+    bench.batcher.fail_queued(AWAY)
     bench.batcher._texts.put(texts("a"))
-    assert bench.batcher._texts.waits
+    assert bench.batcher._texts.has_pending
 
 
 async def test_rows_whose_texts_the_log_does_not_take_are_not_logged() -> None:
@@ -90,8 +90,8 @@ async def test_a_log_that_is_full_for_a_moment_gets_all_in_order() -> None:
     await bench.settle()
     bench.log.refuse = None
     index, record = bench.log.commit_next()
-    results = np.zeros(1, RESULT)
-    bench.batcher.answered([Answer(index, TERM, results)])
+    results = np.zeros(1, RESULT_DTYPE)
+    bench.batcher.deliver_results([RecordResults(index, TERM, results)])
     await bench.settle()
     assert len(record.rows) == 1
     assert bench.logged() == [{"a"}, 2]
@@ -120,7 +120,7 @@ async def test_texts_of_rows_that_nobody_waits_for_any_more_leave_room_for_other
     bench.tasks[1].cancel()
     await bench.settle()
     index, _ = bench.log.commit_next()
-    bench.batcher.answered([Answer(index, TERM, np.zeros(1, RESULT))])
+    bench.batcher.deliver_results([RecordResults(index, TERM, np.zeros(1, RESULT_DTYPE))])
     await bench.settle()
     bench.post(3, texts("e", "f"))
     await bench.settle()
@@ -129,7 +129,7 @@ async def test_texts_of_rows_that_nobody_waits_for_any_more_leave_room_for_other
 
 
 async def test_where_the_fate_of_texts_is_unknown_that_of_their_rows_is_not() -> None:
-    silent = Mock(call=AsyncMock(side_effect=CallFailed(fate_unknown("no answer"))))
+    silent = Mock(call=AsyncMock(side_effect=CallFailed(outcome_unknown("no answer"))))
     with pytest.raises(CallFailed) as failed:
-        await GroupTexts("cluster", lambda _: silent).keep(1, texts("a"), 0.0)
+        await GroupTexts("cluster", lambda _: silent).store(1, texts("a"), 0.0)
     assert (failed.value.fault.reason, failed.value.fault.logged) == (Reason.GROUP_UNREACHABLE, Logged.NO)

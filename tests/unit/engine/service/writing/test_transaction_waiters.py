@@ -8,13 +8,25 @@ from typing import TypeVar
 import numpy as np
 import pytest
 
-from engine.core.kernel.arrays import ACCOUNT_COUNT, CHAIN_COUNT, CHAIN_HIGH, RESERVATION_COUNT, RESERVATION_HIGH
-from engine.core.kernel.reservations import fill_deadlines
-from engine.core.ledger_state import Book
+from engine.core.kernel.arrays import (
+    ACCOUNT_COUNT,
+    RESERVATION_COUNT,
+    RESERVATION_HIGH_WATER,
+    TRANSACTION_COUNT,
+    TRANSACTION_HIGH_WATER,
+)
+from engine.core.kernel.reservations import rebuild_deadline_heaps
+from engine.core.ledger_state import LedgerState
 from engine.rpc.faults import CallFailed
-from engine.service.writing.transaction_waiters import ChainsEnded, Patience
-from engine.storage.cross_group.open_transactions import ChainsOnAccounts, OpenAt, OpenChain, overdue_on, still_open
-from engine.storage.journal.rows import empty_rows
+from engine.service.writing.transaction_waiters import RecoveryBackoff, TransactionWaiter
+from engine.storage.cross_group.open_transactions import (
+    AccountTransactionFinder,
+    OpenReferences,
+    OpenTransaction,
+    check_still_open,
+    find_overdue_on,
+)
+from engine.storage.journal.rows import allocate_stored_rows
 
 T = TypeVar("T")
 
@@ -29,14 +41,14 @@ class _Here:
     async def run(self, job: Callable[[], T]) -> T:
         return job()
 
-    def still_open(self, chains: OpenAt) -> "np.ndarray[tuple[int], np.dtype[np.bool_]]":
+    def check_still_open(self, references: OpenReferences) -> "np.ndarray[tuple[int], np.dtype[np.bool_]]":
         self.looks -= 1
         if self.looks == 0:
-            self.book.tables.chains[0, 15] = 0
-        return still_open(self.book, chains)
+            self.book.tables.transactions[0, 15] = 0
+        return check_still_open(self.book, references)
 
-    def opened_at(self, found: OpenAt, count: int) -> list[OpenChain]:
-        opened = found[still_open(self.book, found)]
+    def describe_oldest_open(self, references: OpenReferences, count: int) -> list[OpenTransaction]:
+        opened = references[check_still_open(self.book, references)]
         self.driven += opened[:count, 1].tolist()
         return []
 
@@ -44,12 +56,12 @@ class _Here:
 class _Journal:
     """Legs by position: the chain of three legs that `_book` has at 40 has sides in accounts 7 and 8."""
 
-    def __init__(self, book: Book) -> None:
+    def __init__(self, book: LedgerState) -> None:
         self._book, self.read = book, 0
 
-    def stored_at(self, positions: "np.ndarray[tuple[int], np.dtype[np.uint64]]") -> object:
+    def stored_rows_at(self, positions: "np.ndarray[tuple[int], np.dtype[np.uint64]]") -> object:
         self.read += len(positions)
-        stored = empty_rows(len(positions))
+        stored = allocate_stored_rows(len(positions))
         assert positions.tolist() == [40, 41, 42]
         stored.rows[:] = 99
         stored.rows[1, 2:4] = self._book.tables.accounts[7, :2]
@@ -57,17 +69,17 @@ class _Journal:
         return stored
 
 
-def _book() -> Book:
+def _book() -> LedgerState:
     """Ten accounts; a chain of one leg from 1 to 2, decided by group 3; one that has ended; one of three legs."""
-    book = Book(0)
+    book = LedgerState(0)
     for row in range(10):
         book.tables.accounts[row, :2] = 1000 + row
     for row, (position, legs, sides, is_open) in enumerate(
         ((20, 1 | 3 << 16, 1 | 2 << 32, 1), (30, 1, 1 | 3 << 32, 0), (40, 3 | 5 << 16, 0, 1))
     ):
-        chain = book.tables.chains[row]
+        chain = book.tables.transactions[row]
         chain[6], chain[7], chain[9], chain[10], chain[15] = position, legs, position + 1, sides, is_open
-    book.tables.counters[CHAIN_HIGH], book.tables.counters[CHAIN_COUNT] = 3, 2
+    book.tables.counters[TRANSACTION_HIGH_WATER], book.tables.counters[TRANSACTION_COUNT] = 3, 2
     return book
 
 
@@ -76,64 +88,69 @@ def test_what_is_open_on_an_account_is_found_by_its_row(monkeypatch: pytest.Monk
     ids = {book.tables.accounts[row, :2].tobytes(): row for row in range(10)}
     monkeypatch.setattr(book, "find_accounts", lambda sides: np.array([ids.get(one.tobytes(), -1) for one in sides]))
     journal = _Journal(book)
-    chains = ChainsOnAccounts(book, journal)  # type: ignore[arg-type]
-    on = {row: chains.on(np.array([row])).tolist() for row in range(10)}
+    chains = AccountTransactionFinder(book, journal)  # type: ignore[arg-type]
+    on = {row: chains.find(np.array([row])).tolist() for row in range(10)}
     one, three = [0, 20, 3, 21], [2, 40, 5, 41]
     assert on == {0: [], 1: [one], 2: [one], 3: [], 4: [], 5: [], 6: [], 7: [three], 8: [three], 9: []}
-    assert chains.on(np.array([8, 4, 1])).tolist() == [one, three]
+    assert chains.find(np.array([8, 4, 1])).tolist() == [one, three]
     assert journal.read == 3, "the legs of a chain are read once"
 
 
 async def test_who_waits_is_told_once_the_chains_have_ended() -> None:
     here = _Here(looks=3)
-    ended = ChainsEnded(here, here, time.time_ns)
+    ended = TransactionWaiter(here, here, time.time_ns)
     deadline_s = asyncio.get_running_loop().time() + 30
-    left = await ended.until_ended(np.array([[0, 20, 3, 21], [1, 30, 0, 31], [2, 39, 5, 40]]), deadline_s)
+    left = await ended.wait_until_finished(np.array([[0, 20, 3, 21], [1, 30, 0, 31], [2, 39, 5, 40]]), deadline_s)
     assert not len(left)
     assert here.looks == 0
     assert here.driven[:1] == [20], "what is open is driven on"
 
 
 def test_what_takes_long_is_driven_ever_more_rarely() -> None:
-    patience, chain, hold = Patience(), [0, 20, 3, 0], [-1, 20, 3, 0]
+    patience, chain, hold = RecoveryBackoff(), [0, 20, 3, 0], [-1, 20, 3, 0]
     together = np.array([chain, chain, hold])
-    driven = {ms: patience.due(together, ms * 1_000_000).tolist() for ms in range(0, 1000, 50)}
+    driven = {ms: patience.select_due(together, ms * 1_000_000).tolist() for ms in range(0, 1000, 50)}
     assert {ms for ms, found in driven.items() if chain in found} == {100, 200, 400, 800}
     assert {ms for ms, found in driven.items() if hold in found} == {0, 50, 100, 200, 400, 800}
     assert sum(map(len, driven.values())) == 10, "once each, however many wait"
-    assert patience.due(np.array([[1, 30, 3, 0]]), 500_000_000).tolist() == [[1, 30, 3, 0]], "abandoned for some time"
+    assert patience.select_due(np.array([[1, 30, 3, 0]]), 500_000_000).tolist() == [[1, 30, 3, 0]], (
+        "abandoned for some time"
+    )
 
 
 async def test_at_the_deadline_what_is_open_still_is_named() -> None:
     here = _Here(looks=-1)
-    ended = ChainsEnded(here, here, time.time_ns)
+    ended = TransactionWaiter(here, here, time.time_ns)
     loop = asyncio.get_running_loop()
     chains = np.array([[0, 20, 3, 21], [1, 30, 0, 31], [2, 40, 5, 41]])
-    waits = [ended.until_ended(chains, loop.time() + 0.05), ended.until_ended(chains[:1], loop.time() + 0.05)]
+    waits = [
+        ended.wait_until_finished(chains, loop.time() + 0.05),
+        ended.wait_until_finished(chains[:1], loop.time() + 0.05),
+    ]
     assert [left[:, 0].tolist() for left in await asyncio.gather(*waits)] == [[0, 2], [0]]
 
 
-class _Noting(ChainsEnded):
+class _Noting(TransactionWaiter):
     """Notes until when it waits."""
 
     until_s = 0.0
 
-    async def until_ended(self, chains: OpenAt, deadline_s: float) -> OpenAt:
+    async def wait_until_finished(self, chains: OpenReferences, deadline_s: float) -> OpenReferences:
         self.until_s = deadline_s
-        return await super().until_ended(chains, deadline_s)
+        return await super().wait_until_finished(chains, deadline_s)
 
 
 async def test_in_vain_the_group_that_is_waited_for_is_named_before_the_deadline() -> None:
     here = _Here(looks=-1)
     ended, deadline_s = _Noting(here, here, time.time_ns), asyncio.get_running_loop().time() + 0.2
     with pytest.raises(CallFailed) as raised:
-        await ended.ended(np.array([[0, 20, 3, 21], [2, 40, 5, 41]]), deadline_s)
+        await ended.require_finished(np.array([[0, 20, 3, 21], [2, 40, 5, 41]]), deadline_s)
     assert 0 < ended.until_s < deadline_s
     assert "groups 3, 5 have not reported its outcome" in raised.value.fault.message
 
 
 def test_holds_of_other_groups_on_an_account_are_found_past_their_deadline() -> None:
-    book = Book(0)
+    book = LedgerState(0)
     book.tables.counters[ACCOUNT_COUNT] = 10
     book.tables.accounts[:10, 6] = 1
     holds = ((50, 3, 1, 1), (50, 1, 1, 1), (50, 3, 4, 1), (0, 3, 1, 1), (70, 3, 1, 1), (50, 3, 1, 0), (50, 0, 1, 1))
@@ -141,13 +158,13 @@ def test_holds_of_other_groups_on_an_account_are_found_past_their_deadline() -> 
         hold = book.tables.reservations[row]
         hold[10], hold[11], hold[12], hold[13] = deadline, 5, 100 + row, account | 2 << 32
         hold[14], hold[15] = 1 | decider << 32, is_open
-    book.tables.counters[RESERVATION_HIGH] = book.tables.counters[RESERVATION_COUNT] = len(holds)
-    fill_deadlines(book.tables, len(holds))
-    assert overdue_on(book, np.array([1]), 60).tolist() == [[-1, 100, 2, 5]]
-    assert overdue_on(book, np.array([2]), 60).tolist() == [[-1, 100, 2, 5], [-3, 102, 2, 5]]
-    assert not len(overdue_on(book, np.array([1]), 49))
-    found = overdue_on(book, np.array([2]), 60)
-    assert still_open(book, found).tolist() == [True, True]
+    book.tables.counters[RESERVATION_HIGH_WATER] = book.tables.counters[RESERVATION_COUNT] = len(holds)
+    rebuild_deadline_heaps(book.tables, len(holds))
+    assert find_overdue_on(book, np.array([1]), 60).tolist() == [[-1, 100, 2, 5]]
+    assert find_overdue_on(book, np.array([2]), 60).tolist() == [[-1, 100, 2, 5], [-3, 102, 2, 5]]
+    assert not len(find_overdue_on(book, np.array([1]), 49))
+    found = find_overdue_on(book, np.array([2]), 60)
+    assert check_still_open(book, found).tolist() == [True, True]
     book.tables.reservations[0, 15] = 0
-    assert still_open(book, found).tolist() == [False, True]
-    assert overdue_on(book, np.array([2]), 60).tolist() == [[-3, 102, 2, 5]], "its deadline is still listed"
+    assert check_still_open(book, found).tolist() == [False, True]
+    assert find_overdue_on(book, np.array([2]), 60).tolist() == [[-3, 102, 2, 5]], "its deadline is still listed"

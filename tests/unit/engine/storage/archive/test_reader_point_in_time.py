@@ -14,16 +14,16 @@ import msgspec
 import numpy as np
 import pytest
 
-from cli.backups.backup import shortfall
-from cli.backups.journal_copy import Copied
+from cli.backups.backup import explain_shortfall
+from cli.backups.journal_copy import BackupResult
 from engine.core.cross_group.states import Step
 from engine.core.log_record import decode_log_record, encode_log_record
-from engine.storage.archive.manifest import ArchivedGroup, Manifest
-from engine.storage.archive.reader import ends_beyond, read_blocks
-from engine.storage.archive.rebuild import rebuild
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest
+from engine.storage.archive.reader import compute_restore_limits, read_blocks
+from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.folder import open_folder
 from engine.storage.journal.block import decode_block
-from engine.storage.journal.step_rows import steps_of_block
+from engine.storage.journal.step_rows import decode_block_steps
 from engine.storage.recovery import open_state_machine
 from engine.storage.sums.audit import transit_balances, trial_balances
 from tests.support.archives import CLUSTER, back_up
@@ -65,7 +65,7 @@ class Archived:
             group.group: [
                 (header.timestamp_ns, Step(int(step["step"])), int(step["decider"]), step["digest"].tobytes())
                 for header, data in read_blocks(self.folder, group)
-                if (record := steps_of_block(decode_block(data))) is not None
+                if (record := decode_block_steps(decode_block(data))) is not None
                 for step in record.steps
             ]
             for group in self.manifest.groups
@@ -94,7 +94,7 @@ def torn(archived: Archived, ends: Mapping[int, int]) -> list[bytes]:
     known: set[tuple[int, bytes]] = set()
     obeyed: list[tuple[int, bytes]] = []
     needed: list[tuple[int, bytes]] = []
-    others = {chain.digest: chain.others for chain in archived.world.chains}
+    others = {chain.digest: chain.participants for chain in archived.world.chains}
     for group, steps in archived.steps.items():
         for time_ns, effect, decider, digest in steps:
             if time_ns > ends[group]:
@@ -108,7 +108,7 @@ def torn(archived: Archived, ends: Mapping[int, int]) -> list[bytes]:
     return [one[1] for one in obeyed if one not in decided] + [one[1] for one in needed if one not in known]
 
 
-def moments(manifest: Manifest, seed: int) -> list[int]:
+def moments(manifest: ArchiveManifest, seed: int) -> list[int]:
     rng = np.random.default_rng(seed)
     return [int(one) for one in rng.integers(manifest.first_ns, manifest.last_ns, MOMENTS)]
 
@@ -116,7 +116,7 @@ def moments(manifest: Manifest, seed: int) -> list[int]:
 def test_nothing_is_torn_at_any_moment_that_is_whole(archived: Archived) -> None:
     manifest, tears = archived.manifest, 0
     for time_ns in moments(manifest, 1):
-        whole_ns = manifest.whole_at(time_ns)
+        whole_ns = manifest.last_consistent_time(time_ns)
         assert whole_ns <= time_ns
         assert torn_at(archived, whole_ns) == []
         tears += bool(torn_at(archived, time_ns))
@@ -124,12 +124,12 @@ def test_nothing_is_torn_at_any_moment_that_is_whole(archived: Archived) -> None
         assert tears, "the clocks must tear some moment, or this shows nothing"
         assert any(group.ahead for group in manifest.groups)
     else:
-        assert manifest.whole_at(manifest.last_ns) == manifest.last_ns, "clocks that agree lose no moment"
+        assert manifest.last_consistent_time(manifest.last_ns) == manifest.last_ns, "clocks that agree lose no moment"
 
 
 def test_what_is_open_at_a_moment_is_finished_on_all_sides_or_on_none(archived: Archived, tmp_path: Path) -> None:
     manifest = archived.manifest
-    until_ns = [manifest.whole_at(time_ns) for time_ns in moments(manifest, 2)[:3]]
+    until_ns = [manifest.last_consistent_time(time_ns) for time_ns in moments(manifest, 2)[:3]]
     opened = 0
     for number, time_ns in enumerate(one for one in until_ns if one >= manifest.first_ns):
         with ExitStack() as stack:
@@ -137,16 +137,16 @@ def test_what_is_open_at_a_moment_is_finished_on_all_sides_or_on_none(archived: 
             for group in manifest.groups:
                 identity = identity_of(group.group)
                 folder = stack.enter_context(open_folder(tmp_path / f"{number}-{group.group}", identity))
-                rebuild(folder, group.group, read_blocks(archived.folder, group, time_ns), ROOMY)
+                rebuild_store(folder, group.group, read_blocks(archived.folder, group, time_ns), ROOMY)
                 machines.append(open_state_machine(folder, group.group, ROOMY)[0])
                 stack.callback(kill, machines[-1])
             restored = copy.copy(archived.world)
             restored.machines, restored.states, restored.logs = machines, {}, [[] for _ in machines]
             for group_number, machine in enumerate(machines):
-                for one in machine.open_chains(-1, 1000):
+                for one in machine.list_open_transactions(-1, 1000):
                     opened += 1
-                    restored.recover(group_number, one.logged)
-            assert [machine.book.open_chain_count for machine in machines] == [0] * GROUPS
+                    restored.recover(group_number, one.stored_state)
+            assert [machine.book.open_transaction_count for machine in machines] == [0] * GROUPS
             balances = {
                 (own, one.other_group, one.ledger): one.balance
                 for own, machine in enumerate(machines)
@@ -165,20 +165,22 @@ def test_where_a_group_lost_its_end_the_others_keep_all_that_does_not_need_it(lo
         world = World(machines, seed=lost)
         world.run(RECORDS // 2)
         archived = Archived(world, tmp_path / "archive")
-        has_all = ends_beyond(archived.folder, archived.manifest, {}, archived.manifest.first_ns)
+        has_all = compute_restore_limits(archived.folder, archived.manifest, {}, archived.manifest.first_ns)
         assert all(one.last_ns <= has_all[one.group] for one in archived.manifest.groups), "nobody lost anything"
         world.run(RECORDS // 2)
         archived.manifest = back_up(archived.folder, {at: one for at, one in enumerate(machines) if at != lost})
     manifest = archived.manifest
-    moment_ns = manifest.whole_at(manifest.last_ns)
-    ends = ends_beyond(archived.folder, manifest, {}, moment_ns)
+    moment_ns = manifest.last_consistent_time(manifest.last_ns)
+    ends = compute_restore_limits(archived.folder, manifest, {}, moment_ns)
     assert torn(archived, ends) == []
     assert min(ends.values()) >= moment_ns and max(ends.values()) > moment_ns
-    of_three = {chain.digest for chain in world.chains if len(chain.others) > 1}  # only the last one's time is known
+    of_three = {
+        chain.digest for chain in world.chains if len(chain.participants) > 1
+    }  # only the last one's time is known
     for group in manifest.groups:
         blocks = (one for one in read_blocks(archived.folder, group) if one[0].timestamp_ns > ends[group.group])
         if (following := next(blocks, None)) is not None:
-            record = steps_of_block(decode_block(following[1]))
+            record = decode_block_steps(decode_block(following[1]))
             chains = set() if record is None else {one.tobytes() for one in record.steps["digest"]}
             one_more = torn(archived, {**ends, group.group: following[0].timestamp_ns})
             assert one_more or chains & of_three, "one more could have stayed"
@@ -189,11 +191,11 @@ GROUPS_APART = (ArchivedGroup(0, ahead=((10, 20), (30, 35))), ArchivedGroup(1, a
 
 @pytest.mark.parametrize(("asked", "whole"), [(5, 5), (10, 9), (19, 9), (20, 20), (31, 29), (39, 29), (50, 50)])
 def test_a_moment_within_a_span_is_moved_before_it(asked: int, whole: int) -> None:
-    assert Manifest(CLUSTER, GROUPS_APART).whole_at(asked) == whole
+    assert ArchiveManifest(CLUSTER, GROUPS_APART).last_consistent_time(asked) == whole
 
 
 @pytest.mark.parametrize(("last_ns", "reaches"), [(45, True), (39, False)])
 def test_a_backup_says_so_if_clocks_keep_its_last_moment_from_being_whole(last_ns: int, reaches: bool) -> None:
     groups = tuple(msgspec.structs.replace(one, last_ns=last_ns) for one in GROUPS_APART)
-    told = shortfall(Copied(Manifest(CLUSTER, groups), {}))
+    told = explain_shortfall(BackupResult(ArchiveManifest(CLUSTER, groups), {}))
     assert ("clocks" in told) != reaches

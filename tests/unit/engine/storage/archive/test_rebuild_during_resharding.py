@@ -7,21 +7,21 @@ from click.testing import CliRunner
 
 from cli.main import posting_engine
 from engine.config import load_config
-from engine.core.settings import Cut
-from engine.core.settings_change import CutSlots
-from engine.storage.archive.manifest import Manifest
-from engine.storage.archive.reader import ends_beyond, read_blocks
-from engine.storage.archive.tail import Logged, times_of
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots
+from engine.storage.archive.manifest import ArchiveManifest
+from engine.storage.archive.reader import compute_restore_limits, read_blocks
+from engine.storage.archive.tail import TailRecord, read_record_times
 from engine.storage.archive.writer import open_archive
-from engine.storage.folder import Identity, open_folder
+from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from tests.support.archives import CLUSTER, PART_BYTES, back_up
 from tests.support.storage_histories import ROOMY, apply_all, change_record, make_records, opened
 
 RECORDS = make_records(4, 40)
 BEFORE = 30
-CUT_NS = times_of(Logged(BEFORE, 1, RECORDS[BEFORE - 1]))[0] + 10**9
-CUT = change_record(CutSlots(Cut(0, 1, ((2048, 4095),))), CUT_NS)
+CUT_NS = read_record_times(TailRecord(BEFORE, 1, RECORDS[BEFORE - 1]))[0] + 10**9
+CUT = change_record(MoveSlots(SlotCutover(0, 1, ((2048, 4095),))), CUT_NS)
 
 
 @pytest.mark.parametrize("is_kept", [False, True])
@@ -31,14 +31,14 @@ def test_accounts_that_nobody_got_are_where_they_were(tmp_path: Path, is_kept: b
         apply_all(machine, RECORDS[:BEFORE])
         back_up(archive, {0: machine})
         logged = [CUT, *RECORDS[BEFORE:]]
-        tail = [Logged(number, machine.head.term, record) for number, record in enumerate(logged, BEFORE + 1)]
+        tail = [TailRecord(number, machine.head.term, record) for number, record in enumerate(logged, BEFORE + 1)]
         for told in (tail, []) if is_kept else (tail,):
             with open_archive(archive, CLUSTER, PART_BYTES) as writer:
                 writer.commit({0: told})
         apply_all(machine, RECORDS[BEFORE:])
         arguments = ["restore", str(archive), "--to", str(path), "--replicas", "1"]
         assert CliRunner().invoke(posting_engine, arguments).exit_code == 0
-        identity = Identity(load_config(path / "cluster.yml").cluster_id, 0, "a")
+        identity = FolderIdentity(load_config(path / "cluster.yml").cluster_id, 0, "a")
         with open_folder(path / "group-0" / "a", identity) as folder:
             made, _ = open_state_machine(folder, 0, ROOMY)
             assert (made.book.account_rows()[:, :11] == machine.book.account_rows()[:, :11]).all()
@@ -51,5 +51,5 @@ def test_accounts_stay_that_went_to_a_new_group_behind_the_moment_that_all_group
         apply_all(machine, [*RECORDS[:BEFORE], CUT, *RECORDS[BEFORE:]])
         (group,) = back_up(tmp_path / "archive", {0: machine}).groups
     for moment_ns, last in ((CUT_NS - 1, BEFORE), (CUT_NS + 10**6, len(RECORDS) + 1)):
-        ends = ends_beyond(tmp_path / "archive", Manifest(CLUSTER, (group,)), {}, moment_ns)
+        ends = compute_restore_limits(tmp_path / "archive", ArchiveManifest(CLUSTER, (group,)), {}, moment_ns)
         assert [header.log_index for header, _ in read_blocks(tmp_path / "archive", group, ends[0])][-1] == last

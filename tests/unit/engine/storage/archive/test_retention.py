@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from cli.backups.backup import archive_to_add_to, remove_old
+from cli.backups.backup import choose_archive, remove_expired_archives
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.archive.manifest import ArchivedGroup, Manifest, newest_archive, write_manifest
+from engine.storage.archive.manifest import ArchivedGroup, ArchiveManifest, newest_archive, write_manifest
 
 DAY_NS = 86_400 * 10**9
 KEEP_NS = 30 * DAY_NS
@@ -15,10 +15,10 @@ FIRST_NS = 1_800_000_000 * 10**9
 
 def back_up(folder: Path, now_ns: int, *, ends: bool = True) -> Path:
     """What `backup --keep 30` does, but for copying."""
-    archive = archive_to_add_to(folder, KEEP_NS, now_ns)
+    archive = choose_archive(folder, KEEP_NS, now_ns)
     archive.mkdir(parents=True, exist_ok=True)
     groups = (ArchivedGroup(0, first_ns=1, last_ns=now_ns),) if ends else ()
-    write_manifest(archive, Manifest("0" * 32, groups))
+    write_manifest(archive, ArchiveManifest("0" * 32, groups))
     return archive
 
 
@@ -26,7 +26,7 @@ def test_every_thirty_days_another_archive_begins_and_goes_as_long_after_its_las
     made: dict[Path, int] = {}
     for day in range(100):
         made.setdefault(back_up(tmp_path, FIRST_NS + day * DAY_NS), day)
-        remove_old(tmp_path, KEEP_NS, FIRST_NS + day * DAY_NS)
+        remove_expired_archives(tmp_path, KEEP_NS, FIRST_NS + day * DAY_NS)
         held = [made[path] for path in sorted(tmp_path.iterdir())]
         assert held == [begun for begun in (0, 30, 60, 90) if begun <= day < begun + 59]
     assert newest_archive(tmp_path) == max(made)
@@ -36,7 +36,7 @@ def test_the_newest_whole_archive_stays_however_old_it_is(tmp_path: Path) -> Non
     whole = back_up(tmp_path, FIRST_NS)
     later_ns = FIRST_NS + 10 * KEEP_NS
     assert back_up(tmp_path, later_ns, ends=False) != whole
-    assert remove_old(tmp_path, KEEP_NS, later_ns) == []
+    assert remove_expired_archives(tmp_path, KEEP_NS, later_ns) == []
     assert newest_archive(tmp_path) == whole
 
 
@@ -45,7 +45,7 @@ def test_other_files_and_damaged_archives_stay(tmp_path: Path) -> None:
     (damaged / "archive.json").write_bytes(b"{}")
     (tmp_path / "notes").mkdir()
     back_up(tmp_path, FIRST_NS + 3 * KEEP_NS)
-    assert remove_old(tmp_path, KEEP_NS, FIRST_NS + 3 * KEEP_NS) == []
+    assert remove_expired_archives(tmp_path, KEEP_NS, FIRST_NS + 3 * KEEP_NS) == []
     assert (tmp_path / "notes").is_dir()
 
 
@@ -53,12 +53,12 @@ def test_what_was_left_of_a_removal_goes_with_the_next(tmp_path: Path) -> None:
     back_up(tmp_path, FIRST_NS)
     left = tmp_path / "2020-01-01T000000Z.leaving"
     (left / "group-0").mkdir(parents=True)
-    remove_old(tmp_path, KEEP_NS, FIRST_NS)
+    remove_expired_archives(tmp_path, KEEP_NS, FIRST_NS)
     assert not left.exists()
 
 
 def test_one_archive_is_no_folder_for_several(tmp_path: Path) -> None:
-    write_manifest(tmp_path, Manifest("0" * 32))
+    write_manifest(tmp_path, ArchiveManifest("0" * 32))
     with pytest.raises(EngineStopped, match="name another one") as refused:
-        archive_to_add_to(tmp_path, KEEP_NS, FIRST_NS)
+        choose_archive(tmp_path, KEEP_NS, FIRST_NS)
     assert refused.value.code is ExitCode.REFUSED

@@ -18,19 +18,19 @@ import pytest
 from blake3 import blake3
 from click.testing import CliRunner, Result
 
-from apps.common.values import time_text
+from apps.common.values import format_timestamp
 from cli.main import posting_engine
 from engine.config import load_config
-from engine.core.business_days import Calendar, ClosedDay, Days
+from engine.core.business_days import Calendar, CalendarState, ClosedDay
 from engine.core.roles import Grant, Policy, Role, Roles
-from engine.core.settings_change import AnnounceLedger, BecomeCluster, OpenLedger, changed
+from engine.core.settings_change import AnnounceLedger, BecomeCluster, OpenLedger, apply_settings_change
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.archive.manifest import MANIFEST_FILE, ArchivedGroup, Manifest, Part, read_manifest
-from engine.storage.archive.reader import read_blocks, reread
-from engine.storage.archive.rebuild import changes_to
-from engine.storage.archive.tail import Logged, read_tail, read_tails, times_of, with_tails
+from engine.storage.archive.manifest import MANIFEST_FILE, ArchivedGroup, ArchiveManifest, BlockFile, read_manifest
+from engine.storage.archive.reader import read_blocks, scrub_archive
+from engine.storage.archive.rebuild import plan_settings_changes
+from engine.storage.archive.tail import TailRecord, extend_with_tails, read_record_times, read_tail, read_tails
 from engine.storage.archive.writer import open_archive
-from engine.storage.folder import Identity, open_folder
+from engine.storage.folder import FolderIdentity, open_folder
 from engine.storage.recovery import open_state_machine
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
@@ -96,7 +96,7 @@ def test_what_a_backup_wrote_that_ended_early_does_not_count(tmp_path: Path) -> 
         apply_all(machine, records[20:])
         machine.save()
         with open_archive(folder, CLUSTER, PART_BYTES) as writer:
-            writer.group(0).add(page_of(machine, writer.group(0).place, 1 << 20))
+            writer.group_writer(0).add(page_of(machine, writer.group_writer(0).cursor, 1 << 20))
         assert read_manifest(folder) == before
         assert len(list(read_blocks(folder, before.groups[0]))) == 20
         after = back_up(folder, {0: machine})
@@ -111,7 +111,7 @@ def test_a_restored_cluster_is_sound_and_its_own(archive: Path, machine: StateMa
     assert (config.hash_seed, config.ledgers) == (SETTINGS.hash_seed, SETTINGS.ledgers)
     for replica in config.groups[0].replicas:
         assert verify(Path(replica.folder)).head.log_index == machine.head.log_index + 1
-        with open_folder(Path(replica.folder), Identity(config.cluster_id, 0, replica.id)) as folder:
+        with open_folder(Path(replica.folder), FolderIdentity(config.cluster_id, 0, replica.id)) as folder:
             made, _ = open_state_machine(folder, 0, ROOMY)
             assert (made.book.account_rows() == machine.book.account_rows()).all()
             assert made.book.settings is not None
@@ -126,7 +126,7 @@ def test_a_moment_has_what_was_logged_by_then(archive: Path, tmp_path: Path) -> 
         moment_ns = (header.timestamp_ns // MICROSECOND_NS + 1) * MICROSECOND_NS
         assert moment_ns < following.timestamp_ns
         folder = tmp_path / str(header.log_index)
-        assert restored(archive, folder, "--at", time_text(moment_ns)).exit_code == 0
+        assert restored(archive, folder, "--at", format_timestamp(moment_ns)).exit_code == 0
         assert verify(folder / "group-0" / "b", outcomes=False).head.log_index == header.log_index + 1
 
 
@@ -164,8 +164,8 @@ def test_the_first_version_of_the_manifest_is_read_for_ever(tmp_path: Path) -> N
     archive = b'{"cluster_id":"c","groups":[' + group + times + b'],"version":1}'
     digest = blake3(archive).hexdigest().encode()
     (tmp_path / MANIFEST_FILE).write_bytes(b'{"blake3":"' + digest + b'","archive":' + archive + b"}")
-    known = ArchivedGroup(7, (Part("blocks-000001", 640),), 3, 2, 4, "ab", 5, 9, ((6, 8),))
-    assert read_manifest(tmp_path) == Manifest("c", (known,))
+    known = ArchivedGroup(7, (BlockFile("blocks-000001", 640),), 3, 2, 4, "ab", 5, 9, ((6, 8),))
+    assert read_manifest(tmp_path) == ArchiveManifest("c", (known,))
 
 
 def test_a_manifest_that_was_changed_is_refused(archive: Path, tmp_path: Path) -> None:
@@ -224,11 +224,11 @@ def test_a_full_disk_and_one_that_vanishes_leave_what_counted(machine: StateMach
     folder = tmp_path / "archive"
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     with open_archive(folder, CLUSTER) as writer:
-        data = page_of(machine, writer.group(0).place, 10 * PAGE_BYTES)
+        data = page_of(machine, writer.group_writer(0).cursor, 10 * PAGE_BYTES)
         resource.setrlimit(resource.RLIMIT_FSIZE, (PAGE_BYTES, hard))
         try:
             with pytest.raises(EngineStopped, match="no space is left") as full:
-                writer.group(0).add(data)
+                writer.group_writer(0).add(data)
                 writer.commit()
         finally:
             resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
@@ -256,28 +256,28 @@ def test_a_disk_that_refuses_a_restore_half_way_keeps_nothing_of_it(archive: Pat
 
 def test_groups_that_a_moment_caught_within_a_change_agree_again() -> None:
     first, added = SETTINGS, AnnounceLedger(3, "GBP", 2)
-    second = changed(changed(SETTINGS, added) or SETTINGS, OpenLedger(3)) or SETTINGS
+    second = apply_settings_change(apply_settings_change(SETTINGS, added) or SETTINGS, OpenLedger(3)) or SETTINGS
     for own in (first, second):
-        for change in changes_to("1" * 32, own, [first, second]):
-            own = changed(own, change) or own  # noqa: PLW2901
+        for change in plan_settings_changes("1" * 32, own, [first, second]):
+            own = apply_settings_change(own, change) or own  # noqa: PLW2901
         assert (own.ledgers, own.announced, own.cluster_id) == (second.ledgers, (), "1" * 32)
-    assert changes_to("1" * 32, second, [first, second]) == [BecomeCluster("1" * 32)]
+    assert plan_settings_changes("1" * 32, second, [first, second]) == [BecomeCluster("1" * 32)]
 
 
 def test_groups_that_a_moment_caught_while_a_day_was_closed_have_closed_the_same_days() -> None:
-    days = Days(Calendar(1, "Europe/Berlin"), (ClosedDay(1, 10), ClosedDay(2, 20)))
+    days = CalendarState(Calendar(1, "Europe/Berlin"), (ClosedDay(1, 10), ClosedDay(2, 20)))
     ahead = msgspec.structs.replace(SETTINGS, days=days)
-    behind = msgspec.structs.replace(SETTINGS, days=Days(closed=days.closed[:1]))
+    behind = msgspec.structs.replace(SETTINGS, days=CalendarState(closed=days.closed[:1]))
     for own in (ahead, behind):
-        for change in changes_to("1" * 32, own, [behind, ahead]):
-            own = changed(own, change) or own  # noqa: PLW2901
+        for change in plan_settings_changes("1" * 32, own, [behind, ahead]):
+            own = apply_settings_change(own, change) or own  # noqa: PLW2901
         assert own.days == days
 
 
 def test_roles_go_over_to_the_callers_of_the_new_cluster() -> None:
     alice, gateway = "spiffe://{}/client/alice", "pay.example"
     roles = Roles(3, Policy.ENFORCED, (Grant(gateway, Role.POST), Grant(alice.format(CLUSTER), Role.ADMIN)))
-    own = changed(msgspec.structs.replace(SETTINGS, roles=roles), BecomeCluster("1" * 32))
+    own = apply_settings_change(msgspec.structs.replace(SETTINGS, roles=roles), BecomeCluster("1" * 32))
     assert own is not None
     assert own.roles.grants == (Grant(gateway, Role.POST), Grant(alice.format("1" * 32), Role.ADMIN))
     assert (own.roles.version, own.roles.policy) == (3, Policy.ENFORCED)
@@ -298,11 +298,11 @@ def test_the_moment_that_a_message_names_can_be_restored_in_spite_of_the_damage(
 
 def test_old_files_are_read_again(archive: Path) -> None:
     manifest = read_manifest(archive)
-    assert sum(reread(archive, manifest)) == sum(part.bytes for part in manifest.groups[0].parts)
+    assert sum(scrub_archive(archive, manifest)) == sum(part.bytes for part in manifest.groups[0].parts)
     path = archive / "group-0" / "blocks-000001"
     path.write_bytes(path.read_bytes().replace(b"payroll", b"payrole", 1))
     with pytest.raises(EngineStopped) as stopped:
-        sum(reread(archive, manifest))
+        sum(scrub_archive(archive, manifest))
     assert stopped.value.code is ExitCode.DATA_DAMAGED
 
 
@@ -364,17 +364,21 @@ def test_what_a_group_logged_without_a_majority_is_restored(tmp_path: Path) -> N
         apply_all(machine, records[:40])
         folder = tmp_path / "archive"
         back_up(folder, {0: machine})
-        tail = [Logged(number, machine.head.term, record) for number, record in enumerate(records[40:], 41)]
+        tail = [TailRecord(number, machine.head.term, record) for number, record in enumerate(records[40:], 41)]
         with open_archive(folder, CLUSTER, PART_BYTES) as writer:
             manifest = writer.commit({0: tail})
-        assert with_tails(manifest, read_tails(folder, manifest)).last_ns == times_of(tail[-1])[0] > manifest.last_ns
+        assert (
+            extend_with_tails(manifest, read_tails(folder, manifest)).last_ns
+            == read_record_times(tail[-1])[0]
+            > manifest.last_ns
+        )
         assert restored(folder, tmp_path / "all").exit_code == 0
-        earlier = ("--at", time_text(times_of(tail[4])[0] + MICROSECOND_NS))
+        earlier = ("--at", format_timestamp(read_record_times(tail[4])[0] + MICROSECOND_NS))
         assert restored(folder, tmp_path / "part", *earlier).exit_code == 0
         apply_all(machine, records[40:])
         for name, last in (("all", len(records)), ("part", 45)):
             assert verify(tmp_path / name / "group-0" / "b").head.log_index == last + 1
-        identity = Identity(load_config(tmp_path / "all" / "cluster.yml").cluster_id, 0, "a")
+        identity = FolderIdentity(load_config(tmp_path / "all" / "cluster.yml").cluster_id, 0, "a")
         with open_folder(tmp_path / "all" / "group-0" / "a", identity) as restored_folder:
             made, _ = open_state_machine(restored_folder, 0, ROOMY)
             assert (made.book.account_rows() == machine.book.account_rows()).all()
@@ -387,7 +391,7 @@ def test_what_one_replica_told_stays_once_that_is_lost_too(tmp_path: Path) -> No
     records, folder = make_records(4, RECORDS), tmp_path / "archive"
     with opened(tmp_path / "data", ROOMY) as machine:
         apply_all(machine, records[:40])
-        tail = [Logged(number, 1, record) for number, record in enumerate(records[40:], 41)]
+        tail = [TailRecord(number, 1, record) for number, record in enumerate(records[40:], 41)]
         back_up(folder, {0: machine})
         for told in (tail, tail[:3], []):  # by fewer and fewer replicas
             with open_archive(folder, CLUSTER, PART_BYTES) as writer:

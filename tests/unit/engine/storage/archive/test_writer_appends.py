@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from engine.storage.archive.writer import BUFFER_BYTES, SECTOR_BYTES, GrowingFile
+from engine.storage.archive.writer import BUFFER_BYTES, SECTOR_BYTES, DirectAppendFile
 
 SIZES = (1, 511, SECTOR_BYTES - 1, SECTOR_BYTES, SECTOR_BYTES + 1, BUFFER_BYTES - 1, BUFFER_BYTES, 3 * BUFFER_BYTES + 7)
 
@@ -21,7 +21,7 @@ def path(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_it_has_what_was_written_after_each_flush_and_each_opening(path: Path) -> None:
-    chosen, whole, file = random.Random(1), b"", GrowingFile(path, 0)
+    chosen, whole, file = random.Random(1), b"", DirectAppendFile(path, 0)
     for _ in range(20):
         for _ in range(chosen.randrange(3)):
             data = chosen.randbytes(chosen.choice(SIZES))
@@ -32,14 +32,14 @@ def test_it_has_what_was_written_after_each_flush_and_each_opening(path: Path) -
         if chosen.random() < 0.3:
             file.write(memoryview(b"not flushed" * 200_000))
             file.close()
-            file = GrowingFile(path, len(whole))
+            file = DirectAppendFile(path, len(whole))
             assert path.read_bytes() == whole
     file.close()
 
 
 def test_a_disk_that_takes_no_more_is_told_as_what_it_is(path: Path) -> None:
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
-    file = GrowingFile(path, 0)
+    file = DirectAppendFile(path, 0)
     resource.setrlimit(resource.RLIMIT_FSIZE, (BUFFER_BYTES + 100, limits[1]))
     try:
         with pytest.raises(OSError, match=os.strerror(errno.EFBIG)):

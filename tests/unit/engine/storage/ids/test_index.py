@@ -8,15 +8,15 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.batch_io import Ended
+from engine.core.batch_io import ReservationEnd
 from engine.core.records import Kind
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import open_environment
-from engine.storage.ids.entries import WIDTH, Family
+from engine.storage.ids.entries import ENTRY_WORDS, EntryFamily
 from engine.storage.ids.filter import IdFilter
-from engine.storage.ids.memtable import NewestEntries
-from engine.storage.ids.runs import Run, directory_of, find_entries
-from engine.storage.jit import COPIED_BYTES_MAX, mapped
+from engine.storage.ids.memtable import Memtable
+from engine.storage.ids.runs import IdRun, build_directory, find_entries
+from engine.storage.jit import COPIED_BYTES_MAX, pin_words
 from tests.support.id_index import TINY, Ids, flip_bit, rows_of
 
 OPENED = 3
@@ -41,7 +41,7 @@ def test_every_added_id_is_found_at_its_position_through_merges_and_restarts(ids
             names = np.arange(ids.end, dtype=np.uint64)
             assert ids.positions(rows_of(names + np.uint64(1))[:, :2].copy()) == [{int(at)} for at in names]
     ids.settle()
-    assert max(run.level for run in ids.known.stored.runs[Family.IDS]) >= 2
+    assert max(run.level for run in ids.known.stored_runs.runs[EntryFamily.IDS]) >= 2
     assert ids.known.covered_position > ids.end - 2 * TINY.newest_entries
 
 
@@ -52,7 +52,7 @@ def test_a_damaged_byte_is_not_merged(tmp_path: Path) -> None:
         ids.add(rows_of(names))
         if run == 3:
             ids.settle()
-            flip_bit(tmp_path, ids.known.stored.runs[Family.IDS][0].parts[0].address + 1000)
+            flip_bit(tmp_path, ids.known.stored_runs.runs[EntryFamily.IDS][0].parts[0].address + 1000)
     with pytest.raises(EngineStopped, match="restart this replica") as stopped:
         ids.settle()
     assert stopped.value.code == ExitCode.INDEX_DAMAGED
@@ -72,7 +72,7 @@ def test_runs_that_were_written_but_never_counted_are_swept(ids: Ids) -> None:
     stored = ids.environment.open_db(b"runs")
     with ids.environment.begin() as transaction:
         assert transaction.stat(stored)["entries"] > 0
-    assert not ids.known.stored.runs[Family.IDS]
+    assert not ids.known.stored_runs.runs[EntryFamily.IDS]
     ids.restart()
     with ids.environment.begin() as transaction:
         assert transaction.stat(stored)["entries"] == 0
@@ -102,10 +102,10 @@ def test_what_became_of_followed_transfers_adds_up_over_all_tiers(ids: Ids) -> N
             ids.save()
     ids.settle()
     ids.restart()
-    followed = ids.known.followed(rows_of(originals)[:, :2].copy())
+    followed = ids.known.read_dependent_totals(rows_of(originals)[:, :2].copy())
     assert [int(low) + (int(high) << 64) for low, high in followed.reversed] == list(sums.values())
     assert not followed.ended.any()
-    assert max(run.level for run in ids.known.stored.runs[Family.FOLLOWED]) >= 1
+    assert max(run.level for run in ids.known.stored_runs.runs[EntryFamily.FOLLOWED]) >= 1
 
 
 def test_sums_of_reversals_carry_into_the_high_word(ids: Ids) -> None:
@@ -115,7 +115,7 @@ def test_sums_of_reversals_carry_into_the_high_word(ids: Ids) -> None:
         ids.add(rows)
         ids.add(rows_of(np.arange(name * 1000, name * 1000 + 70, dtype=np.uint64)))
         ids.settle()
-    total = ids.known.followed(rows_of(np.array([77], np.uint64))[:, :2].copy()).reversed[0]
+    total = ids.known.read_dependent_totals(rows_of(np.array([77], np.uint64))[:, :2].copy()).reversed[0]
     assert int(total[0]) + (int(total[1]) << 64) == 3 * ((1 << 64) - 1)
 
 
@@ -134,10 +134,14 @@ def test_the_last_follower_says_how_a_reservation_ended(ids: Ids) -> None:
             ids.add(rows_of(np.arange(ids.end + 100_000, ids.end + 100_070, dtype=np.uint64)))
             ids.settle()
         expected.append(
-            {Kind.COMMIT: Ended.COMMITTED, Kind.RELEASE: Ended.RELEASED, Kind.EXPIRE: Ended.EXPIRED}[kinds[-1]]
+            {
+                Kind.COMMIT: ReservationEnd.COMMITTED,
+                Kind.RELEASE: ReservationEnd.RELEASED,
+                Kind.EXPIRE: ReservationEnd.EXPIRED,
+            }[kinds[-1]]
         )
     names = rows_of(np.arange(10, 15, dtype=np.uint64))[:, :2].copy()
-    assert ids.known.followed(names).ended.tolist() == [*expected, Ended.OPEN]
+    assert ids.known.read_dependent_totals(names).ended.tolist() == [*expected, ReservationEnd.OPEN]
 
 
 def test_a_run_is_searched_right_for_every_key_and_its_neighbours() -> None:
@@ -147,10 +151,10 @@ def test_a_run_is_searched_right_for_every_key_and_its_neighbours() -> None:
             keys = np.sort(rng.integers(1, spread, size, dtype=np.uint64))
             entries = np.stack((keys, np.arange(size, dtype=np.uint64)), axis=1)
             cuts = rng.integers(1, size, 3) if size > 9 else np.empty(0, np.int64)
-            parts = tuple(mapped(part.copy(), 2) for part in np.split(entries, np.unique(cuts)))
+            parts = tuple(pin_words(part.copy(), 2) for part in np.split(entries, np.unique(cuts)))
             asked = np.unique(np.concatenate((keys, keys + np.uint64(1), keys - np.uint64(1))))
             numbers, found = np.empty(10 * size, np.int64), np.empty((10 * size, 2), np.uint64)
-            end = find_entries(directory_of([Run(1, 0, parts)]), asked, numbers, found, 0)
+            end = find_entries(build_directory([IdRun(1, 0, parts)]), asked, numbers, found, 0)
             answers = sorted(zip(asked[numbers[:end]].tolist(), found[:end, 1].tolist(), strict=True))
             assert answers == sorted(entries[np.isin(keys, asked)].tolist()) or answers == [
                 (int(key), int(at)) for key, at in entries
@@ -160,7 +164,7 @@ def test_a_run_is_searched_right_for_every_key_and_its_neighbours() -> None:
 def test_a_search_without_room_says_how_much_it_needs() -> None:
     entries = np.array([[5, at] for at in range(9)], np.uint64)
     numbers, found = np.empty(2, np.int64), np.empty((2, 2), np.uint64)
-    directory = directory_of([Run(1, 0, (mapped(entries, 2),))])
+    directory = build_directory([IdRun(1, 0, (pin_words(entries, 2),))])
     assert find_entries(directory, np.array([5], np.uint64), numbers, found, 0) == 9
 
 
@@ -171,13 +175,13 @@ def test_large_values_stay_where_they_are_while_others_come_and_go(tmp_path: Pat
         with environment.begin(write=True) as transaction:
             transaction.put(b"m", value.tobytes())
         with environment.begin(buffers=True) as transaction:
-            address = mapped(memoryview(transaction.get(b"m", b"")), 2).address
+            address = pin_words(memoryview(transaction.get(b"m", b"")), 2).address
         for step in range(200):
             with environment.begin(write=True) as transaction:
                 transaction.put(b"%d" % (step * 7919 % 1000), bytes(step * 997 % 90_000))
                 transaction.delete(b"%d" % ((step - 9) * 7919 % 1000))
         with environment.begin(buffers=True) as transaction:
-            assert mapped(memoryview(transaction.get(b"m", b"")), 2).address == address
+            assert pin_words(memoryview(transaction.get(b"m", b"")), 2).address == address
 
 
 def test_the_filter_never_misses_and_seldom_errs() -> None:
@@ -186,10 +190,10 @@ def test_the_filter_never_misses_and_seldom_errs() -> None:
     ids = IdFilter(0, 1 << 12)
     for part in np.split(keys, 60):
         ids.insert(part)
-    assert len(ids.maybe(keys)) == len(keys)
-    assert ids.segments == 4
+    assert len(ids.find_candidates(keys)) == len(keys)
+    assert ids.segment_count == 4
     strangers = rng.integers(1, 1 << 64, 200_000, dtype=np.uint64)
-    assert len(ids.maybe(strangers)) < 0.005 * len(strangers)
+    assert len(ids.find_candidates(strangers)) < 0.005 * len(strangers)
 
 
 def test_meeting_keys_in_the_filter_is_asking_and_inserting_and_what_is_there_takes_no_room() -> None:
@@ -198,54 +202,54 @@ def test_meeting_keys_in_the_filter_is_asking_and_inserting_and_what_is_there_ta
     met, asked = IdFilter(0, 1 << 10), IdFilter(0, 1 << 10)
     for start in range(0, 3000, 300):
         batch = np.concatenate((keys[start : start + 300], np.zeros(3, np.uint64)))
-        expected = asked.maybe(batch)
-        found = met.meet(batch)
+        expected = asked.find_candidates(batch)
+        found = met.find_and_insert(batch)
         assert set(expected) <= set(found)  # more: what looks like another one of the batch
         assert len(found) < 20
         assert (found < 300).all()
         asked.insert(np.delete(batch[:300], expected[expected < 300]))
-    segments = met.segments
+    segments = met.segment_count
     for _ in range(20):
-        assert len(met.meet(keys)) == len(keys)
-    assert (met.segments, len(met.maybe(keys))) == (segments, len(keys))
+        assert len(met.find_and_insert(keys)) == len(keys)
+    assert (met.segment_count, len(met.find_candidates(keys))) == (segments, len(keys))
 
 
 @pytest.mark.parametrize("first_kind", [Kind.POST, Kind.EXPIRE])
 def test_ids_met_are_found_at_the_rows_that_they_became(ids: Ids, first_kind: Kind) -> None:
     batch = rows_of(np.arange(1, 9, dtype=np.uint64))
-    met = ids.known.meet(batch)
-    assert not len(met.own.numbers)
+    met = ids.known.find_and_register(batch)
+    assert not len(met.own_matches.key_indexes)
     rows = batch.copy()
     if first_kind is Kind.EXPIRE:  # one record expired something, and did not store its last row
         rows[1:] = batch[:-1]
         rows[:1] = rows_of(np.array([77], np.uint64), Kind.EXPIRE)
-    ids.known.add(rows, 0, met=met)
-    found = ids.known.find(batch).own
+    ids.known.add(rows, 0, lookup=met)
+    found = ids.known.find(batch).own_matches
     shift = 1 if first_kind is Kind.EXPIRE else 0
-    assert found.numbers.tolist() == list(range(8 - shift))
+    assert found.key_indexes.tolist() == list(range(8 - shift))
     assert found.entries[:, 1].tolist() == list(range(shift, 8))
 
 
 def test_steps_met_are_found_at_both_their_rows_though_the_later_ones_were_spared(ids: Ids) -> None:
     names = np.arange(1, 9, dtype=np.uint64)
-    ids.known.add(rows_of(names), 0, met=ids.known.meet(rows_of(names)))
-    met = ids.known.meet(rows_of(names), np.ones(8, np.bool_))
-    assert not len(met.own.numbers)
-    ids.known.add(rows_of(names), 8, met=met)
+    ids.known.add(rows_of(names), 0, lookup=ids.known.find_and_register(rows_of(names)))
+    met = ids.known.find_and_register(rows_of(names), np.ones(8, np.bool_))
+    assert not len(met.own_matches.key_indexes)
+    ids.known.add(rows_of(names), 8, lookup=met)
     assert ids.positions(np.ascontiguousarray(rows_of(names)[:, :2])) == [{at, at + 8} for at in range(8)]
 
 
 def test_the_key_of_kinds_without_ids_is_never_in_the_filter() -> None:
-    assert not len(IdFilter(0, 64).maybe(np.zeros(5, np.uint64)))
+    assert not len(IdFilter(0, 64).find_candidates(np.zeros(5, np.uint64)))
 
 
 def test_a_block_larger_than_the_table_makes_it_grow_and_the_next_run_shrinks_it() -> None:
-    newest = NewestEntries(Family.IDS, 64)
-    entries = np.random.default_rng(2).integers(1, 1 << 64, (5000, WIDTH[Family.IDS]), dtype=np.uint64)
+    newest = Memtable(EntryFamily.IDS, 64)
+    entries = np.random.default_rng(2).integers(1, 1 << 64, (5000, ENTRY_WORDS[EntryFamily.IDS]), dtype=np.uint64)
     newest.insert(entries, len(entries))
-    assert newest.take().tolist() == sorted(entries.tolist())
+    assert newest.drain().tolist() == sorted(entries.tolist())
     newest.insert(entries, 3)
-    assert newest.take().tolist() == sorted(entries[:3].tolist())
+    assert newest.drain().tolist() == sorted(entries[:3].tolist())
 
 
 def test_the_filters_next_segment_is_in_memory_before_it_is_needed() -> None:
@@ -254,8 +258,8 @@ def test_the_filters_next_segment_is_in_memory_before_it_is_needed() -> None:
     faults = []
     for part in np.split(keys, len(keys) // 512):
         before = resource.getrusage(resource.RUSAGE_THREAD).ru_minflt
-        ids.meet(part)
+        ids.find_and_insert(part)
         faults.append(resource.getrusage(resource.RUSAGE_THREAD).ru_minflt - before)
     pages = 2 * room * 4 // mmap.PAGESIZE
-    assert ids.segments == 2 and len(ids.maybe(keys)) == len(keys)
+    assert ids.segment_count == 2 and len(ids.find_candidates(keys)) == len(keys)
     assert max(faults[len(faults) // 2 :]) < pages // 2

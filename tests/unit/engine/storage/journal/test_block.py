@@ -6,9 +6,9 @@ import numpy as np
 import pytest
 from blake3 import blake3
 
-from engine.core.batch_io import RESULT, Applied
+from engine.core.batch_io import RESULT_DTYPE, BatchResult
 from engine.core.log_record import Caller, RecordKind, encode_log_record
-from engine.core.records import RECORD, Kind, as_records
+from engine.core.records import RECORD_DTYPE, Kind, as_records
 from engine.core.settings import Ledger, Settings, SlotRange, encode_settings
 from engine.storage.journal.block import (
     GENESIS_HASH,
@@ -16,10 +16,10 @@ from engine.storage.journal.block import (
     HEADER_BYTES,
     BlockDamaged,
     BlockHeader,
+    allocate_block_buffer,
     check_block,
     decode_block,
     encode_block,
-    room_for,
 )
 from tests.support.paths import TESTS
 from tests.support.storage_histories import opened
@@ -27,13 +27,13 @@ from tests.support.storage_histories import opened
 PREAMBLE = bytes(range(64)) + b"someone!"
 
 
-def applied(rows: int = 3, requested: int = 1) -> Applied:
+def applied(rows: int = 3, requested: int = 1) -> BatchResult:
     words = np.arange(rows * 16, dtype=np.uint64).reshape(rows, 16)
-    return Applied(
+    return BatchResult(
         words,
         np.arange(requested, dtype=np.uint32),
         np.full((requested, 2), 7, np.uint64),
-        np.empty(0, RESULT),
+        np.empty(0, RESULT_DTYPE),
         1_700_000_000_000_000_000,
     )
 
@@ -46,7 +46,7 @@ def encoded(rows: int = 3, requested: int = 1, extra: bytes = b"") -> tuple[byte
         log_index=9,
         term=2,
         first_position=40,
-        previous=GENESIS_HASH,
+        previous_hash=GENESIS_HASH,
     )
 
 
@@ -66,12 +66,14 @@ def test_a_block_comes_back_as_it_was_written(rows: int, extra: bytes) -> None:
 
 def test_the_requested_amount_overlays_the_moved_one() -> None:
     block = decode_block(encoded()[0])
-    assert block.requested().tolist() == [[7, 7], [22, 23], [38, 39]]
+    assert block.requested_amounts().tolist() == [[7, 7], [22, 23], [38, 39]]
 
 
 def test_every_section_begins_at_a_multiple_of_eight() -> None:
     header = decode_block(encoded(3, 3)[0]).header
-    assert [at % 8 for at in (header.rows_at, header.requested_at, header.amounts_at, header.extra_at)] == [0] * 4
+    assert [
+        at % 8 for at in (header.rows_offset, header.requested_offset, header.amounts_offset, header.extra_offset)
+    ] == [0] * 4
 
 
 def test_any_flipped_byte_is_found() -> None:
@@ -86,7 +88,7 @@ def test_any_flipped_byte_is_found() -> None:
 @pytest.mark.parametrize("extra", [b"", b"steps of it", b"more than there is room for"])
 @pytest.mark.parametrize("stored", [16, 15, 3])
 def test_a_block_of_rows_in_their_place_is_the_one_that_is_joined(stored: int, extra: bytes) -> None:
-    room = room_for(len(PREAMBLE), 16, 11)
+    room = allocate_block_buffer(len(PREAMBLE), 16, 11)
     room.rows[:] = applied(16).rows
     blocks = [
         encode_block(
@@ -96,8 +98,8 @@ def test_a_block_of_rows_in_their_place_is_the_one_that_is_joined(stored: int, e
             log_index=9,
             term=2,
             first_position=40,
-            previous=GENESIS_HASH,
-            room=given,
+            previous_hash=GENESIS_HASH,
+            buffer=given,
         )
         for rows, given in ((applied(16).rows, None), (room.rows, room), (applied(16).rows, room))
     ]
@@ -107,7 +109,7 @@ def test_a_block_of_rows_in_their_place_is_the_one_that_is_joined(stored: int, e
 
 
 def test_rows_that_are_not_the_first_of_their_room_are_joined() -> None:
-    room = room_for(len(PREAMBLE), 16)
+    room = allocate_block_buffer(len(PREAMBLE), 16)
     room.rows[:] = applied(16).rows
     made = applied(16, 0)._replace(rows=room.rows[1:])
     blocks = [
@@ -118,8 +120,8 @@ def test_rows_that_are_not_the_first_of_their_room_are_joined() -> None:
             log_index=9,
             term=2,
             first_position=40,
-            previous=GENESIS_HASH,
-            room=given,
+            previous_hash=GENESIS_HASH,
+            buffer=given,
         )
         for given in (None, room)
     ]
@@ -144,7 +146,7 @@ GOLDEN = TESTS / "golden" / "storage_block_1.hex"
 
 def golden_records() -> list[bytes]:
     """Genesis; then two accounts, a RESERVE between them, and a COMMIT of all of it."""
-    rows = np.zeros(4, RECORD)
+    rows = np.zeros(4, RECORD_DTYPE)
     rows["id"] = [b"\x0a" * 16, b"\x0b" * 16, b"\x01" * 16, b"\x02" * 16]
     rows["ledger"], rows["code"] = 978, 7
     rows["kind"] = [Kind.CREATE_ACCOUNT, Kind.CREATE_ACCOUNT, Kind.RESERVE, Kind.COMMIT]
@@ -198,7 +200,7 @@ def test_the_golden_blocks_are_read_and_follow_each_other() -> None:
     block = decode_block(golden_blocks()[1])
     assert (block.header.log_index, block.header.term, block.header.first_position) == (4, 2, 1)
     assert as_records(block.rows.copy())["outcome"].tolist() == [2, 2, 1, 1]
-    assert block.requested()[3].tolist() == [(1 << 64) - 1] * 2
+    assert block.requested_amounts()[3].tolist() == [(1 << 64) - 1] * 2
     assert block.rows[3, 6:8].tolist() == [250, 0]
     assert b"payroll" in block.preamble
 

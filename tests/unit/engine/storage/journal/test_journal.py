@@ -8,24 +8,24 @@ import numpy as np
 import numpy.typing as npt
 import pytest
 
-from engine.core.batch_io import RESULT, Applied
+from engine.core.batch_io import RESULT_DTYPE, BatchResult
 from engine.exit_codes import EngineStopped, ExitCode
-from engine.storage.environment import open_environment, writing
+from engine.storage.environment import open_environment, write_transaction
 from engine.storage.journal.block import GENESIS_HASH, encode_block
 from engine.storage.journal.journal import Journal
-from engine.storage.journal.rows import ROWS_PER_BLOCK, PackedBlock, RecentBlocks, StoredRows
+from engine.storage.journal.rows import BLOCK_OVERHEAD_ROWS, PackedBlock, RecentBlocks, StoredRows
 
 BLOCK_ROWS = (3, 0, 0, 5, 1, 0, 40, 2, 0, 0)
 """Rows of each block; those without are ticks, or batches of which every id was known."""
 LOG_INDICES = (1, 2, 5, 6, 7, 9, 10, 11, 14, 15)
 
 
-def applied(first_position: int, rows: int, rng: np.random.Generator) -> Applied:
+def applied(first_position: int, rows: int, rng: np.random.Generator) -> BatchResult:
     words = rng.integers(0, 1 << 63, (rows, 16), dtype=np.uint64)
     words[:, 0] = np.arange(first_position, first_position + rows)
     words[:, 15] = legs_of(rows, rng) << np.uint64(48)
     index = np.flatnonzero(rng.random(rows) < 0.3).astype(np.uint32)
-    return Applied(words, index, rng.integers(0, 9, (len(index), 2), dtype=np.uint64), np.empty(0, RESULT), 7)
+    return BatchResult(words, index, rng.integers(0, 9, (len(index), 2), dtype=np.uint64), np.empty(0, RESULT_DTYPE), 7)
 
 
 def legs_of(rows: int, rng: np.random.Generator) -> npt.NDArray[np.uint64]:
@@ -38,7 +38,7 @@ def legs_of(rows: int, rng: np.random.Generator) -> npt.NDArray[np.uint64]:
 
 
 class Sample:
-    """A journal of `BLOCK_ROWS`, and what it should give."""
+    """A journal of `BLOCK_COST_ROWS`, and what it should give."""
 
     def __init__(self, environment: lmdb.Environment, folder: Path, recent_rows: int | None = None) -> None:
         rng = np.random.default_rng(5)
@@ -50,16 +50,22 @@ class Sample:
         for log_index, count in zip(LOG_INDICES, BLOCK_ROWS, strict=True):
             self.append(applied(len(self.expected), count, rng), log_index)
 
-    def append(self, block: Applied, log_index: int) -> None:
+    def append(self, block: BatchResult, log_index: int) -> None:
         first = len(self.expected)
         data, _ = encode_block(
-            block, preamble=b"", extra=b"", log_index=log_index, term=1, first_position=first, previous=GENESIS_HASH
+            block,
+            preamble=b"",
+            extra=b"",
+            log_index=log_index,
+            term=1,
+            first_position=first,
+            previous_hash=GENESIS_HASH,
         )
-        with writing(self.environment, self.folder) as transaction:
+        with write_transaction(self.environment, self.folder) as transaction:
             self.journal.append(transaction, [PackedBlock(first, log_index, data)])
         if self.journal.recent.end == first:
             self.journal.recent.append(PackedBlock(first, log_index, data), len(block.rows))
-            self.journal.recent.saved(log_index)
+            self.journal.recent.mark_saved(log_index)
         requested = dict(zip(block.requested_index.tolist(), block.requested_amount.tolist(), strict=True))
         legs = [*(block.rows[:, 15] >> np.uint64(48)).tolist(), 0]
         for number, row in enumerate(block.rows.tolist()):
@@ -69,7 +75,7 @@ class Sample:
     def check(self, positions: list[int], found: StoredRows) -> None:
         assert found.rows.tolist() == [self.expected[at][0] for at in positions]
         assert found.requested.tolist() == [self.expected[at][1] for at in positions]
-        assert found.chain_last.tolist() == [self.expected[at][2] for at in positions]
+        assert found.is_last_leg.tolist() == [self.expected[at][2] for at in positions]
 
 
 @pytest.fixture
@@ -85,7 +91,7 @@ def positions_of(count: int, below: int, seed: int) -> list[int]:
 def test_rows_come_back_in_the_order_asked_with_amounts_and_chain_ends(sample: Sample) -> None:
     for seed in range(20):
         positions = positions_of(30, len(sample.expected), seed)
-        sample.check(positions, sample.journal.stored_at(np.array(positions, np.uint64)))
+        sample.check(positions, sample.journal.stored_rows_at(np.array(positions, np.uint64)))
 
 
 def test_a_few_rows_of_large_blocks_are_the_same_as_many(sample: Sample) -> None:
@@ -95,7 +101,7 @@ def test_a_few_rows_of_large_blocks_are_the_same_as_many(sample: Sample) -> None
     count = len(sample.expected)
     edges = [[count - 1], [0], [count - 1001, count - 1000], [count - 2000]]
     for positions in (*edges, *(positions_of(number % 12, count, number) for number in range(60))):
-        sample.check(positions, sample.journal.stored_at(np.array(positions, np.uint64)))
+        sample.check(positions, sample.journal.stored_rows_at(np.array(positions, np.uint64)))
 
 
 def test_no_positions_give_no_rows(sample: Sample) -> None:
@@ -113,31 +119,31 @@ def test_rows_are_the_same_from_memory_and_from_the_journal(tmp_path: Path, rows
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
         sample = Sample(environment, tmp_path, rows)
         positions = positions_of(200, len(sample.expected), 1)
-        sample.check(positions, sample.journal.stored_at(np.array(positions, np.uint64)))
+        sample.check(positions, sample.journal.stored_rows_at(np.array(positions, np.uint64)))
 
 
 def test_memory_keeps_the_newest_blocks_and_no_more_than_its_capacity_needs(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
-        sample = Sample(environment, tmp_path, 3 * ROWS_PER_BLOCK + 2)
-        kept = sample.journal.recent.kept
+        sample = Sample(environment, tmp_path, 3 * BLOCK_OVERHEAD_ROWS + 2)
+        kept = sample.journal.recent.cached
         assert [block.log_index for block in kept.blocks] == [11, 14, 15]
-        assert (kept.start, kept.behind_index) == (49, 10)
+        assert (kept.start, kept.preceding_log_index) == (49, 10)
 
 
 def test_what_is_not_saved_is_kept_whatever_its_size_and_not_told_as_saved(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 24) as environment:
-        whole = Sample(environment, tmp_path, 1000).journal.recent.kept.blocks
+        whole = Sample(environment, tmp_path, 1000).journal.recent.cached.blocks
         recent = RecentBlocks(0, 0, 1)
         for block, rows in zip(whole, BLOCK_ROWS, strict=True):
             recent.append(block, rows)
-        assert recent.unsaved() == whole
-        assert recent.saved_after(0) == []
-        recent.saved(6)
-        assert recent.unsaved() == whole[4:]
-        assert recent.saved_after(6) == []
-        recent.saved(15)
-        assert recent.saved_after(9) is None
-        assert recent.saved_after(15) == recent.unsaved() == []
+        assert recent.unsaved_blocks() == whole
+        assert recent.saved_blocks_after(0) == []
+        recent.mark_saved(6)
+        assert recent.unsaved_blocks() == whole[4:]
+        assert recent.saved_blocks_after(6) == []
+        recent.mark_saved(15)
+        assert recent.saved_blocks_after(9) is None
+        assert recent.saved_blocks_after(15) == recent.unsaved_blocks() == []
 
 
 @pytest.mark.parametrize("rows", [8, 200])
@@ -153,7 +159,7 @@ def test_blocks_behind_a_point_are_the_same_from_memory(tmp_path: Path, rows: in
 
 def test_every_log_index_leads_to_its_block_and_no_other_does(sample: Sample) -> None:
     for log_index in range(17):
-        block = sample.journal.block_of(log_index)
+        block = sample.journal.block_for_log_index(log_index)
         assert (block.header.log_index if block else None) == (log_index if log_index in LOG_INDICES else None)
 
 
@@ -184,6 +190,6 @@ def test_an_empty_journal_has_nothing(tmp_path: Path) -> None:
     with open_environment(tmp_path, map_bytes_max=1 << 20) as environment:
         journal = Journal(environment, tmp_path)
         assert journal.last_header() is None
-        assert journal.block_of(1) is None
+        assert journal.block_for_log_index(1) is None
         assert journal.block_at(0) is None
         assert list(journal.blocks_from(0)) == []

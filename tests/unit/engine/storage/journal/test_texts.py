@@ -8,12 +8,19 @@ import numpy as np
 import pytest
 
 from engine.core.record_objects import NO_ID
-from engine.core.records import RECORD, Kind
-from engine.core.texts import Said, decode_texts, description_value, encode_texts, may_have_text, reference_value
+from engine.core.records import RECORD_DTYPE, Kind
+from engine.core.texts import (
+    ResolvedReference,
+    decode_texts,
+    encode_description,
+    encode_reference_text,
+    encode_texts,
+    may_have_text,
+)
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.archive.manifest import read_manifest
 from engine.storage.archive.reader import read_blocks
-from engine.storage.archive.rebuild import rebuild
+from engine.storage.archive.rebuild import rebuild_store
 from engine.storage.environment import DATABASES_MAX
 from engine.storage.folder import open_folder
 from engine.storage.journal.texts import DATABASE
@@ -21,7 +28,7 @@ from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.state_machine import StateMachine
 from engine.storage.store import Store
 from engine.storage.verify.verify import verify
-from engine.storage.views.transfer_search import Stretch, Wanted
+from engine.storage.views.transfer_search import SearchPageRequest, TransferSearchQuery
 from engine.storage.views.views import Views
 from postingengine.texts import described, reference_of
 from tests.support.archives import back_up
@@ -43,16 +50,16 @@ NAMED = reference_of(INVOICE)
 RENT = described(NO_ID, "rent for March")
 BOTH, WITH_KEY = described(NAMED, "rent for April"), described(KEY, "rent for May")
 TEXTS = [
-    (NAMED, reference_value(INVOICE)),
-    (RENT, description_value(NO_ID, "rent for March")),
-    (BOTH, description_value(NAMED, "rent for April")),
-    (WITH_KEY, description_value(KEY, "rent for May")),
+    (NAMED, encode_reference_text(INVOICE)),
+    (RENT, encode_description(NO_ID, "rent for March")),
+    (BOTH, encode_description(NAMED, "rent for April")),
+    (WITH_KEY, encode_description(KEY, "rent for May")),
 ]
 SAID = {
-    NAMED: Said(NAMED, INVOICE, ""),
-    RENT: Said(NO_ID, "", "rent for March"),
-    BOTH: Said(NAMED, INVOICE, "rent for April"),
-    WITH_KEY: Said(KEY, "", "rent for May"),
+    NAMED: ResolvedReference(NAMED, INVOICE, ""),
+    RENT: ResolvedReference(NO_ID, "", "rent for March"),
+    BOTH: ResolvedReference(NAMED, INVOICE, "rent for April"),
+    WITH_KEY: ResolvedReference(KEY, "", "rent for May"),
 }
 
 
@@ -63,17 +70,17 @@ def with_texts(folder: Path) -> None:
         machine.close()
 
 
-def said_in(folder: Path) -> dict[bytes, Said]:
+def said_in(folder: Path) -> dict[bytes, ResolvedReference]:
     with opened(folder, ROOMY) as machine:
-        return machine.store.texts.said(SAID)
+        return machine.store.texts.read_texts(SAID)
 
 
 def test_texts_are_known_once_applied_and_once_saved_and_after_a_kill(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [settings_record(), texts_record(TEXTS)])
-        assert machine.store.texts.said([*SAID, KEY, number_id(1)]) == SAID
+        assert machine.store.texts.read_texts([*SAID, KEY, number_id(1)]) == SAID
         machine.save()
-        assert machine.store.texts.said([*SAID, KEY]) == SAID
+        assert machine.store.texts.read_texts([*SAID, KEY]) == SAID
     assert said_in(tmp_path) == SAID
 
 
@@ -88,7 +95,7 @@ def test_whoever_restores_copies_or_takes_over_a_journal_has_its_texts(tmp_path:
     assert said_in(tmp_path / "new") == SAID
     with open_folder(tmp_path / "restored", IDENTITY) as folder:
         (archived,) = read_manifest(tmp_path / "archive").groups
-        rebuild(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
+        rebuild_store(folder, IDENTITY.group, read_blocks(tmp_path / "archive", archived), ROOMY)
     assert said_in(tmp_path / "restored") == SAID
 
 
@@ -98,7 +105,7 @@ def test_a_text_that_was_altered_is_found(tmp_path: Path) -> None:
     with lmdb.open(str(tmp_path / "store"), max_dbs=DATABASES_MAX) as environment:
         texts = environment.open_db(DATABASE)
         with environment.begin(write=True) as transaction:
-            transaction.put(RENT, description_value(NO_ID, "rent for Nobody"), db=texts)
+            transaction.put(RENT, encode_description(NO_ID, "rent for Nobody"), db=texts)
     with pytest.raises(EngineStopped, match="other texts") as stopped:
         verify(tmp_path)
     assert stopped.value.code == ExitCode.CHECK_FAILED
@@ -111,7 +118,7 @@ def test_a_store_from_before_texts_is_read_as_it_is(tmp_path: Path) -> None:
         with environment.begin(write=True) as transaction:
             transaction.drop(texts)
     with Store(tmp_path / "store", readonly=True) as store:
-        assert store.texts.said(SAID) == {}
+        assert store.texts.read_texts(SAID) == {}
 
 
 def test_what_a_later_engine_would_keep_stops_this_one(tmp_path: Path) -> None:
@@ -125,9 +132,9 @@ def test_what_a_later_engine_would_keep_stops_this_one(tmp_path: Path) -> None:
 def test_texts_in_the_log_look_so_for_ever() -> None:
     key = bytes(range(16))
     texts = [
-        (described(NO_ID, "rent"), description_value(NO_ID, "rent")),
-        (reference_of("a"), reference_value("a")),
-        (described(key, "b"), description_value(key, "b")),
+        (described(NO_ID, "rent"), encode_description(NO_ID, "rent")),
+        (reference_of("a"), encode_reference_text("a")),
+        (described(key, "b"), encode_description(key, "b")),
     ]
     payload = bytes.fromhex(
         "e2d7e9d2844781ea9f7b07d8662f8e7b05000272656e742022f7ee5a01845abddde6a4c395a3e2020001616f01181bf8"
@@ -151,7 +158,7 @@ def test_only_references_that_may_stand_for_texts_are_looked_up() -> None:
 
 def posts(machine: StateMachine, references: list[bytes]) -> None:
     """One POST with each reference."""
-    rows = np.zeros(len(references), RECORD)
+    rows = np.zeros(len(references), RECORD_DTYPE)
     for number, (row, reference) in enumerate(zip(rows, references, strict=True)):
         row["id"], row["debit"], row["credit"] = number_id(5_000 + number), number_id(1_000_001), number_id(1_000_002)
         row["amount_low"], row["ledger"], row["kind"], row["reference"] = 1, 1, Kind.POST, reference
@@ -167,7 +174,10 @@ def test_transfers_are_found_by_the_reference_beside_their_description(tmp_path:
         views = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=run_rows)
         views.start()
         assert views.wait(machine.applied_index, time.monotonic() + 30)
-        found = {name: views.find(Wanted(reference=name), Stretch(False, 10)) for name in (NAMED, KEY, BOTH)}
+        found = {
+            name: views.find_transfers(TransferSearchQuery(reference=name), SearchPageRequest(False, 10))
+            for name in (NAMED, KEY, BOTH)
+        }
         numbers = {
             name: [int.from_bytes(row[:2].tobytes(), "big") - 5_000 for row in one.rows] if one else None
             for name, one in found.items()

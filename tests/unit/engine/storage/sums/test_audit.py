@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
-from engine.core.ledger_state import Book
-from engine.core.records import evened
-from engine.core.reshard_history import ENGINES_OWN
-from engine.core.settings import Cut
-from engine.core.settings_change import CutSlots, RenameLedger
+from engine.core.ledger_state import LedgerState
+from engine.core.records import unwrap_totals
+from engine.core.reshard_history import INTERNAL_ID_PREFIX
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots, RenameLedger
 from engine.storage.state_machine import StateMachine
 from engine.storage.sums.audit import TrialBalance, reserved_totals, trial_balances
 from tests.support.step_histories import world
@@ -19,20 +19,20 @@ LEDGER_MASK = (1 << 32) - 1
 NO_ACCOUNTS = (1 << 64) - 1
 
 
-def balances_of(book: Book) -> list[TrialBalance]:
+def balances_of(book: LedgerState) -> list[TrialBalance]:
     sums, counts = defaultdict[int, list[int]](lambda: [0] * 4), defaultdict[int, int](int)
-    for row in book.account_rows()[book.rows_here()].tolist():
+    for row in book.account_rows()[book.local_account_rows()].tolist():
         ledger = row[13] & LEDGER_MASK
-        counts[ledger] += row[0] != int(ENGINES_OWN)
+        counts[ledger] += row[0] != int(INTERNAL_ID_PREFIX)
         for number in range(4):
             sums[ledger][number] += row[2 + 2 * number] | row[3 + 2 * number] << 64
     return [
-        TrialBalance(ledger, counts[ledger], *evened(*sums[ledger][:2]), *evened(*sums[ledger][2:]))
+        TrialBalance(ledger, counts[ledger], *unwrap_totals(*sums[ledger][:2]), *unwrap_totals(*sums[ledger][2:]))
         for ledger in sorted(sums)
     ]
 
 
-def reserved_of(book: Book) -> dict[int, int]:
+def reserved_of(book: LedgerState) -> dict[int, int]:
     sums = defaultdict[int, int](int)
     for row in book.open_reservations().tolist():
         if row[13] != NO_ACCOUNTS:  # of those this group decides, and runs no side
@@ -58,7 +58,7 @@ def test_once_accounts_have_gone_to_another_group(tmp_path: Path) -> None:
         apply_all(machine, make_records(5, 40, accounts=60))
         before = trial_balances(machine.book)
         require_same(machine)
-        cut = CutSlots(Cut(0, 1, ((2048, 4095),)))
+        cut = MoveSlots(SlotCutover(0, 1, ((2048, 4095),)))
         apply_all(machine, [change_record(cut, machine.book.last_timestamp_ns + 1)])
         require_same(machine)
         after = trial_balances(machine.book)
@@ -70,14 +70,14 @@ def test_accounts_are_counted_again_only_once_some_have_moved(tmp_path: Path) ->
     with opened(tmp_path / "data") as machine:
         book = machine.book
         apply_all(machine, make_records(5, 40, accounts=60))
-        assert book.has_counted
-        cut = CutSlots(Cut(0, 1, ((2048, 4095),)))
+        assert book.is_local_count_cached
+        cut = MoveSlots(SlotCutover(0, 1, ((2048, 4095),)))
         apply_all(machine, [change_record(cut, book.last_timestamp_ns + 1)])
-        assert not book.has_counted
-        assert 0 < book.accounts_here == len(book.rows_here()) < book.account_count
+        assert not book.is_local_count_cached
+        assert 0 < book.local_account_count == len(book.local_account_rows()) < book.account_count
         apply_all(machine, [change_record(RenameLedger(1, "EURO"), book.last_timestamp_ns + 1)])
-        assert book.has_counted
-        assert book.accounts_here == len(book.rows_here())
+        assert book.is_local_count_cached
+        assert book.local_account_count == len(book.local_account_rows())
 
 
 def test_a_ledger_that_the_settings_lack_is_summed_too(tmp_path: Path) -> None:

@@ -7,23 +7,23 @@ from pathlib import Path
 
 import pytest
 
-from engine.storage.sums.date_sum_cache import Kept, write_kept
+from engine.storage.sums.date_sum_cache import SumCacheFile, write_cache_file
 
 
-class Sums(Kept, frozen=True):
+class Sums(SumCacheFile, frozen=True):
     """Something that was added up."""
 
     sums: bytes
 
 
 def test_where_the_disk_is_full_nothing_is_left_of_it(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    write_kept(tmp_path / "sums", Sums(1, b"", b"few"))
+    write_cache_file(tmp_path / "sums", Sums(1, b"", b"few"))
     before = (tmp_path / "sums").read_bytes()
     soft, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
     handler = signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
     resource.setrlimit(resource.RLIMIT_FSIZE, (100_000, hard))
     try:
-        write_kept(tmp_path / "sums", Sums(2, b"", bytes(200_000)))
+        write_cache_file(tmp_path / "sums", Sums(2, b"", bytes(200_000)))
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, (soft, hard))
         signal.signal(signal.SIGXFSZ, handler)
@@ -39,6 +39,6 @@ def test_a_disk_that_refuses_to_sync_keeps_nobody_from_an_answer(
         raise OSError(5, "Input/output error")
 
     monkeypatch.setattr(os, "fsync", refuse)
-    write_kept(tmp_path / "sums", Sums(1, b"", b"few"))
+    write_cache_file(tmp_path / "sums", Sums(1, b"", b"few"))
     assert not list(tmp_path.iterdir())
     assert "sums cannot be written" in caplog.text

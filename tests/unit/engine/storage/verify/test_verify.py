@@ -9,19 +9,19 @@ import msgspec
 import numpy as np
 import pytest
 
-from engine.core.batch_io import Ended
-from engine.core.records import RECORD, Flag, Kind
-from engine.core.settings import Cut
-from engine.core.settings_change import CutSlots
+from engine.core.batch_io import ReservationEnd
+from engine.core.records import RECORD_DTYPE, Flag, Kind
+from engine.core.settings import SlotCutover
+from engine.core.settings_change import MoveSlots
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import with_checksum
 from engine.storage.folder import open_folder
-from engine.storage.ids.entries import ENDED_MASK, WIDTH, Family
+from engine.storage.ids.entries import ENDED_MASK, ENTRY_WORDS, EntryFamily
 from engine.storage.journal.block import HEADER_BYTES, decode_header
-from engine.storage.journal.journal import Head, read_head, write_head
+from engine.storage.journal.journal import JournalHead, read_head, write_head
 from engine.storage.recovery import open_state_machine
 from engine.storage.store import Store
-from engine.storage.verify.report import Noted
+from engine.storage.verify.report import AuditedHead
 from engine.storage.verify.verify import verify
 from engine.storage.views.views import Views
 from tests.support.storage_histories import (
@@ -83,7 +83,7 @@ def test_a_whole_folder_is_verified_and_left_as_it_was(copy: Path) -> None:
     assert report.id_runs_position > 0
     assert report.views_position is not None
     assert report.views_position >= 100
-    assert report.head.hash.hex() in report.sentence()
+    assert report.head.hash.hex() in report.format_summary()
 
 
 @pytest.mark.parametrize("group", [0, 1])
@@ -92,12 +92,12 @@ def test_reservations_of_accounts_that_a_cut_moved_are_held_as_the_rules_say(tmp
     own = [number_id(1_000_000 + number) for number in (1, 2, 3, 5, 6, 7, 9, 10, 11)]  # accounts of ledger 1
     identity, cut = (
         msgspec.structs.replace(IDENTITY, group=group),
-        CutSlots(Cut(source=0, group=1, slots=((2048, 4095),))),
+        MoveSlots(SlotCutover(source=0, group=1, slots=((2048, 4095),))),
     )
     with open_folder(tmp_path, identity) as folder:
         machine, _ = open_state_machine(folder, group, ROOMY, source=0 if group else None)
         records, history = make_records(2, 100), History(2)
-        large = np.zeros(30, RECORD)  # of 2^64 - 1 each: their sums carry
+        large = np.zeros(30, RECORD_DTYPE)  # of 2^64 - 1 each: their sums carry
         large["kind"], large["flags"], large["ledger"], large["amount_low"] = Kind.RESERVE, Flag.FORCE, 1, (1 << 64) - 1
         for number, row in enumerate(large):
             row["id"], (row["debit"], row["credit"]) = number_id(900_000 + number), history.rng.permutation(own)[:2]
@@ -116,11 +116,11 @@ def test_without_views_and_without_judging_it_is_verified_too(copy: Path) -> Non
 
 def test_a_head_noted_earlier_must_still_be_in_the_journal(copy: Path) -> None:
     with Store(copy / "store", readonly=True) as store:
-        block = store.journal.block_of(10)
+        block = store.journal.block_for_log_index(10)
     assert block is not None
-    verify(copy, noted=Noted(10, block.header.hash))
-    refused(copy, ExitCode.DATA_DAMAGED, "log index 10", noted=Noted(10, bytes(32)))
-    refused(copy, ExitCode.DATA_DAMAGED, "log index 999", noted=Noted(999, bytes(32)))
+    verify(copy, audited_head=AuditedHead(10, block.header.hash))
+    refused(copy, ExitCode.DATA_DAMAGED, "log index 10", noted=AuditedHead(10, bytes(32)))
+    refused(copy, ExitCode.DATA_DAMAGED, "log index 999", noted=AuditedHead(999, bytes(32)))
 
 
 def test_a_folder_in_use_or_without_a_store_is_refused(copy: Path, tmp_path: Path) -> None:
@@ -168,7 +168,7 @@ def test_a_block_altered_is_named_by_its_position(copy: Path, at: int) -> None:
 def first_row_with(data: bytearray, kind: int, outcome: int) -> int:
     """The offset in a block of the first row of this kind and outcome."""
     header = decode_header(bytes(data))
-    for at in range(header.rows_at, header.requested_at, 128):
+    for at in range(header.rows_offset, header.requested_offset, 128):
         if data[at + 122] == kind and data[at + 124] == outcome:
             return at
     raise LookupError
@@ -205,13 +205,13 @@ def test_a_resealed_journal_is_found_by_a_noted_hash(copy: Path) -> None:
 
     rewrite(copy, other_reference, find_block_with(copy, 1, 1))
     verify(copy)
-    refused(copy, ExitCode.DATA_DAMAGED, "was noted", noted=Noted(noted.log_index, noted.hash))
+    refused(copy, ExitCode.DATA_DAMAGED, "was noted", noted=AuditedHead(noted.log_index, noted.hash))
 
 
 def test_a_head_that_the_journal_does_not_reach_is_damage(copy: Path) -> None:
     with Store(copy / "store", map_bytes_max=1 << 30) as store, store.environment.begin(write=True) as transaction:
         head = read_head(transaction, store.state)
-        write_head(transaction, store.state, Head(head.log_index + 1, head.term, head.next_position, head.hash))
+        write_head(transaction, store.state, JournalHead(head.log_index + 1, head.term, head.next_position, head.hash))
     refused(copy, ExitCode.DATA_DAMAGED, "the journal ends")
 
 
@@ -256,10 +256,10 @@ def test_a_checkpoint_with_another_reservation_is_a_difference(copy: Path) -> No
     [
         (1, 0, None),
         (1, 1, None),
-        (2, 1, Ended.RELEASED),
-        (2, 3, Ended.RELEASED),
-        (2, 5, Ended.RELEASED),
-        (2, 3, Ended.OPEN),
+        (2, 1, ReservationEnd.RELEASED),
+        (2, 3, ReservationEnd.RELEASED),
+        (2, 5, ReservationEnd.RELEASED),
+        (2, 3, ReservationEnd.OPEN),
     ],
 )
 def test_an_id_run_that_says_something_else_is_a_difference(
@@ -267,8 +267,8 @@ def test_an_id_run_that_says_something_else_is_a_difference(
 ) -> None:
     def change(words: np.ndarray) -> None:
         first = 0
-        while family == Family.FOLLOWED and int(words[first + 5] & ENDED_MASK) != ended:
-            first += WIDTH[Family.FOLLOWED]
+        while family == EntryFamily.FOLLOWED and int(words[first + 5] & ENDED_MASK) != ended:
+            first += ENTRY_WORDS[EntryFamily.FOLLOWED]
         bit = 40 if word == 3 else 0  # of one minor unit less, the last commits alone may be the sum
         words[first + word] ^= np.uint64(1 << bit)
 
@@ -319,6 +319,6 @@ def test_views_that_say_something_else_are_a_difference(copy: Path, section: int
 
 def test_limits_make_the_sample_worth_verifying(whole: Path) -> None:
     with Store(whole / "store", readonly=True) as store:
-        levels = {(entry.family, entry.level) for entry in store.runs.manifest().runs}
+        levels = {(entry.family, entry.level) for entry in store.runs.read_manifest().runs}
     assert {(1, 0), (1, 1)} <= levels
     assert TINY.ids.newest_entries == 32

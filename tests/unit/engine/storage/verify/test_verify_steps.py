@@ -13,7 +13,7 @@ from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.environment import with_checksum
 from engine.storage.folder import open_folder
 from engine.storage.journal.block import Block, decode_block
-from engine.storage.journal.step_rows import steps_of_block
+from engine.storage.journal.step_rows import decode_block_steps
 from engine.storage.recovery import open_state_machine
 from engine.storage.snapshot import install_snapshot, write_snapshot
 from engine.storage.verify.verify import verify
@@ -48,7 +48,7 @@ def whole(log: list[Logged], tmp_path_factory: pytest.TempPathFactory) -> Path:
             machine.save()
         assert views.wait(len(log), time.monotonic() + 20)
         views.stop()
-        assert machine.book.open_chain_count > 0
+        assert machine.book.open_transaction_count > 0
         machine.close()
     return folder
 
@@ -71,7 +71,7 @@ def test_a_group_with_open_chains_is_verified(copy: Path, log: list[Logged]) -> 
     assert report.open_chains > 0
     assert report.transits
     assert report.views_position
-    assert f"{report.open_chains} open cross-group transactions" in report.sentence()
+    assert f"{report.open_chains} open cross-group transactions" in report.format_summary()
 
 
 def test_open_chains_of_a_checkpoint_must_be_those_of_the_journal(copy: Path) -> None:
@@ -93,7 +93,7 @@ def change_step(
         cursor.last()
         while found is None:
             block = decode_block(bytes(cursor.value()))
-            record = steps_of_block(block)
+            record = decode_block_steps(block)
             listed = [] if record is None or record.compact != compact else record.steps["step"].tolist()
             found = listed.index(step) if step in listed else None
             if found is None:
@@ -102,11 +102,11 @@ def change_step(
 
     def changed(data: bytearray) -> None:
         block = decode_block(bytes(data))
-        start = block.header.extra_at + _STEPS_AT
+        start = block.header.extra_offset + _STEPS_AT
         if not compact:
             change(data, start + _STEP_BYTES * (found or 0), block)
             return
-        runs = struct.unpack_from("<I", data, block.header.extra_at + 4)[0]
+        runs = struct.unpack_from("<I", data, block.header.extra_offset + 4)[0]
         change(data, start + _RUN_BYTES * runs + _DIGEST_BYTES * (found or 0), block)
 
     rewrite(folder, changed, number)
@@ -134,8 +134,8 @@ def test_a_batched_chain_with_another_digest_is_found(copy: Path, step: Step) ->
 def test_a_leg_that_is_said_to_run_elsewhere_is_found(copy: Path, step: Step) -> None:
     def other_side(data: bytearray, at: int, block: Block) -> None:
         first_row = struct.unpack_from("<I", data, at + 40)[0]
-        steps = struct.unpack_from("<I", data, block.header.extra_at + 4)[0]
-        data[block.header.extra_at + _STEPS_AT + _STEP_BYTES * steps + 4 * first_row] ^= 3
+        steps = struct.unpack_from("<I", data, block.header.extra_offset + 4)[0]
+        data[block.header.extra_offset + _STEPS_AT + _STEP_BYTES * steps + 4 * first_row] ^= 3
 
     change_step(copy, step, other_side)
     with pytest.raises(EngineStopped) as stopped:
@@ -145,7 +145,7 @@ def test_a_leg_that_is_said_to_run_elsewhere_is_found(copy: Path, step: Step) ->
 
 def test_a_commit_that_was_turned_into_a_release_is_found(copy: Path) -> None:
     def release(data: bytearray, at: int, block: Block) -> None:
-        run = block.header.extra_at + _STEPS_AT
+        run = block.header.extra_offset + _STEPS_AT
         while data[run + 4] != Step.COMMIT:
             run += _RUN_BYTES
         data[run + 4] = Step.RELEASE
@@ -157,14 +157,14 @@ def test_a_commit_that_was_turned_into_a_release_is_found(copy: Path) -> None:
 def test_a_snapshot_has_everything_that_is_open(whole: Path, log: list[Logged], tmp_path: Path) -> None:
     with opened_group(whole, GROUP, TINY) as machine:
         write_snapshot(machine.store, identity_of(GROUP), tmp_path / "snapshot")
-        told = machine.open_chains(-1, 1000)
+        told = machine.list_open_transactions(-1, 1000)
     with open_folder(tmp_path / "other", identity_of(GROUP)) as folder:
         install_snapshot(tmp_path / "snapshot", folder, identity_of(GROUP))
         other, _ = open_state_machine(folder, GROUP, TINY)
         assert other.state_hash == log[-1].state_hash
-        found = other.open_chains(-1, 1000)
+        found = other.list_open_transactions(-1, 1000)
         other.close()
-    assert [(one.logged.chain.digest, one.logged[1:]) for one in found] == [
-        (one.logged.chain.digest, one.logged[1:]) for one in told
+    assert [(one.stored_state.transaction.digest, one.stored_state[1:]) for one in found] == [
+        (one.stored_state.transaction.digest, one.stored_state[1:]) for one in told
     ]
     verify(tmp_path / "other")

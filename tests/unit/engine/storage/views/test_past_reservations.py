@@ -8,7 +8,7 @@ import pytest
 
 from engine.storage.state_machine import StateMachine
 from engine.storage.views import views as held
-from engine.storage.views.views import words_of
+from engine.storage.views.views import account_id_to_words
 from tests.support.step_histories import GROUPS, World, group_of, opened_group
 from tests.support.step_views import finish, following
 from tests.support.storage_histories import ROOMY, History, apply_all, opened
@@ -17,7 +17,7 @@ from tests.support.views import covering, views_of
 
 def reserved(machine: StateMachine, account: bytes) -> tuple[int, int]:
     """What is reserved now of its debits and credits."""
-    words = machine.book.tables.accounts[machine.book.find_accounts(words_of(account))[0], 6:10].tolist()
+    words = machine.book.tables.accounts[machine.book.find_accounts(account_id_to_words(account))[0], 6:10].tolist()
     return words[0] | words[1] << 64, words[2] | words[3] << 64
 
 
@@ -31,7 +31,7 @@ def test_at_every_moment_it_is_what_the_book_had_then(tmp_path: Path, run_rows: 
             now_ns = machine.book.last_timestamp_ns
             then += [(now_ns, account, reserved(machine, account)) for account in history.accounts]
         covering(views, machine)
-        assert [(at, one, views.held_at(one, at)) for at, one, _ in then] == then
+        assert [(at, one, views.reserved_at(one, at)) for at, one, _ in then] == then
         assert len({amounts for *_, amounts in then}) > 20
 
 
@@ -46,7 +46,7 @@ def test_between_groups_each_tells_what_it_holds(tmp_path: Path) -> None:
         for account in (account for accounts in lived.accounts.values() for account in accounts):
             group = group_of(account)
             found.append(reserved(machines[group], account))
-            assert views[group].held_at(account, machines[group].book.last_timestamp_ns) == found[-1]
+            assert views[group].reserved_at(account, machines[group].book.last_timestamp_ns) == found[-1]
         assert np.count_nonzero(found) > 5
 
 
@@ -55,5 +55,5 @@ def test_what_takes_too_long_to_say_is_left_out(tmp_path: Path, monkeypatch: pyt
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(20))])
         covering(views, machine)
-        monkeypatch.setattr(held, "ROWS_MAX", 3)
-        assert views.held_at(history.accounts[0], machine.book.last_timestamp_ns) is None
+        monkeypatch.setattr(held, "RESERVED_SEARCH_ROWS_MAX", 3)
+        assert views.reserved_at(history.accounts[0], machine.book.last_timestamp_ns) is None

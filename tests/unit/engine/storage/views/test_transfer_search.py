@@ -12,17 +12,17 @@ import numpy as np
 import pytest
 
 from engine.core.record_objects import Event, unpack
-from engine.core.records import RECORD, Kind
+from engine.core.records import RECORD_DTYPE, Kind
 from engine.storage.environment import seal, unseal
-from engine.storage.events import Filter, Place, Reader
+from engine.storage.events import EventReader, JournalEventCursor, JournalEventFilter
 from engine.storage.state_machine import StateMachine
 from engine.storage.verify.verify import verify
 from engine.storage.views import transfer_search
-from engine.storage.views.run import Section
-from engine.storage.views.run_store import MANIFEST_KEY, Manifest
-from engine.storage.views.search_index import stretch_of
-from engine.storage.views.transfer_search import ROWS_MAX, Stretch, Wanted
-from engine.storage.views.views import StillListing, Views
+from engine.storage.views.run import RunSection
+from engine.storage.views.run_store import MANIFEST_KEY, ViewsManifest
+from engine.storage.views.search_index import find_term_slice
+from engine.storage.views.transfer_search import EXAMINED_ROWS_MAX, SearchPageRequest, TransferSearchQuery
+from engine.storage.views.views import SearchIndexNotReady, Views
 from tests.support.step_histories import GROUPS, World, group_of, opened_group
 from tests.support.step_views import finish, following
 from tests.support.storage_histories import ROOMY, History, apply_all, number_id, opened, record_of
@@ -65,14 +65,14 @@ def rows_of(machine: StateMachine) -> list[Event]:
     return list(unpack(machine.store.journal.rows_at(every).tobytes()))
 
 
-def find_all(views: Views, wanted: Wanted, *, newest_first: bool = False, limit: int = 7) -> list[Event]:
+def find_all(views: Views, wanted: TransferSearchQuery, *, newest_first: bool = False, limit: int = 7) -> list[Event]:
     found, behind = list[Event](), None
     while True:
-        page = views.find(wanted, Stretch(newest_first, limit, behind))
+        page = views.find_transfers(wanted, SearchPageRequest(newest_first, limit, behind))
         assert page is not None
         assert len(page.rows) <= limit
         found += unpack(page.rows.tobytes())
-        behind = page.behind
+        behind = page.next_cursor
         if behind is None:
             return found
 
@@ -113,7 +113,7 @@ def test_an_accounts_transfers_are_found_page_by_page(
     for account in sample.accounts:
         named = [row for row in sample.rows if row.kind in TRANSFERS and account in (row.debit, row.credit)]
         expected = [row for row in named if passes(row, account)][:: -1 if newest_first else 1]
-        assert find_all(sample.views, Wanted(account, **asked), newest_first=newest_first) == expected
+        assert find_all(sample.views, TransferSearchQuery(account, **asked), newest_first=newest_first) == expected
         total += len(expected)
     assert total > 10
 
@@ -127,21 +127,24 @@ def test_times_bound_what_is_found(sample: Sample, newest_first: bool) -> None:
     for first in range(0, len(named), 17):
         start, end = named[first].timestamp, named[-1 - first // 2].timestamp
         expected = [row for row in named if start <= row.timestamp < end][:: -1 if newest_first else 1]
-        assert find_all(sample.views, Wanted(account, from_ns=start, to_ns=end), newest_first=newest_first) == expected
+        assert (
+            find_all(sample.views, TransferSearchQuery(account, from_ns=start, to_ns=end), newest_first=newest_first)
+            == expected
+        )
 
 
 @pytest.mark.parametrize("newest_first", [False, True])
 def test_what_has_a_reference_is_found_by_it(sample: Sample, newest_first: bool) -> None:
     for reference in REFERENCES:
         named = [row for row in sample.rows if row.kind in TRANSFERS and row.reference == reference]
-        wanted = Wanted(reference=reference, with_refusals=True)
+        wanted = TransferSearchQuery(reference=reference, with_refusals=True)
         found = find_all(sample.views, wanted, newest_first=newest_first)
         assert found == named[:: -1 if newest_first else 1]
         assert len(found) > 20
         account = sample.accounts[1]
-        both = find_all(sample.views, Wanted(account, reference), newest_first=True)
+        both = find_all(sample.views, TransferSearchQuery(account, reference), newest_first=True)
         assert both == [row for row in named if row.outcome == 1 and account in (row.debit, row.credit)][::-1]
-    assert find_all(sample.views, Wanted(reference=number_id(5))) == []
+    assert find_all(sample.views, TransferSearchQuery(reference=number_id(5))) == []
 
 
 def test_pages_stay_as_they_are_while_transfers_arrive(tmp_path: Path) -> None:
@@ -149,14 +152,14 @@ def test_pages_stay_as_they_are_while_transfers_arrive(tmp_path: Path) -> None:
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(40))])
         covering(views, machine)
-        wanted = Wanted(history.accounts[1])
+        wanted = TransferSearchQuery(history.accounts[1])
         before = find_all(views, wanted, newest_first=True)
         found, behind = list[Event](), None
         while not found or behind is not None:
-            page = views.find(wanted, Stretch(True, 5, behind))
+            page = views.find_transfers(wanted, SearchPageRequest(True, 5, behind))
             assert page is not None
             found += unpack(page.rows.tobytes())
-            behind = page.behind
+            behind = page.next_cursor
             apply_all(machine, [history.record() for _ in range(3)])
             covering(views, machine)
         assert found == before
@@ -166,7 +169,7 @@ def test_a_search_that_finds_little_ends_a_page_early_and_goes_on(tmp_path: Path
     history = History(3, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=1 << 14) as views:
         apply_all(machine, history.first_records())
-        rows = np.zeros(3 * ROWS_MAX, RECORD)
+        rows = np.zeros(3 * EXAMINED_ROWS_MAX, RECORD_DTYPE)
         rows["id"] = [number_id(5_000_000 + number) for number in range(len(rows))]
         rows["debit"], rows["credit"], rows["ledger"] = history.accounts[1], history.accounts[3], 1
         rows["kind"], rows["amount_low"], rows["code"] = Kind.POST, 1, 3
@@ -174,11 +177,11 @@ def test_a_search_that_finds_little_ends_a_page_early_and_goes_on(tmp_path: Path
         for part in np.split(rows, 6):
             apply_all(machine, [record_bytes(part, history)])
         covering(views, machine)
-        wanted = Wanted(history.accounts[1], codes=frozenset({4}))
-        first = views.find(wanted, Stretch(True, 10))
+        wanted = TransferSearchQuery(history.accounts[1], codes=frozenset({4}))
+        first = views.find_transfers(wanted, SearchPageRequest(True, 10))
         assert first is not None
         assert len(first.rows) == 1
-        assert first.behind is not None
+        assert first.next_cursor is not None
         assert [row.id for row in find_all(views, wanted)] == [rows["id"][0].tobytes(), rows["id"][-1].tobytes()]
 
 
@@ -191,10 +194,10 @@ def record_bytes(rows: Any, history: History) -> bytes:
 def test_pages_that_end_early_join_without_gaps(
     sample: Sample, monkeypatch: pytest.MonkeyPatch, newest_first: bool, looked: int
 ) -> None:
-    wanted = [Wanted(account, codes=frozenset({2}), with_refusals=True) for account in sample.accounts[:4]]
-    wanted += [Wanted(reference=reference, kinds=frozenset({2, 3})) for reference in REFERENCES]
+    wanted = [TransferSearchQuery(account, codes=frozenset({2}), with_refusals=True) for account in sample.accounts[:4]]
+    wanted += [TransferSearchQuery(reference=reference, kinds=frozenset({2, 3})) for reference in REFERENCES]
     whole = [find_all(sample.views, one, newest_first=newest_first, limit=8000) for one in wanted]
-    monkeypatch.setattr(transfer_search, "ROWS_MAX", looked)
+    monkeypatch.setattr(transfer_search, "EXAMINED_ROWS_MAX", looked)
     for one, expected in zip(wanted, whole, strict=True):
         assert len(expected) > 5
         for limit in (1, 4):
@@ -205,7 +208,7 @@ def test_accounts_are_found_by_reference(tmp_path: Path) -> None:
     history = History(5, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=3) as views:
         genesis, _ = history.first_records()
-        rows = np.zeros(9, RECORD)
+        rows = np.zeros(9, RECORD_DTYPE)
         rows["id"] = [number_id(100 + number) for number in range(9)]
         rows["kind"], rows["ledger"] = Kind.CREATE_ACCOUNT, 1
         rows["reference"][::2] = REFERENCES[0]
@@ -218,14 +221,14 @@ def test_accounts_are_found_by_reference(tmp_path: Path) -> None:
             assert covered.log_index == machine.applied_index
         ids = [row.id for row in unpack(machine.store.journal.rows_at(np.array(found, np.uint64)).tobytes())]
         assert ids == [number_id(100 + number) for number in range(0, 9, 2)]
-        assert find_all(views, Wanted(reference=REFERENCES[0])) == []
+        assert find_all(views, TransferSearchQuery(reference=REFERENCES[0])) == []
 
 
 def test_the_first_that_followed_a_transfer_are_found(tmp_path: Path) -> None:
     """A payment may be reversed in any number of parts."""
     history = History(6, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=7) as views:
-        rows = np.zeros(21, RECORD)
+        rows = np.zeros(21, RECORD_DTYPE)
         rows["id"] = [number_id(5_000_000 + number) for number in range(len(rows))]
         rows["debit"], rows["credit"], rows["ledger"] = history.accounts[1], history.accounts[3], 1
         rows["kind"], rows["amount_low"] = Kind.REVERSE, 1
@@ -234,7 +237,7 @@ def test_the_first_that_followed_a_transfer_are_found(tmp_path: Path) -> None:
         apply_all(machine, [*history.first_records(), *(record_bytes(part, history) for part in np.split(rows, 7))])
         covering(views, machine)
         for most in (3, 11, 100):
-            followers, positions = views.followers(number_id(5_000_000), most)
+            followers, positions = views.find_dependents(number_id(5_000_000), most)
             assert [row.id for row in unpack(followers.tobytes())] == [one.tobytes() for one in rows["id"][1:][:most]]
             assert positions.tolist() == sorted(positions.tolist())
 
@@ -242,25 +245,25 @@ def test_the_first_that_followed_a_transfer_are_found(tmp_path: Path) -> None:
 def test_a_transfer_without_reference_costs_the_index_nothing(tmp_path: Path) -> None:
     history = History(6, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views", run_rows=400) as views:
-        rows = np.zeros(500, RECORD)
+        rows = np.zeros(500, RECORD_DTYPE)
         rows["id"] = [number_id(5_000_000 + number) for number in range(len(rows))]
         rows["debit"], rows["credit"], rows["ledger"] = history.accounts[1], history.accounts[3], 1
         rows["kind"], rows["amount_low"] = Kind.POST, 1
         apply_all(machine, [*history.first_records(), record_bytes(rows, history)])
         covering(views, machine)
         until(lambda: bool(views._manifest.runs))
-        with views._store.reading() as reader:
-            assert sum(len(reader.sections(run)[Section.MENTIONS]) for run in views._manifest.runs) == 0
+        with views._store.open_reader() as reader:
+            assert sum(len(reader.sections(run)[RunSection.MENTIONS]) for run in views._manifest.runs) == 0
 
 
-@pytest.mark.parametrize("first", [Section.MENTIONS, Section.BOOKED_ACCOUNTS], ids=lambda one: one.name)
-def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, first: Section) -> None:
+@pytest.mark.parametrize("first", [RunSection.MENTIONS, RunSection.BOOKED_ACCOUNTS], ids=lambda one: one.name)
+def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, first: RunSection) -> None:
     history = Referring(8, accounts=6)
     with opened(tmp_path, ROOMY) as machine:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(60))])
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
-            expected = find_all(views, Wanted(history.accounts[1], with_refusals=True))
+            expected = find_all(views, TransferSearchQuery(history.accounts[1], with_refusals=True))
         # Read after the thread of the views has stopped, because it may write one more run until then.
         old_runs = [(run.first_position, run.end_position) for run in views._manifest.runs]
         forget_from(tmp_path, first)
@@ -268,15 +271,15 @@ def test_folders_of_older_engines_are_indexed_while_they_serve(tmp_path: Path, f
     assert (verify(tmp_path).views_position or 0) > 0
     with opened(tmp_path, ROOMY) as machine:
         unstarted = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=100)
-        with pytest.raises(StillListing, match="0 % done"):
-            unstarted.find(Wanted(history.accounts[1]), Stretch(True, 5))
+        with pytest.raises(SearchIndexNotReady, match="0 % done"):
+            unstarted.find_transfers(TransferSearchQuery(history.accounts[1]), SearchPageRequest(True, 5))
         unstarted._store.close()
         with views_of(machine, tmp_path / "views") as views:
             covering(views, machine)
             until(lambda: all(run.mentions for run in views._runs))
             runs = [(run.first_position, run.end_position) for run in views._manifest.runs]
             assert runs[: len(old_runs)] == old_runs  # The tail may have become a new run by now.
-            assert find_all(views, Wanted(history.accounts[1], with_refusals=True)) == expected
+            assert find_all(views, TransferSearchQuery(history.accounts[1], with_refusals=True)) == expected
         machine.close()
     verify(tmp_path)
 
@@ -289,7 +292,7 @@ def until(is_so: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-def forget_from(folder: Path, first: Section) -> None:
+def forget_from(folder: Path, first: RunSection) -> None:
     """Make views what an engine left that did not know of a section, nor of those behind it."""
     with database(folder, b"entries", "views") as cursor:
         for key in [key for key in cursor.iternext(values=False) if key[8] >= first]:
@@ -297,12 +300,12 @@ def forget_from(folder: Path, first: Section) -> None:
             cursor.delete()
     with database(folder, b"state", "views") as cursor:
         assert cursor.set_key(MANIFEST_KEY)
-        manifest = msgspec.to_builtins(unseal(bytes(cursor.value()), Manifest, folder))
+        manifest = msgspec.to_builtins(unseal(bytes(cursor.value()), ViewsManifest, folder))
         for run in manifest["runs"]:
             del run["mentions"], run["first_mentioned_ns"]
-            if first <= Section.BOOKED_ACCOUNTS:
+            if first <= RunSection.BOOKED_ACCOUNTS:
                 del run["first_booked_ns"], run["last_booked_ns"]
-        cursor.put(MANIFEST_KEY, seal(msgspec.convert(manifest, Manifest)))
+        cursor.put(MANIFEST_KEY, seal(msgspec.convert(manifest, ViewsManifest)))
 
 
 class ReferringWorld(World):
@@ -326,30 +329,34 @@ def test_between_groups_each_transfer_is_found_once_on_both_sides_and_once_by_re
         told = [row for group, machine in enumerate(machines) for row in told_by(group, machine)]
         for reference in REFERENCES:
             expected = Counter(named(row) for row in told if row.reference == reference)
-            found = [row for one in views for row in find_all(one, Wanted(reference=reference, with_refusals=True))]
+            found = [
+                row
+                for one in views
+                for row in find_all(one, TransferSearchQuery(reference=reference, with_refusals=True))
+            ]
             assert Counter(named(row) for row in found) == expected
             assert len(expected) > 10
         ids = [account for accounts in lived.accounts.values() for account in accounts]
         for account in ids:
             expected = Counter(named(row) for row in told if row.outcome == 1 and account in (row.debit, row.credit))
             groups = range(GROUPS) if account in lived.split else [group_of(account)]
-            found = [row for group in groups for row in find_all(views[group], Wanted(account))]
+            found = [row for group in groups for row in find_all(views[group], TransferSearchQuery(account))]
             assert Counter(named(row) for row in found) == expected
             for group in groups:
                 assert_in_time(views[group], account, monkeypatch)
-            refused = find_all(views[group_of(account)], Wanted(account, with_refusals=True))
+            refused = find_all(views[group_of(account)], TransferSearchQuery(account, with_refusals=True))
             assert max(Counter(row.id for row in refused).values()) == 1
 
 
 def assert_in_time(views: Views, account: bytes, monkeypatch: pytest.MonkeyPatch) -> None:
     """What other groups decided is listed where it belongs, however pages are cut."""
-    newest = find_all(views, Wanted(account), newest_first=True, limit=8000)
+    newest = find_all(views, TransferSearchQuery(account), newest_first=True, limit=8000)
     assert newest == sorted(newest, key=lambda row: -row.timestamp)
     moved = [row for row in newest if row.kind in (1, 3)]
     with monkeypatch.context() as early:
-        for looked in (ROWS_MAX, 5):
-            early.setattr(transfer_search, "ROWS_MAX", looked)
-            wanted = Wanted(account, kinds=frozenset({1, 3}))
+        for looked in (EXAMINED_ROWS_MAX, 5):
+            early.setattr(transfer_search, "EXAMINED_ROWS_MAX", looked)
+            wanted = TransferSearchQuery(account, kinds=frozenset({1, 3}))
             assert find_all(views, wanted, newest_first=True, limit=2) == moved
             assert find_all(views, wanted, limit=2) == moved[::-1]
 
@@ -360,7 +367,9 @@ def named(row: Event) -> tuple[bytes, int, int]:
 
 def told_by(group: int, machine: StateMachine) -> list[Event]:
     """The transfers that a group tells those who follow events, refusals too, but for those whose ids are others'."""
-    found = Reader(group, Filter(kinds=frozenset(TRANSFERS), with_refusals=True)).read(machine.store.journal, Place(0))
+    found = EventReader(group, JournalEventFilter(kinds=frozenset(TRANSFERS), with_refusals=True)).read(
+        machine.store.journal, JournalEventCursor(0)
+    )
     assert found.is_end
     return [row for row in unpack(found.packed) if row.outcome not in range(10, 40)]
 
@@ -373,5 +382,5 @@ def test_a_name_is_found_among_mentions_however_they_are_spread(count: int, same
     hashes[rng.random(count) < same] = rng.integers(0, 1 << 32, 1, np.uint64)
     words = np.sort(hashes << np.uint64(32) | np.arange(count, dtype=np.uint64))
     for one in {0, (1 << 32) - 1, *hashes[:50].tolist(), *rng.integers(0, 1 << 32, 50).tolist()}:
-        there = stretch_of(words, np.uint64(one << 32))
+        there = find_term_slice(words, np.uint64(one << 32))
         assert words[there].tolist() == words[words >> np.uint64(32) == np.uint64(one)].tolist()

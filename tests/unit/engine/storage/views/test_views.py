@@ -12,26 +12,26 @@ from typing import NamedTuple
 import numpy as np
 import pytest
 
-from engine.core.records import RECORD, Kind, as_records
+from engine.core.records import RECORD_DTYPE, Kind, as_records
 from engine.exit_codes import EngineStopped, ExitCode
 from engine.storage.journal.block import Block, BlockHeader
 from engine.storage.state_machine import StateMachine
 from engine.storage.views import run_store
 from engine.storage.views import views as module
-from engine.storage.views.run import Section, _by_time, build_run, entries_of
-from engine.storage.views.run_store import Manifest, RunInfo, ViewStore
-from engine.storage.views.search_index import Mentions
-from engine.storage.views.statements import TIME_MAX, Basis, Page, Posted, Resume
+from engine.storage.views.run import RunSection, _sort_by_time, build_run, find_account_entries
+from engine.storage.views.run_store import ViewRunInfo, ViewsManifest, ViewStore
+from engine.storage.views.search_index import SearchEntries
+from engine.storage.views.statements import TIME_MAX, SideTotals, StatementBasis, StatementCursor, StatementPage
 from engine.storage.views.tail import Movements
-from engine.storage.views.views import Views, joined
+from engine.storage.views.views import Views, combine_small_blocks
 from tests.support.storage_histories import ROOMY, History, apply_all, opened, record_of
 from tests.support.views import Line, covering, lines_of, posted, views_of
 
 RECORDS = 90
 
 
-def sums_of(page: Page) -> list[Posted]:
-    return [Posted(int(a) + (int(b) << 64), int(c) + (int(d) << 64)) for a, b, c, d in page.posted]
+def sums_of(page: StatementPage) -> list[SideTotals]:
+    return [SideTotals(int(a) + (int(b) << 64), int(c) + (int(d) << 64)) for a, b, c, d in page.posted]
 
 
 class Sample(NamedTuple):
@@ -59,13 +59,13 @@ def times_to_ask(lines: list[Line]) -> list[int]:
 
 def test_the_sample_has_runs_a_tail_and_dates_that_run_back(sample: Sample) -> None:
     assert len(sample.views._manifest.runs) >= 5
-    assert len(sample.views._tail.seen().offsets) > 0
-    lines = lines_of(sample.machine, sample.history.accounts[1], Basis.VALUE)
+    assert len(sample.views._tail.snapshot_movements().offsets) > 0
+    lines = lines_of(sample.machine, sample.history.accounts[1], StatementBasis.VALUE)
     assert [line.position for line in lines] != sorted(line.position for line in lines)
 
 
-@pytest.mark.parametrize("basis", Basis)
-def test_a_balance_at_any_time_is_the_sum_of_all_lines_up_to_it(sample: Sample, basis: Basis) -> None:
+@pytest.mark.parametrize("basis", StatementBasis)
+def test_a_balance_at_any_time_is_the_sum_of_all_lines_up_to_it(sample: Sample, basis: StatementBasis) -> None:
     for account in sample.history.accounts:
         lines = lines_of(sample.machine, account, basis)
         for time_ns in times_to_ask(lines):
@@ -75,10 +75,10 @@ def test_a_balance_at_any_time_is_the_sum_of_all_lines_up_to_it(sample: Sample, 
             assert answer[1].log_index == sample.machine.applied_index
 
 
-@pytest.mark.parametrize("basis", Basis)
+@pytest.mark.parametrize("basis", StatementBasis)
 @pytest.mark.parametrize("limit", [1, 7, 50, 8190])
 def test_pages_of_any_size_join_to_the_whole_statement_with_running_sums(
-    sample: Sample, basis: Basis, limit: int
+    sample: Sample, basis: StatementBasis, limit: int
 ) -> None:
     for account in sample.history.accounts[:3]:
         lines = lines_of(sample.machine, account, basis)
@@ -90,25 +90,25 @@ def test_pages_of_any_size_join_to_the_whole_statement_with_running_sums(
 
 
 def read_all(
-    views: Views, account: bytes, basis: Basis, from_ns: int, to_ns: int, limit: int
-) -> list[tuple[Line, Posted]]:
+    views: Views, account: bytes, basis: StatementBasis, from_ns: int, to_ns: int, limit: int
+) -> list[tuple[Line, SideTotals]]:
     read, resume = [], None
     while True:
         page = views.list_entries(account, basis, from_ns, to_ns, limit, resume)
         assert page is not None
         read += lines_on(page, basis)
-        assert len(page.positions) == limit or page.resume is None
-        if page.resume is None:
+        assert len(page.positions) == limit or page.next_cursor is None
+        if page.next_cursor is None:
             return read
-        resume = Resume.unpack(page.resume.pack())
+        resume = StatementCursor.unpack(page.next_cursor.pack())
 
 
-def lines_on(page: Page, basis: Basis) -> list[tuple[Line, Posted]]:
+def lines_on(page: StatementPage, basis: StatementBasis) -> list[tuple[Line, SideTotals]]:
     lines = []
     for row, position, debited, total in zip(
         as_records(page.rows), page.positions.tolist(), page.debited.tolist(), sums_of(page), strict=True
     ):
-        dated = basis is Basis.VALUE and row["effective_at"] != 0
+        dated = basis is StatementBasis.VALUE and row["effective_at"] != 0
         amount = int(row["amount_low"]) + (int(row["amount_high"]) << 64)
         time_ns = int(row["effective_at"] if dated else row["timestamp"])
         lines.append((Line(time_ns, position, debited, amount), total))
@@ -119,7 +119,7 @@ def test_many_lines_of_one_date_page_without_gaps(tmp_path: Path) -> None:
     history = History(2, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, history.first_records())
-        rows = np.zeros(250, RECORD)
+        rows = np.zeros(250, RECORD_DTYPE)
         for number, row in enumerate(rows):
             history._fill_move(row, in_chain=True)
             row["kind"], row["timeout_s"], row["amount_low"] = Kind.POST, 0, number + 1
@@ -127,50 +127,50 @@ def test_many_lines_of_one_date_page_without_gaps(tmp_path: Path) -> None:
             row["effective_at"] = 5 if number % 3 else 6
         apply_all(machine, [record_of(part, history._tick()) for part in np.split(rows, 10)])
         covering(views, machine)
-        lines = lines_of(machine, history.accounts[1], Basis.VALUE)
+        lines = lines_of(machine, history.accounts[1], StatementBasis.VALUE)
         assert len(lines) == 250
         for limit in (1, 9, 100):
-            found = read_all(views, history.accounts[1], Basis.VALUE, 0, TIME_MAX, limit)
+            found = read_all(views, history.accounts[1], StatementBasis.VALUE, 0, TIME_MAX, limit)
             assert [line for line, _ in found] == lines
 
 
-@pytest.mark.parametrize("basis", Basis)
-def test_what_is_booked_between_two_pages_changes_neither(tmp_path: Path, basis: Basis) -> None:
+@pytest.mark.parametrize("basis", StatementBasis)
+def test_what_is_booked_between_two_pages_changes_neither(tmp_path: Path, basis: StatementBasis) -> None:
     history = History(4, accounts=6)
     with opened(tmp_path, ROOMY) as machine, views_of(machine, tmp_path / "views") as views:
         apply_all(machine, [*history.first_records(), *(history.record() for _ in range(30))])
         covering(views, machine)
         account = history.accounts[1]
         before = lines_of(machine, account, basis)
-        read, resume = list[tuple[Line, Posted]](), None
+        read, resume = list[tuple[Line, SideTotals]](), None
         while True:
             page = views.list_entries(account, basis, 0, TIME_MAX, 5, resume)
             assert page is not None
             read += lines_on(page, basis)
             apply_all(machine, [history.record() for _ in range(3)])
             covering(views, machine)
-            resume = page.resume
+            resume = page.next_cursor
             if resume is None or len(read) > len(before) + 50:
                 break
         assert [line for line, _ in read[: len(before)]] == before
         assert [total for _, total in read[: len(before)]] == [
             posted(before[: number + 1]) for number in range(len(before))
         ]
-        if basis is Basis.VALUE:
+        if basis is StatementBasis.VALUE:
             assert len(read) == len(before)
 
 
 def test_views_go_on_after_a_restart_and_can_be_deleted(sample: Sample, tmp_path: Path) -> None:
     account = sample.history.accounts[2]
-    expected = read_all(sample.views, account, Basis.BOOKED, 0, TIME_MAX, 100)
+    expected = read_all(sample.views, account, StatementBasis.BOOKED, 0, TIME_MAX, 100)
     for _ in range(2):
         with views_of(sample.machine, tmp_path / "views") as views:
             covering(views, sample.machine)
-            assert read_all(views, account, Basis.BOOKED, 0, TIME_MAX, 100) == expected
+            assert read_all(views, account, StatementBasis.BOOKED, 0, TIME_MAX, 100) == expected
     shutil.rmtree(tmp_path / "views")
     with views_of(sample.machine, tmp_path / "views", run_rows=1 << 16) as views:
         covering(views, sample.machine)
-        assert read_all(views, account, Basis.BOOKED, 0, TIME_MAX, 100) == expected
+        assert read_all(views, account, StatementBasis.BOOKED, 0, TIME_MAX, 100) == expected
 
 
 def test_views_of_another_journal_are_dropped(sample: Sample, tmp_path: Path) -> None:
@@ -183,14 +183,14 @@ def test_views_of_another_journal_are_dropped(sample: Sample, tmp_path: Path) ->
     with views_of(sample.machine, tmp_path / "views") as views:
         covering(views, sample.machine)
         account = sample.history.accounts[1]
-        assert [line for line, _ in read_all(views, account, Basis.BOOKED, 0, TIME_MAX, 100)] == lines_of(
-            sample.machine, account, Basis.BOOKED
+        assert [line for line, _ in read_all(views, account, StatementBasis.BOOKED, 0, TIME_MAX, 100)] == lines_of(
+            sample.machine, account, StatementBasis.BOOKED
         )
 
 
 def test_an_unknown_account_has_no_statement(sample: Sample) -> None:
-    assert sample.views.balance_at(bytes(15) + b"?", Basis.BOOKED, 1) is None
-    assert sample.views.list_entries(bytes(15) + b"?", Basis.BOOKED, 0, 1, 1) is None
+    assert sample.views.balance_at(bytes(15) + b"?", StatementBasis.BOOKED, 1) is None
+    assert sample.views.list_entries(bytes(15) + b"?", StatementBasis.BOOKED, 0, 1, 1) is None
 
 
 def test_waiting_for_what_never_comes_ends_at_the_deadline(sample: Sample) -> None:
@@ -211,8 +211,8 @@ def test_a_reader_that_waits_is_told_when_the_views_have_caught_up(tmp_path: Pat
 
 
 def test_a_reader_ends_the_rest_of_whoever_makes_a_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "REST_S_MAX", 3600.0)
-    monkeypatch.setattr(module, "REST_MULTIPLE", 1e12)
+    monkeypatch.setattr(module, "PAUSE_S_MAX", 3600.0)
+    monkeypatch.setattr(module, "PAUSE_FACTOR", 1e12)
     history, rests, pause = History(4, accounts=6), threading.Event(), Views._pause
 
     def told_pause(views: Views, pause_s: float) -> None:
@@ -231,21 +231,21 @@ def test_a_reader_ends_the_rest_of_whoever_makes_a_run(tmp_path: Path, monkeypat
 
 
 def test_a_run_that_is_half_written_counts_for_nothing(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(run_store, "ALONE_BYTES_MIN", 0)
-    info = RunInfo(0, 10, 1, 2, 3)
-    before = {Section.ENTRIES: np.arange(5, dtype=np.uint32), Section.SUMS: np.arange(8, dtype=np.uint64)}
-    after = {Section.ENTRIES: np.arange(900, dtype=np.uint32), Section.SUMS: np.empty(0, np.uint64)}
+    monkeypatch.setattr(run_store, "OWN_TRANSACTION_BYTES_MIN", 0)
+    info = ViewRunInfo(0, 10, 1, 2, 3)
+    before = {RunSection.ENTRIES: np.arange(5, dtype=np.uint32), RunSection.SUMS: np.arange(8, dtype=np.uint64)}
+    after = {RunSection.ENTRIES: np.arange(900, dtype=np.uint32), RunSection.SUMS: np.empty(0, np.uint64)}
 
     def end() -> None:
         raise KeyboardInterrupt
 
     store = ViewStore(tmp_path, map_bytes_max=1 << 20)
     with pytest.raises(KeyboardInterrupt):
-        store.add(Manifest((info,)), before, rest=end)
-    assert store.manifest() == Manifest()
-    store.add(Manifest((info,)), after)
-    assert store.manifest() == Manifest((info,))
-    with store.reading() as reader:
+        store.write_run(ViewsManifest((info,)), before, pause=end)
+    assert store.read_manifest() == ViewsManifest()
+    store.write_run(ViewsManifest((info,)), after)
+    assert store.read_manifest() == ViewsManifest((info,))
+    with store.open_reader() as reader:
         assert {one: reader.sections(info)[one].tolist() for one in after} == {
             one: words.tolist() for one, words in after.items()
         }
@@ -260,7 +260,7 @@ def test_views_that_fail_say_so_and_let_nobody_wait(sample: Sample, tmp_path: Pa
             views.wait(1 << 40, time.monotonic() + 20)
         assert stopped.value.code == ExitCode.MAP_FULL
         with pytest.raises(EngineStopped):
-            views.balance_at(sample.history.accounts[0], Basis.BOOKED, 1)
+            views.balance_at(sample.history.accounts[0], StatementBasis.BOOKED, 1)
     finally:
         views.stop()
 
@@ -268,7 +268,7 @@ def test_views_that_fail_say_so_and_let_nobody_wait(sample: Sample, tmp_path: Pa
 @pytest.mark.parametrize("data", [b"", b"short", bytes(200)])
 def test_a_place_to_resume_at_of_another_length_is_refused(data: bytes) -> None:
     with pytest.raises(ValueError, match="bytes"):
-        Resume.unpack(data)
+        StatementCursor.unpack(data)
 
 
 @pytest.mark.parametrize("accounts", [1, 2000, 5_000_000])
@@ -287,10 +287,10 @@ def test_entries_of_a_run_lie_by_account_in_the_order_of_the_journal_with_their_
     told = [(account, entry) for entry, pair in enumerate(zip(credited, debited, strict=True)) for account in pair]
     expected = [(account, entry * 4 + side % 2) for side, (account, entry) in enumerate(told)]
     expected.sort()
-    assert sections[Section.ENTRIES].tolist() == [entry for _, entry in expected]
-    assert sections[Section.ACCOUNTS].tolist() == sorted({account for account, _ in expected})
-    for account in sections[Section.SUM_ACCOUNTS].tolist():
-        listed = entries_of(sections, account, 0)
+    assert sections[RunSection.ENTRIES].tolist() == [entry for _, entry in expected]
+    assert sections[RunSection.ACCOUNTS].tolist() == sorted({account for account, _ in expected})
+    for account in sections[RunSection.SUM_ACCOUNTS].tolist():
+        listed = find_account_entries(sections, account, 0)
         total = [0, 0]
         for entry in listed.entries.tolist():
             low, high = amounts[entry // 4].tolist()
@@ -305,7 +305,7 @@ def test_entries_are_in_time_within_their_account(late_by: int) -> None:
     keys = np.sort(rng.integers(0, 5, 2000)).astype(np.uint64) << np.uint64(32) | np.arange(2000, dtype=np.uint64)
     times = (np.arange(2000) // 2 + 20_000 - rng.integers(0, late_by, 2000)).astype(np.uint64)
     expected = sorted(zip(keys.tolist(), times.tolist(), strict=True), key=lambda one: (one[0] >> 32, one[1]))
-    found = _by_time(keys, times)
+    found = _sort_by_time(keys, times)
     assert list(zip(*(column.tolist() for column in found), strict=True)) == expected
 
 
@@ -317,7 +317,7 @@ def test_mentions_lie_by_name_then_by_time(late_by: int) -> None:
         np.uint64
     ) * np.uint64(9)
     names = rng.integers(0, 5, 2000).astype(np.uint64) << np.uint64(32)
-    found = Mentions(names | rows << np.uint64(1), booked[rows]).in_order()
+    found = SearchEntries(names | rows << np.uint64(1), booked[rows]).sorted_by_hash()
     expected = sorted(zip((names >> np.uint64(32)).tolist(), booked[rows].tolist(), rows.tolist(), strict=True))
     told = zip(found.words.tolist(), found.times.tolist(), strict=True)
     assert [(word >> 32, time_ns, (word & 0xFFFFFFFF) >> 1) for word, time_ns in told] == expected
@@ -330,8 +330,10 @@ def test_small_blocks_are_joined_up_to_a_bound_and_never_over_others() -> None:
         header = BlockHeader(0, index, 1, 0, position, count, 0, len(extra), b"", bytes([index]))
         blocks.append(Block(header, b"", rows, np.empty(0, np.uint32), np.empty((0, 2), np.uint64), extra))
         position += count
-    found = list(joined(blocks, 3))
-    told = [(one.header.first_position, one.header.rows, one.header.log_index, one.header.hash[0]) for one in found]
+    found = list(combine_small_blocks(blocks, 3))
+    told = [
+        (one.header.first_position, one.header.row_count, one.header.log_index, one.header.hash[0]) for one in found
+    ]
     assert told == [(7, 3, 2, 2), (10, 1, 3, 3), (11, 1, 4, 4), (12, 1, 5, 5), (13, 64, 6, 6)]
     assert np.concatenate([one.rows[:, 0] for one in found]).tolist() == list(range(7, position))
-    assert [one.header.log_index for one in joined(blocks[:2], 3)] == [1]
+    assert [one.header.log_index for one in combine_small_blocks(blocks[:2], 3)] == [1]

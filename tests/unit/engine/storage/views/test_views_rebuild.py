@@ -16,7 +16,7 @@ from engine.storage.state_machine import StateMachine
 from engine.storage.views import run_store
 from engine.storage.views import views as module
 from engine.storage.views.run_store import MANIFEST_KEY, ViewStore
-from engine.storage.views.statements import TIME_MAX, Basis
+from engine.storage.views.statements import TIME_MAX, StatementBasis
 from engine.storage.views.views import Views
 from tests.support.storage_histories import ROOMY, History, apply_all, opened
 from tests.support.storage_tampering import database
@@ -47,9 +47,9 @@ def require_whole(views: Views, machine: StateMachine) -> None:
             time.sleep(0.001)
     for row in machine.book.account_rows():
         account = row[:2].tobytes()
-        answer = views.balance_at(account, Basis.BOOKED, TIME_MAX - 1)
+        answer = views.balance_at(account, StatementBasis.BOOKED, TIME_MAX - 1)
         assert answer is not None
-        assert answer[0] == posted(lines_of(machine, account, Basis.BOOKED))
+        assert answer[0] == posted(lines_of(machine, account, StatementBasis.BOOKED))
 
 
 @contextmanager
@@ -91,20 +91,20 @@ def test_once_the_disk_has_room_again(machine: StateMachine, tmp_path: Path, mon
 def test_after_an_error_that_nobody_foresaw_and_not_while_somebody_reads(
     machine: StateMachine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    close, reading, add = ViewStore.close, list[int](), ViewStore.add
+    close, reading, add = ViewStore.close, list[int](), ViewStore.write_run
     views = Views(tmp_path / "views", machine.store, machine.book, map_bytes_max=1 << 26, run_rows=RUN_ROWS)
 
     def fail_once(*_: object, **__: object) -> None:
-        monkeypatch.setattr(ViewStore, "add", add)
+        monkeypatch.setattr(ViewStore, "write_run", add)
         raise MemoryError("once")
 
     def note(store: ViewStore) -> None:
         reading.append(views._readers)
         close(store)
 
-    monkeypatch.setattr(ViewStore, "add", fail_once)
+    monkeypatch.setattr(ViewStore, "write_run", fail_once)
     monkeypatch.setattr(ViewStore, "close", note)
-    with views._reading():
+    with views._open_snapshot():
         views.start()
         assert "MemoryError('once')" in str(failure_of(views))
     try:
@@ -142,10 +142,10 @@ def test_what_a_write_finds_damaged_is_made_anew(
 
     def discard(folder: Path) -> None:
         discarded.append(folder)
-        run_store.discard(folder)
+        run_store.delete_views(folder)
 
     monkeypatch.setattr(ViewStore, "_put", fail_once)
-    monkeypatch.setattr(module, "discard", discard)
+    monkeypatch.setattr(module, "delete_views", discard)
     with views_of(machine, tmp_path / "views") as views:
         require_whole(views, machine)
         assert discarded == [tmp_path / "views"]

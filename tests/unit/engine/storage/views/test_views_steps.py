@@ -11,13 +11,13 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from engine.core.cross_group.states import Order, State, Step
-from engine.core.cross_group.step_record import steps_of
-from engine.core.ledger_state import Book
+from engine.core.cross_group.states import State, Step, StepCommand
+from engine.core.cross_group.step_record import build_steps
+from engine.core.ledger_state import LedgerState
 from engine.core.records import AccountFlag
 from engine.storage.state_machine import StateMachine
-from engine.storage.sums.audit import reserved_totals, secured_totals, transit_balances, trial_balances
-from engine.storage.views.query_types import TIME_MAX, Basis
+from engine.storage.sums.audit import prepared_totals, reserved_totals, transit_balances, trial_balances
+from engine.storage.views.query_types import TIME_MAX, StatementBasis
 from engine.storage.views.views import Views
 from tests.support.step_histories import GROUPS, World, world
 from tests.support.step_views import RUN_ROWS, finish, following
@@ -48,11 +48,11 @@ def test_the_sum_of_an_accounts_entries_is_its_balance(lived: World, tmp_path: P
         assert len(views._manifest.runs) > 0
         for row in machine.book.account_rows():
             posted = [int(row[word]) | int(row[word + 1]) << 64 for word in (2, 4)]
-            for basis in Basis:
+            for basis in StatementBasis:
                 found = views.balance_at(row[0:2].tobytes(), basis, TIME_MAX - 1)
                 assert found is not None
                 assert list(found[0]) == posted
-            page = views.list_entries(row[0:2].tobytes(), Basis.BOOKED, 0, TIME_MAX, 8190)
+            page = views.list_entries(row[0:2].tobytes(), StatementBasis.BOOKED, 0, TIME_MAX, 8190)
             assert page is not None
             assert [int(page.rows[page.debited == side, 6].sum()) for side in (True, False)] == posted
     finally:
@@ -62,8 +62,8 @@ def test_the_sum_of_an_accounts_entries_is_its_balance(lived: World, tmp_path: P
 @pytest.mark.parametrize("group", range(GROUPS))
 def test_reservations_and_open_chains_explain_what_is_held(lived: World, group: int) -> None:
     machine = lived.machines[group]
-    words = [one.logged for one in machine.open_chains(-1, machine.book.open_chain_count)]
-    held, secured = reserved_totals(machine.book), secured_totals(group, words)
+    words = [one.stored_state for one in machine.list_open_transactions(-1, machine.book.open_transaction_count)]
+    held, secured = reserved_totals(machine.book), prepared_totals(group, words)
     assert sum(secured.values()) > 0
     for balance in trial_balances(machine.book):
         assert balance.is_even
@@ -89,7 +89,7 @@ def test_transit_accounts_of_two_groups_differ_by_what_is_decided_and_not_yet_ob
     with a_world(tmp_path, splits) as lived:
         finish(lived)
         for group, machine in enumerate(lived.machines):
-            assert machine.book.open_chain_count == 0
+            assert machine.book.open_transaction_count == 0
             for one in transit_balances(machine.book):
                 others = transit_balances(lived.machines[one.other_group].book)
                 (other,) = (two for two in others if (two.other_group, two.ledger) == (group, one.ledger))
@@ -109,14 +109,14 @@ def test_at_every_past_moment_the_accounts_of_all_groups_add_up_to_zero(tmp_path
                 if not int(row[14]) >> 16 & AccountFlag.TRANSIT:
                     accounts.append((views, row[0:2].tobytes()))
         for views, account in accounts:
-            page = views.list_entries(account, Basis.BOOKED, 0, TIME_MAX, 8190)
+            page = views.list_entries(account, StatementBasis.BOOKED, 0, TIME_MAX, 8190)
             assert page is not None
             booked = page.rows[:, 13]
             assert (booked[1:] >= booked[:-1]).all()
             moments.update(booked.tolist())
         assert len(moments) > 50
         for moment in sorted(moments)[::3]:
-            for basis in Basis:
+            for basis in StatementBasis:
                 found = [views.balance_at(account, basis, moment) for views, account in accounts]
                 assert sum(one[0].credits - one[0].debits for one in found if one is not None) == 0
 
@@ -127,11 +127,11 @@ def test_what_was_answered_is_what_is_told_when_asked(lived: World) -> None:
 
 
 def ask_and_compare(lived: World, group: int, machine: StateMachine) -> None:
-    chains = [chain for chain in lived.chains if group in lived.states.get(chain.chain_id, {})]
-    answers = machine.asked(steps_of([Order(Step.ASK, group, chain) for chain in chains]))
-    told = dict(zip([chain.digest for chain in chains], answers.answers["state"].tolist(), strict=True))
+    chains = [chain for chain in lived.chains if group in lived.states.get(chain.transaction_id, {})]
+    answers = machine.read_stored_responses(build_steps([StepCommand(Step.ASK, group, chain) for chain in chains]))
+    told = dict(zip([chain.digest for chain in chains], answers.entries["state"].tolist(), strict=True))
     for chain in chains:
-        known = lived.states[chain.chain_id][group].state
+        known = lived.states[chain.transaction_id][group].state
         assert told[chain.digest] == known or known in (State.RESERVED, State.HELD)
 
 
@@ -148,7 +148,7 @@ def test_a_split_account_is_what_its_buckets_post_for_callers_whatever_moved_bet
             assert sum(int(book.account(account)["credits_posted_low"][0]) for book in books) > 0
 
 
-def share_of(book: Book, share: bytes) -> tuple[int, int]:
+def share_of(book: LedgerState, share: bytes) -> tuple[int, int]:
     row = book.account(share)
     assert row is not None
     return int(row["debits_posted_low"][0]), int(row["credits_posted_low"][0])
@@ -161,7 +161,7 @@ def test_blocks_that_are_joined_count_each_towards_the_bound_of_a_step(
     machine = lived.machines[0]
     views = Views(tmp_path, machine.store, machine.book, map_bytes_max=1 << 26)
     try:
-        covered = [views.covered.log_index for _ in iter(views._step, False)]
+        covered = [views.covered.log_index for _ in iter(views._index_next_blocks, False)]
     finally:
         views.stop()
     assert covered == [block.header.log_index for block in machine.store.journal.blocks_after(0, 0)]
