@@ -85,6 +85,7 @@ class Sink(Protocol):
 
     def finish(self) -> None:
         """Flush buffered events, because no more are expected soon. Raises `SinkUnavailable`."""
+        return
 
     def close(self) -> None:
         """Release all resources. This is safe after a failure, and if the sink was never opened."""

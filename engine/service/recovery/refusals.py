@@ -7,7 +7,7 @@ the coordinator knows the id.
 
 In three cases an undelivered refusal has no outcome until its caller retries:
 
-* The coordinator was unavailable while more than `KEPT_MAX` newer refusals arrived or all replicas restarted.
+* The coordinator was unavailable while more than `REFUSALS_MAX` newer refusals arrived or all replicas restarted.
 * The id lookup returned a false positive, which affects one id in thousands.
 * The refused transfer depends on an original transfer that only the coordinator knows, because an account was split in
   between. A retry posts that transfer.
