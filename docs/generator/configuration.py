@@ -48,13 +48,14 @@ def _render_section(section: types.Type, path: str) -> Iterator[str]:
 def _format_type(value_type: types.Type) -> str:
     match value_type:
         case types.CollectionType(item_type=item):
-            return f"list of {_format_type(item)}"
+            return f"list ({_format_type(item)})"
         case types.TupleType(item_types=items):
             return f"[{', '.join(map(_format_type, items))}]"
         case types.UnionType(types=alternatives):
             return " or ".join(_format_type(item) for item in alternatives if not isinstance(item, types.NoneType))
     names = {
         types.BoolType: "boolean",
+        types.CustomType: "any",
         types.EnumType: "choice",
         types.IntType: "integer",
         types.StrType: "text",

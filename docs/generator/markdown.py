@@ -1,6 +1,7 @@
 """Markdown formatting and docstring lookup that the page generators share."""
 
 import ast
+import contextlib
 import inspect
 import itertools
 import re
@@ -37,8 +38,9 @@ def read_attribute_docs(owner: type) -> dict[str, str]:
     docs: dict[str, str] = {}
     for base in reversed(owner.__mro__):
         if base.__module__.startswith(("engine.", "postingengine.")):
-            (definition,) = ast.parse(textwrap.dedent(inspect.getsource(base))).body
-            docs |= read_assignment_docs(getattr(definition, "body", []))
+            with contextlib.suppress(OSError):  # A class that is built at run time has no source.
+                (definition,) = ast.parse(textwrap.dedent(inspect.getsource(base))).body
+                docs |= read_assignment_docs(getattr(definition, "body", []))
     return docs
 
 

@@ -44,7 +44,7 @@ def render_alerts() -> Iterator[str]:
         for rule in group["rules"]:
             delay = f"after the condition has held for {rule['for']}" if "for" in rule else "at once"
             yield f"## {rule['alert']}"
-            yield escape_prose("{summary}. {description}".format(**rule["annotations"]))
+            yield from map(escape_prose, rule["annotations"].values())
             yield f"Severity: {rule['labels']['severity']}. The alert fires {delay}."
             yield format_code(rule["expr"], "promql")
 
