@@ -330,7 +330,7 @@ def build_transfer_refusal(transfer_id: bytes, outcome: int, detail: str = "") -
     """
     message = f"{_format_refusal(transfer_id, outcome)}{f' ({detail})' if detail else ''}"
     id_status = "keeps the outcome of the first request that used it" if is_conflict(outcome) else "stays refused"
-    return EngineStopped(ExitCode.REFUSED, f"{message}; this id {id_status}: use another for another try")
+    return EngineStopped(ExitCode.REFUSED, f"{message}; this id {id_status}: use a new id to try again")
 
 
 def build_account_refusal(command_id: bytes, outcome: int) -> EngineStopped:

@@ -64,7 +64,7 @@ def _render_class(owner: type, heading: str, omitted: frozenset[str] = frozenset
     if issubclass(owner, Exception):
         yield f"A subclass of {' and '.join(f'`{base.__name__}`' for base in owner.__bases__)}."
         own_classes = [owner]
-    elif not issubclass(owner, Enum | bytes):
+    elif not issubclass(owner, Enum | bytes | dict):
         yield format_code(_format_signature(owner.__name__, owner), "python")
     yield escape_prose(inspect.getdoc(owner) or "")
     constructor = vars(owner).get("__init__")
@@ -72,7 +72,8 @@ def _render_class(owner: type, heading: str, omitted: frozenset[str] = frozenset
         yield escape_prose(inspect.cleandoc(constructor.__doc__))
     members = {name: value for base in reversed(own_classes) for name, value in vars(base).items() if name[0] != "_"}
     properties = {name: inspect.getdoc(value) for name, value in members.items() if isinstance(value, property)}
-    attributes = read_attribute_docs(owner) | properties
+    fields = {name: text for name, text in read_attribute_docs(owner).items() if not callable(members.get(name))}
+    attributes = fields | properties
     yield format_table(("name", "meaning"), [(f"`{name}`", text or "") for name, text in attributes.items()])
     for name, value in sorted(members.items()):
         if name not in omitted and (inspect.isfunction(value) or isinstance(value, classmethod | staticmethod)):

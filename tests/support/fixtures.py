@@ -31,7 +31,7 @@ def patient_client(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in ("sending.coalescer", "sending.retry"):
         monkeypatch.setattr(f"postingengine.{module}.ATTEMPT_S_MAX", ATTEMPT_S_MAX)
     for module in ("sending.endpoints", "sending.stream"):
-        monkeypatch.setattr(f"postingengine.{module}.SILENT_S_MAX", ATTEMPT_S_MAX)
+        monkeypatch.setattr(f"postingengine.{module}.UNRESPONSIVE_S_MAX", ATTEMPT_S_MAX)
 
 
 @pytest.fixture

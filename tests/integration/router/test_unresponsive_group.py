@@ -60,7 +60,7 @@ class OneGroup:
     def client(self, _: int) -> "OneGroup":
         return self
 
-    async def read(self, *_: object) -> LeaderResponse:
+    async def request(self, *_: object) -> LeaderResponse:
         return self.answer
 
 
@@ -91,7 +91,7 @@ class HalfMoved(OneGroup):
 class Moved:
     """A group whose accounts have moved."""
 
-    async def read(self, *_: object) -> LeaderResponse:
+    async def request(self, *_: object) -> LeaderResponse:
         raise CallFailed(stale_placement("accounts have moved"))
 
 

@@ -15,15 +15,15 @@ def test_a_refusal_says_why_and_that_its_id_is_spent() -> None:
     told = build_transfer_refusal(ID, Outcome.INSUFFICIENT_FUNDS)
     assert told.code == ExitCode.REFUSED
     assert str(told) == (
-        "00000000-0000-0000-0000-000000000007 was refused, INSUFFICIENT_FUNDS: the debit account's limit: what is "
-        "available there is below the amount; this id stays refused: use another for another try"
+        "00000000-0000-0000-0000-000000000007 was refused, INSUFFICIENT_FUNDS: the debit account's available balance, "
+        "including its overdraft limit, is less than the amount; this id stays refused: use a new id to try again"
     )
 
 
 def test_a_conflict_does_not_say_that_the_first_body_was_refused() -> None:
     told = str(build_transfer_refusal(ID, Outcome.ID_REUSED_WITH_DIFFERENT_AMOUNT))
-    assert "another amount" in told and told.endswith(
-        "keeps the outcome of the first request that used it: use another for another try"
+    assert "a different amount" in told and told.endswith(
+        "keeps the outcome of the first request that used it: use a new id to try again"
     )
 
 

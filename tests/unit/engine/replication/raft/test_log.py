@@ -530,7 +530,7 @@ FULL = ReplicaProgress(1, HealthSeverity.FULL, "its disk is full")
 @pytest.mark.parametrize(("troubled", "sound"), ["bc", "cb"])
 def test_leadership_goes_to_the_soundest(leader, grade, troubled, sound):
     go_on(leader, 0.1, **{troubled: ReplicaProgress(1, grade, "see to it")})
-    assert {one.replica: one.health.severity for one in leader.log.status().peers}[troubled] == grade
+    assert {one.replica: one.trouble.severity for one in leader.log.status().peers}[troubled] == grade
     assert not leader.log.transfer_leadership()
     assert go_on(leader, 0.1) == [sound]
 
