@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple, TypeAlias
 from postingengine.amounts import AMOUNT_MAX, Amount, LedgerName, minor_units, whole_units
 from postingengine.faults import InvalidItem, invalid
 from postingengine.ids import NO_ID, Id, IdBytes, new_returned_id
-from postingengine.shared import ExtraAttributesMixin, accept_older_pickles
+from postingengine.shared import Extended, accept_older_pickles
 from postingengine.texts import Reference
 from postingengine.v1.outcomes import Outcome
 
@@ -62,7 +62,7 @@ class _Allowance(NamedTuple):
     next_month_at: int
 
 
-class Allowance(ExtraAttributesMixin, _Allowance):
+class Allowance(Extended, _Allowance):
     """The used and remaining amounts under the velocity limits of one side of an account, in minor units."""
 
     counts_from: int | None = None
@@ -159,7 +159,7 @@ class _Balance(NamedTuple):
     read_at: ReadPoint
 
 
-class Balance(ExtraAttributesMixin, _Balance):
+class Balance(Extended, _Balance):
     """An account's posted, reserved and available amounts, in minor units."""
 
     debit_allowance: Allowance | None = None
@@ -193,7 +193,7 @@ class _AccountState(NamedTuple):
     balance: Balance
 
 
-class AccountState(ExtraAttributesMixin, _AccountState):
+class AccountState(Extended, _AccountState):
     """An account's settings and balance at the time of a read."""
 
     description: str = ""

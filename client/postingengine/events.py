@@ -16,7 +16,7 @@ from postingengine.faults import invalid
 from postingengine.ids import IdBytes
 from postingengine.messages import limits_of
 from postingengine.results import OUTCOMES, TOOK_EFFECT_MAX
-from postingengine.shared import ExtraAttributesMixin
+from postingengine.shared import Extended
 from postingengine.texts import reference_told
 from postingengine.transfers import EVENT_RECORD, RECORD_BYTES
 from postingengine.v1.event_pb2 import SubscribeResponse
@@ -111,7 +111,7 @@ class _Event(NamedTuple):
     description: str = ""
 
 
-class Event(ExtraAttributesMixin, _Event):
+class Event(Extended, _Event):
     """One ledger event, such as a posted transfer or a created account.
 
     The pair of `group` and `position` identifies the event permanently, so use it to detect redelivery.

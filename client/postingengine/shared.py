@@ -89,7 +89,7 @@ def flatten_pages(
 DataclassType = TypeVar("DataclassType", bound=type)
 
 
-class ExtraAttributesMixin:
+class Extended:
     """Mixin for a named tuple that has extra attributes outside the tuple, which `_replace` and `repr` then include.
 
     List it before the tuple class among the base classes.

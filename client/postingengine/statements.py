@@ -9,7 +9,7 @@ from typing import NamedTuple, TypeVar
 from postingengine.accounts import ReadPoint
 from postingengine.amounts import whole_units
 from postingengine.ids import IdBytes
-from postingengine.shared import ExtraAttributesMixin
+from postingengine.shared import Extended
 from postingengine.transfers import Kind, Transfer
 from postingengine.v1.outcomes import Outcome
 
@@ -80,7 +80,7 @@ class _Entry(NamedTuple):
     """Number of decimal places of the ledger, such as 2 for EUR."""
 
 
-class Entry(ExtraAttributesMixin, _Entry):
+class Entry(Extended, _Entry):
     """One entry of an account statement."""
 
     description: str = ""
@@ -108,7 +108,7 @@ class _PostedBalance(NamedTuple):
     read_at: ReadPoint
 
 
-class PostedBalance(ExtraAttributesMixin, _PostedBalance):
+class PostedBalance(Extended, _PostedBalance):
     """An account's posted totals at a point in time, in minor units."""
 
     scale: int = 0
@@ -159,7 +159,7 @@ class Listed(list[T]):
         """The read point of each group that responded. A group that is missing here did not respond."""
 
 
-class StoredTransfer(ExtraAttributesMixin, _StoredTransfer):
+class StoredTransfer(Extended, _StoredTransfer):
     """A transfer as recorded in the journal, with its outcome and current state."""
 
     remaining: int = 0

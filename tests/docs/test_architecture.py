@@ -9,7 +9,7 @@ from tests.support.paths import ROOT
 PAGE: Final = (ROOT / "ARCHITECTURE.md").read_text()
 ROW: Final = re.compile(r"^\| (I\d+) \| (.+) \| (.+) \|$", re.MULTILINE)
 TEST: Final = re.compile(r"`(tests/[\w/]+\.py)::(\w+)`")
-ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|ask)\(")
+ASKS: Final = re.compile(r"client(?:_of)?(?:\([^()]*\))?\.(?:call|request)\(")
 WHO_ASK: Final = {
     "router/administration.py": "has replicas change",
     "router/fan_out.py": "reads",

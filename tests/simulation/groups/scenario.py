@@ -173,7 +173,7 @@ def _product(world: World) -> Iterator[None]:
         patches.enter_context(mock.patch("engine.service.replica.Applier", Applier))
         patches.enter_context(mock.patch("engine.failpoints.os", Killing))
         for user in SLOT_USERS:
-            patches.enter_context(mock.patch(f"{user}.group_of_slots", owners))
+            patches.enter_context(mock.patch(f"{user}.list_slot_owners", owners))
         yield
 
 

@@ -47,7 +47,7 @@ def test_who_compiles_can_be_stopped_and_leaves_no_process(tmp_path: Path) -> No
     script = "\n".join(
         (
             "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)",  # shells ignore it behind an `&`
-            "from cli.cluster import kernels; kernels._SHARES = (('blocks',),); kernels.compile_once(lambda _: None)",
+            "from cli.cluster import kernels; kernels._MODULES_BY_WORKER = (('blocks',),); kernels.compile_once(lambda _: None)",
         )
     )
     environment = {**os.environ, "NUMBA_CACHE_DIR": str(tmp_path / "cache"), "PYTHONPATH": str(tmp_path)}
@@ -70,7 +70,7 @@ def test_all_machine_code_is_copied_for_a_wheel(tmp_path: Path) -> None:
     kernels.copy_into(tmp_path, lambda _: None)
     script = "\n".join(
         (
-            "import sys; from cli.cluster.kernels import _load_all; _load_all()",
+            "import sys; from cli.cluster.kernels import _import_engine; _import_engine()",
             "modules = [module for name, module in list(sys.modules.items()) if name.startswith('engine.')]",
             "stats = [one.stats for module in modules for one in vars(module).values() if hasattr(one, 'stats')]",
             "print(sum(one.cache_hits.total() for one in stats), sum(one.cache_misses.total() for one in stats))",

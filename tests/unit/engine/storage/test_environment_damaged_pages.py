@@ -17,9 +17,9 @@ FLAGS_AT, BRANCH_OR_LEAF = 10, 3
 FALLS = """
 import faulthandler, sys
 from pathlib import Path
-from engine.storage.folder import fatal_errors_noted
+from engine.storage.folder import record_fatal_errors
 from engine.storage.folder import open_existing
-with open_existing(Path(sys.argv[1])) as folder, fatal_errors_noted(folder):
+with open_existing(Path(sys.argv[1])) as folder, record_fatal_errors(folder):
     faulthandler._sigsegv()
 """
 

@@ -364,7 +364,7 @@ def test_histories_find_a_fault_in_what_a_bucket_may_spend(name: str, monkeypatc
     assert is_found()
 
 
-@pytest.mark.parametrize("name", ["give_back", "_count_freed"])
+@pytest.mark.parametrize("name", ["add_returned_amount", "_refund_unused_amounts"])
 def test_what_a_proof_rests_on_would_shrink_if_nothing_counted_what_was_given_back(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:

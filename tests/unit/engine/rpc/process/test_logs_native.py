@@ -61,10 +61,10 @@ def test_a_process_that_dies_leaves_what_its_libraries_said_last() -> None:
     script = f"""
 import logging, os, resource, signal
 from engine.rpc.process.logs import set_up_logs
-from engine.rpc.process.logs import narrate
+from engine.rpc.process.logs import start_stderr_filter
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 set_up_logs({{"replica": "a"}})
-narrate()
+start_stderr_filter()
 for _ in range(100):
     os.write(2, {written(EXPIRED)!r})
 logging.getLogger("here").info("python's own")

@@ -64,7 +64,7 @@ class Record:
     async def run(self, job: Any) -> Any:
         return job()
 
-    def asked(self, record: StepRecord) -> StepResponses:
+    def read_stored_responses(self, record: StepRecord) -> StepResponses:
         self.looked += ids(record)
         return self._answers(record)
 
@@ -166,13 +166,13 @@ async def test_linked_transfers_are_looked_up_some_at_a_time(monkeypatch: pytest
         order for number, pair in enumerate(pairs) for order in (StepCommand(Step.RESERVE, 0, pair), reserve(number))
     ]
     record, jobs = Record(*(TransactionState(pair, State.RESERVED, (30, 30)) for pair in pairs)), list[int]()
-    answer = record.asked
+    answer = record.read_stored_responses
 
     def asked(part: StepRecord) -> StepResponses:
         jobs.append(int((part.steps["legs"] > 1).sum()))
         return answer(part)
 
-    monkeypatch.setattr(record, "asked", asked)
+    monkeypatch.setattr(record, "read_stored_responses", asked)
     states, _ = await record.send(*orders, looks_first=True)
     assert [logged.transaction.digest for logged in states if logged] == [
         pair.digest for pair in pairs for _ in range(2)

@@ -29,16 +29,16 @@ class Machine:
         self.book = SimpleNamespace(open_transaction_count=count, open_reservation_count=count)
         self.looks = self.read = 0
 
-    def open_ages(self) -> Any:
+    def list_open_transaction_ages(self) -> Any:
         return np.zeros((0, 2), np.uint64)
 
-    def waiting(self, _: int) -> OpenReferences:
+    def find_waiting(self, _: int) -> OpenReferences:
         self.looks += 1
         return self.opened
 
-    overdue = waiting
+    find_overdue = find_waiting
 
-    def told(self, found: OpenReferences) -> list[OpenTransaction]:
+    def describe_open(self, found: OpenReferences) -> list[OpenTransaction]:
         self.read += len(found)
         return [
             OpenTransaction(cast(Any, decider), 0, at)
