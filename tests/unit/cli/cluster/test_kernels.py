@@ -47,7 +47,8 @@ def test_who_compiles_can_be_stopped_and_leaves_no_process(tmp_path: Path) -> No
     script = "\n".join(
         (
             "import signal; signal.signal(signal.SIGINT, signal.default_int_handler)",  # shells ignore it behind an `&`
-            "from cli.cluster import kernels; kernels._MODULES_BY_WORKER = (('blocks',),); kernels.compile_once(lambda _: None)",
+            "from cli.cluster import kernels; kernels._MODULES_BY_WORKER = (('blocks',),)",
+            "kernels.compile_once(lambda _: None)",
         )
     )
     environment = {**os.environ, "NUMBA_CACHE_DIR": str(tmp_path / "cache"), "PYTHONPATH": str(tmp_path)}
